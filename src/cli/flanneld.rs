@@ -30,7 +30,7 @@ use crate::platform::net::tls::{
 };
 use crate::platform::net::{Address, Incoming, Net, TokioNet};
 use crate::platform::netlink::Rtnetlink;
-use crate::rpc::client::http::HttpClient;
+use crate::rpc::client::http::{HttpClient, Login};
 use crate::rpc::client::keys::Keys;
 use crate::rpc::client::keys_http::KeysClient;
 use crate::rpc::client::keys_v3::KeysV3;
@@ -395,7 +395,7 @@ fn run(matches: ArgMatches) -> Exit {
             (None, Dialect::V2) => Arc::new(KeysClient::new(http, endpoints)),
             (None, Dialect::V3) => {
                 let names = endpoints.iter().map(ToString::to_string).collect::<Vec<_>>();
-                let login = user.map(|(user, password)| v3::Login::Password { user, password });
+                let login = user.map(|(user, password)| Login::Password { user, password });
                 let settings = v3::Settings { login, ..v3::Settings::of(endpoints) };
                 let client = v3::Client::new(secured, tasks, settings);
                 Arc::new(KeysV3::new(client, names.join(", ")))

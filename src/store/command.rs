@@ -41,7 +41,7 @@ impl Compare {
 /// Writes a key or creates a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Put {
-    /// Clean path, see [`crate::store::tree_v2::clean`].
+    /// Clean path, see [`crate::foundation::go_path::clean`].
     pub path: String,
     /// Value, ignored for a directory.
     pub value: String,

@@ -51,19 +51,6 @@ impl Default for TreeV2 {
     }
 }
 
-/// Cleans a path like Go's `path.Clean`: `//a/./b/..` becomes `/a`.
-pub fn clean(path: &str) -> String {
-    let mut kept: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(kept.pop()),
-            part => kept.push(part),
-        }
-    }
-    format!("/{}", kept.join("/"))
-}
-
 /// Levels of a directory to return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
@@ -427,6 +414,7 @@ fn view(path: &str, record: &Node, now: Timestamp) -> NodeView {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::foundation::go_path::clean;
 
     const NOW: Timestamp = Timestamp::from_secs(1_000);
 
@@ -451,15 +439,6 @@ mod tests {
             panic!("{command:?} was not refused")
         };
         (refusal.code, refusal.cause)
-    }
-
-    #[test]
-    fn paths_are_cleaned_as_go_does() {
-        for (given, expected) in
-            [("//a/./b/..", "/a"), ("", "/"), ("/", "/"), ("a/", "/a"), ("/../a", "/a")]
-        {
-            assert_eq!(clean(given), expected, "{given}");
-        }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::foundation::exit::Hint;
 use crate::foundation::go_duration;
 use crate::platform::net::tls::{KeyPair, TlsFiles};
-use crate::rpc::client::v3::Login;
+use crate::rpc::client::http::Login;
 use crate::rpc::http::guard::PortSettings;
 use crate::wire::fleet::{api, registry};
 use crate::wire::url::Url;

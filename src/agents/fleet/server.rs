@@ -16,9 +16,8 @@ use tokio::sync::watch;
 use crate::agents::fleet::handlers::{ApiHandler, ApiRequest, ApiResponse};
 use crate::agents::fleet::view::Health;
 use crate::foundation::limits::REQUEST_BYTES_MAX;
-use crate::foundation::metrics;
+use crate::foundation::{go_path, metrics};
 use crate::rpc::http::guard::{Guard, right_for};
-use crate::store::tree_v2;
 use crate::wire::fleet::api::NO_STORE;
 
 /// Time limit for the return of the store: less than the timeout of `fleetctl` and more than an
@@ -63,7 +62,7 @@ async fn serve(
 
 /// Returns the address for a path with `//`, `.` or `..` inside.
 fn clean_location(uri: &Uri) -> Option<String> {
-    let clean = tree_v2::clean(uri.path());
+    let clean = go_path::clean(uri.path());
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     (clean.trim_matches('/') != uri.path().trim_matches('/')).then(|| format!("{clean}{query}"))
 }

@@ -15,10 +15,9 @@ use crate::foundation::tasks::Tasks;
 use crate::platform::net::tls::Trust;
 use crate::platform::net::{Address, Net};
 use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::http::HttpClient;
+use crate::rpc::client::http::{HttpClient, Login};
 use crate::rpc::client::keys_http::KeysClient;
 use crate::rpc::client::ssh::SshClient;
-use crate::rpc::client::v3::Login;
 
 /// Beginning of a failure's message.
 const FAILED: &str = "Unable to initialize client";

@@ -34,7 +34,6 @@ use tokio::time::Instant;
 use crate::foundation::limits::{CONNECT_DEADLINE, RESPONSE_BYTES_MAX};
 use crate::platform::net::{Alpn, Io, Net, within};
 use crate::rpc::client::dial;
-use crate::rpc::client::v3::Login;
 use crate::wire::url::Origin;
 
 /// Default limit of idle connections to one origin. An agent has few concurrent calls besides its
@@ -150,6 +149,30 @@ impl HttpError {
     /// Returns `true` if the server cannot have received the request.
     pub const fn nothing_was_sent(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Malformed { .. })
+    }
+}
+
+/// Proof of a user's identity.
+#[derive(Clone, PartialEq, Eq)]
+pub enum Login {
+    /// A password, for which the store gives a token.
+    Password {
+        /// Name of the user.
+        user: String,
+        /// Password.
+        password: String,
+    },
+    /// A signed token.
+    Token(String),
+}
+
+/// Shows neither the password nor the token.
+impl std::fmt::Debug for Login {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Password { user, .. } => f.debug_tuple("Password").field(user).finish(),
+            Self::Token(_) => f.write_str("Token"),
+        }
     }
 }
 

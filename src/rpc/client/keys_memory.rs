@@ -10,12 +10,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::foundation::clock::Clock;
+use crate::foundation::go_path::clean;
 use crate::rpc::client::keys::{
     Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write,
 };
 use crate::store;
 use crate::store::history::WatchTarget;
-use crate::store::tree_v2::{Depth, clean};
+use crate::store::tree_v2::Depth;
 use crate::store::{Command, Outcome, TreeV2};
 use crate::wire::etcd::keys_v2::{Code, Event, KeysError};
 

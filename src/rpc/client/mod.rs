@@ -24,6 +24,8 @@ pub mod keys_v3;
 pub mod login;
 pub mod members_http;
 pub mod mirror;
+#[cfg(test)]
+mod mirror_tests;
 pub mod s3;
 #[cfg(test)]
 pub(crate) mod scripted;

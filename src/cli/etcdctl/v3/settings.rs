@@ -10,7 +10,8 @@ use crate::cli::{endpoints, environment, go_flags, password};
 use crate::foundation::exit::Hint as _;
 use crate::foundation::missing::Unsupported;
 use crate::platform::net::tls::{TlsFiles, Trust};
-use crate::rpc::client::v3::{Login, PING_INTERVAL_MIN, Settings as ClientSettings};
+use crate::rpc::client::http::Login;
+use crate::rpc::client::v3::{PING_INTERVAL_MIN, Settings as ClientSettings};
 use crate::wire::url::Url;
 
 /// Default endpoint.

@@ -26,6 +26,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::foundation::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::foundation::tasks::Tasks;
 use crate::platform::net::Net;
+use crate::rpc::client::http::Login;
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::url::Url;
 
@@ -80,30 +81,6 @@ pub struct Settings {
     pub response_bytes_max: usize,
     /// User to log in as.
     pub login: Option<Login>,
-}
-
-/// Proof of a user's identity.
-#[derive(Clone, PartialEq, Eq)]
-pub enum Login {
-    /// A password, for which the store gives a token.
-    Password {
-        /// Name of the user.
-        user: String,
-        /// Password.
-        password: String,
-    },
-    /// A signed token.
-    Token(String),
-}
-
-/// Shows neither the password nor the token.
-impl std::fmt::Debug for Login {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Password { user, .. } => f.debug_tuple("Password").field(user).finish(),
-            Self::Token(_) => f.write_str("Token"),
-        }
-    }
 }
 
 impl Settings {

@@ -1,5 +1,8 @@
 //! In-process members for the tests of the services.
 
+mod mirror;
+mod session;
+
 use std::sync::Arc;
 use std::time::Duration;
 
