@@ -33,15 +33,6 @@ mod sysroot;
 #[path = "init/verity.rs"]
 mod verity;
 
-/// Formats that the program shares with the library.
-#[expect(unreachable_pub, reason = "the library, which shares these files, publishes their items")]
-#[path = "wire"]
-mod wire {
-    pub mod gpt;
-    pub mod image;
-    pub mod verity;
-}
-
 use std::convert::Infallible;
 use std::error::Error;
 use std::fmt::Write as _;
@@ -52,9 +43,9 @@ use std::time::Duration;
 
 use rustix::system::{RebootCommand, reboot};
 
+use base::image::verity::BadSuperblock;
+use base::image::{BadRootHash, RootHash};
 use modules::Modules;
-use wire::image::{BadRootHash, RootHash};
-use wire::verity::BadSuperblock;
 
 /// Delay before the restart, so that a slow serial console prints the last line.
 const RESTART_DELAY: Duration = Duration::from_secs(1);

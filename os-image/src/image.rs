@@ -6,8 +6,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use base::image::RootHash;
 use clap::ValueEnum;
-use corebox::wire::image::RootHash;
 use corebox::wire::omaha::APP_ID;
 
 use crate::files::{self, FileError};

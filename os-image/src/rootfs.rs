@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use base::cli::applet::Applet;
 use corebox::cli::APPLETS;
-use corebox::cli::applet::Applet;
 
 use crate::files;
 

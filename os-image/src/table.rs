@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use corebox::wire::image::{NEW_DISK, RootHash};
+use base::image::{NEW_DISK, RootHash};
 use gpt::disk::LogicalBlockSize;
 use gpt::mbr::ProtectiveMBR;
 use gpt::partition::Partition;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use corebox::foundation::durable_file::{self, Attributes, WriteError};
-use corebox::foundation::random::secret;
+use base::durable_file::{self, Attributes, WriteError};
+use base::random::secret;
 use corebox::wire::payload::key::{BadKey, SigningKey};
 
 use crate::files::{self, FileError};

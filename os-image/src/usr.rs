@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
+use base::cli::applet::Applet;
 use corebox::cli::APPLETS;
-use corebox::cli::applet::Applet;
 
 use crate::files::{self, FileError};
 use crate::initrd::lines;

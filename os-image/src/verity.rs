@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use base::image::{RootHash, hex};
 use corebox::wire::hash_tree::SALT;
-use corebox::wire::image::{RootHash, hex};
 
 use crate::layout::fixed_uuid;
 use crate::tools::{self, ToolError};

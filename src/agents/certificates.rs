@@ -9,10 +9,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::foundation::clock::Timestamp;
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::exit::Hint;
-use crate::platform::net::tls::{Authority, Holder, Issued, KeyPair, Subject, Validity};
+use base::clock::Timestamp;
+use base::durable_file::{self, Attributes, WriteError};
+use base::exit::Hint;
+use base::net::tls::{Authority, Holder, Issued, KeyPair, Subject, Validity};
 
 /// Days for which an authority is valid: ten years.
 const AUTHORITY_DAYS: u32 = 3_650;

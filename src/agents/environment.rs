@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use tracing::info;
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::exit::Hint;
-use crate::foundation::tasks;
-use crate::platform::netlink::{Link, LinkAddress, Netlink};
-use crate::wire::env_file::{self, EnvFileError};
+use base::durable_file::{self, Attributes, WriteError};
+use base::env_file::{self, EnvFileError};
+use base::exit::Hint;
+use base::netlink::{Link, LinkAddress, Netlink};
+use base::tasks;
 
 /// Interface names that the image or the cloud provides.
 pub const OEM_FILE: &str = "/usr/share/oem/network.conf";
@@ -338,8 +338,8 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::netlink::MemoryNetlink;
+    use base::netlink::MemoryNetlink;
+    use base::tasks::Tasks;
 
     fn named(private: &str, public: &str) -> OemInterfaces {
         let of = |name: &str| (!name.is_empty()).then(|| name.to_owned());

@@ -1,7 +1,7 @@
 //! Output of `coreos-cloudinit --plan`.
 
 use crate::agents::provision::preview::{LineKind, PreviewLine};
-use crate::cli::output::{Colours, Output};
+use base::cli::output::{Colours, Output};
 
 /// Output for an empty plan.
 const NOTHING: &str = "Nothing would change on this machine.";

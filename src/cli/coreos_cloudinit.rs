@@ -15,19 +15,20 @@ use crate::agents::provision::run::{self, Options, Outcome};
 use crate::agents::provision::sources::detect::detect;
 use crate::agents::provision::sources::{Cloud, Source};
 use crate::agents::provision::{Machine, Root};
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::cli::{cloudinit_plan, cloudinit_try, go_flags};
-use crate::foundation::exit::{Exit, Hint, chain, report};
-use crate::foundation::journal::{self, Format};
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::host::linux::Linux;
-use crate::platform::net::tokio_net::TokioNet;
-use crate::platform::systemd::dbus::DbusSystemd;
+use crate::cli::{cloudinit_plan, cloudinit_try};
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::network::NetworkKind;
+use base::cli::applet::Applet;
+use base::cli::go_flags;
+use base::cli::output::Output;
+use base::exit::{Exit, Hint, chain, report};
+use base::host::linux::Linux;
+use base::journal::{self, Format};
+use base::limits::STOP_GRACE;
+use base::net::tokio_net::TokioNet;
+use base::random::Random;
+use base::systemd::dbus::DbusSystemd;
+use base::tasks::Tasks;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

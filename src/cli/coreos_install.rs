@@ -16,12 +16,13 @@ use crate::agents::update::new_disk::{
     read_partitions, size_of, write,
 };
 use crate::agents::update::source::{FileSource, Source};
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::cli::{daemon, update_engine};
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::foundation::tasks::blocking;
+use crate::cli::update_engine;
 use crate::wire::payload::key::{BadKey, SIGNATURE_BYTES, TrustedKeys};
+use base::cli::applet::Applet;
+use base::cli::daemon;
+use base::cli::output::Output;
+use base::exit::{Exit, Hint, report};
+use base::tasks::blocking;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

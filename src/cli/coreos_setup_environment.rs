@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use crate::agents::environment::{self, OEM_FILE, Settings};
-use crate::cli::applet::Applet;
-use crate::foundation::exit::{Exit, report};
-use crate::foundation::journal;
-use crate::platform::netlink::Rtnetlink;
+use base::cli::applet::Applet;
+use base::exit::{Exit, report};
+use base::journal;
+use base::netlink::Rtnetlink;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

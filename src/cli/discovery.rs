@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::agents::discovery::{self, Config};
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::cli::{daemon, etcd};
-use crate::foundation::exit::Exit;
-use crate::platform::net::Address;
-use crate::platform::net::tls::KeyPair;
-use crate::rpc::http::guard::PortSettings;
+use crate::cli::etcd;
+use base::cli::applet::Applet;
+use base::cli::daemon;
+use base::cli::output::Output;
+use base::exit::Exit;
+use base::http::guard::PortSettings;
+use base::net::Address;
+use base::net::tls::KeyPair;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -8,19 +8,20 @@ use crate::agents::etcd::config::{self, Config, ConfigError, Flag};
 use crate::agents::etcd::config_file::{self, ConfigFileError};
 use crate::agents::etcd::flags::{UNSUPPORTED, described};
 use crate::agents::etcd::run::{self, Context, Notification};
-use crate::cli::applet::Applet;
 use crate::cli::etcd_gateway::GATEWAY;
 use crate::cli::etcd_grpc_proxy::GRPC_PROXY;
-use crate::cli::output::Output;
-use crate::cli::{daemon, environment, etcd_gateway, etcd_grpc_proxy};
+use crate::cli::{etcd_gateway, etcd_grpc_proxy};
 use crate::consensus::Seams;
 use crate::consensus::log_writer::WriterKind;
-use crate::foundation::clock::SystemClock;
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::foundation::random::Random;
-use crate::platform::disk::Files;
-use crate::platform::net::TokioNet;
 use crate::rpc::server::version::SERVER_VERSION;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, environment};
+use base::clock::SystemClock;
+use base::disk::Files;
+use base::exit::{Exit, Hint, report};
+use base::net::TokioNet;
+use base::random::Random;
 
 /// Argument for words that are not flags.
 const WORDS: &str = "words";

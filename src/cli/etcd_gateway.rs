@@ -6,11 +6,11 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::agents::etcd::gateway::{self, GatewayConfig};
 use crate::agents::etcd::run::Context;
-use crate::cli::output::Output;
-use crate::cli::{daemon, go_flags};
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::foundation::missing::{Feature, Unsupported};
-use crate::wire::url::{Url, UrlError};
+use base::cli::output::Output;
+use base::cli::{daemon, go_flags};
+use base::exit::{Exit, Hint, report};
+use base::missing::{Feature, Unsupported};
+use base::url::{Url, UrlError};
 
 /// Verb that forwards TCP connections.
 pub(super) const GATEWAY: &str = "gateway";

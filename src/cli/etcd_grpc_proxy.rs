@@ -8,16 +8,14 @@ use crate::agents::etcd::grpc_proxy::config::{GrpcProxyConfig, Resolver};
 use crate::agents::etcd::grpc_proxy::run;
 use crate::agents::etcd::run::Context;
 use crate::agents::etcd::security::CLIENT_PROTOCOLS;
-use crate::cli::daemon;
 use crate::cli::etcd_gateway::{AddressError, address, listen_address};
-use crate::cli::output::Output;
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::foundation::missing::{Feature, Unsupported};
-use crate::platform::host::{Host as _, Linux};
-use crate::platform::net::tls::{
-    ClientRules, KeyPair, Protocols, ServerTlsOptions, TlsFiles, Trust,
-};
-use crate::wire::url::Url;
+use base::cli::daemon;
+use base::cli::output::Output;
+use base::exit::{Exit, Hint, report};
+use base::host::{Host as _, Linux};
+use base::missing::{Feature, Unsupported};
+use base::net::tls::{ClientRules, KeyPair, Protocols, ServerTlsOptions, TlsFiles, Trust};
+use base::url::Url;
 
 /// Verb that passes gRPC calls on.
 pub(super) const GRPC_PROXY: &str = "grpc-proxy";

@@ -2,11 +2,11 @@
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::cli::applet::Applet;
 use crate::cli::etcdctl::snapshot_file;
-use crate::cli::output::Output;
-use crate::foundation::exit::Exit;
 use crate::rpc::server::version::SERVER_VERSION;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::exit::Exit;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

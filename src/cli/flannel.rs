@@ -8,17 +8,17 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, Command};
 
 use crate::agents::flannel::cni::{CniCall, call};
-use crate::cli::applet::Applet;
-use crate::cli::output::{Format, Listing, Output, format_argument};
-use crate::cli::{environment, runtime};
-use crate::foundation::exit::{Exit, chain};
-use crate::foundation::limits::REQUEST_BYTES_MAX;
-use crate::platform::host::Linux;
-use crate::platform::net::TokioNet;
-use crate::rpc::client::http::{HttpClient, Request};
 use crate::wire::flannel::cni::{CniConfig, failure, versions};
 use crate::wire::flannel::status::{NodeStatus, Path, PeerStatus};
-use crate::wire::url::Url;
+use base::cli::applet::Applet;
+use base::cli::output::{Format, Listing, Output, format_argument};
+use base::cli::{environment, runtime};
+use base::exit::{Exit, chain};
+use base::host::Linux;
+use base::http::client::{HttpClient, Request};
+use base::limits::REQUEST_BYTES_MAX;
+use base::net::TokioNet;
+use base::url::Url;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet { name: NAME, about: ABOUT, command, run, ..Applet::PLAIN };

@@ -14,29 +14,29 @@ use crate::agents::flannel::remote::RemoteKeys;
 use crate::agents::flannel::server::{self, Server};
 use crate::agents::flannel::underlay::Choice;
 use crate::agents::flannel::{self, Config, Context, Networks};
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::cli::{daemon, endpoints, environment};
-use crate::foundation::clock::SystemClock;
-use crate::foundation::exit::Exit;
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
 use crate::platform::carrier::TunCarrier;
 use crate::platform::echo::Icmp;
-use crate::platform::host::{Host as _, Linux, process};
-use crate::platform::net::tls::{
-    ClientRules, KeyPair, Protocols, ServerTls, ServerTlsOptions, TlsFiles, Trust,
-};
-use crate::platform::net::{Address, Incoming, Net, TokioNet};
-use crate::platform::netlink::Rtnetlink;
-use crate::rpc::client::http::{HttpClient, Login};
 use crate::rpc::client::keys::Keys;
 use crate::rpc::client::keys_http::KeysClient;
 use crate::rpc::client::keys_v3::KeysV3;
 use crate::rpc::client::v3;
-use crate::rpc::http::listen;
 use crate::wire::flannel::Dialect;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, endpoints, environment};
+use base::clock::SystemClock;
+use base::exit::Exit;
+use base::host::{Host as _, Linux, process};
+use base::http::client::{HttpClient, Login};
+use base::http::listen;
+use base::limits::STOP_GRACE;
+use base::net::tls::{
+    ClientRules, KeyPair, Protocols, ServerTls, ServerTlsOptions, TlsFiles, Trust,
+};
+use base::net::{Address, Incoming, Net, TokioNet};
+use base::netlink::Rtnetlink;
+use base::random::Random;
+use base::tasks::Tasks;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet { name: NAME, about: ABOUT, command, run, ..Applet::PLAIN };

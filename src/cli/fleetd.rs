@@ -14,17 +14,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agents::fleet::config::{self, Config, ConfigError};
 use crate::agents::fleet::run::{self, Context, ControlMessage, FLEET_VERSION};
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::cli::{daemon, environment};
-use crate::foundation::exit::{Exit, Hint, chain, report};
-use crate::foundation::tasks::Tasks;
-use crate::foundation::text;
-use crate::platform::host::{Host as _, Linux};
-use crate::platform::net::{Address, Incoming, Net, TokioNet};
-use crate::platform::systemd::dbus::Dial;
-use crate::platform::systemd::{DbusSystemd, Systemd};
 use crate::wire::fleet::api::SOCKET;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, environment};
+use base::exit::{Exit, Hint, chain, report};
+use base::host::{Host as _, Linux};
+use base::net::{Address, Incoming, Net, TokioNet};
+use base::systemd::dbus::Dial;
+use base::systemd::{DbusSystemd, Systemd};
+use base::tasks::Tasks;
+use base::text;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -6,21 +6,21 @@ use clap::Args;
 
 use crate::agents::locksmith::machine::{Identity, LocalMachine, MachineError};
 use crate::agents::update::config::Config;
-use crate::cli::endpoints;
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::Files;
-use crate::platform::host::{Host, Linux};
-use crate::platform::net::TokioNet;
-use crate::platform::net::tls::{TlsFiles, Trust};
-use crate::platform::systemd::DbusSystemd;
 use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::keys::Keys;
 use crate::rpc::client::keys_http::KeysClient;
 use crate::rpc::client::login::LoginClient;
 use crate::rpc::client::update::UpdateClient;
 use crate::wire::fleet::api::SOCKET;
-use crate::wire::url::{Origin, Url};
+use base::cli::endpoints;
+use base::disk::Files;
+use base::host::{Host, Linux};
+use base::http::client::HttpClient;
+use base::net::TokioNet;
+use base::net::tls::{TlsFiles, Trust};
+use base::systemd::DbusSystemd;
+use base::tasks::Tasks;
+use base::url::{Origin, Url};
 
 /// Version of locksmith with the same keys and output.
 pub(super) const VERSION: &str = "0.6.2";

@@ -7,17 +7,17 @@ use serde::Serialize;
 
 use crate::agents::locksmith::machine::{Identity, Machine as _, MachineError};
 use crate::agents::locksmith::{LockError, RebootLock};
-use crate::cli::applet::Applet;
 use crate::cli::locksmith::{LockFlags, VERSION, identity, local_machine};
-use crate::cli::output::{Format, Listing, Output};
-use crate::cli::{environment, runtime};
-use crate::foundation::clock::{Clock as _, SystemClock, Timestamp};
-use crate::foundation::exit::{Exit, Hint as _, chain, with_hint};
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::host::Linux;
 use crate::rpc::client::update::UpdateClient;
 use crate::wire::locksmith::Holder;
+use base::cli::applet::Applet;
+use base::cli::output::{Format, Listing, Output};
+use base::cli::{environment, runtime};
+use base::clock::{Clock as _, SystemClock, Timestamp};
+use base::exit::{Exit, Hint as _, chain, with_hint};
+use base::host::Linux;
+use base::random::Random;
+use base::tasks::Tasks;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {
@@ -292,10 +292,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::cli::go_flags;
-    use crate::foundation::clock::ManualClock;
     use crate::rpc::client::keys::{Keys as _, Read, leaves};
     use crate::rpc::client::keys_memory::MemoryKeys;
+    use base::cli::go_flags;
+    use base::clock::ManualClock;
 
     const RECORDED: &str = include_str!("../../testbed/golden/locksmith.txt");
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);

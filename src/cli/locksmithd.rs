@@ -13,20 +13,20 @@ use crate::agents::locksmith::daemon::{self as agent, Daemon, DaemonError};
 use crate::agents::locksmith::fleet_lock::{self, FleetLock};
 use crate::agents::locksmith::machine::MachineError;
 use crate::agents::locksmith::turn::Turn;
-use crate::cli::applet::Applet;
 use crate::cli::locksmith::{LockFlags, VERSION, identity, local_machine};
-use crate::cli::output::Output;
-use crate::cli::{daemon, environment};
-use crate::foundation::clock::SystemClock;
-use crate::foundation::exit::{Exit, Hint};
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::host::Linux;
-use crate::platform::net::{Address, Net as _, TokioNet};
 use crate::rpc::client::keys::Keys;
-use crate::rpc::client::web::WebClient;
-use crate::rpc::http::listen;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, environment};
+use base::clock::SystemClock;
+use base::exit::{Exit, Hint};
+use base::host::Linux;
+use base::http::listen;
+use base::http::web::WebClient;
+use base::limits::STOP_GRACE;
+use base::net::{Address, Net as _, TokioNet};
+use base::random::Random;
+use base::tasks::Tasks;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args as _, Command, FromArgMatches as _, Parser};
 
-use crate::cli::applet::Applet;
-use crate::cli::environment;
-use crate::cli::output::Output;
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::wire::env_file;
 use crate::wire::flannel::docker_opts::{self, BadIpMasq, Form, OPTION_PREFIX};
+use base::cli::applet::Applet;
+use base::cli::environment;
+use base::cli::output::Output;
+use base::durable_file::{self, Attributes, WriteError};
+use base::env_file;
+use base::exit::{Exit, Hint, report};
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -7,18 +7,18 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use crate::agents::update::bus;
 use crate::agents::update::engine::{Engine, Paths, Seams};
-use crate::cli::applet::Applet;
-use crate::cli::daemon;
-use crate::foundation::clock::SystemClock;
-use crate::foundation::exit::{Exit, Hint, chain};
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::Files;
-use crate::platform::host::Linux;
-use crate::platform::net::TokioNet;
-use crate::rpc::client::web::WebClient;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::cli::applet::Applet;
+use base::cli::daemon;
+use base::clock::SystemClock;
+use base::disk::Files;
+use base::exit::{Exit, Hint, chain};
+use base::host::Linux;
+use base::http::web::WebClient;
+use base::limits::STOP_GRACE;
+use base::net::TokioNet;
+use base::random::Random;
+use base::tasks::Tasks;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use clap::{ArgGroup, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tokio::time::sleep;
 
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::cli::runtime;
-use crate::foundation::exit::{Exit, Hint, report};
 use crate::rpc::client::update::{UpdateClient, UpdateClientError};
 use crate::wire::update_bus::{IDLE, NEED_REBOOT, SlotRow, StatusRow};
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::runtime;
+use base::exit::{Exit, Hint, report};
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -9,10 +9,10 @@ use crate::agents::ssh_keys::folder::{Folder, SshKeysError};
 use crate::agents::ssh_keys::fragments::{
     Change, Existing, FRAGMENT_BYTES_MAX, Fragments, Name, Outcome, Refusal,
 };
-use crate::cli::applet::Applet;
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::foundation::journal;
-use crate::platform::host::{Host, Linux, User};
+use base::cli::applet::Applet;
+use base::exit::{Exit, Hint, report};
+use base::host::{Host, Linux, User};
+use base::journal;
 
 /// The applet.
 pub const APPLET: Applet = Applet {
@@ -231,7 +231,7 @@ fn list(fragments: &Fragments, out: &mut impl Write) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::host::MemoryHost;
+    use base::host::MemoryHost;
 
     fn cli(words: &[&str]) -> Cli {
         Cli::try_parse_from([&[NAME], words].concat()).unwrap()

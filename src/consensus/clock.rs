@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::Instant;
 
-use crate::foundation::clock::{Clock, Timestamp};
+use base::clock::{Clock, Timestamp};
 
 /// Clock of the cluster on one member.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Clock for ClusterClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::clock::ManualClock;
+    use base::clock::ManualClock;
     use std::time::Duration;
 
     #[tokio::test(start_paused = true)]

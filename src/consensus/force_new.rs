@@ -18,9 +18,9 @@ use crate::consensus::member::StartError;
 use crate::consensus::memory_log::{EncodedEntry, MemoryLog};
 use crate::consensus::state_machine::Position;
 use crate::consensus::types::{Entry, LogId, TypeConfig, Vote};
-use crate::platform::disk::Disk;
 use crate::store::checkpoint::{self, CheckpointError};
 use crate::store::wal::{self, Wal, WalError};
+use base::disk::Disk;
 
 /// Removes all other members from the storage in `folder`. Returns their names; none if the member
 /// has no data, or is alone already.
@@ -103,9 +103,9 @@ mod tests {
     use super::*;
     use crate::consensus::identity::Cluster;
     use crate::consensus::restore;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
     use crate::store::snapshot::{SavedStore, SnapshotSource};
+    use base::disk::MemoryDisk;
+    use base::random::Random;
 
     #[test]
     fn other_members_are_removed_once() {

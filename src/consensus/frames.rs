@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::consensus::messages::{Hello, MemberVersions, Welcome};
-use crate::foundation::limits::PEER_FRAME_BYTES_MAX;
-use crate::platform::net::Io;
+use base::limits::PEER_FRAME_BYTES_MAX;
+use base::net::Io;
 
 /// First bytes of a connection between members.
 pub const MAGIC: &[u8; 4] = b"CBX2";

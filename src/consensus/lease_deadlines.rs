@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::consensus::messages::LeaseRequest;
-use crate::foundation::clock::{Clock as _, Timestamp, TokioClock};
-use crate::foundation::limits::LEASES_REVOKED_MAX;
 use crate::store::keys_v3::Change;
 use crate::store::mvcc::{Lease, LeaseExpiry};
 use crate::store::{Batch, Outcome};
+use base::clock::{Clock as _, Timestamp, TokioClock};
+use base::limits::LEASES_REVOKED_MAX;
 
 /// This member does not lead, or has not set the deadlines yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,9 +21,9 @@ use crate::consensus::memory_log::{EncodedEntry, MemoryLog};
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::types::{Entry, LogId, TypeConfig, Vote};
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::Disk;
 use crate::store::wal::{self, Sizes, Wal, WalError};
+use base::disk::Disk;
+use base::tasks::Tasks;
 
 /// Settings for a log.
 #[derive(Debug, Clone, Copy)]
@@ -301,10 +301,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 mod tests {
     use super::*;
     use crate::consensus::memory_log::DECODED_ENTRIES;
-    use crate::foundation::clock::Timestamp;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
     use crate::store::Batch;
+    use base::clock::Timestamp;
+    use base::disk::MemoryDisk;
+    use base::random::Random;
 
     const SIZES: Sizes = Sizes { first_bytes: 512, segment_bytes: 512 };
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::foundation::sha256::Sha256;
 use crate::store::auth::AuthChange;
 use crate::store::{Batch, Command, Outcome};
+use base::sha256::Sha256;
 
 /// SHA-256 of a token.
 pub type TokenHash = [u8; 32];

@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::consensus::grpc_metrics::GrpcMetrics;
-use crate::foundation::clock::Timestamp;
-use crate::foundation::metrics::{Counter, Gauge, Histogram, Traffic};
 use crate::store::Outcome;
 use crate::store::keys_v3::ChangeResponse;
 use crate::store::stats::V2Stats;
 use crate::wire::etcd::v3::etcdserverpb::ResponseOp;
 use crate::wire::etcd::v3::etcdserverpb::response_op::Response;
+use base::clock::Timestamp;
+use base::metrics::{Counter, Gauge, Histogram, Traffic};
 
 /// Number of messages over which a rate is computed, as in etcd.
 const RATE_MESSAGES: usize = 200;

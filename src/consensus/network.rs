@@ -205,7 +205,7 @@ mod tests {
     use crate::consensus::messages::Welcome;
     use crate::consensus::transport::tests::transport_and_peer;
     use crate::consensus::types::Entry;
-    use crate::platform::net::{Address, MemoryNet, Net as _};
+    use base::net::{Address, MemoryNet, Net as _};
 
     const HEARTBEAT: Duration = Duration::from_millis(100);
     const LIMITS: TimeLimits =

@@ -23,8 +23,8 @@ use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::state_machine::Progress;
 use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::Raft;
-use crate::foundation::limits::PROPOSALS_MAX;
-use crate::foundation::tasks::Tasks;
+use base::limits::PROPOSALS_MAX;
+use base::tasks::Tasks;
 
 /// Time limit for one round. After it, a new round begins.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);

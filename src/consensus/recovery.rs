@@ -34,7 +34,7 @@ use crate::consensus::messages::{Reply, Request};
 use crate::consensus::state_machine::Progress;
 use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::{LogId, Raft, Vote};
-use crate::platform::disk::{self, Disk};
+use base::disk::{self, Disk};
 
 /// Name of the marker file. It exists while a member that started without data may not vote.
 const MARKER: &str = "recovering";
@@ -373,8 +373,8 @@ impl Context {
 mod tests {
     use super::*;
     use crate::consensus::types::TypeConfig;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
+    use base::disk::MemoryDisk;
+    use base::random::Random;
     use openraft::type_config::alias::CommittedLeaderIdOf;
 
     fn entry(term: u64, index: u64) -> LogId {

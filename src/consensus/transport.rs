@@ -22,8 +22,8 @@ use crate::consensus::messages::{Hello, Reply, Request, Welcome};
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::types::TypeConfig;
 use crate::consensus::versions::{RELEASED, VersionError, Versions};
-use crate::platform::net::{Alpn, Io, Metered, Net, dial};
-use crate::wire::url::{Origin, Url};
+use base::net::{Alpn, Io, Metered, Net, dial};
+use base::url::{Origin, Url};
 
 /// Idle time after which a connection is not used again. It is much shorter than the time after
 /// which the other end closes the connection, so that no request is lost.
@@ -260,8 +260,8 @@ impl PeerClient {
 pub(super) mod tests {
     use super::*;
     use crate::consensus::frames::{IDLE_MAX, receive_hello};
-    use crate::foundation::clock::Timestamp;
-    use crate::platform::net::{Address, MemoryNet};
+    use base::clock::Timestamp;
+    use base::net::{Address, MemoryNet};
     use std::net::SocketAddr;
     use tokio::io::AsyncReadExt as _;
 

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::exit::Hint;
 use crate::store::Command;
 use crate::store::auth::Author;
 use crate::store::keys_v3::Change;
 use crate::store::machine::{Machine, MemberAttributes};
+use base::exit::Hint;
 
 /// Version of members that report none: the first release, 0.1.0.
 pub const RELEASED: u32 = 1;

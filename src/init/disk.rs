@@ -16,8 +16,8 @@ use crate::BootError;
 use crate::modules::{DriverSet, Modules};
 use crate::read;
 use crate::sleep;
-use crate::wire::gpt::{self, Partition};
-use crate::wire::image::{RootHash, Uuid};
+use base::image::gpt::{self, Partition};
+use base::image::{RootHash, Uuid};
 
 const BLOCK_DEVICES: &str = "/sys/class/block";
 const EFI_VARIABLES: &str = "/sys/firmware/efi/efivars";

@@ -11,8 +11,8 @@ use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
 use crate::BootError;
-use crate::wire::image::{self, RootHash};
-use crate::wire::verity::{BLOCK_BYTES, SUPERBLOCK_BYTES, Superblock, superblock};
+use base::image::verity::{BLOCK_BYTES, SUPERBLOCK_BYTES, Superblock, superblock};
+use base::image::{self, RootHash};
 
 const CONTROL: &str = "/dev/mapper/control";
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::foundation::random::secret;
 use crate::platform::checksum::{fold, sum};
+use base::random::secret;
 
 /// Future returned by the trait.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;

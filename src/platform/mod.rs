@@ -19,9 +19,4 @@
 
 pub mod carrier;
 mod checksum;
-pub mod disk;
 pub mod echo;
-pub mod host;
-pub mod net;
-pub mod netlink;
-pub mod systemd;

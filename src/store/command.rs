@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::clock::Timestamp;
 use crate::store::auth::v2::AuthV2Change;
 use crate::store::auth::{AuthChange, Author};
 use crate::store::keys_v3;
+use base::clock::Timestamp;
 
 /// Required state of a key before a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl Compare {
 /// Writes a key or creates a directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Put {
-    /// Clean path, see [`crate::foundation::go_path::clean`].
+    /// Clean path, see [`base::go_path::clean`].
     pub path: String,
     /// Value, ignored for a directory.
     pub value: String,

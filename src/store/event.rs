@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::clock::Timestamp;
 use crate::store::auth::AuthError;
 use crate::store::auth::v2::AuthV2Error;
 use crate::store::keys_v3;
 use crate::wire::etcd::keys_v2;
 pub use crate::wire::etcd::keys_v2::{Action, Code};
+use base::clock::Timestamp;
 
 /// A key or a directory at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

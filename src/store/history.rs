@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::limits::V2_HISTORY_EVENTS;
 use crate::store::event::{Action, Code, Event, Refusal};
+use base::limits::V2_HISTORY_EVENTS;
 
 /// Largest size of keys and values in the history, in bytes. The newest change always stays.
 ///

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::clock::Timestamp;
 use crate::store::auth::v2::AuthV2;
 use crate::store::auth::{Auth, Author};
 use crate::store::command::{Batch, Command};
 use crate::store::event::Outcome;
 use crate::store::keys_v3::{Change, KeysV3, RequestError};
 use crate::store::tree_v2::TreeV2;
+use base::clock::Timestamp;
 
 /// Name and client URLs that a member has published.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

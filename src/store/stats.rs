@@ -3,9 +3,9 @@
 //! The counts are not part of the replicated state: each member counts the requests that it served
 //! and the commands that it applied.
 
-use crate::foundation::metrics::{Counter, Gauge};
 use crate::store::command::{Command, Expect};
 use crate::store::event::Outcome;
+use base::metrics::{Counter, Gauge};
 
 /// Kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,9 +96,9 @@ fn operation(command: &Command) -> Option<V2Operation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::clock::Timestamp;
     use crate::store::command::{Batch, Compare, Delete, Put};
     use crate::store::machine::Machine;
+    use base::clock::Timestamp;
 
     fn put(path: &str, ttl: Option<u64>, expect: Expect) -> Command {
         let (path, value) = (path.to_owned(), "1".to_owned());

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::clock::Timestamp;
 use crate::store::command::{Command, Compare, Delete, Expect, Put};
 use crate::store::event::{Action, Code, Event, NodeView, Outcome, Refusal};
 use crate::store::history::{EventHistory, WatchTarget};
 use crate::store::keyspace::Keyspace;
+use base::clock::Timestamp;
 
 /// Index of an empty tree. etcd creates its own keys first, so a user's first change has index 4.
 const FIRST_INDEX: u64 = 3;
@@ -414,7 +414,7 @@ fn view(path: &str, record: &Node, now: Timestamp) -> NodeView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::go_path::clean;
+    use base::go_path::clean;
 
     const NOW: Timestamp = Timestamp::from_secs(1_000);
 

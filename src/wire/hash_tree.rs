@@ -12,8 +12,8 @@ use std::ops::Range;
 
 use sha2::{Digest as _, Sha256};
 
-use crate::wire::image::RootHash;
-use crate::wire::verity::{self, BLOCK_BYTES, BadSuperblock, SUPERBLOCK_BYTES, Superblock};
+use base::image::RootHash;
+use base::image::verity::{self, BLOCK_BYTES, BadSuperblock, SUPERBLOCK_BYTES, Superblock};
 
 /// Size of a block of data, and of a block of hashes, in bytes.
 pub const BLOCK: usize = BLOCK_BYTES as usize;
@@ -292,7 +292,7 @@ fn block_hash(salt: &[u8], block: &[u8]) -> BlockHash {
 
 #[cfg(test)]
 mod tests {
-    use crate::foundation::random::Random;
+    use base::random::Random;
 
     use super::*;
 

@@ -10,7 +10,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::clock::Timestamp;
+use base::clock::Timestamp;
 
 const FOLDER: &str = "/coreos.com/updateengine/rebootlock";
 

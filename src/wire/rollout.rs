@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::go_duration;
+use base::go_duration;
 
 /// Folder of all documents.
 pub const FOLDER: &str = "/coreos.com/omaha";

@@ -8,8 +8,8 @@ use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp as Moment, ToSpan as _, Zoned};
 
-use crate::foundation::clock::Timestamp;
-use crate::foundation::go_duration;
+use base::clock::Timestamp;
+use base::go_duration;
 
 const DAY: Duration = Duration::from_hours(24);
 

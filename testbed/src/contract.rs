@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::systemd::{DbusSystemd, contract};
+use base::systemd::{DbusSystemd, contract};
+use base::tasks::Tasks;
 use testbed::error::LabError;
 
 /// Runs the contract with unit files in `folder`. Panics if systemd or the product's client

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corebox::foundation::random::Random;
+use base::random::Random;
 use tokio::time::sleep;
 
 use crate::error::LabError;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use corebox::foundation::random::Random;
+use base::random::Random;
 use corebox::wire::etcd::v3::etcdserverpb as pb;
 use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use tokio::task::JoinSet;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use corebox::foundation::tasks;
+use base::tasks;
 
 use crate::etcd::Member;
 use crate::http::{self, Request};

@@ -17,19 +17,19 @@ use tokio_util::sync::CancellationToken;
 use crate::consensus::identity::{Cluster, ClusterError, MEMBERS_MAX};
 use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Seams};
-use crate::foundation::exit::Hint;
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::Address;
-use crate::platform::net::tls::Right;
-use crate::rpc::http::guard::{Guard, PortSettings};
-use crate::rpc::http::listen;
 use crate::rpc::server::access::Access;
 use crate::rpc::server::client_port::v2_router;
 use crate::rpc::server::response::text;
 use crate::rpc::server::v2::{Service, V2Passwords};
 use crate::store::{Command, Expect, Outcome, Put};
+use base::exit::Hint;
+use base::http::guard::{Guard, PortSettings};
+use base::http::listen;
+use base::limits::STOP_GRACE;
+use base::net::Address;
+use base::net::tls::Right;
+use base::random::Random;
+use base::tasks::Tasks;
 
 /// Time limit for a write or a quorum read.
 const DEADLINE: Duration = Duration::from_secs(7);

@@ -10,8 +10,8 @@ use crate::agents::etcd::data_dir::{DataDir, DataDirError, Role};
 use crate::agents::etcd::new_data_dir::NewDataDir;
 use crate::consensus::force_new;
 use crate::consensus::member::StartError;
-use crate::foundation::exit::Hint;
-use crate::platform::disk::Disk;
+use base::disk::Disk;
+use base::exit::Hint;
 
 /// Number of attempts. One fails if the member removes or writes a file while it is copied.
 const ATTEMPTS_MAX: usize = 10;

@@ -8,8 +8,8 @@ use crate::agents::etcd::data_dir::{DataDir, DataDirError, Identity};
 use crate::agents::etcd::discovery::{DiscoveryClient, DiscoveryError, Registration};
 use crate::agents::etcd::running::{self, RunningCluster};
 use crate::consensus::identity::{Cluster, ClusterError, member_id};
-use crate::foundation::exit::Hint;
-use crate::rpc::client::http::HttpClient;
+use base::exit::Hint;
+use base::http::client::HttpClient;
 
 /// Delay before the members of a cluster to join are queried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -12,13 +12,13 @@ use crate::agents::etcd::proxy::config::ProxyConfig;
 use crate::agents::etcd::security::{self, Security};
 use crate::agents::etcd::users::{self, UserSettings};
 use crate::consensus::AutoCompaction;
-use crate::foundation::exit::Hint;
-use crate::foundation::go_duration;
-use crate::foundation::limits::{HTTP2_STREAMS_MAX, QUOTA_BYTES};
-use crate::foundation::missing::{Feature, Unsupported};
-use crate::platform::net::tls::ProtocolError;
 use crate::rpc::server::access::Access;
-use crate::wire::url::Url;
+use base::exit::Hint;
+use base::go_duration;
+use base::limits::{HTTP2_STREAMS_MAX, QUOTA_BYTES};
+use base::missing::{Feature, Unsupported};
+use base::net::tls::ProtocolError;
+use base::url::Url;
 
 /// Support for a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::consensus::versions::by_cluster;
 use crate::consensus::{Member, Peer};
-use crate::rpc::client::http::{HttpClient, Request};
 use crate::rpc::server::hash_kv::{self, HashKv, HashQuery, PATH};
 use crate::store::keys_v3::{Alarm, Change, RaisedAlarm};
-use crate::wire::url::Url;
+use base::http::client::{HttpClient, Request};
+use base::url::Url;
 
 /// Time limit for the hash of another member, which has to read all its keys.
 const HASH_DEADLINE: Duration = Duration::from_mins(1);
@@ -154,7 +154,6 @@ mod tests {
 
     use super::*;
     use crate::consensus::types::Entry;
-    use crate::foundation::clock::Timestamp;
     use crate::rpc::server::hash_kv::Header;
     use crate::rpc::server::v3::tests::TestCluster;
     use crate::store::Command;
@@ -162,6 +161,7 @@ mod tests {
     use crate::store::{Batch, Outcome};
     use crate::wire::etcd::v3::etcdserverpb::request_op::Request as Op;
     use crate::wire::etcd::v3::etcdserverpb::{PutRequest, RequestOp};
+    use base::clock::Timestamp;
 
     fn put(value: &[u8]) -> Command {
         let put = PutRequest { key: b"k".to_vec(), value: value.to_vec(), ..Default::default() };

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::{Cluster, Peer};
-use crate::foundation::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
-use crate::platform::disk::{self, Disk};
+use base::disk::{self, Disk};
+use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 
 /// Format version. This program reads no other version.
 pub const FORMAT: u32 = 1;
@@ -256,8 +256,8 @@ impl DataDir {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
+    use base::disk::MemoryDisk;
+    use base::random::Random;
 
     fn disk() -> Arc<MemoryDisk> {
         Arc::new(MemoryDisk::new(Random::seeded(1), 0))

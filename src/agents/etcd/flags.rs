@@ -6,7 +6,7 @@
 //! **Not here:** supported flags ([`super::config`]).
 
 use crate::agents::etcd::config::{Flag, FlagSupport};
-use crate::foundation::missing::Feature;
+use base::missing::Feature;
 
 /// Missing feature, and the part of it that a flag needs.
 type MissingPart = (Feature, &'static str);

@@ -11,10 +11,10 @@ use tokio_util::sync::CancellationToken;
 use crate::agents::etcd::proxy::endpoints::Endpoints;
 use crate::agents::etcd::proxy::tunnel;
 use crate::agents::etcd::run::{Context, Notification, RunError, bind};
-use crate::foundation::limits::{CONNECT_DEADLINE, STOP_GRACE};
-use crate::foundation::tasks::Tasks;
-use crate::rpc::http::listen::{self, ConnectionLimit};
-use crate::wire::url::Url;
+use base::http::listen::{self, ConnectionLimit};
+use base::limits::{CONNECT_DEADLINE, STOP_GRACE};
+use base::tasks::Tasks;
+use base::url::Url;
 
 /// Settings of a gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,10 +77,10 @@ mod tests {
     use super::*;
     use crate::consensus::Seams;
     use crate::consensus::log_writer::WriterKind;
-    use crate::foundation::clock::SystemClock;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
-    use crate::platform::net::{Address, MemoryNet, Net as _};
+    use base::clock::SystemClock;
+    use base::disk::MemoryDisk;
+    use base::net::{Address, MemoryNet, Net as _};
+    use base::random::Random;
 
     fn address(number: u8) -> Address {
         Address::Tcp(([10, 0, 0, number], 2379).into())

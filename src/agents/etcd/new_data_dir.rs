@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::agents::etcd::data_dir::DataDirError;
-use crate::platform::disk::Disk;
+use base::disk::Disk;
 
 /// Folder with data that is not complete yet.
 const UNFINISHED: &str = "unfinished";

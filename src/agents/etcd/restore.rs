@@ -9,9 +9,9 @@ use crate::agents::etcd::config::{Config, InitialMembers};
 use crate::agents::etcd::data_dir::{DataDir, DataDirError};
 use crate::agents::etcd::new_data_dir::NewDataDir;
 use crate::consensus::restore::{RestoreError as StorageError, restore as write_storage};
-use crate::foundation::exit::Hint;
-use crate::platform::disk::Disk;
 use crate::store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
+use base::disk::Disk;
+use base::exit::Hint;
 
 /// Settings of a restoration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +94,7 @@ mod tests {
 
     use super::*;
     use crate::agents::etcd::data_dir::Role;
-    use crate::platform::disk::Files;
+    use base::disk::Files;
 
     const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");
     const OPTIONS: RestoreOptions =

@@ -18,18 +18,18 @@ use crate::agents::etcd::users::TokenError;
 use crate::consensus::log_writer::WriterKind;
 use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Rejection, Seams, Status, force_new};
-use crate::foundation::exit::Hint;
-use crate::foundation::limits::{QUOTA_BYTES_SUGGESTED_MAX, STOP_GRACE};
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::tls::{SecureNet, ServerTls};
-use crate::platform::net::{Address, Incoming, Net, first_address};
-use crate::rpc::client::http::HttpClient;
-use crate::rpc::http::listen::{self, ConnectionLimit};
 use crate::rpc::server::client_port::{ClientPort, metrics_router};
 use crate::rpc::server::v3::deletions::Deletions;
 use crate::rpc::server::{peer, v2, v3};
 use crate::store::machine::MemberAttributes;
-use crate::wire::url::{Origin, Url};
+use base::exit::Hint;
+use base::http::client::HttpClient;
+use base::http::listen::{self, ConnectionLimit};
+use base::limits::{QUOTA_BYTES_SUGGESTED_MAX, STOP_GRACE};
+use base::net::tls::{SecureNet, ServerTls};
+use base::net::{Address, Incoming, Net, first_address};
+use base::tasks::Tasks;
+use base::url::{Origin, Url};
 
 /// Time after which the service reports that it is ready, even if it still waits for other members.
 /// They may start only after this machine has booted.

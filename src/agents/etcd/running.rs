@@ -6,9 +6,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use crate::consensus::Peer;
-use crate::rpc::client::http::{HttpClient, Request};
 use crate::rpc::client::members_http::Member;
-use crate::wire::url::Url;
+use base::http::client::{HttpClient, Request};
+use base::url::Url;
 
 /// Time limit for one request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(2);

@@ -4,13 +4,13 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::agents::etcd::config::{ConfigError, Flag, invalid, parts, used};
-use crate::foundation::clock::Timestamp;
-use crate::foundation::exit::Hint;
-use crate::platform::net::tls::{
+use base::clock::Timestamp;
+use base::exit::Hint;
+use base::net::tls::{
     Authorities, ClientRules, ClientTls, ClientTlsOptions, Holder, KeyPair, Protocols, ServerTls,
     ServerTlsOptions, Subject, Validity, self_signed,
 };
-use crate::wire::url::Url;
+use base::url::Url;
 
 /// Days of a year, in which etcd's flag counts the validity of certificates.
 const YEAR_DAYS: u32 = 365;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::agents::etcd::config::{ConfigError, Flag, invalid, used};
-use crate::foundation::clock::Clock;
-use crate::foundation::exit::Hint;
-use crate::foundation::go_duration;
 use crate::rpc::server::passwords::Passwords;
 use crate::rpc::server::v3::{JwtError, JwtKeys, TokenKind, Users};
+use base::clock::Clock;
+use base::exit::Hint;
+use base::go_duration;
 
 /// Life of a signed token if the settings name none.
 const JWT_TTL: Duration = Duration::from_mins(5);

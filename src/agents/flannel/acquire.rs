@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use crate::agents::flannel::registry::{Lease, Leases, Registry, RegistryError};
-use crate::foundation::random::Random;
 use crate::wire::flannel::{Attributes, NetworkConfig, SubnetRange, Subnets};
+use base::random::Random;
 
 /// Number of free subnets from which one is chosen by chance. Nodes that start at the same time would
 /// all take the first one.

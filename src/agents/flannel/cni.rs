@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::platform::host::{Host, Program};
 use crate::wire::flannel::SubnetEnv;
 use crate::wire::flannel::cni::{CniConfig, CniConfigError};
 use crate::wire::flannel::subnet_env::BadSubnetEnv;
+use base::durable_file::{self, Attributes, WriteError};
+use base::host::{Host, Program};
 
 /// Time limit for the delegate. Container runtimes wait for some minutes.
 const DEADLINE: Duration = Duration::from_mins(2);
@@ -170,7 +170,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::platform::host::Linux;
+    use base::host::Linux;
 
     struct Node {
         folder: tempfile::TempDir,

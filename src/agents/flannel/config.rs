@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::agents::flannel::underlay::Choice;
-use crate::foundation::random::Random;
 use crate::platform::carrier::Carrier;
 use crate::platform::echo::Echo;
-use crate::platform::host::Host;
-use crate::platform::netlink::Netlink;
 use crate::rpc::client::keys::Keys;
 use crate::wire::flannel::Dialect;
+use base::host::Host;
+use base::netlink::Netlink;
+use base::random::Random;
 
 /// Settings.
 #[derive(Debug, Clone)]

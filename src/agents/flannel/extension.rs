@@ -7,9 +7,9 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use crate::platform::host::{Host, Program};
 use crate::wire::flannel::backend::Extension as Commands;
 use crate::wire::flannel::{Attributes, Subnets};
+use base::host::{Host, Program};
 
 /// Time limit for a command.
 const DEADLINE: Duration = Duration::from_mins(1);
@@ -122,7 +122,7 @@ fn variables(subnets: &Subnets, node: &Attributes) -> Vec<Variable> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::host::Linux;
+    use base::host::Linux;
 
     /// The commands and their effects are those in `testbed/golden/flannel-0.20.txt`.
     #[tokio::test]

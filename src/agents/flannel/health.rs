@@ -9,8 +9,8 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::foundation::metrics::{Kind, Page};
 use crate::wire::flannel::status::{NodeStatus, Path};
+use base::metrics::{Kind, Page};
 
 /// Time limit for the daemon to answer. It is busy while it joins.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -54,7 +54,7 @@ async fn status(State(questions): State<mpsc::Sender<Question>>) -> Response {
 
 async fn metrics(State(questions): State<mpsc::Sender<Question>>) -> Response {
     let text = ask(&questions).await.map(|status| page(&status)).unwrap_or_default();
-    ([(header::CONTENT_TYPE, crate::foundation::metrics::CONTENT_TYPE)], text).into_response()
+    ([(header::CONTENT_TYPE, base::metrics::CONTENT_TYPE)], text).into_response()
 }
 
 fn page(status: &NodeStatus) -> String {

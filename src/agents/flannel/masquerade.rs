@@ -2,8 +2,8 @@
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::platform::netlink::firewall::Family;
-use crate::platform::netlink::{Condition, NatTable, Rule, Verdict};
+use base::netlink::firewall::Family;
+use base::netlink::{Condition, NatTable, Rule, Verdict};
 
 /// Mark of packets about which kube-proxy has decided.
 const DECIDED: u32 = 0x4000;

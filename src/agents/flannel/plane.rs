@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use crate::agents::flannel::underlay::Underlay;
 use crate::platform::carrier::{Accepts, sessions};
-use crate::platform::netlink::{Entry, Key, Mac, Partner, Secret, Tunnel, TunnelKind, TunnelState};
 use crate::wire::flannel::{Attributes, Backend, Dialect, Subnets};
+use base::netlink::{Entry, Key, Mac, Partner, Secret, Tunnel, TunnelKind, TunnelState};
 
 /// Bytes that a tunnel adds to each packet.
 const VXLAN_BYTES: u32 = 50;

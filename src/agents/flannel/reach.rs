@@ -10,9 +10,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::foundation::backoff::Backoff;
 use crate::platform::echo::Echo;
 use crate::wire::flannel::status::Path;
+use base::backoff::Backoff;
 
 /// Time before the first round, and before the next one if a node did not answer. It doubles up to the period.
 const FIRST: Duration = Duration::from_secs(2);

@@ -11,15 +11,15 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::foundation::exit::chain;
-use crate::rpc::client::http::{HttpClient, Request};
 use crate::rpc::client::keys::{
     Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write,
 };
 use crate::wire::etcd::keys_v2::{Action, Code, Event, KeysError, Node};
 use crate::wire::flannel::Subnets;
 use crate::wire::flannel::remote::{EventKind, Leases, RemoteLease, never};
-use crate::wire::url::Url;
+use base::exit::chain;
+use base::http::client::{HttpClient, Request};
+use base::url::Url;
 
 const JSON: &str = "application/json";
 /// Time limit for a call.

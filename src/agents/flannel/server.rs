@@ -18,16 +18,16 @@ use serde_json::Value;
 
 use crate::agents::flannel::acquire::{self, acquire};
 use crate::agents::flannel::registry::{Lease, Registry};
-use crate::foundation::clock::Clock;
-use crate::foundation::exit::chain;
-use crate::foundation::random::Random;
 use crate::rpc::client::keys::{Keys, KeysFailure, Read};
-use crate::rpc::http::body;
 use crate::wire::etcd::keys_v2::{Action, Code, Event};
 use crate::wire::flannel::remote::{
     EventKind, LeaseEvent, Leases, Networks, RemoteLease, Reservation, never,
 };
 use crate::wire::flannel::{Attributes, Dialect, Subnets};
+use base::clock::Clock;
+use base::exit::chain;
+use base::http::body;
+use base::random::Random;
 
 /// Name of the only network.
 const ONLY: &str = "_";

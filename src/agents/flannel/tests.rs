@@ -12,19 +12,19 @@ use crate::agents::flannel::remote::RemoteKeys;
 use crate::agents::flannel::server::{Server, router};
 use crate::agents::flannel::underlay::Choice;
 use crate::agents::flannel::{Config, Context, run};
-use crate::foundation::clock::{Timestamp, TokioClock};
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
 use crate::platform::carrier::MemoryCarrier;
 use crate::platform::echo::MemoryEcho;
-use crate::platform::host::MemoryHost;
-use crate::platform::net::{Address, MemoryNet, Net as _};
-use crate::platform::netlink::{Entry, MemoryNetlink, Netlink as _};
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::keys::{Delete, Expect, Keys, Write};
 use crate::rpc::client::keys_memory::MemoryKeys;
-use crate::rpc::http::listen;
 use crate::wire::flannel::Dialect;
+use base::clock::{Timestamp, TokioClock};
+use base::host::MemoryHost;
+use base::http::client::HttpClient;
+use base::http::listen;
+use base::net::{Address, MemoryNet, Net as _};
+use base::netlink::{Entry, MemoryNetlink, Netlink as _};
+use base::random::Random;
+use base::tasks::Tasks;
 
 const PREFIX: &str = "/coreos.com/network";
 /// Margin of renewals. It leaves an interval of five minutes, because the store in memory looks for expired

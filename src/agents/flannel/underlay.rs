@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use regex::Regex;
 
-use crate::foundation::exit::Hint;
-use crate::platform::netlink::{Link, LinkAddress, Netlink};
+use base::exit::Hint;
+use base::netlink::{Link, LinkAddress, Netlink};
 
 /// Choice of the administrator. The first one that names an interface counts, in the order of the fields.
 #[derive(Debug, Clone, Default)]
@@ -156,7 +156,7 @@ fn underlay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::netlink::MemoryNetlink;
+    use base::netlink::MemoryNetlink;
 
     const V4: Families = Families { v4: true, v6: false };
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::random::secret;
-use crate::platform::netlink::{Key, Secret};
+use base::durable_file::{self, Attributes, WriteError};
+use base::netlink::{Key, Secret};
+use base::random::secret;
 
 /// There is no key.
 #[derive(Debug, thiserror::Error)]

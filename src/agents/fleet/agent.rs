@@ -25,11 +25,11 @@ use crate::agents::fleet::unit_jobs::{
     AgentContext, Reload, UnitError, job, load, to_systemd_name, unload,
 };
 use crate::agents::fleet::view::pause_after_round;
-use crate::foundation::backoff::Backoff;
-use crate::foundation::exit::chain;
-use crate::foundation::tasks::Tasks;
-use crate::platform::systemd::{SystemdError, Verb};
 use crate::wire::fleet::registry::MachineObject;
+use base::backoff::Backoff;
+use base::exit::chain;
+use base::systemd::{SystemdError, Verb};
+use base::tasks::Tasks;
 
 /// Interval between checks of the unit folder.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

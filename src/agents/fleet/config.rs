@@ -9,13 +9,13 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::foundation::exit::Hint;
-use crate::foundation::go_duration;
-use crate::platform::net::tls::{KeyPair, TlsFiles};
-use crate::rpc::client::http::Login;
-use crate::rpc::http::guard::PortSettings;
 use crate::wire::fleet::{api, registry};
-use crate::wire::url::Url;
+use base::exit::Hint;
+use base::go_duration;
+use base::http::client::Login;
+use base::http::guard::PortSettings;
+use base::net::tls::{KeyPair, TlsFiles};
+use base::url::Url;
 
 /// Default configuration file, which may be missing.
 pub const FILE: &str = "/etc/fleet/fleet.conf";

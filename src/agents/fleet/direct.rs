@@ -10,17 +10,17 @@ use crate::agents::fleet::handlers::ApiHandler;
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::server;
 use crate::agents::fleet::view::{ClusterView, Health};
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Address, MemoryNet, Net as _};
 use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::keys::{Keys, Read};
-use crate::rpc::http::guard::Guard;
-use crate::rpc::http::listen;
 use crate::wire::etcd::keys_v2::Code;
 use crate::wire::fleet::RegistryPaths;
 use crate::wire::fleet::api::SOCKET;
-use crate::wire::url::{Origin, Url};
+use base::http::client::HttpClient;
+use base::http::guard::Guard;
+use base::http::listen;
+use base::net::{Address, MemoryNet, Net as _};
+use base::tasks::Tasks;
+use base::url::{Origin, Url};
 
 /// Reads the registry within `deadline`, and returns a client of an API on it that lives as long as `tasks`.
 pub async fn client(

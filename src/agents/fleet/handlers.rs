@@ -18,7 +18,6 @@ use crate::agents::fleet::job::{Job, Unit};
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::view::ClusterView;
 use crate::agents::fleet::{discovery, rebalance, schedule, unit_body};
-use crate::foundation::exit::chain;
 use crate::rpc::client::keys::KeysFailure;
 use crate::wire::fleet::UnitName;
 use crate::wire::fleet::api::{
@@ -26,6 +25,7 @@ use crate::wire::fleet::api::{
     PageToken, Placement, StatePage, UnitPage,
 };
 use crate::wire::fleet::registry::{JobState, MachineObject, StateObject};
+use base::exit::chain;
 
 /// Time for which a stopping unit is still reported as launched.
 ///

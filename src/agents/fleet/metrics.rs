@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::agents::fleet::schedule::{Decision, UnscheduleReason};
 use crate::agents::fleet::view::ClusterView;
-use crate::foundation::clock::{Clock as _, SystemClock};
-use crate::foundation::metrics::{Counter, Histogram, Kind, Page};
+use base::clock::{Clock as _, SystemClock};
+use base::metrics::{Counter, Histogram, Kind, Page};
 
 /// Labels of the two kinds of decisions.
 const TASKS: [&str; 2] = ["AttemptScheduleUnit", "UnscheduleUnit"];

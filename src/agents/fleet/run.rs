@@ -27,18 +27,18 @@ use crate::agents::fleet::server;
 use crate::agents::fleet::unit_folder::UnitFolder;
 use crate::agents::fleet::unit_jobs::AgentContext;
 use crate::agents::fleet::view::ClusterView;
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::tls::Trust;
-use crate::platform::net::{Address, Incoming, Net};
-use crate::platform::systemd::Systemd;
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::keys::Keys;
 use crate::rpc::client::keys_http::KeysClient;
-use crate::rpc::http::guard::Guard;
-use crate::rpc::http::listen;
 use crate::wire::fleet::RegistryPaths;
 use crate::wire::fleet::registry::MachineObject;
+use base::http::client::HttpClient;
+use base::http::guard::Guard;
+use base::http::listen;
+use base::limits::STOP_GRACE;
+use base::net::tls::Trust;
+use base::net::{Address, Incoming, Net};
+use base::systemd::Systemd;
+use base::tasks::Tasks;
 
 /// Version of fleet with the same formats and protocols.
 pub const FLEET_VERSION: &str = "1.0.0";

@@ -15,10 +15,10 @@ use tokio::sync::watch;
 
 use crate::agents::fleet::handlers::{ApiHandler, ApiRequest, ApiResponse};
 use crate::agents::fleet::view::Health;
-use crate::foundation::limits::REQUEST_BYTES_MAX;
-use crate::foundation::{go_path, metrics};
-use crate::rpc::http::guard::{Guard, right_for};
 use crate::wire::fleet::api::NO_STORE;
+use base::http::guard::{Guard, right_for};
+use base::limits::REQUEST_BYTES_MAX;
+use base::{go_path, metrics};
 
 /// Time limit for the return of the store: less than the timeout of `fleetctl` and more than an
 /// election takes.

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use crate::foundation::limits::UNIT_FILE_BYTES_MAX;
 use crate::wire::fleet::{Requirements, UnitFile, UnitName, UnitOption, api};
+use base::limits::UNIT_FILE_BYTES_MAX;
 
 /// Members that a client can set.
 const MEMBERS: [&str; 5] = ["name", "options", "desiredState", "section", "value"];

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::limits::UNIT_FILE_BYTES_MAX;
-use crate::foundation::text;
 use crate::wire::fleet::{UnitFile, UnitName};
+use base::durable_file::{self, Attributes, WriteError};
+use base::limits::UNIT_FILE_BYTES_MAX;
+use base::text;
 
 /// Folder for unit files.
 #[derive(Debug, Clone)]

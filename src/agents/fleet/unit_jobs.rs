@@ -5,11 +5,11 @@ use std::sync::Arc;
 use crate::agents::fleet::job::Unit;
 use crate::agents::fleet::unit_folder::UnitFolder;
 use crate::agents::fleet::view::ClusterView;
-use crate::foundation::durable_file::WriteError;
-use crate::foundation::exit::chain;
-use crate::platform::systemd::{self, Lasting, Systemd, SystemdError, Verb};
 use crate::wire::fleet::UnitName;
 use crate::wire::fleet::registry::MachineObject;
+use base::durable_file::WriteError;
+use base::exit::chain;
+use base::systemd::{self, Lasting, Systemd, SystemdError, Verb};
 
 /// Services that the agent uses.
 #[derive(Debug, Clone)]

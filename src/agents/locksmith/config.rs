@@ -1,8 +1,8 @@
 //! Settings of the daemon, from the environment.
 
-use crate::platform::host::Host;
-use crate::platform::host::time_zone::{self, BadZone};
 use crate::wire::windows::{BadWindow, Windows};
+use base::host::Host;
+use base::host::time_zone::{self, BadZone};
 
 /// Rule for restarts after an update.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::host::MemoryHost;
+    use base::host::MemoryHost;
 
     fn read(variables: &[(&str, &str)]) -> Result<Config, String> {
         let variable = |name: &str| {

@@ -12,10 +12,10 @@ use crate::agents::locksmith::config::{Config, Strategy};
 use crate::agents::locksmith::coordinator::{Coordinator, State};
 use crate::agents::locksmith::machine::{Identity, Machine, MachineError, Update};
 use crate::agents::locksmith::turn::{Turn, TurnError};
-use crate::foundation::backoff::Backoff;
-use crate::foundation::clock::Clock;
-use crate::foundation::exit::{Hint, chain};
 use crate::wire::locksmith::Holder;
+use base::backoff::Backoff;
+use base::clock::Clock;
+use base::exit::{Hint, chain};
 
 /// Pauses between two attempts to get the lock.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);

@@ -13,18 +13,18 @@ use axum::routing::post;
 use http::{HeaderName, Method, StatusCode, header};
 
 use crate::agents::locksmith::lock::{LockError, RebootLock};
-use crate::foundation::clock::Clock;
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::exit::chain;
-use crate::foundation::random::Random;
 use crate::rpc::client::keys::Keys;
-use crate::rpc::client::web::{WebClient, WebError, WebRequest};
-use crate::rpc::http::body;
 use crate::wire::fleet_lock::{
     Client, DEFAULT_GROUP, HEADER, MESSAGE_BYTES_MAX, PRE_REBOOT, Refusal, Request as Message,
     STEADY_STATE,
 };
 use crate::wire::locksmith::{self, Holder};
+use base::clock::Clock;
+use base::durable_file::{self, Attributes, WriteError};
+use base::exit::chain;
+use base::http::body;
+use base::http::web::{WebClient, WebError, WebRequest};
+use base::random::Random;
 
 /// Time limit for a request.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -196,11 +196,11 @@ fn json(document: &impl serde::Serialize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::clock::{ManualClock, Timestamp};
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::{Address, MemoryNet, Net as _};
     use crate::rpc::client::keys_memory::MemoryKeys;
-    use crate::rpc::http::listen;
+    use base::clock::{ManualClock, Timestamp};
+    use base::http::listen;
+    use base::net::{Address, MemoryNet, Net as _};
+    use base::tasks::Tasks;
 
     const URL: &str = "http://10.0.0.1:3333";
 

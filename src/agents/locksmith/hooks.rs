@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::agents::locksmith::machine::MachineError;
-use crate::platform::disk::Disk;
-use crate::platform::host::{Host, Program};
+use base::disk::Disk;
+use base::host::{Host, Program};
 
 /// Folder with the programs.
 const FOLDER: &str = "/etc/corebox/reboot.d";
@@ -60,9 +60,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
-    use crate::platform::host::{Linux, MemoryHost, ProgramOutput};
+    use base::disk::MemoryDisk;
+    use base::host::{Linux, MemoryHost, ProgramOutput};
+    use base::random::Random;
 
     /// Exit code and output of a hook, or the failure to run it.
     type HookResult = Result<(i32, &'static str), io::ErrorKind>;

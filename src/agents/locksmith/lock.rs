@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::foundation::clock::Timestamp;
-use crate::foundation::exit::Hint;
-use crate::foundation::random::Random;
 use crate::rpc::client::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
 use crate::wire::etcd::keys_v2::Code;
 use crate::wire::locksmith::{self, Holder, Refusal, Semaphore};
+use base::clock::Timestamp;
+use base::exit::Hint;
+use base::random::Random;
 
 /// Number of attempts to change a semaphore that others change too.
 const ATTEMPTS_MAX: u32 = 20;
@@ -250,8 +250,8 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::foundation::clock::ManualClock;
     use crate::rpc::client::keys_memory::MemoryKeys;
+    use base::clock::ManualClock;
 
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);
 

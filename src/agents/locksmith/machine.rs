@@ -15,10 +15,6 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::agents::locksmith::hooks;
-use crate::foundation::clock::Timestamp;
-use crate::platform::disk::Disk;
-use crate::platform::host::{Host, Program};
-use crate::platform::systemd::{Systemd, SystemdError, UnitName};
 use crate::rpc::client::drain::{self, Drained};
 use crate::rpc::client::fleet::FleetClient;
 use crate::rpc::client::login::{Inhibitor, LoginClient};
@@ -27,6 +23,10 @@ use crate::wire::fleet::registry::DRAIN_FOR_RESTART;
 use crate::wire::locksmith::Holder;
 use crate::wire::update_bus::NEED_REBOOT;
 use crate::wire::utmp;
+use base::clock::Timestamp;
+use base::disk::Disk;
+use base::host::{Host, Program};
+use base::systemd::{Systemd, SystemdError, UnitName};
 
 /// Time limit for the message to the people on the machine.
 const WALL_DEADLINE: Duration = Duration::from_secs(10);

@@ -2,8 +2,8 @@
 
 use crate::agents::locksmith::fleet_lock::{FleetLock, FleetLockError};
 use crate::agents::locksmith::lock::{LockError, RebootLock};
-use crate::foundation::clock::Timestamp;
 use crate::wire::locksmith::{Holder, Refusal};
+use base::clock::Timestamp;
 
 /// Place of the lock.
 #[derive(Debug)]

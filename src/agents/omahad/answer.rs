@@ -7,10 +7,10 @@ use crate::agents::omahad::machines::Stage;
 use crate::agents::omahad::rollout::{Check, Outcome, Verdict};
 use crate::agents::omahad::state::State;
 use crate::agents::omahad::store::Package;
-use crate::foundation::clock::Timestamp;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{self, Event, EventResult, EventType, InstallSource, Request};
 use crate::wire::omaha::response::{self, Action, App, Manifest, Response, Status, UpdateCheck};
+use base::clock::Timestamp;
 
 /// Name of this server in its responses.
 const SERVER: &str = "omahad";

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::agents::omahad::store::{Package, Store, StoreError};
-use crate::foundation::tasks::blocking;
+use base::tasks::blocking;
 
 /// Time for which the folder is not read again.
 const FRESH: Duration = Duration::from_secs(1);

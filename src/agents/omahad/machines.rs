@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::clock::Timestamp;
+use base::clock::Timestamp;
 
 /// Number of tables.
 pub const TABLES: usize = 256;

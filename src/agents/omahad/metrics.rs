@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::agents::omahad::state::Known;
-use crate::foundation::metrics::{Kind, Page};
+use base::metrics::{Kind, Page};
 
 /// Writes all metrics. `checks` is the number of requests since the start.
 pub(super) fn write(known: &Known, checks: u64) -> String {

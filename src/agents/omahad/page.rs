@@ -9,7 +9,7 @@ use quick_xml::escape::escape;
 
 use crate::agents::omahad::machines::{Machine, Stage};
 use crate::agents::omahad::state::Known;
-use crate::foundation::clock::Timestamp;
+use base::clock::Timestamp;
 
 /// Permissions of the page: its own styles, and nothing else.
 pub(super) const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";

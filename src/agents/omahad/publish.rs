@@ -7,15 +7,15 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::agents::omahad::store::{Package, Store, StoreError};
-use crate::foundation::clock::Clock;
-use crate::foundation::exit::Hint;
-use crate::platform::disk::{Disk, Map};
 use crate::wire::hash_tree::{BadTree, HashTree, SALT, TreeBuilder};
-use crate::wire::image::RootHash;
 use crate::wire::payload::key::{BadKey, SigningKey, TrustedKeys};
 use crate::wire::payload::manifest::{BadPayload, HEAD_BYTES, Head};
 use crate::wire::payload::pack::{Content, Packer, System};
 use crate::wire::payload::{CHUNK_BLOCKS, Image, unpack};
+use base::clock::Clock;
+use base::disk::{Disk, Map};
+use base::exit::Hint;
+use base::image::RootHash;
 
 /// Number of older versions with a patch. Machines with others fetch whole chunks.
 const PATCHES_MAX: usize = 2;

@@ -12,8 +12,8 @@ use futures_util::stream;
 use http::StatusCode;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE};
 
-use crate::foundation::tasks::blocking;
-use crate::platform::disk::{Disk, DiskFile};
+use base::disk::{Disk, DiskFile};
+use base::tasks::blocking;
 
 /// Size of one read, in bytes.
 const READ_BYTES: u64 = 256 << 10;

@@ -5,9 +5,9 @@ use std::fmt;
 use semver::Version;
 use sha2::{Digest as _, Sha256};
 
-use crate::foundation::clock::Timestamp;
 use crate::wire::rollout::{Channel, Group, Rollout};
 use crate::wire::windows::Windows;
+use base::clock::Timestamp;
 
 /// Machine that asks for an update.
 #[derive(Debug, Clone, Copy)]

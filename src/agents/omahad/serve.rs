@@ -19,18 +19,18 @@ use crate::agents::omahad::catalog::Catalog;
 use crate::agents::omahad::state::State;
 use crate::agents::omahad::store::Store;
 use crate::agents::omahad::{metrics, page, ranges};
-use crate::foundation::clock::Clock;
-use crate::foundation::exit::chain;
-use crate::foundation::limits::STOP_GRACE;
-use crate::foundation::metrics::Counter;
-use crate::foundation::tasks::{Tasks, blocking};
-use crate::platform::disk::Disk;
-use crate::platform::host::Host;
-use crate::platform::net::{Address, Net};
 use crate::rpc::client::keys::Keys;
-use crate::rpc::http::{body, listen};
 use crate::wire::omaha::MESSAGE_BYTES_MAX;
 use crate::wire::omaha::request;
+use base::clock::Clock;
+use base::disk::Disk;
+use base::exit::chain;
+use base::host::Host;
+use base::http::{body, listen};
+use base::limits::STOP_GRACE;
+use base::metrics::Counter;
+use base::net::{Address, Net};
+use base::tasks::{Tasks, blocking};
 
 /// Time limit for a machine to send its request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
@@ -124,7 +124,7 @@ async fn overview(ExtractState(server): Shared) -> Response {
 
 async fn show_metrics(ExtractState(server): Shared) -> Response {
     let page = metrics::write(&server.state.known(), server.checks.get());
-    respond(StatusCode::OK, crate::foundation::metrics::CONTENT_TYPE, page)
+    respond(StatusCode::OK, base::metrics::CONTENT_TYPE, page)
 }
 
 /// Answers an Omaha request.

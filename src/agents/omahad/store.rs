@@ -16,10 +16,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha1::Digest as _;
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::exit::Hint;
-use crate::wire::image::{from_hex, hex};
 use crate::wire::omaha::digest::{Digest, Sha1, Sha256};
+use base::durable_file::{self, Attributes, WriteError};
+use base::exit::Hint;
+use base::image::{from_hex, hex};
 
 /// Longest description of a package, in bytes. It has about 200.
 const ABOUT_BYTES_MAX: u64 = 4096;

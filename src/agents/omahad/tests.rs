@@ -10,18 +10,18 @@ use tokio_util::sync::CancellationToken;
 use crate::agents::omahad::Store;
 use crate::agents::omahad::serve::{self, Config, Context};
 use crate::agents::omahad::state::edit;
-use crate::foundation::clock::{Timestamp, TokioClock};
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::MemoryDisk;
-use crate::platform::host::MemoryHost;
-use crate::platform::net::{Address, MemoryNet};
 use crate::rpc::client::keys_memory::MemoryKeys;
-use crate::rpc::client::web::{WebClient, WebRequest};
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{App, Event, EventResult, EventType, Request};
 use crate::wire::omaha::response::Response;
 use crate::wire::rollout::{Channel, Group, Kind};
+use base::clock::{Timestamp, TokioClock};
+use base::disk::MemoryDisk;
+use base::host::MemoryHost;
+use base::http::web::{WebClient, WebRequest};
+use base::net::{Address, MemoryNet};
+use base::random::Random;
+use base::tasks::Tasks;
 
 const SOON: Duration = Duration::from_secs(30);
 

@@ -14,12 +14,12 @@ use super::sources::ReadError;
 use super::steps::{Step, UnitStep};
 use super::units::{self, PendingReload, UnitError};
 use super::users;
-use crate::foundation::durable_file::{Attributes, WriteError, replace};
-use crate::platform::host::{Host, Program};
-use crate::platform::systemd::{SystemdError, Transient, UnitName};
 use crate::wire::cloud_config::config::User;
-use crate::wire::env_file::EnvFileError;
 use crate::wire::network::NetworkError;
+use base::durable_file::{Attributes, WriteError, replace};
+use base::env_file::EnvFileError;
+use base::host::{Host, Program};
+use base::systemd::{SystemdError, Transient, UnitName};
 
 /// Everybody may read a script and its owner may change it, as in CoreOS's coreos-cloudinit.
 const SCRIPT_MODE: u32 = 0o744;

@@ -12,11 +12,11 @@ use super::machine_state::MachineState;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::units::UnitError;
 use super::users;
-use crate::platform::systemd::Lasting;
 use crate::wire::cloud_config::config::{Update, User, WriteFile, clean};
 use crate::wire::cloud_config::outputs;
-use crate::wire::env_file;
 use crate::wire::ssh_keys;
+use base::env_file;
+use base::systemd::Lasting;
 
 const SHIPPED_UPDATE_CONF: &str = "/usr/share/coreos/update.conf";
 const HOSTS: &str = "/etc/hosts";

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use super::cluster_tls;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
-use crate::platform::systemd::Lasting;
 use crate::wire::cloud_config::config::{
     CloudConfig, CoreOs, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
 };
@@ -14,6 +13,7 @@ use crate::wire::cloud_config::metadata::Metadata;
 use crate::wire::cloud_config::outputs;
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::network::{Network, NetworkFile};
+use base::systemd::Lasting;
 
 /// Default login user.
 pub const CORE: &str = "core";

@@ -13,9 +13,9 @@
 use std::borrow::Cow;
 use std::io;
 
-use crate::platform::net::tls::{Secret, Subject};
 use crate::wire::cloud_config::config::{CloudConfig, FILE_MODE, Setting, WriteFile};
 use crate::wire::cloud_config::substitute::Addresses;
+use base::net::tls::{Secret, Subject};
 
 /// Folder of the certificates. They are made at each boot.
 const FOLDER: &str = "/run/corebox/tls";

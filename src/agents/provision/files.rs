@@ -10,9 +10,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Root;
-use crate::foundation::durable_file::{Attributes, WriteError, replace};
-use crate::platform::host::FILE_BYTES_MAX;
 use crate::wire::cloud_config::config::clean;
+use base::durable_file::{Attributes, WriteError, replace};
+use base::host::FILE_BYTES_MAX;
 
 /// Target of the link that masks a unit.
 pub(super) const NULL: &str = "/dev/null";

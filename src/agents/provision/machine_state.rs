@@ -12,9 +12,9 @@ use super::change::{Change, Resource};
 use super::files::{FsEntry, Owner};
 use super::owner;
 use super::units::{self, UnitError};
-use crate::platform::systemd::{Lasting, UnitName};
 use crate::wire::cloud_config::config::WriteFile;
 use crate::wire::ssh_keys;
+use base::systemd::{Lasting, UnitName};
 
 /// Longest key file in bytes, as in `update-ssh-keys`.
 const KEYS_BYTES_MAX: u64 = 1 << 20;

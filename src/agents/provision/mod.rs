@@ -22,10 +22,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::foundation::random::Random;
-use crate::platform::host::Host;
-use crate::platform::systemd::Systemd;
 use crate::wire::cloud_config::config::clean;
+use base::host::Host;
+use base::random::Random;
+use base::systemd::Systemd;
 
 pub mod apply;
 mod change;

@@ -1,8 +1,8 @@
 //! Parses the owner of a file as `chown` does.
 
 use super::apply::ApplyError;
-use crate::platform::host::{Host, User};
 use crate::wire::cloud_config::config::WriteFile;
+use base::host::{Host, User};
 
 /// Returns the user id and group id of `user`, `user:group`, `user:` (the user's first group),
 /// `:group` or `user.group`. A missing part is ours.
@@ -61,7 +61,7 @@ impl Find<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::host::MemoryHost;
+    use base::host::MemoryHost;
 
     fn of(owner: &str) -> Result<Option<(u32, u32)>, String> {
         let host = MemoryHost::named("a");

@@ -13,7 +13,7 @@ use super::change::{Change, Resource};
 use super::files::{File, FsEntry, Owner};
 use super::redact::{redacted, redacted_lines};
 use super::users::is_locked;
-use crate::platform::systemd::Lasting;
+use base::systemd::Lasting;
 
 /// Most diff lines of one file that a person can review.
 const DIFF_LINES_MAX: usize = 120;

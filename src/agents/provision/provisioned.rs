@@ -18,9 +18,9 @@ use super::files::FsEntry;
 use super::sources::Source;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::users::is_locked;
-use crate::foundation::durable_file::{Attributes, WriteError, replace};
-use crate::platform::systemd::Lasting;
 use crate::wire::cloud_config::config::clean;
+use base::durable_file::{Attributes, WriteError, replace};
+use base::systemd::Lasting;
 
 /// Version of the format.
 const FORMAT: u32 = 1;

@@ -8,9 +8,9 @@ use tracing::{error, info, warn};
 
 use super::Root;
 use super::sources::Source;
-use crate::foundation::durable_file::{Attributes, replace};
-use crate::foundation::exit::chain;
 use crate::wire::cloud_config::finding::{Finding, Kind};
+use base::durable_file::{Attributes, replace};
+use base::exit::chain;
 
 /// Most findings for the console and the login message. More would not fit on a screen and would be
 /// slow on a serial console.

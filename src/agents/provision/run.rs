@@ -19,9 +19,6 @@ use super::rollback::{Rollback, RollbackError};
 use super::sources::{self, NetworkData, RawUserData, ReadError, SelectError, Source, SourceData};
 use super::steps::Step;
 use super::user_data::{self, Contents, ParsedUserData, UserDataError};
-use crate::foundation::exit::{Hint, chain};
-use crate::platform::host::Host;
-use crate::platform::host::users::group_name_in;
 use crate::wire::cloud_config::config::CloudConfig;
 use crate::wire::cloud_config::finding::{Finding, Kind};
 use crate::wire::cloud_config::metadata::Metadata;
@@ -29,6 +26,9 @@ use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::cloud_config::validate;
 use crate::wire::network::NetworkKind;
 use crate::wire::ssh_keys;
+use base::exit::{Hint, chain};
+use base::host::Host;
+use base::host::users::group_name_in;
 
 /// Settings of a run.
 #[derive(Debug, Clone)]

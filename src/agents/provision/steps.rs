@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::platform::systemd::Lasting;
 use crate::wire::cloud_config::config::{Update, User, WriteFile};
+use base::systemd::Lasting;
 
 /// File with the machine's addresses.
 pub(super) const ENVIRONMENT: &str = "/etc/environment";

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::Machine;
 use super::change::Resource;
 use super::files::{NULL, PutError};
-use crate::platform::systemd::{Call, Lasting, SystemdError, UnitName, Verb};
+use base::systemd::{Call, Lasting, SystemdError, UnitName, Verb};
 
 /// Time limit for one job: half of the limit that the boot sets for all of provisioning.
 pub(super) const COMMAND_DEADLINE: Duration = Duration::from_mins(5);

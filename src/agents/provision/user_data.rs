@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 
 use super::missing_addresses::with_placeholders;
 use super::sources::ReadError;
-use crate::foundation::exit::chain;
-use crate::foundation::text::UNREADABLE;
 use crate::wire::cloud_config::access;
 use crate::wire::cloud_config::config::CloudConfig;
 use crate::wire::cloud_config::finding::Finding;
@@ -14,6 +12,8 @@ use crate::wire::cloud_config::substitute::{Addresses, substitute};
 use crate::wire::cloud_config::user_data::{self, TextError, Unrecognized, UserData};
 use crate::wire::cloud_config::validate;
 use crate::wire::cloud_config::yaml::YamlError;
+use base::exit::chain;
+use base::text::UNREADABLE;
 
 /// User-data cannot be read as a whole.
 #[derive(Debug, thiserror::Error)]

@@ -8,9 +8,9 @@ use serde::Deserialize;
 use super::Machine;
 use super::apply::ApplyError;
 use super::fetch;
-use crate::platform::host::Program;
 use crate::wire::cloud_config::config::User;
 use crate::wire::ssh_keys;
+use base::host::Program;
 
 /// Time limit for a command. It may have to wait for the lock on the user database.
 const DEADLINE: Duration = Duration::from_mins(1);

@@ -11,8 +11,8 @@ use tracing::warn;
 use crate::agents::ssh_keys::fragments::{
     Change, FRAGMENT_BYTES_MAX, Fragments, Name, Outcome, Refusal,
 };
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::platform::host::User;
+use base::durable_file::{self, Attributes, WriteError};
+use base::host::User;
 
 /// Time limit for the lock. Another run holds it for milliseconds.
 const LOCK_DEADLINE: Duration = Duration::from_secs(10);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::foundation::exit::Hint;
 use crate::wire::ssh_keys::{self, BadKey};
+use base::exit::Hint;
 
 /// Name of the fragment with the keys from before the first run.
 pub const OLD: &str = "old_authorized_keys";

@@ -17,12 +17,12 @@ use crate::agents::update::preferences::{Preference, Preferences};
 use crate::agents::update::slots::SlotError;
 use crate::agents::update::source::{FileSource, Source, TransferError};
 use crate::agents::update::status::{Operation, Status};
-use crate::foundation::clock::Timestamp;
-use crate::foundation::durable_file::WriteError;
-use crate::foundation::tasks::blocking;
 use crate::wire::omaha::offer::{NoOffer, Offer};
 use crate::wire::omaha::request::{EventResult, EventType, InstallSource};
 use crate::wire::payload::key::TrustedKeys;
+use base::clock::Timestamp;
+use base::durable_file::WriteError;
+use base::tasks::blocking;
 
 /// Version before the first update.
 const NO_VERSION: &str = "0.0.0.0";

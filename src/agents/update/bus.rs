@@ -14,8 +14,8 @@ use zbus::object_server::SignalEmitter;
 use crate::agents::update::engine::{EngineError, EngineHandle, Order};
 use crate::agents::update::slots::{SlotName, SlotStatus};
 use crate::agents::update::status::Status;
-use crate::foundation::exit::chain;
 use crate::wire::update_bus::{PATH, SERVICE, SlotRow, StatusRow};
+use base::exit::chain;
 
 /// Progress after which a signal is sent.
 const PROGRESS_STEP: f64 = 0.01;

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::platform::host::Host;
-use crate::wire::env_file;
 use crate::wire::omaha::APP_ID;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::env_file;
+use base::host::Host;
 
 /// Files with settings. The first one belongs to the machine, the others to the system.
 const FILES: [&str; 3] =
@@ -109,7 +109,7 @@ pub fn trusted_keys(host: &dyn Host) -> Result<TrustedKeys, NoKeys> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::host::MemoryHost;
+    use base::host::MemoryHost;
 
     #[test]
     fn first_file_with_a_setting_counts() {

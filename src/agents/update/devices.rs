@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::agents::update::slots::{SlotDevices, SlotPartitions};
-use crate::platform::disk::Disk;
-use crate::platform::host::Host;
-use crate::wire::env_file;
+use base::disk::Disk;
+use base::env_file;
+use base::host::Host;
 
 /// Disks and their partitions.
 const BLOCK_DEVICES: &str = "/sys/block";
@@ -86,9 +86,9 @@ fn node(device: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
-    use crate::platform::host::MemoryHost;
+    use base::disk::MemoryDisk;
+    use base::host::MemoryHost;
+    use base::random::Random;
 
     #[test]
     fn copy_on_another_disk_is_ignored() {

@@ -17,12 +17,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::agents::update::source::{Source, TransferError};
-use crate::foundation::backoff::Backoff;
-use crate::foundation::exit::chain;
-use crate::rpc::client::http::StreamingResponse;
-use crate::rpc::client::web::{
-    RefusedRedirect, WebClient, WebError, WebRequest, redacted, redirect,
-};
+use base::backoff::Backoff;
+use base::exit::chain;
+use base::http::client::StreamingResponse;
+use base::http::web::{RefusedRedirect, WebClient, WebError, WebRequest, redacted, redirect};
 
 /// Time limit for a connection and the response headers, as in CoreOS.
 const HEADERS_DEADLINE: Duration = Duration::from_secs(30);
@@ -255,9 +253,9 @@ mod tests {
     use http::HeaderMap;
 
     use super::*;
-    use crate::foundation::tasks::{Tasks, blocking};
-    use crate::platform::net::{Address, MemoryNet, Net as _};
-    use crate::rpc::http::listen;
+    use base::http::listen;
+    use base::net::{Address, MemoryNet, Net as _};
+    use base::tasks::{Tasks, blocking};
 
     /// Behaviour of a server for one request.
     #[derive(Debug, Clone, Copy)]

@@ -17,11 +17,11 @@ use tracing::info;
 use crate::agents::update::download::{Download, WebSource};
 use crate::agents::update::new_disk::{RemoteError, fetch, size_of};
 use crate::agents::update::source::{Source as _, TransferError};
-use crate::foundation::durable_file::WriteError;
-use crate::foundation::exit::Hint;
-use crate::foundation::tasks::blocking;
-use crate::rpc::client::web::WebClient;
 use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
+use base::durable_file::WriteError;
+use base::exit::Hint;
+use base::http::web::WebClient;
+use base::tasks::blocking;
 
 /// Ending of an extension, and of its signature.
 const IMAGE: &str = ".raw";

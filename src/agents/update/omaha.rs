@@ -9,13 +9,13 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use crate::agents::update::config::Config;
-use crate::foundation::backoff::Backoff;
-use crate::rpc::client::web::{WebClient, WebError, WebRequest};
 use crate::wire::omaha::MESSAGE_BYTES_MAX;
 use crate::wire::omaha::error::BadMessage;
 use crate::wire::omaha::offer::NoOffer;
 use crate::wire::omaha::request::{App, Event, EventResult, EventType, InstallSource, Os, Request};
 use crate::wire::omaha::response::Response;
+use base::backoff::Backoff;
+use base::http::web::{WebClient, WebError, WebRequest};
 
 /// Name and version of this client.
 const CLIENT: &str = concat!("update_engine-", env!("CARGO_PKG_VERSION"));

@@ -5,9 +5,9 @@
 
 use std::io;
 
-use crate::platform::disk::DiskFile;
-use crate::wire::gpt::{self, Header};
-use crate::wire::image::Uuid;
+use base::disk::DiskFile;
+use base::image::Uuid;
+use base::image::gpt::{self, Header};
 
 /// Offsets of fields in a header, in bytes.
 const CRC: usize = 16;
@@ -159,8 +159,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::{Disk as _, MemoryDisk};
+    use base::disk::{Disk as _, MemoryDisk};
+    use base::random::Random;
 
     const BYTES: u64 = 1 << 20;
 

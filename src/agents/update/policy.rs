@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use semver::Version;
 
-use crate::foundation::clock::Timestamp;
-use crate::foundation::random::Random;
+use base::clock::Timestamp;
+use base::random::Random;
 
 /// Longest delay after a failed installation: 16 days.
 const BACKOFF_DAYS_MAX: u64 = 16;

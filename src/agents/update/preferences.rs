@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
+use base::durable_file::{self, Attributes, WriteError};
 
 /// Longest value in bytes.
 const VALUE_BYTES_MAX: u64 = 4096;

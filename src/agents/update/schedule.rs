@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::foundation::random::Random;
+use base::random::Random;
 
 const FIRST: Duration = Duration::from_mins(7);
 const INTERVAL: Duration = Duration::from_mins(45);

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use crate::platform::disk::DiskFile;
+use base::disk::DiskFile;
 
 /// Error while a payload is read.
 #[derive(Debug, thiserror::Error)]

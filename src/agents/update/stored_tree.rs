@@ -2,8 +2,8 @@
 
 use std::io;
 
-use crate::platform::disk::DiskFile;
 use crate::wire::hash_tree::{self, BLOCK};
+use base::disk::DiskFile;
 
 /// Returns the tree, or only the first block if it is not a superblock.
 pub(super) fn read(partition: &dyn DiskFile) -> io::Result<Vec<u8>> {

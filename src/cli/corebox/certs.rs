@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::agents::certificates::{CertificateFolder, CertificatesError, Renewal};
-use crate::cli::corebox::BINARY;
-use crate::cli::output::Output;
-use crate::foundation::clock::{Clock as _, SystemClock};
-use crate::foundation::exit::{Exit, report, with_hint};
-use crate::platform::net::tls::Subject;
+use base::cli::BINARY;
+use base::cli::output::Output;
+use base::clock::{Clock as _, SystemClock};
+use base::exit::{Exit, report, with_hint};
+use base::net::tls::Subject;
 
 /// Name of the command.
 pub(super) const NAME: &str = "certs";

@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::cli::applet::Applet;
-use crate::cli::corebox::BINARY;
-use crate::cli::output::Output;
-use crate::foundation::exit::Hint;
+use base::cli::BINARY;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::exit::Hint;
 
 /// Links, man pages or completions cannot be written.
 #[derive(Debug, thiserror::Error)]

@@ -13,18 +13,16 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command};
 
-use crate::cli::applet::Applet;
-use crate::cli::output::Output;
-use crate::foundation::exit::{Exit, report};
+use base::cli::BINARY;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::exit::{Exit, report};
 
 mod certs;
 mod install;
 mod manual;
 pub mod multicall;
 mod reset;
-
-/// Name of the binary.
-pub const BINARY: &str = "corebox";
 
 /// Returns the command line of `corebox` itself.
 pub fn command(applets: &[Applet]) -> Command {

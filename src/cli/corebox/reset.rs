@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::cli::corebox::BINARY;
-use crate::cli::output::Output;
-use crate::foundation::durable_file::{self, Attributes};
-use crate::foundation::exit::{Exit, chain};
+use base::cli::BINARY;
+use base::cli::output::Output;
+use base::durable_file::{self, Attributes};
+use base::exit::{Exit, chain};
 
 /// Name of the command.
 pub(super) const NAME: &str = "reset";

@@ -9,9 +9,9 @@
 
 use clap::{ArgMatches, Command};
 
-use crate::cli::applet::Applet;
-use crate::cli::environment;
-use crate::foundation::exit::Exit;
+use base::cli::applet::Applet;
+use base::cli::environment;
+use base::exit::Exit;
 
 mod args;
 mod program;

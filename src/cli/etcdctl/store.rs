@@ -9,15 +9,15 @@ use crate::agents::etcd::config::Config;
 use crate::agents::etcd::run::{self, Context};
 use crate::consensus::Seams;
 use crate::consensus::log_writer::WriterKind;
-use crate::foundation::clock::{Timestamp, TokioClock};
-use crate::foundation::limits::CONNECTIONS_MAX;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::MemoryDisk;
-use crate::platform::net::MemoryNet;
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::members_http::MembersClient;
-use crate::wire::url::Url;
+use base::clock::{Timestamp, TokioClock};
+use base::disk::MemoryDisk;
+use base::http::client::HttpClient;
+use base::limits::CONNECTIONS_MAX;
+use base::net::MemoryNet;
+use base::random::Random;
+use base::tasks::Tasks;
+use base::url::Url;
 
 /// Client URL of the store.
 pub(super) const ENDPOINT: &str = "http://10.0.0.1:2379";

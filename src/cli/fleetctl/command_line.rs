@@ -12,12 +12,12 @@ use crate::cli::fleetctl::columns::{
 };
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::settings::{Settings, global_flags};
-use crate::cli::go_flags;
-use crate::cli::output::{self, Format};
-use crate::foundation::exit::Hint;
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{Machine, Unit, UnitState};
-use crate::wire::url::UrlError;
+use base::cli::go_flags;
+use base::cli::output::{self, Format};
+use base::exit::Hint;
+use base::url::UrlError;
 
 /// Duration of one of the `--block-attempts`.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
@@ -448,7 +448,7 @@ fn variable(flag: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::exit::chain;
+    use base::exit::chain;
 
     fn parsed(typed: &str, environment: &[(&str, &str)]) -> Result<Invocation, String> {
         let args: Vec<_> =

@@ -9,15 +9,15 @@ use tokio::io::AsyncWriteExt as _;
 use crate::agents::fleet::direct;
 use crate::cli::fleetctl::settings::{Driver, Settings};
 use crate::cli::fleetctl::shells::{Shells, log_in};
-use crate::cli::output::Output;
-use crate::foundation::exit::report;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::tls::Trust;
-use crate::platform::net::{Address, Net};
 use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::http::{HttpClient, Login};
 use crate::rpc::client::keys_http::KeysClient;
 use crate::rpc::client::ssh::SshClient;
+use base::cli::output::Output;
+use base::exit::report;
+use base::http::client::{HttpClient, Login};
+use base::net::tls::Trust;
+use base::net::{Address, Net};
+use base::tasks::Tasks;
 
 /// Beginning of a failure's message.
 const FAILED: &str = "Unable to initialize client";

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::fleetctl::columns;
 use crate::cli::fleetctl::command_line::Replace;
-use crate::foundation::limits::UNIT_FILE_BYTES_MAX;
-use crate::foundation::text;
 use crate::wire::fleet::api::Unit;
 use crate::wire::fleet::names::mangle;
 use crate::wire::fleet::unit_file::UnitFileError;
 use crate::wire::fleet::{JobState, UnitFile};
+use base::limits::UNIT_FILE_BYTES_MAX;
+use base::text;
 
 /// Unit file that may be stored, and its origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -137,7 +137,7 @@ mod tests {
         std::fs::write(&path, b"# caf\xe9\n[Unit]\nDescription=a\n").unwrap();
         assert_eq!(read(path.clone()).unwrap().unwrap().file.description(), "a");
         std::fs::write(&path, b"[Unit]\nDescription=caf\xe9\n").unwrap();
-        let refused = crate::foundation::exit::chain(&read(path).unwrap_err());
+        let refused = base::exit::chain(&read(path).unwrap_err());
         assert!(refused.ends_with("line 2 is not UTF-8 text; save the file as UTF-8"), "{refused}");
     }
 

@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::foundation::exit::Exit;
 use crate::rpc::client::drain::{self, Drained};
 use crate::rpc::client::fleet::FleetError;
 use crate::wire::fleet::api::{Move, Rebalance};
+use base::exit::Exit;
 
 /// Reason that other users see.
 const REASON: &str = "fleetctl-drain";

@@ -12,15 +12,15 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::cli::fleetctl::columns::{file, is_global};
-use crate::foundation::limits::REQUEST_BYTES_MAX;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Address, MemoryNet, Net as _};
-use crate::rpc::http::listen::serve;
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{
     ApiError, ErrorBody, Machine, MachinePage, MachineVerdict, MetadataPatch, PageToken, Placement,
     StatePage, Unit, UnitPage, UnitState,
 };
+use base::http::listen::serve;
+use base::limits::REQUEST_BYTES_MAX;
+use base::net::{Address, MemoryNet, Net as _};
+use base::tasks::Tasks;
 
 /// Items on a page: few, so that every list has several pages.
 const PAGE_ITEMS: u16 = 2;

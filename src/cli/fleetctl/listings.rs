@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use crate::cli::fleetctl::columns::{CellContext, Columns, format_listing};
 use crate::cli::fleetctl::command_line::ListOptions;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
-use crate::cli::output::{Format, Listing};
 use crate::rpc::client::fleet::{FleetError, StateFilter};
 use crate::wire::fleet::api::{Machine, Unit, UnitState};
+use base::cli::output::{Format, Listing};
 
 impl Session {
     pub(super) async fn list_machines(

@@ -14,14 +14,14 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 
-use crate::cli::applet::Applet;
 use crate::cli::fleetctl::command_line::Invocation;
 use crate::cli::fleetctl::session::Session;
-use crate::cli::output::Output;
-use crate::cli::{environment, runtime};
-use crate::foundation::exit::{Exit, Hint as _, chain, with_hint};
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Net, TokioNet};
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{environment, runtime};
+use base::exit::{Exit, Hint as _, chain, with_hint};
+use base::net::{Net, TokioNet};
+use base::tasks::Tasks;
 
 mod columns;
 mod command_line;

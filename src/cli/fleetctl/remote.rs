@@ -2,12 +2,12 @@
 
 use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::foundation::exit::Exit;
 use crate::rpc::client::fleet::StateFilter;
 use crate::rpc::client::ssh::command::quoted;
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{Machine, Unit, UnitState};
 use crate::wire::fleet::names::mangle;
+use base::exit::Exit;
 
 /// Exit code if a machine is not reached, as that of `ssh`.
 const UNREACHED: Exit = Exit::Code(255);

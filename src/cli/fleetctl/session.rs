@@ -7,14 +7,14 @@ use crate::cli::fleetctl::command_line::{Operation, Replace, WaitLimit};
 use crate::cli::fleetctl::content::{self, FileError, UnitSource};
 use crate::cli::fleetctl::shells::Shells;
 use crate::cli::fleetctl::waiting::Goal;
-use crate::cli::output::Output;
-use crate::foundation::exit::{Exit, Hint, report};
 use crate::rpc::client::fleet::{FleetClient, FleetError};
 use crate::wire::fleet::api::{Machine, Unit};
 use crate::wire::fleet::names::{NameError, mangle};
 use crate::wire::fleet::requirements::unknown_keys;
 use crate::wire::fleet::unit_file::FLEET_SECTION;
 use crate::wire::fleet::{JobState, UnitFile, UnitName};
+use base::cli::output::Output;
+use base::exit::{Exit, Hint, report};
 
 /// Result of a step. An error ends the process with this code.
 pub(super) type CommandResult<T = ()> = Result<T, Exit>;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use clap::Arg;
 
 use crate::cli::fleetctl::command_line::{ArgumentError, Arguments, switch, value};
-use crate::cli::go_flags;
-use crate::platform::net::tls::TlsFiles;
 use crate::rpc::client::ssh::{self, Server, SshSettings};
 use crate::wire::fleet::RegistryPaths;
-use crate::wire::url::{Origin, Url};
+use base::cli::go_flags;
+use base::net::tls::TlsFiles;
+use base::url::{Origin, Url};
 
 /// Default endpoint.
 const ENDPOINT: &str = "unix:///var/run/fleet.sock";

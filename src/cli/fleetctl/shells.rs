@@ -4,13 +4,13 @@ use std::io::{self, BufRead as _, Read as _};
 use std::process::Stdio;
 
 use crate::cli::fleetctl::terminal::RawTerminal;
-use crate::cli::output::Output;
-use crate::foundation::exit::{Exit, Hint};
-use crate::foundation::tasks::blocking;
-use crate::platform::host::{Host as _, Linux};
 use crate::rpc::client::ssh::command::Input;
 use crate::rpc::client::ssh::{Connection, Server, SshClient, SshError, known_hosts};
 use crate::wire::fleet::api::Machine;
+use base::cli::output::Output;
+use base::exit::{Exit, Hint};
+use base::host::{Host as _, Linux};
+use base::tasks::blocking;
 
 /// Longest answer to a question, in bytes.
 const ANSWER_BYTES_MAX: u64 = 256;

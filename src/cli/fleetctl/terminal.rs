@@ -6,8 +6,8 @@ use futures_util::{StreamExt as _, stream};
 use rustix::termios::{self, OptionalActions, Termios};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::cli::environment;
 use crate::rpc::client::ssh::command::Input;
+use base::cli::environment;
 
 /// Terminal that passes every key on. Dropping it restores the settings.
 #[derive(Debug)]

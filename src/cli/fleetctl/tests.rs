@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::cli::fleetctl::fake::{Fleet, REACTION_TIME};
 use crate::cli::fleetctl::{command_line, execute};
-use crate::cli::output::Output;
-use crate::foundation::exit::chain;
-use crate::platform::net::MemoryNet;
 use crate::wire::fleet::JobState::{Inactive, Launched, Loaded};
+use base::cli::output::Output;
+use base::exit::chain;
+use base::net::MemoryNet;
 
 const TEXT: &str = "[Service]\nExecStart=/bin/sleep 100\n";
 const GLOBAL: &str = "[Service]\nExecStart=/bin/sleep 100\n\n[X-Fleet]\nGlobal=true\n";

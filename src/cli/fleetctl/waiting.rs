@@ -7,10 +7,10 @@ use tokio::time::Instant;
 use crate::cli::fleetctl::columns::{self, Ids, machine_label};
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::foundation::exit::{Exit, report};
 use crate::rpc::client::fleet::{FleetError, StateFilter};
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{Placement, Unit, UnitState};
+use base::exit::{Exit, report};
 
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -13,20 +13,20 @@ use sha2::{Digest as _, Sha256};
 use crate::agents::omahad::publish::{self, PublishError};
 use crate::agents::omahad::serve::{self, Config, Context};
 use crate::agents::omahad::{Store, StoreError};
-use crate::cli::applet::Applet;
 use crate::cli::omahad::rules::{RuleError, RuleVerb};
-use crate::cli::output::Output;
-use crate::cli::{daemon, environment, runtime};
-use crate::foundation::clock::SystemClock;
-use crate::foundation::durable_file::{self, Attributes};
-use crate::foundation::exit::{Exit, Hint, report};
-use crate::foundation::random::secret;
-use crate::platform::disk::Files;
-use crate::platform::host::Linux;
-use crate::platform::net::{Address, TokioNet};
 use crate::rpc::client::keys::Keys;
 use crate::rpc::client::keys_memory::MemoryKeys;
 use crate::wire::payload::key::{BadKey, SigningKey};
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, environment, runtime};
+use base::clock::SystemClock;
+use base::disk::Files;
+use base::durable_file::{self, Attributes};
+use base::exit::{Exit, Hint, report};
+use base::host::Linux;
+use base::net::{Address, TokioNet};
+use base::random::secret;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

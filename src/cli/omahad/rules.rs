@@ -6,16 +6,16 @@ use clap::Subcommand;
 
 use crate::agents::omahad::state::{edit, windows};
 use crate::agents::omahad::{Store, StoreError};
-use crate::cli::endpoints;
-use crate::cli::output::Output;
-use crate::foundation::exit::Hint;
-use crate::platform::host::Linux;
-use crate::platform::net::TokioNet;
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::keys::{Keys, KeysFailure};
 use crate::rpc::client::keys_http::KeysClient;
 use crate::wire::rollout::{Channel, Group, Kind, Rate, Rollout, is_name};
-use crate::wire::url::UrlError;
+use base::cli::endpoints;
+use base::cli::output::Output;
+use base::exit::Hint;
+use base::host::Linux;
+use base::http::client::HttpClient;
+use base::net::TokioNet;
+use base::url::UrlError;
 
 /// Command for the rules.
 #[derive(Debug, Subcommand)]
@@ -211,8 +211,8 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::foundation::clock::{ManualClock, Timestamp};
     use crate::rpc::client::keys_memory::MemoryKeys;
+    use base::clock::{ManualClock, Timestamp};
 
     #[derive(Debug, Parser)]
     struct Line {

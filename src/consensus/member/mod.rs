@@ -33,13 +33,13 @@ use crate::consensus::state_machine::{Progress, StateMachine};
 use crate::consensus::transport::{Rejection, Transport};
 use crate::consensus::types::{Raft, Runtime, TypeConfig};
 use crate::consensus::versions::{self, VersionError};
-use crate::foundation::exit::Hint;
-use crate::foundation::tasks::{DrainTimeout, Tasks};
 use crate::store::checkpoint::CheckpointError;
 use crate::store::machine::{Machine, MemberAttributes};
 use crate::store::snapshot::{SnapshotMember, SnapshotSource};
 use crate::store::wal::WalError;
 use crate::store::{Command, Outcome};
+use base::exit::Hint;
+use base::tasks::{DrainTimeout, Tasks};
 
 pub use options::{Options, Seams};
 

@@ -24,9 +24,9 @@ use crate::consensus::state_machine::StateMachine;
 use crate::consensus::transport::Transport;
 use crate::consensus::types::{Membership, Raft, Runtime};
 use crate::consensus::{auto_compaction, leases, membership, versions};
-use crate::foundation::clock::Clock;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::{Tasks, Wrapper};
+use base::clock::Clock;
+use base::random::Random;
+use base::tasks::{Tasks, Wrapper};
 
 /// Time limit for a single voter to apply its log.
 const REPLAY_TIMEOUT: Duration = Duration::from_mins(10);

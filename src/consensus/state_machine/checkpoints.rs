@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 use crate::consensus::state_machine::{AppliedState, Position, StateMachine, progress, state_of};
 use crate::consensus::types::{Snapshot, SnapshotMeta, TypeConfig};
-use crate::foundation::exit::chain;
-use crate::foundation::limits::SETTLE_VERSIONS_MAX;
 use crate::store::checkpoint::{
     self, Checkpoint, CheckpointError, CheckpointReceiver, CheckpointWriter, PartEntry,
     SaveProgress, StoredCheckpoint,
 };
 use crate::store::mvcc::PartFile;
+use base::exit::chain;
+use base::limits::SETTLE_VERSIONS_MAX;
 
 /// Minimum pause between two slices of a checkpoint, in which the log can sync.
 const SAVE_PAUSE: Duration = Duration::from_millis(2);
@@ -60,8 +60,7 @@ impl StateMachine {
         &self,
         work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
     ) -> io::Result<T> {
-        let done =
-            if self.inline { work() } else { crate::foundation::tasks::blocking(work).await };
+        let done = if self.inline { work() } else { base::tasks::blocking(work).await };
         done.map_err(io_error)
     }
 
@@ -234,9 +233,9 @@ mod tests {
     use super::*;
     use crate::consensus::clock::ClusterClock;
     use crate::consensus::metrics::MemberMetrics;
-    use crate::foundation::clock::{ManualClock, Timestamp};
-    use crate::foundation::random::Random;
-    use crate::platform::disk::{Disk, MemoryDisk};
+    use base::clock::{ManualClock, Timestamp};
+    use base::disk::{Disk, MemoryDisk};
+    use base::random::Random;
 
     fn clock() -> Arc<ClusterClock> {
         Arc::new(ClusterClock::new(Arc::new(ManualClock::default())))

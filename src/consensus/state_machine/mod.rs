@@ -18,13 +18,13 @@ use crate::consensus::logins::Logins;
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::state_machine::checkpoints::snapshot;
 use crate::consensus::types::{LogId, Membership, Snapshot, SnapshotMeta, TypeConfig};
-use crate::foundation::clock::Timestamp;
-use crate::foundation::limits::COMPACT_EVENTS_MAX;
-use crate::platform::disk::Disk;
 use crate::store::checkpoint::{
     self, Checkpoint, CheckpointError, CheckpointReceiver, StoredCheckpoint,
 };
 use crate::store::machine::Machine;
+use base::clock::Timestamp;
+use base::disk::Disk;
+use base::limits::COMPACT_EVENTS_MAX;
 
 /// Position in the log and the membership there.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

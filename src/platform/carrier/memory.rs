@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::foundation::tasks::Tasks;
 use crate::platform::carrier::{Call, Carrier, CarrierSettings, Peers};
+use base::tasks::Tasks;
 
 /// Remembers the tunnels that were started. Clones share them.
 #[derive(Debug, Clone, Default)]

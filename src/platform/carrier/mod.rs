@@ -15,7 +15,7 @@ use std::net::SocketAddrV4;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::foundation::tasks::Tasks;
+use base::tasks::Tasks;
 
 mod device;
 pub mod memory;

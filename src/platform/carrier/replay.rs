@@ -40,7 +40,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::foundation::random::Random;
+    use base::random::Random;
 
     #[test]
     fn each_counter_is_accepted_once() {

@@ -12,12 +12,12 @@ use std::thread::JoinHandle;
 use quinn_udp::UdpSocketState;
 use rustix::event::{EventfdFlags, eventfd};
 
-use crate::foundation::tasks::{self, Tasks};
 use crate::platform::carrier::device::Device;
 use crate::platform::carrier::sessions::Sessions;
 use crate::platform::carrier::tunnel::Tunnel;
 use crate::platform::carrier::{Call, Carrier, CarrierSettings, Peers};
-use crate::platform::host::process::take_turns;
+use base::host::process::take_turns;
+use base::tasks::{self, Tasks};
 
 /// Buffers of the socket in bytes: some milliseconds at full speed.
 const SOCKET_BYTES: usize = 4 << 20;

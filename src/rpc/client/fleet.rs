@@ -10,14 +10,14 @@ use std::time::Duration;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 
-use crate::foundation::exit::Hint;
-use crate::rpc::client::http::{HttpClient, HttpError, Request, Response};
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{
     AFTER, ErrorBody, Machine, MachinePage, MetadataPatch, PREFIX, PatchValue, Placement,
     Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
-use crate::wire::url::Url;
+use base::exit::Hint;
+use base::http::client::{HttpClient, HttpError, Request, Response};
+use base::url::Url;
 
 /// Maximum number of pages in a list. Page numbers in tokens have 16 bits.
 const PAGES_MAX: usize = 65_536;
@@ -329,10 +329,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::MemoryNet;
-    use crate::rpc::client::scripted::{Reply, ScriptedServer, origin};
     use crate::wire::fleet::UnitOption;
+    use base::http::scripted::{Reply, ScriptedServer, origin};
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
 
     async fn with(replies: Vec<Reply>) -> (FleetClient, ScriptedServer) {
         let (net, tasks) = (MemoryNet::default(), Tasks::default());

@@ -15,13 +15,13 @@ use form_urlencoded::Serializer;
 use http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::foundation::exit::chain;
-use crate::rpc::client::http::{HttpClient, HttpError, Request, Response, StreamingResponse};
 use crate::rpc::client::keys::{
     Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write,
 };
 use crate::wire::etcd::keys_v2::{BATCH, Code, Event, KeysError, RENEW};
-use crate::wire::url::Url;
+use base::exit::chain;
+use base::http::client::{HttpClient, HttpError, Request, Response, StreamingResponse};
+use base::url::Url;
 
 /// Default time limit for a request to one endpoint, as in etcdctl.
 pub const DEADLINE: Duration = Duration::from_secs(1);
@@ -253,7 +253,7 @@ impl KeysClient {
                 // The server has no matching events up to this index.
                 *from = (*from).max(searched + 1);
             }
-            let body = streaming.rest(crate::foundation::limits::RESPONSE_BYTES_MAX).await;
+            let body = streaming.rest(base::limits::RESPONSE_BYTES_MAX).await;
             let body = body.map_err(|error| failed(endpoint, &error))?;
             if streaming.status.is_success() {
                 let events = serde_json::Deserializer::from_slice(&body).into_iter();
@@ -400,10 +400,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::MemoryNet;
-    use crate::rpc::client::scripted::{Reply, ScriptedServer};
     use crate::wire::etcd::keys_v2::Action;
+    use base::http::scripted::{Reply, ScriptedServer};
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
 
     const FIRST: &str = "http://10.0.0.1:2379";
     const SECOND: &str = "http://10.0.0.2:2379";

@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::foundation::clock::Clock;
-use crate::foundation::go_path::clean;
 use crate::rpc::client::keys::{
     Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write,
 };
@@ -19,6 +17,8 @@ use crate::store::history::WatchTarget;
 use crate::store::tree_v2::Depth;
 use crate::store::{Command, Outcome, TreeV2};
 use crate::wire::etcd::keys_v2::{Code, Event, KeysError};
+use base::clock::Clock;
+use base::go_path::clean;
 
 /// Interval of the removal of expired keys, as in a leader.
 const EXPIRY_PERIOD: Duration = Duration::from_millis(500);
@@ -209,9 +209,9 @@ impl Keys for MemoryKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::clock::{ManualClock, Timestamp, TokioClock};
     use crate::rpc::client::keys_contract;
     use crate::wire::etcd::keys_v2::Action;
+    use base::clock::{ManualClock, Timestamp, TokioClock};
 
     fn store() -> MemoryKeys {
         MemoryKeys::new(Arc::new(TokioClock::starting_at(Timestamp::from_secs(1_700_000_000))))

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::foundation::exit::chain;
-use crate::rpc::client::http::{HttpClient, Request, Response};
-use crate::wire::url::Url;
+use base::exit::chain;
+use base::http::client::{HttpClient, Request, Response};
+use base::url::Url;
 
 /// Member in the format of `/v2/members`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -253,9 +253,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::MemoryNet;
-    use crate::rpc::client::scripted::{Reply, ScriptedServer, origin};
+    use base::http::scripted::{Reply, ScriptedServer, origin};
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
 
     async fn client_of(reply: Reply) -> (MembersClient, Url, Tasks) {
         let (net, tasks) = (MemoryNet::default(), Tasks::default());

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::foundation::backoff::Backoff;
-use crate::foundation::tasks::Tasks;
 use crate::rpc::client::keys::{Keys, KeysFailure, Read};
 use crate::wire::etcd::keys_v2::{Action, Code, Event, Node};
+use base::backoff::Backoff;
+use base::tasks::Tasks;
 
 /// Number of buffered changes. If the buffer is full, the mirror waits for the reader, and may
 /// fall behind the history of the store.

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::foundation::clock::{Timestamp, TokioClock};
-use crate::foundation::tasks::Tasks;
 use crate::rpc::client::keys::{Delete, Expect, Keys as _, Write};
 use crate::rpc::client::keys_memory::MemoryKeys;
 use crate::rpc::client::mirror::{Change, follow};
 use crate::wire::etcd::keys_v2::Action;
+use base::clock::{Timestamp, TokioClock};
+use base::tasks::Tasks;
 
 struct Store {
     keys: Arc<MemoryKeys>,

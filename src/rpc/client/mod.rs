@@ -12,10 +12,8 @@
 //! **Not here:** TLS, which is a network of its own (`platform::net::tls`), and the types of fleet's
 //! registry (`agents::fleet`).
 
-pub mod dial;
 pub mod drain;
 pub mod fleet;
-pub mod http;
 pub mod keys;
 pub mod keys_contract;
 pub mod keys_http;
@@ -27,9 +25,6 @@ pub mod mirror;
 #[cfg(test)]
 mod mirror_tests;
 pub mod s3;
-#[cfg(test)]
-pub(crate) mod scripted;
 pub mod ssh;
 pub mod update;
 pub mod v3;
-pub mod web;

@@ -12,8 +12,8 @@ use http::{Method, StatusCode, header};
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
-use crate::rpc::client::http::{HttpClient, HttpError, Request, Response};
-use crate::wire::url::{Url, UrlError};
+use base::http::client::{HttpClient, HttpError, Request, Response};
+use base::url::{Url, UrlError};
 
 /// Size of a part in bytes. An object has at most 10,000 parts.
 const PART_BYTES: usize = 16 << 20;
@@ -239,9 +239,9 @@ mod tests {
     use axum::extract::State;
 
     use super::*;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::{Address, MemoryNet, Net as _};
-    use crate::rpc::http::listen;
+    use base::http::listen;
+    use base::net::{Address, MemoryNet, Net as _};
+    use base::tasks::Tasks;
 
     /// Objects and unfinished parts of a small store.
     #[derive(Debug, Default)]

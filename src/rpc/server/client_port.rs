@@ -194,10 +194,10 @@ mod tests {
     use crate::consensus::identity::Cluster;
     use crate::consensus::log_writer::WriterKind;
     use crate::consensus::member::{Member, Options, Seams};
-    use crate::foundation::clock::{Clock, ManualClock, Timestamp};
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
-    use crate::platform::net::MemoryNet;
+    use base::clock::{Clock, ManualClock, Timestamp};
+    use base::disk::MemoryDisk;
+    use base::net::MemoryNet;
+    use base::random::Random;
 
     const DEADLINE: Duration = Duration::from_secs(30);
 

@@ -8,11 +8,11 @@ use http::{Method, Request, StatusCode};
 use serde_json::{Value, json};
 
 use crate::consensus::Member;
-use crate::foundation::journal;
-use crate::platform::host::process;
-use crate::rpc::http::body;
 use crate::rpc::server::response::{empty, json_response, message, not_allowed};
 use crate::rpc::server::v2::stats;
+use base::host::process;
+use base::http::body;
+use base::journal;
 
 /// Responds to `/debug/vars`.
 pub(super) fn vars(member: &Member) -> Response {

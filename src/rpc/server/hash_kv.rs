@@ -9,10 +9,10 @@ use http::{Request, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::Member;
-use crate::foundation::tasks;
-use crate::rpc::http::body;
 use crate::rpc::server::response::{json_response, set_cluster, text_error, to_line};
 use crate::store::mvcc::MvccError;
+use base::http::body;
+use base::tasks;
 
 /// Path of the endpoint.
 pub const PATH: &str = "/members/hashkv";

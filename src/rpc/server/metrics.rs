@@ -10,11 +10,11 @@ use http::StatusCode;
 
 use crate::consensus::Member;
 use crate::consensus::grpc_metrics::{CODES, MethodMetrics};
-use crate::foundation::metrics::{CONTENT_TYPE, Counter, Kind, Page};
-use crate::platform::host::process::{self, Process};
 use crate::rpc::server::response::with_body;
 use crate::rpc::server::version::{CLUSTER_VERSION, SERVER_VERSION};
 use crate::store::stats::V2Operation;
+use base::host::process::{self, Process};
+use base::metrics::{CONTENT_TYPE, Counter, Kind, Page};
 
 /// Responds with all metrics of a member.
 pub(super) fn metrics(member: &Member) -> Response {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::foundation::tasks;
+use base::tasks;
 
 /// Number of passwords that are hashed at the same time. Each takes a core for some 50 ms.
 const HASHES_MAX: usize = 2;

@@ -9,13 +9,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::consensus::Member;
 use crate::consensus::frames::MAGIC;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Incoming, Io};
-use crate::rpc::http::listen::ConnectionLimit;
-use crate::rpc::http::{listen, protocol};
 use crate::rpc::server::response::{json_response, set_cluster};
 use crate::rpc::server::v2::members::peer_port_list;
 use crate::rpc::server::{hash_kv, version};
+use base::http::listen::ConnectionLimit;
+use base::http::{listen, protocol};
+use base::net::{Incoming, Io};
+use base::tasks::Tasks;
 
 /// Time limit for the first bytes of a connection, which show its protocol.
 const DETECT_DEADLINE: Duration = Duration::from_secs(10);

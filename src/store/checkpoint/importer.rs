@@ -8,8 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crate::foundation::tasks;
-use crate::platform::disk::{Disk, DiskFile};
 use crate::store::checkpoint::manifest::{Manifest, PartEntry};
 use crate::store::checkpoint::{CheckpointError, PART, TEMPORARY, manifest_path, part_path};
 use crate::store::keys_v3::Alarms;
@@ -17,6 +15,8 @@ use crate::store::machine::Machine;
 use crate::store::mvcc::parts::{PartEncoder, PartLimits, StoreHeader};
 use crate::store::mvcc::revision::NEVER_COMPACTED;
 use crate::store::mvcc::{PartFile, Version};
+use base::disk::{Disk, DiskFile};
+use base::tasks;
 
 /// A checkpoint that is being written into an empty folder.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl<'d> CheckpointImporter<'d> {
         Ok(())
     }
 
-    fn save_part(&mut self, number: u64) -> io::Result<crate::platform::disk::Map> {
+    fn save_part(&mut self, number: u64) -> io::Result<base::disk::Map> {
         self.end_block()?;
         let part = std::mem::replace(&mut self.part, PartEncoder::new(self.limits));
         // The versions may include some that a compaction has dropped.

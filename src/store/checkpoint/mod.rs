@@ -33,8 +33,6 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::foundation::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
-use crate::platform::disk::Disk;
 pub use crate::store::checkpoint::importer::CheckpointImporter;
 pub use crate::store::checkpoint::manifest::{FORMAT, FORMAT_OLDEST, PartEntry};
 pub use crate::store::checkpoint::receiver::CheckpointReceiver;
@@ -42,6 +40,8 @@ pub use crate::store::checkpoint::stored::StoredCheckpoint;
 pub use crate::store::checkpoint::writer::{CheckpointWriter, SaveProgress};
 use crate::store::machine::Machine;
 use crate::store::mvcc::PartError;
+use base::disk::Disk;
+use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 
 /// A checkpoint cannot be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::platform::disk::{Disk, Map};
 use crate::store::checkpoint::manifest::Manifest;
 use crate::store::checkpoint::{Checkpoint, CheckpointError, part_path};
 use crate::store::mvcc::SavedParts;
+use base::disk::{Disk, Map};
 
 /// A checkpoint that is on disk, or whose parts were received.
 #[derive(Debug, Clone)]

@@ -4,14 +4,14 @@ use std::path::Path;
 
 use super::manifest::HEADER_BYTES;
 use super::*;
-use crate::foundation::random::Random;
-use crate::platform::disk::{DiskError, MemoryDisk};
 use crate::store::auth::{AuthChange, Author};
 use crate::store::keys_v3::Change;
 use crate::store::mvcc::parts::{PartLimits, SavedParts};
 use crate::store::{Batch, Command};
 use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
 use crate::wire::etcd::v3::etcdserverpb::{PutRequest, RequestOp};
+use base::disk::{DiskError, MemoryDisk};
+use base::random::Random;
 
 const FOLDER: &str = "/member/checkpoint";
 
@@ -312,7 +312,7 @@ fn users_are_saved_in_a_newer_format() {
     let disk = MemoryDisk::new(Random::seeded(1), 0);
     let mut checkpoint = save_first(&disk);
     let format = |index| {
-        let bytes = crate::platform::disk::read(&disk, &manifest_path(folder(), index)).unwrap();
+        let bytes = base::disk::read(&disk, &manifest_path(folder(), index)).unwrap();
         u32::from_le_bytes(*bytes[8..].first_chunk().unwrap())
     };
     assert_eq!(format(1), FORMAT_OLDEST, "earlier releases read it");
@@ -329,7 +329,7 @@ fn unreadable_files_have_clear_errors() {
     let mut checkpoint = save_first(&disk);
     let said = |disk: &MemoryDisk| {
         let error = open(disk, folder()).unwrap_err();
-        crate::foundation::exit::chain(&error).replace("/member/checkpoint/", "")
+        base::exit::chain(&error).replace("/member/checkpoint/", "")
     };
     let manifest = disk.open(&manifest_path(folder(), 1)).unwrap();
     manifest.write_at(8, &[9]).unwrap();

@@ -6,7 +6,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::platform::disk::{self, Disk, DiskFile, Map};
 use crate::store::checkpoint::manifest::{Manifest, PartEntry};
 use crate::store::checkpoint::{
     Checkpoint, CheckpointError, INCOMING, MANIFEST, PART, StoredCheckpoint, TEMPORARY,
@@ -14,6 +13,7 @@ use crate::store::checkpoint::{
 };
 use crate::store::mvcc::parts::{PartLimits, PartsBuilder, StoreHeader};
 use crate::store::mvcc::{PartFile, SavedParts};
+use base::disk::{self, Disk, DiskFile, Map};
 
 /// Largest number of bytes that one step writes, except for the end of a part: few enough that a
 /// sync of the log does not wait long.

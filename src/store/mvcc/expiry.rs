@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::foundation::clock::Timestamp;
 use crate::store::mvcc::lease::Lease;
+use base::clock::Timestamp;
 
 /// Time after which a revocation is proposed again.
 const REVOKE_RETRY: Duration = Duration::from_secs(3);

@@ -37,9 +37,9 @@ pub use summary::Summary;
 
 use std::panic::resume_unwind;
 
-use crate::foundation::exit::{HINT_OTHER_VERSION, Hint};
-use crate::foundation::sha256::Sha256;
 use crate::wire::bbolt::ReadError;
+use base::exit::{HINT_OTHER_VERSION, Hint};
+use base::sha256::Sha256;
 
 /// Version of etcd whose data these are.
 pub const ETCD_VERSION: &str = "3.5.0";

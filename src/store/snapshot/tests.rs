@@ -3,9 +3,6 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use crate::foundation::clock::Timestamp;
-use crate::foundation::random::Random;
-use crate::platform::disk::MemoryDisk;
 use crate::store::auth::v2::{AuthV2Change, Patterns};
 use crate::store::auth::{Access, Auth, User};
 use crate::store::checkpoint::{self, CheckpointImporter, CheckpointWriter, SaveProgress};
@@ -15,6 +12,9 @@ use crate::store::snapshot::*;
 use crate::store::{Batch, Command, Expect, Put};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
+use base::clock::Timestamp;
+use base::disk::MemoryDisk;
+use base::random::Random;
 
 /// Snapshot of etcd 3.5.1, with a compaction at revision 6.
 const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");

@@ -28,9 +28,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::foundation::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
-use crate::platform::disk::{Disk, DiskFile};
 use crate::store::wal::frame::{RECORD_HEADER_BYTES, Scan, scan};
+use base::disk::{Disk, DiskFile};
+use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 
 pub mod frame;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use crate::foundation::random::Random;
-use crate::platform::disk::{Disk as _, DiskError, MemoryDisk};
 use crate::store::wal::{Options, Sizes, SpareMaker, Wal, WalError, WalRecord, frame};
+use base::disk::{Disk as _, DiskError, MemoryDisk};
+use base::random::Random;
 
 const FOLDER: &str = "/member/wal";
 const SMALL: Sizes = Sizes { first_bytes: 512, segment_bytes: 1024 };

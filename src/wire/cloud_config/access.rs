@@ -5,8 +5,8 @@
 //! element fails, its lines.
 
 use super::config::{CloudConfig, NO_BREAK_SPACE, User};
-use crate::foundation::text::UNREADABLE;
 use crate::wire::ssh_keys;
+use base::text::UNREADABLE;
 
 /// Reads the access settings of a cloud-config. Names with an unreadable character are dropped.
 pub fn read(text: &str) -> CloudConfig {

@@ -1,6 +1,6 @@
 //! Conversion of any text to a valid host name.
 
-use crate::platform::host::HOSTNAME_BYTES_MAX;
+use base::host::HOSTNAME_BYTES_MAX;
 
 /// Converts a name as `hostnamectl` does. Returns an empty text if no character is usable.
 ///

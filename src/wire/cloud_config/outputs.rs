@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::config::{Oem, Setting, Update};
-use crate::wire::env_file::{self, EnvFileError};
+use base::env_file::{self, EnvFileError};
 
 /// Returns the drop-in with a service's settings, or `None` if there are none.
 pub fn drop_in(settings: &[Setting]) -> Option<String> {

@@ -1,8 +1,8 @@
 //! Kind of user-data, detected by its first lines.
 
 use super::content;
-use crate::foundation::limits::CLOUD_CONFIG_BYTES_MAX;
-use crate::foundation::text;
+use base::limits::CLOUD_CONFIG_BYTES_MAX;
+use base::text;
 
 /// User-data by kind.
 #[derive(Debug, Clone, PartialEq, Eq)]

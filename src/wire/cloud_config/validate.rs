@@ -7,7 +7,7 @@ use super::multipart;
 use super::patterns;
 use super::user_data::{self, UserData};
 use super::yaml::{Node, YamlError};
-use crate::foundation::exit::chain;
+use base::exit::chain;
 
 /// Validates user-data of any kind. Scripts and Ignition configs pass. Line numbers are relative to
 /// the part.

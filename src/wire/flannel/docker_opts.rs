@@ -73,7 +73,7 @@ pub fn format(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::env_file;
+    use base::env_file;
 
     const ENV: &str = "FLANNEL_NETWORK=10.42.0.0/16\nFLANNEL_SUBNET=10.42.9.1/24\nFLANNEL_MTU=1450\n\
                        FLANNEL_IPMASQ=true\n";

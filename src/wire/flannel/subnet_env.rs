@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::wire::env_file;
 use crate::wire::flannel::config::NetworkConfig;
 use crate::wire::flannel::subnets::Subnets;
+use base::env_file;
 
 /// Names of the variables, in the order of the file.
 const NETWORK: &str = "FLANNEL_NETWORK";

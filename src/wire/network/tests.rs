@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{Mistake, Network, NetworkError, Position, debian, packet, vmware};
-use crate::foundation::random::Random;
+use base::random::Random;
 
 /// Joins all files into one text.
 fn shown(network: Result<Network, NetworkError>) -> String {

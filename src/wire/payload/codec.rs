@@ -39,7 +39,7 @@ fn failed(code: ErrorCode) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::random::Random;
+    use base::random::Random;
 
     #[test]
     fn reference_replaces_what_it_contains() {

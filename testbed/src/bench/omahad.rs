@@ -7,9 +7,9 @@ use std::net::{SocketAddrV4, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use base::tasks;
 use clap::Args;
 use corebox::agents::omahad::Store;
-use corebox::foundation::tasks;
 use corebox::wire::omaha::APP_ID;
 use corebox::wire::omaha::request::{App, Request};
 use testbed::error::LabError;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::net::tls::{TlsFiles, Trust};
+use base::net::{Alpn, Net, TokioNet};
+use base::tasks::Tasks;
 use clap::Args;
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::net::tls::{TlsFiles, Trust};
-use corebox::platform::net::{Alpn, Net, TokioNet};
 use corebox::rpc::client::v3::{Client as Store, Settings};
 use corebox::wire::etcd::v3::authpb;
 use corebox::wire::etcd::v3::etcdserverpb as pb;
@@ -339,7 +339,7 @@ async fn enable_users(address: SocketAddrV4) -> Result<String, LabError> {
 /// Fills a store with values that cannot be compressed.
 async fn fill(address: SocketAddrV4, mebibytes: u32) -> Result<(), LabError> {
     let client = etcd_v3::Client::new(address);
-    let random = corebox::foundation::random::Random::seeded(1);
+    let random = base::random::Random::seeded(1);
     let values = u64::from(mebibytes) * ((1 << 20) / VALUE_BYTES as u64);
     let puts = stream::iter((0..values).map(Ok)).try_for_each_concurrent(CLIENTS, |number| {
         let value = (0..VALUE_BYTES / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::disk::{Disk as _, Files};
+use base::image::RootHash;
 use clap::Args;
 use corebox::agents::update::install::{InstallError, install};
 use corebox::agents::update::slots::{RunningSystem, SlotDevices, SlotPartitions, Slots};
 use corebox::agents::update::source::{FileSource, Source as _};
-use corebox::platform::disk::{Disk as _, Files};
-use corebox::wire::image::RootHash;
 use corebox::wire::payload::key::{SigningKey, TrustedKeys};
 use testbed::error::LabError;
 use testbed::lab::LabFolders;

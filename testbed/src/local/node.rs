@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use base::clock::SystemClock;
+use base::disk::Files;
+use base::limits::CONNECTIONS_MAX;
+use base::net::{Address, Net, TokioNet};
+use base::random::Random;
+use base::systemd::MemorySystemd;
+use base::tasks::Tasks;
 use corebox::agents::etcd;
 use corebox::agents::fleet;
 use corebox::consensus::Seams;
 use corebox::consensus::log_writer::WriterKind;
-use corebox::foundation::clock::SystemClock;
-use corebox::foundation::limits::CONNECTIONS_MAX;
-use corebox::foundation::random::Random;
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::disk::Files;
-use corebox::platform::net::{Address, Net, TokioNet};
-use corebox::platform::systemd::MemorySystemd;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::{LabError, chain};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corebox::foundation::random::Random;
+use base::random::Random;
 
 use crate::sim::recorder::Recorder;
 

@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::host::MemoryHost;
+use base::http::client::HttpClient;
+use base::netlink::{Entry, MemoryNetlink, Netlink as _};
+use base::random::Random;
 use corebox::agents::flannel::underlay::Choice;
 use corebox::agents::flannel::{Config, Context, run};
-use corebox::foundation::random::Random;
 use corebox::platform::carrier::MemoryCarrier;
 use corebox::platform::echo::MemoryEcho;
-use corebox::platform::host::MemoryHost;
-use corebox::platform::netlink::{Entry, MemoryNetlink, Netlink as _};
-use corebox::rpc::client::http::HttpClient;
 use corebox::rpc::client::keys::{Keys as _, Write};
 use corebox::rpc::client::keys_http::KeysClient;
 use corebox::wire::flannel::{Dialect, Subnets};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::systemd::{MemorySystemd, Systemd as _};
+use base::tasks::Tasks;
 use corebox::agents::fleet::config;
 use corebox::agents::fleet::handlers::{ApiHandler, ApiRequest};
 use corebox::agents::fleet::run::{Context, Daemon, connect_through, fixed_address};
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::systemd::{MemorySystemd, Systemd as _};
 use futures_util::FutureExt as _;
 
 use crate::sim::locked;

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use base::clock::Timestamp;
 use corebox::consensus::Member;
 use corebox::consensus::memory_log::EncodedEntry;
 use corebox::consensus::types::{LogId, Vote};
-use corebox::foundation::clock::Timestamp;
 use corebox::store::tree_v2::Depth;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};

@@ -6,8 +6,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use base::random::Random;
 use corebox::consensus::{LeaseRequest, Member};
-use corebox::foundation::random::Random;
 use corebox::store::Command;
 use corebox::store::keys_v3::Change;
 use corebox::wire::etcd::v3::etcdserverpb as pb;

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::clock::Timestamp;
 use corebox::consensus::types::Entry;
-use corebox::foundation::clock::Timestamp;
 use corebox::store::keys_v3::Change;
 use corebox::store::tree_v2::Depth;
 use corebox::store::{Batch, Command, Machine, Outcome};

@@ -8,9 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use corebox::foundation::clock::{Clock, Timestamp};
-use corebox::platform::net::tls::ClientCertificate;
-use corebox::platform::net::{
+use base::clock::{Clock, Timestamp};
+use base::net::tls::ClientCertificate;
+use base::net::{
     Accepted, Address, Call, Caller, CertificateSlot, Incoming, Io, Net, literal_address,
 };
 use turmoil::net::{TcpListener, TcpStream};

@@ -6,6 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::clock::{Timestamp, TokioClock};
+use base::host::MemoryHost;
+use base::http::client::HttpClient;
+use base::random::Random;
 use corebox::agents::locksmith::RebootLock;
 use corebox::agents::locksmith::config::{Config, Strategy};
 use corebox::agents::locksmith::coordinator::Coordinator;
@@ -13,10 +17,6 @@ use corebox::agents::locksmith::daemon::Daemon;
 use corebox::agents::locksmith::machine::Identity;
 use corebox::agents::locksmith::memory::MemoryMachine;
 use corebox::agents::locksmith::turn::Turn;
-use corebox::foundation::clock::{Timestamp, TokioClock};
-use corebox::foundation::random::Random;
-use corebox::platform::host::MemoryHost;
-use corebox::rpc::client::http::HttpClient;
 use corebox::rpc::client::keys_http::KeysClient;
 use tokio_util::sync::CancellationToken;
 

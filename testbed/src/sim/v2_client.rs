@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corebox::platform::net::Net;
-use corebox::rpc::client::http::HttpClient;
+use base::http::client::HttpClient;
+use base::net::Net;
 use corebox::rpc::client::keys::{Expect, Keys as _, KeysFailure, Read, Write};
 use corebox::rpc::client::keys_http::KeysClient;
 use corebox::wire::etcd::keys_v2::{Code, Node};

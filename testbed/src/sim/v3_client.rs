@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corebox::foundation::tasks::Tasks;
+use base::tasks::Tasks;
 use corebox::rpc::client::v3::{Client as Store, ClientError, Services, Settings};
 use corebox::wire::etcd::v3::etcdserverpb as pb;
 use corebox::wire::etcd::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};

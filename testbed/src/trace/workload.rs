@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use corebox::foundation::random::Random;
+use base::random::Random;
 
 use crate::trace::checker::ResourceId;
 

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::net::{Address, Net as _, TokioNet};
+use base::systemd::MemorySystemd;
+use base::tasks::Tasks;
 use corebox::agents::fleet::config;
 use corebox::agents::fleet::run::{self, Context};
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::net::{Address, Net as _, TokioNet};
-use corebox::platform::systemd::MemorySystemd;
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::process::{Lifetime, Outcome, Program, RunningProgram};
 use testbed::sandbox::Sandbox;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::net::TokioNet;
-use corebox::rpc::client::http::HttpClient;
+use base::http::client::HttpClient;
+use base::net::TokioNet;
+use base::tasks::Tasks;
 use corebox::rpc::client::keys::Keys as _;
 use corebox::rpc::client::keys_contract::{contract, without_directories};
 use corebox::rpc::client::keys_http::KeysClient;

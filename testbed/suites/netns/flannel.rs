@@ -10,8 +10,8 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corebox::platform::netlink::{Netlink as _, Rtnetlink, contract, offload};
-use corebox::wire::env_file;
+use base::env_file;
+use base::netlink::{Netlink as _, Rtnetlink, contract, offload};
 use testbed::lab::Lab;
 use testbed::net::{self, Net};
 use testbed::process::{Lifetime, Program, RunningProgram};

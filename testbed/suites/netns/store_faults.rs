@@ -6,7 +6,7 @@
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use corebox::foundation::random::Random;
+use base::random::Random;
 use testbed::etcd::Member;
 use testbed::lab::Lab;
 use testbed::net::Net;

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use base::cli::applet::Applet;
+use base::missing::Feature;
 use corebox::cli::APPLETS;
-use corebox::cli::applet::Applet;
-use corebox::foundation::missing::Feature;
 
 /// Missing features without a command that could refuse them.
 const NOT_REFUSED: &[&str] = &["Secure Boot", "Resources in fleet"];

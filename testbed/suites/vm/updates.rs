@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use corebox::foundation::random::Random;
+use base::random::Random;
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::chain;
 use testbed::net::Net;

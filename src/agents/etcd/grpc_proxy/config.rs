@@ -1,7 +1,7 @@
 //! Settings of a gRPC proxy.
 
-use crate::platform::net::tls::{ServerTlsOptions, TlsFiles, Trust};
-use crate::wire::url::Url;
+use base::net::tls::{ServerTlsOptions, TlsFiles, Trust};
+use base::url::Url;
 
 /// Settings of a gRPC proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]

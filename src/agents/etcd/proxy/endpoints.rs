@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::foundation::random::Random;
-use crate::wire::url::Url;
+use base::random::Random;
+use base::url::Url;
 
 /// Endpoints in the order in which they are tried.
 ///

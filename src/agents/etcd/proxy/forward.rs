@@ -18,14 +18,14 @@ use crate::agents::etcd::proxy::config::Mode;
 use crate::agents::etcd::proxy::endpoints::Endpoints;
 use crate::agents::etcd::proxy::headers;
 use crate::agents::etcd::proxy::metrics::ProxyMetrics;
-use crate::foundation::exit::chain;
-use crate::foundation::limits::GATEWAY_BYTES_MAX;
-use crate::rpc::client::http::{self as client, HttpClient, HttpError, StreamingResponse};
-use crate::rpc::http::body::{self, BodyError};
 use crate::rpc::server::access::{Access, HOST_REFUSED};
 use crate::rpc::server::metrics;
 use crate::rpc::server::response::{empty, message, not_allowed, not_found, text, text_error};
-use crate::wire::url::Url;
+use base::exit::chain;
+use base::http::body::{self, BodyError};
+use base::http::client::{self as client, HttpClient, HttpError, StreamingResponse};
+use base::limits::GATEWAY_BYTES_MAX;
+use base::url::Url;
 
 /// Time limit for the body of a client request, as in members.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
@@ -272,10 +272,10 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::MemoryNet;
-    use crate::rpc::client::scripted::{Reply, ScriptedServer};
+    use base::http::scripted::{Reply, ScriptedServer};
+    use base::net::MemoryNet;
+    use base::random::Random;
+    use base::tasks::Tasks;
 
     /// Proxy of two members, in the order in which it tries them.
     struct Setup {

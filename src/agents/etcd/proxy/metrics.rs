@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use crate::foundation::metrics::{Gauge, Histogram, Kind, Page};
+use base::metrics::{Gauge, Histogram, Kind, Page};
 
 /// Upper bound of the first bucket of response times.
 const FIRST_BUCKET: Duration = Duration::from_micros(500);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::platform::disk::{self, Disk};
+use base::disk::{self, Disk};
 
 /// File in the folder of a proxy. The folder marks the data directory as a proxy's.
 #[derive(Debug)]
@@ -58,8 +58,8 @@ impl PeerUrlsFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
+    use base::disk::MemoryDisk;
+    use base::random::Random;
 
     #[test]
     fn file_has_the_format_of_etcd_2() {

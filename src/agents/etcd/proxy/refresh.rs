@@ -8,9 +8,9 @@ use tokio_util::sync::CancellationToken;
 use crate::agents::etcd::proxy::forward::Forwarder;
 use crate::agents::etcd::proxy::peer_urls_file::PeerUrlsFile;
 use crate::agents::etcd::running::{self, RunningCluster};
-use crate::foundation::random::Random;
-use crate::rpc::client::http::HttpClient;
-use crate::wire::url::{Origin, Url};
+use base::http::client::HttpClient;
+use base::random::Random;
+use base::url::{Origin, Url};
 
 /// Interval between two queries while no endpoint is known.
 const FAST_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,12 +17,12 @@ use crate::agents::etcd::proxy::refresh::Refresh;
 use crate::agents::etcd::proxy::tunnel;
 use crate::agents::etcd::run::{ClientListeners, Context, Notification, RunError, notify_ready};
 use crate::consensus::identity::Cluster;
-use crate::foundation::limits::{HTTP2_STREAMS_MAX, STOP_GRACE};
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Accepted, Net, TimedNet};
-use crate::rpc::client::http::HttpClient;
-use crate::rpc::http::listen::{self, ConnectionLimit};
-use crate::rpc::http::protocol::{self, Protocol};
+use base::http::client::HttpClient;
+use base::http::listen::{self, ConnectionLimit};
+use base::http::protocol::{self, Protocol};
+use base::limits::{HTTP2_STREAMS_MAX, STOP_GRACE};
+use base::net::{Accepted, Net, TimedNet};
+use base::tasks::Tasks;
 
 /// Maximum number of idle connections to one member, as in etcd's proxy.
 const IDLE_CONNECTIONS_MAX: usize = 128;

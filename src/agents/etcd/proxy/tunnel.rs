@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::etcd::proxy::endpoints::Endpoints;
-use crate::platform::net::{Alpn, Io, Net};
-use crate::rpc::client::dial;
-use crate::wire::url::Url;
+use base::http::dial;
+use base::net::{Alpn, Io, Net};
+use base::url::Url;
 
 /// Size of the buffer for each direction of a connection.
 const BUFFER_BYTES: usize = 16 << 10;

@@ -7,9 +7,9 @@ use crate::agents::flannel::node::Node;
 use crate::agents::flannel::plane;
 use crate::agents::flannel::reach::Reachability;
 use crate::platform::carrier::{Lost, Peers};
-use crate::platform::host::Host;
 use crate::wire::flannel::status::{DeviceTraffic, NodeStatus, PeerStatus};
 use crate::wire::flannel::{Attributes, Subnets};
+use base::host::Host;
 
 impl Node {
     /// Describes the node and its peers.

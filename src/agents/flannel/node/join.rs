@@ -16,12 +16,12 @@ use crate::agents::flannel::plane::{self, Identity, Own, Segment};
 use crate::agents::flannel::registry::{Registry, RegistryError};
 use crate::agents::flannel::underlay::{self, Families, Underlay, UnderlayError};
 use crate::agents::flannel::wireguard_key;
-use crate::foundation::exit::Hint;
-use crate::foundation::tasks::Tasks;
 use crate::platform::carrier::{CarrierSettings, Keys, Peers};
-use crate::platform::netlink::{Family, Mac};
 use crate::wire::flannel::backend::Udp;
 use crate::wire::flannel::{Attributes, Backend, NetworkConfig, Subnets};
+use base::exit::Hint;
+use base::netlink::{Family, Mac};
+use base::tasks::Tasks;
 
 /// The node cannot join.
 #[derive(Debug, thiserror::Error)]

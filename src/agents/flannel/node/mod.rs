@@ -11,9 +11,9 @@ use crate::agents::flannel::masquerade;
 use crate::agents::flannel::plane::{self, Segment};
 use crate::agents::flannel::underlay::{self, Families, Underlay};
 use crate::platform::carrier::{Accepts, Peers};
-use crate::platform::netlink::{Entry, Netlink, Partner, TunnelState};
 use crate::wire::flannel::backend::Udp;
 use crate::wire::flannel::{Attributes, Backend, NetworkConfig, SubnetEnv, Subnets};
+use base::netlink::{Entry, Netlink, Partner, TunnelState};
 
 mod describe;
 mod join;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use http::header::{HeaderName, LOCATION};
 
 use super::{Call, Fetch, FetchError, FetchRequest, FetchResponse, REQUEST_DEADLINE};
-use crate::foundation::limits::CLOUD_CONFIG_BYTES_MAX;
-use crate::platform::net::Net;
-use crate::rpc::client::web::{WebClient, WebError, WebRequest};
+use base::http::web::{WebClient, WebError, WebRequest};
+use base::limits::CLOUD_CONFIG_BYTES_MAX;
+use base::net::Net;
 
 /// User agent.
 const NAME: &str = concat!("coreos-cloudinit/", env!("CARGO_PKG_VERSION"));
@@ -53,7 +53,7 @@ impl Fetch for HttpFetch {
 mod tests {
     use super::*;
     use crate::agents::provision::fetch::get;
-    use crate::platform::net::MemoryNet;
+    use base::net::MemoryNet;
 
     #[tokio::test(start_paused = true)]
     async fn unsupported_url_is_refused_at_once() {

@@ -10,10 +10,10 @@ use http::Method;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::foundation::backoff::Backoff;
-use crate::foundation::exit::chain;
-pub use crate::rpc::client::web::redacted;
-use crate::rpc::client::web::{RefusedRedirect, redirect};
+use base::backoff::Backoff;
+use base::exit::chain;
+pub use base::http::web::redacted;
+use base::http::web::{RefusedRedirect, redirect};
 
 pub mod client;
 

@@ -21,11 +21,11 @@ use super::Machine;
 use super::change::{Change, Resource};
 use super::files::FsEntry;
 use super::users;
-use crate::foundation::durable_file::{Attributes, WriteError, replace};
-use crate::foundation::exit::Hint;
-use crate::foundation::tasks::blocking;
-use crate::platform::host::Program;
-use crate::platform::systemd::{SystemdError, Transient, UnitName};
+use base::durable_file::{Attributes, WriteError, replace};
+use base::exit::Hint;
+use base::host::Program;
+use base::systemd::{SystemdError, Transient, UnitName};
+use base::tasks::blocking;
 
 mod plan;
 

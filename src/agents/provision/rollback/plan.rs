@@ -14,7 +14,7 @@ use crate::agents::provision::prune::{unit_at, unit_of_file};
 use crate::agents::provision::redact::redacted_lines;
 use crate::agents::provision::steps::{Step, UnitStep};
 use crate::agents::provision::users::LOCKED;
-use crate::foundation::exit::chain;
+use base::exit::chain;
 
 const NETWORKD: &str = "systemd-networkd.service";
 

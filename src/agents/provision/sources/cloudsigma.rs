@@ -8,9 +8,9 @@ use rustix::termios::{ControlModes, OptionalActions, SpecialCodeIndex, tcgetattr
 
 use super::{Probe, ReadError, SourceData};
 use crate::agents::provision::{Machine, Root};
-use crate::foundation::limits::CLOUD_CONFIG_BYTES_MAX;
-use crate::foundation::tasks;
 use crate::wire::cloud_config::metadata::cloudsigma::context;
+use base::limits::CLOUD_CONFIG_BYTES_MAX;
+use base::tasks;
 
 const PORT: &str = "/dev/ttyS1";
 const PRODUCT: &str = "/sys/class/dmi/id/product_name";

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::platform::host::Host;
+use base::host::Host;
 
 /// Firmware field, a part of its value, and the `--oem` preset of the cloud. The values are those
 /// that each cloud documents.
@@ -30,7 +30,7 @@ pub fn detect(host: &dyn Host) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::host::MemoryHost;
+    use base::host::MemoryHost;
 
     #[test]
     fn firmware_identifies_the_cloud() {

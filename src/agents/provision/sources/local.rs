@@ -6,9 +6,9 @@ use std::path::Path;
 
 use super::{NetworkData, ReadError, SourceData};
 use crate::agents::provision::Root;
-use crate::foundation::limits::CLOUD_CONFIG_BYTES_MAX;
-use crate::foundation::text;
 use crate::wire::cloud_config::metadata::{BadMetadata, Metadata, azure, config_drive};
+use base::limits::CLOUD_CONFIG_BYTES_MAX;
+use base::text;
 
 /// Reads a file, or returns `None` if it does not exist.
 pub(super) fn file(path: &Path) -> Result<Option<Vec<u8>>, ReadError> {

@@ -21,12 +21,12 @@ use tracing::info;
 
 use super::Machine;
 use super::fetch::{self, FetchError};
-use crate::foundation::backoff::Backoff;
-use crate::foundation::exit::chain;
-use crate::foundation::limits::CLOUD_CONFIG_BYTES_MAX;
 use crate::wire::cloud_config::metadata::vmware::Settings;
 use crate::wire::cloud_config::metadata::{BadMetadata, Metadata};
 use crate::wire::network::{self, Network, NetworkError, NetworkKind};
+use base::backoff::Backoff;
+use base::exit::chain;
+use base::limits::CLOUD_CONFIG_BYTES_MAX;
 
 mod cloudsigma;
 pub mod detect;

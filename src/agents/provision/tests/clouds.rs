@@ -7,10 +7,10 @@ use super::{Lab, NOTHING, split};
 use crate::agents::provision::fetch::mock::{MockResponse, SILENCE};
 use crate::agents::provision::run::run;
 use crate::agents::provision::sources::{Cloud, Source};
-use crate::foundation::tasks::thread;
-use crate::platform::host::Host as _;
 use crate::wire::network::NetworkKind;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
+use base::host::Host as _;
+use base::tasks::thread;
 
 /// Response to all other requests.
 const ELSE: (&str, &[MockResponse]) = ("*", &[Some((404, "not found"))]);

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use super::{FULL, Lab, UNITS_OF_FULL, name};
 use crate::agents::provision::run::{Outcome, dry_run};
-use crate::platform::host::Host as _;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
+use base::host::Host as _;
 
 /// Returns the preview for a config and the number of failures.
 async fn plan(lab: &Lab, config: &str) -> (String, usize) {

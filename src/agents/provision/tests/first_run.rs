@@ -10,10 +10,10 @@ use super::{FULL, Lab, NOTHING, UNITS_OF_FULL, name, split};
 use crate::agents::provision::fetch::mock::MockResponse;
 use crate::agents::provision::run::{Outcome, validate};
 use crate::agents::provision::sources::{Source, config_url, select};
-use crate::platform::host::{Host as _, ProgramOutput};
-use crate::platform::systemd::Lasting;
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
+use base::host::{Host as _, ProgramOutput};
+use base::systemd::Lasting;
 
 const CLUSTER: &str = include_str!("../../../../testbed/inputs/cluster.yml");
 const WORKER: &str = include_str!("../../../../testbed/inputs/worker.yml");

@@ -13,8 +13,8 @@ use std::path::Path;
 
 use super::Lab;
 use crate::agents::provision::run::{Outcome, validate};
-use crate::platform::host::{Host as _, ProgramOutput};
 use crate::wire::cloud_config::substitute::Addresses;
+use base::host::{Host as _, ProgramOutput};
 
 const RECORDING: &str = include_str!("../../../../testbed/golden/cloudinit.txt");
 const DIFFERENCES: &str = include_str!("../../../../testbed/golden/cloudinit-differences.txt");
@@ -143,7 +143,7 @@ async fn seen(name: &str, config: &str) -> Vec<String> {
 }
 
 fn programs(lab: &Lab) -> Vec<String> {
-    let shown = |program: &crate::platform::host::Program| {
+    let shown = |program: &base::host::Program| {
         let mut words = vec![format!("runs {}", program.path.display())];
         words.extend(program.arguments.iter().map(|word| word.to_string_lossy().into_owned()));
         let input = String::from_utf8_lossy(&program.input).into_owned();

@@ -3,8 +3,8 @@
 use std::fs;
 
 use super::{Lab, NOTHING, name};
-use crate::platform::host::Host as _;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
+use base::host::Host as _;
 
 fn rich() -> String {
     format!(

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{Lab, name, split};
 use crate::agents::provision::rollback::{Rollback, RollbackError, TryResult};
 use crate::agents::provision::run::{RunError, run_with_rollback};
-use crate::platform::host::Host as _;
 use crate::wire::ssh_keys::tests::{ED25519, OTHER};
+use base::host::Host as _;
 
 const WORKSPACE: &str = "/var/lib/coreos-cloudinit";
 const LIMIT: Duration = Duration::from_mins(1);

@@ -20,17 +20,17 @@ use crate::agents::update::preferences::{self, Preference, Preferences};
 use crate::agents::update::schedule::{Checked, Schedule};
 use crate::agents::update::slots::{SlotError, SlotStatus, Slots};
 use crate::agents::update::status::{Operation, Status};
-use crate::foundation::clock::Clock;
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::foundation::exit::chain;
-use crate::foundation::random::Random;
-use crate::foundation::tasks::blocking;
-use crate::platform::disk::Disk;
-use crate::platform::host::Host;
-use crate::rpc::client::web::WebClient;
-use crate::wire::image::{BadRootHash, RootHash};
 use crate::wire::omaha::request::InstallSource;
 use crate::wire::payload::key::TrustedKeys;
+use base::clock::Clock;
+use base::disk::Disk;
+use base::durable_file::{self, Attributes, WriteError};
+use base::exit::chain;
+use base::host::Host;
+use base::http::web::WebClient;
+use base::image::{BadRootHash, RootHash};
+use base::random::Random;
+use base::tasks::blocking;
 
 /// Error code for a system that did not boot.
 const ROLLBACK_DETECTED: u32 = 44;

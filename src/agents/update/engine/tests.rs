@@ -14,18 +14,18 @@ use sha2::{Digest as _, Sha256};
 use super::*;
 use crate::agents::update::install::tests::{keys, payload, systems};
 use crate::agents::update::slots::tests::{System, installed};
-use crate::foundation::clock::{ManualClock, Timestamp};
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::MemoryDisk;
-use crate::platform::host::MemoryHost;
-use crate::platform::net::{Address, MemoryNet, Net as _};
-use crate::rpc::http::listen;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::digest::Digest;
 use crate::wire::omaha::request::{Event, Request};
 use crate::wire::omaha::response::{
     Action, App, Manifest, Package, Response, Status as AppStatus, UpdateCheck,
 };
+use base::clock::{ManualClock, Timestamp};
+use base::disk::MemoryDisk;
+use base::host::MemoryHost;
+use base::http::listen;
+use base::net::{Address, MemoryNet, Net as _};
+use base::tasks::Tasks;
 
 /// Update server that offers one payload, or none.
 #[derive(Debug, Clone, Default)]

@@ -4,9 +4,9 @@ use std::sync::LazyLock;
 
 use super::tests::{keys, payload, random, update};
 use crate::agents::update::slots::tests::{System, boot, installed};
-use crate::foundation::random::Random;
-use crate::platform::disk::{DiskSnapshot, MemoryDisk};
 use crate::wire::payload::manifest::{HEAD_BYTES, Head};
+use base::disk::{DiskSnapshot, MemoryDisk};
+use base::random::Random;
 
 struct Machine {
     old: System,

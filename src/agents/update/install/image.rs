@@ -8,10 +8,10 @@ use crate::agents::update::install::InstallError;
 use crate::agents::update::install::error::disk_error;
 use crate::agents::update::source::Source;
 use crate::agents::update::stored_tree;
-use crate::platform::disk::DiskFile;
 use crate::wire::hash_tree::{BLOCK, HashTree, SALT, TreeBuilder};
 use crate::wire::payload::blocks::{BlockIndex, missing};
 use crate::wire::payload::{CHUNK_BLOCKS, Image, Segment, unpack};
+use base::disk::DiskFile;
 
 /// Largest number of blocks in one read or write.
 const RUN_BLOCKS: usize = 256;

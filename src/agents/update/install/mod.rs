@@ -22,11 +22,11 @@ pub use error::InstallError;
 
 use crate::agents::update::slots::{EmptySlot, RunningSystem};
 use crate::agents::update::source::Source;
-use crate::wire::image::RootHash;
 use crate::wire::omaha::offer::Offer;
 use crate::wire::payload::key::TrustedKeys;
 use crate::wire::payload::manifest::{HEAD_BYTES, Head};
 use crate::wire::payload::{BadPayload, Manifest};
+use base::image::RootHash;
 use error::disk_error;
 use image::{ImageInstall, Stored};
 

@@ -6,11 +6,11 @@ use super::*;
 use crate::agents::update::slots::SlotError;
 use crate::agents::update::slots::tests::{System, boot, installed, slots};
 use crate::agents::update::source::{FileSource, TransferError};
-use crate::foundation::random::Random;
-use crate::platform::disk::{Disk as _, MemoryDisk};
 use crate::wire::hash_tree::{BLOCK, HashTree, SALT, TreeBuilder};
 use crate::wire::payload::key::SigningKey;
 use crate::wire::payload::pack::{self, Content, Packer};
+use base::disk::{Disk as _, MemoryDisk};
+use base::random::Random;
 
 pub(super) fn random(seed: u64, blocks: usize) -> Vec<u8> {
     let random = Random::seeded(seed);

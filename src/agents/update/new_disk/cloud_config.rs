@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::foundation::durable_file::{self, Attributes, WriteError};
-use crate::platform::host::{Host, Program};
+use base::durable_file::{self, Attributes, WriteError};
+use base::host::{Host, Program};
 
 /// Partition for the file, and its place there.
 const PARTITION: &str = "ROOT";

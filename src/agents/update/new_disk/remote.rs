@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, Method};
 
-use crate::rpc::client::web::{WebClient, WebError, WebRequest, redacted};
+use base::http::web::{WebClient, WebError, WebRequest, redacted};
 
 /// Time limit for a request.
 const DEADLINE: Duration = Duration::from_secs(30);

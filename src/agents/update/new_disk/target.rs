@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::agents::update::devices::partitions;
-use crate::platform::disk::Disk;
-use crate::platform::host::Host;
+use base::disk::Disk;
+use base::host::Host;
 
 const BLOCK_DEVICES: &str = "/sys/block";
 /// Unit of sizes in sysfs, in bytes.
@@ -84,9 +84,9 @@ impl Target {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::MemoryDisk;
-    use crate::platform::host::MemoryHost;
+    use base::disk::MemoryDisk;
+    use base::host::MemoryHost;
+    use base::random::Random;
 
     #[test]
     fn used_disk_is_refused() {

@@ -5,9 +5,9 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use sha2::{Digest as _, Sha256};
 
 use crate::agents::update::source::{Source, TransferError};
-use crate::platform::disk::DiskFile;
-use crate::wire::gpt;
 use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
+use base::disk::DiskFile;
+use base::image::gpt;
 
 /// Size of one read or write, in bytes. The partition table fits into one.
 const PIECE_BYTES: usize = 1 << 20;
@@ -145,9 +145,9 @@ mod tests {
     use super::*;
     use crate::agents::update::partition_table;
     use crate::agents::update::source::FileSource;
-    use crate::foundation::random::Random;
-    use crate::platform::disk::{Disk as _, MemoryDisk};
     use crate::wire::payload::key::tests::pair;
+    use base::disk::{Disk as _, MemoryDisk};
+    use base::random::Random;
 
     fn file(disk: &MemoryDisk, name: &str, content: &[u8]) -> Arc<dyn DiskFile> {
         disk.create_folder("/d".as_ref()).unwrap();

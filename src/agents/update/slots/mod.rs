@@ -18,11 +18,11 @@ use sha2::{Digest as _, Sha256};
 
 use crate::agents::update::partition_table::{PartitionTable, TableError};
 use crate::agents::update::stored_tree;
-use crate::platform::disk::{Disk, DiskFile};
 use crate::wire::hash_tree::{BadTree, HashTree};
-use crate::wire::image::RootHash;
 use crate::wire::kernel_name::{KernelName, TRIES, Tries};
-use crate::wire::verity::BLOCK_BYTES;
+use base::disk::{Disk, DiskFile};
+use base::image::RootHash;
+use base::image::verity::BLOCK_BYTES;
 
 /// Name of a kernel image that is not complete. systemd-boot ignores it, and the next installation
 /// uses what it has.

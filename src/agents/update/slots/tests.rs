@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::agents::update::partition_table::create;
-use crate::foundation::random::Random;
-use crate::platform::disk::{DiskError, DiskSnapshot, MemoryDisk};
 use crate::wire::hash_tree::{SALT, TreeBuilder};
+use base::disk::{DiskError, DiskSnapshot, MemoryDisk};
+use base::random::Random;
 
 const DISK: &str = "/dev/sda";
 const ESP: &str = "/boot";
@@ -138,7 +138,7 @@ pub(in crate::agents::update) fn boot(disk: &MemoryDisk, systems: &[&System]) ->
             disk.rename(&path, &counted).unwrap();
             path = counted;
         }
-        let kernel = crate::platform::disk::read(disk, &path).unwrap();
+        let kernel = base::disk::read(disk, &path).unwrap();
         let system = systems.iter().find(|system| system.kernel == kernel);
         if let Some(system) = system.filter(|system| has(disk, system)) {
             return system.version;
@@ -151,7 +151,7 @@ pub(in crate::agents::update) fn boot(disk: &MemoryDisk, systems: &[&System]) ->
 /// Returns `true` if the root hash of `system` finds a slot, and each of its blocks is correct. The superblock
 /// of the hash tree has bytes without a meaning.
 fn has(disk: &MemoryDisk, system: &System) -> bool {
-    let read = |path: &Path| crate::platform::disk::read(disk, path).unwrap();
+    let read = |path: &Path| base::disk::read(disk, path).unwrap();
     let devices = devices();
     let table = PartitionTable::read(&*disk.open(Path::new(DISK)).unwrap(), 512).unwrap();
     let found = [(SlotName::A, &devices.a), (SlotName::B, &devices.b)]

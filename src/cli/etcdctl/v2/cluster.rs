@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::cli::etcdctl::v2::session::{CommandResult, Session};
 use crate::cli::etcdctl::v2::{NOT_HEALTHY, SERVER_ERROR};
 use crate::rpc::client::members_http::{Health, Member};
-use crate::wire::url::Url;
+use base::url::Url;
 
 /// Interval of `cluster-health --forever`.
 const ROUND: Duration = Duration::from_secs(10);

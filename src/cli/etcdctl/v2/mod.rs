@@ -14,19 +14,20 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 
-use crate::cli::environment;
 use crate::cli::etcdctl::BAD_ARGUMENTS;
 use crate::cli::etcdctl::v2::render::Format;
 use crate::cli::etcdctl::v2::session::Session;
 use crate::cli::etcdctl::v2::words::Operation;
-use crate::cli::output::Output;
-use crate::cli::{endpoints, password, runtime};
-use crate::foundation::exit::{Exit, Hint, with_hint};
-use crate::foundation::missing::{Feature, Unsupported};
-use crate::platform::net::TokioNet;
-use crate::platform::net::tls::{TlsFiles, Trust};
-use crate::rpc::client::http::HttpClient;
-use crate::wire::url::{Url, UrlError};
+use crate::cli::password;
+use base::cli::environment;
+use base::cli::output::Output;
+use base::cli::{endpoints, runtime};
+use base::exit::{Exit, Hint, with_hint};
+use base::http::client::HttpClient;
+use base::missing::{Feature, Unsupported};
+use base::net::TokioNet;
+use base::net::tls::{TlsFiles, Trust};
+use base::url::{Url, UrlError};
 
 mod cluster;
 mod exec;

@@ -6,19 +6,19 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use crate::agents::etcd::backup::backup;
-use crate::cli::endpoints;
 use crate::cli::etcdctl::reader;
 use crate::cli::etcdctl::v2::render::{self, AnswerKind, Rendered};
 use crate::cli::etcdctl::v2::words::{Operation, WatchTarget};
 use crate::cli::etcdctl::v2::{BAD_CONNECTION, EndpointSource, SERVER_ERROR, Settings, exec};
-use crate::cli::output::Output;
-use crate::foundation::exit::{Exit, Hint as _, chain, with_hint};
-use crate::platform::disk::{Disk, Files};
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::keys::{KeysFailure, KeysResponse};
 use crate::rpc::client::keys_http::{KeysClient, KeysRequest};
 use crate::rpc::client::members_http::{Member, MembersClient, NoAnswer};
-use crate::wire::url::Url;
+use base::cli::endpoints;
+use base::cli::output::Output;
+use base::disk::{Disk, Files};
+use base::exit::{Exit, Hint as _, chain, with_hint};
+use base::http::client::HttpClient;
+use base::url::Url;
 
 /// Message of Go's client if no endpoint answers.
 const UNAVAILABLE: &str = "client: etcd cluster is unavailable or misconfigured";
@@ -249,10 +249,10 @@ mod tests {
 
     use super::*;
     use crate::cli::etcdctl::v2::words;
-    use crate::cli::output::Kept;
-    use crate::foundation::tasks::Tasks;
-    use crate::platform::net::MemoryNet;
-    use crate::rpc::client::scripted::{Reply, ScriptedServer, origin};
+    use base::cli::output::Kept;
+    use base::http::scripted::{Reply, ScriptedServer, origin};
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
 
     const MEMBERS: &str = r#"{"members":[{"id":"a1","name":"core-1","peerURLs":["http://10.0.0.1:2380"],"clientURLs":["http://10.0.0.1:2379"]}]}"#;
     const VALUE: &str =

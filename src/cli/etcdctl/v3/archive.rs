@@ -9,18 +9,18 @@ use std::sync::Arc;
 use clap::{ArgMatches, Command};
 use rusty_s3::Credentials;
 
-use crate::cli::environment::variable;
 use crate::cli::etcdctl::args::{value, verb};
 use crate::cli::etcdctl::v3::keys::word;
 use crate::cli::etcdctl::v3::snapshot::SnapshotFile;
 use crate::cli::etcdctl::v3::snapshot_file::FILE;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session};
-use crate::foundation::clock::{Clock as _, SystemClock, Timestamp};
-use crate::foundation::exit::chain;
-use crate::platform::disk::{Disk as _, Files};
-use crate::platform::net::{Net, TokioNet};
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::s3::{Bucket, S3Error, S3Settings};
+use base::cli::environment::variable;
+use base::clock::{Clock as _, SystemClock, Timestamp};
+use base::disk::{Disk as _, Files};
+use base::exit::chain;
+use base::http::client::HttpClient;
+use base::net::{Net, TokioNet};
 
 /// Name of the argument for the folder or bucket.
 const PLACE: &str = "place";

@@ -17,13 +17,13 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader};
 
 use crate::cli::etcdctl::v3::settings::{Endpoint, Settings};
 use crate::cli::etcdctl::v3::show::Printable;
-use crate::cli::output::Output;
-use crate::cli::runtime;
-use crate::foundation::exit::{Exit, Hint as _, with_hint};
-use crate::foundation::missing::Unsupported;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::TokioNet;
 use crate::rpc::client::v3::{Client, ClientError};
+use base::cli::output::Output;
+use base::cli::runtime;
+use base::exit::{Exit, Hint as _, with_hint};
+use base::missing::Unsupported;
+use base::net::TokioNet;
+use base::tasks::Tasks;
 
 mod archive;
 mod cluster;

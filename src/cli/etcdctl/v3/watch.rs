@@ -9,16 +9,16 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use tonic::Status;
 
-use crate::cli::environment;
 use crate::cli::etcdctl::args::{flag, verb};
 use crate::cli::etcdctl::v3::keys::{KEY, number, prefix_range, word};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Lines, Session, go_text};
 use crate::cli::etcdctl::{program, reader};
-use crate::foundation::backoff::Backoff;
 use crate::rpc::client::v3::{self, ClientError, is_broken};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::etcd::v3::mvccpb::Event;
+use base::backoff::Backoff;
+use base::cli::environment;
 
 /// First and longest wait before a reconnect.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));

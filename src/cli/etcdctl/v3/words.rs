@@ -6,7 +6,7 @@ use crate::cli::etcdctl::args::{flag, root, value, verb};
 use crate::cli::etcdctl::v3::{
     CommandError, cluster, keys, lease, lock, members, mirror, perf, snapshot, txn, users, watch,
 };
-use crate::foundation::missing::{Feature, Unsupported};
+use base::missing::{Feature, Unsupported};
 
 /// Version in the answer to `--version`.
 pub(super) const VERSION: &str = "version: 3.5.30\nAPI version: 3.5";

@@ -9,9 +9,9 @@ use ring::hmac;
 use russh::keys::ssh_key::known_hosts::{Entry, HostPatterns, Marker};
 use russh::keys::{Algorithm, HashAlg, PublicKey};
 
-use crate::foundation::text;
 use crate::rpc::client::ssh::{Server, SshError};
 use crate::wire::fleet::glob;
+use base::text;
 
 /// Lines of a file that name one server.
 #[derive(Debug)]
@@ -129,8 +129,7 @@ mod tests {
             std::fs::write(&file, &text).unwrap();
             let known = HostKeys::read(&file, &Server { host: "node1".into(), port });
             let checked = known.and_then(|known| known.check(&KEY.parse().unwrap()));
-            let result = checked
-                .map_or_else(|it| crate::foundation::exit::chain(&it), |()| "accepted".into());
+            let result = checked.map_or_else(|it| base::exit::chain(&it), |()| "accepted".into());
             assert!(result.contains(expected), "{text}: {result}");
         }
     }

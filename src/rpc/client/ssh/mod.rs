@@ -17,10 +17,10 @@ use russh::keys::agent::client::AgentClient;
 use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{Channel, Preferred};
 
-use crate::foundation::exit::Hint;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Address, Io, Net, dial};
 use crate::rpc::client::ssh::known_hosts::HostKeys;
+use base::exit::Hint;
+use base::net::{Address, Io, Net, dial};
+use base::tasks::Tasks;
 
 pub mod command;
 pub mod known_hosts;

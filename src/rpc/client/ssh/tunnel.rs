@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use russh::Channel;
 use russh::client::Msg;
 
-use crate::platform::net::{Address, Alpn, Call, Incoming, Io, Net};
 use crate::rpc::client::ssh::Connection;
 use crate::rpc::client::ssh::command::quoted;
+use base::net::{Address, Alpn, Call, Incoming, Io, Net};
 
 impl Connection {
     async fn open_socket(&self, path: &str) -> Result<Channel<Msg>, russh::Error> {

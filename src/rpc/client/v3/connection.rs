@@ -15,13 +15,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower_service::Service;
 
-use crate::foundation::exit::chain;
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::{Alpn, Io, Net};
-use crate::rpc::client::dial;
-use crate::rpc::client::http::Login;
 use crate::rpc::client::v3::Settings;
-use crate::rpc::http::streams::Streams;
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::auth_client::AuthClient;
 use crate::wire::etcd::v3::etcdserverpb::cluster_client::ClusterClient;
@@ -31,7 +25,13 @@ use crate::wire::etcd::v3::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::wire::etcd::v3::etcdserverpb::watch_client::WatchClient;
 use crate::wire::etcd::v3::v3electionpb::election_client::ElectionClient;
 use crate::wire::etcd::v3::v3lockpb::lock_client::LockClient;
-use crate::wire::url::{Origin, Url};
+use base::exit::chain;
+use base::http::client::Login;
+use base::http::dial;
+use base::http::streams::Streams;
+use base::net::{Alpn, Io, Net};
+use base::tasks::Tasks;
+use base::url::{Origin, Url};
 
 /// Clients of the gRPC services of one member, over one connection.
 #[derive(Debug, Clone)]

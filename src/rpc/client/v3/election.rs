@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::foundation::backoff::Backoff;
 use crate::rpc::client::v3::{Client, ClientError, is_broken};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::etcd::v3::mvccpb::event::EventType;
 use crate::wire::etcd::v3::queue;
+use base::backoff::Backoff;
 
 /// First and longest wait before a reconnect.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));

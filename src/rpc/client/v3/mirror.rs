@@ -14,13 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use prost::Message as _;
 use tonic::{Code, Status};
 
-use crate::foundation::limits::REQUEST_BYTES_MAX;
 use crate::rpc::client::v3::{Client, ClientError, Parts};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
 use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::etcd::v3::mvccpb::event::EventType;
 use crate::wire::etcd::v3::prefix;
+use base::limits::REQUEST_BYTES_MAX;
 
 /// Size of a transaction in bytes. A single longer value has one of its own.
 const TXN_BYTES_MAX: usize = REQUEST_BYTES_MAX / 2;

@@ -23,12 +23,12 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::foundation::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::foundation::tasks::Tasks;
-use crate::platform::net::Net;
-use crate::rpc::client::http::Login;
 use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::url::Url;
+use base::http::client::Login;
+use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
+use base::net::Net;
+use base::tasks::Tasks;
+use base::url::Url;
 
 mod connection;
 mod election;
@@ -455,8 +455,8 @@ mod tests {
     use tonic::body::Body;
 
     use super::*;
-    use crate::platform::net::{Address, Incoming as Listener, MemoryNet};
-    use crate::rpc::http::streams::Streams;
+    use base::http::streams::Streams;
+    use base::net::{Address, Incoming as Listener, MemoryNet};
 
     const NOBODY: &str = "http://10.0.0.9:2379";
     const FIRST: &str = "http://10.0.0.1:2379";

@@ -12,12 +12,12 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Response, Status};
 
-use crate::foundation::backoff::Backoff;
 use crate::rpc::client::v3::{Client, ClientError, Services};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::watch_create_request::FilterType;
 use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::etcd::v3::queue::{self, Place, Turn};
+use base::backoff::Backoff;
 
 /// First and longest wait before a retry.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));

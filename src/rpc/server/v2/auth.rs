@@ -14,8 +14,6 @@ use http::{HeaderMap, Method, Request, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::platform::net::CertificateSlot;
-use crate::rpc::http::body;
 use crate::rpc::server::passwords::Passwords;
 use crate::rpc::server::response::{
     empty, json_response, message, not_allowed, not_found, to_line,
@@ -26,6 +24,8 @@ use crate::store::auth::v2::{
     AuthV2, AuthV2Change, GUEST, KeyAccess, Patterns, RefusalKind, UserV2,
 };
 use crate::store::{Command, Outcome};
+use base::http::body;
+use base::net::CertificateSlot;
 
 /// Longest body of a request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;

@@ -7,8 +7,6 @@ use axum::response::Response;
 use http::{HeaderName, Method, Request, StatusCode, header};
 
 use crate::consensus::proposer::ProposeError;
-use crate::foundation::metrics::GaugeGuard;
-use crate::rpc::http::body;
 use crate::rpc::server::response::{self, JSON, json_response, set_cluster, to_line};
 use crate::rpc::server::v2::auth::{self, Claim};
 use crate::rpc::server::v2::params::{self, Extent, KeysRequest, Params};
@@ -20,6 +18,8 @@ use crate::store::history::WatchTarget;
 use crate::store::stats::V2Operation;
 use crate::store::tree_v2::Depth;
 use crate::wire::etcd::keys_v2;
+use base::http::body;
+use base::metrics::GaugeGuard;
 
 /// Path of the root key.
 pub(super) const PATH: &str = "/v2/keys";

@@ -9,12 +9,12 @@ use serde::Deserialize;
 
 use crate::consensus::membership::ChangeError;
 use crate::consensus::{ChangeRefusal, Member, MemberChange, Peer};
-use crate::rpc::http::body;
 use crate::rpc::server::response::{
     JSON, json_response, message, not_allowed, set_cluster, text, text_error, to_line,
 };
 use crate::store::machine::MemberAttributes;
 use crate::wire::etcd::peer_urls;
+use base::http::body;
 
 /// Response with all members.
 #[derive(serde::Serialize)]

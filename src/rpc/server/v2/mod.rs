@@ -25,9 +25,9 @@ use http::{Method, Request};
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::Member;
-use crate::foundation::clock::Clock;
 use crate::rpc::server::response::{not_found, set_cluster};
 pub use crate::rpc::server::v2::auth::V2Passwords;
+use base::clock::Clock;
 
 /// The v2 API of one member.
 #[derive(Debug, Clone)]

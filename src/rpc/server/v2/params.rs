@@ -216,7 +216,7 @@ fn expectation(prev_exist: Option<bool>, compare: Compare) -> Expect {
 /// Decodes the path behind `/v2/keys`, and cleans it.
 pub fn key_path(encoded: &str) -> String {
     let decoded = percent_encoding::percent_decode_str(encoded).decode_utf8_lossy();
-    crate::foundation::go_path::clean(&decoded)
+    base::go_path::clean(&decoded)
 }
 
 #[cfg(test)]

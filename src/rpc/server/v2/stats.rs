@@ -9,9 +9,9 @@ use serde::Serialize;
 
 use crate::consensus::Member;
 use crate::consensus::metrics::{Follower, Rate};
-use crate::foundation::clock::{Clock, Timestamp};
 use crate::rpc::server::response::{if_method, json_response, message, not_found, to_json};
 use crate::store::stats::{V2Operation, V2Stats};
+use base::clock::{Clock, Timestamp};
 
 /// Go's zero time.
 const NEVER: &str = "0001-01-01T00:00:00Z";

@@ -11,8 +11,8 @@ use http_body::{Body, Frame, SizeHint};
 use tonic::Status;
 
 use crate::consensus::grpc_metrics::{Call, MethodMetrics};
-use crate::foundation::metrics::Counter;
 use crate::rpc::server::v3::complete_messages::HEAD_BYTES;
+use base::metrics::Counter;
 
 /// Finds the messages in a gRPC body, independent of its frames.
 #[derive(Debug, Default)]

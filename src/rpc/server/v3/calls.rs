@@ -18,7 +18,6 @@ use tonic_prost::ProstDecoder;
 use tower_service::Service as _;
 
 use crate::consensus::grpc_metrics::Call;
-use crate::platform::net::CertificateSlot;
 use crate::rpc::server::v3::call_metrics::{self, CountedRequest};
 use crate::rpc::server::v3::complete_messages::CompleteMessages;
 use crate::rpc::server::v3::leader::requires_leader;
@@ -32,6 +31,7 @@ use crate::wire::etcd::v3::etcdserverpb::lease_server::LeaseServer;
 use crate::wire::etcd::v3::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::wire::etcd::v3::v3electionpb::election_server::ElectionServer;
 use crate::wire::etcd::v3::v3lockpb::lock_server::LockServer;
+use base::net::CertificateSlot;
 
 /// Method with long responses, which are encoded directly from the store.
 const RANGE: &str = "/etcdserverpb.KV/Range";

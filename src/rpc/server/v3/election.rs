@@ -3,7 +3,6 @@
 use futures_util::stream;
 use tonic::{Request, Response, Status};
 
-use crate::foundation::limits::WATCH_EVENTS_MAX;
 use crate::rpc::server::v3::caller::Caller;
 use crate::rpc::server::v3::leader::requires_leader;
 use crate::rpc::server::v3::queue::wait_for_turn;
@@ -14,6 +13,7 @@ use crate::store::mvcc::{EventFilter, EventPage, KeyRange, Version};
 use crate::wire::etcd::v3::queue;
 use crate::wire::etcd::v3::v3electionpb as pb;
 use crate::wire::etcd::v3::v3electionpb::election_server::Election;
+use base::limits::WATCH_EVENTS_MAX;
 
 #[tonic::async_trait]
 impl Election for Service {

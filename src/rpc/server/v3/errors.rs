@@ -5,11 +5,11 @@ use http::HeaderValue;
 use tonic::{Code, Status};
 
 use crate::consensus::proposer::ProposeError;
-use crate::foundation::missing::{Feature, Unsupported};
 use crate::rpc::server::v3::MESSAGE_BYTES_MAX;
 use crate::store::auth::AuthError;
 use crate::store::keys_v3::RequestError;
 use crate::store::mvcc::MvccError;
+use base::missing::{Feature, Unsupported};
 
 /// Creates a status with etcd's prefix `etcdserver: `.
 pub fn refused(code: Code, text: &str) -> Status {

@@ -22,15 +22,15 @@ use serde::Serialize;
 use serde_json::json;
 use tonic::{Code, Status};
 
-use crate::foundation::exit::chain;
-use crate::foundation::limits::GATEWAY_BYTES_MAX;
-use crate::rpc::http::body::{self, BodyError};
 use crate::rpc::server::response::{json_response, to_json};
 use crate::rpc::server::v3::calls::GrpcRouter;
 use crate::rpc::server::v3::complete_messages::HEAD_BYTES;
 use crate::rpc::server::v3::errors;
 use crate::rpc::server::v3::json_objects::JsonObjects;
 use crate::wire::etcd::v3::json::{self, Method};
+use base::exit::chain;
+use base::http::body::{self, BodyError};
+use base::limits::GATEWAY_BYTES_MAX;
 
 /// Time limit for a client to send the body of a request with a single message.
 const BODY_DEADLINE: Duration = Duration::from_mins(1);

@@ -8,10 +8,10 @@
 use http::HeaderMap;
 use tonic::Status;
 
-use crate::platform::net::CertificateSlot;
 use crate::rpc::server::v3::{Service, errors};
 use crate::store::auth::{Auth, AuthError, Author, Caller};
 use crate::store::mvcc::Snapshot;
+use base::net::CertificateSlot;
 
 /// Header with the token of a gRPC client.
 const TOKEN: &str = "token";

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 
-use crate::foundation::clock::Clock;
 use crate::rpc::server::v3::users::Claims;
 use crate::store::auth::Caller;
+use base::clock::Clock;
 
 /// Settings for signed tokens that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -115,7 +115,7 @@ impl JwtKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::clock::{ManualClock, Timestamp};
+    use base::clock::{ManualClock, Timestamp};
 
     const TTL: Duration = Duration::from_mins(5);
 

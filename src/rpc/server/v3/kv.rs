@@ -8,7 +8,6 @@ use http_body_util::BodyExt as _;
 use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 
-use crate::foundation::limits::{RANGE_PART_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use crate::rpc::server::v3::complete_messages::HEAD_BYTES;
 use crate::rpc::server::v3::range_body::RangeBody;
 use crate::rpc::server::v3::{Identity, Responses, Service, errors};
@@ -22,6 +21,7 @@ use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::kv_server::Kv;
 use crate::wire::etcd::v3::etcdserverpb::request_op::Request as Op;
 use crate::wire::etcd::v3::etcdserverpb::response_op::Response as OpResponse;
+use base::limits::{RANGE_PART_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 
 /// Time limit of the wait for free memory after a compaction, which also ends the wait for a client
 /// that is gone. A million revisions take seconds, because the store applies batches between the

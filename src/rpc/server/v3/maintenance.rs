@@ -4,8 +4,6 @@
 use tonic::{Code, Request, Response, Status};
 
 use crate::consensus::MoveError;
-use crate::foundation::missing::Feature;
-use crate::foundation::tasks;
 use crate::rpc::server::v3::{Responses, Service, alarm, errors};
 use crate::rpc::server::version::{CLUSTER_VERSION, SERVER_VERSION};
 use crate::store::keys_v3::cost::LEASE_BYTES;
@@ -14,6 +12,8 @@ use crate::store::mvcc::CanonicalChunks;
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::alarm_request::AlarmAction;
 use crate::wire::etcd::v3::etcdserverpb::maintenance_server::Maintenance;
+use base::missing::Feature;
+use base::tasks;
 
 #[tonic::async_trait]
 impl Maintenance for Service {

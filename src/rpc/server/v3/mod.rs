@@ -48,14 +48,14 @@ use futures_util::Stream;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::Member;
-use crate::foundation::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
-use crate::foundation::random::Random;
 use crate::rpc::server::v3::deletions::Deletions;
 pub use crate::rpc::server::v3::identity::Identity;
 pub use crate::rpc::server::v3::jwt::{JwtError, JwtKeys};
 use crate::rpc::server::v3::range_body::Readers;
 pub use crate::rpc::server::v3::users::{TokenKind, Users};
 use crate::wire::etcd::v3::etcdserverpb as pb;
+use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
+use base::random::Random;
 
 /// Longest message that a client may send, in bytes.
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX;

@@ -25,10 +25,10 @@ use http_body::{Body, Frame};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::foundation::limits::SLOW_RESPONSES_BYTES_MAX;
-use crate::foundation::tasks::Tasks;
-use crate::rpc::http::WRITE_BYTES;
 use crate::store::mvcc::RangeEncoder;
+use base::http::WRITE_BYTES;
+use base::limits::SLOW_RESPONSES_BYTES_MAX;
+use base::tasks::Tasks;
 
 /// Time that a response may hold a snapshot of the store. Checks run at intervals of a quarter of
 /// it, so the actual time is up to a quarter longer.

@@ -16,11 +16,11 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use crate::foundation::sha256::Sha256;
-use crate::foundation::tasks;
 use crate::rpc::server::v3::{Responses, Service, errors};
 use crate::store::snapshot::{ETCD_VERSION, SnapshotSource};
 use crate::wire::etcd::v3::etcdserverpb as pb;
+use base::sha256::Sha256;
+use base::tasks;
 
 /// Length of a blob in bytes, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;

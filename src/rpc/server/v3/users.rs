@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::logins::Logins;
-use crate::foundation::random::secret;
 use crate::rpc::server::passwords::Passwords;
 use crate::rpc::server::v3::identity::Identity;
 use crate::rpc::server::v3::jwt::JwtKeys;
 use crate::store::auth::Caller;
+use base::random::secret;
 
 /// Letters in a token: 160 random bits.
 const TOKEN_LETTERS: usize = 32;

@@ -25,7 +25,6 @@ use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::consensus::state_machine::Progress;
-use crate::foundation::metrics::GaugeGuard;
 use crate::rpc::server::v3::frames::{BURST_BYTES, Frames};
 use crate::rpc::server::v3::identity::cancel_reason;
 use crate::rpc::server::v3::leader::requires_leader;
@@ -35,6 +34,7 @@ use crate::store::auth::Access;
 use crate::store::mvcc::{KeyRange, Snapshot};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
+use base::metrics::GaugeGuard;
 
 /// Time between two progress notifications to an idle watch that requested them, as in etcd.
 const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::foundation::limits::{WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCHES_MAX};
-use crate::foundation::metrics::{Gauge, GaugeGuard};
 use crate::rpc::server::v3::errors::COMPACTED;
 use crate::rpc::server::v3::frames::{BURST_BYTES, EncodedEvents, EventFormat, Frames};
 use crate::store::mvcc::events::FollowBudget;
 use crate::store::mvcc::{EventFilter, KeyRange, MvccError, Snapshot};
 use crate::wire::etcd::v3::etcdserverpb as pb;
 use crate::wire::etcd::v3::etcdserverpb::watch_create_request::FilterType;
+use base::limits::{WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCHES_MAX};
+use base::metrics::{Gauge, GaugeGuard};
 
 /// Watch id of a response that concerns no watch, or all watches of the stream.
 pub(super) const NO_WATCH: i64 = -1;

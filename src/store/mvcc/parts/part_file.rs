@@ -15,10 +15,10 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use crate::foundation::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
-use crate::platform::disk::Map;
 use crate::store::mvcc::revision::Revision;
 use crate::store::mvcc::version::{KeyValue, Version, bytes_of, checked, key_of};
+use base::disk::Map;
+use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 
 /// Version of the format: the one that is written, and the only one that is read.
 pub const FORMAT: u32 = 1;

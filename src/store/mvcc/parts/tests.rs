@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::platform::disk::Map;
 use crate::store::mvcc::KeyRange;
 use crate::store::mvcc::Version;
 use crate::store::mvcc::key_history::KeyHistory;
 use crate::store::mvcc::store::Store;
 use crate::store::mvcc::txn::{DeleteRange, Op, Put};
+use base::disk::Map;
 
 /// Limits so small that a few puts make several blocks and parts.
 pub(crate) const SMALL: PartLimits =

@@ -7,11 +7,11 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use prost::Message as _;
 
-use crate::foundation::random::Random;
 use crate::wire::crau::messages::{
     Extent, Operation, OperationKind, Procedure, ProcedureKind, Signature, Signatures,
 };
 use crate::wire::crau::{Content, NewSystem, PayloadError, PublicKeys, Reader, Target, Write};
+use base::random::Random;
 use payload::{Draft, SIGNATURE_BYTES, bzip2, content, encode, key, keys, sign};
 
 /// Header of a payload with the length of the manifest.

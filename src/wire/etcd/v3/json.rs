@@ -316,11 +316,11 @@ fn take<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], JsonError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::foundation::exit::chain;
     use crate::wire::etcd::v3::etcdserverpb as pb;
     use crate::wire::etcd::v3::etcdserverpb::compare::TargetUnion;
     use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
     use crate::wire::etcd::v3::mvccpb::KeyValue;
+    use base::exit::chain;
     use prost::Message as _;
 
     #[test]

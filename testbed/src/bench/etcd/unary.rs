@@ -6,9 +6,9 @@ use std::future::poll_fn;
 use std::net::SocketAddrV4;
 use std::sync::Arc;
 
+use base::net::{Alpn, Net};
+use base::tasks::Tasks;
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::net::{Alpn, Net};
 use h2::RecvStream;
 use h2::client::SendRequest;
 use http::{HeaderValue, Request, Uri, header};

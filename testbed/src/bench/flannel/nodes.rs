@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corebox::wire::env_file;
+use base::env_file;
 use testbed::error::LabError;
 use testbed::lab::Lab;
 use testbed::process::{Lifetime, Program, RunningProgram};

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use base::http::client::HttpClient;
+use base::net::TokioNet;
+use base::netlink::{Entry, Netlink as _, Rtnetlink};
 use corebox::agents::flannel::masquerade;
-use corebox::platform::net::TokioNet;
-use corebox::platform::netlink::{Entry, Netlink as _, Rtnetlink};
-use corebox::rpc::client::http::HttpClient;
 use corebox::rpc::client::keys::{Keys as _, Write};
 use corebox::rpc::client::keys_http::KeysClient;
 use futures_util::StreamExt as _;

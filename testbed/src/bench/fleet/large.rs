@@ -6,6 +6,10 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use base::http::client::HttpClient;
+use base::net::TokioNet;
+use base::systemd::MemorySystemd;
+use base::tasks::Tasks;
 use corebox::agents::fleet::agent::Agent;
 use corebox::agents::fleet::presence::Presence;
 use corebox::agents::fleet::publisher::Publisher;
@@ -14,10 +18,6 @@ use corebox::agents::fleet::run::fixed_address;
 use corebox::agents::fleet::unit_folder::UnitFolder;
 use corebox::agents::fleet::unit_jobs::AgentContext;
 use corebox::agents::fleet::view::ClusterView;
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::net::TokioNet;
-use corebox::platform::systemd::MemorySystemd;
-use corebox::rpc::client::http::HttpClient;
 use corebox::rpc::client::keys_http::KeysClient;
 use corebox::wire::fleet::registry::{DRAIN, MachineObject};
 use corebox::wire::fleet::{JobState, RegistryPaths, UnitFile, UnitName};

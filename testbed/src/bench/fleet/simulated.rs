@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use base::http::client::HttpClient;
+use base::net::{Address, Net as _, TokioNet};
+use base::systemd::{Change, MemorySystemd, Systemd as _, UnitName};
+use base::tasks::Tasks;
 use corebox::agents::fleet::config;
 use corebox::agents::fleet::run::{self, Context};
-use corebox::foundation::tasks::Tasks;
-use corebox::platform::net::{Address, Net as _, TokioNet};
-use corebox::platform::systemd::{Change, MemorySystemd, Systemd as _, UnitName};
 use corebox::rpc::client::fleet::{FleetClient, StateFilter};
-use corebox::rpc::client::http::HttpClient;
 use corebox::wire::fleet::{JobState, UnitOption, api};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use testbed::error::LabError;

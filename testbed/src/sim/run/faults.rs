@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
+use base::disk::DiskError;
 use corebox::consensus::Member;
 use corebox::consensus::versions::Versions;
-use corebox::platform::disk::DiskError;
 
 use crate::sim::run::{Simulation, ip};
 

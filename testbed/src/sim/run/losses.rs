@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::http::client::{HttpClient, Request, Response};
+use base::net::Net;
+use base::url::Url;
 use corebox::consensus::{Cluster, Member, Peer};
-use corebox::platform::net::Net;
-use corebox::rpc::client::http::{HttpClient, Request, Response};
 use corebox::rpc::client::members_http::Member as Listed;
-use corebox::wire::url::Url;
 use http::{Method, StatusCode};
 use serde::Deserialize;
 

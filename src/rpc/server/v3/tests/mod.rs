@@ -11,19 +11,19 @@ use tokio_util::sync::CancellationToken;
 use crate::consensus::identity::Cluster;
 use crate::consensus::log_writer::WriterKind;
 use crate::consensus::member::{Member, Options, Seams};
-use crate::foundation::clock::{ManualClock, Timestamp};
-use crate::foundation::random::Random;
-use crate::foundation::tasks::Tasks;
-use crate::platform::disk::MemoryDisk;
-use crate::platform::net::{Address, MemoryNet, Net as _};
-use crate::rpc::client::http::HttpClient;
 use crate::rpc::client::v3::{Client, Settings};
-use crate::rpc::http::listen::{self, ConnectionLimit};
 use crate::rpc::server::access::Access;
 use crate::rpc::server::client_port::ClientPort;
 use crate::rpc::server::v3::deletions::Deletions;
 use crate::rpc::server::v3::{Service, Shared, Users};
 use crate::rpc::server::{peer, v2};
+use base::clock::{ManualClock, Timestamp};
+use base::disk::MemoryDisk;
+use base::http::client::HttpClient;
+use base::http::listen::{self, ConnectionLimit};
+use base::net::{Address, MemoryNet, Net as _};
+use base::random::Random;
+use base::tasks::Tasks;
 
 /// A cluster on a network in memory.
 pub(crate) struct TestCluster {

@@ -1,0 +1,103 @@
+//! Runtime, signals, logging and readiness notification that all daemons share.
+
+use std::future::Future;
+
+use sd_notify::NotifyState;
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::environment;
+use crate::cli::output::Output;
+use crate::exit::{Exit, Hint, chain};
+use crate::host::process;
+use crate::http::listen::connections_within;
+use crate::journal::{self, Format};
+use crate::limits::CONNECTIONS_MAX;
+
+/// Worker threads of a daemon. With one, 64 clients put 35,000 keys a second instead of 39,500, and a
+/// lone put is no faster. More would only take the node's cores from its units.
+const WORKERS: usize = 2;
+
+/// Runs `work` to its end on a new runtime. SIGTERM and SIGINT cancel its token.
+pub fn run<F>(work: impl FnOnce(CancellationToken) -> F) -> Exit
+where
+    F: Future<Output = Exit>,
+{
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(WORKERS).enable_all();
+    match builder.build() {
+        Ok(runtime) => runtime.block_on(until_signal(work)),
+        Err(error) => {
+            Output::of_process().complain(format_args!("cannot start a runtime: {error}"));
+            Exit::Failure
+        }
+    }
+}
+
+async fn until_signal<F: Future<Output = Exit>>(work: impl FnOnce(CancellationToken) -> F) -> Exit {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    let stop = CancellationToken::new();
+    let signals = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
+    let (Ok(mut terminate), Ok(mut interrupt)) = signals else {
+        Output::of_process().complain("cannot listen for signals");
+        return Exit::Failure;
+    };
+    let mut work = std::pin::pin!(work(stop.clone()));
+    loop {
+        tokio::select! {
+            biased;
+            exit = work.as_mut() => return exit,
+            _ = terminate.recv() => stop.cancel(),
+            _ = interrupt.recv() => stop.cancel(),
+        }
+    }
+}
+
+/// Starts logging: for the journal if systemd reads standard error, else for a person.
+pub fn start_logging(level: &str) {
+    let journal = environment::variable("JOURNAL_STREAM").is_some();
+    journal::start(level, if journal { Format::Journal } else { Format::Terminal });
+}
+
+/// Logs the failure that ends `program`, and the hint as a line of its own.
+pub fn log_failure(program: &str, error: &impl Hint) {
+    tracing::error!("{program}: {}", chain(error));
+    if let Some(hint) = error.hint() {
+        tracing::error!("hint: {hint}");
+    }
+}
+
+/// Raises the descriptor limit of this process, and returns the number of connections that it
+/// allows.
+pub fn raise_descriptor_limit() -> usize {
+    if let Err(error) = process::raise_descriptors() {
+        tracing::warn!(%error, "cannot raise the descriptor limit");
+    }
+    let descriptors = process::descriptors();
+    let connections = connections_within(descriptors);
+    if connections < CONNECTIONS_MAX {
+        tracing::warn!(
+            descriptors,
+            connections,
+            "the descriptor limit reduces the number of client connections: raise `LimitNOFILE=` \
+             of the unit, or `ulimit -Hn`"
+        );
+    }
+    connections
+}
+
+/// Tells the service manager that the service is up.
+pub fn notify_ready() {
+    notify(&[NotifyState::Ready]);
+}
+
+/// Sends the service manager the status text of the service.
+pub fn notify_status(text: &str) {
+    notify(&[NotifyState::Status(text)]);
+}
+
+fn notify(states: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(states) {
+        tracing::debug!(%error, "cannot notify the service manager");
+    }
+}

@@ -1,0 +1,17 @@
+//! Parts of all command lines.
+//!
+//! ```text
+//!   argv ─▶ go_flags ─▶ Applet ─┬─▶ runtime: a client ─▶ output
+//!                               └─▶ daemon: log, signals, readiness
+//! ```
+
+pub mod applet;
+pub mod daemon;
+pub mod endpoints;
+pub mod environment;
+pub mod go_flags;
+pub mod output;
+pub mod runtime;
+
+/// Name of the binary.
+pub const BINARY: &str = "corebox";

@@ -1,0 +1,37 @@
+//! Gives the certificate of a client to the handler of its requests.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use axum::response::Response;
+use http::Request;
+use hyper::body::Incoming;
+use tower_service::Service;
+
+use crate::http::listen::Handler;
+use crate::net::CertificateSlot;
+
+/// Handler of a connection. Its requests have a [`CertificateSlot`] among their extensions, if the
+/// client has a certificate.
+#[derive(Debug, Clone)]
+pub(super) struct Certified<H> {
+    pub(super) handler: H,
+    pub(super) certificate: CertificateSlot,
+}
+
+impl<H: Handler> Service<Request<Incoming>> for Certified<H> {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = H::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.handler.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Incoming>) -> H::Future {
+        if self.certificate.get().is_some() {
+            request.extensions_mut().insert(self.certificate.clone());
+        }
+        self.handler.call(request)
+    }
+}

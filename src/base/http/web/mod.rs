@@ -1,0 +1,261 @@
+//! HTTP client for the URLs of people: `http://` and `https://`, with a user if needed.
+//!
+//! **Not here:** retries, because each caller has its own rules.
+
+mod redirect;
+
+pub use redirect::{REDIRECTS_MAX, RefusedRedirect, redacted, redirect};
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
+use http::{HeaderMap, Method, StatusCode};
+use percent_encoding::percent_decode_str;
+
+use crate::http::client::{HttpClient, HttpError, Request, StreamingResponse};
+use crate::net::Net;
+use crate::url::{Origin, Url, UrlError};
+
+/// Request to a URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WebRequest {
+    /// Method.
+    pub method: Method,
+    /// URL.
+    pub url: String,
+    /// Additional headers, which may be secrets.
+    pub headers: Vec<(HeaderName, String)>,
+    /// Content type and body.
+    pub body: Option<(&'static str, Bytes)>,
+}
+
+impl WebRequest {
+    /// Returns a `GET` request.
+    pub fn get(url: impl Into<String>) -> Self {
+        Self { method: Method::GET, url: url.into(), headers: Vec::new(), body: None }
+    }
+}
+
+/// Complete response.
+#[derive(Debug, Clone)]
+pub struct WebResponse {
+    /// Status.
+    pub status: StatusCode,
+    /// Headers.
+    pub headers: HeaderMap,
+    /// Body.
+    pub body: Bytes,
+}
+
+/// Request without a response.
+#[derive(Debug, thiserror::Error)]
+pub enum WebError {
+    /// The URL is invalid or not supported; a retry would not help.
+    #[error("cannot ask for `{url}`: {why}")]
+    Address {
+        /// URL, without secrets.
+        url: String,
+        /// Cause.
+        why: String,
+    },
+    /// The server did not answer.
+    #[error("no answer from `{url}`")]
+    NoAnswer {
+        /// URL, without secrets.
+        url: String,
+        /// Cause.
+        source: io::Error,
+    },
+}
+
+impl WebError {
+    /// Converts an error of the connection. Its cause is enough, since these errors name the server, too.
+    pub fn of(url: &str, error: HttpError) -> Self {
+        let url = redacted(url);
+        match error {
+            HttpError::Connect { source, .. } | HttpError::NoAnswer { source, .. } => {
+                Self::NoAnswer { url, source }
+            }
+            HttpError::Malformed { source, .. } => Self::Address { url, why: source.to_string() },
+        }
+    }
+}
+
+/// HTTP client for one URL after the other.
+#[derive(Debug)]
+pub struct WebClient {
+    net: Arc<dyn Net>,
+    /// User agent. Some servers, such as GitHub, refuse requests without one.
+    name: &'static str,
+    /// Client of the last server, with its open connection.
+    last: Mutex<Option<(String, HttpClient)>>,
+}
+
+impl WebClient {
+    /// Returns a client that connects through `net` and calls itself `name`.
+    pub fn new(net: Arc<dyn Net>, name: &'static str) -> Self {
+        Self { net, name, last: Mutex::default() }
+    }
+
+    /// Sends a request, and returns after the response headers. `deadline` limits the time until then.
+    pub async fn open(
+        &self,
+        request: &WebRequest,
+        deadline: Duration,
+    ) -> Result<StreamingResponse, WebError> {
+        let url = &*request.url;
+        let refused = |why: String| WebError::Address { url: redacted(url), why };
+        let (address, user) = without_user(url);
+        let (client, parsed) = self.reach(&address).map_err(|error| refused(error.to_string()))?;
+        if matches!(parsed.origin, Origin::Unix { .. }) {
+            return Err(refused("only `http://` and `https://` are fetched".to_owned()));
+        }
+        let mut http_request = Request::new(request.method.clone(), &parsed.target)
+            .with(USER_AGENT, HeaderValue::from_static(self.name))
+            .within(deadline);
+        if let Some(user) = user {
+            http_request = http_request.with(AUTHORIZATION, user);
+        }
+        for (name, value) in &request.headers {
+            let mut value =
+                HeaderValue::try_from(value).map_err(|error| refused(error.to_string()))?;
+            value.set_sensitive(true);
+            http_request = http_request.with(name.clone(), value);
+        }
+        if let Some((content_type, body)) = &request.body {
+            http_request = http_request.with(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            http_request.body = body.clone();
+        }
+        let response = client.open(&parsed.origin, http_request).await;
+        response.map_err(|error| WebError::of(url, error))
+    }
+
+    /// Sends a request and reads the response. A longer body than `bytes_max` is an error. `deadline`
+    /// limits the time for all of it.
+    pub async fn call(
+        &self,
+        request: &WebRequest,
+        deadline: Duration,
+        bytes_max: usize,
+    ) -> Result<WebResponse, WebError> {
+        let call = async {
+            let mut response = self.open(request, deadline).await?;
+            let body = response.rest(bytes_max).await;
+            let body = body.map_err(|error| WebError::of(&request.url, error))?;
+            Ok(WebResponse { status: response.status, headers: response.headers.clone(), body })
+        };
+        let late = |_| WebError::NoAnswer {
+            url: redacted(&request.url),
+            source: io::ErrorKind::TimedOut.into(),
+        };
+        tokio::time::timeout(deadline, call).await.map_err(late)?
+    }
+
+    /// Returns a client for the server of `url`, and the parsed URL. `url` must not have a user.
+    fn reach(&self, url: &str) -> Result<(HttpClient, Url), UrlError> {
+        let parsed = url.parse()?;
+        let server = redirect::server(url);
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, client)) = last.as_ref().filter(|(last, _)| last == server) {
+            return Ok((client.clone(), parsed));
+        }
+        let client = HttpClient::new(self.net.clone());
+        *last = Some((server.to_owned(), client.clone()));
+        Ok((client, parsed))
+    }
+}
+
+/// Moves `user:password@` from a URL into an `Authorization` header.
+fn without_user(url: &str) -> (String, Option<HeaderValue>) {
+    let host = url.find("://").map_or(0, |at| at + 3);
+    let end = url[host..].find(['/', '?']).map_or(url.len(), |at| host + at);
+    let Some(at) = url[host..end].rfind('@') else { return (url.to_owned(), None) };
+    let user: Vec<u8> = percent_decode_str(&url[host..host + at]).collect();
+    let mut value = HeaderValue::try_from(format!("Basic {}", STANDARD.encode(user))).ok();
+    if let Some(value) = &mut value {
+        value.set_sensitive(true);
+    }
+    (format!("{}{}", &url[..host], &url[host + at + 1..]), value)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use rcgen::{CertifiedKey, generate_simple_self_signed};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio_rustls::TlsAcceptor;
+    use tokio_rustls::rustls::ServerConfig;
+    use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
+
+    use super::*;
+    use crate::exit::chain;
+    use crate::net::tls::{Authorities, ClientTls, ClientTlsOptions, SecureNet, provider};
+    use crate::net::{Address, MemoryNet};
+
+    const SOON: Duration = Duration::from_secs(10);
+
+    /// Fetches `url` from a server with a certificate for 127.0.0.1.
+    async fn fetched(url: &str, port: u16, trusted: bool) -> Result<(u16, Bytes), WebError> {
+        let names = vec!["127.0.0.1".to_owned()];
+        let CertifiedKey { cert, signing_key } = generate_simple_self_signed(names).unwrap();
+        let key = PrivatePkcs8KeyDer::from(signing_key.serialize_der());
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![cert.der().clone()], key.into())
+            .unwrap();
+        let net = MemoryNet::default();
+        let address = Address::Tcp(SocketAddr::from(([127, 0, 0, 1], port)));
+        let mut incoming = net.bind(&address).await.unwrap();
+        let other = generate_simple_self_signed(Vec::new()).unwrap().cert;
+        let known = if trusted { cert.der().clone() } else { other.der().clone() };
+        let options = ClientTlsOptions {
+            authorities: Authorities::Known(vec![known]),
+            ..ClientTlsOptions::default()
+        };
+        let net = SecureNet::new(Arc::new(net), ClientTls::new(options));
+        let web = WebClient::new(Arc::new(net), "test/1");
+        let serve = async {
+            let (io, _) = incoming.accept().await.unwrap();
+            let Ok(mut io) = TlsAcceptor::from(Arc::new(config)).accept(io).await else { return };
+            let mut head = [0; 4096];
+            let length = io.read(&mut head).await.unwrap();
+            let head = String::from_utf8_lossy(&head[..length]).to_ascii_lowercase();
+            assert!(head.contains("user-agent: test/1"), "{head}");
+            let answer = "HTTP/1.1 302 Found\r\nLocation: /b\r\nContent-Length: 2\r\n\r\nhi";
+            io.write_all(answer.as_bytes()).await.unwrap();
+            io.flush().await.unwrap();
+        };
+        let request = WebRequest::get(url);
+        let (response, ()) = tokio::join!(web.call(&request, SOON, 1000), serve);
+        response.map(|response| (response.status.as_u16(), response.body))
+    }
+
+    #[tokio::test]
+    async fn https_needs_a_trusted_certificate() {
+        let there = (302, Bytes::from("hi"));
+        assert_eq!(fetched("https://127.0.0.1/a", 443, true).await.unwrap(), there);
+        assert_eq!(fetched("https://127.0.0.1:80/a", 80, true).await.unwrap(), there);
+        let refused = fetched("https://127.0.0.1/a", 443, false).await.unwrap_err();
+        // A clock that is not set yet makes certificates invalid, so a retry may help.
+        assert!(matches!(refused, WebError::NoAnswer { .. }), "{refused:?}");
+        assert!(chain(&refused).contains("certificate"), "{refused:?}");
+    }
+
+    #[test]
+    fn user_in_a_url_becomes_a_header() {
+        let (url, header) = without_user("https://token:x%40y@a:1/keys/@b");
+        assert_eq!(
+            (&*url, header.unwrap()),
+            ("https://a:1/keys/@b", "Basic dG9rZW46eEB5".parse().unwrap())
+        );
+        assert_eq!(without_user("http://a?b=@"), ("http://a?b=@".to_owned(), None));
+    }
+}

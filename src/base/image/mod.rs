@@ -1,0 +1,145 @@
+//! Identity of an image: the root hash of `/usr`, the partition UUIDs derived from it, and the GUID of
+//! a new disk.
+//!
+//! The image builder writes these values to the disk, and `corebox-init` finds its slot by them.
+
+pub mod gpt;
+pub mod verity;
+
+use std::fmt::{self, Write as _};
+
+/// GUID of a disk as the build writes it. The first boot replaces it by a random one.
+pub const NEW_DISK: Uuid = Uuid([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
+
+/// Option of the kernel command line that carries the root hash.
+const CMDLINE_OPTION: &str = "usrhash=";
+
+/// Root of the dm-verity hash tree over `/usr`: SHA-256.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct RootHash(pub [u8; 32]);
+
+/// A UUID, with its bytes in the order of the text form.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Uuid(pub [u8; 16]);
+
+/// Error for a kernel command line without a usable root hash.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadRootHash {
+    /// The option is absent.
+    #[error("there is no `usrhash=`")]
+    Missing,
+    /// The value is not a SHA-256.
+    #[error("`usrhash={0}` is not 64 hexadecimal digits")]
+    Malformed(String),
+}
+
+impl RootHash {
+    /// Returns the root hash on the kernel command line. The last `usrhash=` counts.
+    pub fn from_cmdline(cmdline: &str) -> Result<Self, BadRootHash> {
+        let digits = cmdline
+            .split_ascii_whitespace()
+            .filter_map(|word| word.strip_prefix(CMDLINE_OPTION))
+            .next_back()
+            .ok_or(BadRootHash::Missing)?;
+        Self::parse(digits).ok_or_else(|| BadRootHash::Malformed(digits.to_owned()))
+    }
+
+    /// Parses 64 hexadecimal digits.
+    pub fn parse(digits: &str) -> Option<Self> {
+        from_hex(digits).map(Self)
+    }
+
+    /// Returns the UUID of the partition that holds `/usr`: the first half of the hash.
+    pub fn usr_uuid(&self) -> Uuid {
+        Uuid(std::array::from_fn(|at| self.0[at]))
+    }
+
+    /// Returns the UUID of the partition that holds the hash tree: the second half.
+    pub fn verity_uuid(&self) -> Uuid {
+        Uuid(std::array::from_fn(|at| self.0[16 + at]))
+    }
+}
+
+impl From<[u8; 32]> for RootHash {
+    fn from(hash: [u8; 32]) -> Self {
+        Self(hash)
+    }
+}
+
+impl From<RootHash> for [u8; 32] {
+    fn from(RootHash(hash): RootHash) -> Self {
+        hash
+    }
+}
+
+impl fmt::Display for RootHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.0))
+    }
+}
+
+impl fmt::Debug for RootHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.0))
+    }
+}
+
+impl fmt::Debug for Uuid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&hex(&self.0))
+    }
+}
+
+/// Parses `2 * N` hexadecimal digits.
+pub fn from_hex<const N: usize>(digits: &str) -> Option<[u8; N]> {
+    if digits.len() != 2 * N || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    let mut bytes = [0; N];
+    for (at, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).ok()?;
+    }
+    Some(bytes)
+}
+
+/// Formats bytes as lowercase hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    let mut digits = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        let _ = write!(digits, "{byte:02x}");
+    }
+    digits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HASH: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+
+    #[test]
+    fn halves_of_the_root_hash_are_partition_uuids() {
+        let hash = RootHash::from_cmdline(&format!("panic=1 usrhash={HASH} quiet\n")).unwrap();
+        assert_eq!(hash.usr_uuid().0, [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
+        assert_eq!(format!("{:?}", hash.usr_uuid()), HASH[..32]);
+        assert_eq!(format!("{:?}", hash.verity_uuid()), HASH[32..]);
+        assert_eq!(hash.to_string(), HASH);
+    }
+
+    #[test]
+    fn last_root_hash_on_the_command_line_counts() {
+        let cmdline = format!("usrhash={} usrhash={HASH}", "f".repeat(64));
+        assert_eq!(RootHash::from_cmdline(&cmdline).unwrap().to_string(), HASH);
+    }
+
+    #[test]
+    fn missing_or_malformed_root_hash_is_refused() {
+        assert_eq!(RootHash::from_cmdline("panic=1 xusrhash=1"), Err(BadRootHash::Missing));
+        let signed = format!("+{}", &HASH[1..]);
+        for malformed in ["", "12", &HASH[1..], &HASH.replace('a', "+"), &signed, &"ü".repeat(32)]
+        {
+            let refused = RootHash::from_cmdline(&format!("usrhash={malformed}"));
+            assert_eq!(refused, Err(BadRootHash::Malformed(malformed.to_owned())));
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Code that several products share and that knows none of them.
+//!
+//! ```text
+//!   cli     `Applet`, flags, output, the frame of a daemon
+//!   http    clients and servers                              url, env_file, image: formats
+//!   seams   disk, host, net (with TLS), netlink, systemd
+//!   basics  clock, random, tasks, limits, exit, journal, metrics
+//! ```
+//! A seam is a trait for one part of the outside world. Its folder has the real implementation, a twin in
+//! memory for tests and the simulation, and the contract that both pass. A seam executes one operation
+//! and decides nothing.
+//!
+//! **Not here:** etcd's messages and clients (the crate `rpc`), and seams that only one product uses.
+
+pub mod backoff;
+pub mod cli;
+pub mod clock;
+pub mod disk;
+pub mod durable_file;
+pub mod env_file;
+pub mod exit;
+pub mod go_duration;
+pub mod go_path;
+pub mod host;
+pub mod http;
+pub mod image;
+pub mod journal;
+pub mod limits;
+pub mod metrics;
+pub mod missing;
+pub mod net;
+pub mod netlink;
+pub mod random;
+pub mod sha256;
+pub mod systemd;
+pub mod tasks;
+pub mod text;
+pub mod url;

@@ -1,0 +1,184 @@
+//! A network whose connections give up a read or a write that takes too long.
+
+use std::io::{self, IoSlice};
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Sleep;
+
+use crate::net::{Address, Alpn, Call, Incoming, Io, Net};
+
+/// Limits the time of each read and each write on the connections that it makes.
+#[derive(Debug, Clone)]
+pub struct TimedNet {
+    /// The network that carries them.
+    pub net: Arc<dyn Net>,
+    /// Time limit for a read that waits; `None` for no limit.
+    pub read: Option<Duration>,
+    /// Time limit for a write that waits; `None` for no limit.
+    pub write: Option<Duration>,
+}
+
+impl Net for TimedNet {
+    fn bind<'a>(&'a self, address: &'a Address) -> Call<'a, Box<dyn Incoming>> {
+        self.net.bind(address)
+    }
+
+    fn connect<'a>(&'a self, address: &'a Address) -> Call<'a, Box<dyn Io>> {
+        Box::pin(async move {
+            let io = self.net.connect(address).await?;
+            let (read, write) = (Timer::new(self.read), Timer::new(self.write));
+            Ok(Box::new(Timed { io, read, write }) as Box<dyn Io>)
+        })
+    }
+
+    fn secure<'a>(&'a self, io: Box<dyn Io>, host: &'a str, alpn: Alpn) -> Call<'a, Box<dyn Io>> {
+        self.net.secure(io, host, alpn)
+    }
+
+    fn resolve<'a>(&'a self, host: &'a str) -> Call<'a, Vec<IpAddr>> {
+        self.net.resolve(host)
+    }
+
+    fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>> {
+        self.net.inherited()
+    }
+}
+
+/// A connection with time limits.
+struct Timed {
+    io: Box<dyn Io>,
+    read: Timer,
+    write: Timer,
+}
+
+/// Runs while one direction waits.
+struct Timer {
+    limit: Option<Duration>,
+    runs: Option<Pin<Box<Sleep>>>,
+}
+
+impl Timer {
+    const fn new(limit: Option<Duration>) -> Self {
+        Self { limit, runs: None }
+    }
+
+    /// Returns what was polled, or an error where that has waited for too long.
+    fn limited<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        polled: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let Some(limit) = self.limit else { return polled };
+        if polled.is_ready() {
+            self.runs = None;
+            return polled;
+        }
+        let runs = self.runs.get_or_insert_with(|| Box::pin(tokio::time::sleep(limit)));
+        ready!(runs.as_mut().poll(context));
+        let why = format!("the other end was silent for {limit:?}");
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)))
+    }
+}
+
+impl AsyncRead for Timed {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.io).poll_read(context, buf);
+        self.read.limited(context, polled)
+    }
+}
+
+impl AsyncWrite for Timed {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.io).poll_write(context, data);
+        self.write.limited(context, polled)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.io).poll_write_vectored(context, parts);
+        self.write.limited(context, polled)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.io).poll_flush(context);
+        self.write.limited(context, polled)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::net::MemoryNet;
+
+    const LIMIT: Duration = Duration::from_secs(5);
+
+    /// Connects with time limits; returns both ends.
+    async fn connected(
+        read: Option<Duration>,
+        write: Option<Duration>,
+    ) -> (Box<dyn Io>, Box<dyn Io>) {
+        let net = TimedNet { net: Arc::new(MemoryNet::default()), read, write };
+        let address = Address::Tcp(([10, 0, 0, 1], 80).into());
+        let mut incoming = net.bind(&address).await.unwrap();
+        let (here, there) = tokio::join!(net.connect(&address), incoming.accept());
+        (here.unwrap(), there.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn keeps_the_contract() {
+        let net =
+            TimedNet { net: Arc::new(MemoryNet::default()), read: Some(LIMIT), write: Some(LIMIT) };
+        let local = Address::Tcp(([10, 0, 0, 1], 80).into());
+        crate::net::contract(&net, local).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_ends_a_read_and_each_byte_starts_the_time_again() {
+        let (mut here, mut there) = connected(Some(LIMIT), None).await;
+        let begun = Instant::now();
+        let speaking = async {
+            tokio::time::sleep(LIMIT / 2).await;
+            there.write_all(b"a").await.unwrap();
+        };
+        let (read, ()) = tokio::join!(here.read_u8(), speaking);
+        assert_eq!(read.unwrap(), b'a');
+        assert_eq!(here.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(begun.elapsed(), LIMIT + LIMIT / 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn end_that_takes_nothing_ends_a_write() {
+        let (mut here, _there) = connected(None, Some(LIMIT)).await;
+        let begun = Instant::now();
+        let written = here.write_all(&vec![0; 1 << 20]).await;
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(begun.elapsed(), LIMIT);
+    }
+}

@@ -1,0 +1,107 @@
+//! Certificates, keys and revocation lists in PEM files.
+
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio_rustls::rustls::RootCertStore;
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
+};
+use tokio_rustls::rustls::sign::CertifiedKey;
+
+use crate::net::tls::invalid;
+
+/// Largest file of certificates that is read: all authorities of a machine take a quarter of it.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Files with a certificate chain and its private key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyPair {
+    /// The certificate, followed by those of intermediate authorities.
+    pub certificate: PathBuf,
+    /// The private key.
+    pub key: PathBuf,
+}
+
+/// Identity of a file's content: it changes when the file is written or replaced.
+pub(super) type Stamp = Option<(u64, u64, i64, i64)>;
+
+/// Returns the stamps of files. A file that is missing has none.
+pub(super) fn stamps(paths: &[&Path]) -> Vec<Stamp> {
+    let stamp = |path| {
+        let of = std::fs::metadata(path).ok()?;
+        Some((of.ino(), of.size(), of.ctime(), of.ctime_nsec()))
+    };
+    paths.iter().copied().map(stamp).collect()
+}
+
+/// Reads a file of limited size.
+pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let named = |error: io::Error| {
+        io::Error::new(error.kind(), format!("cannot read `{}`: {error}", path.display()))
+    };
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path).map_err(named)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(named)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(invalid(format!("`{}` has more than 1 MiB", path.display())));
+    }
+    Ok(bytes)
+}
+
+/// Reads the certificates of a file; there is at least one.
+pub(super) fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let bytes = read(path)?;
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    match found {
+        Ok(found) if !found.is_empty() => Ok(found),
+        Ok(_) => Err(invalid(format!("`{}` has no certificate in PEM", path.display()))),
+        Err(error) => Err(invalid(format!("`{}` is damaged: {error}", path.display()))),
+    }
+}
+
+impl KeyPair {
+    /// Reads the files, and checks that the key belongs to the certificate.
+    pub(super) fn load(&self, provider: &CryptoProvider) -> io::Result<Arc<CertifiedKey>> {
+        let chain = certificates(&self.certificate)?;
+        let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
+            .map_err(|_| invalid(format!("`{}` has no private key in PEM", self.key.display())))?;
+        let loaded = CertifiedKey::from_der(chain, key, provider).map_err(|error| {
+            let (certificate, key) = (self.certificate.display(), self.key.display());
+            invalid(format!("cannot use `{certificate}` with `{key}`: {error}"))
+        })?;
+        Ok(Arc::new(loaded))
+    }
+}
+
+/// Reads the authorities of a file. Returns them for the verifier, and as they are.
+pub(super) fn authorities(
+    path: &Path,
+) -> io::Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>)> {
+    let found = certificates(path)?;
+    let mut roots = RootCertStore::empty();
+    for authority in &found {
+        roots.add(authority.clone()).map_err(|error| {
+            invalid(format!("`{}` has an unusable certificate: {error}", path.display()))
+        })?;
+    }
+    Ok((Arc::new(roots), found))
+}
+
+/// Reads the revocation lists of a file, in PEM, or one in DER.
+pub(super) fn revocation_lists(
+    path: &Path,
+) -> io::Result<Vec<CertificateRevocationListDer<'static>>> {
+    let bytes = read(path)?;
+    let found: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
+    match found {
+        Ok(found) if !found.is_empty() => Ok(found),
+        // The verifier refuses what is no list.
+        Ok(_) => Ok(vec![bytes.into()]),
+        Err(error) => Err(invalid(format!("`{}` is damaged: {error}", path.display()))),
+    }
+}

@@ -1,0 +1,73 @@
+//! Reads certificates and revocation lists, to renew and extend them.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use x509_parser::extensions::GeneralName;
+use x509_parser::pem::parse_x509_pem;
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
+
+use crate::clock::Timestamp;
+use crate::net::tls::files::certificates;
+use crate::net::tls::{Subject, invalid};
+
+/// Time before the end of a certificate at which it is renewed.
+const RENEWED_BEFORE: Duration = Duration::from_hours(30 * 24);
+
+/// Content of a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holder {
+    /// Name and hosts.
+    pub subject: Subject,
+    /// Serial number.
+    pub serial: Vec<u8>,
+    /// End of its validity.
+    pub valid_until: Timestamp,
+}
+
+fn address(bytes: &[u8]) -> Option<String> {
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
+        return Some(IpAddr::from(octets).to_string());
+    }
+    <[u8; 16]>::try_from(bytes).ok().map(|octets| IpAddr::from(octets).to_string())
+}
+
+impl Holder {
+    /// Returns `true` if it is time for the next certificate.
+    pub fn ends_soon(&self, now: Timestamp) -> bool {
+        self.valid_until <= now.plus(RENEWED_BEFORE)
+    }
+
+    /// Reads the first certificate of a file.
+    pub fn read(path: &Path) -> io::Result<Self> {
+        let chain = certificates(path)?;
+        let own = chain.first().and_then(|own| X509Certificate::from_der(own).ok());
+        let (_, own) =
+            own.ok_or_else(|| invalid(format!("`{}` cannot be read", path.display())))?;
+        let name = own.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
+        let names = own.subject_alternative_name().map_err(invalid)?;
+        let names = names.iter().flat_map(|names| &names.value.general_names);
+        let hosts = names.filter_map(|name| {
+            if let GeneralName::IPAddress(bytes) = name {
+                return address(bytes);
+            }
+            let GeneralName::DNSName(name) = name else { return None };
+            Some((*name).to_owned())
+        });
+        let end = u64::try_from(own.validity().not_after.timestamp()).unwrap_or(0);
+        Ok(Self {
+            subject: Subject { name: name.unwrap_or_default().to_owned(), hosts: hosts.collect() },
+            serial: own.raw_serial().to_vec(),
+            valid_until: Timestamp::from_secs(end),
+        })
+    }
+}
+
+/// Returns the serial numbers in a revocation list in PEM.
+pub(super) fn revoked_serials(list: &str) -> io::Result<Vec<Vec<u8>>> {
+    let (_, pem) = parse_x509_pem(list.as_bytes()).map_err(invalid)?;
+    let (_, parsed) = CertificateRevocationList::from_der(&pem.contents).map_err(invalid)?;
+    Ok(parsed.iter_revoked_certificates().map(|revoked| revoked.raw_serial().to_vec()).collect())
+}

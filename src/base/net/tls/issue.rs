@@ -1,0 +1,228 @@
+//! Makes certificates: of an authority, and of the servers and clients that it vouches for.
+
+use std::io;
+
+use jiff::Timestamp as Moment;
+use jiff::tz::TimeZone;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SerialNumber, SignatureAlgorithm, SigningKey, date_time_ymd,
+};
+
+use crate::clock::Timestamp;
+use crate::durable_file::{self, Attributes, WriteError};
+use crate::net::tls::holder::revoked_serials;
+use crate::net::tls::secret::DerivedKey;
+use crate::net::tls::{KeyPair as KeyPairFiles, invalid};
+
+/// Seconds of a day.
+const DAY_SECS: i64 = 24 * 60 * 60;
+
+/// Days after which a revocation list is to be replaced. Servers here use an older one too.
+const LIST_DAYS: i64 = 3_650;
+
+/// A certificate and its private key, in PEM.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Issued {
+    /// The certificate.
+    pub certificate: String,
+    /// The private key.
+    pub key: String,
+}
+
+impl std::fmt::Debug for Issued {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Issued").field("certificate", &self.certificate).finish_non_exhaustive()
+    }
+}
+
+impl Issued {
+    /// Writes both files, the key readable only by its owner.
+    pub fn write(&self, files: &KeyPairFiles) -> Result<(), WriteError> {
+        let (private, public) = (Attributes::mode(0o600), Attributes::default());
+        durable_file::replace(&files.key, self.key.as_bytes(), private)?;
+        durable_file::replace(&files.certificate, self.certificate.as_bytes(), public)
+    }
+}
+
+/// Time for which a certificate is valid: from the day before `from`, for machines whose clock is
+/// behind.
+#[derive(Debug, Clone, Copy)]
+pub struct Validity {
+    /// Time of the issue.
+    pub from: Timestamp,
+    /// Number of days.
+    pub days: u32,
+}
+
+impl Validity {
+    fn set(self, params: &mut CertificateParams) -> io::Result<()> {
+        params.not_before = midnight(self.from, -1)?;
+        params.not_after = midnight(self.from, i64::from(self.days) + 1)?;
+        Ok(())
+    }
+}
+
+/// Returns the begin of the day that is `days` after another one, in UTC.
+fn midnight(from: Timestamp, days: i64) -> io::Result<time::OffsetDateTime> {
+    let seconds = i64::try_from(from.as_secs()).unwrap_or(i64::MAX);
+    let moment = seconds.saturating_add(days.saturating_mul(DAY_SECS));
+    let date = Moment::from_second(moment).map_err(invalid)?.to_zoned(TimeZone::UTC).date();
+    let number = |number: i8| u8::try_from(number).map_err(invalid);
+    Ok(date_time_ymd(date.year().into(), number(date.month())?, number(date.day())?))
+}
+
+/// Holder of a certificate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Subject {
+    /// Common name. The store can take it for the name of a user.
+    pub name: String,
+    /// Host names and addresses of a server; empty for a client.
+    pub hosts: Vec<String>,
+}
+
+impl Subject {
+    fn params(&self, validity: Validity) -> io::Result<CertificateParams> {
+        let mut params = CertificateParams::new(self.hosts.clone()).map_err(invalid)?;
+        validity.set(&mut params)?;
+        params.distinguished_name.push(DnType::CommonName, self.name.as_str());
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !self.hosts.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        Ok(params)
+    }
+}
+
+/// Makes a certificate that vouches for itself.
+pub fn self_signed(subject: &Subject, validity: Validity) -> io::Result<Issued> {
+    let key = Key::new()?;
+    let certificate = subject.params(validity)?.self_signed(&key).map_err(invalid)?;
+    Ok(Issued { certificate: certificate.pem(), key: key.pem()? })
+}
+
+/// Private key that signs certificates.
+pub(super) enum Key {
+    Random(KeyPair),
+    Derived(DerivedKey),
+}
+
+impl Key {
+    /// Makes a key on P-256. rcgen's default, P-384, makes each handshake several times slower.
+    pub(super) fn new() -> io::Result<Self> {
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Self::Random).map_err(invalid)
+    }
+
+    fn pem(&self) -> io::Result<String> {
+        match self {
+            Self::Random(key) => Ok(key.serialize_pem()),
+            Self::Derived(key) => key.pem(),
+        }
+    }
+}
+
+impl PublicKeyData for Key {
+    fn der_bytes(&self) -> &[u8] {
+        match self {
+            Self::Random(key) => key.der_bytes(),
+            Self::Derived(key) => key.der_bytes(),
+        }
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        match self {
+            Self::Random(key) => key.algorithm(),
+            Self::Derived(key) => key.algorithm(),
+        }
+    }
+}
+
+impl SigningKey for Key {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        match self {
+            Self::Random(key) => key.sign(message),
+            Self::Derived(key) => key.sign(message),
+        }
+    }
+}
+
+/// An authority, which issues certificates.
+pub struct Authority(Issuer<'static, Key>);
+
+impl std::fmt::Debug for Authority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Authority")
+    }
+}
+
+impl Authority {
+    /// Makes an authority. Returns its own certificate too.
+    pub fn new(name: &str, validity: Validity) -> io::Result<(Self, Issued)> {
+        Self::with_key(Key::new()?, name, validity)
+    }
+
+    pub(super) fn with_key(key: Key, name: &str, validity: Validity) -> io::Result<(Self, Issued)> {
+        let mut params = CertificateParams::default();
+        validity.set(&mut params)?;
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let certificate = params.self_signed(&key).map_err(invalid)?;
+        let issued = Issued { certificate: certificate.pem(), key: key.pem()? };
+        Ok((Self(Issuer::new(params, key)), issued))
+    }
+
+    /// Reads an authority from its certificate and key.
+    pub fn load(own: &Issued) -> io::Result<Self> {
+        let key = Key::Random(KeyPair::from_pem(&own.key).map_err(invalid)?);
+        Ok(Self(Issuer::from_ca_cert_pem(&own.certificate, key).map_err(invalid)?))
+    }
+
+    /// Returns the revocation list `before`, with one more certificate.
+    pub fn revoke(
+        &self,
+        before: Option<&str>,
+        serial: &[u8],
+        now: Timestamp,
+    ) -> io::Result<String> {
+        let mut serials = before.map_or(Ok(Vec::new()), revoked_serials)?;
+        if !serials.iter().any(|known| known == serial) {
+            serials.push(serial.to_vec());
+        }
+        let today = midnight(now, 0)?;
+        let revoked = serials.iter().map(|serial| RevokedCertParams {
+            serial_number: SerialNumber::from_slice(serial),
+            revocation_time: today,
+            reason_code: None,
+            invalidity_date: None,
+        });
+        let list = CertificateRevocationListParams {
+            this_update: today,
+            next_update: midnight(now, LIST_DAYS)?,
+            crl_number: SerialNumber::from(now.as_secs()),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.0).and_then(|list| list.pem()).map_err(invalid)
+    }
+
+    /// Issues a certificate with a new key.
+    pub fn issue(&self, subject: &Subject, validity: Validity) -> io::Result<Issued> {
+        self.issue_for(&Key::new()?, subject, validity)
+    }
+
+    pub(super) fn issue_for(
+        &self,
+        key: &Key,
+        subject: &Subject,
+        validity: Validity,
+    ) -> io::Result<Issued> {
+        let mut params = subject.params(validity)?;
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(key, &self.0).map_err(invalid)?;
+        Ok(Issued { certificate: certificate.pem(), key: key.pem()? })
+    }
+}

@@ -1,0 +1,92 @@
+//! Certificates that follow from a secret, so that machines make the same authority, each by itself.
+//!
+//! Nothing has to be stored or copied. The certificates are valid for ever, because who has the secret could
+//! make new ones anyway.
+
+use std::io;
+
+use p256::ecdsa::signature::Signer as _;
+use p256::ecdsa::{DerSignature, SigningKey as EcdsaKey};
+use p256::pkcs8::{EncodePrivateKey as _, LineEnding};
+use rcgen::{PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
+use ring::hkdf;
+
+use crate::clock::Timestamp;
+use crate::net::tls::issue::Key;
+use crate::net::tls::{Authority, Issued, Subject, Validity, invalid};
+
+/// Days until 2098.
+const VALIDITY: Validity = Validity { from: Timestamp::from_secs(24 * 60 * 60), days: 47_000 };
+/// Name of the authority.
+const AUTHORITY: &str = "cluster";
+
+/// Secret of a cluster.
+pub struct Secret(hkdf::Prk);
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+impl Secret {
+    /// Takes a text as the secret.
+    pub fn new(text: &str) -> Self {
+        Self(hkdf::Salt::new(hkdf::HKDF_SHA256, b"corebox tls 1").extract(text.as_bytes()))
+    }
+
+    /// Makes the authority. Returns its own certificate too.
+    pub fn authority(&self) -> io::Result<(Authority, Issued)> {
+        Authority::with_key(self.key("authority", &[])?, AUTHORITY, VALIDITY)
+    }
+
+    /// Issues a certificate of the authority.
+    pub fn issue(&self, authority: &Authority, subject: &Subject) -> io::Result<Issued> {
+        authority.issue_for(&self.key(&subject.name, &subject.hosts)?, subject, VALIDITY)
+    }
+
+    /// Returns the key for a purpose.
+    fn key(&self, purpose: &str, hosts: &[String]) -> io::Result<Key> {
+        let hosts = hosts.join(" ");
+        // One of 2^32 numbers is no key on the curve; the next attempt then is.
+        let key = (0..=u8::MAX).find_map(|attempt| {
+            let parts = [purpose.as_bytes(), b"\0", hosts.as_bytes(), &[0, attempt]];
+            let mut scalar = [0; 32];
+            self.0.expand(&parts, hkdf::HKDF_SHA256).ok()?.fill(&mut scalar).ok()?;
+            EcdsaKey::from_slice(&scalar).ok()
+        });
+        let key = key.ok_or_else(|| invalid("no key follows from the secret"))?;
+        let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+        Ok(Key::Derived(DerivedKey { key, public }))
+    }
+}
+
+/// Key that signs the same text always in the same way (RFC 6979), so that a second boot changes no file.
+pub(super) struct DerivedKey {
+    key: EcdsaKey,
+    public: Vec<u8>,
+}
+
+impl DerivedKey {
+    pub(super) fn pem(&self) -> io::Result<String> {
+        let pem = self.key.to_pkcs8_pem(LineEnding::LF);
+        pem.map(|pem| pem.to_string()).map_err(|error| invalid(error.to_string()))
+    }
+}
+
+impl PublicKeyData for DerivedKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.public
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+impl SigningKey for DerivedKey {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        let signature: DerSignature = self.key.sign(message);
+        Ok(signature.as_bytes().to_vec())
+    }
+}

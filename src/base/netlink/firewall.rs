@@ -1,0 +1,230 @@
+//! Tables of address translation, as nftables has them.
+
+use std::io;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use netlink_packet_netfilter::nftables::{
+    Bitwise, ChainAttribute, ChainMessage, Cmp, DataAttribute, ExpressionAttribute, Expressions,
+    Hook, HookNumber, Immediate, InetHookNumber, ListAttribute, Meta, MetaKey, NfTablesMessage,
+    Operator, Payload, Register, RuleAttribute, RuleMessage, TableAttribute, TableMessage,
+    Verdict as KernelVerdict, VerdictAttribute,
+};
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+use rustix::io::Errno;
+
+use crate::netlink::kernel_socket::KernelSocket;
+
+/// Number of nftables among the parts of netfilter. A transaction begins with it.
+const NFTABLES: u16 = 10;
+/// Policy that lets packets pass.
+const POLICY_ACCEPT: u32 = 1;
+/// Priority of source translation among the chains of a hook.
+const SOURCE_NAT: u32 = 100;
+/// Name of the only chain.
+const CHAIN: &str = "postrouting";
+/// Base of payload offsets: the network header.
+const NETWORK_HEADER: u32 = 1;
+
+/// Address family of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl Family {
+    /// Returns the family of an address.
+    pub const fn of(ip: IpAddr) -> Self {
+        if ip.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+}
+
+/// Rules for packets that leave the machine or are forwarded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NatTable {
+    /// Name.
+    pub name: String,
+    /// Address family.
+    pub family: Family,
+    /// Rules in their order. The first one with a verdict counts.
+    pub rules: Vec<Rule>,
+}
+
+/// Verdict for the packets that fulfil all conditions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rule {
+    /// Conditions.
+    pub conditions: Vec<Condition>,
+    /// Verdict.
+    pub verdict: Verdict,
+}
+
+/// Condition of a rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// The packet has this bit of the mark.
+    Marked(u32),
+    /// Its source is in the network.
+    From(IpNet),
+    /// Its source is elsewhere.
+    NotFrom(IpNet),
+    /// Its destination is in the network.
+    To(IpNet),
+    /// Its destination is elsewhere.
+    NotTo(IpNet),
+}
+
+/// Verdict of a rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The addresses stay as they are.
+    Return,
+    /// The packet gets the address of the interface by which it leaves.
+    Masquerade,
+}
+
+type Expression = ListAttribute<ExpressionAttribute>;
+
+/// Replaces a table in one transaction.
+pub(super) fn replace(socket: &KernelSocket, table: &NatTable) -> io::Result<()> {
+    let message = |message| NetfilterMessage::new(header(table.family), message);
+    let name = || TableMessage { attributes: vec![TableAttribute::Name(table.name.clone())] };
+    // A missing table cannot be deleted, so it is created first.
+    let mut messages = vec![
+        (message(NfTablesMessage::NewTable(name())), NLM_F_CREATE),
+        (message(NfTablesMessage::DeleteTable(name())), 0),
+    ];
+    if !table.rules.is_empty() {
+        messages.push((message(NfTablesMessage::NewTable(name())), NLM_F_CREATE));
+        messages.push((message(NfTablesMessage::NewChain(chain(&table.name))), NLM_F_CREATE));
+    }
+    for rule in &table.rules {
+        let rule = RuleMessage {
+            attributes: vec![
+                RuleAttribute::Table(table.name.clone()),
+                RuleAttribute::Chain(CHAIN.to_owned()),
+                RuleAttribute::Expressions(expressions(rule)),
+            ],
+        };
+        messages.push((message(NfTablesMessage::NewRule(rule)), NLM_F_CREATE | NLM_F_APPEND));
+    }
+    let control = |message| {
+        let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
+        NetfilterMessage::new(header, message)
+    };
+    socket.transact(
+        control(ControlMessage::BatchBegin),
+        messages,
+        control(ControlMessage::BatchEnd),
+    )
+}
+
+/// Returns the number of rules in a table.
+pub(super) fn count(socket: &KernelSocket, table: &NatTable) -> io::Result<usize> {
+    let question = RuleMessage { attributes: vec![RuleAttribute::Table(table.name.clone())] };
+    let question = NfTablesMessage::GetRule(question);
+    match socket.list(NetfilterMessage::new(header(table.family), question)) {
+        Ok(rules) => Ok(rules.len()),
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOENT) => Ok(0),
+        Err(error) => Err(error),
+    }
+}
+
+fn header(family: Family) -> NetfilterHeader {
+    let family = match family {
+        Family::V4 => NetfilterProtoFamily::IPv4,
+        Family::V6 => NetfilterProtoFamily::IPv6,
+    };
+    NetfilterHeader::new(family, 0, 0)
+}
+
+fn chain(table: &str) -> ChainMessage {
+    ChainMessage {
+        attributes: vec![
+            ChainAttribute::Table(table.to_owned()),
+            ChainAttribute::Name(CHAIN.to_owned()),
+            ChainAttribute::Type("nat".to_owned()),
+            ChainAttribute::Hook(vec![
+                Hook::Number(HookNumber::Inet(InetHookNumber::PostRouting)),
+                Hook::Priority(SOURCE_NAT),
+            ]),
+            ChainAttribute::Policy(POLICY_ACCEPT),
+        ],
+    }
+}
+
+fn expressions(rule: &Rule) -> Vec<Expression> {
+    let mut expressions: Vec<_> = rule.conditions.iter().flat_map(condition).collect();
+    expressions.push(match rule.verdict {
+        Verdict::Return => {
+            let verdict = vec![VerdictAttribute::Code(KernelVerdict::Return)];
+            let data = Immediate::Data(DataAttribute::Verdict(verdict));
+            let register = Immediate::DestinationRegister(Register::Verdict);
+            Expressions::Immediate(vec![register, data]).into()
+        }
+        Verdict::Masquerade => {
+            Expressions::Other { expression_type: "masq".to_owned(), attributes: Vec::new() }.into()
+        }
+    });
+    expressions
+}
+
+fn condition(condition: &Condition) -> [Expression; 3] {
+    let (network, is_source, operator) = match condition {
+        Condition::Marked(bit) => {
+            let load = Expressions::Meta(vec![
+                Meta::DestinationRegister(Register::Reg1),
+                Meta::Key(MetaKey::Mark),
+            ]);
+            let bit = bit.to_ne_bytes().to_vec();
+            return [load.into(), masked(bit.clone()), compared(Operator::Equal, bit)];
+        }
+        Condition::From(network) => (network, true, Operator::Equal),
+        Condition::NotFrom(network) => (network, true, Operator::NotEqual),
+        Condition::To(network) => (network, false, Operator::Equal),
+        Condition::NotTo(network) => (network, false, Operator::NotEqual),
+    };
+    // Positions of the addresses in the IP headers.
+    let (source, bytes) = if network.addr().is_ipv4() { (12, 4) } else { (8, 16) };
+    let load = Expressions::Payload(vec![
+        Payload::DestinationRegister(Register::Reg1),
+        Payload::Base(NETWORK_HEADER),
+        Payload::Offset(if is_source { source } else { source + bytes }),
+        Payload::Len(bytes),
+    ]);
+    [load.into(), masked(octets(network.netmask())), compared(operator, octets(network.network()))]
+}
+
+fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+fn masked(mask: Vec<u8>) -> Expression {
+    let length = u32::try_from(mask.len()).unwrap_or_default();
+    let zeros = vec![0; mask.len()];
+    Expressions::Bitwise(vec![
+        Bitwise::SourceRegister(Register::Reg1),
+        Bitwise::DestinationRegister(Register::Reg1),
+        Bitwise::Length(length),
+        Bitwise::Mask(DataAttribute::Value(mask)),
+        Bitwise::Xor(DataAttribute::Value(zeros)),
+    ])
+    .into()
+}
+
+fn compared(operator: Operator, value: Vec<u8>) -> Expression {
+    Expressions::Cmp(vec![
+        Cmp::SourceRegister(Register::Reg1),
+        Cmp::Op(operator),
+        Cmp::Data(DataAttribute::Value(value)),
+    ])
+    .into()
+}

@@ -1,0 +1,308 @@
+//! Network tables of a kernel in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use rustix::io::Errno;
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+
+use crate::netlink::{
+    Call, Change, Entry, Family, Key, Link, LinkAddress, Mac, NatTable, Netlink, Partner, Path,
+    Tunnel, TunnelKind, TunnelState, is_global,
+};
+
+/// Number of changes that a slow reader may miss.
+const CHANGES_MAX: usize = 64;
+
+/// Ethernet's MTU.
+const MTU: u32 = 1500;
+
+#[derive(Debug)]
+struct Tables {
+    links: Vec<Link>,
+    tunnels: Vec<(u32, Tunnel)>,
+    addresses: Vec<LinkAddress>,
+    entries: BTreeSet<Entry>,
+    partners: BTreeMap<u32, BTreeSet<Partner>>,
+    nat: Vec<NatTable>,
+    default_route: Option<u32>,
+    /// Index of the next interface. The kernel does not use one twice either.
+    next: u32,
+}
+
+/// Network tables in memory. Clones share them.
+#[derive(Debug, Clone)]
+pub struct MemoryNetlink {
+    tables: Arc<Mutex<Tables>>,
+    changes: broadcast::Sender<Change>,
+}
+
+impl Default for MemoryNetlink {
+    /// Creates the tables of a machine with only `lo`.
+    fn default() -> Self {
+        let lo = Link { index: 1, name: "lo".to_owned(), physical: false, up: true, mtu: 65_536 };
+        let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let tables = Tables {
+            links: vec![lo],
+            tunnels: Vec::new(),
+            addresses: vec![LinkAddress { link: 1, ip, global: false }],
+            entries: BTreeSet::new(),
+            partners: BTreeMap::new(),
+            nat: Vec::new(),
+            default_route: None,
+            next: 2,
+        };
+        Self { tables: Arc::new(Mutex::new(tables)), changes: broadcast::Sender::new(CHANGES_MAX) }
+    }
+}
+
+impl MemoryNetlink {
+    /// Adds a physical interface that is up. Returns its index.
+    pub fn add_physical(&self, name: &str) -> u32 {
+        self.tables().add_link(name, true, MTU)
+    }
+
+    /// Adds a virtual interface that is up. Returns its index.
+    pub fn add_virtual(&self, name: &str) -> u32 {
+        self.tables().add_link(name, false, MTU)
+    }
+
+    /// Adds an address to an interface.
+    pub fn add_address(&self, link: u32, ip: IpAddr) {
+        self.tables().addresses.push(LinkAddress { link, ip, global: is_global(ip) });
+        self.tell(Change::Link);
+    }
+
+    /// Removes an address from its interface.
+    pub fn remove_address(&self, ip: IpAddr) {
+        self.tables().addresses.retain(|address| address.ip != ip);
+    }
+
+    /// Sets the interface of the default route.
+    pub fn set_default_route(&self, link: Option<u32>) {
+        self.tables().default_route = link;
+    }
+
+    /// Returns the partners of all WireGuard devices.
+    pub fn partners(&self) -> Vec<Partner> {
+        self.tables().partners.values().flatten().cloned().collect()
+    }
+
+    fn tables(&self) -> MutexGuard<'_, Tables> {
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a change to the readers, if there are any.
+    fn tell(&self, change: Change) {
+        self.changes.send(change).ok();
+    }
+}
+
+impl Tables {
+    fn add_link(&mut self, name: &str, physical: bool, mtu: u32) -> u32 {
+        let index = self.next;
+        self.next += 1;
+        self.links.push(Link { index, name: name.to_owned(), physical, up: true, mtu });
+        index
+    }
+
+    /// Removes a link with everything that depends on it.
+    fn remove_link(&mut self, index: u32) {
+        self.links.retain(|link| link.index != index);
+        self.tunnels.retain(|(tunnel, _)| *tunnel != index);
+        self.addresses.retain(|address| address.link != index);
+        self.entries.retain(|entry| entry.device() != index);
+    }
+
+    fn ensure_tunnel(&mut self, tunnel: &Tunnel) -> TunnelState {
+        let found = self.tunnels.iter().position(|(_, found)| found.name == tunnel.name);
+        if let Some(at) = found {
+            let (index, found) = &mut self.tunnels[at];
+            if found.kind == tunnel.kind {
+                let mac = tunnel.mac.or(found.mac);
+                *found = Tunnel { mac, ..tunnel.clone() };
+                return TunnelState { index: *index, mac, key: key_of(&tunnel.kind) };
+            }
+            let index = *index;
+            self.remove_link(index);
+        }
+        let index = self.add_link(&tunnel.name, false, tunnel.mtu);
+        let mac = tunnel.mac.or_else(|| Some(mac_of(index)));
+        self.tunnels.push((index, Tunnel { mac, ..tunnel.clone() }));
+        TunnelState { index, mac, key: key_of(&tunnel.kind) }
+    }
+
+    fn add(&mut self, entry: Entry) -> io::Result<()> {
+        if !self.links.iter().any(|link| link.index == entry.device()) {
+            return Err(Errno::NODEV.into());
+        }
+        self.entries.retain(|old| old.key() != entry.key());
+        self.entries.insert(entry);
+        Ok(())
+    }
+}
+
+/// Returns a public key that differs from the private one.
+fn key_of(kind: &TunnelKind) -> Option<Key> {
+    match kind {
+        TunnelKind::Wireguard { private, .. } => Some(private.0.map(|byte| !byte)),
+        TunnelKind::Vxlan { .. } | TunnelKind::Ipip { .. } => None,
+    }
+}
+
+fn mac_of(index: u32) -> Mac {
+    let [a, b, c, d] = index.to_be_bytes();
+    [2, 0, a, b, c, d]
+}
+
+impl Netlink for MemoryNetlink {
+    fn links(&self) -> Call<'_, Vec<Link>> {
+        Box::pin(async { Ok(self.tables().links.clone()) })
+    }
+
+    fn addresses(&self) -> Call<'_, Vec<LinkAddress>> {
+        Box::pin(async { Ok(self.tables().addresses.clone()) })
+    }
+
+    fn default_route(&self) -> Call<'_, Option<u32>> {
+        Box::pin(async { Ok(self.tables().default_route) })
+    }
+
+    fn path_to(&self, ip: IpAddr) -> Call<'_, Option<Path>> {
+        Box::pin(async move {
+            let tables = self.tables();
+            let near = tables.addresses.iter().find(|address| is_near(address.ip, ip));
+            let path = near.map(|address| Path {
+                device: address.link,
+                via: None,
+                source: Some(address.ip),
+            });
+            let default =
+                |device| Path { device, via: Some(Ipv4Addr::UNSPECIFIED.into()), source: None };
+            Ok(path.or_else(|| tables.default_route.map(default)))
+        })
+    }
+
+    fn ensure_tunnel<'a>(&'a self, tunnel: &'a Tunnel) -> Call<'a, TunnelState> {
+        Box::pin(async {
+            let before = self.tables().tunnels.clone();
+            let state = self.tables().ensure_tunnel(tunnel);
+            if self.tables().tunnels != before {
+                self.tell(Change::Link);
+            }
+            Ok(state)
+        })
+    }
+
+    fn remove_device<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
+        Box::pin(async move {
+            let index = {
+                let tables = self.tables();
+                tables.links.iter().find(|link| link.name == name).map(|link| link.index)
+            };
+            if let Some(index) = index {
+                self.tables().remove_link(index);
+                self.tell(Change::Link);
+            }
+            Ok(())
+        })
+    }
+
+    fn entries(&self, device: Option<u32>) -> Call<'_, BTreeSet<Entry>> {
+        Box::pin(async move {
+            let is_ours = |entry: &&Entry| {
+                matches!(entry, Entry::Route { .. }) || Some(entry.device()) == device
+            };
+            Ok(self.tables().entries.iter().filter(is_ours).copied().collect())
+        })
+    }
+
+    fn add<'a>(&'a self, entries: &'a BTreeSet<Entry>) -> Call<'a, Vec<(Entry, io::Error)>> {
+        Box::pin(async {
+            let mut tables = self.tables();
+            let refused = |entry: &Entry| Some((*entry, tables.add(*entry).err()?));
+            Ok(entries.iter().filter_map(refused).collect())
+        })
+    }
+
+    fn remove<'a>(&'a self, entries: &'a BTreeSet<Entry>) -> Call<'a, ()> {
+        Box::pin(async {
+            for entry in entries.iter().rev() {
+                if self.tables().entries.remove(entry) {
+                    self.tell(Change::Removed(*entry));
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn set_partners<'a>(&'a self, device: u32, partners: &'a BTreeSet<Partner>) -> Call<'a, ()> {
+        Box::pin(async move {
+            self.tables().partners.insert(device, partners.clone());
+            Ok(())
+        })
+    }
+
+    fn enable_forwarding(&self, _family: Family) -> Call<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn replace_nat<'a>(&'a self, table: &'a NatTable) -> Call<'a, ()> {
+        Box::pin(async {
+            let nat = &mut self.tables().nat;
+            nat.retain(|old| (&old.name, old.family) != (&table.name, table.family));
+            nat.extend(Some(table.clone()).filter(|table| !table.rules.is_empty()));
+            Ok(())
+        })
+    }
+
+    fn nat_rules<'a>(&'a self, table: &'a NatTable) -> Call<'a, usize> {
+        Box::pin(async {
+            let tables = self.tables();
+            let is_it = |old: &&NatTable| (&old.name, old.family) == (&table.name, table.family);
+            Ok(tables.nat.iter().find(is_it).map_or(0, |table| table.rules.len()))
+        })
+    }
+
+    fn changes(&self) -> io::Result<BoxStream<'static, Change>> {
+        let next = |mut changes: broadcast::Receiver<Change>| async move {
+            match changes.recv().await {
+                Ok(change) => Some((change, changes)),
+                Err(RecvError::Lagged(_)) => Some((Change::Lost, changes)),
+                Err(RecvError::Closed) => None,
+            }
+        };
+        Ok(stream::unfold(self.changes.subscribe(), next).fuse().boxed())
+    }
+}
+
+/// Returns `true` if two addresses are in one network of 24 or 64 bits.
+fn is_near(one: IpAddr, other: IpAddr) -> bool {
+    match (one, other) {
+        (IpAddr::V4(one), IpAddr::V4(other)) => one.to_bits() >> 8 == other.to_bits() >> 8,
+        (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() >> 64 == other.to_bits() >> 64,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::netlink::contract;
+
+    #[tokio::test]
+    async fn keeps_the_contract() {
+        let netlink = MemoryNetlink::default();
+        let eth0 = netlink.add_physical("eth0");
+        netlink.add_address(eth0, "10.1.0.2".parse().unwrap());
+        netlink.add_address(eth0, "fe80::1".parse().unwrap());
+        netlink.set_default_route(Some(eth0));
+        contract::reads(&netlink).await;
+        contract::changes(&netlink, eth0).await;
+        contract::nat(&netlink).await;
+    }
+}

@@ -1,0 +1,399 @@
+//! The kernel's network tables over rtnetlink.
+//!
+//! Each call opens its own socket and closes it after the response, so no task needs to run in
+//! between.
+
+#![expect(clippy::wildcard_enum_match_arm, reason = "the kernel has many other messages")]
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NetlinkPayload};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::neighbour::NeighbourMessage;
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType,
+};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rtnetlink::sys::AsyncSocket as _;
+use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
+use rtnetlink::{MulticastGroup, RouteMessageBuilder};
+use rustix::io::Errno;
+
+use crate::netlink::firewall::{self, Family, NatTable};
+use crate::netlink::kernel_socket::KernelSocket;
+use crate::netlink::tunnel::{self, Difference};
+use crate::netlink::{
+    Call, Change, Entry, Link, LinkAddress, Netlink, Partner, Path, Tunnel, TunnelKind,
+    TunnelState, is_global, messages, offload, wireguard,
+};
+use crate::tasks;
+
+/// Receive buffer for changes, in bytes. The removal of a device with a thousand peers sends some
+/// thousand messages.
+const CHANGES_BYTES: usize = 4 << 20;
+
+/// Changes that concern an overlay network.
+const GROUPS: &[MulticastGroup] = &[
+    MulticastGroup::Link,
+    MulticastGroup::Neigh,
+    MulticastGroup::Ipv4Ifaddr,
+    MulticastGroup::Ipv6Ifaddr,
+    MulticastGroup::Ipv4Route,
+    MulticastGroup::Ipv6Route,
+];
+
+/// Tables of the calling thread's network namespace.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Rtnetlink;
+
+impl Netlink for Rtnetlink {
+    fn links(&self) -> Call<'_, Vec<Link>> {
+        kernel(|socket| {
+            let mut links: Vec<_> = list_links(socket)?.iter().filter_map(link_of).collect();
+            links.sort_by_key(|link| link.index);
+            Ok(links)
+        })
+    }
+
+    fn addresses(&self) -> Call<'_, Vec<LinkAddress>> {
+        kernel(|socket| {
+            let messages =
+                socket.list(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?;
+            let address = |message: &RouteNetlinkMessage| match message {
+                RouteNetlinkMessage::NewAddress(message) => address_of(message),
+                _ => None,
+            };
+            Ok(messages.iter().filter_map(address).collect())
+        })
+    }
+
+    fn default_route(&self) -> Call<'_, Option<u32>> {
+        kernel(|socket| {
+            for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+                let routes = list_routes(socket, family)?;
+                if let Some((_, link)) = routes.iter().filter_map(default_of).min() {
+                    return Ok(Some(link));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    fn path_to(&self, ip: IpAddr) -> Call<'_, Option<Path>> {
+        kernel(move |socket| {
+            let question = match ip {
+                IpAddr::V4(ip) => {
+                    RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(ip, 32).build()
+                }
+                IpAddr::V6(ip) => {
+                    RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(ip, 128).build()
+                }
+            };
+            match socket.ask(RouteNetlinkMessage::GetRoute(question)) {
+                Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(path_of(&route)),
+                Ok(_) => Ok(None),
+                Err(error) => match Errno::from_io_error(&error) {
+                    Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS) => Ok(None),
+                    _ => Err(error),
+                },
+            }
+        })
+    }
+
+    fn ensure_tunnel<'a>(&'a self, tunnel: &'a Tunnel) -> Call<'a, TunnelState> {
+        kernel(|socket| {
+            let with_key = |state: TunnelState| match &tunnel.kind {
+                TunnelKind::Wireguard { port, private } => {
+                    let key = wireguard::configure(state.index, *port, private)?;
+                    Ok(TunnelState { key, ..state })
+                }
+                TunnelKind::Vxlan { .. } | TunnelKind::Ipip { .. } => Ok(state),
+            };
+            let found = find_link(socket, &tunnel.name)?;
+            let difference = found.as_ref().map(|found| tunnel::compare(found, tunnel));
+            let change = match (&found, difference) {
+                (Some(found), Some(Difference::None)) => return with_key(tunnel::state(found)),
+                (Some(found), Some(Difference::Changeable)) => {
+                    let change = tunnel::change(found.header.index, tunnel);
+                    (RouteNetlinkMessage::SetLink(change), 0)
+                }
+                (found, _) => {
+                    if let Some(found) = found {
+                        delete_link(socket, found.header.index)?;
+                    }
+                    let new = RouteNetlinkMessage::NewLink(tunnel::create(tunnel));
+                    (new, NLM_F_CREATE | NLM_F_EXCL)
+                }
+            };
+            socket.send([change])?.into_iter().collect::<io::Result<()>>()?;
+            if let TunnelKind::Vxlan { .. } = tunnel.kind {
+                offload::correct(&tunnel.name)?;
+            }
+            with_key(tunnel::state(&find_link(socket, &tunnel.name)?.ok_or(Errno::NODEV)?))
+        })
+    }
+
+    fn remove_device<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
+        kernel(|socket| match find_link(socket, name)? {
+            Some(found) => delete_link(socket, found.header.index),
+            None => Ok(()),
+        })
+    }
+
+    fn entries(&self, device: Option<u32>) -> Call<'_, BTreeSet<Entry>> {
+        kernel(move |socket| {
+            let mut found = Vec::new();
+            for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+                let routes = list_routes(socket, family)?;
+                found.extend(routes.into_iter().map(RouteNetlinkMessage::NewRoute));
+            }
+            if let Some(device) = device {
+                found.extend(
+                    socket.list(RouteNetlinkMessage::GetAddress(AddressMessage::default()))?,
+                );
+                for family in [AddressFamily::Bridge, AddressFamily::Inet, AddressFamily::Inet6] {
+                    let mut question = NeighbourMessage::default();
+                    question.header.family = family;
+                    // The kernel lists the forwarding entries of this device only.
+                    question.header.ifindex = device;
+                    found.extend(socket.list(RouteNetlinkMessage::GetNeighbour(question))?);
+                }
+            }
+            let is_ours = |entry: &Entry| {
+                matches!(entry, Entry::Route { .. }) || Some(entry.device()) == device
+            };
+            Ok(found.iter().filter_map(messages::entry).filter(is_ours).collect())
+        })
+    }
+
+    fn add<'a>(&'a self, entries: &'a BTreeSet<Entry>) -> Call<'a, Vec<(Entry, io::Error)>> {
+        kernel(|socket| {
+            let requests =
+                entries.iter().map(|entry| (messages::add(entry), NLM_F_CREATE | NLM_F_REPLACE));
+            let results = entries.iter().zip(socket.send(requests)?);
+            Ok(results.filter_map(|(entry, result)| Some((*entry, result.err()?))).collect())
+        })
+    }
+
+    fn remove<'a>(&'a self, entries: &'a BTreeSet<Entry>) -> Call<'a, ()> {
+        kernel(|socket| {
+            let requests = entries.iter().rev().map(|entry| (messages::remove(entry), 0));
+            socket.send(requests)?.into_iter().try_for_each(missing_is_removed)
+        })
+    }
+
+    fn set_partners<'a>(&'a self, device: u32, partners: &'a BTreeSet<Partner>) -> Call<'a, ()> {
+        Box::pin(async move { wireguard::set_partners(device, partners) })
+    }
+
+    fn enable_forwarding(&self, family: Family) -> Call<'_, ()> {
+        let setting = match family {
+            Family::V4 => "/proc/sys/net/ipv4/ip_forward",
+            Family::V6 => "/proc/sys/net/ipv6/conf/all/forwarding",
+        };
+        Box::pin(async move {
+            let is_off = std::fs::read(setting)?.starts_with(b"0");
+            if is_off { std::fs::write(setting, "1") } else { Ok(()) }
+        })
+    }
+
+    fn replace_nat<'a>(&'a self, table: &'a NatTable) -> Call<'a, ()> {
+        Box::pin(async {
+            let socket = KernelSocket::open(NETLINK_NETFILTER)?;
+            let replaced = firewall::replace(&socket, table);
+            // The kernel waits at the end of the socket until no packet uses the old table.
+            tasks::thread("firewall", move || drop(socket))?;
+            replaced
+        })
+    }
+
+    fn nat_rules<'a>(&'a self, table: &'a NatTable) -> Call<'a, usize> {
+        Box::pin(async { firewall::count(&KernelSocket::open(NETLINK_NETFILTER)?, table) })
+    }
+
+    fn changes(&self) -> io::Result<BoxStream<'static, Change>> {
+        let (mut connection, handle, messages) = rtnetlink::new_multicast_connection(GROUPS)?;
+        connection.socket_mut().socket_mut().set_rx_buf_sz(CHANGES_BYTES)?;
+        // The handle keeps the connection open.
+        let state = (Box::pin(connection), messages, handle);
+        let changes = stream::unfold(state, |(mut connection, mut messages, handle)| async move {
+            loop {
+                // The connection moves the messages from the socket to the receiver.
+                let message = tokio::select! {
+                    biased;
+                    Some((message, _)) = messages.next() => message,
+                    () = &mut connection => return None,
+                };
+                if let Some(change) = change_of(message.payload) {
+                    return Some((change, (connection, messages, handle)));
+                }
+            }
+        });
+        Ok(changes.fuse().boxed())
+    }
+}
+
+/// Runs a call with a new socket.
+fn kernel<'a, T>(call: impl FnOnce(&KernelSocket) -> io::Result<T> + Send + 'a) -> Call<'a, T> {
+    Box::pin(async move { call(&KernelSocket::open(NETLINK_ROUTE)?) })
+}
+
+fn list_links(socket: &KernelSocket) -> io::Result<Vec<LinkMessage>> {
+    let links = socket.list(RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
+    let link = |message| match message {
+        RouteNetlinkMessage::NewLink(link) => Some(link),
+        _ => None,
+    };
+    Ok(links.into_iter().filter_map(link).collect())
+}
+
+fn list_routes(socket: &KernelSocket, family: AddressFamily) -> io::Result<Vec<RouteMessage>> {
+    let mut question = RouteMessage::default();
+    question.header.address_family = family;
+    let routes = socket.list(RouteNetlinkMessage::GetRoute(question))?;
+    let route = |message| match message {
+        RouteNetlinkMessage::NewRoute(route) => Some(route),
+        _ => None,
+    };
+    Ok(routes.into_iter().filter_map(route).collect())
+}
+
+fn find_link(socket: &KernelSocket, name: &str) -> io::Result<Option<LinkMessage>> {
+    let mut question = LinkMessage::default();
+    question.attributes.push(LinkAttribute::IfName(name.to_owned()));
+    match socket.ask(RouteNetlinkMessage::GetLink(question)) {
+        Ok(Some(RouteNetlinkMessage::NewLink(link))) => Ok(Some(link)),
+        Ok(_) => Ok(None),
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn delete_link(socket: &KernelSocket, index: u32) -> io::Result<()> {
+    let mut link = LinkMessage::default();
+    link.header.index = index;
+    socket
+        .send([(RouteNetlinkMessage::DelLink(link), 0)])?
+        .into_iter()
+        .try_for_each(missing_is_removed)
+}
+
+/// Ignores the errors for a missing route, neighbour, address or device.
+fn missing_is_removed(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) => match Errno::from_io_error(&error) {
+            Some(Errno::SRCH | Errno::NOENT | Errno::ADDRNOTAVAIL | Errno::NODEV) => Ok(()),
+            _ => Err(error),
+        },
+        Ok(()) => Ok(()),
+    }
+}
+
+fn change_of(message: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
+    match message {
+        NetlinkPayload::Overrun(_) => Some(Change::Lost),
+        NetlinkPayload::InnerMessage(
+            RouteNetlinkMessage::NewLink(_)
+            | RouteNetlinkMessage::DelLink(_)
+            | RouteNetlinkMessage::NewAddress(_),
+        ) => Some(Change::Link),
+        NetlinkPayload::InnerMessage(
+            removed @ (RouteNetlinkMessage::DelAddress(_)
+            | RouteNetlinkMessage::DelNeighbour(_)
+            | RouteNetlinkMessage::DelRoute(_)),
+        ) => messages::entry(&removed).map(Change::Removed),
+        _ => None,
+    }
+}
+
+/// Returns the path in the answer to a question for a route.
+fn path_of(route: &RouteMessage) -> Option<Path> {
+    let ip = |address: &RouteAddress| match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        _ => None,
+    };
+    let (mut device, mut via, mut source) = (None, None, None);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => device = Some(*index),
+            RouteAttribute::Gateway(address) => via = ip(address),
+            RouteAttribute::PrefSource(address) => source = ip(address),
+            _ => {}
+        }
+    }
+    Some(Path { device: device?, via, source })
+}
+
+/// Converts a link. The kernel sets a kind for every virtual interface.
+fn link_of(message: &LinkMessage) -> Option<Link> {
+    let flags = message.header.flags;
+    let is_virtual = message.attributes.iter().any(|attribute| {
+        matches!(attribute, LinkAttribute::LinkInfo(info)
+            if info.iter().any(|info| matches!(info, LinkInfo::Kind(_))))
+    });
+    let name = message.attributes.iter().find_map(|attribute| {
+        if let LinkAttribute::IfName(name) = attribute { Some(name.clone()) } else { None }
+    });
+    let mtu = message.attributes.iter().find_map(|attribute| {
+        if let LinkAttribute::Mtu(mtu) = attribute { Some(*mtu) } else { None }
+    });
+    Some(Link {
+        index: message.header.index,
+        name: name?,
+        physical: !is_virtual && !flags.contains(LinkFlags::Loopback),
+        up: flags.contains(LinkFlags::Up),
+        mtu: mtu.unwrap_or(0),
+    })
+}
+
+/// Converts an address. On a point-to-point link, `Address` is the remote address and `Local` is
+/// ours.
+fn address_of(message: &AddressMessage) -> Option<LinkAddress> {
+    let local = message.attributes.iter().find_map(|attribute| {
+        if let AddressAttribute::Local(ip) = attribute { Some(*ip) } else { None }
+    });
+    let address = message.attributes.iter().find_map(|attribute| {
+        if let AddressAttribute::Address(ip) = attribute { Some(*ip) } else { None }
+    });
+    let ip = local.or(address)?;
+    Some(LinkAddress { link: message.header.index, ip, global: is_global(ip) })
+}
+
+/// Returns the metric and the interface index of a default route in the main table.
+fn default_of(route: &RouteMessage) -> Option<(u32, u32)> {
+    let header = &route.header;
+    if header.destination_prefix_length != 0
+        || header.table != RouteHeader::RT_TABLE_MAIN
+        || header.kind != RouteType::Unicast
+    {
+        return None;
+    }
+    let metric = route.attributes.iter().find_map(|attribute| {
+        if let RouteAttribute::Priority(metric) = attribute { Some(*metric) } else { None }
+    });
+    let link = route.attributes.iter().find_map(|attribute| {
+        if let RouteAttribute::Oif(link) = attribute {
+            Some(*link)
+        } else if let RouteAttribute::MultiPath(hops) = attribute {
+            hops.first().map(|hop| hop.interface_index)
+        } else {
+            None
+        }
+    });
+    Some((metric.unwrap_or(0), link?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn keeps_the_contract() {
+        crate::netlink::contract::reads(&Rtnetlink).await;
+    }
+}
