@@ -2,8 +2,8 @@
 
 use clap::{Arg, ArgMatches, Command};
 
+use crate::api::server::version::SERVER_VERSION;
 use crate::cli::etcdctl::snapshot_file;
-use crate::rpc::server::version::SERVER_VERSION;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::Exit;

@@ -16,10 +16,6 @@ use crate::agents::flannel::underlay::Choice;
 use crate::agents::flannel::{self, Config, Context, Networks};
 use crate::platform::carrier::TunCarrier;
 use crate::platform::echo::Icmp;
-use crate::rpc::client::keys::Keys;
-use crate::rpc::client::keys_http::KeysClient;
-use crate::rpc::client::keys_v3::KeysV3;
-use crate::rpc::client::v3;
 use crate::wire::flannel::Dialect;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -37,6 +33,10 @@ use base::net::{Address, Incoming, Net, TokioNet};
 use base::netlink::Rtnetlink;
 use base::random::Random;
 use base::tasks::Tasks;
+use rpc::keys::Keys;
+use rpc::keys_http::KeysClient;
+use rpc::keys_v3::KeysV3;
+use rpc::v3;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet { name: NAME, about: ABOUT, command, run, ..Applet::PLAIN };

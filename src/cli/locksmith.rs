@@ -6,11 +6,9 @@ use clap::Args;
 
 use crate::agents::locksmith::machine::{Identity, LocalMachine, MachineError};
 use crate::agents::update::config::Config;
-use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::keys::Keys;
-use crate::rpc::client::keys_http::KeysClient;
-use crate::rpc::client::login::LoginClient;
-use crate::rpc::client::update::UpdateClient;
+use crate::api::client::fleet::FleetClient;
+use crate::api::client::login::LoginClient;
+use crate::api::client::update::UpdateClient;
 use crate::wire::fleet::api::SOCKET;
 use base::cli::endpoints;
 use base::disk::Files;
@@ -21,6 +19,8 @@ use base::net::tls::{TlsFiles, Trust};
 use base::systemd::DbusSystemd;
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
+use rpc::keys::Keys;
+use rpc::keys_http::KeysClient;
 
 /// Version of locksmith with the same keys and output.
 pub(super) const VERSION: &str = "0.6.2";

@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use crate::agents::locksmith::machine::{Identity, Machine as _, MachineError};
 use crate::agents::locksmith::{LockError, RebootLock};
+use crate::api::client::update::UpdateClient;
 use crate::cli::locksmith::{LockFlags, VERSION, identity, local_machine};
-use crate::rpc::client::update::UpdateClient;
 use crate::wire::locksmith::Holder;
 use base::cli::applet::Applet;
 use base::cli::output::{Format, Listing, Output};
@@ -292,10 +292,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::rpc::client::keys::{Keys as _, Read, leaves};
-    use crate::rpc::client::keys_memory::MemoryKeys;
+    use crate::api::client::keys_memory::MemoryKeys;
     use base::cli::go_flags;
     use base::clock::ManualClock;
+    use rpc::keys::{Keys as _, Read, leaves};
 
     const RECORDED: &str = include_str!("../../testbed/golden/locksmith.txt");
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);

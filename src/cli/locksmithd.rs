@@ -14,7 +14,6 @@ use crate::agents::locksmith::fleet_lock::{self, FleetLock};
 use crate::agents::locksmith::machine::MachineError;
 use crate::agents::locksmith::turn::Turn;
 use crate::cli::locksmith::{LockFlags, VERSION, identity, local_machine};
-use crate::rpc::client::keys::Keys;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{daemon, environment};
@@ -27,6 +26,7 @@ use base::limits::STOP_GRACE;
 use base::net::{Address, Net as _, TokioNet};
 use base::random::Random;
 use base::tasks::Tasks;
+use rpc::keys::Keys;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{ArgGroup, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tokio::time::sleep;
 
-use crate::rpc::client::update::{UpdateClient, UpdateClientError};
+use crate::api::client::update::{UpdateClient, UpdateClientError};
 use crate::wire::update_bus::{IDLE, NEED_REBOOT, SlotRow, StatusRow};
 use base::cli::applet::Applet;
 use base::cli::output::Output;

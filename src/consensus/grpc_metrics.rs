@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::wire::etcd::v3::json;
 use base::metrics::{Counter, Histogram, Traffic};
+use rpc::wire::v3::json;
 
 /// Upper bound of the first bucket for durations of calls.
 const CALL_BUCKET: Duration = Duration::from_millis(1);

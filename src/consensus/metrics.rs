@@ -10,10 +10,10 @@ use crate::consensus::grpc_metrics::GrpcMetrics;
 use crate::store::Outcome;
 use crate::store::keys_v3::ChangeResponse;
 use crate::store::stats::V2Stats;
-use crate::wire::etcd::v3::etcdserverpb::ResponseOp;
-use crate::wire::etcd::v3::etcdserverpb::response_op::Response;
 use base::clock::Timestamp;
 use base::metrics::{Counter, Gauge, Histogram, Traffic};
+use rpc::wire::v3::etcdserverpb::ResponseOp;
+use rpc::wire::v3::etcdserverpb::response_op::Response;
 
 /// Number of messages over which a rate is computed, as in etcd.
 const RATE_MESSAGES: usize = 200;
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn operations_in_transactions_are_counted() {
-        use crate::wire::etcd::v3::etcdserverpb as pb;
+        use rpc::wire::v3::etcdserverpb as pb;
 
         let done = |response| ResponseOp { response: Some(response) };
         let put = || done(Response::ResponsePut(pb::PutResponse::default()));

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::store::auth::AuthError;
 use crate::store::auth::v2::AuthV2Error;
 use crate::store::keys_v3;
-use crate::wire::etcd::keys_v2;
-pub use crate::wire::etcd::keys_v2::{Action, Code};
 use base::clock::Timestamp;
+use rpc::wire::keys_v2;
+pub use rpc::wire::keys_v2::{Action, Code};
 
 /// A key or a directory at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

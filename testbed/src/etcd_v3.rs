@@ -3,14 +3,14 @@
 use std::future::Future;
 use std::net::SocketAddrV4;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::cluster_client::ClusterClient;
-use corebox::wire::etcd::v3::etcdserverpb::kv_client::KvClient;
-use corebox::wire::etcd::v3::etcdserverpb::lease_client::LeaseClient;
-use corebox::wire::etcd::v3::etcdserverpb::maintenance_client::MaintenanceClient;
-use corebox::wire::etcd::v3::etcdserverpb::watch_client::WatchClient;
-use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use futures_util::stream;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::cluster_client::ClusterClient;
+use rpc::wire::v3::etcdserverpb::kv_client::KvClient;
+use rpc::wire::v3::etcdserverpb::lease_client::LeaseClient;
+use rpc::wire::v3::etcdserverpb::maintenance_client::MaintenanceClient;
+use rpc::wire::v3::etcdserverpb::watch_client::WatchClient;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
 use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint};

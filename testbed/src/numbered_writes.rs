@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::random::Random;
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::Status;

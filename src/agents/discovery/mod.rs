@@ -14,13 +14,13 @@ use axum::response::Response;
 use http::{Request, StatusCode, Uri};
 use tokio_util::sync::CancellationToken;
 
+use crate::api::server::access::Access;
+use crate::api::server::client_port::v2_router;
+use crate::api::server::response::text;
+use crate::api::server::v2::{Service, V2Passwords};
 use crate::consensus::identity::{Cluster, ClusterError, MEMBERS_MAX};
 use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Seams};
-use crate::rpc::server::access::Access;
-use crate::rpc::server::client_port::v2_router;
-use crate::rpc::server::response::text;
-use crate::rpc::server::v2::{Service, V2Passwords};
 use crate::store::{Command, Expect, Outcome, Put};
 use base::exit::Hint;
 use base::http::guard::{Guard, PortSettings};

@@ -238,7 +238,7 @@ pub(super) fn new_cluster(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::client::members_http::Member;
+    use rpc::members_http::Member;
 
     fn config(name: &str, url: &str) -> Config {
         Config::read(|flag| match flag {

@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::server::hash_kv::{self, HashKv, HashQuery, PATH};
 use crate::consensus::versions::by_cluster;
 use crate::consensus::{Member, Peer};
-use crate::rpc::server::hash_kv::{self, HashKv, HashQuery, PATH};
 use crate::store::keys_v3::{Alarm, Change, RaisedAlarm};
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
@@ -153,15 +153,15 @@ mod tests {
     use openraft::storage::RaftStateMachine as _;
 
     use super::*;
+    use crate::api::server::hash_kv::Header;
+    use crate::api::server::v3::tests::TestCluster;
     use crate::consensus::types::Entry;
-    use crate::rpc::server::hash_kv::Header;
-    use crate::rpc::server::v3::tests::TestCluster;
     use crate::store::Command;
     use crate::store::keys_v3::RequestError;
     use crate::store::{Batch, Outcome};
-    use crate::wire::etcd::v3::etcdserverpb::request_op::Request as Op;
-    use crate::wire::etcd::v3::etcdserverpb::{PutRequest, RequestOp};
     use base::clock::Timestamp;
+    use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
+    use rpc::wire::v3::etcdserverpb::{PutRequest, RequestOp};
 
     fn put(value: &[u8]) -> Command {
         let put = PutRequest { key: b"k".to_vec(), value: value.to_vec(), ..Default::default() };

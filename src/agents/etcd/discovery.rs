@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use http::{Method, StatusCode};
 
-use crate::wire::etcd::keys_v2::{Code, Event, KeysError, Node};
 use base::backoff::Backoff;
 use base::exit::{Hint, chain};
 use base::http::client::{HttpClient, HttpError, Request, Response};
 use base::url::Url;
+use rpc::wire::keys_v2::{Code, Event, KeysError, Node};
 
 /// Time limit for one request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);

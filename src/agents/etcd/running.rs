@@ -6,9 +6,9 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use crate::consensus::Peer;
-use crate::rpc::client::members_http::Member;
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
+use rpc::members_http::Member;
 
 /// Time limit for one request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(2);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::agents::etcd::config::{ConfigError, Flag, invalid, used};
-use crate::rpc::server::passwords::Passwords;
-use crate::rpc::server::v3::{JwtError, JwtKeys, TokenKind, Users};
+use crate::api::server::passwords::Passwords;
+use crate::api::server::v3::{JwtError, JwtKeys, TokenKind, Users};
 use base::clock::Clock;
 use base::exit::Hint;
 use base::go_duration;

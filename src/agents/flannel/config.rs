@@ -8,11 +8,11 @@ use std::time::Duration;
 use crate::agents::flannel::underlay::Choice;
 use crate::platform::carrier::Carrier;
 use crate::platform::echo::Echo;
-use crate::rpc::client::keys::Keys;
 use crate::wire::flannel::Dialect;
 use base::host::Host;
 use base::netlink::Netlink;
 use base::random::Random;
+use rpc::keys::Keys;
 
 /// Settings.
 #[derive(Debug, Clone)]

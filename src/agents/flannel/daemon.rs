@@ -12,12 +12,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agents::flannel::config::{Config, Context};
 use crate::agents::flannel::{health, run};
-use crate::rpc::client::mirror;
 use crate::wire::flannel::SubnetEnv;
 use base::http::listen;
 use base::limits::STOP_GRACE;
 use base::net::{Address, Net};
 use base::tasks::Tasks;
+use rpc::mirror;
 
 /// Number of waiting questions.
 const QUESTIONS_MAX: usize = 16;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::rpc::client::keys::{Delete, Expect, Keys, KeysFailure, Read, Write};
-use crate::rpc::client::mirror;
-use crate::wire::etcd::keys_v2::{Code, Event, Node};
 use crate::wire::flannel::{Attributes, ConfigError, Dialect, NetworkConfig, Subnets};
 use base::tasks::Tasks;
+use rpc::keys::{Delete, Expect, Keys, KeysFailure, Read, Write};
+use rpc::mirror;
+use rpc::wire::keys_v2::{Code, Event, Node};
 
 /// Time to live of a lease, as in flannel.
 pub const LEASE_TTL: Duration = Duration::from_hours(24);

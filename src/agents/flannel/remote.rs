@@ -11,15 +11,13 @@ use http::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::rpc::client::keys::{
-    Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write,
-};
-use crate::wire::etcd::keys_v2::{Action, Code, Event, KeysError, Node};
 use crate::wire::flannel::Subnets;
 use crate::wire::flannel::remote::{EventKind, Leases, RemoteLease, never};
 use base::exit::chain;
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
+use rpc::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
+use rpc::wire::keys_v2::{Action, Code, Event, KeysError, Node};
 
 const JSON: &str = "application/json";
 /// Time limit for a call.

@@ -13,7 +13,6 @@ use crate::agents::flannel::health::Question;
 use crate::agents::flannel::node::{JoinError, Memory, Node, Rules, join};
 use crate::agents::flannel::reach::Reachability;
 use crate::agents::flannel::registry::Registry;
-use crate::rpc::client::mirror;
 use crate::wire::flannel::{Attributes, NetworkConfig, SubnetEnv};
 use base::durable_file::{self, Attributes as FileAttributes};
 use base::exit::{Hint as _, chain};
@@ -21,6 +20,7 @@ use base::host::Host;
 use base::limits::STOP_GRACE;
 use base::netlink::{Change, Netlink};
 use base::tasks::Tasks;
+use rpc::mirror;
 
 /// Delay before the next attempt to join, as in flannel.
 const JOIN_RETRY: Duration = Duration::from_secs(1);

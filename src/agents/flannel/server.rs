@@ -18,8 +18,6 @@ use serde_json::Value;
 
 use crate::agents::flannel::acquire::{self, acquire};
 use crate::agents::flannel::registry::{Lease, Registry};
-use crate::rpc::client::keys::{Keys, KeysFailure, Read};
-use crate::wire::etcd::keys_v2::{Action, Code, Event};
 use crate::wire::flannel::remote::{
     EventKind, LeaseEvent, Leases, Networks, RemoteLease, Reservation, never,
 };
@@ -28,6 +26,8 @@ use base::clock::Clock;
 use base::exit::chain;
 use base::http::body;
 use base::random::Random;
+use rpc::keys::{Keys, KeysFailure, Read};
+use rpc::wire::keys_v2::{Action, Code, Event};
 
 /// Name of the only network.
 const ONLY: &str = "_";

@@ -12,10 +12,9 @@ use crate::agents::flannel::remote::RemoteKeys;
 use crate::agents::flannel::server::{Server, router};
 use crate::agents::flannel::underlay::Choice;
 use crate::agents::flannel::{Config, Context, run};
+use crate::api::client::keys_memory::MemoryKeys;
 use crate::platform::carrier::MemoryCarrier;
 use crate::platform::echo::MemoryEcho;
-use crate::rpc::client::keys::{Delete, Expect, Keys, Write};
-use crate::rpc::client::keys_memory::MemoryKeys;
 use crate::wire::flannel::Dialect;
 use base::clock::{Timestamp, TokioClock};
 use base::host::MemoryHost;
@@ -25,6 +24,7 @@ use base::net::{Address, MemoryNet, Net as _};
 use base::netlink::{Entry, MemoryNetlink, Netlink as _};
 use base::random::Random;
 use base::tasks::Tasks;
+use rpc::keys::{Delete, Expect, Keys, Write};
 
 const PREFIX: &str = "/coreos.com/network";
 /// Margin of renewals. It leaves an interval of five minutes, because the store in memory looks for expired

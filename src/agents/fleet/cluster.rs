@@ -12,11 +12,11 @@ use std::sync::Arc;
 use crate::agents::fleet::index::JobIndex;
 use crate::agents::fleet::job::{Job, Unit};
 use crate::agents::fleet::states::States;
-use crate::rpc::client::mirror::{Change, Snapshot};
 use crate::wire::fleet::registry::{
     JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, UnitObject,
 };
 use crate::wire::fleet::{Requirements, UnitFile, UnitHash, UnitName};
+use rpc::mirror::{Change, Snapshot};
 
 /// Number of own writes at which those are forgotten that the mirror has passed without delivering them.
 const OWN_WRITES_MAX: usize = 16_384;
@@ -441,7 +441,7 @@ pub(crate) mod build {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::etcd::keys_v2::Action;
+    use rpc::wire::keys_v2::Action;
 
     fn changed(path: &str, value: Option<&str>, index: u64) -> Change {
         let action = Action::Set;

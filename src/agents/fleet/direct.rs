@@ -10,9 +10,7 @@ use crate::agents::fleet::handlers::ApiHandler;
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::server;
 use crate::agents::fleet::view::{ClusterView, Health};
-use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::keys::{Keys, Read};
-use crate::wire::etcd::keys_v2::Code;
+use crate::api::client::fleet::FleetClient;
 use crate::wire::fleet::RegistryPaths;
 use crate::wire::fleet::api::SOCKET;
 use base::http::client::HttpClient;
@@ -21,6 +19,8 @@ use base::http::listen;
 use base::net::{Address, MemoryNet, Net as _};
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
+use rpc::keys::{Keys, Read};
+use rpc::wire::keys_v2::Code;
 
 /// Reads the registry within `deadline`, and returns a client of an API on it that lives as long as `tasks`.
 pub async fn client(

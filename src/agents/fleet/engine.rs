@@ -18,8 +18,8 @@ use crate::agents::fleet::lease::{self, LeaseAction, SchemaVersion, StoredLease}
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::schedule::{AbsentMachines, Decision, Round, decide};
 use crate::agents::fleet::view::{ClusterView, Health, pause_after_round};
-use crate::rpc::client::keys::{Expect, KeysFailure};
 use crate::wire::fleet::registry::{ENGINE_VERSION, LeaseObject};
+use rpc::keys::{Expect, KeysFailure};
 
 /// Concurrent writes of decisions.
 const CONCURRENT_WRITES_MAX: usize = 16;

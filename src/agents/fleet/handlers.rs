@@ -18,7 +18,6 @@ use crate::agents::fleet::job::{Job, Unit};
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::view::ClusterView;
 use crate::agents::fleet::{discovery, rebalance, schedule, unit_body};
-use crate::rpc::client::keys::KeysFailure;
 use crate::wire::fleet::UnitName;
 use crate::wire::fleet::api::{
     self, AFTER, ApiError, ErrorBody, MachinePage, MachineVerdict, MetadataPatch, NO_STORE,
@@ -26,6 +25,7 @@ use crate::wire::fleet::api::{
 };
 use crate::wire::fleet::registry::{JobState, MachineObject, StateObject};
 use base::exit::chain;
+use rpc::keys::KeysFailure;
 
 /// Time for which a stopping unit is still reported as launched.
 ///

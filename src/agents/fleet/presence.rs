@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::view::{ClusterView, Health};
-use crate::rpc::client::keys::{Expect, KeysFailure};
-use crate::wire::etcd::keys_v2::Code;
 use crate::wire::fleet::registry::MachineObject;
 use base::backoff::Backoff;
+use rpc::keys::{Expect, KeysFailure};
+use rpc::wire::keys_v2::Code;
 
 /// Number of successive failed renewals after which the machine counts as absent.
 const FAILURES_MAX: u32 = 4;

@@ -17,10 +17,10 @@ use crate::agents::fleet::cluster::Cluster;
 use crate::agents::fleet::plan::LoadedUnit;
 use crate::agents::fleet::registry::RegistryClient;
 use crate::agents::fleet::view::{ClusterView, pause_after_round};
-use crate::rpc::client::keys::KeysFailure;
 use crate::wire::fleet::registry::{MachineObject, StateObject};
 use base::exit::chain;
 use base::systemd::{Change, Changes, Systemd, SystemdError, UnitName, UnitState};
+use rpc::keys::KeysFailure;
 
 /// Concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 8;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use crate::agents::fleet::lease::{StoredLease, whole_seconds};
 use crate::agents::fleet::metrics::Metrics;
 use crate::agents::fleet::view::ClusterView;
-use crate::rpc::client::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
-use crate::wire::etcd::keys_v2::Code;
 use crate::wire::fleet::api::{MetadataChange, Move};
 use crate::wire::fleet::registry::{
     JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, UnitObject,
 };
 use crate::wire::fleet::{UnitFile, UnitHash, UnitName};
+use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
+use rpc::wire::keys_v2::Code;
 
 /// Time after which a requested move is dropped. An engine of CoreOS never carries it out.
 const MOVE_TTL: Duration = Duration::from_hours(1);

@@ -27,8 +27,6 @@ use crate::agents::fleet::server;
 use crate::agents::fleet::unit_folder::UnitFolder;
 use crate::agents::fleet::unit_jobs::AgentContext;
 use crate::agents::fleet::view::ClusterView;
-use crate::rpc::client::keys::Keys;
-use crate::rpc::client::keys_http::KeysClient;
 use crate::wire::fleet::RegistryPaths;
 use crate::wire::fleet::registry::MachineObject;
 use base::http::client::HttpClient;
@@ -39,6 +37,8 @@ use base::net::tls::Trust;
 use base::net::{Address, Incoming, Net};
 use base::systemd::Systemd;
 use base::tasks::Tasks;
+use rpc::keys::Keys;
+use rpc::keys_http::KeysClient;
 
 /// Version of fleet with the same formats and protocols.
 pub const FLEET_VERSION: &str = "1.0.0";

@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::fleet::cluster::{Cluster, Impact};
-use crate::rpc::client::keys::Keys;
-use crate::rpc::client::mirror::{self, Change};
 use crate::wire::fleet::RegistryPaths;
 use base::tasks::Tasks;
+use rpc::keys::Keys;
+use rpc::mirror::{self, Change};
 
 /// Time for machines to register again after an outage of the store. Each does so within a second.
 const RETURN_GRACE: Duration = Duration::from_secs(3);

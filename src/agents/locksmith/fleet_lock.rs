@@ -13,7 +13,6 @@ use axum::routing::post;
 use http::{HeaderName, Method, StatusCode, header};
 
 use crate::agents::locksmith::lock::{LockError, RebootLock};
-use crate::rpc::client::keys::Keys;
 use crate::wire::fleet_lock::{
     Client, DEFAULT_GROUP, HEADER, MESSAGE_BYTES_MAX, PRE_REBOOT, Refusal, Request as Message,
     STEADY_STATE,
@@ -25,6 +24,7 @@ use base::exit::chain;
 use base::http::body;
 use base::http::web::{WebClient, WebError, WebRequest};
 use base::random::Random;
+use rpc::keys::Keys;
 
 /// Time limit for a request.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -196,7 +196,7 @@ fn json(document: &impl serde::Serialize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::client::keys_memory::MemoryKeys;
+    use crate::api::client::keys_memory::MemoryKeys;
     use base::clock::{ManualClock, Timestamp};
     use base::http::listen;
     use base::net::{Address, MemoryNet, Net as _};

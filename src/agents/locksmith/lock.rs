@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::rpc::client::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
-use crate::wire::etcd::keys_v2::Code;
 use crate::wire::locksmith::{self, Holder, Refusal, Semaphore};
 use base::clock::Timestamp;
 use base::exit::Hint;
 use base::random::Random;
+use rpc::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
+use rpc::wire::keys_v2::Code;
 
 /// Number of attempts to change a semaphore that others change too.
 const ATTEMPTS_MAX: u32 = 20;
@@ -250,7 +250,7 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::rpc::client::keys_memory::MemoryKeys;
+    use crate::api::client::keys_memory::MemoryKeys;
     use base::clock::ManualClock;
 
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::agents::locksmith::hooks;
-use crate::rpc::client::drain::{self, Drained};
-use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::login::{Inhibitor, LoginClient};
-use crate::rpc::client::update::{UpdateClient, UpdateClientError};
+use crate::api::client::drain::{self, Drained};
+use crate::api::client::fleet::FleetClient;
+use crate::api::client::login::{Inhibitor, LoginClient};
+use crate::api::client::update::{UpdateClient, UpdateClientError};
 use crate::wire::fleet::registry::DRAIN_FOR_RESTART;
 use crate::wire::locksmith::Holder;
 use crate::wire::update_bus::NEED_REBOOT;

@@ -15,7 +15,7 @@ use crate::agents::locksmith::daemon::{Daemon, DaemonError};
 use crate::agents::locksmith::machine::Identity;
 use crate::agents::locksmith::memory::MemoryMachine;
 use crate::agents::locksmith::turn::Turn;
-use crate::rpc::client::keys_memory::MemoryKeys;
+use crate::api::client::keys_memory::MemoryKeys;
 use crate::wire::locksmith::Holder;
 use crate::wire::windows::Windows;
 use base::clock::{Clock as _, Timestamp, TokioClock};

@@ -19,7 +19,6 @@ use crate::agents::omahad::catalog::Catalog;
 use crate::agents::omahad::state::State;
 use crate::agents::omahad::store::Store;
 use crate::agents::omahad::{metrics, page, ranges};
-use crate::rpc::client::keys::Keys;
 use crate::wire::omaha::MESSAGE_BYTES_MAX;
 use crate::wire::omaha::request;
 use base::clock::Clock;
@@ -31,6 +30,7 @@ use base::limits::STOP_GRACE;
 use base::metrics::Counter;
 use base::net::{Address, Net};
 use base::tasks::{Tasks, blocking};
+use rpc::keys::Keys;
 
 /// Time limit for a machine to send its request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);

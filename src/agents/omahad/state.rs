@@ -17,14 +17,14 @@ use tracing::{debug, warn};
 
 use crate::agents::omahad::machines::{Machines, table_name};
 use crate::agents::omahad::rollout::{self, Check, Outcome, Verdict};
-use crate::rpc::client::keys::{Expect, Keys, KeysFailure, Read, Write};
-use crate::rpc::client::mirror::{self, Change};
-use crate::wire::etcd::keys_v2::Code;
 use crate::wire::rollout::{Channel, FOLDER, Group, Kind, Rollout};
 use crate::wire::windows::{BadWindow, Windows};
 use base::clock::Clock;
 use base::host::{Host, time_zone};
 use base::tasks::Tasks;
+use rpc::keys::{Expect, Keys, KeysFailure, Read, Write};
+use rpc::mirror::{self, Change};
+use rpc::wire::keys_v2::Code;
 
 /// Interval at which changed tables of machines are written.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::agents::omahad::Store;
 use crate::agents::omahad::serve::{self, Config, Context};
 use crate::agents::omahad::state::edit;
-use crate::rpc::client::keys_memory::MemoryKeys;
+use crate::api::client::keys_memory::MemoryKeys;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{App, Event, EventResult, EventType, Request};
 use crate::wire::omaha::response::Response;

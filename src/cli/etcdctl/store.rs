@@ -9,7 +9,6 @@ use crate::agents::etcd::config::Config;
 use crate::agents::etcd::run::{self, Context};
 use crate::consensus::Seams;
 use crate::consensus::log_writer::WriterKind;
-use crate::rpc::client::members_http::MembersClient;
 use base::clock::{Timestamp, TokioClock};
 use base::disk::MemoryDisk;
 use base::http::client::HttpClient;
@@ -18,6 +17,7 @@ use base::net::MemoryNet;
 use base::random::Random;
 use base::tasks::Tasks;
 use base::url::Url;
+use rpc::members_http::MembersClient;
 
 /// Client URL of the store.
 pub(super) const ENDPOINT: &str = "http://10.0.0.1:2379";
@@ -56,7 +56,7 @@ impl Store {
 
     async fn is_published(&self) {
         let members = MembersClient::new(self.http(), Duration::from_secs(1));
-        let published = |listed: &[crate::rpc::client::members_http::Member]| {
+        let published = |listed: &[rpc::members_http::Member]| {
             listed.iter().any(|member| !member.client_urls.is_empty())
         };
         while !members.list(&[endpoint()]).await.is_ok_and(|listed| published(&listed)) {

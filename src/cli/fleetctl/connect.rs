@@ -7,17 +7,17 @@ use std::sync::Arc;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::agents::fleet::direct;
+use crate::api::client::fleet::FleetClient;
+use crate::api::client::ssh::SshClient;
 use crate::cli::fleetctl::settings::{Driver, Settings};
 use crate::cli::fleetctl::shells::{Shells, log_in};
-use crate::rpc::client::fleet::FleetClient;
-use crate::rpc::client::keys_http::KeysClient;
-use crate::rpc::client::ssh::SshClient;
 use base::cli::output::Output;
 use base::exit::report;
 use base::http::client::{HttpClient, Login};
 use base::net::tls::Trust;
 use base::net::{Address, Net};
 use base::tasks::Tasks;
+use rpc::keys_http::KeysClient;
 
 /// Beginning of a failure's message.
 const FAILED: &str = "Unable to initialize client";

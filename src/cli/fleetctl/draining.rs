@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::api::client::drain::{self, Drained};
+use crate::api::client::fleet::FleetError;
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::rpc::client::drain::{self, Drained};
-use crate::rpc::client::fleet::FleetError;
 use crate::wire::fleet::api::{Move, Rebalance};
 use base::exit::Exit;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::api::client::fleet::{FleetError, StateFilter};
 use crate::cli::fleetctl::columns::{CellContext, Columns, format_listing};
 use crate::cli::fleetctl::command_line::ListOptions;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
-use crate::rpc::client::fleet::{FleetError, StateFilter};
 use crate::wire::fleet::api::{Machine, Unit, UnitState};
 use base::cli::output::{Format, Listing};
 

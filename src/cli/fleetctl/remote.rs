@@ -1,9 +1,9 @@
 //! Commands that run on the machine of a unit: `status`, `journal`, `ssh`, and `restart` of a global unit.
 
+use crate::api::client::fleet::StateFilter;
+use crate::api::client::ssh::command::quoted;
 use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::rpc::client::fleet::StateFilter;
-use crate::rpc::client::ssh::command::quoted;
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{Machine, Unit, UnitState};
 use crate::wire::fleet::names::mangle;

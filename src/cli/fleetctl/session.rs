@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::api::client::fleet::{FleetClient, FleetError};
 use crate::cli::fleetctl::columns::{self, Ids, is_global, machine_label};
 use crate::cli::fleetctl::command_line::{Operation, Replace, WaitLimit};
 use crate::cli::fleetctl::content::{self, FileError, UnitSource};
 use crate::cli::fleetctl::shells::Shells;
 use crate::cli::fleetctl::waiting::Goal;
-use crate::rpc::client::fleet::{FleetClient, FleetError};
 use crate::wire::fleet::api::{Machine, Unit};
 use crate::wire::fleet::names::{NameError, mangle};
 use crate::wire::fleet::requirements::unknown_keys;

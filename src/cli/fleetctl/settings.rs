@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::Arg;
 
+use crate::api::client::ssh::{self, Server, SshSettings};
 use crate::cli::fleetctl::command_line::{ArgumentError, Arguments, switch, value};
-use crate::rpc::client::ssh::{self, Server, SshSettings};
 use crate::wire::fleet::RegistryPaths;
 use base::cli::go_flags;
 use base::net::tls::TlsFiles;

@@ -3,9 +3,9 @@
 use std::io::{self, BufRead as _, Read as _};
 use std::process::Stdio;
 
+use crate::api::client::ssh::command::Input;
+use crate::api::client::ssh::{Connection, Server, SshClient, SshError, known_hosts};
 use crate::cli::fleetctl::terminal::RawTerminal;
-use crate::rpc::client::ssh::command::Input;
-use crate::rpc::client::ssh::{Connection, Server, SshClient, SshError, known_hosts};
 use crate::wire::fleet::api::Machine;
 use base::cli::output::Output;
 use base::exit::{Exit, Hint};

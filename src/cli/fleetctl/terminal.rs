@@ -6,7 +6,7 @@ use futures_util::{StreamExt as _, stream};
 use rustix::termios::{self, OptionalActions, Termios};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::rpc::client::ssh::command::Input;
+use crate::api::client::ssh::command::Input;
 use base::cli::environment;
 
 /// Terminal that passes every key on. Dropping it restores the settings.

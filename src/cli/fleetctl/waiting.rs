@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::api::client::fleet::{FleetError, StateFilter};
 use crate::cli::fleetctl::columns::{self, Ids, machine_label};
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::rpc::client::fleet::{FleetError, StateFilter};
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{Placement, Unit, UnitState};
 use base::exit::{Exit, report};

@@ -1,9 +1,9 @@
 //! `why`: explains for each machine why it does not have a unit, or does not run it.
 
+use crate::api::client::ssh::command::quoted;
 use crate::cli::fleetctl::columns::is_global;
 use crate::cli::fleetctl::remote::{JournalOptions, label};
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::rpc::client::ssh::command::quoted;
 use crate::wire::fleet::JobState;
 use crate::wire::fleet::api::{Machine, MachineVerdict, Unit, UnitState};
 

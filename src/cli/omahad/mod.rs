@@ -13,9 +13,8 @@ use sha2::{Digest as _, Sha256};
 use crate::agents::omahad::publish::{self, PublishError};
 use crate::agents::omahad::serve::{self, Config, Context};
 use crate::agents::omahad::{Store, StoreError};
+use crate::api::client::keys_memory::MemoryKeys;
 use crate::cli::omahad::rules::{RuleError, RuleVerb};
-use crate::rpc::client::keys::Keys;
-use crate::rpc::client::keys_memory::MemoryKeys;
 use crate::wire::payload::key::{BadKey, SigningKey};
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -27,6 +26,7 @@ use base::exit::{Exit, Hint, report};
 use base::host::Linux;
 use base::net::{Address, TokioNet};
 use base::random::secret;
+use rpc::keys::Keys;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -6,8 +6,6 @@ use clap::Subcommand;
 
 use crate::agents::omahad::state::{edit, windows};
 use crate::agents::omahad::{Store, StoreError};
-use crate::rpc::client::keys::{Keys, KeysFailure};
-use crate::rpc::client::keys_http::KeysClient;
 use crate::wire::rollout::{Channel, Group, Kind, Rate, Rollout, is_name};
 use base::cli::endpoints;
 use base::cli::output::Output;
@@ -16,6 +14,8 @@ use base::host::Linux;
 use base::http::client::HttpClient;
 use base::net::TokioNet;
 use base::url::UrlError;
+use rpc::keys::{Keys, KeysFailure};
+use rpc::keys_http::KeysClient;
 
 /// Command for the rules.
 #[derive(Debug, Subcommand)]
@@ -211,7 +211,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::rpc::client::keys_memory::MemoryKeys;
+    use crate::api::client::keys_memory::MemoryKeys;
     use base::clock::{ManualClock, Timestamp};
 
     #[derive(Debug, Parser)]

@@ -1,8 +1,8 @@
 //! Permissions as etcd's messages, which clients and snapshots have.
 
 use crate::store::auth::{Access, Permissions};
-use crate::wire::etcd::v3::authpb::Permission;
-use crate::wire::etcd::v3::authpb::permission::Type;
+use rpc::wire::v3::authpb::Permission;
+use rpc::wire::v3::authpb::permission::Type;
 
 impl From<Access> for Type {
     fn from(access: Access) -> Self {

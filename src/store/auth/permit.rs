@@ -3,8 +3,8 @@
 use crate::store::auth::{Access, Auth, AuthError, Author, Caller, Granted};
 use crate::store::keys_v3::Change;
 use crate::store::mvcc::{KeyRange, Snapshot};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 
 impl Auth {
     /// Refuses a caller that proved its identity before the last change of users or roles.

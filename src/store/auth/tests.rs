@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::store::keys_v3::{Change, KeysV3};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 
 fn named(name: &str) -> String {
     name.to_owned()

@@ -8,10 +8,10 @@ use crate::store::auth::{AuthChange, Author};
 use crate::store::keys_v3::Change;
 use crate::store::mvcc::parts::{PartLimits, SavedParts};
 use crate::store::{Batch, Command};
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
-use crate::wire::etcd::v3::etcdserverpb::{PutRequest, RequestOp};
 use base::disk::{DiskError, MemoryDisk};
 use base::random::Random;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb::{PutRequest, RequestOp};
 
 const FOLDER: &str = "/member/checkpoint";
 

@@ -2,8 +2,8 @@
 //! made.
 
 use crate::store::keys_v3::Change;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
-use crate::wire::etcd::v3::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use rpc::wire::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 
 /// Space for a version besides its key and value, in bytes.
 const VERSION_BYTES: u64 = 256;
@@ -43,7 +43,7 @@ fn of_txn(txn: &TxnRequest) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::etcd::v3::etcdserverpb::RangeRequest;
+    use rpc::wire::v3::etcdserverpb::RangeRequest;
 
     fn op(request: Request) -> RequestOp {
         RequestOp { request: Some(request) }

@@ -26,8 +26,8 @@ use crate::store::mvcc::parts::{
     PartError, PartFile, PartLimits, PartsBuilder, SavedParts, StoreHeader, VersionWalk,
 };
 use crate::store::mvcc::{CanonicalChunks, Snapshot, Store};
-use crate::wire::etcd::v3::as_bytes;
-use crate::wire::etcd::v3::etcdserverpb::{RequestOp, ResponseOp};
+use rpc::wire::v3::as_bytes;
+use rpc::wire::v3::etcdserverpb::{RequestOp, ResponseOp};
 
 /// A change of the v3 keys, their leases or alarms. New variants go to the end, because the log has
 /// their numbers.
@@ -207,9 +207,9 @@ impl Eq for KeysV3 {}
 mod tests {
     use super::*;
     use crate::store::mvcc::MvccError;
-    use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
-    use crate::wire::etcd::v3::etcdserverpb::response_op::Response;
-    use crate::wire::etcd::v3::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
+    use rpc::wire::v3::etcdserverpb::request_op::Request;
+    use rpc::wire::v3::etcdserverpb::response_op::Response;
+    use rpc::wire::v3::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 
     fn op(request: Request) -> RequestOp {
         RequestOp { request: Some(request) }

@@ -7,9 +7,9 @@ use crate::store::mvcc::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, MvccError, Op, Put, Range,
     SortOrder, SortTarget, Txn,
 };
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::compare::TargetUnion;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::compare::TargetUnion;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 
 /// A request that cannot be carried out. It has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]

@@ -5,9 +5,9 @@ use std::borrow::Borrow;
 
 use crate::store::mvcc::txn::TxnOutcome;
 use crate::store::mvcc::{OpOutcome, RangeResult, Version};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::response_op::Response;
-use crate::wire::etcd::v3::mvccpb;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::response_op::Response;
+use rpc::wire::v3::mvccpb;
 
 #[expect(clippy::unnecessary_wraps, reason = "what messages have it in")]
 fn header(revision: i64) -> Option<pb::ResponseHeader> {

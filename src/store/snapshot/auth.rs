@@ -8,8 +8,8 @@ use prost::Message;
 use crate::store::auth::{Auth, Permissions, User, messages};
 use crate::store::snapshot::SnapshotError;
 use crate::wire::bbolt::{Bucket, BucketWriter, Value};
-use crate::wire::etcd::v3::authpb;
-use crate::wire::etcd::v3::authpb::permission::Type;
+use rpc::wire::v3::authpb;
+use rpc::wire::v3::authpb::permission::Type;
 
 /// Settings, such as [`ENABLED`].
 const SETTINGS: &[u8] = b"auth";

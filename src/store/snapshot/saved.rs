@@ -15,7 +15,7 @@ use crate::store::snapshot::{
     TOMBSTONE, auth, extra,
 };
 use crate::wire::bbolt::{Bucket, Database, Value};
-use crate::wire::etcd::v3::mvccpb;
+use rpc::wire::v3::mvccpb;
 
 /// State of a store in a database.
 #[derive(Debug)]

@@ -15,7 +15,7 @@ use crate::store::snapshot::{
     MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION, TERM, TOMBSTONE, auth, extra,
 };
 use crate::wire::bbolt::{BucketWriter, DatabaseWriter};
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// A member in a snapshot, with the names that etcd gives its fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -10,11 +10,11 @@ use crate::store::keys_v3::Change;
 use crate::store::machine::Machine;
 use crate::store::snapshot::*;
 use crate::store::{Batch, Command, Expect, Put};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
 use base::clock::Timestamp;
 use base::disk::MemoryDisk;
 use base::random::Random;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 
 /// Snapshot of etcd 3.5.1, with a compaction at revision 6.
 const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");

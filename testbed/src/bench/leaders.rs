@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
-use corebox::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 use testbed::error::{LabError, chain};
 use testbed::etcd_v3::Client;
 use testbed::progress::{Steps, say};

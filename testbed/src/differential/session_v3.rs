@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tonic::Status;
 

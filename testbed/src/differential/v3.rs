@@ -7,8 +7,8 @@
 //! - watches with the id of a watch that a compaction has ended, which 3.5.1 never frees;
 //! - leases that expire during a session.
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::watch_create_request::FilterType;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_create_request::FilterType;
 use serde_json::{Value, json};
 
 use crate::differential::ApiRequest;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use corebox::store::mvcc::KeyRange;
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::watch_create_request::FilterType;
-use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
-use corebox::wire::etcd::v3::mvccpb;
-use corebox::wire::etcd::v3::mvccpb::event::EventType;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_create_request::FilterType;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::mvccpb;
+use rpc::wire::v3::mvccpb::event::EventType;
 use serde_json::{Value, json};
 use tonic::Status;
 

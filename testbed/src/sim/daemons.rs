@@ -15,9 +15,9 @@ use corebox::agents::flannel::underlay::Choice;
 use corebox::agents::flannel::{Config, Context, run};
 use corebox::platform::carrier::MemoryCarrier;
 use corebox::platform::echo::MemoryEcho;
-use corebox::rpc::client::keys::{Keys as _, Write};
-use corebox::rpc::client::keys_http::KeysClient;
 use corebox::wire::flannel::{Dialect, Subnets};
+use rpc::keys::{Keys as _, Write};
+use rpc::keys_http::KeysClient;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

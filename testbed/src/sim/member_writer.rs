@@ -10,8 +10,8 @@ use base::random::Random;
 use corebox::consensus::{LeaseRequest, Member};
 use corebox::store::Command;
 use corebox::store::keys_v3::Change;
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 
 /// Time limit for one request.
 const DEADLINE: Duration = Duration::from_millis(900);

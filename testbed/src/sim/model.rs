@@ -11,8 +11,8 @@ use corebox::consensus::types::Entry;
 use corebox::store::keys_v3::Change;
 use corebox::store::tree_v2::Depth;
 use corebox::store::{Batch, Command, Machine, Outcome};
-use corebox::wire::etcd::v3::mvccpb;
 use openraft::EntryPayload;
+use rpc::wire::v3::mvccpb;
 
 /// Directory of v2 keys with a TTL of an hour. None expires within a simulation.
 pub const LONG: &str = "/long";

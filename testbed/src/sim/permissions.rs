@@ -8,9 +8,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use corebox::rpc::client::v3::{Client as Store, ClientError};
-use corebox::wire::etcd::v3::authpb;
-use corebox::wire::etcd::v3::etcdserverpb as pb;
+use rpc::v3::{Client as Store, ClientError};
+use rpc::wire::v3::authpb;
+use rpc::wire::v3::etcdserverpb as pb;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 

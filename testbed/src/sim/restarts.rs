@@ -17,7 +17,7 @@ use corebox::agents::locksmith::daemon::Daemon;
 use corebox::agents::locksmith::machine::Identity;
 use corebox::agents::locksmith::memory::MemoryMachine;
 use corebox::agents::locksmith::turn::Turn;
-use corebox::rpc::client::keys_http::KeysClient;
+use rpc::keys_http::KeysClient;
 use tokio_util::sync::CancellationToken;
 
 use crate::sim::context::ClientContext;

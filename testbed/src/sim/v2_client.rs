@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use base::http::client::HttpClient;
 use base::net::Net;
-use corebox::rpc::client::keys::{Expect, Keys as _, KeysFailure, Read, Write};
-use corebox::rpc::client::keys_http::KeysClient;
-use corebox::wire::etcd::keys_v2::{Code, Node};
+use rpc::keys::{Expect, Keys as _, KeysFailure, Read, Write};
+use rpc::keys_http::KeysClient;
+use rpc::wire::keys_v2::{Code, Node};
 
 use crate::sim::context::ClientContext;
 use crate::sim::linearizability::{PreviousValue, V2Request, V2Response};

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::tasks::Tasks;
-use corebox::rpc::client::v3::{Client as Store, ClientError, Services, Settings};
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use corebox::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::v3::{Client as Store, ClientError, Services, Settings};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 use tonic::Code;
 
 use crate::sim::context::ClientContext;

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
-use corebox::rpc::client::v3::{Client as Store, Stream};
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::watch_create_request::FilterType;
-use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
-use corebox::wire::etcd::v3::mvccpb::event::EventType;
+use rpc::v3::{Client as Store, Stream};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_create_request::FilterType;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::mvccpb::event::EventType;
 
 use crate::sim::context::ClientContext;
 use crate::sim::guarantees::{WatchFilter, WatchHistory, WatchObservation};

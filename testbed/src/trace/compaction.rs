@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use corebox::wire::etcd::v3::etcdserverpb::request_op::Request as Op;
-use corebox::wire::etcd::v3::etcdserverpb::response_op::Response as OpAnswer;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
+use rpc::wire::v3::etcdserverpb::response_op::Response as OpAnswer;
 use tokio::time::Instant;
 
 use crate::etcd_v3::{Client, put, revision};

@@ -1,7 +1,7 @@
 //! Paginated listing at one revision, as an apiserver reads it. Pure.
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::mvccpb::KeyValue;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::mvccpb::KeyValue;
 
 use crate::etcd_v3::{end_of, revision};
 use crate::trace::history::{Value, Version};

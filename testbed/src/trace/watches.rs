@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
-use corebox::wire::etcd::v3::mvccpb;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::mvccpb;
 use tokio::time::Instant;
 use tonic::Status;
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 use testbed::etcd::{ANSWER, Member, START};
 use testbed::etcd_v3::{self, Client, put};
 use testbed::faults::bad;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use base::http::client::HttpClient;
 use base::net::TokioNet;
 use base::tasks::Tasks;
-use corebox::rpc::client::keys::Keys as _;
-use corebox::rpc::client::keys_contract::{contract, without_directories};
-use corebox::rpc::client::keys_http::KeysClient;
-use corebox::rpc::client::keys_v3::KeysV3;
-use corebox::rpc::client::v3;
+use rpc::keys::Keys as _;
+use rpc::keys_contract::{contract, without_directories};
+use rpc::keys_http::KeysClient;
+use rpc::keys_v3::KeysV3;
+use rpc::v3;
 use testbed::etcd::{Member, START};
 use testbed::wait;
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use testbed::etcd::{Member, START};
 use testbed::etcd_v3::{Client, end_of, put, revision, run};
 use tonic::Code;

@@ -1,6 +1,6 @@
 //! Automatic compaction by the leader.
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 use testbed::etcd_v3::run;
 use tonic::Code;
 

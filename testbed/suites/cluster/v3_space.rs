@@ -1,8 +1,8 @@
 //! A store that exceeds its quota: refused requests, allowed requests, and recovery.
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::alarm_request::AlarmAction;
-use corebox::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 use testbed::etcd::Member;
 use testbed::etcd_v3::{Client, end_of, put, run};
 use tonic::{Code, Status};

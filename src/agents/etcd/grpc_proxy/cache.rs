@@ -10,8 +10,8 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::prefix::EVERYTHING;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::prefix::EVERYTHING;
 
 /// Time until a response is read again. A member that lags behind the others is as late.
 const AGE_MAX: Duration = Duration::from_secs(1);
@@ -135,7 +135,7 @@ fn starts_before_end(start: &[u8], (key, range_end): (&[u8], &[u8])) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::etcd::v3::mvccpb::KeyValue;
+    use rpc::wire::v3::mvccpb::KeyValue;
 
     fn request(key: &str, range_end: &str) -> pb::RangeRequest {
         pb::RangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() }

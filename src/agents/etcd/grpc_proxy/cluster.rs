@@ -8,7 +8,7 @@ use tonic::{Response, Status};
 use tonic_prost::ProstCodec;
 
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::wire::etcd::v3::etcdserverpb::{MemberListRequest, MemberListResponse};
+use rpc::wire::v3::etcdserverpb::{MemberListRequest, MemberListResponse};
 
 /// Path of the method.
 pub(super) const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";

@@ -16,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use crate::agents::etcd::grpc_proxy::identity::Identity;
-use crate::rpc::client::v3::{Client, ClientError, Stream, is_broken};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
 use base::backoff::Backoff;
 use base::tasks::Tasks;
+use rpc::v3::{Client, ClientError, Stream, is_broken};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 
 /// Number of responses that a feed keeps for its slowest client. A response has at most about a
 /// megabyte of events, and usually a few hundred bytes.

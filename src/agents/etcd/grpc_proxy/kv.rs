@@ -10,9 +10,9 @@ use tonic::{Request, Response, Status};
 use crate::agents::etcd::grpc_proxy::cache::{Cache, CacheKey};
 use crate::agents::etcd::grpc_proxy::identity::Identity;
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::kv_server::Kv;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request as Op;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::kv_server::Kv;
+use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
 
 /// Stream of responses.
 pub(super) type Responses<T> =

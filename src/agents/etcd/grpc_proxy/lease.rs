@@ -7,9 +7,9 @@ use crate::agents::etcd::grpc_proxy::identity::Identity;
 use crate::agents::etcd::grpc_proxy::kv::Responses;
 use crate::agents::etcd::grpc_proxy::renewals::Renewals;
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::rpc::server::v3::errors;
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::lease_server::Lease;
+use crate::api::server::v3::errors;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::lease_server::Lease;
 
 #[tonic::async_trait]
 impl Lease for Proxy {

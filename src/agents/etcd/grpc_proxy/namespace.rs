@@ -2,11 +2,11 @@
 //!
 //! Clients see only the keys below the prefix, as if there were no others.
 
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
-use crate::wire::etcd::v3::etcdserverpb::response_op::Response;
-use crate::wire::etcd::v3::mvccpb::KeyValue;
-use crate::wire::etcd::v3::prefix::{self, EVERYTHING};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb::response_op::Response;
+use rpc::wire::v3::mvccpb::KeyValue;
+use rpc::wire::v3::prefix::{self, EVERYTHING};
 
 /// Prefix of all keys that clients see; nothing changes if it is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -8,10 +8,10 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::rpc::server::response::{json_response, not_allowed, not_found, text, text_error};
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use crate::api::server::response::{json_response, not_allowed, not_found, text, text_error};
 use base::http::client::Request as PageRequest;
 use base::metrics::{Kind, Page};
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Time limit for a member to answer.
 const DEADLINE: Duration = Duration::from_secs(5);

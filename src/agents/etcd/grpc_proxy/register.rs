@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::rpc::client::v3::{ClientError, Session};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::prefix;
 use base::backoff::Backoff;
+use rpc::v3::{ClientError, Session};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::prefix;
 
 /// First and longest wait before a retry.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));

@@ -13,11 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::rpc::client::v3::{Client, Stream};
-use crate::rpc::server::v3::errors;
-use crate::wire::etcd::v3::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use crate::api::server::v3::errors;
 use base::backoff::Backoff;
 use base::tasks::Tasks;
+use rpc::v3::{Client, Stream};
+use rpc::wire::v3::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// Number of clients whose requests wait for the task. More wait in their calls.
 const REQUESTS_MAX: usize = 1_024;

@@ -13,12 +13,12 @@ use crate::agents::etcd::grpc_proxy::renewals::Renewals;
 use crate::agents::etcd::grpc_proxy::service::{Handler, Pages, Proxy};
 use crate::agents::etcd::run::{Context, Notification, RunError, bind};
 use crate::agents::etcd::security::SecurityError;
-use crate::rpc::client::v3::{Client, Settings};
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
 use base::limits::STOP_GRACE;
 use base::net::tls::ServerTls;
 use base::tasks::Tasks;
+use rpc::v3::{Client, Settings};
 
 /// Runs a proxy until `stop`. It starts without the members, and finds them when they answer.
 pub async fn run(

@@ -19,15 +19,15 @@ use crate::agents::etcd::grpc_proxy::config::GrpcProxyConfig;
 use crate::agents::etcd::grpc_proxy::feed::Feeds;
 use crate::agents::etcd::grpc_proxy::namespace::{Namespace, NoKey};
 use crate::agents::etcd::grpc_proxy::renewals::Renewals;
-use crate::rpc::client::v3::{Client, ClientError};
-use crate::rpc::server::v3::errors;
-use crate::wire::etcd::v3::etcdserverpb::kv_server::KvServer;
-use crate::wire::etcd::v3::etcdserverpb::lease_server::LeaseServer;
-use crate::wire::etcd::v3::etcdserverpb::watch_server::WatchServer;
-use crate::wire::etcd::v3::v3electionpb::election_server::ElectionServer;
-use crate::wire::etcd::v3::v3lockpb::lock_server::LockServer;
+use crate::api::server::v3::errors;
 use base::http::client::HttpClient;
 use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
+use rpc::v3::{Client, ClientError};
+use rpc::wire::v3::etcdserverpb::kv_server::KvServer;
+use rpc::wire::v3::etcdserverpb::lease_server::LeaseServer;
+use rpc::wire::v3::etcdserverpb::watch_server::WatchServer;
+use rpc::wire::v3::v3electionpb::election_server::ElectionServer;
+use rpc::wire::v3::v3lockpb::lock_server::LockServer;
 
 /// Longest message of a client in bytes, as for a member.
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX;

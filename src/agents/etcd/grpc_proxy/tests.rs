@@ -6,19 +6,19 @@ use std::time::Duration;
 use crate::agents::etcd::grpc_proxy::config::{GrpcProxyConfig, Resolver};
 use crate::agents::etcd::grpc_proxy::run;
 use crate::agents::etcd::run::{Context, Notification};
+use crate::api::server::v3::Service;
+use crate::api::server::v3::tests::TestCluster;
 use crate::consensus::Seams;
 use crate::consensus::log_writer::WriterKind;
-use crate::rpc::client::v3::{Client, Session, Stream};
-use crate::rpc::server::v3::Service;
-use crate::rpc::server::v3::tests::TestCluster;
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
-use crate::wire::etcd::v3::v3lockpb::LockRequest;
 use base::clock::SystemClock;
 use base::disk::MemoryDisk;
 use base::net::tls::{TlsFiles, Trust};
 use base::random::Random;
 use base::tasks::Tasks;
+use rpc::v3::{Client, Session, Stream};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::v3lockpb::LockRequest;
 
 const MEMBER: &str = "10.0.1.1:2379";
 const PROXY: &str = "10.0.2.1:23790";
@@ -244,7 +244,7 @@ async fn locks_have_names_of_the_namespace() {
     assert!(key.starts_with(b"door/"));
     let second = setup.proxied.write(|services| async move { services.lock().lock(lock()).await });
     assert!(second.await.is_err(), "two clients have the lock");
-    let unlock = crate::wire::etcd::v3::v3lockpb::UnlockRequest { key };
+    let unlock = rpc::wire::v3::v3lockpb::UnlockRequest { key };
     let unlocked =
         setup.proxied.write(|services| async move { services.lock().unlock(unlock).await });
     unlocked.await.unwrap();

@@ -8,10 +8,10 @@ use tonic::{Request, Response, Status};
 use crate::agents::etcd::grpc_proxy::identity::Identity;
 use crate::agents::etcd::grpc_proxy::kv::Responses;
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::wire::etcd::v3::v3electionpb as election;
-use crate::wire::etcd::v3::v3electionpb::election_server::Election;
-use crate::wire::etcd::v3::v3lockpb as lock;
-use crate::wire::etcd::v3::v3lockpb::lock_server::Lock;
+use rpc::wire::v3::v3electionpb as election;
+use rpc::wire::v3::v3electionpb::election_server::Election;
+use rpc::wire::v3::v3lockpb as lock;
+use rpc::wire::v3::v3lockpb::lock_server::Lock;
 
 #[tonic::async_trait]
 impl Lock for Proxy {

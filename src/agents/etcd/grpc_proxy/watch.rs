@@ -18,12 +18,12 @@ use crate::agents::etcd::grpc_proxy::identity::Identity;
 use crate::agents::etcd::grpc_proxy::kv::Responses;
 use crate::agents::etcd::grpc_proxy::namespace::Namespace;
 use crate::agents::etcd::grpc_proxy::service::Proxy;
-use crate::rpc::server::v3::errors;
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
-use crate::wire::etcd::v3::etcdserverpb::watch_server::Watch;
-use crate::wire::etcd::v3::mvccpb::Event;
+use crate::api::server::v3::errors;
 use base::limits::WATCHES_MAX;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::etcdserverpb::watch_server::Watch;
+use rpc::wire::v3::mvccpb::Event;
 
 /// Watch id of a response that concerns no watch, or all watches of the stream.
 const NO_WATCH: i64 = -1;

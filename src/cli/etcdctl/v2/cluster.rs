@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::cli::etcdctl::v2::session::{CommandResult, Session};
 use crate::cli::etcdctl::v2::{NOT_HEALTHY, SERVER_ERROR};
-use crate::rpc::client::members_http::{Health, Member};
 use base::url::Url;
+use rpc::members_http::{Health, Member};
 
 /// Interval of `cluster-health --forever`.
 const ROUND: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::cli::etcdctl::program;
 use crate::cli::etcdctl::v2::render::action_name;
-use crate::wire::etcd::keys_v2::{Action, Node};
+use rpc::wire::keys_v2::{Action, Node};
 
 /// Limit of running programs, so that a burst of changes does not overload the machine.
 const CHILDREN_MAX: usize = 64;

@@ -7,9 +7,9 @@ use std::future::Future;
 
 use crate::cli::etcdctl::v2::session::{CommandResult, Session};
 use crate::cli::etcdctl::v2::{BAD_CONNECTION, EndpointSource, SERVER_ERROR, render};
-use crate::rpc::client::members_http::{Change, ChangeError, Member, NoAnswer};
-use crate::wire::etcd::peer_urls;
 use base::exit::Exit;
+use rpc::members_http::{Change, ChangeError, Member, NoAnswer};
+use rpc::wire::peer_urls;
 
 /// A member was not changed.
 const REFUSED: Exit = Exit::Code(1);

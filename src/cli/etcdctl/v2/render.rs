@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::rpc::client::keys::KeysResponse;
-use crate::rpc::client::members_http::Member;
-use crate::wire::etcd::keys_v2::{Action, Event, Node};
+use rpc::keys::KeysResponse;
+use rpc::members_http::Member;
+use rpc::wire::keys_v2::{Action, Event, Node};
 
 /// Value of `--output`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

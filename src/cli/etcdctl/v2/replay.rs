@@ -6,9 +6,9 @@ use std::time::Duration;
 use crate::cli::etcdctl::store::{ENDPOINT, Store, endpoint, similar};
 use crate::cli::etcdctl::v2::session::Session;
 use crate::cli::etcdctl::v2::{Settings, words};
-use crate::rpc::client::keys_contract;
-use crate::rpc::client::keys_http::KeysClient;
 use base::cli::output::Output;
+use rpc::keys_contract;
+use rpc::keys_http::KeysClient;
 
 const RECORDED: &str = include_str!("../../../../testbed/golden/etcdctl-v2.txt");
 

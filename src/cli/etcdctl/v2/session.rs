@@ -10,15 +10,15 @@ use crate::cli::etcdctl::reader;
 use crate::cli::etcdctl::v2::render::{self, AnswerKind, Rendered};
 use crate::cli::etcdctl::v2::words::{Operation, WatchTarget};
 use crate::cli::etcdctl::v2::{BAD_CONNECTION, EndpointSource, SERVER_ERROR, Settings, exec};
-use crate::rpc::client::keys::{KeysFailure, KeysResponse};
-use crate::rpc::client::keys_http::{KeysClient, KeysRequest};
-use crate::rpc::client::members_http::{Member, MembersClient, NoAnswer};
 use base::cli::endpoints;
 use base::cli::output::Output;
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint as _, chain, with_hint};
 use base::http::client::HttpClient;
 use base::url::Url;
+use rpc::keys::{KeysFailure, KeysResponse};
+use rpc::keys_http::{KeysClient, KeysRequest};
+use rpc::members_http::{Member, MembersClient, NoAnswer};
 
 /// Message of Go's client if no endpoint answers.
 const UNAVAILABLE: &str = "client: etcd cluster is unavailable or misconfigured";

@@ -9,11 +9,11 @@ use http::Method;
 
 use crate::cli::etcdctl::args::{flag, root, value, verb};
 use crate::cli::etcdctl::v2::render::{AnswerKind, Format};
-use crate::rpc::client::keys::Read;
-use crate::rpc::client::keys_http::KeysRequest;
 use base::cli::go_flags::duration;
 use base::exit::Hint;
 use base::missing::{Feature, Unsupported};
+use rpc::keys::Read;
+use rpc::keys_http::KeysRequest;
 
 /// Version in the answer to `--version`.
 const VERSION: &str = "version: 3.5.30\nAPI version: 2";

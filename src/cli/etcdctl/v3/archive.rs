@@ -9,12 +9,12 @@ use std::sync::Arc;
 use clap::{ArgMatches, Command};
 use rusty_s3::Credentials;
 
+use crate::api::client::s3::{Bucket, S3Error, S3Settings};
 use crate::cli::etcdctl::args::{value, verb};
 use crate::cli::etcdctl::v3::keys::word;
 use crate::cli::etcdctl::v3::snapshot::SnapshotFile;
 use crate::cli::etcdctl::v3::snapshot_file::FILE;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session};
-use crate::rpc::client::s3::{Bucket, S3Error, S3Settings};
 use base::cli::environment::variable;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::disk::{Disk as _, Files};

@@ -8,9 +8,9 @@ use crate::cli::etcdctl::v3::keys::{number, word};
 use crate::cli::etcdctl::v3::settings::Endpoint;
 use crate::cli::etcdctl::v3::show::{Hashes, Health, Healths, Moved, Statuses};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session, go_text, words};
-use crate::rpc::client::v3::{Client, ClientError};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::alarm_request::AlarmAction;
+use rpc::v3::{Client, ClientError};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
 
 /// Key that a health check reads.
 const HEALTH_KEY: &[u8] = b"health";

@@ -10,11 +10,11 @@ use crate::cli::etcdctl::args::{flag, value, verb};
 use crate::cli::etcdctl::reader;
 use crate::cli::etcdctl::v3::show::Format;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session, go_text};
-use crate::rpc::client::v3::Parts;
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::wire::etcd::v3::prefix::EVERYTHING;
-pub(super) use crate::wire::etcd::v3::prefix::range as prefix_range;
+use rpc::v3::Parts;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::range_request::{SortOrder, SortTarget};
+use rpc::wire::v3::prefix::EVERYTHING;
+pub(super) use rpc::wire::v3::prefix::range as prefix_range;
 
 /// Name of the key argument. `key` is the name of a flag.
 pub(super) const KEY: &str = "name";

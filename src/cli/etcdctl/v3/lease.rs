@@ -11,9 +11,9 @@ use crate::cli::etcdctl::reader;
 use crate::cli::etcdctl::v3::keys::word;
 use crate::cli::etcdctl::v3::show::{Format, Revoked, TimeToLive};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session, go_text, words};
-use crate::rpc::client::v3::{ClientError, is_broken};
-use crate::wire::etcd::v3::etcdserverpb as pb;
 use base::backoff::Backoff;
+use rpc::v3::{ClientError, is_broken};
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Shortest interval of renewals, for any time to live.
 const RENEWAL_MIN: Duration = Duration::from_millis(500);

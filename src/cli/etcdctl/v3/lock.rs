@@ -11,8 +11,8 @@ use crate::cli::etcdctl::args::{flag, verb};
 use crate::cli::etcdctl::v3::keys::{number, word};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult};
 use crate::cli::etcdctl::{program, reader};
-use crate::rpc::client::v3::Session as Lease;
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::v3::Session as Lease;
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Lifetime in seconds of a lease, if `--ttl` is not positive, as in the original.
 const TTL: i64 = 60;

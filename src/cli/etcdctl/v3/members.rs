@@ -6,9 +6,9 @@ use crate::cli::etcdctl::args::{flag, value, verb};
 use crate::cli::etcdctl::v3::keys::word;
 use crate::cli::etcdctl::v3::show::MemberChange;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session, go_text, words};
-use crate::rpc::client::v3::ClientError;
-use crate::wire::etcd::peer_urls;
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::v3::ClientError;
+use rpc::wire::peer_urls;
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Describes the verb.
 pub(super) fn verb_member() -> Command {

@@ -12,12 +12,12 @@ use crate::cli::etcdctl::args::{flag, value, verb};
 use crate::cli::etcdctl::v3::keys::{number, word};
 use crate::cli::etcdctl::v3::settings::{Endpoint, login};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session};
-use crate::rpc::client::v3::Client;
-use crate::rpc::client::v3::mirror::{Mapping, Mirror, MirrorError};
 use base::backoff::Backoff;
 use base::exit::chain;
 use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
+use rpc::v3::Client;
+use rpc::v3::mirror::{Mapping, Mirror, MirrorError};
 
 /// Time between two lines with the number of copied keys, as in the original.
 const COUNT_INTERVAL: Duration = Duration::from_secs(30);

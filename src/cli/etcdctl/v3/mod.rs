@@ -17,13 +17,13 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, BufReader};
 
 use crate::cli::etcdctl::v3::settings::{Endpoint, Settings};
 use crate::cli::etcdctl::v3::show::Printable;
-use crate::rpc::client::v3::{Client, ClientError};
 use base::cli::output::Output;
 use base::cli::runtime;
 use base::exit::{Exit, Hint as _, with_hint};
 use base::missing::Unsupported;
 use base::net::TokioNet;
 use base::tasks::Tasks;
+use rpc::v3::{Client, ClientError};
 
 mod archive;
 mod cluster;

@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use crate::cli::etcdctl::args::{flag, value, verb};
 use crate::cli::etcdctl::v3::keys::prefix_range;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session, words};
-use crate::rpc::client::v3::{Client, ClientError};
-use crate::wire::etcd::v3::etcdserverpb as pb;
 use base::missing::{Feature, Unsupported};
+use rpc::v3::{Client, ClientError};
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Duration of the test.
 const DURATION: Duration = Duration::from_mins(1);

@@ -17,9 +17,9 @@ use tokio::io::{AsyncWriteExt as _, BufReader};
 use crate::cli::etcdctl::store::{ENDPOINT, Store, similar};
 use crate::cli::etcdctl::v3::settings::Settings;
 use crate::cli::etcdctl::v3::{CommandResult, Input, Session, go_text, words};
-use crate::rpc::client::v3::Client;
-use crate::wire::etcd::v3::etcdserverpb as pb;
 use base::cli::output::{Kept, Output};
+use rpc::v3::Client;
+use rpc::wire::v3::etcdserverpb as pb;
 
 const RECORDED: &str = include_str!("../../../../testbed/golden/etcdctl-v3.txt");
 

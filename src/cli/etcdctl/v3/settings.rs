@@ -7,13 +7,13 @@ use clap::ArgMatches;
 use crate::cli::etcdctl::v3::show::{Format, OutputOptions};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, words};
 use crate::cli::password;
-use crate::rpc::client::v3::{PING_INTERVAL_MIN, Settings as ClientSettings};
 use base::cli::{endpoints, environment, go_flags};
 use base::exit::Hint as _;
 use base::http::client::Login;
 use base::missing::Unsupported;
 use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
+use rpc::v3::{PING_INTERVAL_MIN, Settings as ClientSettings};
 
 /// Default endpoint.
 const DEFAULT: &str = "127.0.0.1:2379";

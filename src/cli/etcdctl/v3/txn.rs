@@ -10,9 +10,9 @@ use clap::{ArgAction, ArgMatches, Command};
 
 use crate::cli::etcdctl::args::verb;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Lines, Session, go_text, keys};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::wire::etcd::v3::etcdserverpb::request_op::Request;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 
 /// Description of the input, for the help.
 const GRAMMAR: &str = "\

@@ -7,10 +7,10 @@ use crate::cli::etcdctl::v3::keys::{prefix_range, word};
 use crate::cli::etcdctl::v3::show::{Done, RoleShown, UserDetails, UserShown};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Session, words};
 use crate::cli::password;
-use crate::rpc::client::v3::{ClientError, Services};
-use crate::wire::etcd::v3::authpb;
-use crate::wire::etcd::v3::authpb::permission::Type;
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::v3::{ClientError, Services};
+use rpc::wire::v3::authpb;
+use rpc::wire::v3::authpb::permission::Type;
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Name of the user and of the role that may do everything.
 const ROOT: &str = "root";

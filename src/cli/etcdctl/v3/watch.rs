@@ -13,12 +13,12 @@ use crate::cli::etcdctl::args::{flag, verb};
 use crate::cli::etcdctl::v3::keys::{KEY, number, prefix_range, word};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult, Lines, Session, go_text};
 use crate::cli::etcdctl::{program, reader};
-use crate::rpc::client::v3::{self, ClientError, is_broken};
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::watch_request::RequestUnion;
-use crate::wire::etcd::v3::mvccpb::Event;
 use base::backoff::Backoff;
 use base::cli::environment;
+use rpc::v3::{self, ClientError, is_broken};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::mvccpb::Event;
 
 /// First and longest wait before a reconnect.
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -360,7 +360,7 @@ fn variables(answer: &pb::WatchResponse, event: &Event) -> [(&'static str, Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::etcd::v3::mvccpb::KeyValue;
+    use rpc::wire::v3::mvccpb::KeyValue;
 
     fn watch(line: &str) -> Watch {
         let parsed = parse(line, &Environment::default());

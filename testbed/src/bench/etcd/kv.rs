@@ -4,11 +4,11 @@ use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use corebox::wire::etcd::v3::etcdserverpb::request_op;
 use http::Uri;
 use prost::Message;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use rpc::wire::v3::etcdserverpb::request_op;
 use testbed::error::LabError;
 use testbed::etcd_v3;
 

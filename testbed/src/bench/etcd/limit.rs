@@ -3,10 +3,10 @@
 
 use std::net::SocketAddrV4;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
-use corebox::wire::etcd::v3::etcdserverpb::kv_server::{Kv, KvServer};
-use corebox::wire::etcd::v3::mvccpb::KeyValue;
 use futures_util::stream::Empty;
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::kv_server::{Kv, KvServer};
+use rpc::wire::v3::mvccpb::KeyValue;
 use testbed::error::LabError;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};

@@ -3,9 +3,9 @@
 use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
 use futures_util::{StreamExt as _, stream};
 use http::uri::PathAndQuery;
+use rpc::wire::v3::etcdserverpb as pb;
 use testbed::error::LabError;
 use testbed::etcd_v3::{Client, put};
 use tokio::task::JoinSet;

@@ -5,7 +5,7 @@ use std::net::SocketAddrV4;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use corebox::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 use testbed::error::LabError;
 use testbed::etcd_v3;
 use testbed::latencies::Latencies;

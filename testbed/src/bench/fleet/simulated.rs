@@ -10,7 +10,7 @@ use base::systemd::{Change, MemorySystemd, Systemd as _, UnitName};
 use base::tasks::Tasks;
 use corebox::agents::fleet::config;
 use corebox::agents::fleet::run::{self, Context};
-use corebox::rpc::client::fleet::{FleetClient, StateFilter};
+use corebox::api::client::fleet::{FleetClient, StateFilter};
 use corebox::wire::fleet::{JobState, UnitOption, api};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use testbed::error::LabError;

@@ -9,8 +9,8 @@ use base::http::client::{HttpClient, Request, Response};
 use base::net::Net;
 use base::url::Url;
 use corebox::consensus::{Cluster, Member, Peer};
-use corebox::rpc::client::members_http::Member as Listed;
 use http::{Method, StatusCode};
+use rpc::members_http::Member as Listed;
 use serde::Deserialize;
 
 use crate::sim::net::TurmoilNet;

@@ -3,8 +3,8 @@
 use std::fmt::{Display, Write as _};
 
 use crate::cli::etcdctl::v3::go_text::quoted;
-use crate::wire::etcd::v3::etcdserverpb::ResponseHeader;
-use crate::wire::etcd::v3::mvccpb::KeyValue;
+use rpc::wire::v3::etcdserverpb::ResponseHeader;
+use rpc::wire::v3::mvccpb::KeyValue;
 
 /// Lines of fields.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@
 use crate::cli::etcdctl::v3::show::fields::Fields;
 use crate::cli::etcdctl::v3::show::json::Object;
 use crate::cli::etcdctl::v3::{CommandError, CommandResult};
-use crate::wire::etcd::v3::etcdserverpb::ResponseHeader;
-use crate::wire::etcd::v3::mvccpb::KeyValue;
+use rpc::wire::v3::etcdserverpb::ResponseHeader;
+use rpc::wire::v3::mvccpb::KeyValue;
 
 mod fields;
 mod json;
@@ -181,7 +181,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::wire::etcd::v3::etcdserverpb as pb;
+    use rpc::wire::v3::etcdserverpb as pb;
 
     pub(super) fn shown(format: Format, answer: &impl Printable) -> String {
         let show = OutputOptions { format, hex: false, value_only: false };

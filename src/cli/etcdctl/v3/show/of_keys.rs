@@ -7,10 +7,10 @@ use crate::cli::etcdctl::v3::show::json::{self, Object};
 use crate::cli::etcdctl::v3::show::{
     Fields, Format, OutputOptions, Printable, Simple, headed, header,
 };
-use crate::wire::etcd::v3::etcdserverpb as pb;
-use crate::wire::etcd::v3::etcdserverpb::response_op::Response;
-use crate::wire::etcd::v3::mvccpb::event::EventType;
-use crate::wire::etcd::v3::mvccpb::{Event, KeyValue};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::response_op::Response;
+use rpc::wire::v3::mvccpb::event::EventType;
+use rpc::wire::v3::mvccpb::{Event, KeyValue};
 
 fn key_value(kv: &KeyValue) -> Object {
     Object::default()

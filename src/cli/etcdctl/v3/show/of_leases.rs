@@ -4,7 +4,7 @@ use prost::Message as _;
 
 use crate::cli::etcdctl::v3::show::json::{self, Object};
 use crate::cli::etcdctl::v3::show::{Fields, Printable, Simple, header};
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// Begins a JSON object with the fields of the header at its top level.
 fn beside(answered: Option<&pb::ResponseHeader>) -> Object {

@@ -5,7 +5,7 @@ use prost::Message as _;
 use crate::cli::etcdctl::v3::go_text;
 use crate::cli::etcdctl::v3::show::json::{self, Object};
 use crate::cli::etcdctl::v3::show::{Cells, Fields, Printable, Simple, headed};
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb as pb;
 
 fn member_row(member: &pb::Member) -> Vec<String> {
     let status = if member.name.is_empty() { "unstarted" } else { "started" };

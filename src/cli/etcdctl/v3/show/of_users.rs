@@ -5,9 +5,9 @@ use prost::Message as _;
 use crate::cli::etcdctl::v3::keys::prefix_range;
 use crate::cli::etcdctl::v3::show::json::{self, Object};
 use crate::cli::etcdctl::v3::show::{Fields, Printable, Simple, headed};
-use crate::wire::etcd::v3::authpb;
-use crate::wire::etcd::v3::authpb::permission::Type;
-use crate::wire::etcd::v3::etcdserverpb as pb;
+use rpc::wire::v3::authpb;
+use rpc::wire::v3::authpb::permission::Type;
+use rpc::wire::v3::etcdserverpb as pb;
 
 /// A change that needs one line.
 #[derive(Debug)]

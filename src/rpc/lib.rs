@@ -1,0 +1,18 @@
+//! etcd's messages, and the clients of both of its APIs. Products reach the store only through them.
+//!
+//! ```text
+//!   mirror ─▶ Keys (trait) ─┬─▶ keys_http ─▶ base::http: the v2 API
+//!                           └─▶ keys_v3 ─▶ v3: gRPC ─▶ base::net
+//!   wire: the messages of both APIs
+//! ```
+//!
+//! **Not here:** the servers (the crate `etcd`), and the twin of `Keys` in memory (`store::memory_keys`).
+
+pub mod keys;
+pub mod keys_contract;
+pub mod keys_http;
+pub mod keys_v3;
+pub mod members_http;
+pub mod mirror;
+pub mod v3;
+pub mod wire;
