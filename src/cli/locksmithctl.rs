@@ -292,10 +292,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::api::client::keys_memory::MemoryKeys;
     use base::cli::go_flags;
     use base::clock::ManualClock;
     use rpc::keys::{Keys as _, Read, leaves};
+    use store::memory_keys::MemoryKeys;
 
     const RECORDED: &str = include_str!("../../testbed/golden/locksmith.txt");
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);

@@ -15,10 +15,10 @@ use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::types::Raft;
 use crate::consensus::versions::by_cluster;
-use crate::store::Outcome;
-use crate::store::keys_v3::{Change, RequestError};
-use crate::store::mvcc::MvccError;
 use base::clock::{Clock as _, Timestamp, TokioClock};
+use store::Outcome;
+use store::keys_v3::{Change, RequestError};
+use store::mvcc::MvccError;
 
 /// Maximum interval between compactions by time.
 const HOUR: Duration = Duration::from_hours(1);

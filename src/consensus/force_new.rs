@@ -18,9 +18,9 @@ use crate::consensus::member::StartError;
 use crate::consensus::memory_log::{EncodedEntry, MemoryLog};
 use crate::consensus::state_machine::Position;
 use crate::consensus::types::{Entry, LogId, TypeConfig, Vote};
-use crate::store::checkpoint::{self, CheckpointError};
-use crate::store::wal::{self, Wal, WalError};
 use base::disk::Disk;
+use store::checkpoint::{self, CheckpointError};
+use store::wal::{self, Wal, WalError};
 
 /// Removes all other members from the storage in `folder`. Returns their names; none if the member
 /// has no data, or is alone already.
@@ -103,9 +103,9 @@ mod tests {
     use super::*;
     use crate::consensus::identity::Cluster;
     use crate::consensus::restore;
-    use crate::store::snapshot::{SavedStore, SnapshotSource};
     use base::disk::MemoryDisk;
     use base::random::Random;
+    use store::snapshot::{SavedStore, SnapshotSource};
 
     #[test]
     fn other_members_are_removed_once() {
@@ -115,7 +115,7 @@ mod tests {
         let cluster = Cluster::parse("a=http://a:1,b=http://b:1,c=http://c:1", "t").unwrap();
         let id = cluster.named("b").unwrap();
         let source = SnapshotSource {
-            machine: crate::store::Machine::default(),
+            machine: store::Machine::default(),
             applied: 0,
             term: 0,
             members: Vec::new(),

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::consensus::messages::LeaseRequest;
-use crate::store::keys_v3::Change;
-use crate::store::mvcc::{Lease, LeaseExpiry};
-use crate::store::{Batch, Outcome};
 use base::clock::{Clock as _, Timestamp, TokioClock};
 use base::limits::LEASES_REVOKED_MAX;
+use store::keys_v3::Change;
+use store::mvcc::{Lease, LeaseExpiry};
+use store::{Batch, Outcome};
 
 /// This member does not lead, or has not set the deadlines yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,8 +109,8 @@ impl LeaseDeadlines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Command;
-    use crate::store::keys_v3::ChangeResponse;
+    use store::Command;
+    use store::keys_v3::ChangeResponse;
     use tokio::time::Instant;
 
     fn applied(leases: &LeaseDeadlines, change: Change) {

@@ -20,7 +20,7 @@ use crate::consensus::reader::Reader;
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::versions::by_cluster;
-use crate::store::keys_v3::Change;
+use store::keys_v3::Change;
 
 /// Time limit for one request to the leader. After it, the request is sent again.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,4 +1,4 @@
-//! Raft log, vote and committed position: records in [`crate::store::wal`] and their copy in
+//! Raft log, vote and committed position: records in [`store::wal`] and their copy in
 //! memory.
 //!
 //! **Not here:** writing and syncing; see [`super::log_writer`].
@@ -21,9 +21,9 @@ use crate::consensus::memory_log::{EncodedEntry, MemoryLog};
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::types::{Entry, LogId, TypeConfig, Vote};
-use crate::store::wal::{self, Sizes, Wal, WalError};
 use base::disk::Disk;
 use base::tasks::Tasks;
+use store::wal::{self, Sizes, Wal, WalError};
 
 /// Settings for a log.
 #[derive(Debug, Clone, Copy)]
@@ -301,10 +301,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 mod tests {
     use super::*;
     use crate::consensus::memory_log::DECODED_ENTRIES;
-    use crate::store::Batch;
     use base::clock::Timestamp;
     use base::disk::MemoryDisk;
     use base::random::Random;
+    use store::Batch;
 
     const SIZES: Sizes = Sizes { first_bytes: 512, segment_bytes: 512 };
 

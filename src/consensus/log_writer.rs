@@ -24,10 +24,10 @@ use crate::consensus::log_record::{HardState, LogRecord, encode};
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::types::TypeConfig;
-use crate::store::wal::{self, Wal, WalError};
 use base::disk::Disk;
 use base::exit::chain;
 use base::tasks::{self, Tasks};
+use store::wal::{self, Wal, WalError};
 
 /// Maximum number of jobs in the queue. When it is full, openraft waits.
 pub(super) const JOBS_MAX: usize = 4096;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::store::auth::AuthChange;
-use crate::store::{Batch, Command, Outcome};
 use base::sha256::Sha256;
+use store::auth::AuthChange;
+use store::{Batch, Command, Outcome};
 
 /// SHA-256 of a token.
 pub type TokenHash = [u8; 32];
@@ -82,7 +82,7 @@ impl Logins {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::auth::Author;
+    use store::auth::Author;
 
     const TTL: Duration = Duration::from_mins(5);
 

@@ -28,8 +28,8 @@ use crate::consensus::state_machine::StateMachine;
 use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::{Raft, TypeConfig};
 use crate::consensus::versions;
-use crate::store::Command;
 use base::clock::Clock;
+use store::Command;
 
 /// Percentage of the leader's log that a learner needs for a promotion, as in etcd.
 const IN_SYNC_PERCENT: u64 = 90;

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::consensus::identity::MEMBERS_MAX;
 use crate::consensus::types::{SnapshotMeta, TypeConfig, Vote};
 use crate::consensus::versions::Versions;
-use crate::store::checkpoint::PartEntry;
-use crate::store::{Command, Outcome};
+use store::checkpoint::PartEntry;
+use store::{Command, Outcome};
 
 /// First frame of a connection, sent by the caller.
 #[derive(Debug, Serialize, Deserialize)]

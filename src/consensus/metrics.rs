@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::consensus::grpc_metrics::GrpcMetrics;
-use crate::store::Outcome;
-use crate::store::keys_v3::ChangeResponse;
-use crate::store::stats::V2Stats;
 use base::clock::Timestamp;
 use base::metrics::{Counter, Gauge, Histogram, Traffic};
 use rpc::wire::v3::etcdserverpb::ResponseOp;
 use rpc::wire::v3::etcdserverpb::response_op::Response;
+use store::Outcome;
+use store::keys_v3::ChangeResponse;
+use store::stats::V2Stats;
 
 /// Number of messages over which a rate is computed, as in etcd.
 const RATE_MESSAGES: usize = 200;
@@ -297,7 +297,7 @@ impl Default for Follower {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::keys_v3::RequestError;
+    use store::keys_v3::RequestError;
 
     #[test]
     fn repeated_reports_of_a_leader_count_once() {

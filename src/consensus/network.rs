@@ -21,7 +21,7 @@ use crate::consensus::link::{Link, TimeLimits};
 use crate::consensus::messages::{Reply, Request};
 use crate::consensus::transport::{PeerClient, SentEntries, Transport};
 use crate::consensus::types::{Snapshot, TypeConfig, Vote};
-use crate::store::checkpoint::{PartEntry, StoredCheckpoint};
+use store::checkpoint::{PartEntry, StoredCheckpoint};
 
 /// Maximum size of a checkpoint chunk in one message, in bytes. The leader holds one chunk in
 /// memory.

@@ -19,11 +19,11 @@ use crate::consensus::messages::{Applied, Reply, Request};
 use crate::consensus::state_machine::Progress;
 use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::Raft;
-use crate::store::keys_v3::Change;
-use crate::store::{Batch, Command};
 use base::clock::Clock;
 use base::limits::{BATCH_BYTES_MAX, PROPOSALS_MAX};
 use base::tasks::Tasks;
+use store::keys_v3::Change;
+use store::{Batch, Command};
 
 /// Maximum number of batches in progress: one can be written while others replicate.
 ///

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::consensus::proposer::{ProposeError, Proposer};
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::versions::by_cluster;
-use crate::store::keys_v3::{Alarm, Change, RaisedAlarm};
+use store::keys_v3::{Alarm, Change, RaisedAlarm};
 
 /// Time limit for one attempt to raise the alarm.
 const RAISE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,9 +7,9 @@ use openraft::type_config::alias::CommittedLeaderIdOf;
 use crate::consensus::identity::Cluster;
 use crate::consensus::state_machine::Position;
 use crate::consensus::types::{LogId, Membership, TypeConfig};
-use crate::store::checkpoint::{self, CheckpointError, CheckpointImporter};
-use crate::store::snapshot::{SavedStore, SnapshotError};
 use base::disk::Disk;
+use store::checkpoint::{self, CheckpointError, CheckpointImporter};
+use store::snapshot::{SavedStore, SnapshotError};
 
 /// Log index of the restored state. A member that has lost its data takes a log with any entry after
 /// index 0 for that of a running cluster, and gets the state from there.

@@ -1,20 +1,12 @@
 //! Types that configure openraft for this store.
 
-use std::fmt;
-
 use openraft::type_config::alias;
 use openraft_rt::deterministic_rng::DeterministicRng;
 use openraft_rt_tokio::TokioRuntime;
 
 use crate::consensus::identity::Peer;
-use crate::store::checkpoint::StoredCheckpoint;
-use crate::store::{Batch, Outcome};
-
-impl fmt::Display for Batch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} commands", self.commands.len())
-    }
-}
+use store::checkpoint::StoredCheckpoint;
+use store::{Batch, Outcome};
 
 openraft::declare_raft_types!(
     /// Configuration of openraft.

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::Command;
-use crate::store::auth::Author;
-use crate::store::keys_v3::Change;
-use crate::store::machine::{Machine, MemberAttributes};
 use base::exit::Hint;
+use store::Command;
+use store::auth::Author;
+use store::keys_v3::Change;
+use store::machine::{Machine, MemberAttributes};
 
 /// Version of members that report none: the first release, 0.1.0.
 pub const RELEASED: u32 = 1;
@@ -128,7 +128,7 @@ pub fn raise(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Batch;
+    use store::Batch;
 
     #[test]
     fn cluster_version_rises_once_all_members_support_more() {

@@ -1,12 +1,13 @@
 //! Commands in the log: batches of changes, each with a time from its leader.
 
+use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::v2::AuthV2Change;
-use crate::store::auth::{AuthChange, Author};
-use crate::store::keys_v3;
+use crate::auth::v2::AuthV2Change;
+use crate::auth::{AuthChange, Author};
+use crate::keys_v3;
 use base::clock::Timestamp;
 
 /// Required state of a key before a write.
@@ -131,4 +132,10 @@ pub struct Batch {
     pub time: Timestamp,
     /// Commands in order. The log, its readers and the state machine share them.
     pub commands: Arc<[Command]>,
+}
+
+impl fmt::Display for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} commands", self.commands.len())
+    }
 }

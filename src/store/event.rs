@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::AuthError;
-use crate::store::auth::v2::AuthV2Error;
-use crate::store::keys_v3;
+use crate::auth::AuthError;
+use crate::auth::v2::AuthV2Error;
+use crate::keys_v3;
 use base::clock::Timestamp;
 use rpc::wire::keys_v2;
 pub use rpc::wire::keys_v2::{Action, Code};

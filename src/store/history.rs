@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::event::{Action, Code, Event, Refusal};
+use crate::event::{Action, Code, Event, Refusal};
 use base::limits::V2_HISTORY_EVENTS;
 
 /// Largest size of keys and values in the history, in bytes. The newest change always stays.
@@ -125,7 +125,7 @@ fn below<'a>(path: &'a str, above: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::event::NodeView;
+    use crate::event::NodeView;
 
     fn event(action: Action, key: &str, index: u64) -> Arc<Event> {
         let node = NodeView { key: key.into(), modified: index, ..NodeView::default() };

@@ -3,7 +3,7 @@
 //! Paths are text such as `/a/b`, in the order of bytes. Everything below a path is consecutive, so
 //! a listing is one walk that skips the levels below the children.
 //!
-//! A copy is one pointer, see `crate::store::tree`. So a checkpoint blocks writes only for a
+//! A copy is one pointer, see `crate::tree`. So a checkpoint blocks writes only for a
 //! moment, whatever the number of keys.
 
 use std::fmt;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::store::tree::{Entry, Tree};
+use crate::tree::{Entry, Tree};
 
 /// Records by path. Serialized as a map in the order of bytes.
 #[derive(Debug, Clone)]

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::v2::AuthV2;
-use crate::store::auth::{Auth, Author};
-use crate::store::command::{Batch, Command};
-use crate::store::event::Outcome;
-use crate::store::keys_v3::{Change, KeysV3, RequestError};
-use crate::store::tree_v2::TreeV2;
+use crate::auth::v2::AuthV2;
+use crate::auth::{Auth, Author};
+use crate::command::{Batch, Command};
+use crate::event::Outcome;
+use crate::keys_v3::{Change, KeysV3, RequestError};
+use crate::tree_v2::TreeV2;
 use base::clock::Timestamp;
 
 /// Name and client URLs that a member has published.
@@ -80,7 +80,7 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::command::{Expect, Put};
+    use crate::command::{Expect, Put};
 
     #[test]
     fn time_never_goes_backwards() {

@@ -3,8 +3,8 @@
 //! The counts are not part of the replicated state: each member counts the requests that it served
 //! and the commands that it applied.
 
-use crate::store::command::{Command, Expect};
-use crate::store::event::Outcome;
+use crate::command::{Command, Expect};
+use crate::event::Outcome;
 use base::metrics::{Counter, Gauge};
 
 /// Kind of a request.
@@ -96,8 +96,8 @@ fn operation(command: &Command) -> Option<V2Operation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::command::{Batch, Compare, Delete, Put};
-    use crate::store::machine::Machine;
+    use crate::command::{Batch, Compare, Delete, Put};
+    use crate::machine::Machine;
     use base::clock::Timestamp;
 
     fn put(path: &str, ttl: Option<u64>, expect: Expect) -> Command {

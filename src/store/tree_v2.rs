@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::command::{Command, Compare, Delete, Expect, Put};
-use crate::store::event::{Action, Code, Event, NodeView, Outcome, Refusal};
-use crate::store::history::{EventHistory, WatchTarget};
-use crate::store::keyspace::Keyspace;
+use crate::command::{Command, Compare, Delete, Expect, Put};
+use crate::event::{Action, Code, Event, NodeView, Outcome, Refusal};
+use crate::history::{EventHistory, WatchTarget};
+use crate::keyspace::Keyspace;
 use base::clock::Timestamp;
 
 /// Index of an empty tree. etcd creates its own keys first, so a user's first change has index 4.

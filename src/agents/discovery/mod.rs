@@ -21,7 +21,6 @@ use crate::api::server::v2::{Service, V2Passwords};
 use crate::consensus::identity::{Cluster, ClusterError, MEMBERS_MAX};
 use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Seams};
-use crate::store::{Command, Expect, Outcome, Put};
 use base::exit::Hint;
 use base::http::guard::{Guard, PortSettings};
 use base::http::listen;
@@ -30,6 +29,7 @@ use base::net::Address;
 use base::net::tls::Right;
 use base::random::Random;
 use base::tasks::Tasks;
+use store::{Command, Expect, Outcome, Put};
 
 /// Time limit for a write or a quorum read.
 const DEADLINE: Duration = Duration::from_secs(7);

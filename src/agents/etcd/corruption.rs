@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::api::server::hash_kv::{self, HashKv, HashQuery, PATH};
 use crate::consensus::versions::by_cluster;
 use crate::consensus::{Member, Peer};
-use crate::store::keys_v3::{Alarm, Change, RaisedAlarm};
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
+use store::keys_v3::{Alarm, Change, RaisedAlarm};
 
 /// Time limit for the hash of another member, which has to read all its keys.
 const HASH_DEADLINE: Duration = Duration::from_mins(1);
@@ -156,12 +156,12 @@ mod tests {
     use crate::api::server::hash_kv::Header;
     use crate::api::server::v3::tests::TestCluster;
     use crate::consensus::types::Entry;
-    use crate::store::Command;
-    use crate::store::keys_v3::RequestError;
-    use crate::store::{Batch, Outcome};
     use base::clock::Timestamp;
     use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
     use rpc::wire::v3::etcdserverpb::{PutRequest, RequestOp};
+    use store::Command;
+    use store::keys_v3::RequestError;
+    use store::{Batch, Outcome};
 
     fn put(value: &[u8]) -> Command {
         let put = PutRequest { key: b"k".to_vec(), value: value.to_vec(), ..Default::default() };

@@ -9,9 +9,9 @@ use crate::agents::etcd::config::{Config, InitialMembers};
 use crate::agents::etcd::data_dir::{DataDir, DataDirError};
 use crate::agents::etcd::new_data_dir::NewDataDir;
 use crate::consensus::restore::{RestoreError as StorageError, restore as write_storage};
-use crate::store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
 use base::disk::Disk;
 use base::exit::Hint;
+use store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
 
 /// Settings of a restoration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

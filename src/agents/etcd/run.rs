@@ -21,7 +21,6 @@ use crate::api::server::{peer, v2, v3};
 use crate::consensus::log_writer::WriterKind;
 use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Rejection, Seams, Status, force_new};
-use crate::store::machine::MemberAttributes;
 use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
@@ -30,6 +29,7 @@ use base::net::tls::{SecureNet, ServerTls};
 use base::net::{Address, Incoming, Net, first_address};
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
+use store::machine::MemberAttributes;
 
 /// Time after which the service reports that it is ready, even if it still waits for other members.
 /// They may start only after this machine has booted.

@@ -12,7 +12,6 @@ use crate::agents::flannel::remote::RemoteKeys;
 use crate::agents::flannel::server::{Server, router};
 use crate::agents::flannel::underlay::Choice;
 use crate::agents::flannel::{Config, Context, run};
-use crate::api::client::keys_memory::MemoryKeys;
 use crate::platform::carrier::MemoryCarrier;
 use crate::platform::echo::MemoryEcho;
 use crate::wire::flannel::Dialect;
@@ -25,6 +24,7 @@ use base::netlink::{Entry, MemoryNetlink, Netlink as _};
 use base::random::Random;
 use base::tasks::Tasks;
 use rpc::keys::{Delete, Expect, Keys, Write};
+use store::memory_keys::MemoryKeys;
 
 const PREFIX: &str = "/coreos.com/network";
 /// Margin of renewals. It leaves an interval of five minutes, because the store in memory looks for expired

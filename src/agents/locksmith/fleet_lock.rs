@@ -196,11 +196,11 @@ fn json(document: &impl serde::Serialize) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::client::keys_memory::MemoryKeys;
     use base::clock::{ManualClock, Timestamp};
     use base::http::listen;
     use base::net::{Address, MemoryNet, Net as _};
     use base::tasks::Tasks;
+    use store::memory_keys::MemoryKeys;
 
     const URL: &str = "http://10.0.0.1:3333";
 

@@ -250,8 +250,8 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::api::client::keys_memory::MemoryKeys;
     use base::clock::ManualClock;
+    use store::memory_keys::MemoryKeys;
 
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);
 

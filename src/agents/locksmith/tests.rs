@@ -15,12 +15,12 @@ use crate::agents::locksmith::daemon::{Daemon, DaemonError};
 use crate::agents::locksmith::machine::Identity;
 use crate::agents::locksmith::memory::MemoryMachine;
 use crate::agents::locksmith::turn::Turn;
-use crate::api::client::keys_memory::MemoryKeys;
 use crate::wire::locksmith::Holder;
 use crate::wire::windows::Windows;
 use base::clock::{Clock as _, Timestamp, TokioClock};
 use base::random::Random;
 use base::tasks::Tasks;
+use store::memory_keys::MemoryKeys;
 
 const RECORDED: &str = include_str!("../../../testbed/golden/locksmith.txt");
 /// A Tuesday, 22:13:20 UTC.

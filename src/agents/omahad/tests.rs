@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 use crate::agents::omahad::Store;
 use crate::agents::omahad::serve::{self, Config, Context};
 use crate::agents::omahad::state::edit;
-use crate::api::client::keys_memory::MemoryKeys;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{App, Event, EventResult, EventType, Request};
 use crate::wire::omaha::response::Response;
@@ -22,6 +21,7 @@ use base::http::web::{WebClient, WebRequest};
 use base::net::{Address, MemoryNet};
 use base::random::Random;
 use base::tasks::Tasks;
+use store::memory_keys::MemoryKeys;
 
 const SOON: Duration = Duration::from_secs(30);
 

@@ -14,10 +14,7 @@
 
 pub mod drain;
 pub mod fleet;
-pub mod keys_memory;
 pub mod login;
-#[cfg(test)]
-mod mirror_tests;
 pub mod s3;
 pub mod ssh;
 pub mod update;

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::server::response::{json_response, set_cluster, text_error, to_line};
 use crate::consensus::Member;
-use crate::store::mvcc::MvccError;
 use base::http::body;
 use base::tasks;
+use store::mvcc::MvccError;
 
 /// Path of the endpoint.
 pub const PATH: &str = "/members/hashkv";

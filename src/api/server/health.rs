@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::api::server::response::{json_response, not_allowed, text};
 use crate::api::server::v3::alarm;
 use crate::consensus::Member;
-use crate::store::keys_v3::Alarm;
+use store::keys_v3::Alarm;
 
 /// Time limit for a quorum to confirm a read.
 const DEADLINE: Duration = Duration::from_secs(1);
@@ -185,7 +185,7 @@ fn unavailable(reason: &str) -> Response {
 mod tests {
     use super::*;
     use crate::api::server::v3::tests::TestCluster;
-    use crate::store::machine::MemberAttributes;
+    use store::machine::MemberAttributes;
 
     #[tokio::test(start_paused = true)]
     async fn member_is_healthy_only_with_its_name_published() {

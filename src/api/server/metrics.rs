@@ -12,9 +12,9 @@ use crate::api::server::response::with_body;
 use crate::api::server::version::{CLUSTER_VERSION, SERVER_VERSION};
 use crate::consensus::Member;
 use crate::consensus::grpc_metrics::{CODES, MethodMetrics};
-use crate::store::stats::V2Operation;
 use base::host::process::{self, Process};
 use base::metrics::{CONTENT_TYPE, Counter, Kind, Page};
+use store::stats::V2Operation;
 
 /// Responds with all metrics of a member.
 pub(super) fn metrics(member: &Member) -> Response {

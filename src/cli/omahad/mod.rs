@@ -13,7 +13,6 @@ use sha2::{Digest as _, Sha256};
 use crate::agents::omahad::publish::{self, PublishError};
 use crate::agents::omahad::serve::{self, Config, Context};
 use crate::agents::omahad::{Store, StoreError};
-use crate::api::client::keys_memory::MemoryKeys;
 use crate::cli::omahad::rules::{RuleError, RuleVerb};
 use crate::wire::payload::key::{BadKey, SigningKey};
 use base::cli::applet::Applet;
@@ -27,6 +26,7 @@ use base::host::Linux;
 use base::net::{Address, TokioNet};
 use base::random::secret;
 use rpc::keys::Keys;
+use store::memory_keys::MemoryKeys;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -211,8 +211,8 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::api::client::keys_memory::MemoryKeys;
     use base::clock::{ManualClock, Timestamp};
+    use store::memory_keys::MemoryKeys;
 
     #[derive(Debug, Parser)]
     struct Line {

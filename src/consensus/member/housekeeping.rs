@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::consensus::member::{FORWARD_TIMEOUT, Inner, Member};
 use crate::consensus::types::TypeConfig;
-use crate::store::Command;
 use base::clock::{Clock, Timestamp};
+use store::Command;
 
 /// Bytes of log entries kept after a checkpoint. `Options::entries_kept` is a second limit.
 /// These entries also stay in memory.

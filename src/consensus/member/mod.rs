@@ -33,13 +33,13 @@ use crate::consensus::state_machine::{Progress, StateMachine};
 use crate::consensus::transport::{Rejection, Transport};
 use crate::consensus::types::{Raft, Runtime, TypeConfig};
 use crate::consensus::versions::{self, VersionError};
-use crate::store::checkpoint::CheckpointError;
-use crate::store::machine::{Machine, MemberAttributes};
-use crate::store::snapshot::{SnapshotMember, SnapshotSource};
-use crate::store::wal::WalError;
-use crate::store::{Command, Outcome};
 use base::exit::Hint;
 use base::tasks::{DrainTimeout, Tasks};
+use store::checkpoint::CheckpointError;
+use store::machine::{Machine, MemberAttributes};
+use store::snapshot::{SnapshotMember, SnapshotSource};
+use store::wal::WalError;
+use store::{Command, Outcome};
 
 pub use options::{Options, Seams};
 

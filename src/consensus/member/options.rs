@@ -10,12 +10,12 @@ use crate::consensus::identity::Cluster;
 use crate::consensus::log_writer::WriterKind;
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::versions::Versions;
-use crate::store::wal::Sizes;
 use base::clock::Clock;
 use base::disk::Disk;
 use base::limits::QUOTA_BYTES;
 use base::net::Net;
 use base::random::Random;
+use store::wal::Sizes;
 
 /// Bytes of log after which a checkpoint is made.
 ///

@@ -13,8 +13,8 @@ use crate::consensus::messages::{MemberVersions, Reply, Request, Welcome};
 use crate::consensus::proposer::ProposeError;
 use crate::consensus::types::{Snapshot, TypeConfig, Vote};
 use crate::consensus::versions::Versions;
-use crate::store::Command;
 use base::net::{Io, Metered};
+use store::Command;
 
 impl Member {
     /// Serves a connection of another member. The caller has already read the [`MAGIC`].

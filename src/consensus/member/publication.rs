@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use crate::consensus::member::Member;
 use crate::consensus::reader::ReadError;
-use crate::store::Command;
-use crate::store::machine::MemberAttributes;
+use store::Command;
+use store::machine::MemberAttributes;
 
 /// Time limit for one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);

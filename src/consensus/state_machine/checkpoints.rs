@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 use crate::consensus::state_machine::{AppliedState, Position, StateMachine, progress, state_of};
 use crate::consensus::types::{Snapshot, SnapshotMeta, TypeConfig};
-use crate::store::checkpoint::{
+use base::exit::chain;
+use base::limits::SETTLE_VERSIONS_MAX;
+use store::checkpoint::{
     self, Checkpoint, CheckpointError, CheckpointReceiver, CheckpointWriter, PartEntry,
     SaveProgress, StoredCheckpoint,
 };
-use crate::store::mvcc::PartFile;
-use base::exit::chain;
-use base::limits::SETTLE_VERSIONS_MAX;
+use store::mvcc::PartFile;
 
 /// Minimum pause between two slices of a checkpoint, in which the log can sync.
 const SAVE_PAUSE: Duration = Duration::from_millis(2);

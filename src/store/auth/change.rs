@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::{Access, Auth, AuthError, Author, PermissionRange, ROOT, User};
+use crate::auth::{Access, Auth, AuthError, Author, PermissionRange, ROOT, User};
 
 /// A change of users or roles. New variants go to the end, because the log has their numbers.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Permissions as etcd's messages, which clients and snapshots have.
 
-use crate::store::auth::{Access, Permissions};
+use crate::auth::{Access, Permissions};
 use rpc::wire::v3::authpb::Permission;
 use rpc::wire::v3::authpb::permission::Type;
 

@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::store::auth::change::AuthChange;
-pub use crate::store::auth::messages::messages;
-use crate::store::auth::ranges::Ranges;
-use crate::store::mvcc::KeyRange;
+pub use crate::auth::change::AuthChange;
+pub use crate::auth::messages::messages;
+use crate::auth::ranges::Ranges;
+use crate::mvcc::KeyRange;
 
 /// User that must exist before authentication is enabled.
 pub const ROOT: &str = "root";

@@ -1,8 +1,8 @@
 //! Checks whether a client may do what it asks for.
 
-use crate::store::auth::{Access, Auth, AuthError, Author, Caller, Granted};
-use crate::store::keys_v3::Change;
-use crate::store::mvcc::{KeyRange, Snapshot};
+use crate::auth::{Access, Auth, AuthError, Author, Caller, Granted};
+use crate::keys_v3::Change;
+use crate::mvcc::{KeyRange, Snapshot};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request;
 

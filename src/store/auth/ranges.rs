@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use crate::store::mvcc::KeyRange;
+use crate::mvcc::KeyRange;
 
 /// End of a range.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,7 @@
 //! Tests of users, roles and permissions.
 
 use super::*;
-use crate::store::keys_v3::{Change, KeysV3};
+use crate::keys_v3::{Change, KeysV3};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request;
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::ROOT;
+use crate::auth::ROOT;
 
 /// Role of requests that name no user.
 pub const GUEST: &str = "guest";

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crate::store::checkpoint::manifest::{Manifest, PartEntry};
-use crate::store::checkpoint::{CheckpointError, PART, TEMPORARY, manifest_path, part_path};
-use crate::store::keys_v3::Alarms;
-use crate::store::machine::Machine;
-use crate::store::mvcc::parts::{PartEncoder, PartLimits, StoreHeader};
-use crate::store::mvcc::revision::NEVER_COMPACTED;
-use crate::store::mvcc::{PartFile, Version};
+use crate::checkpoint::manifest::{Manifest, PartEntry};
+use crate::checkpoint::{CheckpointError, PART, TEMPORARY, manifest_path, part_path};
+use crate::keys_v3::Alarms;
+use crate::machine::Machine;
+use crate::mvcc::parts::{PartEncoder, PartLimits, StoreHeader};
+use crate::mvcc::revision::NEVER_COMPACTED;
+use crate::mvcc::{PartFile, Version};
 use base::disk::{Disk, DiskFile};
 use base::tasks;
 

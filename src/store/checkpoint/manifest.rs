@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::checkpoint::{Checkpoint, CheckpointError};
-use crate::store::keys_v3::{Alarms, KeysV3};
-use crate::store::machine::Machine;
-use crate::store::mvcc::parts::StoreHeader;
-use crate::store::mvcc::{PartError, PartFile, SavedParts};
+use crate::checkpoint::{Checkpoint, CheckpointError};
+use crate::keys_v3::{Alarms, KeysV3};
+use crate::machine::Machine;
+use crate::mvcc::parts::StoreHeader;
+use crate::mvcc::{PartError, PartFile, SavedParts};
 use base::disk::Disk;
 
 /// Oldest version of the format that is read: without users and roles.

@@ -16,7 +16,7 @@
 //! 32 MiB, and parts of 256 MiB, it was 110 MiB.
 //!
 //! Files: `manifest` is the format, `writer` saves a checkpoint, `receiver` gets one from another
-//! member, `stored` is the result of both, `importer` writes one from a snapshot. [`crate::store::mvcc::parts`] defines the format of
+//! member, `stored` is the result of both, `importer` writes one from a snapshot. [`crate::mvcc::parts`] defines the format of
 //! parts.
 //!
 //! **Not here:** the decision to make a checkpoint, and its transfer between members; see
@@ -33,13 +33,13 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::store::checkpoint::importer::CheckpointImporter;
-pub use crate::store::checkpoint::manifest::{FORMAT, FORMAT_OLDEST, PartEntry};
-pub use crate::store::checkpoint::receiver::CheckpointReceiver;
-pub use crate::store::checkpoint::stored::StoredCheckpoint;
-pub use crate::store::checkpoint::writer::{CheckpointWriter, SaveProgress};
-use crate::store::machine::Machine;
-use crate::store::mvcc::PartError;
+pub use crate::checkpoint::importer::CheckpointImporter;
+pub use crate::checkpoint::manifest::{FORMAT, FORMAT_OLDEST, PartEntry};
+pub use crate::checkpoint::receiver::CheckpointReceiver;
+pub use crate::checkpoint::stored::StoredCheckpoint;
+pub use crate::checkpoint::writer::{CheckpointWriter, SaveProgress};
+use crate::machine::Machine;
+use crate::mvcc::PartError;
 use base::disk::Disk;
 use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 

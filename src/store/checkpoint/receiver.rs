@@ -9,11 +9,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use crate::store::checkpoint::manifest::{Manifest, PartEntry};
-use crate::store::checkpoint::{
+use crate::checkpoint::manifest::{Manifest, PartEntry};
+use crate::checkpoint::{
     CheckpointError, INCOMING, StoredCheckpoint, files_with_extension, free_number, incoming_path,
 };
-use crate::store::mvcc::{PartFile, SavedParts};
+use crate::mvcc::{PartFile, SavedParts};
 use base::disk::{Disk, DiskFile, Map};
 
 /// Parts of the checkpoint that is being received.

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::store::checkpoint::manifest::Manifest;
-use crate::store::checkpoint::{Checkpoint, CheckpointError, part_path};
-use crate::store::mvcc::SavedParts;
+use crate::checkpoint::manifest::Manifest;
+use crate::checkpoint::{Checkpoint, CheckpointError, part_path};
+use crate::mvcc::SavedParts;
 use base::disk::{Disk, Map};
 
 /// A checkpoint that is on disk, or whose parts were received.

@@ -4,10 +4,11 @@ use std::path::Path;
 
 use super::manifest::HEADER_BYTES;
 use super::*;
-use crate::store::auth::{AuthChange, Author};
-use crate::store::keys_v3::Change;
-use crate::store::mvcc::parts::{PartLimits, SavedParts};
-use crate::store::{Batch, Command};
+use crate::Batch;
+use crate::Command;
+use crate::auth::{AuthChange, Author};
+use crate::keys_v3::Change;
+use crate::mvcc::parts::{PartLimits, SavedParts};
 use base::disk::{DiskError, MemoryDisk};
 use base::random::Random;
 use rpc::wire::v3::etcdserverpb::request_op::Request;

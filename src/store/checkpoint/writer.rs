@@ -6,13 +6,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::store::checkpoint::manifest::{Manifest, PartEntry};
-use crate::store::checkpoint::{
+use crate::checkpoint::manifest::{Manifest, PartEntry};
+use crate::checkpoint::{
     Checkpoint, CheckpointError, INCOMING, MANIFEST, PART, StoredCheckpoint, TEMPORARY,
     files_with_extension, free_number, incoming_path, part_path,
 };
-use crate::store::mvcc::parts::{PartLimits, PartsBuilder, StoreHeader};
-use crate::store::mvcc::{PartFile, SavedParts};
+use crate::mvcc::parts::{PartLimits, PartsBuilder, StoreHeader};
+use crate::mvcc::{PartFile, SavedParts};
 use base::disk::{self, Disk, DiskFile, Map};
 
 /// Largest number of bytes that one step writes, except for the end of a part: few enough that a

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::keys_v3::{Change, RequestError, cost};
+use crate::keys_v3::{Change, RequestError, cost};
 
 /// Kind of a problem. New variants go to the end, because the log has their numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

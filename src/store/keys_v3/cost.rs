@@ -1,7 +1,7 @@
 //! Estimates the space that a change needs by etcd's rules, to check the quota before the change is
 //! made.
 
-use crate::store::keys_v3::Change;
+use crate::keys_v3::Change;
 use rpc::wire::v3::etcdserverpb::request_op::Request;
 use rpc::wire::v3::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 

@@ -20,12 +20,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::store::keys_v3::alarm::{Alarm, Alarms, RaisedAlarm};
-pub use crate::store::keys_v3::request::RequestError;
-use crate::store::mvcc::parts::{
+pub use crate::keys_v3::alarm::{Alarm, Alarms, RaisedAlarm};
+pub use crate::keys_v3::request::RequestError;
+use crate::mvcc::parts::{
     PartError, PartFile, PartLimits, PartsBuilder, SavedParts, StoreHeader, VersionWalk,
 };
-use crate::store::mvcc::{CanonicalChunks, Snapshot, Store};
+use crate::mvcc::{CanonicalChunks, Snapshot, Store};
 use rpc::wire::v3::as_bytes;
 use rpc::wire::v3::etcdserverpb::{RequestOp, ResponseOp};
 
@@ -206,7 +206,7 @@ impl Eq for KeysV3 {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::mvcc::MvccError;
+    use crate::mvcc::MvccError;
     use rpc::wire::v3::etcdserverpb::request_op::Request;
     use rpc::wire::v3::etcdserverpb::response_op::Response;
     use rpc::wire::v3::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::AuthError;
-use crate::store::mvcc::{
+use crate::auth::AuthError;
+use crate::mvcc::{
     Compare, CompareResult, CompareTarget, DeleteRange, KeyRange, MvccError, Op, Put, Range,
     SortOrder, SortTarget, Txn,
 };
@@ -164,7 +164,7 @@ mod tests {
             [Request::RequestPut(put), Request::RequestRange(pb::RangeRequest::default())];
         let failure = requests.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
         let asked = pb::TxnRequest { failure, ..pb::TxnRequest::default() };
-        let checked = crate::store::mvcc::check_txn(&txn(&asked).unwrap(), 128);
+        let checked = crate::mvcc::check_txn(&txn(&asked).unwrap(), 128);
         assert_eq!(checked, Err(MvccError::ValueProvided));
         let lone = range(&pb::RangeRequest::default()).map(drop);
         assert_eq!(lone, Err(MvccError::KeyNotProvided.into()));

@@ -3,8 +3,8 @@
 
 use std::borrow::Borrow;
 
-use crate::store::mvcc::txn::TxnOutcome;
-use crate::store::mvcc::{OpOutcome, RangeResult, Version};
+use crate::mvcc::txn::TxnOutcome;
+use crate::mvcc::{OpOutcome, RangeResult, Version};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::response_op::Response;
 use rpc::wire::v3::mvccpb;
@@ -73,7 +73,7 @@ pub fn counted(keys: usize, more: bool) -> pb::RangeResponse {
 }
 
 /// Converts one version of a key.
-pub(crate) fn key_value(version: &Version) -> mvccpb::KeyValue {
+pub fn key_value(version: &Version) -> mvccpb::KeyValue {
     let fields = version.fields();
     mvccpb::KeyValue {
         key: fields.key.to_vec(),

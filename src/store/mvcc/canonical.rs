@@ -12,10 +12,10 @@
 //! between any two elements. Versions that a compaction drops are left out, even if their memory is
 //! not free yet, so members at one revision encode the same bytes.
 
-use crate::store::mvcc::revision::Revision;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::version::Version;
-use crate::store::mvcc::wire;
+use crate::mvcc::revision::Revision;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::version::Version;
+use crate::mvcc::wire;
 
 /// Version of the format.
 const FORMAT: u32 = 1;

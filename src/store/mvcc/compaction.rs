@@ -4,9 +4,9 @@
 //! batches, so that no batch waits for a large compaction. The events up to the compacted revision
 //! name the keys that have versions to drop. The events before it are dropped too.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::version::Version;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::store::Store;
+use crate::mvcc::version::Version;
 
 /// Number of events that are dropped from the log together, since the rest of a chunk is copied
 /// each time. With steps of 500 events, a million revisions are swept in 7 s while clients put; it

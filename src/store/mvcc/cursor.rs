@@ -6,11 +6,11 @@
 //! ```
 //! The snapshot does not change, so the keys that were counted are the keys that are read.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::range::{Range, field_bytes, put_kv};
-use crate::store::mvcc::snapshot::{NEWEST, Snapshot};
-use crate::store::mvcc::version::Version;
-use crate::store::tree::LiveTotals;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::range::{Range, field_bytes, put_kv};
+use crate::mvcc::snapshot::{NEWEST, Snapshot};
+use crate::mvcc::version::Version;
+use crate::tree::LiveTotals;
 
 /// Position in a range that is read in the order of its keys.
 #[derive(Debug)]
@@ -170,10 +170,10 @@ fn key_after(version: &Version) -> Box<[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::mvcc::key_range::KeyRange;
-    use crate::store::mvcc::range::SortOrder;
-    use crate::store::mvcc::store::Store;
-    use crate::store::mvcc::txn::{DeleteRange, Op, Put};
+    use crate::mvcc::key_range::KeyRange;
+    use crate::mvcc::range::SortOrder;
+    use crate::mvcc::store::Store;
+    use crate::mvcc::txn::{DeleteRange, Op, Put};
     use proptest::prelude::*;
 
     /// Revision of [`store`].

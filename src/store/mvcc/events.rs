@@ -3,11 +3,11 @@
 //! A watcher is just the revision at which it continues. It has no queue, so a slow one costs
 //! nothing.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::version::{KeyValue, Version};
-use crate::store::mvcc::wire;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::version::{KeyValue, Version};
+use crate::mvcc::wire;
 
 // Fields of an `Event`, with their wire types.
 const TYPE: u8 = 1 << 3;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::store::mvcc::lease::Lease;
+use crate::mvcc::lease::Lease;
 use base::clock::Timestamp;
 
 /// Time after which a revocation is proposed again.

@@ -4,11 +4,11 @@
 //! `main _ sub` (8 bytes each, big-endian), a `t` if it is a tombstone, and its `KeyValue`.
 //! Versions that a compaction drops are left out, even if a member has not freed them yet.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_history::KeyHistory;
-use crate::store::mvcc::revision::Revision;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::version::Version;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_history::KeyHistory;
+use crate::mvcc::revision::Revision;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::version::Version;
 
 /// Name of etcd's bucket for keys, with which the hash begins.
 const BUCKET: &[u8] = b"key";

@@ -1,10 +1,10 @@
 //! Versions of one key: the newest, and older ones until they are compacted.
 
-use crate::store::mvcc::range::field_bytes;
-use crate::store::mvcc::revision::Revision;
-use crate::store::mvcc::sequence::Sequence;
-use crate::store::mvcc::version::Version;
-use crate::store::tree::Entry;
+use crate::mvcc::range::field_bytes;
+use crate::mvcc::revision::Revision;
+use crate::mvcc::sequence::Sequence;
+use crate::mvcc::version::Version;
+use crate::tree::Entry;
 
 /// Key with its versions. A tombstone ends a generation of the key, and the next put begins
 /// another.
@@ -152,7 +152,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::mvcc::version::KeyValue;
+    use crate::mvcc::version::KeyValue;
 
     fn put(main: i64) -> Version {
         let fields = KeyValue {

@@ -1,15 +1,15 @@
 //! Leases: their time to live and the keys that are attached to them.
 //!
 //! They are part of the replicated state. The leader decides when a lease expires, see
-//! [`crate::store::mvcc::expiry`].
+//! [`crate::mvcc::expiry`].
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::tree::{Entry, Tree};
+use crate::mvcc::error::MvccError;
+use crate::mvcc::snapshot::Snapshot;
+use crate::tree::{Entry, Tree};
 
 /// Longest time to live, in seconds: etcd's limit.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;

@@ -5,21 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::store::mvcc::canonical::CanonicalChunks;
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::events::{EventFilter, FollowBudget};
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::parts::tests::SMALL;
-use crate::store::mvcc::parts::{self, StoreHeader};
-use crate::store::mvcc::range::{Range, RangeResult, SortOrder, SortTarget, field_bytes};
-use crate::store::mvcc::snapshot::{NEWEST, Snapshot};
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::txn::{
+use crate::mvcc::canonical::CanonicalChunks;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::events::{EventFilter, FollowBudget};
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::parts::tests::SMALL;
+use crate::mvcc::parts::{self, StoreHeader};
+use crate::mvcc::range::{Range, RangeResult, SortOrder, SortTarget, field_bytes};
+use crate::mvcc::snapshot::{NEWEST, Snapshot};
+use crate::mvcc::store::Store;
+use crate::mvcc::txn::{
     Compare, CompareResult, CompareTarget, DeleteRange, Op, OpOutcome, Put, Txn, TxnOutcome,
 };
-use crate::store::mvcc::txn_check::check_txn;
-use crate::store::mvcc::version::{KeyValue, Version};
-use crate::store::tree::LiveTotals;
+use crate::mvcc::txn_check::check_txn;
+use crate::mvcc::version::{KeyValue, Version};
+use crate::tree::LiveTotals;
 
 /// List of every version that was ever written.
 #[derive(Debug, Clone)]

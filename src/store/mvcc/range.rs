@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::version::Version;
-use crate::store::mvcc::wire;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::version::Version;
+use crate::mvcc::wire;
 
 /// Order of the keys in an answer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

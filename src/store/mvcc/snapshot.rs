@@ -1,13 +1,13 @@
 //! Immutable state of the store at one moment.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_history::KeyHistory;
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::lease::Leases;
-use crate::store::mvcc::revision;
-use crate::store::mvcc::sequence::Sequence;
-use crate::store::mvcc::version::Version;
-use crate::store::tree::{Entry as _, LiveTotals, Tree};
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_history::KeyHistory;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::lease::Leases;
+use crate::mvcc::revision;
+use crate::mvcc::sequence::Sequence;
+use crate::mvcc::version::Version;
+use crate::tree::{Entry as _, LiveTotals, Tree};
 
 /// Size of keys and values, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

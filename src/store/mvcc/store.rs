@@ -1,14 +1,14 @@
 //! Writer of the engine. It carries out one command after the other.
 
-use crate::store::mvcc::compaction::Sweep;
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_history::KeyHistory;
-use crate::store::mvcc::lease::{Lease, NO_LEASE};
-use crate::store::mvcc::parts::{Eviction, SavedParts};
-use crate::store::mvcc::sequence::Sequence;
-use crate::store::mvcc::snapshot::{NEWEST, Snapshot};
-use crate::store::mvcc::txn::{DeleteRange, Op, OpOutcome, Put};
-use crate::store::mvcc::version::{KeyValue, Version};
+use crate::mvcc::compaction::Sweep;
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_history::KeyHistory;
+use crate::mvcc::lease::{Lease, NO_LEASE};
+use crate::mvcc::parts::{Eviction, SavedParts};
+use crate::mvcc::sequence::Sequence;
+use crate::mvcc::snapshot::{NEWEST, Snapshot};
+use crate::mvcc::txn::{DeleteRange, Op, OpOutcome, Put};
+use crate::mvcc::version::{KeyValue, Version};
 
 /// The current state, and the writer's own data.
 #[derive(Debug, Default)]

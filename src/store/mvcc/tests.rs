@@ -1,15 +1,15 @@
 //! Rules that clients rely on. Several are former faults of etcd, with their issue numbers.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::events::{EventFilter, FollowBudget, encode};
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::range::Range;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::txn::{
+use crate::mvcc::error::MvccError;
+use crate::mvcc::events::{EventFilter, FollowBudget, encode};
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::range::Range;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::store::Store;
+use crate::mvcc::txn::{
     Compare, CompareResult, CompareTarget, DeleteRange, Op, OpOutcome, Put, Txn,
 };
-use crate::store::mvcc::version::Version;
+use crate::mvcc::version::Version;
 
 const ALL: KeyRange<&[u8]> = KeyRange::From(b"\0");
 const BUDGET: FollowBudget = FollowBudget { scanned_max: 1000, bytes_max: 1 << 20 };

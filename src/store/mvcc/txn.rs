@@ -3,12 +3,12 @@
 //! All compares, even those of nested transactions, see the store as it was before the transaction.
 //! Reads see the writes before them. All writes have the same revision.
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::range::{Range, RangeResult};
-use crate::store::mvcc::snapshot::{NEWEST, Snapshot};
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::version::{KeyValue, Version};
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::range::{Range, RangeResult};
+use crate::mvcc::snapshot::{NEWEST, Snapshot};
+use crate::mvcc::store::Store;
+use crate::mvcc::version::{KeyValue, Version};
 
 /// Puts a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::store::mvcc::error::MvccError;
-use crate::store::mvcc::key_range::KeyRange;
-use crate::store::mvcc::txn::{DeleteRange, Op, Put, Txn};
+use crate::mvcc::error::MvccError;
+use crate::mvcc::key_range::KeyRange;
+use crate::mvcc::txn::{DeleteRange, Op, Put, Txn};
 
 impl Op<'_> {
     /// Checks a request. Each list of a transaction can have `ops_max` operations, less those of
@@ -117,8 +117,8 @@ fn writes_of<'a>(ops: &[Op<'a>]) -> Result<Writes<'a>, MvccError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::mvcc::range::Range;
-    use crate::store::mvcc::txn::{Compare, CompareResult, CompareTarget};
+    use crate::mvcc::range::Range;
+    use crate::mvcc::txn::{Compare, CompareResult, CompareTarget};
 
     const OPS_MAX: usize = 4;
 

@@ -8,15 +8,15 @@
 //! exactly as etcd writes them. Answers and events copy these bytes, so nothing is encoded twice.
 //!
 //! Once a checkpoint has saved a version, it is only a reference into a mapped part
-//! ([`crate::store::mvcc::parts`]).
+//! ([`crate::mvcc::parts`]).
 
 use std::sync::Arc;
 
 use triomphe::ThinArc;
 
-use crate::store::mvcc::parts::PartFile;
-use crate::store::mvcc::revision::Revision;
-use crate::store::mvcc::wire;
+use crate::mvcc::parts::PartFile;
+use crate::mvcc::revision::Revision;
+use crate::mvcc::wire;
 
 const SUB_BYTES: usize = 4;
 

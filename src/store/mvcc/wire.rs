@@ -4,7 +4,7 @@
 const VARINT_BYTES_MAX: usize = 10;
 
 /// Appends a varint.
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
+pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -13,7 +13,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Returns the length of a varint, in bytes.
-pub(crate) fn varint_bytes(number: u64) -> usize {
+pub fn varint_bytes(number: u64) -> usize {
     let bits = 64 - (number | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }

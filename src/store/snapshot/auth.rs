@@ -5,9 +5,9 @@ use std::io;
 
 use prost::Message;
 
-use crate::store::auth::{Auth, Permissions, User, messages};
-use crate::store::snapshot::SnapshotError;
-use crate::wire::bbolt::{Bucket, BucketWriter, Value};
+use crate::auth::{Auth, Permissions, User, messages};
+use crate::bbolt::{Bucket, BucketWriter, Value};
+use crate::snapshot::SnapshotError;
 use rpc::wire::v3::authpb;
 use rpc::wire::v3::authpb::permission::Type;
 

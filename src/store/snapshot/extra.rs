@@ -10,11 +10,11 @@ use std::io::{self, Write};
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::auth::v2::AuthV2;
-use crate::store::machine::Machine;
-use crate::store::snapshot::SnapshotError;
-use crate::store::tree_v2::TreeV2;
-use crate::wire::bbolt::{Bucket, BucketWriter, Value};
+use crate::auth::v2::AuthV2;
+use crate::bbolt::{Bucket, BucketWriter, Value};
+use crate::machine::Machine;
+use crate::snapshot::SnapshotError;
+use crate::tree_v2::TreeV2;
 use base::clock::Timestamp;
 
 /// Version of the format: the one that is written, and the only one that is read.

@@ -21,7 +21,7 @@
 //! Files: `source` writes the content of a database, `saved` reads it, `auth` does both for users and
 //! roles, `summary` describes a file, `extra` is our own bucket.
 //!
-//! **Not here:** the format of the file ([`crate::wire::bbolt`]), transfer and restoration.
+//! **Not here:** the format of the file ([`crate::bbolt`]), transfer and restoration.
 
 mod auth;
 mod extra;
@@ -37,7 +37,7 @@ pub use summary::Summary;
 
 use std::panic::resume_unwind;
 
-use crate::wire::bbolt::ReadError;
+use crate::bbolt::ReadError;
 use base::exit::{HINT_OTHER_VERSION, Hint};
 use base::sha256::Sha256;
 

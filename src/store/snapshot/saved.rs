@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 
-use crate::store::keys_v3::KeysV3;
-use crate::store::machine::Machine;
-use crate::store::mvcc::lease::{LEASE_TTL_MAX, Lease, NO_LEASE};
-use crate::store::mvcc::parts::StoreHeader;
-use crate::store::mvcc::revision::{FIRST, NEVER_COMPACTED, Revision};
-use crate::store::mvcc::{KeyValue, Version};
-use crate::store::snapshot::{
+use crate::bbolt::{Bucket, Database, Value};
+use crate::keys_v3::KeysV3;
+use crate::machine::Machine;
+use crate::mvcc::lease::{LEASE_TTL_MAX, Lease, NO_LEASE};
+use crate::mvcc::parts::StoreHeader;
+use crate::mvcc::revision::{FIRST, NEVER_COMPACTED, Revision};
+use crate::mvcc::{KeyValue, Version};
+use crate::snapshot::{
     FINISHED_COMPACTION, KEY, LEASE, LeaseRecord, META, SCHEDULED_COMPACTION, SnapshotError,
     TOMBSTONE, auth, extra,
 };
-use crate::wire::bbolt::{Bucket, Database, Value};
 use rpc::wire::v3::mvccpb;
 
 /// State of a store in a database.

@@ -6,15 +6,15 @@ use std::ops::ControlFlow;
 use prost::Message as _;
 use serde::Serialize;
 
-use crate::store::keys_v3::{Alarm, RaisedAlarm};
-use crate::store::machine::Machine;
-use crate::store::mvcc::Version;
-use crate::store::mvcc::revision::{NEVER_COMPACTED, Revision};
-use crate::store::snapshot::{
+use crate::bbolt::{BucketWriter, DatabaseWriter};
+use crate::keys_v3::{Alarm, RaisedAlarm};
+use crate::machine::Machine;
+use crate::mvcc::Version;
+use crate::mvcc::revision::{NEVER_COMPACTED, Revision};
+use crate::snapshot::{
     ALARM, CLUSTER, CONSISTENT_INDEX, ETCD_VERSION, FINISHED_COMPACTION, KEY, LEASE, LeaseRecord,
     MEMBERS, MEMBERS_REMOVED, META, SCHEDULED_COMPACTION, TERM, TOMBSTONE, auth, extra,
 };
-use crate::wire::bbolt::{BucketWriter, DatabaseWriter};
 use rpc::wire::v3::etcdserverpb as pb;
 
 /// A member in a snapshot, with the names that etcd gives its fields.

@@ -1,7 +1,7 @@
 //! Describes a snapshot as `etcdutl snapshot status` does.
 
-use crate::store::snapshot::{KEY, SnapshotError};
-use crate::wire::bbolt::{Database, Value};
+use crate::bbolt::{Database, Value};
+use crate::snapshot::{KEY, SnapshotError};
 
 /// Description of a database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

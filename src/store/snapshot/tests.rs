@@ -3,13 +3,16 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use crate::store::auth::v2::{AuthV2Change, Patterns};
-use crate::store::auth::{Access, Auth, User};
-use crate::store::checkpoint::{self, CheckpointImporter, CheckpointWriter, SaveProgress};
-use crate::store::keys_v3::Change;
-use crate::store::machine::Machine;
-use crate::store::snapshot::*;
-use crate::store::{Batch, Command, Expect, Put};
+use crate::Batch;
+use crate::Command;
+use crate::Expect;
+use crate::Put;
+use crate::auth::v2::{AuthV2Change, Patterns};
+use crate::auth::{Access, Auth, User};
+use crate::checkpoint::{self, CheckpointImporter, CheckpointWriter, SaveProgress};
+use crate::keys_v3::Change;
+use crate::machine::Machine;
+use crate::snapshot::*;
 use base::clock::Timestamp;
 use base::disk::MemoryDisk;
 use base::random::Random;

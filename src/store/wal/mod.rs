@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::store::wal::frame::{RECORD_HEADER_BYTES, Scan, scan};
+use crate::wal::frame::{RECORD_HEADER_BYTES, Scan, scan};
 use base::disk::{Disk, DiskFile};
 use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 

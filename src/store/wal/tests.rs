@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use crate::store::wal::{Options, Sizes, SpareMaker, Wal, WalError, WalRecord, frame};
+use crate::wal::{Options, Sizes, SpareMaker, Wal, WalError, WalRecord, frame};
 use base::disk::{Disk as _, DiskError, MemoryDisk};
 use base::random::Random;
 

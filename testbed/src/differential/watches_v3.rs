@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use corebox::store::mvcc::KeyRange;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::watch_create_request::FilterType;
 use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use rpc::wire::v3::mvccpb;
 use rpc::wire::v3::mvccpb::event::EventType;
 use serde_json::{Value, json};
+use store::mvcc::KeyRange;
 use tonic::Status;
 
 use crate::differential::ApiResponse;

@@ -12,9 +12,9 @@ use base::clock::Timestamp;
 use corebox::consensus::Member;
 use corebox::consensus::memory_log::EncodedEntry;
 use corebox::consensus::types::{LogId, Vote};
-use corebox::store::tree_v2::Depth;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};
+use store::tree_v2::Depth;
 
 use crate::sim::model::ReferenceModel;
 use crate::sim::recorder::{FOLD, fold};

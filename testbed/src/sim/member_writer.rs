@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use base::random::Random;
 use corebox::consensus::{LeaseRequest, Member};
-use corebox::store::Command;
-use corebox::store::keys_v3::Change;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request;
+use store::Command;
+use store::keys_v3::Change;
 
 /// Time limit for one request.
 const DEADLINE: Duration = Duration::from_millis(900);

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::clock::Timestamp;
 use corebox::consensus::types::Entry;
-use corebox::store::keys_v3::Change;
-use corebox::store::tree_v2::Depth;
-use corebox::store::{Batch, Command, Machine, Outcome};
 use openraft::EntryPayload;
 use rpc::wire::v3::mvccpb;
+use store::keys_v3::Change;
+use store::tree_v2::Depth;
+use store::{Batch, Command, Machine, Outcome};
 
 /// Directory of v2 keys with a TTL of an hour. None expires within a simulation.
 pub const LONG: &str = "/long";

@@ -12,7 +12,6 @@ use crate::agents::fleet::config::{self, Config};
 use crate::agents::fleet::handlers::{ApiRequest, ApiResponse};
 use crate::agents::fleet::run::{Context, Daemon, fixed_address};
 use crate::agents::fleet::server;
-use crate::api::client::keys_memory::MemoryKeys;
 use crate::wire::fleet::api::{MachinePage, Placement, StatePage, Unit, UnitPage};
 use crate::wire::fleet::{JobState, UnitFile};
 use base::clock::{Timestamp, TokioClock};
@@ -24,6 +23,7 @@ use base::systemd::{MemorySystemd, Systemd as _, UnitName};
 use base::tasks::Tasks;
 use base::url::Url;
 use rpc::keys::{Delete, Expect, Keys as _, Read, Write, leaves};
+use store::memory_keys::MemoryKeys;
 
 mod mixed;
 mod upkeep;

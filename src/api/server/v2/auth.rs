@@ -19,13 +19,11 @@ use crate::api::server::response::{
     empty, json_response, message, not_allowed, not_found, to_line,
 };
 use crate::api::server::v2::Service;
-use crate::store::auth::ROOT;
-use crate::store::auth::v2::{
-    AuthV2, AuthV2Change, GUEST, KeyAccess, Patterns, RefusalKind, UserV2,
-};
-use crate::store::{Command, Outcome};
 use base::http::body;
 use base::net::CertificateSlot;
+use store::auth::ROOT;
+use store::auth::v2::{AuthV2, AuthV2Change, GUEST, KeyAccess, Patterns, RefusalKind, UserV2};
+use store::{Command, Outcome};
 
 /// Longest body of a request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;

@@ -11,15 +11,15 @@ use crate::api::server::v2::auth::{self, Claim};
 use crate::api::server::v2::params::{self, Extent, KeysRequest, Params};
 use crate::api::server::v2::{Service, form, is_below};
 use crate::consensus::proposer::ProposeError;
-use crate::store::Command;
-use crate::store::auth::v2::KeyAccess;
-use crate::store::event::{Action, Code, Event, Outcome, Refusal};
-use crate::store::history::WatchTarget;
-use crate::store::stats::V2Operation;
-use crate::store::tree_v2::Depth;
 use base::http::body;
 use base::metrics::GaugeGuard;
 use rpc::wire::keys_v2;
+use store::Command;
+use store::auth::v2::KeyAccess;
+use store::event::{Action, Code, Event, Outcome, Refusal};
+use store::history::WatchTarget;
+use store::stats::V2Operation;
+use store::tree_v2::Depth;
 
 /// Path of the root key.
 pub(super) const PATH: &str = "/v2/keys";

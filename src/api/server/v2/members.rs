@@ -12,9 +12,9 @@ use crate::api::server::response::{
 };
 use crate::consensus::membership::ChangeError;
 use crate::consensus::{ChangeRefusal, Member, MemberChange, Peer};
-use crate::store::machine::MemberAttributes;
 use base::http::body;
 use rpc::wire::peer_urls;
+use store::machine::MemberAttributes;
 
 /// Response with all members.
 #[derive(serde::Serialize)]

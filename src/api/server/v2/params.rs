@@ -3,9 +3,9 @@
 //! The error texts are those of etcd, recorded in `testbed/golden/etcd-v2-corners.txt`.
 
 use crate::api::server::v2::form::{self, FormError};
-use crate::store::event::{Code, Refusal};
-use crate::store::{Command, Compare, Delete, Expect, Put};
 use rpc::wire::keys_v2::{BATCH, RENEW};
+use store::event::{Code, Refusal};
+use store::{Command, Compare, Delete, Expect, Put};
 
 /// A parsed request.
 #[derive(Debug, Clone, PartialEq, Eq)]

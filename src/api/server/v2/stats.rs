@@ -10,8 +10,8 @@ use serde::Serialize;
 use crate::api::server::response::{if_method, json_response, message, not_found, to_json};
 use crate::consensus::Member;
 use crate::consensus::metrics::{Follower, Rate};
-use crate::store::stats::{V2Operation, V2Stats};
 use base::clock::{Clock, Timestamp};
+use store::stats::{V2Operation, V2Stats};
 
 /// Go's zero time.
 const NEVER: &str = "0001-01-01T00:00:00Z";

@@ -3,8 +3,8 @@
 use tonic::{Code, Status};
 
 use crate::api::server::v3::{Service, errors};
-use crate::store::keys_v3::{Alarm, Change, ChangeResponse, RaisedAlarm, RequestError, cost};
 use rpc::wire::v3::etcdserverpb as pb;
+use store::keys_v3::{Alarm, Change, ChangeResponse, RaisedAlarm, RequestError, cost};
 
 /// Returns the number of an alarm on the wire.
 pub(super) fn to_wire(alarm: Alarm) -> i32 {

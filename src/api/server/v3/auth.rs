@@ -5,13 +5,13 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::server::v3::users::NewToken;
 use crate::api::server::v3::{Service, errors};
 use crate::consensus::{logins, versions};
-use crate::store::auth::{
-    Access, Auth as Users, AuthChange, AuthError, Author, Caller, PermissionRange, messages,
-};
-use crate::store::{Command, Outcome};
 use rpc::wire::v3::authpb;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::auth_server::Auth;
+use store::auth::{
+    Access, Auth as Users, AuthChange, AuthError, Author, Caller, PermissionRange, messages,
+};
+use store::{Command, Outcome};
 
 /// Number of times that a login is repeated because users or roles change at the same time.
 const LOGIN_TRIES: usize = 5;

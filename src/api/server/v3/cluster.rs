@@ -5,10 +5,10 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::server::v3::{Service, errors};
 use crate::consensus::membership::ChangeError;
 use crate::consensus::{ChangeRefusal, MemberChange, Peer};
-use crate::store::machine::MemberAttributes;
 use rpc::wire::peer_urls;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::cluster_server::Cluster;
+use store::machine::MemberAttributes;
 
 impl Service {
     fn member_list_now(&self) -> Vec<pb::Member> {

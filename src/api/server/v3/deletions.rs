@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::Member;
-use crate::store::mvcc::events::FollowBudget;
-use crate::store::mvcc::{EventFilter, KeyRange};
 use base::limits::{WATCH_BYTES_MAX, WATCH_EVENTS_MAX};
 use base::tasks::Tasks;
+use store::mvcc::events::FollowBudget;
+use store::mvcc::{EventFilter, KeyRange};
 
 /// Events that are read at once.
 const STEP: FollowBudget =

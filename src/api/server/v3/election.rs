@@ -7,13 +7,13 @@ use crate::api::server::v3::caller::Caller;
 use crate::api::server::v3::leader::requires_leader;
 use crate::api::server::v3::queue::wait_for_turn;
 use crate::api::server::v3::{Responses, Service, errors};
-use crate::store::keys_v3::response::key_value;
-use crate::store::mvcc::events::FollowBudget;
-use crate::store::mvcc::{EventFilter, EventPage, KeyRange, Version};
 use base::limits::WATCH_EVENTS_MAX;
 use rpc::wire::v3::queue;
 use rpc::wire::v3::v3electionpb as pb;
 use rpc::wire::v3::v3electionpb::election_server::Election;
+use store::keys_v3::response::key_value;
+use store::mvcc::events::FollowBudget;
+use store::mvcc::{EventFilter, EventPage, KeyRange, Version};
 
 #[tonic::async_trait]
 impl Election for Service {

@@ -6,10 +6,10 @@ use tonic::{Code, Status};
 
 use crate::api::server::v3::MESSAGE_BYTES_MAX;
 use crate::consensus::proposer::ProposeError;
-use crate::store::auth::AuthError;
-use crate::store::keys_v3::RequestError;
-use crate::store::mvcc::MvccError;
 use base::missing::{Feature, Unsupported};
+use store::auth::AuthError;
+use store::keys_v3::RequestError;
+use store::mvcc::MvccError;
 
 /// Creates a status with etcd's prefix `etcdserver: `.
 pub fn refused(code: Code, text: &str) -> Status {

@@ -14,9 +14,9 @@ use prost::Message as _;
 
 use crate::api::server::v3::MESSAGE_BYTES_MAX;
 use crate::api::server::v3::complete_messages::HEAD_BYTES;
-use crate::store::mvcc::wire::{put_field, put_varint, varint_bytes};
-use crate::store::mvcc::{Snapshot, Version, events};
 use rpc::wire::v3::etcdserverpb as pb;
+use store::mvcc::wire::{put_field, put_varint, varint_bytes};
+use store::mvcc::{Snapshot, Version, events};
 
 /// Approximate size of the messages that are encoded at a time, in bytes.
 pub(super) const BURST_BYTES: usize = 256 << 10;
@@ -146,10 +146,10 @@ impl Frames {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::store::keys_v3::response::key_value;
-    use crate::store::mvcc::events::FollowBudget;
-    use crate::store::mvcc::{DeleteRange, EventFilter, KeyRange, Op, Put, Store};
     use rpc::wire::v3::mvccpb;
+    use store::keys_v3::response::key_value;
+    use store::mvcc::events::FollowBudget;
+    use store::mvcc::{DeleteRange, EventFilter, KeyRange, Op, Put, Store};
 
     /// Decodes all messages.
     pub(in crate::api::server::v3) fn read(frames: &mut Frames) -> Vec<pb::WatchResponse> {

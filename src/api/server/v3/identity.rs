@@ -9,9 +9,9 @@ use http::HeaderMap;
 use tonic::Status;
 
 use crate::api::server::v3::{Service, errors};
-use crate::store::auth::{Auth, AuthError, Author, Caller};
-use crate::store::mvcc::Snapshot;
 use base::net::CertificateSlot;
+use store::auth::{Auth, AuthError, Author, Caller};
+use store::mvcc::Snapshot;
 
 /// Header with the token of a gRPC client.
 const TOKEN: &str = "token";

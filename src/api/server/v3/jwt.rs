@@ -7,8 +7,8 @@ use std::time::Duration;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 
 use crate::api::server::v3::users::Claims;
-use crate::store::auth::Caller;
 use base::clock::Clock;
+use store::auth::Caller;
 
 /// Settings for signed tokens that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -11,17 +11,17 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::server::v3::complete_messages::HEAD_BYTES;
 use crate::api::server::v3::range_body::RangeBody;
 use crate::api::server::v3::{Identity, Responses, Service, errors};
-use crate::store::auth::{Access, Auth, AuthError, Caller};
-use crate::store::keys_v3::{Change, ChangeResponse, RequestError, request, response};
-use crate::store::mvcc::{
-    KeyRange, MvccError, Range, RangeChunk, RangeCursor, RangeEncoder, RangeResult, Snapshot,
-};
-use crate::store::{Command, Outcome};
 use base::limits::{RANGE_PART_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::kv_server::Kv;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
 use rpc::wire::v3::etcdserverpb::response_op::Response as OpResponse;
+use store::auth::{Access, Auth, AuthError, Caller};
+use store::keys_v3::{Change, ChangeResponse, RequestError, request, response};
+use store::mvcc::{
+    KeyRange, MvccError, Range, RangeChunk, RangeCursor, RangeEncoder, RangeResult, Snapshot,
+};
+use store::{Command, Outcome};
 
 /// Time limit of the wait for free memory after a compaction, which also ends the wait for a client
 /// that is gone. A million revisions take seconds, because the store applies batches between the
@@ -287,7 +287,7 @@ impl Service {
             if !txn.is_read_only() {
                 return Ok(None);
             }
-            let checked = crate::store::mvcc::check_txn(&txn, TXN_OPS_MAX);
+            let checked = store::mvcc::check_txn(&txn, TXN_OPS_MAX);
             checked.map_err(|error| of_store(error.into()))?;
         }
         if !is_serializable(request) {

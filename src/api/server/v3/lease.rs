@@ -9,12 +9,12 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::api::server::v3::leader::requires_leader;
 use crate::api::server::v3::{Responses, Service, errors};
 use crate::consensus::LeaseRequest;
-use crate::store::auth::{Access, Auth};
-use crate::store::keys_v3::{Change, ChangeResponse};
-use crate::store::mvcc::KeyRange;
-use crate::store::mvcc::lease::granted_ttl;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::lease_server::Lease;
+use store::auth::{Access, Auth};
+use store::keys_v3::{Change, ChangeResponse};
+use store::mvcc::KeyRange;
+use store::mvcc::lease::granted_ttl;
 
 /// Remaining time that the API reports for a missing lease.
 const GONE: i64 = -1;

@@ -6,14 +6,14 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::server::v3::{Responses, Service, alarm, errors};
 use crate::api::server::version::{CLUSTER_VERSION, SERVER_VERSION};
 use crate::consensus::MoveError;
-use crate::store::keys_v3::cost::LEASE_BYTES;
-use crate::store::keys_v3::{Change, RaisedAlarm};
-use crate::store::mvcc::CanonicalChunks;
 use base::missing::Feature;
 use base::tasks;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
 use rpc::wire::v3::etcdserverpb::maintenance_server::Maintenance;
+use store::keys_v3::cost::LEASE_BYTES;
+use store::keys_v3::{Change, RaisedAlarm};
+use store::mvcc::CanonicalChunks;
 
 #[tonic::async_trait]
 impl Maintenance for Service {

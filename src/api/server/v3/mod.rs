@@ -125,7 +125,7 @@ impl Service {
         self.header(self.member.read(|machine| machine.keys_v3.now().revision()))
     }
 
-    fn store_snapshot(&self) -> crate::store::mvcc::Snapshot {
+    fn store_snapshot(&self) -> store::mvcc::Snapshot {
         self.member.read(|machine| machine.keys_v3.snapshot())
     }
 

@@ -155,10 +155,10 @@ mod tests {
 
     use super::*;
     use crate::api::server::v3::tests::TestCluster;
-    use crate::store::mvcc::Version;
     use rpc::wire::v3::etcdserverpb::lease_server::Lease as _;
     use rpc::wire::v3::v3lockpb::lock_server::Lock as _;
     use rpc::wire::v3::v3lockpb::{LockRequest, UnlockRequest};
+    use store::mvcc::Version;
 
     const LONG: Duration = Duration::from_mins(5);
 

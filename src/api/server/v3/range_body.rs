@@ -25,10 +25,10 @@ use http_body::{Body, Frame};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::store::mvcc::RangeEncoder;
 use base::http::WRITE_BYTES;
 use base::limits::SLOW_RESPONSES_BYTES_MAX;
 use base::tasks::Tasks;
+use store::mvcc::RangeEncoder;
 
 /// Time that a response may hold a snapshot of the store. Checks run at intervals of a quarter of
 /// it, so the actual time is up to a quarter longer.
@@ -232,7 +232,7 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
-    use crate::store::mvcc::{KeyRange, Op, Put, Range, Store};
+    use store::mvcc::{KeyRange, Op, Put, Range, Store};
 
     const KEYS: u16 = 1000;
 

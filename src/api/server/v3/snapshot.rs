@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use crate::api::server::v3::{Responses, Service, errors};
-use crate::store::snapshot::{ETCD_VERSION, SnapshotSource};
 use base::sha256::Sha256;
 use base::tasks;
 use rpc::wire::v3::etcdserverpb as pb;
+use store::snapshot::{ETCD_VERSION, SnapshotSource};
 
 /// Length of a blob in bytes, as in etcd.
 const BLOB_BYTES: usize = 32 << 10;

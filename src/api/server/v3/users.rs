@@ -8,8 +8,8 @@ use crate::api::server::passwords::Passwords;
 use crate::api::server::v3::identity::Identity;
 use crate::api::server::v3::jwt::JwtKeys;
 use crate::consensus::logins::Logins;
-use crate::store::auth::Caller;
 use base::random::secret;
+use store::auth::Caller;
 
 /// Letters in a token: 160 random bits.
 const TOKEN_LETTERS: usize = 32;

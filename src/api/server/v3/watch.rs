@@ -30,11 +30,11 @@ use crate::api::server::v3::leader::requires_leader;
 use crate::api::server::v3::watches::{Watches, refused};
 use crate::api::server::v3::{MESSAGE_BYTES_MAX, Service, errors};
 use crate::consensus::state_machine::Progress;
-use crate::store::auth::Access;
-use crate::store::mvcc::{KeyRange, Snapshot};
 use base::metrics::GaugeGuard;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use store::auth::Access;
+use store::mvcc::{KeyRange, Snapshot};
 
 /// Time between two progress notifications to an idle watch that requested them, as in etcd.
 const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);

@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use crate::api::server::v3::errors::COMPACTED;
 use crate::api::server::v3::frames::{BURST_BYTES, EncodedEvents, EventFormat, Frames};
-use crate::store::mvcc::events::FollowBudget;
-use crate::store::mvcc::{EventFilter, KeyRange, MvccError, Snapshot};
 use base::limits::{WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCHES_MAX};
 use base::metrics::{Gauge, GaugeGuard};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::watch_create_request::FilterType;
+use store::mvcc::events::FollowBudget;
+use store::mvcc::{EventFilter, KeyRange, MvccError, Snapshot};
 
 /// Watch id of a response that concerns no watch, or all watches of the stream.
 pub(super) const NO_WATCH: i64 = -1;
@@ -295,8 +295,8 @@ fn about(watch_id: i64, revision: i64, created: bool) -> pb::WatchResponse {
 mod tests {
     use super::*;
     use crate::api::server::v3::frames::tests::read;
-    use crate::store::mvcc::{DeleteRange, Op, Put, Store};
     use rpc::wire::v3::mvccpb;
+    use store::mvcc::{DeleteRange, Op, Put, Store};
 
     fn put(store: &mut Store, key: &[u8], value: &[u8]) {
         store.op(&Op::Put(Put { key, value, ..Put::default() })).unwrap();

@@ -14,11 +14,11 @@ use crate::cli::etcdctl::v3::settings::Endpoint;
 use crate::cli::etcdctl::v3::{
     CommandError, CommandResult, Session, archive, go_text, snapshot_file, words,
 };
-use crate::store::snapshot::HASH_BYTES;
 use base::disk::{Disk as _, DiskFile, Files};
 use base::sha256::Sha256;
 use rpc::v3::ClientError;
 use rpc::wire::v3::etcdserverpb as pb;
+use store::snapshot::HASH_BYTES;
 
 /// Time after which a member that sends nothing is given up. It reads its whole store before the
 /// first message, which may take minutes from a slow disk.

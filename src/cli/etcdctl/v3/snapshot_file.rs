@@ -11,11 +11,11 @@ use crate::cli::etcdctl::args::{flag, value, verb};
 use crate::cli::etcdctl::v3::keys::word;
 use crate::cli::etcdctl::v3::show::{Format, OutputOptions};
 use crate::cli::etcdctl::v3::{CommandError, CommandResult};
-use crate::store::snapshot::{HashCheck, Summary, checked_meanwhile};
 use base::cli::output::Output;
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint, chain};
 use base::missing::{Feature, Unsupported};
+use store::snapshot::{HashCheck, Summary, checked_meanwhile};
 
 /// Name of the argument for the file.
 pub(super) const FILE: &str = "file";

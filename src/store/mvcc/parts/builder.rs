@@ -3,15 +3,13 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::store::mvcc::parts::PartLimits;
-use crate::store::mvcc::parts::encoder::PartEncoder;
-use crate::store::mvcc::parts::part_file::PartFile;
-use crate::store::mvcc::parts::version_walk::{
-    VersionWalk, compacted_but_unsaved, first_unsaved_event,
-};
-use crate::store::mvcc::revision::NEVER_COMPACTED;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::version::Version;
+use crate::mvcc::parts::PartLimits;
+use crate::mvcc::parts::encoder::PartEncoder;
+use crate::mvcc::parts::part_file::PartFile;
+use crate::mvcc::parts::version_walk::{VersionWalk, compacted_but_unsaved, first_unsaved_event};
+use crate::mvcc::revision::NEVER_COMPACTED;
+use crate::mvcc::store::Store;
+use crate::mvcc::version::Version;
 
 /// Parts that are being built. They work on a snapshot, so the store can change meanwhile.
 #[derive(Debug)]

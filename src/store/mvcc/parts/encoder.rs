@@ -1,17 +1,17 @@
 //! Encodes a part file.
 
-use crate::store::mvcc::parts::PartLimits;
-use crate::store::mvcc::parts::part_file::{
+use crate::mvcc::parts::PartLimits;
+use crate::mvcc::parts::part_file::{
     BLOCK_HEADER_BYTES, FORMAT, HEADER_BYTES, MAGIC, RECORD_HEADER_BYTES, TAIL_BYTES,
 };
-use crate::store::mvcc::version::Version;
+use crate::mvcc::version::Version;
 
 /// Number of key bytes that are compared as one integer, before the keys themselves.
 const KEY_HEAD_BYTES: usize = 8;
 
 /// Part that is being encoded.
 #[derive(Debug)]
-pub(in crate::store) struct PartEncoder {
+pub(crate) struct PartEncoder {
     limits: PartLimits,
     /// Length of the file so far, in bytes.
     written: usize,
@@ -24,13 +24,13 @@ pub(in crate::store) struct PartEncoder {
 }
 
 impl PartEncoder {
-    pub(in crate::store) fn new(limits: PartLimits) -> Self {
+    pub(crate) fn new(limits: PartLimits) -> Self {
         let (block, versions, offsets) = (Vec::new(), Vec::new(), Vec::new());
         Self { limits, written: 0, block, versions, offsets, bytes: 0, block_checksums: 0 }
     }
 
     /// Adds the next version, in the order of revisions.
-    pub(in crate::store) fn push(&mut self, version: Version) {
+    pub(crate) fn push(&mut self, version: Version) {
         if self.block.is_empty() {
             self.block.resize(BLOCK_HEADER_BYTES, 0);
         }
@@ -45,20 +45,20 @@ impl PartEncoder {
         self.versions.push(version);
     }
 
-    pub(in crate::store) fn block_is_full(&self) -> bool {
+    pub(crate) fn block_is_full(&self) -> bool {
         self.block.len() >= self.limits.block_bytes
     }
 
-    pub(in crate::store) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.bytes >= self.limits.part_bytes || self.versions.len() >= self.limits.part_versions
     }
 
-    pub(in crate::store) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.versions.is_empty()
     }
 
     /// Ends the current block and returns the next bytes of the file; none if the block is empty.
-    pub(in crate::store) fn end_block(&mut self) -> Vec<u8> {
+    pub(crate) fn end_block(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
         if self.block.is_empty() {
             return out;
@@ -83,7 +83,7 @@ impl PartEncoder {
 
     /// Returns the end of the file, behind all blocks. Nothing that the compaction at
     /// `compact_revision` drops is in the part.
-    pub(in crate::store) fn end(self, compact_revision: i64) -> Vec<u8> {
+    pub(crate) fn end(self, compact_revision: i64) -> Vec<u8> {
         let count = self.versions.len();
         let mut out = Vec::with_capacity(count * 2 * size_of::<u32>() + TAIL_BYTES);
         let order = in_order_of_keys(&self.versions);

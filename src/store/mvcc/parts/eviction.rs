@@ -11,20 +11,20 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::store::mvcc::key_history::KeyHistory;
-use crate::store::mvcc::parts::SavedParts;
-use crate::store::mvcc::parts::part_file::PartFile;
-use crate::store::mvcc::revision::Revision;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::version::Version;
-use crate::store::tree::Entry as _;
+use crate::mvcc::key_history::KeyHistory;
+use crate::mvcc::parts::SavedParts;
+use crate::mvcc::parts::part_file::PartFile;
+use crate::mvcc::revision::Revision;
+use crate::mvcc::store::Store;
+use crate::mvcc::version::Version;
+use crate::tree::Entry as _;
 
 /// Number of events without work that take as long as replacing one.
 const PASSED_FOR_ONE: usize = 16;
 
 /// Progress of the steps.
 #[derive(Debug)]
-pub(in crate::store::mvcc) struct Eviction {
+pub(in crate::mvcc) struct Eviction {
     /// Parts whose versions are still in memory, the next one last.
     parts: Vec<Arc<PartFile>>,
     /// Number of versions of the next part that are done, in the order of keys.

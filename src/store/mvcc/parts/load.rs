@@ -8,16 +8,16 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use crate::store::mvcc::key_history::KeyHistory;
-use crate::store::mvcc::lease::{Leases, NO_LEASE};
-use crate::store::mvcc::parts::part_file::{PartError, PartFile};
-use crate::store::mvcc::parts::{SavedParts, StoreHeader};
-use crate::store::mvcc::revision::{FIRST, NEVER_COMPACTED, Revision};
-use crate::store::mvcc::sequence::Sequence;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::version::Version;
-use crate::store::tree::Tree;
+use crate::mvcc::key_history::KeyHistory;
+use crate::mvcc::lease::{Leases, NO_LEASE};
+use crate::mvcc::parts::part_file::{PartError, PartFile};
+use crate::mvcc::parts::{SavedParts, StoreHeader};
+use crate::mvcc::revision::{FIRST, NEVER_COMPACTED, Revision};
+use crate::mvcc::sequence::Sequence;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::store::Store;
+use crate::mvcc::version::Version;
+use crate::tree::Tree;
 
 /// Store that is being loaded.
 #[derive(Debug)]

@@ -23,7 +23,7 @@
 //! Files: `part_file` reads a part, `encoder` encodes one, `builder` chooses the versions of the
 //! next parts, `version_walk` gives them in their order, `load` makes a store from parts, `eviction` frees the memory of saved versions.
 //!
-//! **Not here:** files and their names; see [`crate::store::checkpoint`].
+//! **Not here:** files and their names; see [`crate::checkpoint`].
 
 mod builder;
 mod encoder;
@@ -38,13 +38,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::mvcc::lease::Lease;
-pub use crate::store::mvcc::parts::builder::{PartChunk, PartsBuilder};
-pub(in crate::store) use crate::store::mvcc::parts::encoder::PartEncoder;
-pub(super) use crate::store::mvcc::parts::eviction::Eviction;
-pub use crate::store::mvcc::parts::part_file::{FORMAT, PartError, PartFile};
-pub use crate::store::mvcc::parts::version_walk::VersionWalk;
-use crate::store::mvcc::snapshot::Snapshot;
+use crate::mvcc::lease::Lease;
+pub use crate::mvcc::parts::builder::{PartChunk, PartsBuilder};
+pub(crate) use crate::mvcc::parts::encoder::PartEncoder;
+pub(super) use crate::mvcc::parts::eviction::Eviction;
+pub use crate::mvcc::parts::part_file::{FORMAT, PartError, PartFile};
+pub use crate::mvcc::parts::version_walk::VersionWalk;
+use crate::mvcc::snapshot::Snapshot;
 
 /// Sizes at which blocks and parts are full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -15,8 +15,8 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use crate::store::mvcc::revision::Revision;
-use crate::store::mvcc::version::{KeyValue, Version, bytes_of, checked, key_of};
+use crate::mvcc::revision::Revision;
+use crate::mvcc::version::{KeyValue, Version, bytes_of, checked, key_of};
 use base::disk::Map;
 use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 

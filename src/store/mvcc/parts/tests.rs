@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::store::mvcc::KeyRange;
-use crate::store::mvcc::Version;
-use crate::store::mvcc::key_history::KeyHistory;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::txn::{DeleteRange, Op, Put};
+use crate::mvcc::KeyRange;
+use crate::mvcc::Version;
+use crate::mvcc::key_history::KeyHistory;
+use crate::mvcc::store::Store;
+use crate::mvcc::txn::{DeleteRange, Op, Put};
 use base::disk::Map;
 
 /// Limits so small that a few puts make several blocks and parts.
@@ -193,10 +193,10 @@ fn snapshot_is_unchanged_by_eviction() {
         put(&mut store, number % 30, b"value");
     }
     let snapshot = store.snapshot();
-    let before: Vec<_> = crate::store::mvcc::CanonicalChunks::new(snapshot.clone()).collect();
+    let before: Vec<_> = crate::mvcc::CanonicalChunks::new(snapshot.clone()).collect();
     save_all(&mut store, SMALL);
     store.compact(90).unwrap();
     while store.compact_step(10) {}
     save_all(&mut store, SMALL);
-    assert!(crate::store::mvcc::CanonicalChunks::new(snapshot).eq(before));
+    assert!(crate::mvcc::CanonicalChunks::new(snapshot).eq(before));
 }

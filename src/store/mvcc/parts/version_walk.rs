@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::store::mvcc::parts::part_file::PartFile;
-use crate::store::mvcc::snapshot::Snapshot;
-use crate::store::mvcc::store::Store;
-use crate::store::mvcc::version::Version;
-use crate::store::tree::Entry as _;
+use crate::mvcc::parts::part_file::PartFile;
+use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::store::Store;
+use crate::mvcc::version::Version;
+use crate::tree::Entry as _;
 
 /// Number of keys to step over before a look-up in the tree is cheaper.
 const WALKED_MAX: usize = 8;

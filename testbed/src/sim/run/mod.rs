@@ -34,7 +34,7 @@ use corebox::consensus::log_writer::WriterKind;
 use corebox::consensus::mistakes::Mistakes;
 use corebox::consensus::versions::Versions;
 use corebox::consensus::{Cluster, Member, Options, Peer, Seams};
-use corebox::store::wal::Sizes;
+use store::wal::Sizes;
 
 use crate::sim::context::ClientContext;
 use crate::sim::daemons::Daemons;

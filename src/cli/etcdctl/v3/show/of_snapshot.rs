@@ -3,7 +3,7 @@
 use crate::cli::etcdctl::v3::go_text;
 use crate::cli::etcdctl::v3::show::json::Object;
 use crate::cli::etcdctl::v3::show::{Cells, Fields, Printable, Simple};
-use crate::store::snapshot::Summary;
+use store::snapshot::Summary;
 
 fn row(summary: &Summary) -> Vec<String> {
     vec![

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::api::client::keys_memory::MemoryKeys;
+use crate::memory_keys::MemoryKeys;
 use base::clock::{Timestamp, TokioClock};
 use base::tasks::Tasks;
 use rpc::keys::{Delete, Expect, Keys as _, Write};

@@ -3,16 +3,20 @@
 //! Expired keys are removed before each call, and every half second during a watch, as a leader
 //! does it. Tests can make the store unreachable, and can drop responses to writes.
 
+#[cfg(test)]
+mod mirror_tests;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::store;
-use crate::store::history::WatchTarget;
-use crate::store::tree_v2::Depth;
-use crate::store::{Command, Outcome, TreeV2};
+use crate::Command;
+use crate::Outcome;
+use crate::TreeV2;
+use crate::history::WatchTarget;
+use crate::tree_v2::Depth;
 use base::clock::Clock;
 use base::go_path::clean;
 use rpc::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
@@ -133,7 +137,7 @@ impl MemoryKeys {
     }
 }
 
-fn refused(refusal: impl std::borrow::Borrow<store::Refusal>) -> KeysFailure {
+fn refused(refusal: impl std::borrow::Borrow<crate::Refusal>) -> KeysFailure {
     KeysFailure::Refused(KeysError::from(refusal.borrow()))
 }
 
@@ -141,19 +145,19 @@ fn broken(why: &str) -> KeysFailure {
     KeysFailure::Unknown { endpoint: ENDPOINT.to_owned(), why: why.to_owned() }
 }
 
-fn compare(value: &str, index: u64) -> store::Compare {
-    store::Compare { value: value.to_owned(), index }
+fn compare(value: &str, index: u64) -> crate::Compare {
+    crate::Compare { value: value.to_owned(), index }
 }
 
 /// Converts a condition as the server does with the parameters of the URL.
-fn expectation(expect: &Expect) -> Result<store::Expect, KeysFailure> {
+fn expectation(expect: &Expect) -> Result<crate::Expect, KeysFailure> {
     Ok(match expect {
-        Expect::Anything | Expect::Index(0) => store::Expect::Anything,
-        Expect::Present => store::Expect::Present,
-        Expect::Absent => store::Expect::Absent,
+        Expect::Anything | Expect::Index(0) => crate::Expect::Anything,
+        Expect::Present => crate::Expect::Present,
+        Expect::Absent => crate::Expect::Absent,
         Expect::Value(value) if value.is_empty() => return Err(no_previous_value()),
-        Expect::Value(value) => store::Expect::Equal(compare(value, 0)),
-        Expect::Index(index) => store::Expect::Equal(compare("", *index)),
+        Expect::Value(value) => crate::Expect::Equal(compare(value, 0)),
+        Expect::Index(index) => crate::Expect::Equal(compare("", *index)),
     })
 }
 
@@ -169,7 +173,7 @@ impl Keys for MemoryKeys {
 
     fn put<'a>(&'a self, path: &'a str, write: Write) -> Call<'a, KeysResponse> {
         Box::pin(async move {
-            self.change(&Command::Put(store::Put {
+            self.change(&Command::Put(crate::Put {
                 path: clean(path),
                 expect: expectation(&write.expect)?,
                 value: write.value,
@@ -183,14 +187,14 @@ impl Keys for MemoryKeys {
     fn delete<'a>(&'a self, path: &'a str, delete: Delete) -> Call<'a, KeysResponse> {
         Box::pin(async move {
             let compare = match expectation(&delete.expect)? {
-                store::Expect::Equal(compare) => compare,
+                crate::Expect::Equal(compare) => compare,
                 // The other conditions do not apply: a delete fails if the key does not exist.
-                store::Expect::Anything | store::Expect::Present | store::Expect::Absent => {
-                    store::Compare::default()
+                crate::Expect::Anything | crate::Expect::Present | crate::Expect::Absent => {
+                    crate::Compare::default()
                 }
             };
             let (dir, recursive) = (delete.dir, delete.recursive);
-            self.change(&Command::Delete(store::Delete {
+            self.change(&Command::Delete(crate::Delete {
                 path: clean(path),
                 dir,
                 recursive,

@@ -6,7 +6,7 @@
 
 use std::io::{self, Write};
 
-use crate::wire::bbolt::{
+use crate::bbolt::{
     BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, FREELIST, IS_BUCKET, LEAF, MAGIC, META, PAGE_BYTES,
     PAGE_HEADER_BYTES, VERSION, fnv1a,
 };

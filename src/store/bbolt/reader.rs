@@ -2,7 +2,7 @@
 //!
 //! Every offset is checked, so a damaged file gives an error and never a panic or an endless walk.
 
-use crate::wire::bbolt::{
+use crate::bbolt::{
     BRANCH, BUCKET_HEADER_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, MAGIC, META, META_BYTES,
     PAGE_HEADER_BYTES, VERSION, fnv1a,
 };
