@@ -160,7 +160,7 @@ pub(crate) fn extension(folder: &Path) -> Result<(), Failure> {
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {
-    Invocation::cargo("build --release --package corebox --bins --features init").run()
+    Invocation::cargo("build --release --package corebox --package init --bins").run()
 }
 
 /// Builds the Debian package of the `lab` build in the folder of its image.

@@ -12,25 +12,15 @@
 //!
 //! **Not here:** creating users, growing ROOT, host keys. systemd does this from `/usr`.
 
-#[path = "init/disk.rs"]
 mod disk;
-#[path = "init/ext4.rs"]
 mod ext4;
-#[path = "init/findings.rs"]
 mod findings;
-#[path = "init/machine_id.rs"]
 mod machine_id;
-#[path = "init/modules.rs"]
 mod modules;
-#[path = "init/reset.rs"]
 mod reset;
-#[path = "init/root_check.rs"]
 mod root_check;
-#[path = "init/root_size.rs"]
 mod root_size;
-#[path = "init/sysroot.rs"]
 mod sysroot;
-#[path = "init/verity.rs"]
 mod verity;
 
 use std::convert::Infallible;
