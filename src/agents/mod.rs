@@ -1,10 +1,7 @@
 //! Layer 6: the daemons and their HTTP servers. They do not use each other's code, but communicate
 //! through `rpc::client` and `wire`, like programs on different machines.
 
-pub mod certificates;
-pub mod discovery;
 pub mod environment;
-pub mod etcd;
 pub mod flannel;
 pub mod fleet;
 pub mod locksmith;

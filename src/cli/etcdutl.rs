@@ -2,11 +2,11 @@
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::api::server::version::SERVER_VERSION;
 use crate::cli::etcdctl::snapshot_file;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::Exit;
+use etcd::server::version::SERVER_VERSION;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {

@@ -17,8 +17,8 @@ use base::cli::BINARY;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::{Exit, report};
+use etcd::cli::certs;
 
-mod certs;
 mod install;
 mod manual;
 pub mod multicall;

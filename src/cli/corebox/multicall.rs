@@ -6,13 +6,13 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::cli::corebox::certs;
 use crate::cli::corebox::{self, reset};
 use base::cli::BINARY;
 use base::cli::applet::Applet;
 use base::cli::go_flags;
 use base::cli::output::Output;
 use base::exit::{Exit, with_hint};
+use etcd::cli::certs;
 
 /// Runs the program that the arguments name.
 pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> ExitCode {

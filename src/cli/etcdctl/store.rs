@@ -5,10 +5,6 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::agents::etcd::config::Config;
-use crate::agents::etcd::run::{self, Context};
-use crate::consensus::Seams;
-use crate::consensus::log_writer::WriterKind;
 use base::clock::{Timestamp, TokioClock};
 use base::disk::MemoryDisk;
 use base::http::client::HttpClient;
@@ -17,6 +13,10 @@ use base::net::MemoryNet;
 use base::random::Random;
 use base::tasks::Tasks;
 use base::url::Url;
+use etcd::consensus::Seams;
+use etcd::consensus::log_writer::WriterKind;
+use etcd::daemon::config::Config;
+use etcd::daemon::run::{self, Context};
 use rpc::members_http::MembersClient;
 
 /// Client URL of the store.

@@ -19,10 +19,9 @@ use base::net::{Address, Net, TokioNet};
 use base::random::Random;
 use base::systemd::MemorySystemd;
 use base::tasks::Tasks;
-use corebox::agents::etcd;
 use corebox::agents::fleet;
-use corebox::consensus::Seams;
-use corebox::consensus::log_writer::WriterKind;
+use etcd::consensus::Seams;
+use etcd::consensus::log_writer::WriterKind;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::{LabError, chain};
@@ -43,7 +42,7 @@ const ELECTION_MS: &str = "500";
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
     #[error(transparent)]
-    Store(#[from] etcd::run::RunError),
+    Store(#[from] etcd::daemon::run::RunError),
     #[error("cannot listen at {}", path.display())]
     Listen { path: PathBuf, source: io::Error },
     #[error("cannot clear {}", path.display())]
@@ -124,13 +123,13 @@ async fn run(layout: &LocalLayout, number: u8) -> Result<(), NodeError> {
         clock: Arc::new(SystemClock),
         random: Arc::new(Random::from_system()),
     };
-    let context = etcd::run::Context {
+    let context = etcd::daemon::run::Context {
         seams,
         notify: Arc::new(|_| ()),
         writer: WriterKind::Thread,
         connections_max: CONNECTIONS_MAX,
     };
-    let store = etcd::run::run(store_config(layout, number), context, tasks.stopping());
+    let store = etcd::daemon::run::run(store_config(layout, number), context, tasks.stopping());
     let fleet = fleet(layout, number, net, &tasks);
     tokio::select! {
         biased;
@@ -147,7 +146,7 @@ fn clear(volatile: &Path) -> io::Result<()> {
     }
 }
 
-fn store_config(layout: &LocalLayout, number: u8) -> etcd::config::Config {
+fn store_config(layout: &LocalLayout, number: u8) -> etcd::daemon::config::Config {
     let (clients, peers) = (layout.clients(number), layout.peers(number));
     let flags = BTreeMap::from([
         ("name", layout::name(number)),
@@ -161,7 +160,7 @@ fn store_config(layout: &LocalLayout, number: u8) -> etcd::config::Config {
         ("election-timeout", ELECTION_MS.to_owned()),
         ("initial-cluster-token", layout.id().to_owned()),
     ]);
-    let config = etcd::config::Config::read(|flag| flags.get(flag).cloned());
+    let config = etcd::daemon::config::Config::read(|flag| flags.get(flag).cloned());
     config.expect("flags made from addresses are valid")
 }
 

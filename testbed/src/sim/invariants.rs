@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use base::clock::Timestamp;
-use corebox::consensus::Member;
-use corebox::consensus::memory_log::EncodedEntry;
-use corebox::consensus::types::{LogId, Vote};
+use etcd::consensus::Member;
+use etcd::consensus::memory_log::EncodedEntry;
+use etcd::consensus::types::{LogId, Vote};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{LogIdOptionExt as _, ServerState};
 use store::tree_v2::Depth;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base::random::Random;
-use corebox::consensus::{LeaseRequest, Member};
+use etcd::consensus::{LeaseRequest, Member};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request;
 use store::Command;

@@ -34,7 +34,7 @@ pub use run::{Outcome, Setup, run};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use corebox::consensus::mistakes::{Mistake, Mistakes};
+use etcd::consensus::mistakes::{Mistake, Mistakes};
 
 /// Locks a value. A panic may have poisoned it, but then the run ends with that panic.
 fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::clock::Timestamp;
-use corebox::consensus::types::Entry;
+use etcd::consensus::types::Entry;
 use openraft::EntryPayload;
 use rpc::wire::v3::mvccpb;
 use store::keys_v3::Change;

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 
-use crate::agents::etcd::backup::backup;
 use crate::cli::etcdctl::reader;
 use crate::cli::etcdctl::v2::render::{self, AnswerKind, Rendered};
 use crate::cli::etcdctl::v2::words::{Operation, WatchTarget};
@@ -16,6 +15,7 @@ use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint as _, chain, with_hint};
 use base::http::client::HttpClient;
 use base::url::Url;
+use etcd::daemon::backup::backup;
 use rpc::keys::{KeysFailure, KeysResponse};
 use rpc::keys_http::{KeysClient, KeysRequest};
 use rpc::members_http::{Member, MembersClient, NoAnswer};

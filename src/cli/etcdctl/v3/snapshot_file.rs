@@ -5,8 +5,6 @@ use std::sync::Arc;
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::agents::etcd::config::Config;
-use crate::agents::etcd::restore::{RestoreOptions, restore};
 use crate::cli::etcdctl::args::{flag, value, verb};
 use crate::cli::etcdctl::v3::keys::word;
 use crate::cli::etcdctl::v3::show::{Format, OutputOptions};
@@ -15,6 +13,8 @@ use base::cli::output::Output;
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint, chain};
 use base::missing::{Feature, Unsupported};
+use etcd::daemon::config::Config;
+use etcd::daemon::restore::{RestoreOptions, restore};
 use store::snapshot::{HashCheck, Summary, checked_meanwhile};
 
 /// Name of the argument for the file.

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
 use base::disk::DiskError;
-use corebox::consensus::Member;
-use corebox::consensus::versions::Versions;
+use etcd::consensus::Member;
+use etcd::consensus::versions::Versions;
 
 use crate::sim::run::{Simulation, ip};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use base::http::client::{HttpClient, Request, Response};
 use base::net::Net;
 use base::url::Url;
-use corebox::consensus::{Cluster, Member, Peer};
+use etcd::consensus::{Cluster, Member, Peer};
 use http::{Method, StatusCode};
 use rpc::members_http::Member as Listed;
 use serde::Deserialize;

@@ -1,0 +1,189 @@
+//! `etcd`: a member of the store.
+
+use std::sync::Arc;
+
+use clap::{Arg, ArgMatches, Command};
+
+use crate::cli::gateway::GATEWAY;
+use crate::cli::grpc_proxy::GRPC_PROXY;
+use crate::cli::{gateway, grpc_proxy};
+use crate::consensus::Seams;
+use crate::consensus::log_writer::WriterKind;
+use crate::daemon::config::{self, Config, ConfigError, Flag};
+use crate::daemon::config_file::{self, ConfigFileError};
+use crate::daemon::flags::{UNSUPPORTED, described};
+use crate::daemon::run::{self, Context, Notification};
+use crate::server::version::SERVER_VERSION;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, environment};
+use base::clock::SystemClock;
+use base::disk::Files;
+use base::exit::{Exit, Hint, report};
+use base::net::TokioNet;
+use base::random::Random;
+
+/// Argument for words that are not flags.
+const WORDS: &str = "words";
+
+/// The entry in the table of applets.
+pub const APPLET: Applet = Applet {
+    name: "etcd",
+    aliases: &["etcd2"],
+    about: "Serve the replicated store",
+    command,
+    run: run_applet,
+    usage_error: Exit::Failure,
+};
+
+fn command() -> Command {
+    let flags = config::supported().map(argument);
+    let others = UNSUPPORTED.iter().map(|flag| argument(flag).hide(true));
+    Command::new("etcd")
+        .about("Serve the replicated store")
+        .long_about(
+            "Serve the replicated store to clients, together with the other members.\n\n\
+             Without arguments it is a cluster of one on localhost. Every flag can be given as an \
+             environment variable too: --data-dir is ETCD_DATA_DIR.",
+        )
+        .disable_version_flag(true)
+        // As in Go, the last one of a repeated flag counts.
+        .args_override_self(true)
+        .arg(
+            Arg::new("version")
+                .long("version")
+                .action(clap::ArgAction::SetTrue)
+                .help("Print the version and exit"),
+        )
+        .args(flags)
+        .args(others)
+        .arg(Arg::new(WORDS).num_args(0..).hide(true))
+        .disable_help_subcommand(true)
+        .subcommand(gateway::gateway())
+        .subcommand(grpc_proxy::grpc_proxy())
+        .after_long_help(described())
+}
+
+fn argument(flag: &'static Flag) -> Arg {
+    let argument = Arg::new(flag.name).value_name("VALUE").help(flag.about);
+    let mut letters = flag.name.chars();
+    let argument = match (letters.next(), letters.next()) {
+        (Some(letter), None) => argument.short(letter),
+        _ => argument.long(flag.name),
+    };
+    // A Go flag without a value is true.
+    let argument = argument.num_args(0..=1).default_missing_value("true");
+    let argument = argument.allow_negative_numbers(true);
+    if flag.default.is_empty() {
+        argument
+    } else {
+        argument.help(format!("{} (default `{}`)", flag.about, flag.default))
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
+fn run_applet(matches: ArgMatches) -> Exit {
+    if matches.get_flag("version") {
+        let mut output = Output::of_process();
+        output.line(format_args!("etcd Version: {SERVER_VERSION}"));
+        output.line(format_args!("corebox {}", env!("CARGO_PKG_VERSION")));
+        return Exit::Ok;
+    }
+    match (first_word(&matches), matches.subcommand()) {
+        (None, Some((GATEWAY, verb))) => return gateway::run(verb, context),
+        (None, Some((GRPC_PROXY, verb))) => return grpc_proxy::run(verb, context),
+        _ => {}
+    }
+    let config = match settings(&matches) {
+        Ok(config) => config,
+        Err(error) => {
+            Output::of_process().complain(report("etcd", &error));
+            return Exit::Failure;
+        }
+    };
+    daemon::start_logging(&config.log_level);
+    let connections_max = daemon::raise_descriptor_limit();
+    daemon::run(|stop| async move {
+        match run::run(config, context(connections_max), stop).await {
+            Ok(()) => Exit::Ok,
+            Err(error) => {
+                daemon::log_failure("etcd", &error);
+                Exit::Failure
+            }
+        }
+    })
+}
+
+/// The command line or the file has no valid settings.
+#[derive(Debug, thiserror::Error)]
+enum SettingsError {
+    #[error("'{word}' is not a valid flag")]
+    Word { word: String },
+    #[error("cannot read the settings in `{path}`")]
+    Read { path: String, source: std::io::Error },
+    #[error("cannot use the settings in `{path}`")]
+    File { path: String, source: ConfigFileError },
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+}
+
+impl Hint for SettingsError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Config(error) => error.hint(),
+            Self::Word { .. } | Self::File { .. } => {
+                Some("`etcd --help` lists the settings".to_owned())
+            }
+            Self::Read { .. } => None,
+        }
+    }
+}
+
+/// Returns the first word that is neither a flag nor a verb.
+fn first_word(matches: &ArgMatches) -> Option<String> {
+    matches.get_one::<String>(WORDS).cloned()
+}
+
+fn settings(matches: &ArgMatches) -> Result<Config, SettingsError> {
+    if let Some(word) = first_word(matches) {
+        return Err(SettingsError::Word { word });
+    }
+    let given =
+        |name: &str| matches.get_one::<String>(name).cloned().or_else(|| from_environment(name));
+    let Some(path) = given("config-file").filter(|path| !path.is_empty()) else {
+        return Ok(Config::read(given)?);
+    };
+    let text = std::fs::read_to_string(&path);
+    let text = text.map_err(|source| SettingsError::Read { path: path.clone(), source })?;
+    let known = |name: &str| config::all().any(|flag| flag.name == name);
+    let file = config_file::read(&text, known);
+    let file = file.map_err(|source| SettingsError::File { path, source })?;
+    Ok(Config::read(|name| file.get(name).cloned())?)
+}
+
+/// Returns the value of the environment variable of a flag.
+fn from_environment(flag: &str) -> Option<String> {
+    environment::variable(&format!("ETCD_{}", flag.to_uppercase().replace('-', "_")))
+}
+
+fn context(connections_max: usize) -> Context {
+    let (notify, writer) = (Arc::new(notify), WriterKind::Thread);
+    Context { seams: seams(), notify, writer, connections_max }
+}
+
+/// Returns the real implementations of the seams that a member uses.
+pub(crate) fn seams() -> Seams {
+    Seams {
+        net: Arc::new(TokioNet::default()),
+        disk: Arc::new(Files),
+        clock: Arc::new(SystemClock),
+        random: Arc::new(Random::from_system()),
+    }
+}
+
+fn notify(notification: Notification<'_>) {
+    match notification {
+        Notification::Ready => daemon::notify_ready(),
+        Notification::Status(text) => daemon::notify_status(text),
+    }
+}

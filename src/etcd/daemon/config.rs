@@ -1,0 +1,773 @@
+//! Settings of the etcd daemon: the table of its flags, and the parsed configuration.
+//!
+//! A flag of a missing feature is refused by name. Otherwise a server that should be protected
+//! would be open. The flags and their defaults are those of etcd 3.5
+//! (`etcd.io/docs/v3.5/op-guide/configuration`).
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::consensus::AutoCompaction;
+use crate::daemon::flags::UNSUPPORTED;
+use crate::daemon::security::{self, Security};
+use crate::daemon::users::{self, UserSettings};
+use crate::proxy::config::ProxyConfig;
+use crate::server::access::Access;
+use base::exit::Hint;
+use base::go_duration;
+use base::limits::{HTTP2_STREAMS_MAX, QUOTA_BYTES};
+use base::missing::{Feature, Unsupported};
+use base::net::tls::ProtocolError;
+use base::url::Url;
+
+/// Support for a flag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlagSupport {
+    /// Supported.
+    Used,
+    /// Accepted without effect. The text is the reason.
+    NoEffect(&'static str),
+    /// Refused, unless the value does not need this missing feature.
+    Unsupported(Feature),
+}
+
+/// Command-line flag. Its environment variable is `ETCD_` and the name in capitals.
+#[derive(Debug, Clone, Copy)]
+pub struct Flag {
+    /// Name without dashes.
+    pub name: &'static str,
+    /// Default value.
+    pub default: &'static str,
+    /// Description for the help.
+    pub about: &'static str,
+    /// Support for the flag.
+    pub support: FlagSupport,
+    /// Values that do not need the missing feature, besides `false`, `off` and the empty one.
+    pub harmless: &'static [&'static str],
+}
+
+pub(super) const fn used(name: &'static str, default: &'static str, about: &'static str) -> Flag {
+    Flag { name, default, about, support: FlagSupport::Used, harmless: &[] }
+}
+
+/// Flags and their old names.
+const OLD_NAMES: [(&str, &str); 5] = [
+    ("corrupt-check-time", "experimental-corrupt-check-time"),
+    ("advertise-client-urls", "addr"),
+    ("listen-client-urls", "bind-addr"),
+    ("initial-advertise-peer-urls", "peer-addr"),
+    ("listen-peer-urls", "peer-bind-addr"),
+];
+
+/// Supported flags.
+pub const FLAGS: &[Flag] = &[
+    used("name", "default", "This member's name"),
+    used("data-dir", "", "Where the data is kept (default `NAME.etcd`)"),
+    used("listen-peer-urls", "http://localhost:2380", "Where to listen for other members"),
+    used("listen-client-urls", "http://localhost:2379", "Where to listen for clients"),
+    used(
+        "initial-advertise-peer-urls",
+        "http://localhost:2380",
+        "Where other members reach this one",
+    ),
+    used("advertise-client-urls", "http://localhost:2379", "Where clients reach this member"),
+    used("initial-cluster", "", "The members to begin with: `a=http://10.0.0.1:2380,b=…`"),
+    used("initial-cluster-state", "new", "`new`: begin a cluster; `existing`: join one that runs"),
+    used(
+        "force-new-cluster",
+        "false",
+        "Start a cluster of one from this member's data, after the majority is lost for good",
+    ),
+    used("initial-cluster-token", "etcd-cluster", "Tells clusters with the same addresses apart"),
+    used("discovery", "", "The discovery URL at which the members find each other"),
+    used(
+        "discovery-fallback",
+        "proxy",
+        "What to do when the discovered cluster is full: `proxy`, be a proxy of it, or `exit`",
+    ),
+    used(
+        "proxy",
+        "off",
+        "`on`: be no member, and pass requests on to members; `readonly`: only those that read",
+    ),
+    used(
+        "proxy-failure-wait",
+        "5000",
+        "Milliseconds for which a proxy does not ask a member that failed",
+    ),
+    used(
+        "proxy-refresh-interval",
+        "30000",
+        "Milliseconds between two looks of a proxy at the list of members",
+    ),
+    used(
+        "proxy-dial-timeout",
+        "1000",
+        "Milliseconds that a proxy's connect to a member may take; 0 for no limit",
+    ),
+    used(
+        "proxy-write-timeout",
+        "5000",
+        "Milliseconds that a proxy's write to a member may wait; 0 for no limit",
+    ),
+    used(
+        "proxy-read-timeout",
+        "0",
+        "Milliseconds that a proxy's read from a member may wait; 0 for no limit, which watches need",
+    ),
+    used("heartbeat-interval", "100", "Heartbeat interval in milliseconds"),
+    used("election-timeout", "1000", "Milliseconds of silence after which another may lead"),
+    used(
+        "strict-reconfig-check",
+        "true",
+        "Refuse changes of the members that could cost the quorum",
+    ),
+    used(
+        "max-concurrent-streams",
+        "16384",
+        "How many requests a connection of gRPC may have at a time; 16384 at most",
+    ),
+    used("debug", "false", "Log more"),
+    used("log-level", "info", "How much to log: debug, info, warn, error"),
+    used(
+        "quota-backend-bytes",
+        "0",
+        "How many bytes the v3 keys may take: 0 for 2 GiB, less for any number",
+    ),
+    used(
+        "auto-compaction-mode",
+        "periodic",
+        "What the retention is: `periodic`, a time, or `revision`, a number of revisions",
+    ),
+    used(
+        "auto-compaction-retention",
+        "0",
+        "How much of the v3 keys' history is kept: hours, a time such as `30m`, or revisions; 0 for all",
+    ),
+    used("cors", "*", "Origins of web pages that may use the API, or `*`"),
+    used("host-whitelist", "*", "Names under which HTTP clients may call this member, or `*`"),
+    used(
+        "experimental-initial-corrupt-check",
+        "false",
+        "Compare this member's v3 keys with the others' before it serves clients",
+    ),
+    used(
+        "corrupt-check-time",
+        "0s",
+        "Time between two comparisons of all members' v3 keys; 0 for none",
+    ),
+    used("experimental-corrupt-check-time", "0s", "Name of --corrupt-check-time before etcd 3.6"),
+    used(
+        "feature-gates",
+        "",
+        "`InitialCorruptCheck=true` does what --experimental-initial-corrupt-check does",
+    ),
+    used("listen-metrics-urls", "", "Where else to serve `/metrics` and `/health`"),
+    used(
+        "config-file",
+        "",
+        "A file in YAML with these settings; then all others are not looked at",
+    ),
+    used("addr", "", "An old way to say --advertise-client-urls: `host:port`"),
+    used("bind-addr", "", "An old way to say --listen-client-urls: `host:port`"),
+    used("peer-addr", "", "An old way to say --initial-advertise-peer-urls: `host:port`"),
+    used("peer-bind-addr", "", "An old way to say --listen-peer-urls: `host:port`"),
+];
+
+/// Returns the supported flags.
+pub fn supported() -> impl Iterator<Item = &'static Flag> {
+    FLAGS.iter().chain(security::FLAGS).chain(users::FLAGS)
+}
+
+/// Returns all flags, including the unsupported ones.
+pub fn all() -> impl Iterator<Item = &'static Flag> {
+    supported().chain(UNSUPPORTED)
+}
+
+/// Source of the initial members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum InitialMembers {
+    /// List of members that is given to each of them.
+    Static {
+        /// Members, as `name=url` pairs separated by commas.
+        cluster: String,
+        /// Token that distinguishes the cluster from others with the same URLs.
+        token: String,
+    },
+    /// Members that register at a discovery URL.
+    Discovery {
+        /// Discovery URL.
+        url: Url,
+        /// Discovery URL as it was given, which is also the token of the cluster.
+        token: String,
+    },
+}
+
+impl InitialMembers {
+    /// Returns the token that distinguishes the cluster from others.
+    pub fn token(&self) -> &str {
+        match self {
+            Self::Static { token, .. } | Self::Discovery { token, .. } => token,
+        }
+    }
+}
+
+/// Action if the discovered cluster is already full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiscoveryFallback {
+    /// Run as a proxy.
+    Proxy,
+    /// Exit with an error.
+    Exit,
+}
+
+/// Use of the other members in the data of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OtherMembers {
+    /// The member continues with them.
+    Keep,
+    /// The member continues alone.
+    Remove,
+}
+
+/// Parsed and validated settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// Name of the member.
+    pub name: String,
+    /// Data directory.
+    pub data_dir: PathBuf,
+    /// URLs to listen on for other members.
+    pub listen_peer: Vec<Url>,
+    /// URLs to listen on for clients.
+    pub listen_client: Vec<Url>,
+    /// URLs that are published to other members.
+    pub advertise_peer: Vec<String>,
+    /// URLs that are published to clients.
+    pub advertise_client: Vec<String>,
+    /// Source of the initial members, for a data directory without a cluster.
+    pub initial_members: InitialMembers,
+    /// Action if the discovered cluster is already full.
+    pub discovery_fallback: DiscoveryFallback,
+    /// Settings of a proxy, including the choice to run as one.
+    pub proxy: ProxyConfig,
+    /// `true` if the member joins a running cluster.
+    pub joins: bool,
+    /// Use of the other members in the data of this one.
+    pub other_members: OtherMembers,
+    /// `true` if membership changes that could lose the quorum are refused.
+    pub strict_changes: bool,
+    /// Heartbeat interval in milliseconds.
+    pub heartbeat_ms: u64,
+    /// Election timeout in milliseconds.
+    pub election_ms: u64,
+    /// Largest number of concurrent requests on an HTTP/2 connection of a client.
+    pub streams_max: u32,
+    /// Limit for the size of the v3 keys in bytes; `None` for no limit.
+    pub quota_bytes: Option<u64>,
+    /// Automatic compaction of the v3 keys; `None` if it is off.
+    pub auto_compaction: Option<AutoCompaction>,
+    /// `true` if the member compares its data with the others before it serves clients.
+    pub initial_corrupt_check: bool,
+    /// Interval of data comparisons between all members; `None` if they are off.
+    pub corrupt_check_interval: Option<Duration>,
+    /// TLS of all ports, and for calls to other members.
+    pub security: Security,
+    /// Passwords and tokens of users.
+    pub users: UserSettings,
+    /// Additional URLs that serve metrics and health only.
+    pub listen_metrics: Vec<Url>,
+    /// Allowed origins and host names of HTTP clients.
+    pub access: Access,
+    /// Log level.
+    pub log_level: String,
+    /// Given flags that have no effect, each with the reason.
+    pub ignored: Vec<(&'static str, &'static str)>,
+}
+
+impl Config {
+    /// Returns the time limit for a client request: 5 s and two election timeouts, as in etcd.
+    pub fn request_deadline(&self) -> Duration {
+        Duration::from_secs(5) + Duration::from_millis(2 * self.election_ms)
+    }
+}
+
+/// Invalid settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// A flag has an invalid value.
+    #[error("`--{flag}={value}` is not {wanted}")]
+    Value {
+        /// Name of the flag.
+        flag: &'static str,
+        /// Invalid value.
+        value: String,
+        /// Description of valid values.
+        wanted: &'static str,
+    },
+    /// A flag needs a missing feature.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
+    /// Both a list of members and a discovery URL are given.
+    #[error("`--initial-cluster` and `--discovery` exclude each other")]
+    MembersAndDiscovery,
+    /// A flag needs another one.
+    #[error("`--{flag}` needs `--{missing}`")]
+    Incomplete {
+        /// Name of the flag.
+        flag: &'static str,
+        /// Name of the other one.
+        missing: &'static str,
+    },
+    /// A port is to be encrypted, and has no certificate.
+    #[error("TLS key/cert (--{certificate}/--{key}) must be provided for {url}")]
+    NoCertificate {
+        /// URL of the port.
+        url: String,
+        /// Flag for the certificate.
+        certificate: &'static str,
+        /// Flag for its key.
+        key: &'static str,
+    },
+    /// The versions or cipher suites of TLS are invalid.
+    #[error(transparent)]
+    Protocols(ProtocolError),
+    /// URLs to listen on are given without URLs to advertise.
+    #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
+    AdvertiseMissing,
+}
+
+impl Hint for ConfigError {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Unsupported(error) => return error.hint(),
+            Self::Value { .. } | Self::Protocols(_) => return None,
+            Self::Incomplete { .. } => "give both, or neither",
+            Self::NoCertificate { .. } => {
+                "`corebox certs` makes certificates for a cluster; `etcd --auto-tls` and `etcd --peer-auto-tls` encrypt without proving who is who"
+            }
+            Self::MembersAndDiscovery => "give only one of them",
+            Self::AdvertiseMissing => {
+                "name the address at which clients reach this member: `etcd --advertise-client-urls`"
+            }
+        };
+        Some(hint.to_owned())
+    }
+}
+
+impl Config {
+    /// Parses the settings. `given` returns the value of a flag or of its environment variable.
+    pub fn read(given: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
+        let ignored = check_support(&given)?;
+        let given = |name: &str| given(name).or_else(|| old_value(&given, name));
+        let value = |name: &'static str| {
+            let flag = supported().find(|flag| flag.name == name);
+            given(name)
+                .unwrap_or_else(|| flag.map_or(String::new(), |flag| flag.default.to_owned()))
+        };
+        let proxy = ProxyConfig::read(value)?;
+        let advertises = given("advertise-client-urls").is_some() || proxy.mode.is_some();
+        if given("listen-client-urls").is_some() && !advertises {
+            return Err(ConfigError::AdvertiseMissing);
+        }
+        let name = value("name");
+        let data_dir = given("data-dir").unwrap_or_else(|| format!("{name}.etcd")).into();
+        let advertise_peer =
+            urls("initial-advertise-peer-urls", &value("initial-advertise-peer-urls"))?;
+        let token = value("initial-cluster-token");
+        let initial_members = initial_members(given, &name, &advertise_peer, token)?;
+        let joins = match value("initial-cluster-state").as_str() {
+            "new" => false,
+            "existing" => true,
+            other => return Err(invalid("initial-cluster-state", other, "`new` or `existing`")),
+        };
+        let discovery_fallback = match value("discovery-fallback").as_str() {
+            "proxy" => DiscoveryFallback::Proxy,
+            "exit" => DiscoveryFallback::Exit,
+            other => return Err(invalid("discovery-fallback", other, "`proxy` or `exit`")),
+        };
+        let heartbeat_ms = number("heartbeat-interval", &value("heartbeat-interval"))?;
+        let election_ms = number("election-timeout", &value("election-timeout"))?;
+        if election_ms < 5 * heartbeat_ms || election_ms > 50_000 {
+            let wanted = "at least five heartbeat intervals and at most 50000";
+            return Err(invalid("election-timeout", &election_ms.to_string(), wanted));
+        }
+        let debug = value("debug") == "true";
+        let names = |name| parts(&value(name)).map(str::to_owned).collect();
+        let access = Access { origins: names("cors"), hosts: names("host-whitelist") };
+        let listen_peer = listeners("listen-peer-urls", &value("listen-peer-urls"))?;
+        let listen_client = listeners("listen-client-urls", &value("listen-client-urls"))?;
+        Ok(Self {
+            data_dir,
+            security: Security::read(value, &listen_client, &listen_peer)?,
+            users: UserSettings::read(value)?,
+            listen_peer,
+            listen_client,
+            advertise_peer,
+            advertise_client: urls("advertise-client-urls", &value("advertise-client-urls"))?,
+            initial_members,
+            discovery_fallback,
+            proxy,
+            joins,
+            other_members: match value("force-new-cluster").as_str() {
+                "true" => OtherMembers::Remove,
+                _ => OtherMembers::Keep,
+            },
+            strict_changes: value("strict-reconfig-check") != "false",
+            initial_corrupt_check: initial_check(
+                &value("experimental-initial-corrupt-check"),
+                &value("feature-gates"),
+            )?,
+            corrupt_check_interval: interval("corrupt-check-time", &value("corrupt-check-time"))?,
+            listen_metrics: parsed("listen-metrics-urls", &value("listen-metrics-urls"))?,
+            access,
+            streams_max: streams_max(&value("max-concurrent-streams"))?,
+            heartbeat_ms,
+            election_ms,
+            quota_bytes: quota("quota-backend-bytes", &value("quota-backend-bytes"))?,
+            auto_compaction: auto_compaction(
+                &value("auto-compaction-mode"),
+                &value("auto-compaction-retention"),
+            )?,
+            log_level: if debug { "debug".to_owned() } else { value("log-level") },
+            ignored,
+            name,
+        })
+    }
+}
+
+/// Refuses flags of missing features, and returns the given flags that have no effect.
+fn check_support(
+    given: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<(&'static str, &'static str)>, ConfigError> {
+    let mut ignored = Vec::new();
+    for flag in all() {
+        let Some(value) = given(flag.name) else { continue };
+        match flag.support {
+            FlagSupport::Used => {}
+            FlagSupport::NoEffect(why) => ignored.push((flag.name, why)),
+            FlagSupport::Unsupported(_) if needs_no_feature(flag, &value) => {}
+            FlagSupport::Unsupported(feature) => {
+                return Err(Unsupported::new(format!("--{}", flag.name), feature).into());
+            }
+        }
+    }
+    Ok(ignored)
+}
+
+fn needs_no_feature(flag: &Flag, value: &str) -> bool {
+    ["", "false", "off"].contains(&value) || flag.harmless.contains(&value)
+}
+
+/// Returns the value that is given under the old name of a flag, as a value of the new flag.
+fn old_value(given: impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
+    let (_, old) = OLD_NAMES.iter().find(|(new, _)| *new == name)?;
+    let is_address = name.ends_with("-urls");
+    given(old).map(|value| if is_address { format!("http://{value}") } else { value })
+}
+
+fn initial_members(
+    given: impl Fn(&str) -> Option<String>,
+    name: &str,
+    advertise_peer: &[String],
+    token: String,
+) -> Result<InitialMembers, ConfigError> {
+    let set = |name| given(name).filter(|value| !value.is_empty());
+    match (set("initial-cluster"), set("discovery")) {
+        (Some(_), Some(_)) => Err(ConfigError::MembersAndDiscovery),
+        (None, Some(token)) => {
+            let url = token.parse().map_err(|_| invalid("discovery", &token, WANTED_URL))?;
+            Ok(InitialMembers::Discovery { url, token })
+        }
+        (Some(cluster), None) => Ok(InitialMembers::Static { cluster, token }),
+        (None, None) => {
+            let own: Vec<_> = advertise_peer.iter().map(|url| format!("{name}={url}")).collect();
+            Ok(InitialMembers::Static { cluster: own.join(","), token })
+        }
+    }
+}
+
+const WANTED_URL: &str = "an address such as `http://10.0.0.1:2380`";
+
+pub(super) fn invalid(flag: &'static str, value: &str, wanted: &'static str) -> ConfigError {
+    ConfigError::Value { flag, value: value.to_owned(), wanted }
+}
+
+/// Parses the limit of streams. 0 stands for no limit, and a larger number than ours is no mistake: the
+/// default of etcd is four billion.
+fn streams_max(value: &str) -> Result<u32, ConfigError> {
+    let count: u64 =
+        value.parse().map_err(|_| invalid("max-concurrent-streams", value, "a number"))?;
+    let count = u32::try_from(count).unwrap_or(u32::MAX).min(HTTP2_STREAMS_MAX);
+    Ok(if count == 0 { HTTP2_STREAMS_MAX } else { count })
+}
+
+fn number(flag: &'static str, value: &str) -> Result<u64, ConfigError> {
+    let parsed = value.parse().ok().filter(|number| *number > 0);
+    parsed.ok_or_else(|| invalid(flag, value, "a number of milliseconds"))
+}
+
+/// Parses an interval; 0 means never.
+fn interval(flag: &'static str, value: &str) -> Result<Option<Duration>, ConfigError> {
+    let interval = go_duration::parse(if value.is_empty() { "0" } else { value });
+    let interval = interval.ok_or_else(|| invalid(flag, value, "a time such as `1h`"))?;
+    Ok((!interval.is_zero()).then_some(interval))
+}
+
+/// Returns `true` if the data is compared at the start: by its own flag, or by a feature gate of
+/// etcd 3.6. Other feature gates are not supported and can only be off.
+fn initial_check(flag: &str, gates: &str) -> Result<bool, ConfigError> {
+    let mut check = flag == "true";
+    for gate in parts(gates) {
+        match gate.split_once('=') {
+            Some(("InitialCorruptCheck", value @ ("true" | "false"))) => check = value == "true",
+            Some((_, "false")) => {}
+            Some((_, "true")) => {
+                let gate = format!("--feature-gates={gate}");
+                return Err(Unsupported::new(gate, Feature::EtcdSettings).into());
+            }
+            _ => return Err(invalid("feature-gates", gate, "`NAME=true` or `NAME=false`")),
+        }
+    }
+    Ok(check)
+}
+
+/// Parses a quota: 0 means the default, and a negative number means no limit.
+fn quota(flag: &'static str, value: &str) -> Result<Option<u64>, ConfigError> {
+    let bytes: i64 = value.parse().map_err(|_| invalid(flag, value, "a number of bytes"))?;
+    Ok(match bytes {
+        0 => Some(QUOTA_BYTES),
+        bytes => u64::try_from(bytes).ok(),
+    })
+}
+
+/// Parses the automatic compaction. A plain number means hours or revisions, by the mode.
+fn auto_compaction(mode: &str, retention: &str) -> Result<Option<AutoCompaction>, ConfigError> {
+    let invalid = |wanted| invalid("auto-compaction-retention", retention, wanted);
+    let plain = retention.parse::<u32>().ok();
+    match mode {
+        "periodic" => {
+            let hours = plain.map(|hours| Duration::from_hours(hours.into()));
+            let period = hours.or_else(|| go_duration::parse(retention));
+            let period =
+                period.ok_or_else(|| invalid("a number of hours or a time such as `30m`"))?;
+            Ok((!period.is_zero()).then_some(AutoCompaction::Periodic(period)))
+        }
+        "revision" => {
+            let count = plain.ok_or_else(|| invalid("a number of revisions"))?;
+            Ok((count > 0).then_some(AutoCompaction::Revisions(count.into())))
+        }
+        other => Err(ConfigError::Value {
+            flag: "auto-compaction-mode",
+            value: other.to_owned(),
+            wanted: "`periodic` or `revision`",
+        }),
+    }
+}
+
+pub(super) fn parts(value: &str) -> impl Iterator<Item = &str> {
+    value.split(',').map(str::trim).filter(|part| !part.is_empty())
+}
+
+fn parsed(flag: &'static str, value: &str) -> Result<Vec<Url>, ConfigError> {
+    let mut urls = Vec::new();
+    for part in parts(value) {
+        let url = part.parse::<Url>().map_err(|_| invalid(flag, part, WANTED_URL))?;
+        if !urls.contains(&url) {
+            urls.push(url);
+        }
+    }
+    Ok(urls)
+}
+
+fn listeners(flag: &'static str, value: &str) -> Result<Vec<Url>, ConfigError> {
+    let urls = parsed(flag, value)?;
+    if urls.is_empty() { Err(invalid(flag, value, WANTED_URL)) } else { Ok(urls) }
+}
+
+/// Validates URLs that are published to others, and returns them as they were written.
+fn urls(flag: &'static str, value: &str) -> Result<Vec<String>, ConfigError> {
+    listeners(flag, value)?;
+    Ok(parts(value).map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(given: &[(&str, &str)]) -> Result<Config, ConfigError> {
+        Config::read(|name| {
+            given.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
+        })
+    }
+
+    #[test]
+    fn default_is_a_single_member_on_localhost() {
+        let config = read(&[]).unwrap();
+        assert_eq!(config.data_dir, PathBuf::from("default.etcd"));
+        let InitialMembers::Static { cluster, token } = config.initial_members else {
+            panic!("not static")
+        };
+        assert_eq!(cluster, "default=http://localhost:2380");
+        assert_eq!(token, "etcd-cluster");
+    }
+
+    #[test]
+    fn incomplete_protection_is_refused() {
+        let refused = |flags: &[(&str, &str)]| read(flags).unwrap_err().to_string();
+        assert_eq!(
+            refused(&[("client-cert-auth", "true")]),
+            "`--client-cert-auth` needs `--trusted-ca-file`"
+        );
+        assert_eq!(
+            refused(&[("peer-cert-file", "a")]),
+            "`--peer-cert-file` needs `--peer-key-file`"
+        );
+        assert_eq!(
+            refused(&[("peer-cert-allowed-cn", "a")]),
+            "`--peer-cert-allowed-cn` needs `--peer-trusted-ca-file`"
+        );
+        assert_eq!(
+            refused(&[("listen-peer-urls", "https://10.0.0.1:2380")]),
+            "TLS key/cert (--peer-cert-file/--peer-key-file) must be provided for https://10.0.0.1:2380"
+        );
+        assert!(read(&[("client-cert-auth", "false"), ("proxy", "off")]).is_ok());
+        let refused = read(&[("discovery-proxy", "http://a")]);
+        assert!(matches!(refused, Err(ConfigError::Unsupported(_))));
+    }
+
+    #[test]
+    fn values_that_need_no_feature_are_accepted() {
+        for (flag, value) in [("max-request-bytes", "1572864"), ("enable-grpc-gateway", "true")] {
+            assert!(read(&[(flag, value)]).is_ok(), "{flag}");
+        }
+        for (flag, value) in [("max-request-bytes", "1000"), ("enable-grpc-gateway", "x")] {
+            assert!(matches!(read(&[(flag, value)]), Err(ConfigError::Unsupported(_))), "{flag}");
+        }
+    }
+
+    #[test]
+    fn flags_without_effect_are_accepted_and_reported() {
+        let config = read(&[("snapshot-count", "5"), ("vv", "true")]).unwrap();
+        let names: Vec<_> = config.ignored.iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, ["snapshot-count", "vv"]);
+    }
+
+    #[test]
+    fn address_flags_of_etcd_0_4_are_supported() {
+        let old =
+            [("addr", "10.0.0.1:4001"), ("bind-addr", "0.0.0.0:4001"), ("peer-addr", "a:7001")];
+        let config = read(&old).unwrap();
+        assert_eq!(config.advertise_client, ["http://10.0.0.1:4001"]);
+        assert_eq!(config.listen_client[0].to_string(), "http://0.0.0.0:4001");
+        assert_eq!(config.advertise_peer, ["http://a:7001"]);
+        let both = read(&[("addr", "a:1"), ("advertise-client-urls", "http://b:2")]).unwrap();
+        assert_eq!(both.advertise_client, ["http://b:2"]);
+    }
+
+    #[test]
+    fn host_names_and_origins_are_lists() {
+        let config = read(&[("host-whitelist", "a, b")]).unwrap();
+        assert_eq!(config.access.hosts, ["a", "b"]);
+        assert_eq!(config.access.origins, ["*"]);
+    }
+
+    #[test]
+    fn streams_have_a_limit_of_their_own() {
+        for (value, expected) in [("7", 7), ("0", 16_384), ("4294967295", 16_384)] {
+            assert_eq!(read(&[("max-concurrent-streams", value)]).unwrap().streams_max, expected);
+        }
+        read(&[("max-concurrent-streams", "many")]).unwrap_err();
+    }
+
+    #[test]
+    fn errors_describe_valid_values() {
+        for (flags, text) in [
+            (&[("election-timeout", "100")][..], "five heartbeat intervals"),
+            (&[("listen-peer-urls", "ftp://x")], "an address such as"),
+            (&[("discovery", "http://d/x"), ("initial-cluster", "a=b")], "exclude each other"),
+            (&[("listen-client-urls", "http://0.0.0.0:1")], "--advertise-client-urls is required"),
+            (&[("initial-cluster-state", "old")], "`new` or `existing`"),
+        ] {
+            let refused = read(flags).unwrap_err().to_string();
+            assert!(refused.contains(text), "{refused}");
+        }
+    }
+
+    #[test]
+    fn corruption_checks_accept_flags_of_both_versions() {
+        let checks = |flags: &[(&str, &str)]| {
+            read(flags).map(|config| (config.initial_corrupt_check, config.corrupt_check_interval))
+        };
+        let hour = Some(Duration::from_hours(1));
+        assert_eq!(checks(&[]), Ok((false, None)));
+        for flags in [
+            [
+                ("experimental-initial-corrupt-check", "true"),
+                ("experimental-corrupt-check-time", "1h"),
+            ],
+            [("feature-gates", "InitialCorruptCheck=true"), ("corrupt-check-time", "60m")],
+            [
+                ("feature-gates", "X=false, InitialCorruptCheck=true"),
+                ("corrupt-check-time", "1h0m"),
+            ],
+        ] {
+            assert_eq!(checks(&flags), Ok((true, hour)), "{flags:?}");
+        }
+        for flag in [("corrupt-check-time", "0s"), ("corrupt-check-time", "0")] {
+            assert_eq!(checks(&[flag]), Ok((false, None)), "{flag:?}");
+        }
+        for flag in [
+            ("feature-gates", "LeaseCheckpoint=true"),
+            ("feature-gates", "InitialCorruptCheck"),
+            ("corrupt-check-time", "soon"),
+        ] {
+            assert!(checks(&[flag]).is_err(), "{flag:?}");
+        }
+    }
+
+    #[test]
+    fn repeated_url_has_one_listener() {
+        let twice = "http://10.0.0.1:2380,http://10.0.0.1:2381,http://10.0.0.1:2380";
+        let config = read(&[("listen-peer-urls", twice)]).unwrap();
+        let urls: Vec<_> = config.listen_peer.iter().map(ToString::to_string).collect();
+        assert_eq!(urls, ["http://10.0.0.1:2380", "http://10.0.0.1:2381"]);
+    }
+
+    #[test]
+    fn zero_quota_is_the_default_and_a_negative_one_is_none() {
+        let quota =
+            |value| read(&[("quota-backend-bytes", value)]).map(|config| config.quota_bytes);
+        assert_eq!(read(&[]).unwrap().quota_bytes, Some(2 << 30));
+        assert_eq!(quota("0"), Ok(Some(2 << 30)));
+        assert_eq!(quota("-1"), Ok(None));
+        assert_eq!(quota("65536"), Ok(Some(65_536)));
+        assert!(quota("2G").is_err());
+    }
+
+    #[test]
+    fn compaction_retention_is_a_time_or_a_number_of_revisions() {
+        let compaction = |mode, retention| {
+            let flags = [("auto-compaction-mode", mode), ("auto-compaction-retention", retention)];
+            read(&flags).map(|config| config.auto_compaction)
+        };
+        let periodic = |secs| Some(AutoCompaction::Periodic(Duration::from_secs(secs)));
+        assert_eq!(read(&[]).unwrap().auto_compaction, None);
+        assert_eq!(compaction("periodic", "0"), Ok(None));
+        assert_eq!(compaction("periodic", "2"), Ok(periodic(7_200)));
+        assert_eq!(compaction("periodic", "1h30m"), Ok(periodic(5_400)));
+        assert_eq!(compaction("revision", "1000"), Ok(Some(AutoCompaction::Revisions(1_000))));
+        assert_eq!(compaction("revision", "0"), Ok(None));
+        for (mode, retention) in
+            [("periodic", "-1"), ("periodic", "long"), ("revision", "1h"), ("always", "1")]
+        {
+            assert!(compaction(mode, retention).is_err(), "{mode} {retention}");
+        }
+    }
+
+    #[test]
+    fn flag_names_are_unique() {
+        let names: std::collections::BTreeSet<_> = all().map(|flag| flag.name).collect();
+        assert_eq!(names.len(), all().count());
+    }
+}

@@ -1,0 +1,20 @@
+//! Daemon of a member: its settings, its data directory, and its way into a cluster.
+//!
+//! ```text
+//!  config ─▶ data_dir ─▶ bootstrap (static, discovery, or joining) ─▶ run: Member, peer port, client port
+//! ```
+
+pub mod backup;
+pub mod bootstrap;
+pub mod config;
+pub mod config_file;
+pub mod corruption;
+pub mod data_dir;
+pub mod discovery;
+pub mod existing_cluster;
+pub mod flags;
+mod new_data_dir;
+pub mod restore;
+pub mod run;
+pub mod security;
+pub mod users;

@@ -1,0 +1,149 @@
+//! Creates the data directory of a new member from a snapshot, for `etcdutl snapshot restore`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::consensus::restore::{RestoreError as StorageError, restore as write_storage};
+use crate::daemon::bootstrap::{BootstrapError, new_cluster};
+use crate::daemon::config::{Config, InitialMembers};
+use crate::daemon::data_dir::{DataDir, DataDirError};
+use crate::daemon::new_data_dir::NewDataDir;
+use base::disk::Disk;
+use base::exit::Hint;
+use store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
+
+/// Settings of a restoration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// Check of the hash at the end of the file.
+    pub hash_check: HashCheck,
+    /// Number that is added to the revision. Unless it is 0, the history before is dropped.
+    pub bump_revision: u64,
+}
+
+/// A snapshot cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The file cannot be read.
+    #[error("cannot read `{}`", path.display())]
+    Read {
+        /// Snapshot.
+        path: PathBuf,
+        /// Cause.
+        source: io::Error,
+    },
+    /// The snapshot cannot be used.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    /// The settings do not describe a new cluster with this member.
+    #[error(transparent)]
+    Cluster(#[from] BootstrapError),
+    /// The log and the checkpoint cannot be written.
+    #[error(transparent)]
+    Storage(StorageError),
+    /// The data directory cannot be written.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+}
+
+impl Hint for RestoreError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Read { .. } => None,
+            Self::Snapshot(error) | Self::Storage(StorageError::Snapshot(error)) => error.hint(),
+            Self::Cluster(error) => error.hint(),
+            Self::Storage(StorageError::Checkpoint(error)) => error.hint(),
+            Self::DataDir(error) => error.hint(),
+        }
+    }
+}
+
+/// Creates the data directory of `config` from the snapshot at a path.
+///
+/// `config` has the name and the peer URLs of the member, and the initial members of its cluster.
+pub fn restore(
+    disk: &Arc<dyn Disk>,
+    snapshot: &Path,
+    config: &Config,
+    options: RestoreOptions,
+) -> Result<(), RestoreError> {
+    let new = NewDataDir::new(&**disk, &config.data_dir)?;
+    let read = |source| RestoreError::Read { path: snapshot.to_owned(), source };
+    let file = disk.map(snapshot).map_err(read)?;
+    checked_meanwhile(&file, options.hash_check, |database| {
+        let mut saved = SavedStore::read(database)?;
+        saved.bump_revision(options.bump_revision)?;
+        let members = match &config.initial_members {
+            InitialMembers::Static { cluster, .. } => cluster.as_str(),
+            // No setting of a restoration selects this.
+            InitialMembers::Discovery { .. } => "",
+        };
+        let identity = new_cluster(config, members, config.initial_members.token())?;
+        let data = DataDir::open(disk.clone(), &new.unfinished())?;
+        write_storage(&**disk, &data.member(), &identity.initial_cluster(), saved)
+            .map_err(RestoreError::Storage)?;
+        Ok::<_, RestoreError>(data.write_identity(&identity)?)
+    })?;
+    Ok(new.finish()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use super::*;
+    use crate::daemon::data_dir::Role;
+    use base::disk::Files;
+
+    const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");
+    const OPTIONS: RestoreOptions =
+        RestoreOptions { hash_check: HashCheck::Required, bump_revision: 0 };
+
+    /// Writes a snapshot of stock etcd whose bytes `change` may change, and restores it.
+    fn restored(
+        folder: &Path,
+        members: &str,
+        change: impl FnOnce(&mut Vec<u8>),
+    ) -> Result<(), RestoreError> {
+        let mut file = Vec::new();
+        flate2::read::GzDecoder::new(STOCK).read_to_end(&mut file).unwrap();
+        change(&mut file);
+        let snapshot = folder.join("snapshot.db");
+        std::fs::write(&snapshot, file).unwrap();
+        let data_dir = folder.join("data").display().to_string();
+        let config = Config::read(|flag| match flag {
+            "data-dir" => Some(data_dir.clone()),
+            "initial-cluster" => Some(members.to_owned()),
+            _ => None,
+        });
+        let disk: Arc<dyn Disk> = Arc::new(Files);
+        restore(&disk, &snapshot, &config.unwrap(), OPTIONS)
+    }
+
+    const OWN: &str = "default=http://localhost:2380";
+
+    #[test]
+    fn restored_directory_belongs_to_a_member_of_the_new_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        let members = format!("{OWN},b=http://b:2380");
+        restored(folder.path(), &members, |_| {}).unwrap();
+        let data = folder.path().join("data");
+        assert_eq!(Role::read(&Files, &data).unwrap(), Role::Member);
+        assert_eq!(Files.list(&data).unwrap(), [data.join("member")]);
+        let identity = DataDir::open(Arc::new(Files), &data).unwrap().read_identity().unwrap();
+        assert_eq!(identity.unwrap().members.len(), 2);
+        let again = restored(folder.path(), OWN, |_| {}).unwrap_err();
+        assert!(again.to_string().ends_with("not empty or could not be read"), "{again}");
+    }
+
+    #[test]
+    fn failed_restoration_leaves_no_data() {
+        let folder = tempfile::tempdir().unwrap();
+        let damaged = restored(folder.path(), OWN, |file| file[9_000] ^= 1).unwrap_err();
+        assert!(matches!(damaged, RestoreError::Snapshot(_)), "{damaged}");
+        let unlisted = restored(folder.path(), "b=http://b:2380", |_| {}).unwrap_err();
+        assert!(unlisted.to_string().starts_with("couldn't find local name `default`"));
+        restored(folder.path(), OWN, |_| {}).unwrap();
+    }
+}

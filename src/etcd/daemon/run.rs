@@ -1,0 +1,505 @@
+//! Runs a member: opens its ports, publishes its client URLs, and stops it gracefully.
+
+use std::fmt;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::consensus::log_writer::WriterKind;
+use crate::consensus::member::StartError;
+use crate::consensus::{Member, Options, Rejection, Seams, Status, force_new};
+use crate::daemon::bootstrap::{self, BootstrapError};
+use crate::daemon::config::{Config, DiscoveryFallback, OtherMembers};
+use crate::daemon::corruption::{self, CorruptError};
+use crate::daemon::data_dir::{DataDir, DataDirError, Identity, Role};
+use crate::daemon::discovery::DiscoveryError;
+use crate::daemon::security::{SecurityError, SelfSigned};
+use crate::daemon::users::TokenError;
+use crate::proxy;
+use crate::server::client_port::{ClientPort, metrics_router};
+use crate::server::v3::deletions::Deletions;
+use crate::server::{peer, v2, v3};
+use base::exit::Hint;
+use base::http::client::HttpClient;
+use base::http::listen::{self, ConnectionLimit};
+use base::limits::{QUOTA_BYTES_SUGGESTED_MAX, STOP_GRACE};
+use base::net::tls::{SecureNet, ServerTls};
+use base::net::{Address, Incoming, Net, first_address};
+use base::tasks::Tasks;
+use base::url::{Origin, Url};
+use store::machine::MemberAttributes;
+
+/// Time after which the service reports that it is ready, even if it still waits for other members.
+/// They may start only after this machine has booted.
+const READY_DEADLINE: Duration = Duration::from_secs(30);
+/// Interval of status checks while a member ends.
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Failure that ended a member or a proxy.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    /// The member has no cluster.
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    /// A port cannot be opened.
+    #[error("cannot listen on {url}")]
+    Listen {
+        /// Address.
+        url: Url,
+        /// Cause.
+        source: io::Error,
+    },
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
+    /// The keys for tokens cannot be used.
+    #[error(transparent)]
+    Tokens(#[from] TokenError),
+    /// The log or the checkpoint cannot be used.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The other members belong to another cluster.
+    #[error("{rejection}, and this one to {cluster:x}")]
+    OtherCluster {
+        /// Refusal by the other members.
+        rejection: Rejection,
+        /// Cluster ID of this member.
+        cluster: u64,
+    },
+    /// The member was removed, or has an incompatible version.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// The data of this member differ from those of the others.
+    #[error(transparent)]
+    Corrupt(#[from] CorruptError),
+    /// The member failed while it ran.
+    #[error("this member cannot continue: {why}")]
+    Failed {
+        /// Cause.
+        why: String,
+    },
+}
+
+impl Hint for RunError {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::DataDir(error) => return error.hint(),
+            Self::Bootstrap(error) => return error.hint(),
+            Self::Start(error) => return error.hint(),
+            Self::Security(error) => return error.hint(),
+            Self::Tokens(error) => return error.hint(),
+            Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
+                "stop the other program, or choose another port with `etcd --listen-client-urls` and `etcd --listen-peer-urls`"
+            }
+            Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrNotAvailable => {
+                "choose an address of this machine"
+            }
+            Self::Failed { .. } => {
+                "no acknowledged write is lost: remove the cause and start the member again"
+            }
+            Self::OtherCluster { .. } => {
+                "the members have another `etcd --initial-cluster` or `etcd --initial-cluster-token`; correct that, remove the data of this member and start it again"
+            }
+            Self::Rejected(Rejection::Removed) => {
+                "to add it again, remove its data directory, run `etcdctl member add` on another member, and start it with the settings that this prints"
+            }
+            Self::Listen { .. } | Self::Rejected(_) | Self::Corrupt(_) => return None,
+        };
+        Some(hint.to_owned())
+    }
+}
+
+/// Callback that sends notifications to the service manager, as `sd_notify(3)` does.
+pub type Notifier = Arc<dyn Fn(Notification<'_>) + Send + Sync>;
+
+/// Message to the service manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Notification<'a> {
+    /// `READY=1`: the service is up.
+    Ready,
+    /// `STATUS=…`: a line for `systemctl status`.
+    Status(&'a str),
+}
+
+/// Services that a member, a proxy and a gateway use.
+#[derive(Clone)]
+pub struct Context {
+    /// Network, disk, clock and random numbers.
+    pub seams: Seams,
+    /// Notifications to the service manager.
+    pub notify: Notifier,
+    /// Kind of the log writer: a thread, or a task under simulated time, which does not wait for
+    /// threads.
+    pub writer: WriterKind,
+    /// Maximum number of open client connections.
+    pub connections_max: usize,
+}
+
+impl fmt::Debug for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context").field("seams", &self.seams).finish_non_exhaustive()
+    }
+}
+
+/// Listeners for clients.
+pub struct ClientListeners {
+    /// Listeners that serve the whole API.
+    pub clients: Vec<Box<dyn Incoming>>,
+    /// Listeners that serve metrics and health only.
+    pub metrics: Vec<Box<dyn Incoming>>,
+}
+
+impl fmt::Debug for ClientListeners {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let local = self.clients.iter().map(|incoming| incoming.local());
+        f.debug_list().entries(local).finish()
+    }
+}
+
+impl ClientListeners {
+    async fn bind(context: &Context, config: &Config) -> Result<Self, RunError> {
+        let own = self_signed(context, config, "client", &config.advertise_client);
+        let tls = config.security.for_clients(&own)?;
+        warn_if_plain(tls.as_ref(), &config.listen_client);
+        let net = &*context.seams.net;
+        let clients = bind(net, &config.listen_client, tls.as_ref()).await?;
+        Ok(Self { clients, metrics: bind(net, &config.listen_metrics, tls.as_ref()).await? })
+    }
+}
+
+/// Describes the certificate that a port makes for itself, if it is to.
+fn self_signed(context: &Context, config: &Config, port: &str, urls: &[String]) -> SelfSigned {
+    SelfSigned {
+        folder: config.data_dir.join("fixtures").join(port),
+        urls: urls.iter().filter_map(|url| url.parse().ok()).collect(),
+        now: context.seams.clock.now(),
+    }
+}
+
+/// Returns the network for calls to other members, with the certificate of this one.
+fn to_members(context: &Context, config: &Config) -> Result<Arc<dyn Net>, RunError> {
+    let tls = config.security.to_peers()?;
+    Ok(Arc::new(SecureNet::new(context.seams.net.clone(), tls)))
+}
+
+/// Runs a member or a proxy until `stop`. Existing data decide, else `--proxy` does.
+pub async fn run(
+    config: Config,
+    context: Context,
+    stop: CancellationToken,
+) -> Result<(), RunError> {
+    for (flag, why) in &config.ignored {
+        tracing::warn!(flag, why, "flag has no effect");
+    }
+    let role = Role::read(&*context.seams.disk, &config.data_dir)?;
+    match (role, config.proxy.mode) {
+        (Role::Member, Some(_)) => {
+            tracing::warn!("the data directory belongs to a member: `--proxy` has no effect");
+        }
+        (Role::Proxy, None) => {
+            tracing::info!("the data directory belongs to a proxy: running as a proxy");
+        }
+        _ => {}
+    }
+    if role == Role::Proxy || role == Role::Unused && config.proxy.mode.is_some() {
+        let listeners = ClientListeners::bind(&context, &config).await?;
+        let members = to_members(&context, &config)?;
+        return Box::pin(proxy::run::run(config, context, members, listeners, stop)).await;
+    }
+    run_member(config, context, stop).await
+}
+
+/// Runs a member until `stop`. Then it transfers the leadership and finishes open requests.
+async fn run_member(
+    config: Config,
+    context: Context,
+    stop: CancellationToken,
+) -> Result<(), RunError> {
+    let data = DataDir::open(context.seams.disk.clone(), &config.data_dir)?;
+    let own = self_signed(&context, &config, "peer", &config.advertise_peer);
+    let tls = config.security.for_peers(&own)?;
+    warn_if_plain(tls.as_ref(), &config.listen_peer);
+    let peers = bind(&*context.seams.net, &config.listen_peer, tls.as_ref()).await?;
+    let listeners = ClientListeners::bind(&context, &config).await?;
+    let members = to_members(&context, &config)?;
+    let http = HttpClient::new(members.clone());
+    let report_status = |text: &str| {
+        tracing::info!("{text}");
+        (context.notify)(Notification::Status(text));
+    };
+    let tasks = Tasks::default();
+    let ready = notify_ready(&context, &tasks);
+    let discovery = HttpClient::new(context.seams.net.clone());
+    let identifying = bootstrap::identify(&config, &data, &http, &discovery, report_status);
+    let identity = tokio::select! {
+        biased;
+        () = stop.cancelled() => return Ok(()),
+        found = identifying => found,
+    };
+    let identity = match identity {
+        Err(BootstrapError::Discovery(full @ DiscoveryError::Full { .. }))
+            if config.discovery_fallback == DiscoveryFallback::Proxy =>
+        {
+            tracing::info!("{full}: running as a proxy");
+            drop((peers, ready));
+            tasks.stop();
+            data.remove()?;
+            return Box::pin(proxy::run::run(config, context, members, listeners, stop)).await;
+        }
+        identity => identity?,
+    };
+    if config.other_members == OtherMembers::Remove {
+        remove_other_members(&context, &data, &identity)?;
+    }
+    let options = member_options(&config, &context, &identity, &data);
+    warn_about_quota(config.quota_bytes);
+    let seams = Seams { net: members, ..context.seams.clone() };
+    let passwords = config.users.passwords();
+    let users = config.users.load(passwords.clone(), context.seams.clock.clone())?;
+    let member = Member::start(options, seams).await?;
+    tracing::info!(
+        member = format_args!("{:x}", member.id()),
+        cluster = format_args!("{:x}", member.cluster()),
+        "member started"
+    );
+    for incoming in peers {
+        peer::serve(incoming, &member, &tasks);
+    }
+    if config.initial_corrupt_check {
+        let check = corruption::check_start(&member, &http);
+        if let Some(Err(error)) = stop.run_until_cancelled(check).await {
+            // The process ends in any case, so a late task does not matter.
+            drop(member.stop(STOP_GRACE / 2).await);
+            return Err(error.into());
+        }
+    }
+    check_regularly(&config, &member, &http, &tasks);
+    publish(&config, &member, &tasks, ready);
+    let servers = tasks.child();
+    let service = v2::Service {
+        member: member.clone(),
+        clock: member.clock(),
+        deadline: config.request_deadline(),
+        stop: servers.stopping(),
+        passwords: v2::V2Passwords::new(passwords),
+    };
+    let connection_limit =
+        ConnectionLimit::new(context.connections_max).with_streams(config.streams_max);
+    for incoming in listeners.metrics {
+        let router = metrics_router(service.clone());
+        listen::serve_limited(incoming, router, &connection_limit, &servers);
+    }
+    let grpc = Arc::new(v3::Service::new(v3::Shared {
+        member: member.clone(),
+        random: context.seams.random.clone(),
+        deadline: config.request_deadline(),
+        election: Duration::from_millis(config.election_ms),
+        stop: servers.stopping(),
+        deletions: Deletions::new(servers.clone()),
+        readers: Arc::default(),
+        users,
+    }));
+    grpc.readers.watch(&servers);
+    for incoming in listeners.clients {
+        let service = ClientPort::new(grpc.clone(), service.clone(), config.access.clone());
+        listen::serve_http1_and_http2(incoming, service, &connection_limit, &servers);
+    }
+    let ended = supervise(&member, &context, stop).await;
+    // Open requests are finished first, while the member can still answer them.
+    let drained = servers.drain(STOP_GRACE / 2).await;
+    let stopped = member.stop(STOP_GRACE / 2).await;
+    let rest = tasks.drain(STOP_GRACE / 5).await;
+    for late in [drained, stopped, rest].into_iter().filter_map(Result::err) {
+        tracing::warn!("{late}");
+    }
+    drop(data);
+    ended
+}
+
+/// Compares the data with those of the other members regularly, if the settings say so.
+fn check_regularly(config: &Config, member: &Member, http: &HttpClient, tasks: &Tasks) {
+    if let Some(interval) = config.corrupt_check_interval {
+        let (member, http) = (member.clone(), http.clone());
+        let check = move |stop| corruption::check_regularly(member, http, interval, stop);
+        tasks.spawn("corruption", check);
+    }
+}
+
+fn member_options(
+    config: &Config,
+    context: &Context,
+    identity: &Identity,
+    data: &DataDir,
+) -> Options {
+    Options {
+        heartbeat_ms: config.heartbeat_ms,
+        election_ms: config.election_ms,
+        writer: context.writer,
+        quota_bytes: config.quota_bytes,
+        auto_compaction: config.auto_compaction,
+        joins: identity.joins,
+        strict_changes: config.strict_changes,
+        ..Options::new(identity.member, identity.initial_cluster(), data.member())
+    }
+}
+
+/// Removes the other members from the data of this one.
+fn remove_other_members(
+    context: &Context,
+    data: &DataDir,
+    identity: &Identity,
+) -> Result<(), RunError> {
+    let removed = force_new::remove_others(&context.seams.disk, &data.member(), identity.member)?;
+    if !removed.is_empty() {
+        tracing::warn!(removed = removed.join(","), "the member continues alone");
+    }
+    Ok(())
+}
+
+/// Warns if there is no quota, or if it is larger than recommended.
+fn warn_about_quota(quota_bytes: Option<u64>) {
+    match quota_bytes {
+        None => tracing::warn!("no quota: the v3 keys may use all memory"),
+        Some(bytes) if bytes > QUOTA_BYTES_SUGGESTED_MAX => tracing::warn!(
+            quota_bytes = bytes,
+            suggested_max_bytes = QUOTA_BYTES_SUGGESTED_MAX,
+            "the quota is larger than recommended: a new member has to receive all data"
+        ),
+        Some(_) => {}
+    }
+}
+
+/// Listens on each URL, with TLS if its scheme says so. A port that has a URL of both kinds serves
+/// both, so that a running cluster can change to TLS.
+pub(crate) async fn bind(
+    net: &dyn Net,
+    urls: &[Url],
+    tls: Option<&ServerTls>,
+) -> Result<Vec<Box<dyn Incoming>>, RunError> {
+    let mut bound = Vec::new();
+    let plain = |url: &Url| url.origin.without_tls();
+    for url in urls {
+        let has_other = urls.iter().any(|other| other != url && plain(other) == plain(url));
+        if has_other && !url.origin.is_encrypted() {
+            continue;
+        }
+        let failed = |source| RunError::Listen { url: url.clone(), source };
+        let address = address_of(net, url).await.map_err(failed)?;
+        let incoming = net.bind(&address).await.map_err(failed)?;
+        bound.push(match tls {
+            Some(tls) if has_other => tls.listen_to_both(incoming),
+            Some(tls) if url.origin.is_encrypted() => tls.listen(incoming),
+            // The settings have no such URL.
+            None if url.origin.is_encrypted() => {
+                return Err(failed(io::ErrorKind::Unsupported.into()));
+            }
+            Some(_) | None => incoming,
+        });
+    }
+    Ok(bound)
+}
+
+/// Warns if a port has a certificate, but no URL that uses it.
+fn warn_if_plain(tls: Option<&ServerTls>, urls: &[Url]) {
+    if tls.is_some() && !urls.iter().any(|url| url.origin.is_encrypted()) {
+        let url = urls.first().map(ToString::to_string);
+        tracing::warn!(url, "this port is not encrypted: the certificate is only for `https://`");
+    }
+}
+
+async fn address_of(net: &dyn Net, url: &Url) -> io::Result<Address> {
+    Ok(match &url.origin {
+        Origin::Tcp { host, port, .. } => {
+            Address::Tcp((first_address(net, host).await?, *port).into())
+        }
+        Origin::Unix { path, .. } => Address::Unix(path.clone()),
+    })
+}
+
+/// Notifies the service manager that the service is up: when the returned token is cancelled, or
+/// after [`READY_DEADLINE`].
+pub(crate) fn notify_ready(context: &Context, tasks: &Tasks) -> CancellationToken {
+    let ready = CancellationToken::new();
+    let now = ready.clone();
+    let notify = context.notify.clone();
+    tasks.spawn("ready", |stop| async move {
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => return,
+            () = now.cancelled() => {}
+            () = tokio::time::sleep(READY_DEADLINE) => {
+                tracing::info!("service reported as ready, but still waits for other members");
+            }
+        }
+        notify(Notification::Ready);
+    });
+    ready
+}
+
+/// Publishes the client URLs of this member as soon as there is a leader.
+fn publish(config: &Config, member: &Member, tasks: &Tasks, ready: CancellationToken) {
+    let (name, client_urls) = (config.name.clone(), config.advertise_client.clone());
+    let publishing = member.publish(MemberAttributes { name, client_urls });
+    tasks.spawn_until_stopped("publish", async move {
+        publishing.await;
+        ready.cancel();
+    });
+}
+
+/// Reports changes of the leader until `stop`, or until the member fails or is rejected.
+async fn supervise(
+    member: &Member,
+    context: &Context,
+    stop: CancellationToken,
+) -> Result<(), RunError> {
+    let mut before: Option<Status> = None;
+    let mut had_leader = false;
+    let (mut leader_changes, mut is_running) = (member.leader_watch(), true);
+    loop {
+        let status = member.status();
+        if let Some(why) = status.failed {
+            return Err(RunError::Failed { why });
+        }
+        had_leader |= status.leader.is_some();
+        match member.rejection() {
+            // A member that had a leader is configured well: another program may use a peer's
+            // address now.
+            Some(Rejection::OtherCluster { .. }) if had_leader => {}
+            Some(rejection @ Rejection::OtherCluster { .. }) => {
+                return Err(RunError::OtherCluster { rejection, cluster: member.cluster() });
+            }
+            Some(rejection) => return Err(RunError::Rejected(rejection)),
+            None => {}
+        }
+        if before.as_ref().is_none_or(|before| before.leader != status.leader) {
+            report_leader(context, &status);
+        }
+        before = Some(status);
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {
+                tracing::info!("stopping");
+                return Ok(());
+            }
+            () = member.rejected() => {}
+            changed = leader_changes.changed(), if is_running => is_running = changed,
+            // A member that has ended publishes the cause a moment later.
+            () = tokio::time::sleep(STATUS_INTERVAL), if !is_running => {}
+        }
+    }
+}
+
+fn report_leader(context: &Context, status: &Status) {
+    let text = match status.leader {
+        Some(_) if status.is_leader => "leader of the cluster".to_owned(),
+        Some(leader) => format!("follower of {leader:x}"),
+        None => "no leader: waiting for a majority of the members".to_owned(),
+    };
+    tracing::info!(term = status.term, "{text}");
+    (context.notify)(Notification::Status(&text));
+}

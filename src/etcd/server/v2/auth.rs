@@ -1,0 +1,391 @@
+//! `/v2/auth`: users and roles of the v2 API, and the check of their passwords.
+//!
+//! A password is hashed for 50 ms. So a member remembers the passwords that were right, as hashes
+//! that are fast to make and that it keeps in memory only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::body::Body;
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::{HeaderMap, Method, Request, StatusCode, header};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::server::passwords::Passwords;
+use crate::server::response::{empty, json_response, message, not_allowed, not_found, to_line};
+use crate::server::v2::Service;
+use base::http::body;
+use base::net::CertificateSlot;
+use store::auth::ROOT;
+use store::auth::v2::{AuthV2, AuthV2Change, GUEST, KeyAccess, Patterns, RefusalKind, UserV2};
+use store::{Command, Outcome};
+
+/// Longest body of a request, in bytes.
+const BODY_BYTES_MAX: usize = 64 << 10;
+/// Number of right passwords that a member remembers.
+const KNOWN_MAX: usize = 1_000;
+/// Text for a user who may not do something.
+pub(super) const DENIED: &str = "Insufficient credentials";
+
+/// Check of passwords. Clones share what they remember.
+#[derive(Debug, Clone, Default)]
+pub struct V2Passwords {
+    passwords: Passwords,
+    /// Hashes of user, stored hash and password, of those that were right.
+    known: Arc<Mutex<BTreeSet<[u8; 32]>>>,
+}
+
+impl V2Passwords {
+    /// Hashes passwords like the v3 API.
+    pub fn new(passwords: Passwords) -> Self {
+        Self { passwords, known: Arc::default() }
+    }
+
+    async fn is_right(&self, name: &str, password: String, stored: Option<String>) -> bool {
+        let text = format!("{name}\0{}\0{password}", stored.as_deref().unwrap_or_default());
+        let key = Sha256::digest(text).into();
+        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if stored.is_some() && known().contains(&key) {
+            return true;
+        }
+        let right = self.passwords.is_password(password, stored).await;
+        if right {
+            let mut known = known();
+            if known.len() >= KNOWN_MAX {
+                known.clear();
+            }
+            known.insert(key);
+        }
+        right
+    }
+}
+
+/// Returns the name and the password of a request.
+fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
+    let text = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, encoded) = text.split_once(' ')?;
+    let decoded = STANDARD.decode(encoded.trim()).ok()?;
+    let (name, password) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
+    scheme.eq_ignore_ascii_case("basic").then(|| (name.to_owned(), password.to_owned()))
+}
+
+/// Identity that a request claims.
+pub(super) enum Claim {
+    /// None.
+    Nobody,
+    /// One that cannot be read.
+    Invalid,
+    /// A user with its password.
+    Password(String, String),
+    /// A user with a certificate, which is verified.
+    Certificate(String),
+}
+
+impl Claim {
+    pub(super) fn of<B>(request: &Request<B>) -> Self {
+        if request.headers().contains_key(header::AUTHORIZATION) {
+            let credentials = credentials(request.headers());
+            return credentials.map_or(Self::Invalid, |(name, word)| Self::Password(name, word));
+        }
+        let certificate = request.extensions().get::<CertificateSlot>();
+        match certificate.and_then(CertificateSlot::get) {
+            Some(certificate) => Self::Certificate(certificate.common_name.clone()),
+            None => Self::Nobody,
+        }
+    }
+}
+
+/// A role in a request or a response.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Role {
+    #[serde(rename = "role")]
+    name: String,
+    permissions: Permissions,
+    #[serde(skip_serializing)]
+    grant: Option<Permissions>,
+    #[serde(skip_serializing)]
+    revoke: Option<Permissions>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Permissions {
+    kv: KeyPatterns,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct KeyPatterns {
+    read: Option<BTreeSet<String>>,
+    write: Option<BTreeSet<String>>,
+}
+
+impl Permissions {
+    fn of(patterns: Patterns) -> Self {
+        Self { kv: KeyPatterns { read: Some(patterns.read), write: Some(patterns.write) } }
+    }
+
+    fn patterns(self) -> Patterns {
+        let KeyPatterns { read, write } = self.kv;
+        Patterns { read: read.unwrap_or_default(), write: write.unwrap_or_default() }
+    }
+}
+
+impl Role {
+    fn of(auth: &AuthV2, name: &str) -> Option<Self> {
+        let permissions = Permissions::of(auth.role(name)?);
+        Some(Self { name: name.to_owned(), permissions, ..Self::default() })
+    }
+}
+
+/// A user in a request.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct UserRequest {
+    user: String,
+    password: String,
+    roles: Option<BTreeSet<String>>,
+    grant: Option<BTreeSet<String>>,
+    revoke: Option<BTreeSet<String>>,
+}
+
+/// A user in a response, with names of roles or with whole roles.
+#[derive(Serialize)]
+struct UserShown<R> {
+    user: String,
+    roles: Vec<R>,
+}
+
+fn user_with_roles(auth: &AuthV2, name: &str) -> Option<UserShown<Role>> {
+    let roles = auth.user(name)?.roles;
+    let roles = roles.iter().filter_map(|role| Role::of(auth, role)).collect();
+    Some(UserShown { user: name.to_owned(), roles })
+}
+
+fn shown(status: StatusCode, value: &impl Serialize) -> Response {
+    json_response(status, to_line(value))
+}
+
+fn invalid(text: &str) -> Response {
+    message(StatusCode::BAD_REQUEST, text)
+}
+
+fn missing(what: &str, name: &str) -> Response {
+    message(StatusCode::NOT_FOUND, &format!("auth: {what} {name} does not exist."))
+}
+
+/// Response to a user who may not do something.
+pub(super) fn denied() -> Response {
+    message(StatusCode::UNAUTHORIZED, DENIED)
+}
+
+impl Service {
+    /// Returns the roles of a caller. `None` if its password is wrong.
+    async fn roles(&self, claim: Claim) -> Option<BTreeSet<String>> {
+        let user = |name: &str| self.member.read(|machine| machine.auth_v2.user(name));
+        let (name, password) = match claim {
+            Claim::Nobody => return Some(BTreeSet::from([GUEST.to_owned()])),
+            Claim::Invalid => return None,
+            Claim::Certificate(name) => return user(&name).map(|user| user.roles),
+            Claim::Password(name, password) => (name, password),
+        };
+        let user = user(&name);
+        let stored = user.as_ref().map(|user| user.password.clone());
+        let right = self.passwords.is_right(&name, password, stored).await;
+        user.filter(|_| right).map(|user| user.roles)
+    }
+
+    /// Returns `true` if the caller may use a key.
+    pub(super) async fn permits(&self, claim: Claim, access: KeyAccess<'_>) -> bool {
+        if !self.member.read(|machine| machine.auth_v2.is_enabled()) {
+            return true;
+        }
+        let Some(roles) = self.roles(claim).await else { return false };
+        self.member.read(|machine| machine.auth_v2.allows(&roles, access))
+    }
+
+    /// Returns `true` if the caller may manage the cluster.
+    pub(super) async fn permits_management(&self, claim: Claim) -> bool {
+        !self.member.read(|machine| machine.auth_v2.is_enabled())
+            || self.roles(claim).await.is_some_and(|roles| roles.contains(ROOT))
+    }
+
+    /// Responds to a request below `/v2/auth`.
+    pub(super) async fn auth(&self, rest: &str, request: Request<Body>) -> Response {
+        let reads = [Method::GET, Method::HEAD].contains(request.method());
+        let is_public = rest == "/enable" && reads;
+        if !is_public && !self.permits_management(Claim::of(&request)).await {
+            return denied();
+        }
+        let named = |folder| {
+            let name = rest.strip_prefix(folder)?.strip_prefix('/')?;
+            (!name.is_empty() && !name.contains('/')).then_some(name)
+        };
+        match rest.trim_end_matches('/') {
+            "/enable" => self.enabled(request.method()).await,
+            "/users" if reads => self.member.read(|machine| {
+                let auth = &machine.auth_v2;
+                let users = auth.users().filter_map(|name| user_with_roles(auth, name));
+                shown(StatusCode::OK, &BTreeMap::from([("users", users.collect::<Vec<_>>())]))
+            }),
+            "/roles" if reads => self.member.read(|machine| {
+                let auth = &machine.auth_v2;
+                let roles = auth.roles().into_iter().filter_map(|name| Role::of(auth, name));
+                shown(StatusCode::OK, &BTreeMap::from([("roles", roles.collect::<Vec<_>>())]))
+            }),
+            "/users" | "/roles" => not_allowed("GET"),
+            _ => match (named("/users"), named("/roles")) {
+                (Some(name), _) => self.user(name, request).await,
+                (None, Some(name)) => self.role(name, request).await,
+                (None, None) => not_found(),
+            },
+        }
+    }
+
+    async fn enabled(&self, method: &Method) -> Response {
+        let change = match *method {
+            Method::GET | Method::HEAD => {
+                let enabled = self.member.read(|machine| machine.auth_v2.is_enabled());
+                return json_response(StatusCode::OK, format!("{{\"enabled\":{enabled}}}\n"));
+            }
+            Method::PUT => AuthV2Change::Enable(true),
+            Method::DELETE => AuthV2Change::Enable(false),
+            _ => return not_allowed("GET,PUT,DELETE"),
+        };
+        self.change_auth(change).await.map_or_else(|refused| refused, |()| empty(StatusCode::OK))
+    }
+
+    async fn user(&self, name: &str, request: Request<Body>) -> Response {
+        match *request.method() {
+            Method::GET | Method::HEAD => {
+                let user = self.member.read(|machine| user_with_roles(&machine.auth_v2, name));
+                match user {
+                    Some(user) => shown(StatusCode::OK, &user),
+                    None => missing("User", name),
+                }
+            }
+            Method::PUT => {
+                let put = self.put_user(name, request).await;
+                put.unwrap_or_else(|refused| refused)
+            }
+            Method::DELETE => {
+                let deleted = self.change_auth(AuthV2Change::DeleteUser(name.to_owned())).await;
+                deleted.map_or_else(|refused| refused, |()| empty(StatusCode::OK))
+            }
+            _ => not_allowed("GET,PUT,DELETE"),
+        }
+    }
+
+    async fn put_user(&self, name: &str, request: Request<Body>) -> Result<Response, Response> {
+        let asked: UserRequest = read_json(request).await?;
+        if asked.user != name {
+            return Err(invalid("User JSON name does not match the name in the URL"));
+        }
+        let (grant, revoke) = (asked.grant.unwrap_or_default(), asked.revoke.unwrap_or_default());
+        let roles = asked.roles.unwrap_or_default();
+        let updates = !grant.is_empty() || !revoke.is_empty();
+        if updates && !roles.is_empty() {
+            return Err(invalid("User JSON contains both roles and grant/revoke"));
+        }
+        let exists = self.member.read(|machine| machine.auth_v2.user(name).is_some());
+        let creates = !updates && (!roles.is_empty() || !exists);
+        if creates && asked.password.is_empty() {
+            let text = format!("auth: Cannot create user {name} with an empty password");
+            return Err(invalid(&text));
+        }
+        let password = if asked.password.is_empty() {
+            String::new()
+        } else {
+            let hash = self.passwords.passwords.hash(asked.password).await;
+            hash.ok_or_else(|| invalid("the password cannot be hashed"))?
+        };
+        // As in etcd, a user that is created with roles is no new resource.
+        let status = if creates && roles.is_empty() { StatusCode::CREATED } else { StatusCode::OK };
+        let name = name.to_owned();
+        let user = UserV2 { password, roles };
+        let change = if creates {
+            AuthV2Change::AddUser(name.clone(), user)
+        } else {
+            AuthV2Change::ChangeUser { name: name.clone(), password: user, grant, revoke }
+        };
+        self.change_auth(change).await?;
+        let user = self.member.read(|machine| machine.auth_v2.user(&name)).unwrap_or_default();
+        Ok(shown(status, &UserShown { user: name, roles: user.roles.into_iter().collect() }))
+    }
+
+    async fn role(&self, name: &str, request: Request<Body>) -> Response {
+        match *request.method() {
+            Method::GET | Method::HEAD => {
+                self.member.read(|machine| match Role::of(&machine.auth_v2, name) {
+                    Some(role) => shown(StatusCode::OK, &role),
+                    None => missing("Role", name),
+                })
+            }
+            Method::PUT => {
+                let put = self.put_role(name, request).await;
+                put.unwrap_or_else(|refused| refused)
+            }
+            Method::DELETE => {
+                let deleted = self.change_auth(AuthV2Change::DeleteRole(name.to_owned())).await;
+                deleted.map_or_else(|refused| refused, |()| empty(StatusCode::OK))
+            }
+            _ => not_allowed("GET,PUT,DELETE"),
+        }
+    }
+
+    async fn put_role(&self, name: &str, request: Request<Body>) -> Result<Response, Response> {
+        let asked: Role = read_json(request).await?;
+        if asked.name != name {
+            return Err(invalid("Role JSON name does not match the name in the URL"));
+        }
+        let name = name.to_owned();
+        let (status, change) = match (asked.grant, asked.revoke) {
+            (None, None) => {
+                let patterns = asked.permissions.patterns();
+                (StatusCode::CREATED, AuthV2Change::AddRole(name.clone(), patterns))
+            }
+            (grant, revoke) => {
+                let patterns = |of: Option<Permissions>| of.unwrap_or_default().patterns();
+                let (grant, revoke) = (patterns(grant), patterns(revoke));
+                (StatusCode::OK, AuthV2Change::ChangeRole { name: name.clone(), grant, revoke })
+            }
+        };
+        self.change_auth(change).await?;
+        let role = self.member.read(|machine| Role::of(&machine.auth_v2, &name));
+        Ok(shown(status, &role.unwrap_or_default()))
+    }
+
+    async fn change_auth(&self, change: AuthV2Change) -> Result<(), Response> {
+        if !self.member.reaches_version(crate::consensus::versions::USERS).await {
+            let text = "users need members of a newer version";
+            return Err(message(StatusCode::CONFLICT, text));
+        }
+        let proposed = self.member.propose(vec![Command::AuthV2(change)], self.deadline).await;
+        let unavailable = |text: &str| message(StatusCode::INTERNAL_SERVER_ERROR, text);
+        match proposed.map(|mut outcomes| outcomes.pop()) {
+            Ok(Some(Outcome::AuthV2(Ok(())))) => Ok(()),
+            Ok(Some(Outcome::AuthV2(Err(error)))) => {
+                let status = match error.kind {
+                    RefusalKind::Invalid => StatusCode::BAD_REQUEST,
+                    RefusalKind::Forbidden => StatusCode::FORBIDDEN,
+                    RefusalKind::NotFound => StatusCode::NOT_FOUND,
+                    RefusalKind::Conflict => StatusCode::CONFLICT,
+                };
+                Err(message(status, &error.to_string()))
+            }
+            Ok(_) => Err(unavailable("the command had no outcome")),
+            Err(_) => Err(unavailable("request timed out")),
+        }
+    }
+}
+
+async fn read_json<T: for<'a> Deserialize<'a>>(request: Request<Body>) -> Result<T, Response> {
+    let deadline = std::time::Duration::from_secs(30);
+    let body = body::read_within(request.into_body(), BODY_BYTES_MAX, deadline).await;
+    let parsed = body.ok().and_then(|body| serde_json::from_slice(&body).ok());
+    parsed.ok_or_else(|| invalid("Invalid JSON in request body."))
+}

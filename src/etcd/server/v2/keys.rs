@@ -1,0 +1,313 @@
+//! `/v2/keys`: reads, writes and watches of keys.
+
+use std::io;
+
+use axum::body::{Body, Bytes};
+use axum::response::Response;
+use http::{HeaderName, Method, Request, StatusCode, header};
+
+use crate::consensus::proposer::ProposeError;
+use crate::server::response::{self, JSON, json_response, set_cluster, to_line};
+use crate::server::v2::auth::{self, Claim};
+use crate::server::v2::params::{self, Extent, KeysRequest, Params};
+use crate::server::v2::{Service, form, is_below};
+use base::http::body;
+use base::metrics::GaugeGuard;
+use rpc::wire::keys_v2;
+use store::Command;
+use store::auth::v2::KeyAccess;
+use store::event::{Action, Code, Event, Outcome, Refusal};
+use store::history::WatchTarget;
+use store::stats::V2Operation;
+use store::tree_v2::Depth;
+
+/// Path of the root key.
+pub(super) const PATH: &str = "/v2/keys";
+/// Size in bytes at which a batch of changes is complete.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+const INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
+const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
+const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
+
+/// Returns `true` for a common request for a key, which costs less without the router. The router
+/// also responds to `HEAD` and to unknown methods.
+pub(crate) fn skips_router<B>(request: &Request<B>) -> bool {
+    let known =
+        matches!(*request.method(), Method::GET | Method::PUT | Method::POST | Method::DELETE);
+    known && request.uri().path().strip_prefix(PATH).is_some_and(is_below)
+}
+
+impl Service {
+    /// Responds to a request that only reads the current keys of this member. Returns `None` for
+    /// any other request, and for one with an error.
+    pub(crate) fn try_local_read<B>(&self, request: &Request<B>) -> Option<Response> {
+        let path = request.uri().path();
+        let key = path.strip_prefix(PATH).filter(|rest| is_below(rest))?;
+        if request.method() != Method::GET || !form::has_valid_escapes(path) {
+            return None;
+        }
+        if self.member.read(|machine| machine.auth_v2.is_enabled()) {
+            return None;
+        }
+        let query = request.uri().query().unwrap_or_default();
+        let params = Params::parse(b"", query.as_bytes()).ok()?;
+        let key = params::key_path(key);
+        match params::parse(params::Method::Get, &key, params) {
+            Ok(KeysRequest::Get { recursive, quorum: false }) => Some(self.get(&key, recursive)),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Responds to a request about a key.
+    pub(super) async fn keys(&self, key: &str, request: Request<Body>) -> Response {
+        let method = match *request.method() {
+            Method::GET => params::Method::Get,
+            Method::HEAD => params::Method::Head,
+            Method::PUT => params::Method::Put,
+            Method::POST => params::Method::Post,
+            Method::DELETE => params::Method::Delete,
+            _ => return response::not_allowed("HEAD,GET,PUT,POST,DELETE"),
+        };
+        let query = request.uri().query().unwrap_or_default();
+        let access = KeyAccess {
+            key,
+            writes: !matches!(method, params::Method::Get | params::Method::Head),
+            recursive: form_urlencoded::parse(query.as_bytes())
+                .any(|(name, value)| name == "recursive" && value != "false"),
+        };
+        if !self.permits(Claim::of(&request), access).await {
+            let cause = auth::DENIED.to_owned();
+            return self.refuse(&Refusal { code: Code::Unauthorized, cause, index: 0 });
+        }
+        match self.read_request(method, key, request).await {
+            Ok(KeysRequest::Get { quorum: true, .. }) if !self.is_current().await => {
+                self.raft_error("request timed out")
+            }
+            Ok(KeysRequest::Get { recursive, .. }) => self.get(key, recursive),
+            Ok(KeysRequest::Wait { recursive, since, extent }) => {
+                let target = WatchTarget { path: key.to_owned(), recursive };
+                self.wait(target, since, extent)
+            }
+            Ok(KeysRequest::Write { command, no_value_on_success }) => {
+                self.write(command, no_value_on_success).await
+            }
+            Err(refusal) => self.refuse(&refusal),
+        }
+    }
+
+    async fn read_request(
+        &self,
+        method: params::Method,
+        key: &str,
+        request: Request<Body>,
+    ) -> Result<KeysRequest, Refusal> {
+        let query = request.uri().query().unwrap_or_default().to_owned();
+        let form = matches!(method, params::Method::Put | params::Method::Post);
+        let bytes = if form { form_body(request).await? } else { Bytes::new() };
+        params::parse(method, key, Params::parse(&bytes, query.as_bytes())?)
+    }
+
+    /// Waits until a local read is linearizable. Returns `false` after the time limit.
+    async fn is_current(&self) -> bool {
+        self.member.barrier(self.deadline).await.is_ok()
+    }
+
+    fn get(&self, key: &str, recursive: bool) -> Response {
+        let depth = if recursive { Depth::All } else { Depth::Children };
+        let now = self.clock.now();
+        let (found, index) = self
+            .member
+            .read(|machine| (machine.keys_v2.get(key, depth, now), machine.keys_v2.index()));
+        self.member.metrics().keys_v2.count(V2Operation::Get, found.is_ok());
+        match found {
+            Ok(event) => self.event(StatusCode::OK, index, &event.into()),
+            Err(refusal) => self.refuse(&refusal),
+        }
+    }
+
+    async fn write(&self, command: Command, no_value_on_success: bool) -> Response {
+        let outcomes = match self.member.propose(vec![command], self.deadline).await {
+            Ok(outcomes) => outcomes,
+            Err(error) => return self.raft_error(failure_text(&error)),
+        };
+        match outcomes.first() {
+            Some(Outcome::Event(event)) => {
+                let mut wire_event: keys_v2::Event = (&**event).into();
+                if no_value_on_success
+                    && !matches!(event.action, Action::Delete | Action::CompareAndDelete)
+                {
+                    wire_event = keys_v2::Event { node: None, prev_node: None, ..wire_event };
+                }
+                self.event(status_of(event), event.index(), &wire_event)
+            }
+            Some(Outcome::Refused(refusal)) => self.refuse(refusal),
+            Some(Outcome::Done | Outcome::V3(_) | Outcome::Auth(_) | Outcome::AuthV2(_)) | None => {
+                self.raft_error("the command had no outcome")
+            }
+        }
+    }
+
+    fn wait(&self, target: WatchTarget, since: Option<u64>, extent: Extent) -> Response {
+        let index = self.member.read(|machine| machine.keys_v2.index());
+        let since = since.unwrap_or(index + 1);
+        // If the history no longer has the index, the client gets an error with its own status at
+        // once.
+        let index = match self.member.read(|machine| machine.keys_v2.first_change(&target, since)) {
+            Err(refusal) => return self.refuse(&refusal),
+            // A client that receives only the headers continues after this index.
+            Ok(Some(_)) if extent == Extent::Batch => since - 1,
+            Ok(_) => index,
+        };
+        let stats = &self.member.metrics().keys_v2;
+        stats.watches.add(1);
+        let counted = stats.watchers.enter();
+        let service = self.clone();
+        let watch = KeysWatch {
+            service,
+            target,
+            next: since,
+            extent,
+            is_complete: false,
+            _counted: counted,
+        };
+        let chunks = futures_util::stream::try_unfold(watch, |mut watch| async move {
+            let chunk = watch.next().await?;
+            Ok::<_, io::Error>(chunk.map(|chunk| (chunk, watch)))
+        });
+        let mut response = response::with_body(StatusCode::OK, JSON, Body::from_stream(chunks));
+        self.add_headers(&mut response, index);
+        response
+    }
+
+    fn event(&self, status: StatusCode, index: u64, event: &keys_v2::Event) -> Response {
+        let mut response = json_response(status, to_line(event));
+        self.add_headers(&mut response, index);
+        response
+    }
+
+    /// Adds the headers of a successful response.
+    fn add_headers(&self, response: &mut Response, index: u64) {
+        let status = self.member.status();
+        let headers = response.headers_mut();
+        headers.insert(INDEX, index.into());
+        headers.insert(RAFT_INDEX, status.applied.into());
+        headers.insert(RAFT_TERM, status.term.into());
+        set_cluster(response, self.member.cluster());
+    }
+
+    fn refuse(&self, refusal: &Refusal) -> Response {
+        let error = keys_v2::KeysError::from(refusal);
+        let status = StatusCode::from_u16(error.status()).unwrap_or(StatusCode::BAD_REQUEST);
+        let mut response = json_response(status, to_line(&error));
+        response.headers_mut().insert(INDEX, refusal.index.into());
+        set_cluster(&mut response, self.member.cluster());
+        response
+    }
+
+    fn raft_error(&self, reason: &str) -> Response {
+        let cause = format!("etcdserver: {reason}");
+        self.refuse(&Refusal { code: Code::RaftInternal, cause, index: 0 })
+    }
+}
+
+/// Returns etcd's text for a write that failed, or that may have failed.
+fn failure_text(error: &ProposeError) -> &'static str {
+    tracing::debug!(%error, "a write failed");
+    match error {
+        ProposeError::NoLeader | ProposeError::NotLeader => {
+            "request timed out, possibly due to previous leader failure"
+        }
+        ProposeError::Unknown { .. } => "request timed out, possibly due to connection lost",
+        ProposeError::Overloaded => "too many requests",
+        ProposeError::Stopping => "server stopped",
+    }
+}
+
+fn status_of(event: &Event) -> StatusCode {
+    match event.action {
+        Action::Create => StatusCode::CREATED,
+        Action::Set if event.prev.is_none() => StatusCode::CREATED,
+        Action::Get
+        | Action::Set
+        | Action::Update
+        | Action::Delete
+        | Action::CompareAndSwap
+        | Action::CompareAndDelete
+        | Action::Expire => StatusCode::OK,
+    }
+}
+
+/// Reads the body if it is a form. Ignores any other body.
+async fn form_body(request: Request<Body>) -> Result<Bytes, Refusal> {
+    let wrong = |cause: String| Refusal { code: Code::InvalidForm, cause, index: 0 };
+    let content_type =
+        request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    if !form::is_form(content_type).map_err(|error| wrong(error.to_string()))? {
+        return Ok(Bytes::new());
+    }
+    body::read(request.into_body()).await.map_err(|error| wrong(error.to_string()))
+}
+
+/// State of a client that waits for changes.
+struct KeysWatch {
+    service: Service,
+    target: WatchTarget,
+    next: u64,
+    extent: Extent,
+    is_complete: bool,
+    _counted: GaugeGuard,
+}
+
+impl KeysWatch {
+    /// Encodes a change, and for a batch those that follow it.
+    fn lines_from(&self, first: &Event) -> Bytes {
+        let mut lines = to_line(&keys_v2::Event::from(first));
+        let mut next = self.next;
+        while self.extent == Extent::Batch
+            && lines.len() < BATCH_BYTES_MAX
+            && let Ok(Some(event)) =
+                self.service.member.read(|machine| machine.keys_v2.first_change(&self.target, next))
+        {
+            lines.push_str(&to_line(&keys_v2::Event::from(&*event)));
+            next = event.index() + 1;
+        }
+        lines.into()
+    }
+
+    /// Waits for the next change. Returns `None` when the response is complete.
+    ///
+    /// An error aborts the connection. Otherwise, a client would receive a valid, empty response
+    /// when the member stops.
+    async fn next(&mut self) -> io::Result<Option<Bytes>> {
+        if self.is_complete {
+            return Ok(None);
+        }
+        let stopped = || io::Error::new(io::ErrorKind::ConnectionAborted, "the member stops");
+        let mut progress = self.service.member.progress();
+        loop {
+            let member = &self.service.member;
+            let (found, index) = member.read(|machine| {
+                (machine.keys_v2.first_change(&self.target, self.next), machine.keys_v2.index())
+            });
+            match found {
+                Ok(Some(event)) => {
+                    self.next = event.index() + 1;
+                    self.is_complete = self.extent != Extent::Stream;
+                    return Ok(Some(self.lines_from(&event)));
+                }
+                Ok(None) => {}
+                // A reader this slow has to start again, as in etcd.
+                Err(_) => return Ok(None),
+            }
+            self.next = self.next.max(index + 1);
+            let seen = index;
+            tokio::select! {
+                biased;
+                () = self.service.stop.cancelled() => return Err(stopped()),
+                changed = progress.wait_for(|progress| progress.index_v2 > seen) => {
+                    changed.map_err(|_| stopped())?;
+                }
+            }
+        }
+    }
+}

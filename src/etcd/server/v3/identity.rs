@@ -1,0 +1,129 @@
+//! The user who calls, and the permissions of that user.
+//!
+//! ```text
+//!  token, or common name of the certificate ─▶ Identity ─┬▶ reads: checked with the keys they see
+//!                                                        └▶ changes: checked where they are applied
+//! ```
+
+use http::HeaderMap;
+use tonic::Status;
+
+use crate::server::v3::{Service, errors};
+use base::net::CertificateSlot;
+use store::auth::{Auth, AuthError, Author, Caller};
+use store::mvcc::Snapshot;
+
+/// Header with the token of a gRPC client.
+const TOKEN: &str = "token";
+/// Header with the token of a client of the JSON gateway.
+const AUTHORIZATION: &str = "authorization";
+
+/// Identity of a caller.
+#[derive(Debug, Clone, Default)]
+pub enum Identity {
+    /// None was asked for, because authentication is off, or none was given.
+    #[default]
+    Nobody,
+    /// The token is unknown or has expired.
+    Invalid,
+    /// A user.
+    User {
+        /// Name, and the revision at which it was proved.
+        caller: Caller,
+        /// `true` if the proof also holds after changes of users and roles.
+        renews: bool,
+    },
+}
+
+impl Service {
+    /// Returns the service as this caller may use it, or `None` if authentication is off.
+    pub(super) fn for_caller(
+        &self,
+        headers: &HeaderMap,
+        certificate: Option<&CertificateSlot>,
+    ) -> Option<Self> {
+        let auth = |auth: &Auth| auth.is_enabled().then(|| auth.revision());
+        let revision = self.member.read(|machine| auth(&machine.auth))?;
+        let token = headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION));
+        let identity = match token {
+            Some(token) => {
+                let token = token.to_str().unwrap_or_default();
+                let token = token.strip_prefix("Bearer ").unwrap_or(token);
+                self.users.identify(token, revision, self.member.logins())
+            }
+            None => match certificate.and_then(CertificateSlot::get) {
+                Some(certificate) => {
+                    let user = certificate.common_name.clone();
+                    Identity::User { caller: Caller { user, revision }, renews: true }
+                }
+                None => Identity::Nobody,
+            },
+        };
+        Some(Self { identity, shared: self.shared.clone() })
+    }
+
+    /// Returns the caller, if it named a user.
+    pub(super) fn caller(&self) -> Result<Option<&Caller>, Status> {
+        match &self.identity {
+            Identity::Nobody => Ok(None),
+            Identity::Invalid => Err(errors::invalid_token()),
+            Identity::User { caller, .. } => Ok(Some(caller)),
+        }
+    }
+
+    /// Returns the author of a change by this caller.
+    pub(super) fn author(&self) -> Result<Author, Status> {
+        Ok(Author::Client(self.caller()?.cloned()))
+    }
+
+    /// Returns the service with the current revision of users and roles, if the caller's proof still
+    /// holds.
+    pub(super) fn renewed(&self) -> Option<Self> {
+        let Identity::User { caller, renews: true } = &self.identity else { return None };
+        let revision = self.member.read(|machine| machine.auth.revision());
+        let caller = Caller { revision, ..caller.clone() };
+        let identity = Identity::User { caller, renews: true };
+        Some(Self { identity, shared: self.shared.clone() })
+    }
+
+    /// Checks the caller with `permit`, and returns the keys of the same moment.
+    pub(super) fn permitted_snapshot(
+        &self,
+        permit: impl FnOnce(&Auth, Option<&Caller>, &Snapshot) -> Result<(), AuthError>,
+    ) -> Result<Snapshot, Status> {
+        self.member.read(|machine| {
+            self.permit(&machine.auth, |auth, caller| permit(auth, caller, machine.keys_v3.now()))?;
+            Ok(machine.keys_v3.snapshot())
+        })
+    }
+
+    /// Checks the caller with `permit`, if authentication is on.
+    pub(super) fn permit(
+        &self,
+        auth: &Auth,
+        permit: impl FnOnce(&Auth, Option<&Caller>) -> Result<(), AuthError>,
+    ) -> Result<(), Status> {
+        if !auth.is_enabled() {
+            return Ok(());
+        }
+        let permitted = match &self.identity {
+            Identity::User { caller, renews: true } => {
+                permit(auth, Some(&Caller { revision: auth.revision(), ..caller.clone() }))
+            }
+            Identity::Nobody | Identity::Invalid | Identity::User { .. } => {
+                permit(auth, self.caller()?)
+            }
+        };
+        permitted.map_err(errors::of_auth)
+    }
+
+    /// Checks that the caller may manage the cluster.
+    pub(super) fn permit_root(&self) -> Result<(), Status> {
+        self.member.read(|machine| self.permit(&machine.auth, Auth::permit_root))
+    }
+}
+
+/// Reason with which etcd cancels a watch: the whole text of the error.
+pub(super) fn cancel_reason(status: &Status) -> String {
+    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+}

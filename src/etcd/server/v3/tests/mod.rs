@@ -1,0 +1,104 @@
+//! In-process members for the tests of the services.
+
+mod mirror;
+mod session;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::consensus::identity::Cluster;
+use crate::consensus::log_writer::WriterKind;
+use crate::consensus::member::{Member, Options, Seams};
+use crate::server::access::Access;
+use crate::server::client_port::ClientPort;
+use crate::server::v3::deletions::Deletions;
+use crate::server::v3::{Service, Shared, Users};
+use crate::server::{peer, v2};
+use base::clock::{ManualClock, Timestamp};
+use base::disk::MemoryDisk;
+use base::http::client::HttpClient;
+use base::http::listen::{self, ConnectionLimit};
+use base::net::{Address, MemoryNet, Net as _};
+use base::random::Random;
+use base::tasks::Tasks;
+use rpc::v3::{Client, Settings};
+
+/// A cluster on a network in memory.
+pub(crate) struct TestCluster {
+    net: MemoryNet,
+    cluster: Cluster,
+    tasks: Tasks,
+}
+
+impl TestCluster {
+    /// Creates a cluster without started members.
+    pub(crate) fn new(names: &[&str]) -> Self {
+        let listed = names.iter().enumerate();
+        let listed: Vec<_> =
+            listed.map(|(at, name)| format!("{name}=http://10.0.0.{at}:2380")).collect();
+        let cluster = Cluster::parse(&listed.join(","), "test").unwrap();
+        Self { net: MemoryNet::default(), cluster, tasks: Tasks::default() }
+    }
+
+    /// Returns an HTTP client for the members.
+    pub(crate) fn http(&self) -> HttpClient {
+        HttpClient::new(Arc::new(self.net.clone()))
+    }
+
+    /// Returns the network of the members.
+    pub(crate) fn net(&self) -> MemoryNet {
+        self.net.clone()
+    }
+
+    /// Serves the API of a member at an address such as `10.0.1.1:2379`. Returns a client for it.
+    pub(crate) async fn serve(&self, service: &Service, address: &str) -> Client {
+        let incoming = self.net.bind(&Address::Tcp(address.parse().unwrap())).await.unwrap();
+        let v2 = v2::Service {
+            member: service.member.clone(),
+            clock: service.member.clock(),
+            deadline: service.deadline,
+            stop: service.stop.clone(),
+            passwords: v2::V2Passwords::default(),
+        };
+        let port = ClientPort::new(service.clone().into(), v2, Access::default());
+        listen::serve_http1_and_http2(incoming, port, &ConnectionLimit::default(), &self.tasks);
+        self.client(address)
+    }
+
+    /// Returns a client for an address.
+    pub(crate) fn client(&self, address: &str) -> Client {
+        let settings = Settings::of(vec![format!("http://{address}").parse().unwrap()]);
+        Client::new(Arc::new(self.net.clone()), self.tasks.clone(), settings)
+    }
+
+    /// Starts a member.
+    pub(crate) async fn start(&self, name: &str) -> Service {
+        let id = self.cluster.named(name).unwrap();
+        let mut options = Options::new(id, self.cluster.clone(), "/data".into());
+        options.writer = WriterKind::Task;
+        let election = Duration::from_millis(options.election_ms);
+        let random = Arc::new(Random::seeded(id));
+        let seams = Seams {
+            net: Arc::new(self.net.clone()),
+            disk: Arc::new(MemoryDisk::new(Random::seeded(1), 0)),
+            clock: Arc::new(ManualClock::at(Timestamp::from_secs(1_000))),
+            random: random.clone(),
+        };
+        let member = Member::start(options, seams).await.unwrap();
+        let url = self.cluster.members[&id].peer_urls[0].strip_prefix("http://").unwrap();
+        let incoming = self.net.bind(&Address::Tcp(url.parse().unwrap())).await.unwrap();
+        peer::serve(incoming, &member, &self.tasks);
+        Service::new(Shared {
+            member,
+            random,
+            deadline: Duration::from_secs(7),
+            election,
+            stop: CancellationToken::new(),
+            deletions: Deletions::new(self.tasks.clone()),
+            readers: Arc::default(),
+            users: Users::default(),
+        })
+    }
+}
