@@ -15,6 +15,5 @@
 pub mod drain;
 pub mod fleet;
 pub mod login;
-pub mod s3;
 pub mod ssh;
 pub mod update;

@@ -1,0 +1,130 @@
+//! The command line of the v3 API.
+
+use clap::{Arg, Command};
+
+use crate::args::{flag, root, value, verb};
+use crate::v3::{
+    CommandError, cluster, keys, lease, lock, members, mirror, perf, snapshot, txn, users, watch,
+};
+use base::missing::{Feature, Unsupported};
+
+/// Version in the answer to `--version`.
+pub(super) const VERSION: &str = "version: 3.5.30\nAPI version: 3.5";
+
+/// Flags that are not supported yet.
+pub(super) const UNSUPPORTED_FLAGS: &[(&str, Feature)] = &[("discovery-srv", Feature::Discovery)];
+
+/// Verbs that are not supported yet.
+const UNSUPPORTED: &[(&str, Feature)] = &[
+    ("completion", Feature::EtcdctlCommands),
+    ("downgrade", Feature::EtcdctlCommands),
+    ("migrate", Feature::EtcdctlCommands),
+];
+
+/// Describes the command line, without what only the v2 API has.
+pub(crate) fn command() -> Command {
+    root("print-version", VERSION)
+        .args(flags())
+        .subcommands(keys::verbs())
+        .subcommand(txn::verb_txn())
+        .subcommand(watch::verb_watch())
+        .subcommand(lease::verb_lease())
+        .subcommands(lock::verbs())
+        .subcommand(mirror::verb_make_mirror())
+        .subcommand(members::verb_member())
+        .subcommands(cluster::verbs())
+        .subcommands(users::verbs())
+        .subcommand(perf::verb_check())
+        .subcommand(snapshot::verb_snapshot())
+        .subcommand(verb("version", "Print the version"))
+}
+
+fn flags() -> Vec<Arg> {
+    let unsupported = |name: &'static str| Arg::new(name).long(name).hide(true);
+    let time = |name, help| value(name, "TIME", help);
+    let mut flags = vec![
+        value(
+            "endpoints",
+            "ADDRESSES",
+            "Where the members serve, separated by commas [default: 127.0.0.1:2379]",
+        )
+        .aliases(["endpoint", "peers"])
+        .short('C'),
+        value(
+            "write-out",
+            "FORMAT",
+            "Write answers as `simple`, `fields`, `json`, `protobuf` or `table` [default: simple]",
+        )
+        .short('w'),
+        flag("hex", "Write the bytes of keys and values as hex"),
+        time(
+            "dial-timeout",
+            "Time limit for a connection to one endpoint; none if 0 [default: 2s]",
+        ),
+        time("command-timeout", "Give a request this long [default: 5s]"),
+        time(
+            "keepalive-time",
+            "Ping a silent connection after this time, 10s or more; never if 0 [default: 10s]",
+        ),
+        time("keepalive-timeout", "Time limit for the answer to a ping [default: 6s]"),
+        value("max-request-bytes", "BYTES", "Send no longer request [default: 2097152]"),
+        value("max-recv-bytes", "BYTES", "Accept no longer answer [default: 2147483647]"),
+        flag("debug", "Print who is asked"),
+        value("cacert", "FILE", "Authorities that the members' certificates come from"),
+        value("cert", "FILE", "Certificate to show to the members"),
+        value("key", "FILE", "Private key of the certificate"),
+        value("user", "NAME[:PASSWORD]", "User to log in as; asks for a missing password"),
+        value("password", "PASSWORD", "Password of the user"),
+        value("auth-jwt-token", "TOKEN", "Signed token, instead of a user and password"),
+        value("insecure-transport", "BOOL", "`false` uses TLS for endpoints without a scheme")
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true"),
+        flag("insecure-skip-tls-verify", "Accept any certificate of a member"),
+        flag("insecure-discovery", "Accept records without TLS").hide(true),
+        unsupported("discovery-srv-name"),
+    ];
+    flags.extend(UNSUPPORTED_FLAGS.iter().map(|(name, _)| match *name {
+        "discovery-srv" => unsupported("discovery-srv").short('d').short_alias('D'),
+        name => unsupported(name),
+    }));
+    let of_every_verb = |flag: Arg| flag.global(true).help_heading("Options of every verb");
+    flags.into_iter().map(of_every_verb).collect()
+}
+
+/// Creates a verb with subcommands.
+pub(super) fn group(name: &'static str, about: &'static str) -> Command {
+    verb(name, about)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .allow_external_subcommands(true)
+}
+
+/// Refuses a verb that does not exist.
+pub(super) fn unknown(verb: &str) -> CommandError {
+    CommandError::error(format_args!("no command `{verb}`"))
+        .with_hint("`etcdctl --help` lists the commands")
+}
+
+/// Refuses a verb that the command line does not describe.
+pub(super) fn absent(verb: &str) -> CommandError {
+    match UNSUPPORTED.iter().find(|(known, _)| *known == verb) {
+        Some((_, feature)) => Unsupported::new(format!("etcdctl {verb}"), *feature).into(),
+        None => unknown(verb),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_verbs_are_refused_by_name() {
+        let check = |verb: &str, code: u8, text: &str| {
+            let hint = "`etcdctl --help` lists the commands";
+            assert_eq!(absent(verb), CommandError::new(code, text).with_hint(hint));
+        };
+        check("migrate", 4, "`etcdctl migrate` is not supported yet");
+        check("frobnicate", 1, "no command `frobnicate`");
+    }
+}
