@@ -3,7 +3,6 @@
 
 pub mod environment;
 pub mod flannel;
-pub mod fleet;
 pub mod locksmith;
 pub mod omahad;
 pub mod provision;

@@ -6,10 +6,8 @@ use clap::Args;
 
 use crate::agents::locksmith::machine::{Identity, LocalMachine, MachineError};
 use crate::agents::update::config::Config;
-use crate::api::client::fleet::FleetClient;
 use crate::api::client::login::LoginClient;
 use crate::api::client::update::UpdateClient;
-use crate::wire::fleet::api::SOCKET;
 use base::cli::endpoints;
 use base::disk::Files;
 use base::host::{Host, Linux};
@@ -19,6 +17,8 @@ use base::net::tls::{TlsFiles, Trust};
 use base::systemd::DbusSystemd;
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
+use fleet::client::FleetClient;
+use fleet::wire::api::SOCKET;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 

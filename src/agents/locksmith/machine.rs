@@ -15,11 +15,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::agents::locksmith::hooks;
-use crate::api::client::drain::{self, Drained};
-use crate::api::client::fleet::FleetClient;
 use crate::api::client::login::{Inhibitor, LoginClient};
 use crate::api::client::update::{UpdateClient, UpdateClientError};
-use crate::wire::fleet::registry::DRAIN_FOR_RESTART;
 use crate::wire::locksmith::Holder;
 use crate::wire::update_bus::NEED_REBOOT;
 use crate::wire::utmp;
@@ -27,6 +24,9 @@ use base::clock::Timestamp;
 use base::disk::Disk;
 use base::host::{Host, Program};
 use base::systemd::{Systemd, SystemdError, UnitName};
+use fleet::client::FleetClient;
+use fleet::client::drain::{self, Drained};
+use fleet::wire::registry::DRAIN_FOR_RESTART;
 
 /// Time limit for the message to the people on the machine.
 const WALL_DEADLINE: Duration = Duration::from_secs(10);

@@ -12,8 +12,5 @@
 //! **Not here:** TLS, which is a network of its own (`platform::net::tls`), and the types of fleet's
 //! registry (`agents::fleet`).
 
-pub mod drain;
-pub mod fleet;
 pub mod login;
-pub mod ssh;
 pub mod update;

@@ -19,7 +19,6 @@ use base::net::{Address, Net, TokioNet};
 use base::random::Random;
 use base::systemd::MemorySystemd;
 use base::tasks::Tasks;
-use corebox::agents::fleet;
 use etcd::consensus::Seams;
 use etcd::consensus::log_writer::WriterKind;
 use tokio::sync::{mpsc, oneshot};
@@ -175,21 +174,21 @@ async fn fleet(
     let incoming = incoming.map_err(|source| NodeError::Listen { path, source })?;
     let systemd = MemorySystemd::below(tasks, &layout.folder(number));
     systemd.set_job_time(JOB_TIME);
-    let context = fleet::run::Context {
-        keys: fleet::run::connect_through(net),
+    let context = fleet::daemon::run::Context {
+        keys: fleet::daemon::run::connect_through(net),
         systemd: Arc::new(systemd),
         machine_id: layout::machine_id(number),
         boot_id: String::new(),
-        address: fleet::run::fixed_address(layout.address(number).to_string()),
+        address: fleet::daemon::run::fixed_address(layout.address(number).to_string()),
     };
     // No commands are sent: a local node only has its power switch.
     let (_sender, commands) = mpsc::channel(1);
     let config = fleet_config(layout, number);
-    fleet::run::run(config, context, vec![incoming], commands, tasks.clone()).await;
+    fleet::daemon::run::run(config, context, vec![incoming], commands, tasks.clone()).await;
     Ok(())
 }
 
-fn fleet_config(layout: &LocalLayout, number: u8) -> fleet::config::Config {
+fn fleet_config(layout: &LocalLayout, number: u8) -> fleet::daemon::config::Config {
     let units = layout.folder(number).join("run/fleet/units");
     let text = format!(
         "etcd_servers=http://{}\nmetadata={}\nagent_ttl={AGENT_TTL}\nunits_directory={}\n",
@@ -197,6 +196,6 @@ fn fleet_config(layout: &LocalLayout, number: u8) -> fleet::config::Config {
         layout::metadata(number),
         units.display(),
     );
-    let read = fleet::config::read(Some(("local", &text)), &BTreeMap::new());
+    let read = fleet::daemon::config::read(Some(("local", &text)), &BTreeMap::new());
     read.expect("settings made from addresses are valid").0
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use base::systemd::{MemorySystemd, Systemd as _};
 use base::tasks::Tasks;
-use corebox::agents::fleet::config;
-use corebox::agents::fleet::handlers::{ApiHandler, ApiRequest};
-use corebox::agents::fleet::run::{Context, Daemon, connect_through, fixed_address};
+use fleet::daemon::config;
+use fleet::daemon::handlers::{ApiHandler, ApiRequest};
+use fleet::daemon::run::{Context, Daemon, connect_through, fixed_address};
 use futures_util::FutureExt as _;
 
 use crate::sim::locked;

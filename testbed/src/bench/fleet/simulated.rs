@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use ::fleet::client::{FleetClient, StateFilter};
+use ::fleet::daemon::config;
+use ::fleet::daemon::run::{self, Context};
+use ::fleet::wire::{JobState, UnitOption, api};
 use base::http::client::HttpClient;
 use base::net::{Address, Net as _, TokioNet};
 use base::systemd::{Change, MemorySystemd, Systemd as _, UnitName};
 use base::tasks::Tasks;
-use corebox::agents::fleet::config;
-use corebox::agents::fleet::run::{self, Context};
-use corebox::api::client::fleet::{FleetClient, StateFilter};
-use corebox::wire::fleet::{JobState, UnitOption, api};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use testbed::error::LabError;
 use testbed::process::Program;

@@ -1,0 +1,596 @@
+//! The command line of `fleetctl`.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use crate::cli::fleetctl::columns::{
+    Columns, Ids, Legend, MACHINES, MACHINES_DEFAULT, UNIT_FILES, UNIT_FILES_DEFAULT, UNITS,
+    UNITS_DEFAULT, pick,
+};
+use crate::cli::fleetctl::remote::{JournalOptions, Target};
+use crate::cli::fleetctl::settings::{Settings, global_flags};
+use crate::wire::JobState;
+use crate::wire::api::{Machine, Unit, UnitState};
+use base::cli::go_flags;
+use base::cli::output::{self, Format};
+use base::exit::Hint;
+use base::url::UrlError;
+
+/// Duration of one of the `--block-attempts`.
+pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
+
+/// Time limit for a unit to reach its desired state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitLimit {
+    /// No wait.
+    None,
+    /// Wait up to this time.
+    AtMost(Duration),
+    /// Wait without a limit.
+    Endless,
+}
+
+/// Permission to replace a stored unit by a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replace {
+    /// The stored one stays.
+    Never,
+    /// The file replaces the stored unit, if its state allows that.
+    Allowed,
+}
+
+/// Options of a listing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ListOptions {
+    pub(super) legend: Legend,
+    pub(super) ids: Ids,
+    pub(super) format: Format,
+}
+
+/// An operation on the cluster.
+#[derive(Debug)]
+pub(super) enum Operation {
+    ListMachines(Columns<Machine>, ListOptions),
+    ListUnits(Columns<UnitState>, ListOptions),
+    ListUnitFiles(Columns<Unit>, ListOptions),
+    /// `submit`, `load`, `start`: store the units and set this desired state.
+    Raise {
+        units: Vec<String>,
+        to: JobState,
+        replace: Replace,
+        wait_limit: WaitLimit,
+    },
+    /// `stop`, `unload`: set this lower desired state.
+    Lower {
+        units: Vec<String>,
+        to: JobState,
+        wait_limit: WaitLimit,
+    },
+    Restart {
+        units: Vec<String>,
+        wait_limit: WaitLimit,
+    },
+    Destroy {
+        units: Vec<String>,
+        wait_limit: WaitLimit,
+    },
+    Cat {
+        units: Vec<String>,
+    },
+    Status {
+        units: Vec<String>,
+    },
+    Journal {
+        units: Vec<String>,
+        options: JournalOptions,
+    },
+    Why {
+        units: Vec<String>,
+        options: JournalOptions,
+    },
+    /// Run a command line on a machine, or a shell if it is empty.
+    Ssh {
+        target: Target,
+        line: String,
+        forwards_agent: bool,
+    },
+    /// Show the moves of a rebalance.
+    PlanRebalance,
+    Rebalance {
+        wait_limit: WaitLimit,
+    },
+    /// Move the units of a machine to others.
+    Drain {
+        machine: Option<String>,
+    },
+    /// Let a machine have units again.
+    Undrain {
+        machine: Option<String>,
+    },
+}
+
+/// A parsed command line.
+#[derive(Debug)]
+pub(super) enum Invocation {
+    /// Print the usage.
+    Usage,
+    /// Print the version.
+    Version,
+    /// Run an operation on the cluster.
+    Operation(Box<Settings>, Operation),
+    /// Connect standard input and output to a socket.
+    Forward(PathBuf),
+    /// `verify`, which fleet has removed.
+    Verify,
+}
+
+/// The command line cannot be carried out.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ArgumentError {
+    #[error("cannot use the endpoint")]
+    Endpoint(#[source] UrlError),
+    #[error("`--{flag}={value}` is not {wanted}")]
+    Value { flag: &'static str, value: String, wanted: &'static str },
+    #[error("Both machine and unit flags provided, please specify only one.")]
+    TwoTargets,
+    #[error("Unable to proceed: one machine or unit must be provided")]
+    NoTarget,
+    #[error("Provide a single argument")]
+    NoSocket,
+    #[error("{0}")]
+    Listing(String),
+}
+
+impl Hint for ArgumentError {
+    fn hint(&self) -> Option<String> {
+        if let Self::Endpoint(error) = self { error.hint() } else { None }
+    }
+}
+
+/// Arguments, with the environment as their default.
+pub(super) struct Arguments<'a> {
+    matches: &'a ArgMatches,
+    pub(super) environment: &'a dyn Fn(&str) -> Option<String>,
+}
+
+/// Describes the command line.
+pub(super) fn command() -> Command {
+    let replace = || switch("replace").help("Replace the stored unit by the local file");
+    let sign = || switch("sign").hide(true);
+    let no_block = || switch("no-block").help("Do not wait for the cluster to do it");
+    let attempts = || {
+        let help = "Wait this many times two seconds; 0 is for ever";
+        value("block-attempts").value_name("N").help(help)
+    };
+    let verb =
+        |name: &'static str, about: &'static str| Command::new(name).about(about).arg(units());
+    let waits = |command: Command| command.arg(no_block()).arg(attempts());
+    let lists = |name: &'static str, about: &'static str| {
+        Command::new(name)
+            .about(about)
+            .arg(switch("full").short('l').alias("l").help("Show ids in full; of the table only"))
+            .arg(switch("no-legend").help("Leave out the columns' names"))
+            .arg(value("fields").value_name("FIELDS").help("Show these columns, in this order"))
+            .arg(output::format_argument())
+    };
+    let machine = |name: &'static str, about: &'static str| {
+        let id =
+            Arg::new("machine").value_name("MACHINE").help("The beginning of its id is enough");
+        Command::new(name).about(about).arg(id)
+    };
+    let refused = |name: &'static str| {
+        let rest = Arg::new("rest").num_args(0..).trailing_var_arg(true).allow_hyphen_values(true);
+        Command::new(name).hide(true).disable_help_flag(true).arg(rest)
+    };
+    Command::new("fleetctl")
+        .about("Submit, start and list the units of the cluster")
+        .infer_subcommands(true)
+        .disable_version_flag(true)
+        .args(global_flags())
+        .subcommand(lists("list-machines", "List the machines of the cluster"))
+        .subcommand(lists("list-units", "List what systemd says of the units, machine by machine"))
+        .subcommand(lists("list-unit-files", "List the units that are stored"))
+        .subcommand(verb("submit", "Store units").arg(replace()).arg(sign()))
+        .subcommand(waits(verb("load", "Put units on machines").arg(replace()).arg(sign())))
+        .subcommand(waits(verb("start", "Start units").arg(replace()).arg(sign())))
+        .subcommand(waits(verb("stop", "Stop units; they stay on their machines")))
+        // The shortest names stay with the older commands.
+        .subcommand(waits(verb("unload", "Take units off their machines")).aliases(["u", "un"]))
+        .subcommand(
+            verb("restart", "Stop units, then start them")
+                .arg(attempts())
+                .arg(ssh_port())
+                .aliases(["r", "re"]),
+        )
+        .subcommand(waits(verb("destroy", "Remove units from the cluster")).alias("d"))
+        .subcommand(verb("cat", "Show a stored unit's text"))
+        .subcommands(remote_commands())
+        .subcommand(machine(
+            "drain",
+            "Move the units of a machine to others, before you work on it",
+        ))
+        .subcommand(machine("undrain", "Let a machine have units again"))
+        .subcommand(
+            Command::new("rebalance")
+                .about("Move units from full machines to emptier ones")
+                .arg(switch("dry-run").help("Only show the moves"))
+                .arg(no_block()),
+        )
+        .subcommand(
+            Command::new("fd-forward")
+                .about("Connect standard input and output to a unix socket")
+                .arg(Arg::new("socket").value_name("SOCKET")),
+        )
+        .subcommand(Command::new("version").about("Show the version"))
+        .subcommand(refused("verify"))
+}
+
+/// Describes the commands that log in to a machine.
+fn remote_commands() -> [Command; 4] {
+    let verb = |name, about| Command::new(name).about(about).arg(units()).arg(ssh_port());
+    let lines =
+        || value("lines").value_name("N").help("Number of the last lines to show [default: 10]");
+    let sudo = || switch("sudo").help("Read the journal as root");
+    let words = Arg::new("words").value_name("TARGET COMMAND").num_args(0..).trailing_var_arg(true);
+    [
+        verb("status", "Show what `systemctl status` says of units"),
+        verb("journal", "Show the log of a unit")
+            .args([lines(), sudo()])
+            .arg(switch("follow").short('f').alias("f").help("Go on with new lines"))
+            .arg(
+                value("output").value_name("FORMAT").help("Format of journalctl [default: short]"),
+            ),
+        verb("why", "Explain why a unit has no machine, or does not run").args([lines(), sudo()]),
+        Command::new("ssh")
+            .about("Open a shell or run a command on a machine")
+            .arg(words.help("Beginning of a machine's id or name of a unit, then the command"))
+            .arg(value("machine").value_name("ID").help("Take this machine as the target"))
+            .arg(
+                value("unit")
+                    .value_name("UNIT")
+                    .help("Take the machine of this unit as the target"),
+            )
+            .arg(
+                switch("forward-agent")
+                    .short('A')
+                    .alias("A")
+                    .help("Let the machine use your SSH agent"),
+            )
+            .arg(ssh_port()),
+    ]
+}
+
+fn ssh_port() -> Arg {
+    value("ssh-port").value_name("PORT").help("Port of SSH on the machines [default: 22]")
+}
+
+fn units() -> Arg {
+    Arg::new("units").value_name("UNIT").num_args(0..)
+}
+
+pub(super) fn value(name: &'static str) -> Arg {
+    Arg::new(name).long(name)
+}
+
+pub(super) fn switch(name: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue)
+}
+
+/// Parses the command line. `environment` returns a variable.
+pub(super) fn invocation(
+    matches: &ArgMatches,
+    environment: &dyn Fn(&str) -> Option<String>,
+) -> Result<Invocation, ArgumentError> {
+    let global = Arguments { matches, environment };
+    if global.is_set("version") {
+        return Ok(Invocation::Version);
+    }
+    let Some((name, matches)) = matches.subcommand() else { return Ok(Invocation::Usage) };
+    match name {
+        "version" => return Ok(Invocation::Version),
+        "verify" => return Ok(Invocation::Verify),
+        "fd-forward" => {
+            let socket = matches.get_one::<String>("socket").ok_or(ArgumentError::NoSocket)?;
+            return Ok(Invocation::Forward(socket.into()));
+        }
+        _ => {}
+    }
+    let arguments = Arguments { matches, environment };
+    Ok(Invocation::Operation(Box::new(arguments.settings()?), arguments.operation(name)?))
+}
+
+impl Arguments<'_> {
+    fn operation(&self, name: &str) -> Result<Operation, ArgumentError> {
+        let units = || self.words("units");
+        let raise = |to, wait_limit| {
+            let replace = if self.is_set("replace") { Replace::Allowed } else { Replace::Never };
+            Operation::Raise { units: units(), to, replace, wait_limit }
+        };
+        let listing = ArgumentError::Listing;
+        Ok(match name {
+            "list-machines" => {
+                let fields = self.fields(MACHINES_DEFAULT);
+                Operation::ListMachines(pick(MACHINES, &fields).map_err(listing)?, self.options())
+            }
+            "list-units" => {
+                let fields = self.fields(UNITS_DEFAULT);
+                Operation::ListUnits(pick(UNITS, &fields).map_err(listing)?, self.options())
+            }
+            "list-unit-files" => {
+                let fields = self.fields(UNIT_FILES_DEFAULT);
+                Operation::ListUnitFiles(
+                    pick(UNIT_FILES, &fields).map_err(listing)?,
+                    self.options(),
+                )
+            }
+            "submit" => raise(JobState::Inactive, WaitLimit::None),
+            "load" => raise(JobState::Loaded, self.wait_limit()?),
+            "start" => raise(JobState::Launched, self.wait_limit()?),
+            "stop" => Operation::Lower {
+                units: units(),
+                to: JobState::Loaded,
+                wait_limit: self.wait_limit()?,
+            },
+            "unload" => Operation::Lower {
+                units: units(),
+                to: JobState::Inactive,
+                wait_limit: self.wait_limit()?,
+            },
+            "restart" => Operation::Restart { units: units(), wait_limit: self.wait_limit()? },
+            "status" => Operation::Status { units: units() },
+            "journal" => Operation::Journal { units: units(), options: self.journal()? },
+            "why" => Operation::Why { units: units(), options: self.journal()? },
+            "ssh" => self.ssh()?,
+            "rebalance" if self.is_set("dry-run") => Operation::PlanRebalance,
+            "rebalance" => Operation::Rebalance { wait_limit: self.wait_limit()? },
+            "drain" => Operation::Drain { machine: self.machine() },
+            "undrain" => Operation::Undrain { machine: self.machine() },
+            "destroy" => Operation::Destroy { units: units(), wait_limit: self.wait_limit()? },
+            _ => Operation::Cat { units: units() },
+        })
+    }
+
+    fn machine(&self) -> Option<String> {
+        self.matches.get_one::<String>("machine").cloned()
+    }
+
+    fn journal(&self) -> Result<JournalOptions, ArgumentError> {
+        Ok(JournalOptions {
+            lines: self.number("lines", 10)?,
+            // `FLEETCTL_OUTPUT` would also be the format of the listings.
+            format: self.words("output").pop().unwrap_or_else(|| "short".to_owned()),
+            follows: self.is_set("follow"),
+            as_root: self.is_set("sudo"),
+        })
+    }
+
+    fn ssh(&self) -> Result<Operation, ArgumentError> {
+        let mut words = self.words("words").into_iter().peekable();
+        let target = match (self.machine(), self.words("unit").pop()) {
+            (Some(_), Some(_)) => return Err(ArgumentError::TwoTargets),
+            (Some(id), None) => Target::Machine(id),
+            (None, Some(unit)) => Target::Unit(unit),
+            (None, None) => Target::Either(words.next().ok_or(ArgumentError::NoTarget)?),
+        };
+        words.next_if_eq("--");
+        let line = words.collect::<Vec<_>>().join(" ");
+        Ok(Operation::Ssh { target, line, forwards_agent: self.is_set("forward-agent") })
+    }
+
+    fn words(&self, name: &str) -> Vec<String> {
+        self.matches.try_get_many(name).ok().flatten().unwrap_or_default().cloned().collect()
+    }
+
+    pub(super) fn number<T: FromStr>(
+        &self,
+        flag: &'static str,
+        default: T,
+    ) -> Result<T, ArgumentError> {
+        self.parsed(flag, "a number", |text| text.parse().ok()).map(|it| it.unwrap_or(default))
+    }
+
+    /// Parses the value of a flag, if it has one. `wanted` describes valid values.
+    pub(super) fn parsed<T>(
+        &self,
+        flag: &'static str,
+        wanted: &'static str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, ArgumentError> {
+        self.text(flag)
+            .map(|value| parse(&value).ok_or(ArgumentError::Value { flag, value, wanted }))
+            .transpose()
+    }
+
+    fn wait_limit(&self) -> Result<WaitLimit, ArgumentError> {
+        if self.is_set("no-block") {
+            return Ok(WaitLimit::None);
+        }
+        Ok(match self.number("block-attempts", 0_i32)? {
+            ..=0 => WaitLimit::Endless,
+            attempts => WaitLimit::AtMost(ATTEMPT * attempts.unsigned_abs()),
+        })
+    }
+
+    fn options(&self) -> ListOptions {
+        let format = self.matches.get_one("output").copied().unwrap_or_default();
+        let legend = if self.is_set("no-legend") { Legend::Hidden } else { Legend::Shown };
+        let ids = if self.is_set("full") { Ids::Full } else { Ids::Short };
+        ListOptions { legend, ids, format }
+    }
+
+    fn fields(&self, otherwise: &str) -> String {
+        self.text("fields").unwrap_or_else(|| otherwise.to_owned())
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<String> {
+        let given = self.matches.try_get_one::<String>(name).ok().flatten().cloned();
+        given.or_else(|| (self.environment)(&variable(name)))
+    }
+
+    pub(super) fn is_set(&self, name: &str) -> bool {
+        let given = self.matches.try_get_one::<bool>(name).ok().flatten();
+        match given {
+            None => false,
+            Some(true) => true,
+            Some(false) => (self.environment)(&variable(name))
+                .is_some_and(|it| go_flags::boolean(&it) == Some(true)),
+        }
+    }
+}
+
+fn variable(flag: &str) -> String {
+    format!("FLEETCTL_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::exit::chain;
+
+    fn parsed(typed: &str, environment: &[(&str, &str)]) -> Result<Invocation, String> {
+        let args: Vec<_> =
+            std::iter::once("fleetctl").chain(typed.split_whitespace()).map(Into::into).collect();
+        let args = go_flags::rewrite(&command(), &args);
+        let matches = command().try_get_matches_from(args).map_err(|error| error.to_string())?;
+        let variable = |name: &str| {
+            let found = environment.iter().find(|(variable, _)| *variable == name);
+            found.map(|(_, value)| (*value).to_owned())
+        };
+        invocation(&matches, &variable).map_err(|error| chain(&error))
+    }
+
+    fn operation(typed: &str) -> String {
+        match parsed(typed, &[]).unwrap() {
+            Invocation::Operation(_, operation) => format!("{operation:?}"),
+            other @ (Invocation::Usage
+            | Invocation::Version
+            | Invocation::Verify
+            | Invocation::Forward(_)) => {
+                format!("{other:?}")
+            }
+        }
+    }
+
+    fn settings(typed: &str, environment: &[(&str, &str)]) -> Settings {
+        match parsed(typed, environment).unwrap() {
+            Invocation::Operation(settings, _) => *settings,
+            other @ (Invocation::Usage
+            | Invocation::Version
+            | Invocation::Verify
+            | Invocation::Forward(_)) => {
+                panic!("{other:?}")
+            }
+        }
+    }
+
+    #[test]
+    fn unique_abbreviations_are_accepted() {
+        assert!(operation("list-m").starts_with("ListMachines"));
+        for typed in ["d a", "de a", "des a"] {
+            assert!(operation(typed).starts_with("Destroy"), "{typed}");
+        }
+        assert!(operation("un a").starts_with("Lower"));
+        assert_eq!(operation("drain ab"), "Drain { machine: Some(\"ab\") }");
+        assert!(parsed("st a", &[]).is_err());
+    }
+
+    #[test]
+    fn empty_command_line_prints_the_usage() {
+        assert_eq!(operation(""), "Usage");
+        for typed in ["version", "--version", "-v", "-version"] {
+            assert_eq!(operation(typed), "Version", "{typed}");
+        }
+        assert_eq!(operation("verify a.service"), "Verify");
+    }
+
+    #[test]
+    fn flags_set_the_wait_limit() {
+        for (typed, wait_limit) in [
+            ("start a", "Endless"),
+            ("start --block-attempts=20 a", "AtMost(40s)"),
+            ("start a -block-attempts 0", "Endless"),
+            ("start --no-block a", "None"),
+            ("submit a", "None"),
+        ] {
+            assert!(
+                operation(typed).contains(&format!("wait_limit: {wait_limit} ")),
+                "{typed}: {}",
+                operation(typed)
+            );
+        }
+        let refused = parsed("start --block-attempts=x a", &[]).unwrap_err();
+        assert_eq!(refused, "`--block-attempts=x` is not a number");
+        let Invocation::Operation(_, waits) =
+            parsed("start a", &[("FLEETCTL_BLOCK_ATTEMPTS", "1")]).unwrap()
+        else {
+            panic!("an operation")
+        };
+        assert!(format!("{waits:?}").contains("AtMost(2s)"));
+    }
+
+    #[test]
+    fn endpoint_has_three_sources() {
+        let shown =
+            |typed: &str, environment: &[_]| settings(typed, environment).endpoints[0].to_string();
+        let variable = [("FLEETCTL_ENDPOINT", "http://b:80,http://c")];
+        assert_eq!(shown("cat a", &[]), "unix:///var/run/fleet.sock");
+        assert_eq!(shown("cat a", &variable), "http://b");
+        assert_eq!(shown("--endpoint a:8080 cat a", &variable), "http://a:8080");
+        assert_eq!(shown("cat a --endpoint=file:///run/a", &[]), "unix:///run/a");
+        assert_eq!(settings("--request-timeout=0.5 cat a", &[]).deadline.as_millis(), 500);
+        assert!(parsed("--endpoint=unix://host/run/a cat a", &[]).is_err());
+    }
+
+    #[test]
+    fn endpoint_with_an_etcd_port_gets_a_hint() {
+        for (endpoint, hints) in [("http://a:4001", 1), ("http://a:2379", 1), ("http://a:49153", 0)]
+        {
+            let typed = format!("--endpoint={endpoint} list-units");
+            assert_eq!(settings(&typed, &[]).notices.len(), hints, "{endpoint}");
+        }
+    }
+
+    #[test]
+    fn invalid_arguments_are_refused() {
+        for (typed, begins) in [
+            ("--tunnel=a:b list-units", "`--tunnel=a:b` is not a host"),
+            ("--driver=sql list-units", "`--driver=sql` is not `API` or `etcd`"),
+            ("--strict-host-key-checking=maybe ssh a", "`--strict-host-key-checking=maybe` is not"),
+            ("ssh --ssh-port=65536 a", "`--ssh-port=65536` is not"),
+            ("--request-timeout=x list-units", "`--request-timeout=x` is not a number"),
+            ("list-units --fields=foo", "Invalid key in output format: \"foo\""),
+            ("--endpoint=ftp://a list-units", "cannot use the endpoint: `ftp://a` is no URL"),
+        ] {
+            let refused = parsed(typed, &[]).unwrap_err();
+            assert!(refused.starts_with(begins), "{typed}: {refused}");
+        }
+    }
+
+    #[test]
+    fn remote_command_keeps_its_own_flags() {
+        let expected =
+            r#"Ssh { target: Either("ab"), line: "ls -debug --unit=x -A", forwards_agent: false }"#;
+        assert_eq!(operation("ssh ab ls -debug --unit=x -A"), expected);
+        assert_eq!(operation("ssh --ssh-port 2 ab -- ls -debug --unit=x -A"), expected);
+    }
+
+    #[test]
+    fn tunnel_is_a_host_with_an_optional_port() {
+        for (typed, shown) in [
+            ("a", "a"),
+            ("a:22", "a"),
+            ("a:80", "[a]:80"),
+            ("fd00::1", "fd00::1"),
+            ("[fd00::1]:2", "[fd00::1]:2"),
+        ] {
+            assert_eq!(
+                settings("cat a", &[("FLEETCTL_TUNNEL", typed)]).tunnel.unwrap().to_string(),
+                shown
+            );
+        }
+        assert_eq!(settings("--tunnel= cat a", &[("FLEETCTL_TUNNEL", "a")]).tunnel, None);
+    }
+}

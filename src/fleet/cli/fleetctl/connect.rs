@@ -1,0 +1,83 @@
+//! Connections of `fleetctl`: to the API or to the store, directly or through a tunnel.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio::io::AsyncWriteExt as _;
+
+use crate::cli::fleetctl::settings::{Driver, Settings};
+use crate::cli::fleetctl::shells::{Shells, log_in};
+use crate::client::FleetClient;
+use crate::daemon::direct;
+use crate::ssh::SshClient;
+use base::cli::output::Output;
+use base::exit::report;
+use base::http::client::{HttpClient, Login};
+use base::net::tls::Trust;
+use base::net::{Address, Net};
+use base::tasks::Tasks;
+use rpc::keys_http::KeysClient;
+
+/// Beginning of a failure's message.
+const FAILED: &str = "Unable to initialize client";
+
+/// Returns the clients of fleet and of the machines, or a message for the user.
+pub(super) async fn open(
+    settings: Settings,
+    net: Arc<dyn Net>,
+    tasks: &Tasks,
+    output: &mut Output,
+) -> Result<(FleetClient, Shells), String> {
+    let Settings { mut endpoints, deadline, .. } = settings;
+    let mut ssh =
+        SshClient { settings: settings.ssh, local: net.clone(), route: net, tasks: tasks.clone() };
+    if let Some(server) = &settings.tunnel {
+        let tunnel = log_in(&ssh, server, output).await;
+        ssh.route = Arc::new(tunnel.map_err(|error| report(FAILED, &error))?);
+    }
+    let net = settings.tls.secure(ssh.route.clone(), Trust::Known);
+    let net = net.map_err(|error| format!("cannot use the certificates: {error}"))?;
+    let login = settings.token.as_deref().map(token).transpose()?.map(Login::Token);
+    let http = HttpClient::new(net).with_login(login.as_ref());
+    let client = match settings.driver {
+        Driver::Api => FleetClient::new(http, endpoints.swap_remove(0), deadline),
+        Driver::Etcd(paths) => {
+            // One request leaves time for several members.
+            let keys = Arc::new(KeysClient::new(http, endpoints).with_deadline(deadline / 4));
+            direct::client(keys, paths, deadline, tasks)
+                .await
+                .map_err(|error| format!("{FAILED}: {error}"))?
+        }
+    };
+    Ok((client, Shells { ssh, port: settings.ssh_port }))
+}
+
+/// Reads the token in a file.
+fn token(path: &Path) -> Result<String, String> {
+    let text = std::fs::read_to_string(path);
+    let text = text.map_err(|error| format!("cannot read `{}`: {error}", path.display()))?;
+    let token = text.trim();
+    if token.is_empty() || token.contains(char::is_whitespace) {
+        return Err(format!("`{}` must contain one token, and nothing else", path.display()));
+    }
+    Ok(token.to_owned())
+}
+
+/// Connects standard input and output to a socket until its server closes it. The `fleetctl` of CoreOS
+/// runs this at the other end of its tunnel.
+pub(super) async fn forward(net: &dyn Net, socket: &Path) -> io::Result<()> {
+    let (mut reader, mut writer) =
+        tokio::io::split(net.connect(&Address::Unix(socket.to_owned())).await?);
+    let (mut input, mut output) = (tokio::io::stdin(), tokio::io::stdout());
+    let send = async {
+        tokio::io::copy(&mut input, &mut writer).await.ok();
+        writer.shutdown().await.ok();
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        received = tokio::io::copy(&mut reader, &mut output) => received.map(drop),
+        never = send => never,
+    }
+}

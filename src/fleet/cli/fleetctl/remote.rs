@@ -1,0 +1,211 @@
+//! Commands that run on the machine of a unit: `status`, `journal`, `ssh`, and `restart` of a global unit.
+
+use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::client::StateFilter;
+use crate::ssh::command::quoted;
+use crate::wire::JobState;
+use crate::wire::api::{Machine, Unit, UnitState};
+use crate::wire::names::mangle;
+use base::exit::Exit;
+
+/// Exit code if a machine is not reached, as that of `ssh`.
+const UNREACHED: Exit = Exit::Code(255);
+
+/// Machine for `ssh`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Target {
+    /// Beginning of its id.
+    Machine(String),
+    /// Unit on it.
+    Unit(String),
+    /// One of the two.
+    Either(String),
+}
+
+/// Options for reading a journal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct JournalOptions {
+    pub(super) lines: u32,
+    pub(super) format: String,
+    pub(super) follows: bool,
+    pub(super) as_root: bool,
+}
+
+impl JournalOptions {
+    /// Returns the command line for a unit.
+    pub(super) fn line(&self, unit: &str) -> String {
+        let sudo = if self.as_root { "sudo " } else { "" };
+        let follow = if self.follows { " --follow" } else { "" };
+        let (unit, format) = (quoted(unit), quoted(&self.format));
+        format!(
+            "{sudo}journalctl --no-pager --unit={unit} --lines={} --output={format}{follow}",
+            self.lines
+        )
+    }
+}
+
+impl Session {
+    /// Shows the status of units, until one has none or is not active. A global one has one on each machine.
+    pub(super) async fn status(&mut self, units: &[String]) -> CommandResult {
+        let mut separator = "";
+        for typed in units {
+            let unit = self.existing_unit(typed).await?;
+            let line = format!("systemctl status --full --no-pager -- {}", quoted(&unit.name));
+            let mut result = Ok(());
+            for machine in self.hosts(&unit, "loaded").await? {
+                self.output.text(std::mem::replace(&mut separator, "\n"));
+                if is_global(&unit) {
+                    self.output.line(format_args!("On {}:", label(&machine)));
+                }
+                result = result.and(self.run_on(&machine, &line).await);
+            }
+            result?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn journal(
+        &mut self,
+        units: &[String],
+        options: &JournalOptions,
+    ) -> CommandResult {
+        let unit = self.single_unit(units).await?;
+        if is_global(&unit) {
+            return Err(self
+                .refuse(format_args!("Unable to retrieve journal of global unit {}.", unit.name)));
+        }
+        let hosts = self.hosts(&unit, "running").await?;
+        self.run_on(&hosts[0], &options.line(&unit.name)).await
+    }
+
+    /// Restarts a global unit on one machine after the other, until it fails on one.
+    pub(super) async fn restart_global(&mut self, unit: &Unit) -> CommandResult {
+        let name = &unit.name;
+        if let Some(state @ (JobState::Inactive | JobState::Loaded)) = unit.desired_state {
+            return Err(self.refuse(format_args!("Unable to restart unit {name} in state {state}")));
+        }
+        for machine in self.hosts(unit, "running").await? {
+            self.run_on(&machine, &format!("sudo systemctl restart -- {}", quoted(name))).await?;
+            self.output.line(format_args!("Unit {name} restarted on {}", label(&machine)));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn ssh(
+        &mut self,
+        target: &Target,
+        line: &str,
+        forwards_agent: bool,
+    ) -> CommandResult {
+        let machines = self.machines().await?;
+        let unit = match target {
+            Target::Machine(_) => None,
+            Target::Unit(typed) | Target::Either(typed) => self.unit(typed).await?,
+        };
+        let found = find(target, &machines, unit.as_ref());
+        let machine = found.map_err(|why| self.refuse(format_args!("Unable to proceed: {why}")))?;
+        self.shells.ssh.settings.forwards_agent = forwards_agent;
+        let ended = self.shells.attach(machine, line, &mut self.output).await;
+        succeeded(ended.map_err(|error| self.failed("Failed building SSH client", &error))?)
+    }
+
+    pub(super) async fn run_on(&mut self, machine: &Machine, line: &str) -> CommandResult {
+        match self.shells.run(machine, line, &mut self.output).await {
+            Ok(exit) => succeeded(exit),
+            Err(error) => {
+                self.failed("Unable to SSH to remote host", &error);
+                Err(UNREACHED)
+            }
+        }
+    }
+
+    pub(super) async fn single_unit(&mut self, units: &[String]) -> CommandResult<Unit> {
+        let [typed] = units else { return Err(self.refuse("One unit file must be provided.")) };
+        self.existing_unit(typed).await
+    }
+
+    async fn existing_unit(&mut self, typed: &str) -> CommandResult<Unit> {
+        let unit = self.unit(typed).await?;
+        unit.ok_or_else(|| self.refuse(format_args!("Unit {} does not exist.", mangle(typed))))
+    }
+
+    pub(super) async fn states(&mut self, unit: &Unit) -> CommandResult<Vec<UnitState>> {
+        let states = self.client.states(StateFilter::Unit(&unit.name)).await;
+        states.map_err(|error| self.failed("Error retrieving list of units", &error))
+    }
+
+    /// Returns the machines that have a unit: at least one.
+    async fn hosts(&mut self, unit: &Unit, expected: &str) -> CommandResult<Vec<Machine>> {
+        let (states, mut machines) = (self.states(unit).await?, self.machines().await?);
+        let is_global = is_global(unit);
+        machines.retain(|it| {
+            (is_global || it.id == unit.machine_id)
+                && states.iter().any(|state| state.machine_id == it.id)
+        });
+        if machines.is_empty() {
+            return Err(
+                self.refuse(format_args!("Unit {} does not appear to be {expected}.", unit.name))
+            );
+        }
+        Ok(machines)
+    }
+}
+
+/// Returns the name of a machine for people.
+pub(super) fn label(machine: &Machine) -> String {
+    machine_label(&machine.id, &machine.primary_ip, Ids::Short)
+}
+
+fn succeeded(exit: Exit) -> CommandResult {
+    if exit.code() == 0 { Ok(()) } else { Err(exit) }
+}
+
+/// Returns the one machine that a target means. `unit` is the unit with its name.
+fn find<'a>(
+    target: &Target,
+    machines: &'a [Machine],
+    unit: Option<&Unit>,
+) -> Result<&'a Machine, &'static str> {
+    let (prefix, missing) = match target {
+        Target::Machine(prefix) => (&**prefix, "machine does not exist"),
+        Target::Unit(_) if unit.is_some() => ("", "the unit has no machine of its own"),
+        Target::Unit(_) => ("", "unit does not exist"),
+        Target::Either(prefix) => (&**prefix, "could not find matching unit or machine"),
+    };
+    let mut found = machines.iter().filter(|it| {
+        (!prefix.is_empty() && it.id.starts_with(prefix))
+            || unit.is_some_and(|unit| unit.machine_id == it.id)
+    });
+    match (found.next(), found.next()) {
+        (Some(_), Some(_)) => {
+            Err("several machines match; give a longer id, `--machine` or `--unit`")
+        }
+        (machine, _) => machine.ok_or(missing),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_must_mean_one_machine() {
+        let machines = ["db12", "dc34"].map(|id| Machine { id: id.into(), ..Machine::default() });
+        let db = Unit { machine_id: "dc34".into(), ..Unit::default() };
+        let found = |target, unit| find(&target, &machines, unit).map(|it| it.id.as_str()).ok();
+        assert_eq!(found(Target::Either("db".into()), None), Some("db12"));
+        assert_eq!(found(Target::Either("db".into()), Some(&db)), None);
+        assert_eq!(found(Target::Unit("db".into()), Some(&db)), Some("dc34"));
+        assert_eq!(found(Target::Machine("d".into()), None), None);
+    }
+
+    #[test]
+    fn names_and_formats_stay_text_for_the_shell() {
+        let options =
+            JournalOptions { lines: 1, format: "a';b".into(), follows: false, as_root: false };
+        assert!(
+            options.line(r"a\x2d.mount").ends_with(r"'a\x2d.mount' --lines=1 --output='a'\'';b'")
+        );
+    }
+}

@@ -1,0 +1,454 @@
+//! One run of a `fleetctl` command: sends the requests and prints the results.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cli::fleetctl::columns::{self, Ids, is_global, machine_label};
+use crate::cli::fleetctl::command_line::{Operation, Replace, WaitLimit};
+use crate::cli::fleetctl::content::{self, FileError, UnitSource};
+use crate::cli::fleetctl::shells::Shells;
+use crate::cli::fleetctl::waiting::Goal;
+use crate::client::{FleetClient, FleetError};
+use crate::wire::api::{Machine, Unit};
+use crate::wire::names::{NameError, mangle};
+use crate::wire::requirements::unknown_keys;
+use crate::wire::unit_file::FLEET_SECTION;
+use crate::wire::{JobState, UnitFile, UnitName};
+use base::cli::output::Output;
+use base::exit::{Exit, Hint, report};
+
+/// Result of a step. An error ends the process with this code.
+pub(super) type CommandResult<T = ()> = Result<T, Exit>;
+
+/// One run of a command.
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) client: FleetClient,
+    pub(super) shells: Shells,
+    pub(super) output: Output,
+    machines: BTreeMap<String, Machine>,
+}
+
+/// A unit cannot be stored, moved or restarted.
+#[derive(Debug, thiserror::Error)]
+enum UnitError {
+    #[error(transparent)]
+    Fleet(FleetError),
+    #[error("unable to find Unit({0}) in Registry or on filesystem")]
+    Unknown(String),
+    #[error("no local file to replace Unit({0}) by; the one in the registry stays")]
+    NoReplacement(String),
+    #[error("the file of {0} has no options below a section such as `[Service]`")]
+    Empty(String),
+    #[error(transparent)]
+    File(FileError),
+    #[error(transparent)]
+    Name(NameError),
+}
+
+impl Hint for UnitError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Fleet(error) => error.hint(),
+            Self::Unknown(_)
+            | Self::NoReplacement(_)
+            | Self::Empty(_)
+            | Self::File(_)
+            | Self::Name(_) => None,
+        }
+    }
+}
+
+/// Result of storing a unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StoreResult {
+    /// The stored unit is unchanged.
+    Unchanged,
+    /// The unit or its text is new.
+    Written,
+}
+
+/// Action of `stop` or `unload` for one unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LowerAction {
+    /// Report an error: a unit on no machine cannot be stopped.
+    Refuse,
+    /// Do nothing: the unit has the state already.
+    Skip,
+    /// Set the desired state.
+    SetState,
+}
+
+fn lower_action(unit: &Unit, to: JobState) -> LowerAction {
+    let current = unit.current_state.unwrap_or_default();
+    let desired = unit.desired_state.unwrap_or_default();
+    if is_global(unit) {
+        LowerAction::SetState
+    } else if to == JobState::Loaded && current == JobState::Inactive {
+        LowerAction::Refuse
+    } else if current == to && desired <= to {
+        LowerAction::Skip
+    } else {
+        LowerAction::SetState
+    }
+}
+
+/// Returns the command for a desired state, and its participle.
+const fn verbs(to: JobState) -> (&'static str, &'static str) {
+    match to {
+        JobState::Inactive => ("submit", "submitting"),
+        JobState::Loaded => ("load", "loading"),
+        JobState::Launched => ("start", "starting"),
+    }
+}
+
+impl Session {
+    pub(super) const fn new(client: FleetClient, shells: Shells, output: Output) -> Self {
+        Self { client, shells, output, machines: BTreeMap::new() }
+    }
+
+    /// Runs the operation and returns the exit code.
+    pub(super) async fn run(&mut self, operation: Operation) -> Exit {
+        let done = match operation {
+            Operation::ListMachines(columns, options) => {
+                self.list_machines(&columns, options).await
+            }
+            Operation::ListUnits(columns, options) => self.list_units(&columns, options).await,
+            Operation::ListUnitFiles(columns, options) => {
+                self.list_unit_files(&columns, options).await
+            }
+            Operation::Cat { units } => self.cat(&units).await,
+            Operation::Status { units } => self.status(&units).await,
+            Operation::Journal { units, options } => self.journal(&units, &options).await,
+            Operation::Why { units, options } => self.why(&units, &options).await,
+            Operation::Ssh { target, line, forwards_agent } => {
+                self.ssh(&target, &line, forwards_agent).await
+            }
+            Operation::PlanRebalance => self.plan_rebalance().await,
+            Operation::Rebalance { wait_limit } => self.rebalance(wait_limit).await,
+            Operation::Drain { machine } => self.drain(machine.as_deref()).await,
+            Operation::Undrain { machine } => self.undrain(machine.as_deref()).await,
+            Operation::Raise { units, .. }
+            | Operation::Lower { units, .. }
+            | Operation::Restart { units, .. }
+            | Operation::Destroy { units, .. }
+                if units.is_empty() =>
+            {
+                self.output.complain("No units given");
+                Ok(())
+            }
+            Operation::Raise { units, to, replace, wait_limit } => {
+                self.raise(&units, to, replace, wait_limit).await
+            }
+            Operation::Lower { units, to, wait_limit } => self.lower(&units, to, wait_limit).await,
+            Operation::Restart { units, wait_limit } => self.restart(&units, wait_limit).await,
+            Operation::Destroy { units, wait_limit } => self.destroy(&units, wait_limit).await,
+        };
+        done.err().unwrap_or(Exit::Ok)
+    }
+
+    async fn cat(&mut self, units: &[String]) -> CommandResult {
+        let [typed] = units else { return Err(self.refuse("One unit file must be provided")) };
+        let unit = self.unit(typed).await?;
+        let unit =
+            unit.ok_or_else(|| self.refuse(format_args!("Unit {} not found", mangle(typed))))?;
+        self.output.text(columns::file(&unit).canonical());
+        Ok(())
+    }
+
+    async fn raise(
+        &mut self,
+        units: &[String],
+        to: JobState,
+        replace: Replace,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let mut written = BTreeSet::new();
+        for typed in units {
+            match self.store(typed, to, replace).await {
+                Ok(StoreResult::Unchanged) => {}
+                Ok(StoreResult::Written) => {
+                    written.insert(mangle(typed));
+                }
+                Err(error) => return Err(self.failed("Error creating units", &error)),
+            }
+        }
+        if to == JobState::Inactive {
+            return Ok(());
+        }
+        let (verb, doing) = verbs(to);
+        let mut waiting = Vec::new();
+        for name in names(units) {
+            match self.set_desired_state(&name, to, written.contains(&name)).await {
+                Err(error) => return Err(self.failed(&format!("Error {doing} units"), &error)),
+                Ok(None) => {}
+                Ok(Some(unit)) if is_global(&unit) => {
+                    self.output.line(format_args!("Triggered global unit {name} {verb}"));
+                }
+                Ok(Some(_)) => waiting.push(name),
+            }
+        }
+        self.wait_for(waiting, Goal::State(to), verb, wait_limit).await
+    }
+
+    /// Sets the desired state of a unit. Returns `None` if the unit has reached it already, which
+    /// does not hold for a unit whose text was just `written`.
+    async fn set_desired_state(
+        &self,
+        name: &str,
+        to: JobState,
+        written: bool,
+    ) -> Result<Option<Unit>, UnitError> {
+        let unit = self.client.unit(name).await.map_err(UnitError::Fleet)?;
+        let unit = unit.ok_or_else(|| UnitError::Unknown(name.to_owned()))?;
+        if unit.desired_state == Some(to) && !written {
+            let has_reached = is_global(&unit) || unit.current_state == Some(to);
+            return Ok(Some(unit).filter(|_| !has_reached));
+        }
+        self.client.set_desired(name, to).await.map_err(UnitError::Fleet)?;
+        Ok(Some(unit))
+    }
+
+    /// Stores a unit if necessary.
+    async fn store(
+        &mut self,
+        typed: &str,
+        to: JobState,
+        replace: Replace,
+    ) -> Result<StoreResult, UnitError> {
+        let name = mangle(typed);
+        let stored = self.client.unit(&name).await.map_err(UnitError::Fleet)?;
+        let mut source = content::read(content::path_of(typed)).map_err(UnitError::File)?;
+        if source.is_none() {
+            match &stored {
+                Some(unit) if replace == Replace::Never => self.compare_with_template(unit, typed),
+                _ => source = self.template(&name, typed).await?,
+            }
+        }
+        match content::decide(stored.as_ref(), source, to, replace) {
+            content::StoreAction::Keep => {}
+            content::StoreAction::KeepDifferent(path) => self.output.complain(format_args!(
+                "WARNING: Unit {name} in registry differs from local unit file {path}. Add --replace to override."
+            )),
+            content::StoreAction::Same => self
+                .output
+                .line(format_args!("Found same Unit({name}) in Registry, nothing to do")),
+            content::StoreAction::NoSource => return Err(UnitError::NoReplacement(name)),
+            content::StoreAction::Forbidden(state) => self.output.complain(format_args!(
+                "WARNING: can not replace Unit({name}) in state '{state}', use the appropriate command"
+            )),
+            content::StoreAction::Unknown => return Err(UnitError::Unknown(name)),
+            content::StoreAction::Write(file, desired) => {
+                self.write(name, &file, desired).await?;
+                return Ok(StoreResult::Written);
+            }
+        }
+        Ok(StoreResult::Unchanged)
+    }
+
+    async fn write(
+        &mut self,
+        name: String,
+        file: &UnitFile,
+        desired: JobState,
+    ) -> Result<(), UnitError> {
+        if file.options().is_empty() {
+            return Err(UnitError::Empty(name));
+        }
+        for key in unknown_keys(file) {
+            self.output.complain(format_args!(
+                "WARNING: Unit {name}: unrecognized requirement in [{FLEET_SECTION}] section: {key:?}"
+            ));
+        }
+        let options = file.options().to_vec();
+        let unit = Unit { name, options, desired_state: Some(desired), ..Unit::default() };
+        self.client.put_unit(&unit).await.map_err(UnitError::Fleet)?;
+        if desired == JobState::Inactive {
+            self.output.line(format_args!("Unit {} {desired}", unit.name));
+        }
+        Ok(())
+    }
+
+    /// Finds the template of an instance: in the registry, or as a file beside `typed`.
+    async fn template(&mut self, name: &str, typed: &str) -> Result<Option<UnitSource>, UnitError> {
+        let name = UnitName::parse(name).map_err(UnitError::Name)?;
+        let Some(template) = name.instance().and_then(|_| name.template()) else { return Ok(None) };
+        let stored = self.client.unit(template.as_str()).await.map_err(UnitError::Fleet)?;
+        if let Some(unit) = stored {
+            self.compare_with_template(&unit, typed);
+            return Ok(Some(UnitSource { from: template.to_string(), file: columns::file(&unit) }));
+        }
+        content::read(content::path_of(typed).with_file_name(template.as_str()))
+            .map_err(UnitError::File)
+    }
+
+    /// Warns if a stored instance or template differs from the template file beside `typed`.
+    fn compare_with_template(&mut self, stored: &Unit, typed: &str) {
+        let template = UnitName::parse(&mangle(typed)).ok().and_then(|name| name.template());
+        let path = template.map(|name| content::path_of(typed).with_file_name(name.as_str()));
+        // The file is not used, so its faults do not matter.
+        if let Some(Ok(Some(local))) = path.map(content::read)
+            && local.file.hash() != columns::file(stored).hash()
+        {
+            self.output.complain(format_args!(
+                "WARNING: Unit {} in registry differs from local template unit file {}. Add --replace to override.",
+                stored.name, local.from,
+            ));
+        }
+    }
+
+    async fn lower(
+        &mut self,
+        units: &[String],
+        to: JobState,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let (verb, done) = match to {
+            JobState::Inactive => ("unload", "unloaded"),
+            JobState::Loaded | JobState::Launched => ("stop", "stopped"),
+        };
+        let found = self.stored_units(units).await?;
+        if found.is_empty() {
+            return Ok(());
+        }
+        let mut waiting = Vec::new();
+        for unit in found {
+            match lower_action(&unit, to) {
+                LowerAction::Refuse => {
+                    let (name, state) = (&unit.name, JobState::Inactive);
+                    self.output
+                        .complain(format_args!("Unable to {verb} unit {name} in state {state}"));
+                    return Err(Exit::Failure);
+                }
+                LowerAction::Skip => continue,
+                LowerAction::SetState => {}
+            }
+            if let Err(error) = self.client.set_desired(&unit.name, to).await {
+                return Err(self.failed(&format!("Error: cannot {verb} {}", unit.name), &error));
+            }
+            if is_global(&unit) {
+                self.output.line(format_args!("Triggered global unit {} {verb}", unit.name));
+            } else {
+                waiting.push(unit.name);
+            }
+        }
+        let list = waiting.join(" ");
+        let waited = self.wait_for(waiting, Goal::State(to), verb, wait_limit).await;
+        self.output.complain(match waited {
+            Ok(()) => format!("Successfully {done} units [{list}]."),
+            Err(exit) => format!("Failed to {verb} units [{list}]. exitVal: {}", exit.code()),
+        });
+        waited
+    }
+
+    async fn restart(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
+        let mut restarting = Vec::new();
+        for name in names(units) {
+            let unit = match self.client.unit(&name).await {
+                Ok(Some(unit)) => unit,
+                Ok(None) => {
+                    return Err(self.failed("Error restarting units", &UnitError::Unknown(name)));
+                }
+                Err(error) => return Err(self.failed("Error restarting units", &error)),
+            };
+            if is_global(&unit) {
+                self.restart_global(&unit).await?;
+            } else if unit.current_state.unwrap_or_default() == JobState::Inactive {
+                self.output
+                    .complain(format_args!("Unable to restart unit {name} in state inactive"));
+            } else {
+                restarting.push(name);
+            }
+        }
+        for (to, verb) in [(JobState::Loaded, "stop"), (JobState::Launched, "start")] {
+            for name in &restarting {
+                if let Err(error) = self.client.set_desired(name, to).await {
+                    return Err(self.failed("Error restarting units", &error));
+                }
+            }
+            self.wait_for(restarting.clone(), Goal::State(to), verb, wait_limit).await?;
+        }
+        Ok(())
+    }
+
+    async fn destroy(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
+        let mut ended = Ok(());
+        for unit in self.stored_units(units).await? {
+            let name = unit.name;
+            match self.client.destroy(&name).await {
+                Ok(false) => continue,
+                Ok(true) => {}
+                Err(error) => {
+                    ended = Err(self.failed("Error destroying units", &error));
+                    continue;
+                }
+            }
+            if wait_limit != WaitLimit::None
+                && let Err(exit) =
+                    self.wait_for(vec![name.clone()], Goal::Gone, "destroy", wait_limit).await
+            {
+                ended = Err(exit);
+                continue;
+            }
+            self.output.line(format_args!("Destroyed {name}"));
+        }
+        ended
+    }
+
+    /// Returns the stored units, and reports if there are none.
+    async fn stored_units(&mut self, units: &[String]) -> CommandResult<Vec<Unit>> {
+        let mut found = Vec::new();
+        for name in names(units) {
+            found.extend(self.named_unit(&name).await?);
+        }
+        if found.is_empty() {
+            self.output.complain("Units not found in registry");
+        }
+        Ok(found)
+    }
+
+    /// Returns the unit that an argument means.
+    pub(super) async fn unit(&mut self, typed: &str) -> CommandResult<Option<Unit>> {
+        self.named_unit(&mangle(typed)).await
+    }
+
+    pub(super) async fn named_unit(&mut self, name: &str) -> CommandResult<Option<Unit>> {
+        let unit = self.client.unit(name).await;
+        unit.map_err(|error| self.failed(&format!("Error retrieving Unit {name}"), &error))
+    }
+
+    pub(super) async fn machines(&mut self) -> CommandResult<Vec<Machine>> {
+        let machines = self.client.machines().await;
+        machines.map_err(|error| self.failed("Error retrieving list of active machines", &error))
+    }
+
+    /// Returns the name of a machine for people, if the machine is registered.
+    pub(super) async fn machine_label(&mut self, id: &str) -> Option<String> {
+        if id.is_empty() {
+            return None;
+        }
+        if !self.machines.contains_key(id) {
+            // Without the list, the message names no machine.
+            self.machines = by_id(self.client.machines().await.unwrap_or_default());
+        }
+        self.machines.get(id).map(|machine| machine_label(id, &machine.primary_ip, Ids::Short))
+    }
+
+    pub(super) fn failed(&mut self, what: &str, why: &impl Hint) -> Exit {
+        self.refuse(report(what, why))
+    }
+
+    pub(super) fn refuse(&mut self, why: impl std::fmt::Display) -> Exit {
+        self.output.complain(why);
+        Exit::Failure
+    }
+}
+
+pub(super) fn by_id(machines: Vec<Machine>) -> BTreeMap<String, Machine> {
+    machines.into_iter().map(|machine| (machine.id.clone(), machine)).collect()
+}
+
+/// Returns the unit names for the arguments, without duplicates, in their order.
+fn names(typed: &[String]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    typed.iter().map(|typed| mangle(typed)).filter(|name| seen.insert(name.clone())).collect()
+}

@@ -1,0 +1,122 @@
+//! Runs command lines on the machines of the cluster.
+
+use std::io::{self, BufRead as _, Read as _};
+use std::process::Stdio;
+
+use crate::cli::fleetctl::terminal::RawTerminal;
+use crate::ssh::command::Input;
+use crate::ssh::{Connection, Server, SshClient, SshError, known_hosts};
+use crate::wire::api::Machine;
+use base::cli::output::Output;
+use base::exit::{Exit, Hint};
+use base::host::{Host as _, Linux};
+use base::tasks::blocking;
+
+/// Longest answer to a question, in bytes.
+const ANSWER_BYTES_MAX: u64 = 256;
+
+/// A command line did not run to its end.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ShellError {
+    #[error("machine {0} has published no address")]
+    NoAddress(String),
+    #[error("cannot run `sh`")]
+    Local(#[source] io::Error),
+    #[error(transparent)]
+    Ssh(#[from] SshError),
+}
+
+impl Hint for ShellError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoAddress(_) => Some("set `public_ip` in its fleet.conf".to_owned()),
+            Self::Local(_) => None,
+            Self::Ssh(error) => error.hint(),
+        }
+    }
+}
+
+/// Access to the machines.
+#[derive(Debug)]
+pub(super) struct Shells {
+    pub(super) ssh: SshClient,
+    pub(super) port: u16,
+}
+
+impl Shells {
+    /// Runs a command line without input. This machine needs no login.
+    pub(super) async fn run(
+        &self,
+        machine: &Machine,
+        line: &str,
+        output: &mut Output,
+    ) -> Result<Exit, ShellError> {
+        if Linux::default().machine_id().is_ok_and(|id| id == machine.id) {
+            return run_here(line).await.map_err(ShellError::Local);
+        }
+        Ok(Exit::Code(self.connect(machine, output).await?.run(line, Input::Closed).await?))
+    }
+
+    /// Runs a command line with the user's input and terminal, or a shell if it is empty.
+    pub(super) async fn attach(
+        &self,
+        machine: &Machine,
+        line: &str,
+        output: &mut Output,
+    ) -> Result<Exit, ShellError> {
+        let connection = self.connect(machine, output).await?;
+        let (_terminal, input) = RawTerminal::enter().unzip();
+        Ok(Exit::Code(connection.run(line, input.unwrap_or(Input::Piped)).await?))
+    }
+
+    async fn connect(
+        &self,
+        machine: &Machine,
+        output: &mut Output,
+    ) -> Result<Connection, ShellError> {
+        if machine.primary_ip.is_empty() {
+            return Err(ShellError::NoAddress(machine.id.clone()));
+        }
+        let server = Server { host: machine.primary_ip.clone(), port: self.port };
+        Ok(log_in(&self.ssh, &server, output).await?)
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the program writes to the user's own streams")]
+async fn run_here(line: &str) -> io::Result<Exit> {
+    let status =
+        tokio::process::Command::new("sh").args(["-c", line]).stdin(Stdio::null()).status().await?;
+    Ok(status.code().and_then(|code| code.try_into().ok()).map_or(Exit::Failure, Exit::Code))
+}
+
+/// Logs in, and asks the user about an unknown server. No connection is open meanwhile, so the answer
+/// has no time limit.
+pub(super) async fn log_in(
+    client: &SshClient,
+    server: &Server,
+    output: &mut Output,
+) -> Result<Connection, SshError> {
+    let first = client.connect(server).await;
+    let (Err(SshError::UnknownHost(_, key)), Some(file)) = (&first, &client.settings.known_hosts)
+    else {
+        return first;
+    };
+    let algorithm = key.algorithm().as_str().trim_start_matches("ssh-").to_uppercase();
+    let kind = algorithm.split('-').next().unwrap_or_default();
+    output.prompt(format_args!(
+        "The authenticity of host '{server}' can't be established.\n\
+         {kind} key fingerprint is {}.\n\
+         Are you sure you want to continue connecting (yes/no)? ",
+        known_hosts::fingerprint(key),
+    ));
+    let answer = blocking(|| io::stdin().lock().take(ANSWER_BYTES_MAX).lines().next()).await;
+    if !answer.and_then(Result::ok).is_some_and(|it| it.trim().eq_ignore_ascii_case("yes")) {
+        output.complain("Host key verification failed.");
+        return first;
+    }
+    known_hosts::learn(file, server, key)?;
+    output.complain(format_args!(
+        "Warning: Permanently added '{server}' ({kind}) to the list of known hosts."
+    ));
+    client.connect(server).await
+}

@@ -1,0 +1,267 @@
+//! Waits until units reach their state, and reports obstacles.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::cli::fleetctl::columns::{self, Ids, machine_label};
+use crate::cli::fleetctl::command_line::WaitLimit;
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::client::{FleetError, StateFilter};
+use crate::wire::JobState;
+use crate::wire::api::{Placement, Unit, UnitState};
+use base::exit::{Exit, report};
+
+/// Poll interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay before obstacles are printed. The engine usually needs less to start a unit.
+const OBSTACLES_DELAY: Duration = Duration::from_secs(2);
+
+/// State to wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// The units are in this state.
+    State(JobState),
+    /// The units no longer exist.
+    Gone,
+}
+
+/// Returns `true` if a unit has reached the wanted state.
+pub(super) fn reached(wanted: JobState, unit: &Unit, states: &[UnitState]) -> bool {
+    if unit.current_state.unwrap_or_default() != wanted {
+        return false;
+    }
+    let hash = columns::file(unit).hash().to_string();
+    let runs = |state: &UnitState| {
+        state.machine_id == unit.machine_id
+            && state.systemd_load_state == "loaded"
+            && state.systemd_active_state == "active"
+            && (state.hash.is_empty() || state.hash == hash)
+    };
+    wanted != JobState::Launched || states.iter().any(runs)
+}
+
+/// Describes for each machine why it does not run the unit.
+pub(super) fn placement_lines(placement: &Placement) -> Vec<String> {
+    if placement.machines.is_empty() {
+        return vec![format!("Unit {} is on no machine: the cluster has none", placement.unit)];
+    }
+    let verdict = |it: &crate::wire::api::MachineVerdict| {
+        let machine = machine_label(&it.machine_id, &it.primary_ip, Ids::Short);
+        format!("  {machine}: {}", it.reason)
+    };
+    let head = format!("Unit {} is on no machine yet:", placement.unit);
+    std::iter::once(head).chain(placement.machines.iter().map(verdict)).collect()
+}
+
+/// Describes the state of a unit on its machine.
+pub(super) fn state_line(unit: &Unit, machine: &str, states: &[UnitState]) -> String {
+    let name = &unit.name;
+    match states.iter().find(|state| state.machine_id == unit.machine_id) {
+        None => format!("Unit {name} is on {machine}, which has not reported its state"),
+        Some(state) => format!(
+            "Unit {name} on {machine} is {} {} {}",
+            state.systemd_load_state, state.systemd_active_state, state.systemd_sub_state,
+        ),
+    }
+}
+
+impl Session {
+    /// Waits until the goal is reached, or the time limit is over. With [`WaitLimit::None`] it only
+    /// prints that `action` was triggered.
+    pub(super) async fn wait_for(
+        &mut self,
+        mut names: Vec<String>,
+        goal: Goal,
+        action: &str,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let deadline = match wait_limit {
+            WaitLimit::None => {
+                for name in names {
+                    self.output.line(format_args!("Triggered unit {name} {action}"));
+                }
+                return Ok(());
+            }
+            WaitLimit::AtMost(time) => Some(Instant::now() + time),
+            WaitLimit::Endless => None,
+        };
+        let report_at = Instant::now() + OBSTACLES_DELAY;
+        let mut obstacles_printed = false;
+        let mut last_error = String::new();
+        loop {
+            let mut left = Vec::new();
+            for name in names {
+                match self.has_reached(&name, goal).await {
+                    Ok(true) => {}
+                    Ok(false) => left.push(name),
+                    Err(error) => {
+                        self.complain_once(
+                            &mut last_error,
+                            report(&format!("Error retrieving Unit({name})"), &error),
+                        );
+                        left.push(name);
+                    }
+                }
+            }
+            names = left;
+            if names.is_empty() {
+                return Ok(());
+            }
+            if !obstacles_printed && Instant::now() >= report_at {
+                obstacles_printed = true;
+                self.print_obstacles(&names, goal).await;
+            }
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return self.give_up(&names, goal);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Checks a unit, and reports it if it has reached the goal.
+    async fn has_reached(&mut self, name: &str, goal: Goal) -> Result<bool, FleetError> {
+        let unit = self.client.unit(name).await?;
+        let (wanted, unit) = match (goal, unit) {
+            (Goal::Gone, unit) => return Ok(unit.is_none()),
+            (Goal::State(_), None) => return Ok(false),
+            (Goal::State(wanted), Some(unit)) => (wanted, unit),
+        };
+        let states = match wanted {
+            JobState::Launched => self.client.states(StateFilter::Unit(name)).await?,
+            JobState::Inactive | JobState::Loaded => Vec::new(),
+        };
+        if !reached(wanted, &unit, &states) {
+            return Ok(false);
+        }
+        let place = match self.machine_label(&unit.machine_id).await {
+            Some(machine) => format!(" on {machine}"),
+            None => String::new(),
+        };
+        self.output.line(format_args!("Unit {name} {wanted}{place}"));
+        Ok(true)
+    }
+
+    async fn print_obstacles(&mut self, names: &[String], goal: Goal) {
+        if goal == Goal::Gone || goal == Goal::State(JobState::Inactive) {
+            return;
+        }
+        for name in names {
+            // The loop of `wait_for` reports a failure.
+            if let Ok(lines) = self.obstacles(name).await {
+                for line in lines {
+                    self.output.complain(line);
+                }
+            }
+        }
+    }
+
+    async fn obstacles(&mut self, name: &str) -> Result<Vec<String>, FleetError> {
+        let Some(unit) = self.client.unit(name).await? else {
+            return Ok(vec![format!("Unit {name} is not in the registry any more")]);
+        };
+        if unit.machine_id.is_empty() {
+            let placement = self.client.placement(name).await?;
+            return Ok(placement.as_ref().map(placement_lines).unwrap_or_default());
+        }
+        let states = self.client.states(StateFilter::Unit(name)).await?;
+        let machine = self.machine_label(&unit.machine_id).await;
+        let machine = machine.unwrap_or_else(|| machine_label(&unit.machine_id, "", Ids::Short));
+        Ok(vec![state_line(&unit, &machine, &states)])
+    }
+
+    /// Prints an error, unless it is the same as the `last` one.
+    fn complain_once(&mut self, last: &mut String, error: String) {
+        if *last != error {
+            self.output.complain(&error);
+            *last = error;
+        }
+    }
+
+    fn give_up(&mut self, names: &[String], goal: Goal) -> CommandResult {
+        let goal = match goal {
+            Goal::State(state) => format!("to report state {state}"),
+            Goal::Gone => "to be gone".to_owned(),
+        };
+        for name in names {
+            self.output.complain(format_args!(
+                "Error waiting for units: timed out waiting for unit {name} {goal}"
+            ));
+        }
+        Err(Exit::Failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::api::MachineVerdict;
+
+    fn unit(current: Option<JobState>) -> Unit {
+        Unit { current_state: current, machine_id: "m1".into(), ..Unit::default() }
+    }
+
+    fn state(machine: &str, load: &str, active: &str, hash: &str) -> UnitState {
+        UnitState {
+            name: "a.service".into(),
+            hash: hash.into(),
+            machine_id: machine.into(),
+            systemd_load_state: load.into(),
+            systemd_active_state: active.into(),
+            systemd_sub_state: "x".into(),
+        }
+    }
+
+    #[test]
+    fn launched_unit_must_run_the_stored_file() {
+        let launched = unit(Some(JobState::Launched));
+        let hash = columns::file(&launched).hash().to_string();
+        let runs = |state: UnitState| reached(JobState::Launched, &launched, &[state]);
+        assert!(runs(state("m1", "loaded", "active", &hash)));
+        assert!(runs(state("m1", "loaded", "active", "")));
+        assert!(!runs(state("m1", "loaded", "active", "another")));
+        assert!(!runs(state("m2", "loaded", "active", &hash)));
+        assert!(!runs(state("m1", "loaded", "activating", &hash)));
+        assert!(!runs(state("m1", "not-found", "active", &hash)));
+        assert!(!reached(JobState::Launched, &launched, &[]));
+        assert!(!reached(JobState::Launched, &unit(Some(JobState::Loaded)), &[]));
+    }
+
+    #[test]
+    fn other_states_need_no_state_in_systemd() {
+        assert!(reached(JobState::Loaded, &unit(Some(JobState::Loaded)), &[]));
+        assert!(!reached(JobState::Loaded, &unit(Some(JobState::Launched)), &[]));
+        assert!(reached(JobState::Inactive, &unit(None), &[]));
+    }
+
+    #[test]
+    fn obstacles_are_listed_for_each_machine() {
+        let verdict = |id: &str, reason: &str| MachineVerdict {
+            machine_id: id.into(),
+            primary_ip: "10.0.0.1".into(),
+            ok: false,
+            reason: reason.into(),
+        };
+        let machines = vec![verdict("0123456789", "disk is not ssd"), verdict("1123456789", "b")];
+        let placement = Placement { unit: "a.service".into(), machines };
+        assert_eq!(
+            placement_lines(&placement),
+            [
+                "Unit a.service is on no machine yet:",
+                "  01234567.../10.0.0.1: disk is not ssd",
+                "  11234567.../10.0.0.1: b",
+            ]
+        );
+        let none = Placement { unit: "a.service".into(), machines: vec![] };
+        assert_eq!(
+            placement_lines(&none),
+            ["Unit a.service is on no machine: the cluster has none"]
+        );
+        let failed = state("m1", "loaded", "failed", "");
+        let named = Unit { name: "a.service".into(), ..unit(None) };
+        assert_eq!(
+            state_line(&named, "m1...", &[failed]),
+            "Unit a.service on m1... is loaded failed x"
+        );
+    }
+}

@@ -1,0 +1,149 @@
+//! `why`: explains for each machine why it does not have a unit, or does not run it.
+
+use crate::cli::fleetctl::columns::is_global;
+use crate::cli::fleetctl::remote::{JournalOptions, label};
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::ssh::command::quoted;
+use crate::wire::JobState;
+use crate::wire::api::{Machine, MachineVerdict, Unit, UnitState};
+
+/// Number of machines whose journals are shown. A global unit usually fails for one reason.
+const JOURNALS_MAX: usize = 3;
+/// Number of the daemon's last warnings that are searched for the unit.
+const WARNINGS_MAX: u32 = 200;
+
+impl Session {
+    pub(super) async fn why(
+        &mut self,
+        units: &[String],
+        options: &JournalOptions,
+    ) -> CommandResult {
+        let unit = self.single_unit(units).await?;
+        let (states, machines) = (self.states(&unit).await?, self.machines().await?);
+        let placement = self.client.placement(&unit.name).await;
+        let placement =
+            placement.map_err(|error| self.failed("Error retrieving the reasons", &error))?;
+        let (lines, troubled) =
+            explain(&unit, &machines, &placement.unwrap_or_default().machines, &states);
+        self.output.line(lines.join("\n"));
+        for machine in troubled.into_iter().take(if options.lines == 0 { 0 } else { JOURNALS_MAX })
+        {
+            self.output.line(format_args!("\nJournal on {}:", label(machine)));
+            // The explanation holds without the journal, and the failure is printed.
+            self.run_on(machine, &journal_line(&unit.name, options)).await.ok();
+        }
+        Ok(())
+    }
+}
+
+/// Returns the command line for the unit's journal and the daemon's last warning about it. A start that
+/// systemd refuses leaves nothing in the former.
+fn journal_line(unit: &str, options: &JournalOptions) -> String {
+    let daemon = JournalOptions { lines: WARNINGS_MAX, ..options.clone() }.line("fleet.service");
+    let name = quoted(&format!("`{unit}`"));
+    format!(
+        "{} --quiet; {daemon} --priority=warning --since=-1min | grep -F {name} | tail -n 1",
+        options.line(unit)
+    )
+}
+
+/// Returns the explanation, and the machines that should run the unit but do not.
+fn explain<'a>(
+    unit: &Unit,
+    machines: &'a [Machine],
+    verdicts: &[MachineVerdict],
+    states: &[UnitState],
+) -> (Vec<String>, Vec<&'a Machine>) {
+    let (desired, is_global) = (unit.desired_state.unwrap_or_default(), is_global(unit));
+    let (mut lines, mut troubled, mut hosts) = (Vec::new(), Vec::new(), 0);
+    for machine in machines {
+        let verdict = verdicts.iter().find(|it| it.machine_id == machine.id);
+        let state = states.iter().find(|it| it.machine_id == machine.id);
+        let is_suitable = state.is_some() || verdict.is_some_and(|it| it.ok);
+        let is_host = machine.id == unit.machine_id || (is_global && is_suitable);
+        hosts += usize::from(is_host);
+        if is_host
+            && desired == JobState::Launched
+            && state.is_none_or(|it| it.systemd_active_state != "active")
+        {
+            troubled.push(machine);
+        }
+        let reason = match (state, verdict) {
+            (Some(it), _) => format!(
+                "it is {}here: {} {} {}",
+                if is_host { "" } else { "still " },
+                it.systemd_load_state,
+                it.systemd_active_state,
+                it.systemd_sub_state,
+            ),
+            (None, _) if is_host && desired != JobState::Inactive => {
+                "it belongs here, but is not loaded".to_owned()
+            }
+            (None, Some(verdict)) => verdict.reason.clone(),
+            (None, None) => continue,
+        };
+        lines.push(format!("  {}: {reason}", label(machine)));
+    }
+    let summary = match desired {
+        _ if unit.options.is_empty() => {
+            "has no valid file in the registry; submit it again with `--replace`"
+        }
+        JobState::Inactive if unit.name.contains("@.") => "is a template; only its instances run",
+        JobState::Inactive => "is only submitted; `fleetctl start` runs it",
+        _ if hosts == 0 && !unit.machine_id.is_empty() => {
+            "is on a machine that has left the cluster"
+        }
+        _ if hosts == 0 && verdicts.iter().any(|it| it.ok) => {
+            "waits for an engine to choose a machine"
+        }
+        _ if hosts == 0 && verdicts.is_empty() => "has no machine",
+        _ if hosts == 0 => "has no machine, because none is suitable",
+        JobState::Loaded => "is only loaded; `fleetctl start` runs it",
+        JobState::Launched if troubled.is_empty() => "runs",
+        JobState::Launched if troubled.len() < hosts => "does not run on all of its machines",
+        JobState::Launched => "was started, but does not run",
+    };
+    lines.insert(0, format!("Unit {} {summary}", unit.name));
+    (lines, troubled)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::UnitOption;
+
+    #[test]
+    fn global_unit_is_explained_machine_by_machine() {
+        let unit = Unit {
+            name: "g.service".into(),
+            options: vec![UnitOption::new("X-Fleet", "Global", "true")],
+            desired_state: Some(JobState::Launched),
+            ..Unit::default()
+        };
+        let ids = ["a", "b", "c", "d"];
+        let machines = ids.map(|id| Machine { id: id.into(), ..Machine::default() });
+        let verdicts = ids.map(|id| MachineVerdict {
+            machine_id: id.into(),
+            ok: id != "d",
+            reason: "no disk".into(),
+            ..MachineVerdict::default()
+        });
+        let states = [("a", "active"), ("b", "failed")].map(|(id, active)| UnitState {
+            machine_id: id.into(),
+            systemd_load_state: "loaded".into(),
+            systemd_active_state: active.into(),
+            systemd_sub_state: "x".into(),
+            ..UnitState::default()
+        });
+        let (lines, troubled) = explain(&unit, &machines, &verdicts, &states);
+        let expected = [
+            "Unit g.service does not run on all of its machines",
+            "  a...: it is here: loaded active x",
+            "  b...: it is here: loaded failed x",
+            "  c...: it belongs here, but is not loaded",
+            "  d...: no disk",
+        ];
+        assert_eq!(lines, expected);
+        assert_eq!(troubled, [&machines[1], &machines[2]]);
+    }
+}

@@ -1,0 +1,314 @@
+//! `fleetd`: the command line, settings and signals of the fleet daemon.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::config::{self, Config, ConfigError};
+use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
+use crate::wire::api::SOCKET;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::cli::{daemon, environment};
+use base::exit::{Exit, Hint, chain, report};
+use base::host::{Host as _, Linux};
+use base::net::{Address, Incoming, Net, TokioNet};
+use base::systemd::dbus::Dial;
+use base::systemd::{DbusSystemd, Systemd};
+use base::tasks::Tasks;
+use base::text;
+
+/// The entry in the table of applets.
+pub const APPLET: Applet = Applet {
+    name: NAME,
+    about: "Run this machine's share of the cluster's units",
+    command,
+    run: run_applet,
+    usage_error: Exit::Failure,
+    ..Applet::PLAIN
+};
+
+const NAME: &str = "fleetd";
+
+/// Capacity of the queue for control messages.
+const CONTROL_MAX: usize = 8;
+
+/// Interval between two lookups of the address. One takes a few microseconds.
+const ADDRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+fn command() -> Command {
+    Command::new(NAME)
+        .about("Run this machine's share of the cluster's units")
+        .long_about(
+            "Run this machine's share of the cluster's units, and take part in deciding which \
+             machine runs which.\n\n\
+             Settings are in /etc/fleet/fleet.conf, one `key=value` a line; each can be given as \
+             an environment variable too: agent_ttl is FLEET_AGENT_TTL. SIGHUP reads them again, \
+             SIGUSR1 prints what is known as JSON, SIGTERM unloads every unit and leaves the \
+             cluster.",
+        )
+        .disable_version_flag(true)
+        .arg(Arg::new("config").long("config").value_name("FILE").help("Read settings from FILE"))
+        .arg(
+            Arg::new("version")
+                .long("version")
+                .action(ArgAction::SetTrue)
+                .help("Print the version and exit"),
+        )
+        .arg(Arg::new("word").hide(true).value_parser(["version"]))
+}
+
+/// The daemon cannot start.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error("cannot read `{}`", path.display())]
+    File { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error("cannot listen on {at}")]
+    Listen { at: String, source: io::Error },
+    #[error("this machine has no id")]
+    MachineId { source: io::Error },
+}
+
+impl Hint for StartError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Config(error) => error.hint(),
+            Self::MachineId { .. } => Some("create it with `systemd-machine-id-setup`".to_owned()),
+            Self::File { .. } | Self::Listen { .. } => None,
+        }
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
+fn run_applet(matches: ArgMatches) -> Exit {
+    if matches.get_flag("version") || matches.contains_id("word") {
+        Output::of_process().line(format_args!("{NAME} version {FLEET_VERSION}"));
+        return Exit::Ok;
+    }
+    let file = matches.get_one::<String>("config").map(PathBuf::from);
+    let config = match load(file.as_deref()) {
+        Ok((config, _)) => config,
+        Err(error) => {
+            Output::of_process().complain(report(NAME, &error));
+            return Exit::Failure;
+        }
+    };
+    daemon::start_logging(match config.verbosity {
+        0 => "info",
+        1 => "info,corebox=debug",
+        _ => "info,corebox=trace",
+    });
+    daemon::run(|stop| async move {
+        match serve(config, file, stop).await {
+            Ok(()) => Exit::Ok,
+            Err(error) => {
+                daemon::log_failure(NAME, &error);
+                Exit::Failure
+            }
+        }
+    })
+}
+
+/// Reads the settings. The default file may be missing, but not a file from `--config`.
+fn load(file: Option<&Path>) -> Result<(Config, Vec<String>), StartError> {
+    let path = file.unwrap_or(Path::new(config::FILE));
+    let text = match std::fs::read(path) {
+        Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => None,
+        Err(source) => return Err(StartError::File { path: path.to_owned(), source }),
+        Ok(bytes) => Some(
+            decode(&bytes).map_err(|source| StartError::File { path: path.to_owned(), source })?,
+        ),
+    };
+    let name = path.display().to_string();
+    let variables: BTreeMap<String, String> = config::variables()
+        .filter_map(|name| environment::variable(&name).map(|value| (name, value)))
+        .collect();
+    Ok(config::read(text.as_deref().map(|text| (name.as_str(), text)), &variables)?)
+}
+
+/// Decodes the file. The encoding of comments does not matter.
+fn decode(bytes: &[u8]) -> io::Result<String> {
+    let is_damaged =
+        |line: &str| line.contains(text::UNREADABLE) && !line.trim().starts_with(['#', ';']);
+    text::decode(bytes).or_else(|bad| {
+        if bad.readable.lines().any(is_damaged) {
+            Err(io::Error::other(bad))
+        } else {
+            Ok(bad.readable)
+        }
+    })
+}
+
+async fn serve(
+    config: Config,
+    file: Option<PathBuf>,
+    stop: CancellationToken,
+) -> Result<(), StartError> {
+    if let Ok((_, warnings)) = load(file.as_deref()) {
+        warn(&warnings);
+    }
+    let net: Arc<dyn Net> = Arc::new(TokioNet::with_inherited(inherited_sockets()));
+    let incoming = listen(net.as_ref()).await?;
+    let tasks = Tasks::default();
+    let host = Linux::default();
+    let machine_id = host.machine_id().map_err(|source| StartError::MachineId { source })?;
+    let context = Context {
+        keys: run::connect_through(net),
+        systemd: systemd(&config, &tasks),
+        machine_id,
+        boot_id: host.boot_id(),
+        address: follow_address(&tasks),
+    };
+    daemon::notify_ready();
+    let (control, messages) = mpsc::channel(CONTROL_MAX);
+    tokio::select! {
+        biased;
+        () = run::run(config, context, incoming, messages, tasks) => {}
+        () = forward_signals(control, file, stop) => {}
+    }
+    Ok(())
+}
+
+fn warn(warnings: &[String]) {
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+}
+
+fn systemd(config: &Config, tasks: &Tasks) -> Arc<dyn Systemd> {
+    if config.systemd_user {
+        let dial: Dial = Box::new(|| Box::pin(zbus::Connection::session()));
+        return Arc::new(DbusSystemd::with_dial(tasks, dial));
+    }
+    Arc::new(DbusSystemd::system(tasks))
+}
+
+/// Returns the number of sockets that the service manager passed to this process.
+fn inherited_sockets() -> i32 {
+    let number = |name| environment::variable(name).and_then(|value| value.parse::<i64>().ok());
+    let ours = number("LISTEN_PID") == Some(i64::from(std::process::id()));
+    let count = if ours { number("LISTEN_FDS").unwrap_or(0) } else { 0 };
+    i32::try_from(count).unwrap_or(0).max(0)
+}
+
+/// Returns the inherited sockets, or listens on the default one.
+async fn listen(net: &dyn Net) -> Result<Vec<Box<dyn Incoming>>, StartError> {
+    let inherited = net
+        .inherited()
+        .map_err(|source| StartError::Listen { at: "the inherited sockets".to_owned(), source })?;
+    if !inherited.is_empty() {
+        return Ok(inherited);
+    }
+    let bound = net.bind(&Address::Unix(SOCKET.into())).await;
+    let bound = bound.map_err(|source| StartError::Listen { at: SOCKET.to_owned(), source })?;
+    Ok(vec![bound])
+}
+
+/// Returns the address of this machine and its changes. Without a default route, the last one stays.
+fn follow_address(tasks: &Tasks) -> watch::Receiver<String> {
+    let look = || address().ok().map(|address| address.to_string());
+    let (sender, receiver) = watch::channel(look().unwrap_or_default());
+    tasks.spawn_until_stopped("address", async move {
+        loop {
+            tokio::time::sleep(ADDRESS_INTERVAL).await;
+            if let Some(address) = look().filter(|address| *address != *sender.borrow()) {
+                tracing::info!(%address, "address changed");
+                sender.send_replace(address);
+            }
+        }
+    });
+    receiver
+}
+
+/// Returns the source address of the default route. No packet is sent.
+fn address() -> io::Result<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    // An address for documentation (RFC 5737), which only the default route covers.
+    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
+    Ok(socket.local_addr()?.ip())
+}
+
+/// Sends a control message for each signal until the daemon closes the queue.
+async fn forward_signals(
+    control: mpsc::Sender<ControlMessage>,
+    file: Option<PathBuf>,
+    stop: CancellationToken,
+) {
+    let signals = (signal(SignalKind::hangup()), signal(SignalKind::user_defined1()));
+    let (Ok(mut hangup), Ok(mut dump)) = signals else {
+        tracing::error!("cannot listen for signals");
+        return;
+    };
+    loop {
+        let message = tokio::select! {
+            biased;
+            () = stop.cancelled() => Some(ControlMessage::Stop),
+            _ = hangup.recv() => reload(file.as_deref()),
+            _ = dump.recv() => {
+                print_dump(&control).await;
+                None
+            }
+        };
+        let stopping = matches!(message, Some(ControlMessage::Stop));
+        if let Some(message) = message
+            && control.send(message).await.is_err()
+        {
+            return;
+        }
+        if stopping {
+            // The daemon ends once all units are unloaded.
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Returns the message for SIGHUP. Invalid settings are logged, and the old ones stay.
+fn reload(file: Option<&Path>) -> Option<ControlMessage> {
+    match load(file) {
+        Ok((config, warnings)) => {
+            warn(&warnings);
+            Some(ControlMessage::Reload(Box::new(config)))
+        }
+        Err(error) => {
+            tracing::error!(why = %chain(&error), "invalid settings; keeping the old ones");
+            None
+        }
+    }
+}
+
+async fn print_dump(control: &mpsc::Sender<ControlMessage>) {
+    let (answer, dumped) = oneshot::channel();
+    if control.send(ControlMessage::Dump(answer)).await.is_ok()
+        && let Ok(text) = dumped.await
+    {
+        Output::of_process().line(text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_the_only_argument() {
+        assert!(command().try_get_matches_from([NAME, "version"]).is_ok());
+        assert!(command().try_get_matches_from([NAME, "start"]).is_err());
+    }
+
+    #[test]
+    fn missing_config_file_is_an_error() {
+        let missing = Path::new("/nonexistent/fleet.conf");
+        let refused = load(Some(missing)).unwrap_err();
+        assert_eq!(refused.to_string(), "cannot read `/nonexistent/fleet.conf`");
+    }
+}

@@ -1,0 +1,418 @@
+//! Client of fleet's HTTP API v1.
+//!
+//! Lists are read to their last page. A missing object is `None`, not an error.
+//!
+//! **Not here:** retries.
+
+pub mod drain;
+
+use std::io;
+use std::time::Duration;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+
+use crate::wire::JobState;
+use crate::wire::api::{
+    AFTER, ErrorBody, Machine, MachinePage, MetadataPatch, PREFIX, PatchValue, Placement,
+    Rebalance, StatePage, Unit, UnitPage, UnitState,
+};
+use base::exit::Hint;
+use base::http::client::{HttpClient, HttpError, Request, Response};
+use base::url::Url;
+
+/// Maximum number of pages in a list. Page numbers in tokens have 16 bits.
+const PAGES_MAX: usize = 65_536;
+
+/// Encoded characters in a path or a query.
+const ENCODED_CHARS: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'@').remove(b':');
+
+/// Failed call.
+#[derive(Debug, thiserror::Error)]
+pub enum FleetError {
+    /// No connection; nothing was sent.
+    #[error("cannot reach fleet at {endpoint}")]
+    Unreachable {
+        /// Endpoint.
+        endpoint: Url,
+        /// Cause.
+        source: io::Error,
+    },
+    /// No response. fleet may have executed the request.
+    #[error("fleet at {endpoint} does not answer")]
+    NoResponse {
+        /// Endpoint.
+        endpoint: Url,
+        /// Cause.
+        source: io::Error,
+    },
+    /// The request is invalid.
+    #[error("cannot send an invalid request for `{path}` to fleet")]
+    InvalidRequest {
+        /// Path of the request.
+        path: String,
+        /// Cause.
+        source: http::Error,
+    },
+    /// fleet refused the request.
+    #[error("fleet refused: {message} ({code})")]
+    Refused {
+        /// HTTP status.
+        code: u16,
+        /// Reason.
+        message: String,
+    },
+    /// The response is invalid, so the server is probably not fleet.
+    #[error("the server at {endpoint} does not speak fleet's API")]
+    InvalidResponse {
+        /// Endpoint.
+        endpoint: Url,
+        /// Cause.
+        source: serde_json::Error,
+    },
+    /// A list has more than `PAGES_MAX` pages.
+    #[error("the list at `{path}` does not end")]
+    TooManyPages {
+        /// Path of the list.
+        path: String,
+    },
+}
+
+impl Hint for FleetError {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Unreachable { .. } => {
+                "run `systemctl status fleet.service` there, or give another address with `fleetctl --endpoint`"
+            }
+            Self::NoResponse { .. } => "run `systemctl status fleet.service` there",
+            Self::Refused { code: 503, .. } => "check the store with `etcdctl cluster-health`",
+            Self::Refused { code: 401, .. } => {
+                "show a token with `fleetctl --token-file`, or a certificate with `fleetctl --cert-file`"
+            }
+            Self::Refused { .. }
+            | Self::InvalidRequest { .. }
+            | Self::InvalidResponse { .. }
+            | Self::TooManyPages { .. } => return None,
+        };
+        Some(hint.to_owned())
+    }
+}
+
+/// Filter for a list of unit states.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateFilter<'a> {
+    /// States of all units.
+    All,
+    /// States of one unit.
+    Unit(&'a str),
+}
+
+/// Page of a list.
+trait Page: DeserializeOwned {
+    type Item;
+    fn split(self) -> (Vec<Self::Item>, Option<String>);
+    /// Returns the value of [`AFTER`] for an item.
+    fn cursor(item: &Self::Item) -> String;
+}
+
+impl Page for UnitPage {
+    type Item = Unit;
+    fn split(self) -> (Vec<Unit>, Option<String>) {
+        (self.units, self.next_page_token)
+    }
+    fn cursor(unit: &Unit) -> String {
+        unit.name.clone()
+    }
+}
+
+impl Page for StatePage {
+    type Item = UnitState;
+    fn split(self) -> (Vec<UnitState>, Option<String>) {
+        (self.states, self.next_page_token)
+    }
+    fn cursor(state: &UnitState) -> String {
+        format!("{}/{}", state.name, state.machine_id)
+    }
+}
+
+impl Page for MachinePage {
+    type Item = Machine;
+    fn split(self) -> (Vec<Machine>, Option<String>) {
+        (self.machines, self.next_page_token)
+    }
+    fn cursor(machine: &Machine) -> String {
+        machine.id.clone()
+    }
+}
+
+/// Client of one fleet daemon.
+#[derive(Debug, Clone)]
+pub struct FleetClient {
+    http: HttpClient,
+    endpoint: Url,
+    deadline: Duration,
+}
+
+impl FleetClient {
+    /// Creates a client with a time limit for each request.
+    pub const fn new(http: HttpClient, endpoint: Url, deadline: Duration) -> Self {
+        Self { http, endpoint, deadline }
+    }
+
+    /// Returns the endpoint.
+    pub const fn endpoint(&self) -> &Url {
+        &self.endpoint
+    }
+
+    /// Lists all units, sorted by name.
+    pub async fn units(&self) -> Result<Vec<Unit>, FleetError> {
+        self.all::<UnitPage>("/units").await
+    }
+
+    /// Returns the unit with this name.
+    pub async fn unit(&self, name: &str) -> Result<Option<Unit>, FleetError> {
+        self.one(&format!("/units/{}", encoded(name))).await
+    }
+
+    /// Creates or changes a unit. Empty options and a missing desired state are not sent.
+    pub async fn put_unit(&self, unit: &Unit) -> Result<(), FleetError> {
+        let path = format!("/units/{}", encoded(&unit.name));
+        let body = serde_json::to_vec(unit).map_err(|source| self.invalid_response(source))?;
+        let request = Request::new(http::Method::PUT, self.target(&path));
+        self.call(&path, request.with_body("application/json", body)).await.map(drop)
+    }
+
+    /// Sets the desired state of a unit.
+    pub async fn set_desired(&self, name: &str, state: JobState) -> Result<(), FleetError> {
+        let unit = Unit { name: name.to_owned(), desired_state: Some(state), ..Unit::default() };
+        self.put_unit(&unit).await
+    }
+
+    /// Removes a unit. Returns `false` if it did not exist.
+    pub async fn destroy(&self, name: &str) -> Result<bool, FleetError> {
+        let path = format!("/units/{}", encoded(name));
+        let request = Request::new(http::Method::DELETE, self.target(&path));
+        found(self.call(&path, request).await.map(drop)).map(|gone| gone.is_some())
+    }
+
+    /// Lists the states of units in systemd, sorted by unit and machine.
+    pub async fn states(&self, of: StateFilter<'_>) -> Result<Vec<UnitState>, FleetError> {
+        let path = match of {
+            StateFilter::All => "/state".to_owned(),
+            StateFilter::Unit(name) => format!("/state?unitName={}", encoded(name)),
+        };
+        self.all::<StatePage>(&path).await
+    }
+
+    /// Lists all machines, sorted by ID.
+    pub async fn machines(&self) -> Result<Vec<Machine>, FleetError> {
+        self.all::<MachinePage>("/machines").await
+    }
+
+    /// Returns the machines that can and cannot run a unit. CoreOS's fleet does not have this
+    /// route.
+    pub async fn placement(&self, name: &str) -> Result<Option<Placement>, FleetError> {
+        self.one(&format!("/placement/{}", encoded(name))).await
+    }
+
+    /// Returns the moves of a rebalance, planned or under way. `None` if the daemon has no such route.
+    pub async fn rebalance(&self) -> Result<Option<Rebalance>, FleetError> {
+        self.one("/rebalance").await
+    }
+
+    /// Starts a rebalance, unless one is under way, and returns its moves.
+    pub async fn start_rebalance(&self) -> Result<Option<Rebalance>, FleetError> {
+        self.ask(http::Method::POST, "/rebalance").await
+    }
+
+    /// Sets metadata of a machine. `None` removes the key.
+    pub async fn set_metadata(
+        &self,
+        machine: &str,
+        key: &str,
+        value: Option<&str>,
+    ) -> Result<(), FleetError> {
+        let change = [MetadataPatch {
+            op: if value.is_some() { "add" } else { "remove" }.to_owned(),
+            path: format!("/{machine}/metadata/{key}"),
+            value: value.map(|value| PatchValue::Plain(value.to_owned())),
+        }];
+        let body = serde_json::to_vec(&change).map_err(|source| self.invalid_response(source))?;
+        let path = "/machines";
+        let request = Request::new(http::Method::PATCH, self.target(path));
+        self.call(path, request.with_body("application/json", body)).await.map(drop)
+    }
+
+    async fn one<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, FleetError> {
+        self.ask(http::Method::GET, path).await
+    }
+
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        method: http::Method,
+        path: &str,
+    ) -> Result<Option<T>, FleetError> {
+        let answer = found(self.call(path, Request::new(method, self.target(path))).await)?;
+        answer.map(|answer| self.parse(&answer)).transpose()
+    }
+
+    async fn all<P: Page>(&self, path: &str) -> Result<Vec<P::Item>, FleetError> {
+        let mut items = Vec::new();
+        let mut target = self.target(path);
+        for _ in 0..PAGES_MAX {
+            let answer = self.call(path, Request::get(&target)).await?;
+            let (page, next) = self.parse::<P>(&answer)?.split();
+            items.extend(page);
+            let Some(token) = next.filter(|token| !token.is_empty()) else { return Ok(items) };
+            let separator = if path.contains('?') { '&' } else { '?' };
+            let last = items.last().map(P::cursor).unwrap_or_default();
+            let query = format!("nextPageToken={}&{AFTER}={}", encoded(&token), encoded(&last));
+            target = format!("{}{separator}{query}", self.target(path));
+        }
+        Err(FleetError::TooManyPages { path: path.to_owned() })
+    }
+
+    fn target(&self, path: &str) -> String {
+        self.endpoint.below(&format!("{PREFIX}{path}"))
+    }
+
+    async fn call(&self, path: &str, request: Request) -> Result<Response, FleetError> {
+        let request = request.within(self.deadline);
+        let called = self.http.call(&self.endpoint.origin, request).await;
+        let answer = called.map_err(|error| self.call_error(path, error))?;
+        if answer.status.is_success() {
+            return Ok(answer);
+        }
+        let body: ErrorBody = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let message = if body.error.message.is_empty() {
+            format!("`{path}`: {}", answer.status.canonical_reason().unwrap_or("no reason given"))
+        } else {
+            body.error.message
+        };
+        Err(FleetError::Refused { code: answer.status.as_u16(), message })
+    }
+
+    fn call_error(&self, path: &str, error: HttpError) -> FleetError {
+        let endpoint = self.endpoint.clone();
+        match error {
+            HttpError::Connect { source, .. } => FleetError::Unreachable { endpoint, source },
+            HttpError::NoAnswer { source, .. } => FleetError::NoResponse { endpoint, source },
+            HttpError::Malformed { source, .. } => {
+                FleetError::InvalidRequest { path: path.to_owned(), source }
+            }
+        }
+    }
+
+    fn parse<T: DeserializeOwned>(&self, answer: &Response) -> Result<T, FleetError> {
+        serde_json::from_slice(&answer.body).map_err(|source| self.invalid_response(source))
+    }
+
+    fn invalid_response(&self, source: serde_json::Error) -> FleetError {
+        FleetError::InvalidResponse { endpoint: self.endpoint.clone(), source }
+    }
+}
+
+fn encoded(part: &str) -> String {
+    utf8_percent_encode(part, ENCODED_CHARS).to_string()
+}
+
+/// Converts a refusal with status 404 to `None`.
+fn found<T>(answer: Result<T, FleetError>) -> Result<Option<T>, FleetError> {
+    match answer {
+        Ok(answer) => Ok(Some(answer)),
+        Err(FleetError::Refused { code: 404, .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::wire::UnitOption;
+    use base::http::scripted::{Reply, ScriptedServer, origin};
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
+
+    async fn with(replies: Vec<Reply>) -> (FleetClient, ScriptedServer) {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let server = ScriptedServer::start(&net, &origin(), &tasks, replies).await;
+        (client_on(&net), server)
+    }
+
+    fn client_on(net: &MemoryNet) -> FleetClient {
+        let endpoint = Url { origin: origin(), target: "/".into() };
+        FleetClient::new(HttpClient::new(Arc::new(net.clone())), endpoint, Duration::from_secs(3))
+    }
+
+    fn head(request: &str) -> &str {
+        request.split(" HTTP/1.1").next().unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn list_is_read_to_its_last_page() {
+        let (client, server) = with(vec![
+            Reply::ok(r#"{"states":[{"name":"a.service"}],"nextPageToken":"ZAABAA=="}"#),
+            Reply::ok(
+                r#"{"states":[{"name":"b.service","machineID":"m"}],"nextPageToken":"ZAACAA=="}"#,
+            ),
+            Reply::ok("{}"),
+        ])
+        .await;
+        let states = client.states(StateFilter::Unit("web@1.service")).await.unwrap();
+        let names: Vec<_> = states.iter().map(|state| state.name.as_str()).collect();
+        assert_eq!(names, ["a.service", "b.service"]);
+        let asked = server.requests();
+        assert_eq!(head(&asked[0]), "GET /fleet/v1/state?unitName=web@1.service");
+        let query = "&nextPageToken=ZAACAA%3D%3D&after=b.service%2Fm";
+        assert!(head(&asked[2]).ends_with(query), "{}", asked[2]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unit_has_the_format_of_fleetctl() {
+        let (client, server) = with(vec![Reply::ok(""), Reply::status(204, "", "")]).await;
+        let options = vec![UnitOption::new("Service", "ExecStart", "/a")];
+        let unit = Unit { name: "a.service".into(), options, ..Unit::default() };
+        client.put_unit(&unit).await.unwrap();
+        client.set_desired("a\\x2d.service", JobState::Launched).await.unwrap();
+        let asked = server.requests();
+        assert_eq!(head(&asked[0]), "PUT /fleet/v1/units/a.service");
+        assert!(asked[0].contains("content-type: application/json\r\n"), "{}", asked[0]);
+        assert!(asked[0].ends_with(
+            r#"{"name":"a.service","options":[{"section":"Service","name":"ExecStart","value":"/a"}]}"#
+        ));
+        assert_eq!(head(&asked[1]), "PUT /fleet/v1/units/a%5Cx2d.service");
+        assert!(asked[1].ends_with(r#"{"name":"a\\x2d.service","desiredState":"launched"}"#));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_object_is_no_error() {
+        let missing =
+            Reply::status(404, "", r#"{"error":{"code":404,"message":"unit does not exist"}}"#);
+        let (client, _server) = with(vec![missing.clone(), missing.clone(), missing]).await;
+        assert_eq!(client.unit("a.service").await.unwrap(), None);
+        assert!(!client.destroy("a.service").await.unwrap());
+        assert_eq!(client.placement("a.service").await.unwrap(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn errors_have_a_reason() {
+        let reply = |status, body| Reply::status(status, "", body);
+        let (client, _server) = with(vec![
+            reply(503, r#"{"error":{"code":503,"message":"no store"}}"#),
+            reply(500, "oops"),
+            Reply::ok("<html>"),
+            Reply::Hang,
+        ])
+        .await;
+        let error = async || client.machines().await.unwrap_err().to_string();
+        assert_eq!(error().await, "fleet refused: no store (503)");
+        assert_eq!(error().await, "fleet refused: `/machines`: Internal Server Error (500)");
+        assert_eq!(error().await, "the server at http://10.0.0.1:2379 does not speak fleet's API");
+        assert_eq!(error().await, "fleet at http://10.0.0.1:2379 does not answer");
+        let nobody = client_on(&MemoryNet::default()).units().await.unwrap_err();
+        assert_eq!(nobody.to_string(), "cannot reach fleet at http://10.0.0.1:2379");
+    }
+}

@@ -1,0 +1,395 @@
+//! Loads, starts and stops the units that the registry assigns to this machine.
+//!
+//! ```text
+//!   view ─▶ desired units ─┐
+//!                          ├─▶ plan ─▶ load: immediately · stop, start, unload: as jobs
+//!   loaded units ──────────┘                                  │
+//!        ▲────────────────────────────────────────────────────┘ result
+//! ```
+//! After a restart, the daemon reads the loaded units from the unit folder, so that running units
+//! are not interrupted. It does not restart failed units, since systemd does that with `Restart=`.
+//! The agent pauses while the store is unavailable.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::job::Unit;
+use crate::daemon::plan::{self, DesiredUnits, LoadedUnit, UnitTask};
+use crate::daemon::unit_jobs::{
+    AgentContext, Reload, UnitError, job, load, to_systemd_name, unload,
+};
+use crate::daemon::view::pause_after_round;
+use crate::wire::registry::MachineObject;
+use base::backoff::Backoff;
+use base::exit::chain;
+use base::systemd::{SystemdError, Verb};
+use base::tasks::Tasks;
+
+/// Interval between checks of the unit folder.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before the next attempt for a unit whose job failed.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Longest delay between attempts to start a unit that systemd refuses.
+const REFUSED_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Capacity of the queue for finished jobs.
+const FINISHED_MAX: usize = 1_024;
+/// Interval between attempts to unload all units.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for unloading all units. systemd's own limit for stopping a service is 90 s.
+const PURGE_MAX: Duration = Duration::from_secs(75);
+
+/// Units on this machine, by name.
+pub type LoadedUnits = Arc<BTreeMap<String, LoadedUnit>>;
+
+/// Kind of unit job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum JobKind {
+    Unload,
+    Stop,
+    Start,
+}
+
+#[derive(Debug)]
+struct FinishedJob {
+    unit: String,
+    kind: JobKind,
+    result: Result<(), UnitError>,
+}
+
+/// Attempts to start a refused unit.
+#[derive(Debug)]
+struct Refused {
+    backoff: Backoff,
+    /// `None` during an attempt.
+    next: Option<Instant>,
+}
+
+/// Reconciles systemd with the registry.
+#[derive(Debug)]
+pub struct Agent {
+    context: AgentContext,
+    tasks: Tasks,
+    loaded_units: watch::Sender<LoadedUnits>,
+    loaded: BTreeMap<String, LoadedUnit>,
+    adopted: bool,
+    /// Units with a stop or unload job.
+    stopping: BTreeSet<String>,
+    /// Units whose last job failed, and the time of the next attempt.
+    retry_at: BTreeMap<String, Instant>,
+    /// Units that systemd refused to start, such as for a missing dependency. They count as launched.
+    refused: BTreeMap<String, Refused>,
+    reload_due: bool,
+    folder_check_due: bool,
+    finished: (mpsc::Sender<FinishedJob>, mpsc::Receiver<FinishedJob>),
+}
+
+impl Agent {
+    /// Returns an agent that runs jobs in `tasks` and sends the loaded units to `loaded_units`.
+    pub fn new(
+        context: AgentContext,
+        loaded_units: watch::Sender<LoadedUnits>,
+        tasks: &Tasks,
+    ) -> Self {
+        Self {
+            context,
+            tasks: tasks.clone(),
+            loaded_units,
+            loaded: BTreeMap::new(),
+            adopted: false,
+            stopping: BTreeSet::new(),
+            retry_at: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            reload_due: false,
+            folder_check_due: false,
+            finished: mpsc::channel(FINISHED_MAX),
+        }
+    }
+
+    /// Reconciles until `stop`, then returns the agent for [`Agent::purge`].
+    pub async fn run(mut self, stop: CancellationToken) -> Self {
+        let mut revision = 0;
+        let mut health = self.context.view.health();
+        let mut every = tokio::time::interval(POLL_INTERVAL);
+        loop {
+            let is_live = health.borrow().live();
+            let next_retry = self.refused.values().filter_map(|it| it.next.filter(|_| is_live));
+            let next_retry = next_retry.chain(self.retry_at.values().copied()).min();
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return self,
+                Some(finished) = self.finished.1.recv() => self.finish(finished),
+                () = self.context.view.machine_changed(&self.context.me.id, &mut revision) => {}
+                Ok(()) = health.changed() => {}
+                () = until(next_retry) => {}
+                _ = every.tick() => self.folder_check_due = true,
+            }
+            self.retry_at.retain(|_, at| *at > Instant::now());
+            while let Ok(finished) = self.finished.1.try_recv() {
+                self.finish(finished);
+            }
+            if health.borrow().live() {
+                self.reconcile().await;
+                pause_after_round(self.loaded.len()).await;
+            }
+        }
+    }
+
+    /// Stops and unloads all units, with retries. Returns the unloaded ones.
+    pub async fn purge(&mut self) -> Vec<String> {
+        if !self.adopted {
+            self.adopt().await;
+        }
+        let units: Vec<String> = self.loaded.keys().cloned().collect();
+        let end = Instant::now() + PURGE_MAX;
+        loop {
+            let unload = self.loaded.keys().map(|unit| unload(&self.context, unit));
+            let results = futures_util::future::join_all(unload).await;
+            let names: Vec<String> = self.loaded.keys().cloned().collect();
+            for (unit, result) in names.into_iter().zip(results) {
+                self.finish(FinishedJob { unit, kind: JobKind::Unload, result });
+            }
+            self.reload_if_due().await;
+            if self.loaded.is_empty() || Instant::now() > end {
+                break;
+            }
+            tokio::time::sleep(PURGE_INTERVAL).await;
+        }
+        units.into_iter().filter(|unit| !self.loaded.contains_key(unit)).collect()
+    }
+
+    async fn reconcile(&mut self) {
+        if !self.adopted {
+            self.adopt().await;
+        }
+        if !self.adopted {
+            return;
+        }
+        let desired = self.context.view.read(|cluster| {
+            let me = registered(cluster, &self.context.me);
+            plan::desired(cluster, &me)
+        });
+        if std::mem::take(&mut self.folder_check_due) {
+            self.forget_units_without_files(&desired);
+        }
+        for task in plan::plan(&desired, &self.loaded) {
+            self.execute(task, &desired).await;
+        }
+        self.reload_if_due().await;
+        self.retry_refused_units();
+        self.send_loaded_units();
+    }
+
+    /// Forgets desired units whose file was removed, so that the plan loads them again. None is stopped.
+    fn forget_units_without_files(&mut self, desired: &DesiredUnits) {
+        for (name, wanted) in &desired.units {
+            let settled = LoadedUnit { hash: wanted.unit.hash, launched: wanted.launched };
+            if self.loaded.get(name) == Some(&settled)
+                && self.is_idle(name)
+                && !self.context.folder.file(&wanted.unit.name).exists()
+            {
+                tracing::warn!(unit = %name, "unit file is missing; writing it again");
+                self.loaded.remove(name);
+                // systemd may remember the unit as missing.
+                self.reload_due = true;
+            }
+        }
+    }
+
+    fn retry_refused_units(&mut self) {
+        self.refused.retain(|unit, _| self.loaded.get(unit).is_some_and(|it| it.launched));
+        let now = Instant::now();
+        let due = self.refused.iter_mut().filter_map(|(unit, refused)| {
+            refused.next.take_if(|next| *next <= now).map(|_| unit.clone())
+        });
+        for unit in due.collect::<Vec<_>>() {
+            self.start_job(unit, JobKind::Start);
+        }
+    }
+
+    async fn execute(&mut self, task: UnitTask, desired: &DesiredUnits) {
+        match task {
+            UnitTask::Unload(unit) => self.start_job(unit, JobKind::Unload),
+            UnitTask::Load(unit) => self.load(&unit).await,
+            UnitTask::Reload => self.reload_if_due().await,
+            UnitTask::Stop(unit) => self.start_job(unit, JobKind::Stop),
+            UnitTask::Start(unit) => {
+                let wanted = desired.units.get(&unit).map(|wanted| wanted.unit.hash);
+                if self.loaded.get(&unit).map(|loaded| loaded.hash) == wanted {
+                    self.start_job(unit, JobKind::Start);
+                }
+            }
+        }
+    }
+
+    fn is_idle(&self, unit: &str) -> bool {
+        !self.stopping.contains(unit) && !self.retry_at.contains_key(unit)
+    }
+
+    async fn load(&mut self, unit: &Arc<Unit>) {
+        let name = unit.name.to_string();
+        if !self.is_idle(&name) || self.loaded.contains_key(&name) {
+            return;
+        }
+        match load(&self.context, unit).await {
+            Ok(loaded) => {
+                tracing::info!(unit = %name, hash = %unit.hash.short(), "unit loaded");
+                self.loaded.insert(name, LoadedUnit { hash: unit.hash, launched: false });
+                self.reload_due |= loaded == Reload::Needed;
+            }
+            Err(error) => {
+                tracing::error!(unit = %name, why = %chain(&error), "unit not loaded");
+                self.retry_at.insert(name, Instant::now() + POLL_INTERVAL);
+            }
+        }
+    }
+
+    fn start_job(&mut self, unit: String, kind: JobKind) {
+        if !self.is_idle(&unit) {
+            return;
+        }
+        let Some(loaded) = self.loaded.get_mut(&unit) else { return };
+        loaded.launched = kind == JobKind::Start;
+        if kind != JobKind::Start {
+            // A stop may interrupt a start, but nothing may interrupt a stop.
+            self.stopping.insert(unit.clone());
+        }
+        let (context, finished) = (self.context.clone(), self.finished.0.clone());
+        self.tasks.spawn("unit-job", |stop| async move {
+            let doing = async {
+                match kind {
+                    JobKind::Unload => unload(&context, &unit).await,
+                    JobKind::Stop => job(&context, Verb::Stop, "stop", &unit).await,
+                    JobKind::Start => job(&context, Verb::Start, "start", &unit).await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                result = doing => {
+                    let job = FinishedJob { unit: unit.clone(), kind, result };
+                    drop(finished.send(job).await);
+                }
+            }
+        });
+    }
+
+    fn finish(&mut self, finished: FinishedJob) {
+        let FinishedJob { unit, kind, result } = finished;
+        if kind != JobKind::Start {
+            self.stopping.remove(&unit);
+        }
+        let refused = self.refused.remove(&unit);
+        match (kind, result) {
+            (JobKind::Unload, Ok(())) => {
+                tracing::info!(%unit, "unit unloaded");
+                self.loaded.remove(&unit);
+                self.reload_due = true;
+            }
+            (JobKind::Start | JobKind::Stop, Ok(())) => tracing::debug!(%unit, ?kind, "job done"),
+            (
+                JobKind::Start,
+                Err(UnitError::Systemd { source: SystemdError::Job { result, .. }, .. }),
+            ) => {
+                tracing::info!(%unit, %result, "unit did not start; restarts are up to systemd");
+            }
+            (JobKind::Start, Err(error)) => {
+                tracing::warn!(%unit, why = %chain(&error), "unit not started; retrying");
+                let first = Backoff::new(RETRY_DELAY, REFUSED_DELAY_MAX);
+                let mut backoff = refused.map_or(first, |refused| refused.backoff);
+                let next = Some(Instant::now() + backoff.next_wait());
+                self.refused.insert(unit, Refused { backoff, next });
+            }
+            (_, Err(error)) => {
+                tracing::warn!(%unit, why = %chain(&error), "unit job failed; retrying");
+                if let Some(loaded) = self.loaded.get_mut(&unit) {
+                    loaded.launched = kind == JobKind::Stop;
+                }
+                self.retry_at.insert(unit, Instant::now() + RETRY_DELAY);
+            }
+        }
+    }
+
+    async fn reload_if_due(&mut self) {
+        if !self.reload_due {
+            return;
+        }
+        match self.context.systemd.daemon_reload().await {
+            Ok(()) => self.reload_due = false,
+            Err(error) => tracing::warn!(why = %chain(&error), "daemon-reload failed; retrying"),
+        }
+    }
+
+    /// Takes over the units of an earlier daemon without stopping them.
+    async fn adopt(&mut self) {
+        let found = match self.context.folder.list() {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::error!(why = %chain(&error), "the unit folder cannot be read");
+                return;
+            }
+        };
+        let names: Vec<_> =
+            found.iter().filter_map(|(name, _)| to_systemd_name(name).ok()).collect();
+        let states = match self.context.systemd.states(&names).await {
+            Ok(states) => states,
+            Err(error) => {
+                tracing::warn!(why = %chain(&error), "cannot read unit states; retrying");
+                return;
+            }
+        };
+        for (name, file) in found {
+            let state = to_systemd_name(&name).ok().and_then(|name| states.get(&name));
+            let has_heartbeat = |cluster: &Cluster| {
+                let job = cluster.job(name.as_str());
+                job.is_some_and(|job| job.heartbeat.as_deref() == Some(&self.context.me.id))
+            };
+            let runs = state.is_some_and(|state| {
+                matches!(state.active.as_str(), "active" | "activating" | "reloading")
+            });
+            let in_memory = state.is_some_and(|state| state.load != "not-found");
+            if !in_memory
+                && self.context.systemd.link(&self.context.folder.file(&name)).await.is_ok()
+            {
+                self.reload_due = true;
+            }
+            let launched = runs || (in_memory && self.context.view.read(has_heartbeat));
+            tracing::info!(unit = %name, launched, "unit of an earlier run adopted");
+            self.loaded.insert(name.to_string(), LoadedUnit { hash: file.hash(), launched });
+        }
+        self.adopted = true;
+        // The publisher waits for this first message, even if there are no units.
+        self.loaded_units.send_replace(Arc::new(self.loaded.clone()));
+    }
+
+    fn send_loaded_units(&self) {
+        self.loaded_units.send_if_modified(|published| {
+            let changed = **published != self.loaded;
+            if changed {
+                *published = Arc::new(self.loaded.clone());
+            }
+            changed
+        });
+    }
+}
+
+/// Waits until `moment`, or forever if there is none.
+async fn until(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => tokio::time::sleep_until(moment).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns this machine with its dynamic metadata.
+fn registered(cluster: &Cluster, me: &MachineObject) -> MachineObject {
+    cluster.machines().get(&me.id).cloned().unwrap_or_else(|| {
+        let none = BTreeMap::new();
+        me.clone().with_metadata(cluster.dynamic_metadata(&me.id).unwrap_or(&none))
+    })
+}

@@ -1,0 +1,531 @@
+//! State of the cluster, as the registry describes it.
+//!
+//! Pure. The input is the changes from the store's mirror, and this daemon's own writes, which take
+//! effect before the mirror delivers them. Each unit file is parsed once.
+//!
+//! **Not here:** decisions, which belong to `schedule` and `plan`.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use crate::daemon::index::JobIndex;
+use crate::daemon::job::{Job, Unit};
+use crate::daemon::states::States;
+use crate::wire::registry::{
+    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, UnitObject,
+};
+use crate::wire::{Requirements, UnitFile, UnitHash, UnitName};
+use rpc::mirror::{Change, Snapshot};
+
+/// Number of own writes at which those are forgotten that the mirror has passed without delivering them.
+const OWN_WRITES_MAX: usize = 16_384;
+
+/// Tasks that a change triggers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Impact {
+    /// None.
+    None,
+    /// None, but the API shows the change.
+    Readers,
+    /// The engine, the agent and the publisher, which may have to act.
+    Deciders,
+}
+
+/// Unit file in the registry.
+#[derive(Debug, Clone)]
+pub struct StoredFile {
+    /// Content.
+    pub file: Arc<UnitFile>,
+    /// Index of its last write.
+    pub index: u64,
+}
+
+/// Reason why a value of the registry is invalid.
+type Invalid = Box<dyn std::error::Error>;
+
+/// State of the cluster.
+#[derive(Debug, Default)]
+pub struct Cluster {
+    paths: RegistryPaths,
+    jobs: BTreeMap<String, Job>,
+    files: BTreeMap<UnitHash, StoredFile>,
+    index: JobIndex,
+    machine_objects: BTreeMap<String, MachineObject>,
+    dynamic_metadata: BTreeMap<String, BTreeMap<String, String>>,
+    /// Machine objects merged with dynamic metadata.
+    machines: BTreeMap<String, MachineObject>,
+    states: States,
+    /// Requested moves: machines by unit.
+    moves: BTreeMap<String, String>,
+    /// Number of changes that may need a decision.
+    revision: u64,
+    /// Revision of the last change of each machine or of its units.
+    machine_revisions: BTreeMap<String, u64>,
+    /// Revision of the last change that concerns all machines.
+    shared_revision: u64,
+    /// Index of the last change from the mirror.
+    mirrored_index: u64,
+    leader: Option<LeaseObject>,
+    engine_version: u64,
+    /// Index of each own write that the mirror has not delivered yet.
+    own_writes: BTreeMap<String, u64>,
+}
+
+impl Cluster {
+    /// Returns an empty cluster.
+    pub fn new(paths: RegistryPaths) -> Self {
+        Self { paths, ..Self::default() }
+    }
+
+    /// Applies a change from the mirror.
+    pub fn apply(&mut self, change: &Change) -> Impact {
+        match change {
+            Change::Listed(snapshot) => {
+                self.relist(snapshot);
+                Impact::Deciders
+            }
+            Change::Changed { index, path, value, .. } => {
+                self.mirrored_index = *index;
+                if self.own_writes.get(path).is_some_and(|ours| ours > index) {
+                    return Impact::None;
+                }
+                self.own_writes.remove(path);
+                self.put(path, value.as_deref(), *index)
+            }
+            Change::Lost { .. } => Impact::None,
+        }
+    }
+
+    /// Applies an own write, which has this index in the store.
+    pub fn record_write(&mut self, path: &str, value: Option<&str>, index: u64) -> Impact {
+        if index < self.mirrored_index || self.own_writes.get(path).is_some_and(|it| *it > index) {
+            return Impact::None;
+        }
+        if self.own_writes.len() >= OWN_WRITES_MAX {
+            self.own_writes.retain(|_, ours| *ours > self.mirrored_index);
+        }
+        self.own_writes.insert(path.to_owned(), index);
+        self.put(path, value, index)
+    }
+
+    /// Applies the removal of a unit.
+    pub fn record_destroy(&mut self, unit: &str, index: u64) -> Impact {
+        let owned = || unit.to_owned();
+        for key in [
+            Key::JobObject(owned()),
+            Key::JobTarget(owned()),
+            Key::JobTargetState(owned()),
+            Key::JobHeartbeat(owned()),
+        ] {
+            let path = self.paths.path(&key);
+            self.record_write(&path, None, index);
+        }
+        Impact::Deciders
+    }
+
+    fn relist(&mut self, snapshot: &Snapshot) {
+        let revision = self.revision + 1;
+        *self = Self { revision, mirrored_index: snapshot.index, ..Self::new(self.paths.clone()) };
+        // In this order, `unit/` comes before the jobs that need its files.
+        for (path, entry) in snapshot.entries.iter().rev() {
+            self.put(path, Some(&entry.value), entry.modified_index);
+        }
+        self.shared_revision = self.revision;
+    }
+
+    /// Applies a value. An invalid one changes nothing, so that it stops no unit.
+    fn put(&mut self, path: &str, value: Option<&str>, index: u64) -> Impact {
+        let Some(key) = self.paths.key(path) else { return Impact::None };
+        let impact = self.put_key(key, value, index).unwrap_or_else(|why| {
+            tracing::warn!(key = %path, %why, "invalid value in the registry; ignored");
+            Impact::None
+        });
+        self.revision += u64::from(impact == Impact::Deciders);
+        impact
+    }
+
+    fn put_key(&mut self, key: Key, value: Option<&str>, index: u64) -> Result<Impact, Invalid> {
+        let text = || value.map(str::to_owned);
+        match key {
+            Key::JobObject(name) => {
+                let hash = parsed::<JobObject>(value)?.map(|object| object.unit_hash);
+                let unit = hash.map(|hash| self.unit(&name, hash)).transpose()?.flatten();
+                self.edit_job(name, |job| (job.hash, job.unit) = (hash, unit));
+            }
+            Key::JobTarget(unit) => self.edit_job(unit, |job| job.target = text()),
+            Key::JobTargetState(unit) => {
+                let state = value.and_then(JobState::parse).unwrap_or_default();
+                self.edit_job(unit, |job| job.target_state = state);
+            }
+            Key::JobHeartbeat(unit) if value.is_some() => {
+                self.jobs.entry(unit).or_default().heartbeat = text();
+                return Ok(Impact::Readers);
+            }
+            Key::JobHeartbeat(unit) => self.edit_job(unit, |job| job.heartbeat = None),
+            Key::Unit(hash) => return self.put_file(hash, parsed(value)?, index),
+            Key::LegacyState(unit) => {
+                self.states.put_legacy(&unit, parsed(value)?);
+                return Ok(Impact::Readers);
+            }
+            Key::State { unit, machine } => {
+                return Ok(self.put_state(&unit, &machine, parsed(value)?));
+            }
+            Key::Machine(id) => {
+                let object = parsed::<MachineObject>(value)?;
+                if object.as_ref().is_some_and(|object| object.id != id) {
+                    return Err("`ID` differs from the key".into());
+                }
+                replace(&mut self.machine_objects, id.clone(), object);
+                return Ok(self.merge_metadata(&id));
+            }
+            Key::Metadata { machine, key } => {
+                replace(self.dynamic_metadata.entry(machine.clone()).or_default(), key, text());
+                return Ok(self.merge_metadata(&machine));
+            }
+            Key::Move(unit) => replace(&mut self.moves, unit, text()),
+            Key::EngineLeader => return Ok(self.put_leader(value)),
+            Key::EngineVersion => {
+                self.engine_version = value.and_then(|it| it.trim().parse().ok()).unwrap_or(0);
+            }
+        }
+        Ok(Impact::Deciders)
+    }
+
+    fn edit_job(&mut self, unit: String, how: impl FnOnce(&mut Job)) {
+        let mut job = self.jobs.remove(&unit).unwrap_or_default();
+        self.mark_changed(&unit, &job);
+        self.index.remove(&unit, &job);
+        how(&mut job);
+        self.index.insert(&unit, &job);
+        self.mark_changed(&unit, &job);
+        if job != Job::default() {
+            self.jobs.insert(unit, job);
+        }
+    }
+
+    /// Marks the machines that a job concerns as changed by the next revision.
+    fn mark_changed(&mut self, unit: &str, job: &Job) {
+        if self.index.global.contains_key(unit) || self.index.replacing.contains_key(unit) {
+            self.shared_revision = self.revision + 1;
+        } else if let Some(machine) = &job.target {
+            self.machine_revisions.insert(machine.clone(), self.revision + 1);
+        }
+    }
+
+    /// Returns a unit; `None` if its file has not arrived.
+    fn unit(&self, name: &str, hash: UnitHash) -> Result<Option<Arc<Unit>>, Invalid> {
+        let name = UnitName::parse(name)?;
+        Ok(self.files.get(&hash).map(|StoredFile { file, .. }| {
+            let requirements = Requirements::read(&name, file);
+            Arc::new(Unit { name, hash, file: file.clone(), requirements })
+        }))
+    }
+
+    fn put_file(
+        &mut self,
+        hash: UnitHash,
+        object: Option<UnitObject>,
+        index: u64,
+    ) -> Result<Impact, Invalid> {
+        let Some(object) = object else {
+            // Jobs keep their copy.
+            self.files.remove(&hash);
+            return Ok(Impact::None);
+        };
+        self.files
+            .insert(hash, StoredFile { file: Arc::new(UnitFile::parse(&object.raw)?), index });
+        let of_this = |name: &&String| self.jobs[*name].hash == Some(hash);
+        let arrived: Vec<String> = self.index.incomplete.iter().filter(of_this).cloned().collect();
+        for name in &arrived {
+            let unit = self.unit(name, hash)?;
+            self.edit_job(name.clone(), |job| job.unit = unit);
+        }
+        Ok(if arrived.is_empty() { Impact::None } else { Impact::Deciders })
+    }
+
+    fn put_state(&mut self, unit: &str, machine: &str, state: Option<StateObject>) -> Impact {
+        let ran = self.states.on(unit, machine).is_some_and(is_running);
+        // A unit that has stopped may start elsewhere, and a deleted state may have to return.
+        let needs_action = state.as_ref().is_none_or(|state| ran && !is_running(state));
+        if needs_action {
+            self.machine_revisions.insert(machine.to_owned(), self.revision + 1);
+        }
+        self.states.put(unit, machine, state);
+        if needs_action { Impact::Deciders } else { Impact::Readers }
+    }
+
+    fn put_leader(&mut self, value: Option<&str>) -> Impact {
+        let leader = value.map(LeaseObject::parse);
+        if leader == self.leader {
+            return Impact::None;
+        }
+        self.leader = leader;
+        Impact::Deciders
+    }
+
+    fn merge_metadata(&mut self, id: &str) -> Impact {
+        let none = BTreeMap::new();
+        let dynamic = self.dynamic_metadata.get(id).unwrap_or(&none);
+        let merged =
+            self.machine_objects.get(id).cloned().map(|object| object.with_metadata(dynamic));
+        if self.machines.get(id) == merged.as_ref() {
+            return Impact::None;
+        }
+        replace(&mut self.machines, id.to_owned(), merged);
+        self.machine_revisions.insert(id.to_owned(), self.revision + 1);
+        Impact::Deciders
+    }
+
+    /// Returns all existing units, by name.
+    pub fn jobs(&self) -> impl Iterator<Item = (&str, &Job)> {
+        self.jobs_after("")
+    }
+
+    /// Returns the existing units whose names follow this one.
+    pub fn jobs_after(&self, name: &str) -> impl Iterator<Item = (&str, &Job)> {
+        let jobs = self.jobs.range::<str, _>((Excluded(name), Unbounded));
+        jobs.filter(|(_, job)| job.hash.is_some()).map(|(name, job)| (&**name, job))
+    }
+
+    /// Returns a unit, if it exists.
+    pub fn job(&self, name: &str) -> Option<&Job> {
+        self.jobs.get(name).filter(|job| job.hash.is_some())
+    }
+
+    /// Returns the registered machines with all metadata, by id.
+    pub fn machines(&self) -> &BTreeMap<String, MachineObject> {
+        &self.machines
+    }
+
+    /// Returns the dynamic metadata of a machine, even if it is not registered.
+    pub fn dynamic_metadata(&self, id: &str) -> Option<&BTreeMap<String, String>> {
+        self.dynamic_metadata.get(id)
+    }
+
+    /// Returns the units by their place.
+    pub fn index(&self) -> &JobIndex {
+        &self.index
+    }
+
+    /// Returns the requested moves: machines by unit.
+    pub fn moves(&self) -> &BTreeMap<String, String> {
+        &self.moves
+    }
+
+    /// Returns the number of changes so far that may need a decision.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the revision of the last change that concerns a machine or its units.
+    pub fn revision_of(&self, machine: &str) -> u64 {
+        self.machine_revisions.get(machine).copied().unwrap_or(0).max(self.shared_revision)
+    }
+
+    /// Returns the published states.
+    pub fn states(&self) -> &States {
+        &self.states
+    }
+
+    /// Returns the state of a unit on a machine.
+    pub fn state(&self, unit: &str, machine: &str) -> Option<&StateObject> {
+        self.states.on(unit, machine).or_else(|| self.states.legacy(unit, machine))
+    }
+
+    /// Returns the registered machines on which a unit runs, starts or stops.
+    pub fn running_on(&self, unit: &str) -> impl Iterator<Item = &str> {
+        let running = self.states.current(unit).iter().filter(|state| is_running(state));
+        running
+            .map(|state| state.machine_state.id.as_str())
+            .filter(|id| self.machines.contains_key(*id))
+    }
+
+    /// Returns the current state of a unit; `None` for a global one.
+    pub fn current_state(&self, name: &str, job: &Job) -> Option<JobState> {
+        if job.is_global() {
+            return None;
+        }
+        let Some(target) = &job.target else { return Some(JobState::Inactive) };
+        Some(match self.state(name, target) {
+            None => JobState::Inactive,
+            Some(_) if job.heartbeat.as_ref() == Some(target) => JobState::Launched,
+            Some(_) => JobState::Loaded,
+        })
+    }
+
+    /// Returns the holder of the engine's lease.
+    pub fn leader(&self) -> Option<&LeaseObject> {
+        self.leader.as_ref()
+    }
+
+    /// Returns the engine version in the registry.
+    pub fn engine_version(&self) -> u64 {
+        self.engine_version
+    }
+
+    /// Returns the unit files in the registry.
+    pub fn files(&self) -> &BTreeMap<UnitHash, StoredFile> {
+        &self.files
+    }
+}
+
+fn is_running(state: &StateObject) -> bool {
+    !matches!(state.active_state.as_str(), "inactive" | "failed" | "")
+}
+
+fn parsed<T: serde::de::DeserializeOwned>(value: Option<&str>) -> serde_json::Result<Option<T>> {
+    value.map(serde_json::from_str).transpose()
+}
+
+fn replace<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    };
+}
+
+/// Builds clusters for tests from registry entries.
+#[cfg(test)]
+pub(crate) mod build {
+    use super::*;
+
+    /// Adds a machine.
+    pub(crate) fn machine(cluster: &mut Cluster, id: &str, metadata: &[(&str, &str)]) {
+        let metadata = metadata.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        let object = MachineObject { id: id.into(), metadata, ..MachineObject::default() };
+        put(cluster, &Key::Machine(id.into()), Some(&serde_json::to_string(&object).unwrap()));
+    }
+
+    /// Adds a launched unit with these lines in `[X-Fleet]`.
+    pub(crate) fn unit(cluster: &mut Cluster, name: &str, fleet: &str) -> UnitHash {
+        let text = format!("[Service]\nExecStart=/bin/true\n[X-Fleet]\n{fleet}\n");
+        let file = UnitFile::parse(&text).unwrap();
+        let raw = serde_json::to_string(&UnitObject { raw: file.canonical() }).unwrap();
+        put(cluster, &Key::Unit(file.hash()), Some(&raw));
+        let object = JobObject { name: name.into(), unit_hash: file.hash() };
+        let object = serde_json::to_string(&object).unwrap();
+        put(cluster, &Key::JobObject(name.into()), Some(&object));
+        target_state(cluster, name, JobState::Launched);
+        file.hash()
+    }
+
+    /// Sets the desired state of a unit.
+    pub(crate) fn target_state(cluster: &mut Cluster, name: &str, state: JobState) {
+        put(cluster, &Key::JobTargetState(name.into()), Some(state.as_str()));
+    }
+
+    /// Sets the machine of a unit.
+    pub(crate) fn target(cluster: &mut Cluster, name: &str, machine: Option<&str>) {
+        put(cluster, &Key::JobTarget(name.into()), machine);
+    }
+
+    /// Sets the state of a unit on a machine.
+    pub(crate) fn state(cluster: &mut Cluster, unit: &str, machine: &str, active: Option<&str>) {
+        let state = active.map(|active| StateObject {
+            active_state: active.into(),
+            machine_state: MachineObject { id: machine.into(), ..MachineObject::default() },
+            ..StateObject::default()
+        });
+        let key = Key::State { unit: unit.into(), machine: machine.into() };
+        put(cluster, &key, state.map(|it| serde_json::to_string(&it).unwrap()).as_deref());
+    }
+
+    /// Writes a registry entry.
+    pub(crate) fn put(cluster: &mut Cluster, key: &Key, value: Option<&str>) {
+        let path = cluster.paths.path(key);
+        cluster.put(&path, value, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rpc::wire::keys_v2::Action;
+
+    fn changed(path: &str, value: Option<&str>, index: u64) -> Change {
+        let action = Action::Set;
+        Change::Changed { index, path: path.into(), value: value.map(str::to_owned), action }
+    }
+
+    #[test]
+    fn unit_may_arrive_before_its_file() {
+        let file = UnitFile::parse("[X-Fleet]\nGlobal=true\n").unwrap();
+        let raw = serde_json::to_string(&UnitObject { raw: file.canonical() }).unwrap();
+        let object = JobObject { name: "a.service".into(), unit_hash: file.hash() };
+        let object = serde_json::to_string(&object).unwrap();
+        let keys = [(Key::Unit(file.hash()), raw), (Key::JobObject("a.service".into()), object)];
+        for order in [[0, 1], [1, 0]] {
+            let mut cluster = Cluster::default();
+            for at in order {
+                build::put(&mut cluster, &keys[at].0, Some(&keys[at].1));
+            }
+            assert!(cluster.job("a.service").unwrap().is_global());
+        }
+    }
+
+    #[test]
+    fn older_change_does_not_undo_an_own_write() {
+        let mut cluster = Cluster::default();
+        build::unit(&mut cluster, "a.service", "");
+        let path = RegistryPaths::default().path(&Key::JobTarget("a.service".into()));
+        cluster.record_write(&path, Some("m2"), 10);
+        cluster.apply(&changed(&path, Some("m1"), 8));
+        assert_eq!(cluster.job("a.service").unwrap().target.as_deref(), Some("m2"));
+        cluster.apply(&changed(&path, None, 11));
+        assert_eq!(cluster.job("a.service").unwrap().target, None);
+    }
+
+    #[test]
+    fn late_answer_does_not_undo_a_newer_change() {
+        let mut cluster = Cluster::default();
+        build::unit(&mut cluster, "a.service", "");
+        let path = RegistryPaths::default().path(&Key::JobTarget("a.service".into()));
+        cluster.apply(&changed(&path, None, 11));
+        cluster.record_write(&path, Some("m2"), 10);
+        assert_eq!(cluster.job("a.service").unwrap().target, None);
+    }
+
+    #[test]
+    fn current_state_follows_target_state_and_heartbeat() {
+        let mut cluster = Cluster::default();
+        build::unit(&mut cluster, "a.service", "");
+        let current = |cluster: &Cluster| {
+            cluster.current_state("a.service", cluster.job("a.service").unwrap()).unwrap()
+        };
+        assert_eq!(current(&cluster), JobState::Inactive);
+        build::target(&mut cluster, "a.service", Some("m1"));
+        assert_eq!(current(&cluster), JobState::Inactive);
+        build::state(&mut cluster, "a.service", "m1", Some("inactive"));
+        assert_eq!(current(&cluster), JobState::Loaded);
+        build::put(&mut cluster, &Key::JobHeartbeat("a.service".into()), Some("m2"));
+        assert_eq!(current(&cluster), JobState::Loaded);
+        build::put(&mut cluster, &Key::JobHeartbeat("a.service".into()), Some("m1"));
+        assert_eq!(current(&cluster), JobState::Launched);
+    }
+
+    #[test]
+    fn renewed_lease_or_presence_wakes_no_task() {
+        let paths = RegistryPaths::default();
+        let mut cluster = Cluster::default();
+        build::machine(&mut cluster, "m1", &[]);
+        let leader = paths.path(&Key::EngineLeader);
+        let lease = r#"{"MachineID":"m1","Version":1}"#;
+        assert_eq!(cluster.apply(&changed(&leader, Some(lease), 1)), Impact::Deciders);
+        assert_eq!(cluster.apply(&changed(&leader, Some(lease), 2)), Impact::None);
+        let object = MachineObject { id: "m1".into(), ..MachineObject::default() };
+        let object = serde_json::to_string(&object).unwrap();
+        let presence = paths.path(&Key::Machine("m1".into()));
+        assert_eq!(cluster.apply(&changed(&presence, Some(&object), 3)), Impact::None);
+        assert_eq!(cluster.apply(&changed(&presence, None, 4)), Impact::Deciders);
+    }
+
+    #[test]
+    fn destroyed_unit_is_gone_at_once() {
+        let mut cluster = Cluster::default();
+        build::unit(&mut cluster, "a.service", "");
+        cluster.record_destroy("a.service", 9);
+        assert!(cluster.job("a.service").is_none());
+        assert_eq!(cluster.jobs().count(), 0);
+    }
+}

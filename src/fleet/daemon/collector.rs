@@ -1,0 +1,102 @@
+//! Removes garbage from the registry: unit files without a job, and states from dead machines.
+//!
+//! Only the leader collects. The store has no transactions, so a job may begin to use a file at the
+//! moment of its removal. Our daemons prevent this by writing the file again. For those of CoreOS, the
+//! collector keeps a copy for a while, and puts it back.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::Instant;
+
+use crate::daemon::cluster::{Cluster, StoredFile};
+use crate::daemon::registry::{RegistryClient, WriteResult};
+use crate::daemon::view::ClusterView;
+use crate::wire::{UnitFile, UnitHash};
+
+/// Interval between two collections.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Time for which an unused file stays in the registry, and then in memory.
+pub const FILE_GRACE: Duration = Duration::from_mins(5);
+/// Concurrent writes. They must not crowd out the engine's.
+const CONCURRENT_WRITES_MAX: usize = 4;
+/// Chores of one collection, after which the view is read again.
+const CHORES_MAX: usize = 500;
+
+/// Change of the registry.
+#[derive(Debug)]
+enum Chore {
+    RestoreFile(Arc<UnitFile>),
+    RemoveFile { hash: UnitHash, index: u64 },
+    RemoveState { unit: String, machine: String },
+}
+
+/// Files without a job, and the time at which they were first seen so.
+#[derive(Debug, Default)]
+struct UnusedFiles(BTreeMap<UnitHash, (StoredFile, Instant)>);
+
+impl UnusedFiles {
+    fn chores(&mut self, cluster: &Cluster, now: Instant) -> Vec<Chore> {
+        let (files, users) = (cluster.files(), &cluster.index().file_users);
+        self.0.retain(|hash, (seen, since)| match files.get(hash) {
+            Some(stored) => stored.index == seen.index && !users.contains_key(hash),
+            None => now < *since + FILE_GRACE * 2,
+        });
+        for (hash, stored) in files.iter().filter(|(hash, _)| !users.contains_key(hash)) {
+            self.0.entry(*hash).or_insert_with(|| (stored.clone(), now));
+        }
+        let chores = self.0.iter().filter_map(|(hash, (seen, since))| {
+            if users.contains_key(hash) {
+                return Some(Chore::RestoreFile(seen.file.clone()));
+            }
+            let is_due = files.contains_key(hash) && now >= *since + FILE_GRACE;
+            is_due.then_some(Chore::RemoveFile { hash: *hash, index: seen.index })
+        });
+        chores.collect()
+    }
+}
+
+/// Collects while `machine` is the leader. Never returns.
+pub async fn run(view: Arc<ClusterView>, registry: RegistryClient, machine: String) {
+    let mut unused = UnusedFiles::default();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let (health, now) = (*view.health().borrow(), Instant::now());
+        let leads =
+            view.read(|cluster| cluster.leader().is_some_and(|it| it.machine_id == machine));
+        if !leads || !health.live() || now < health.grace_end {
+            continue;
+        }
+        let chores: Vec<Chore> = view.read(|cluster| {
+            unused
+                .chores(cluster, now)
+                .into_iter()
+                .chain(dead_states(cluster))
+                .take(CHORES_MAX)
+                .collect()
+        });
+        let done = stream::iter(chores)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_WRITES_MAX, |chore| execute(&registry, chore));
+        if let Err(failure) = done.await {
+            tracing::debug!(why = %failure, "garbage not removed; retrying");
+        }
+    }
+}
+
+fn dead_states(cluster: &Cluster) -> impl Iterator<Item = Chore> {
+    let machines = cluster.states().by_machine().iter();
+    machines.filter(|(id, _)| !cluster.machines().contains_key(*id)).flat_map(|(id, units)| {
+        units.iter().map(|unit| Chore::RemoveState { unit: unit.clone(), machine: id.clone() })
+    })
+}
+
+async fn execute(registry: &RegistryClient, chore: Chore) -> WriteResult {
+    match chore {
+        Chore::RestoreFile(file) => registry.save_file(&file).await,
+        Chore::RemoveFile { hash, index } => registry.remove_file(hash, index).await,
+        Chore::RemoveState { unit, machine } => registry.remove_state(&unit, &machine).await,
+    }
+}

@@ -1,0 +1,460 @@
+//! Handlers of the HTTP API.
+//!
+//! Lists come from the cluster view, so that each page is consistent. Writes go to the registry and
+//! are visible in the view at once.
+//!
+//! **Not here:** connections, response headers and the response without a store, which belong to
+//! `server`.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::job::{Job, Unit};
+use crate::daemon::registry::RegistryClient;
+use crate::daemon::view::ClusterView;
+use crate::daemon::{discovery, rebalance, schedule, unit_body};
+use crate::wire::UnitName;
+use crate::wire::api::{
+    self, AFTER, ApiError, ErrorBody, MachinePage, MachineVerdict, MetadataPatch, NO_STORE,
+    PageToken, Placement, StatePage, UnitPage,
+};
+use crate::wire::registry::{JobState, MachineObject, StateObject};
+use base::exit::chain;
+use rpc::keys::KeysFailure;
+
+/// Time for which a stopping unit is still reported as launched.
+///
+/// `fleetctl restart` of CoreOS's fleet sets the desired state `loaded`, but then waits until it
+/// sees `launched`. It would wait forever if the unit stopped before the first poll after 250 ms.
+/// The rest of the time is for a busy machine.
+const LAUNCHED_GRACE: Duration = Duration::from_secs(1);
+
+/// Time limit for the attempts of one write: several elections, and less than the timeout of `fleetctl`.
+const WRITE_DEADLINE: Duration = Duration::from_secs(10);
+/// Delay between these attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Request with its decoded parts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ApiRequest {
+    /// HTTP method.
+    pub method: String,
+    /// Decoded path segments.
+    pub path: Vec<String>,
+    /// Decoded query parameters.
+    pub query: Vec<(String, String)>,
+    /// All `Content-Type` headers.
+    pub content_types: Vec<String>,
+    /// Body.
+    pub body: Vec<u8>,
+}
+
+/// Response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiResponse {
+    /// HTTP status.
+    pub status: u16,
+    /// JSON body.
+    pub body: Option<String>,
+}
+
+impl ApiResponse {
+    fn empty(status: u16) -> Self {
+        Self { status, body: None }
+    }
+
+    fn json(value: &impl Serialize) -> Self {
+        match serde_json::to_string(value) {
+            Ok(body) => Self { status: 200, body: Some(body) },
+            Err(error) => Self::error(500, &chain(&error)),
+        }
+    }
+
+    /// Returns an error response.
+    pub fn error(code: u16, message: &str) -> Self {
+        let body = ErrorBody { error: ApiError { code, message: message.to_owned() } };
+        Self { status: code, body: serde_json::to_string(&body).ok() }
+    }
+}
+
+/// Response, or an error response that ends the handler early.
+type HandlerResult = Result<ApiResponse, ApiResponse>;
+
+/// Requested page of a list.
+#[derive(Debug, Clone, Copy)]
+struct Page<'a> {
+    /// Number, from 1.
+    number: u16,
+    /// Value of [`AFTER`]. If it is empty, the number determines the first item.
+    after: &'a str,
+}
+
+/// Handles API requests.
+#[derive(Debug, Clone)]
+pub struct ApiHandler {
+    view: Arc<ClusterView>,
+    registry: RegistryClient,
+    page_items: u16,
+    /// Stopping units, and the time until which they are reported as launched.
+    stopping: Arc<Mutex<BTreeMap<String, Instant>>>,
+}
+
+impl ApiHandler {
+    /// Returns a handler with `page_items` on each page.
+    pub fn new(view: Arc<ClusterView>, registry: RegistryClient, page_items: u16) -> Self {
+        Self { view, registry, page_items, stopping: Arc::default() }
+    }
+
+    /// Returns the shared view of the cluster.
+    pub fn view(&self) -> &ClusterView {
+        &self.view
+    }
+
+    /// Returns the page of metrics.
+    pub fn metrics(&self) -> String {
+        self.registry.metrics().page(&self.view)
+    }
+
+    /// Handles a request.
+    pub async fn handle(&self, request: &ApiRequest) -> ApiResponse {
+        let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
+        let rest = match path[..] {
+            ["fleet", "v1", ref rest @ ..] | ["v1-alpha", ref rest @ ..] => rest,
+            [] | [""] => {
+                return ApiResponse::error(405, "only resources below /fleet/v1 are served");
+            }
+            _ => return no_such_path(),
+        };
+        let answered = match (rest, request.method.as_str()) {
+            ([.., ""], _) => Err(no_such_path()),
+            (["units"], "GET") => self.units(request),
+            (["units", name], "GET") => self.unit(name),
+            (["units", name], "PUT") => self.put_unit(name, request).await,
+            (["units", name], "DELETE") => self.destroy(name).await,
+            (["state"], "GET") => self.states(request),
+            (["state", unit], "GET") => self.state(unit),
+            (["machines"], "GET") => self.machines(request),
+            (["machines"], "PATCH") => self.patch_machines(request).await,
+            (["placement", name], "GET") => self.placement(name),
+            (["rebalance"], "GET") => Ok(ApiResponse::json(&self.view.read(rebalance::status))),
+            (["rebalance"], "POST") => self.rebalance().await,
+            (["discovery"], "GET") => Ok(ApiResponse::json(&discovery::document())),
+            (["discovery"], _) => Err(bad_request("only GET is supported here")),
+            (
+                []
+                | ["units" | "state" | "machines" | "rebalance"]
+                | ["units" | "state" | "placement", _],
+                _,
+            ) => Err(not_allowed()),
+            _ => Err(no_such_path()),
+        };
+        answered.unwrap_or_else(|refusal| refusal)
+    }
+
+    fn units(&self, request: &ApiRequest) -> HandlerResult {
+        let page = self.page(request)?;
+        Ok(self.view.read(|cluster| {
+            let (jobs, next_page_token) = self.page_of(page, cluster.jobs_after(page.after));
+            let units =
+                jobs.iter().map(|(name, job)| self.unit_entity(cluster, name, job)).collect();
+            ApiResponse::json(&UnitPage { units, next_page_token })
+        }))
+    }
+
+    fn unit(&self, name: &str) -> HandlerResult {
+        self.view.read(|cluster| match cluster.job(name) {
+            Some(job) => Ok(ApiResponse::json(&self.unit_entity(cluster, name, job))),
+            None => Err(unit_not_found()),
+        })
+    }
+
+    async fn destroy(&self, name: &str) -> HandlerResult {
+        // A path such as `..` must not reach the store.
+        UnitName::parse(name).map_err(|_| unit_not_found())?;
+        // A repeated removal finds nothing.
+        let was_known = self.view.read(|cluster| cluster.job(name).is_some());
+        let is_removed = patiently(|| self.registry.destroy(name)).await?;
+        if is_removed || was_known { Ok(ApiResponse::empty(204)) } else { Err(unit_not_found()) }
+    }
+
+    fn states(&self, request: &ApiRequest) -> HandlerResult {
+        let page = self.page(request)?;
+        let (machine, unit) = (request.parameter("machineID"), request.parameter("unitName"));
+        let after = page.after.split_once('/').unwrap_or((page.after, ""));
+        let asked_for = |(name, state): &(&str, &StateObject)| {
+            let id = state.machine_state.id.as_str();
+            (*name, id) > after && machine.is_none_or(|wanted| id == wanted)
+        };
+        Ok(self.view.read(|cluster| {
+            let states = cluster.states();
+            let (found, next_page_token) = match unit {
+                Some(unit) => {
+                    self.page_of(page, states.of(unit).map(|it| (unit, it)).filter(asked_for))
+                }
+                None => self.page_of(page, states.starting_at(after.0).filter(asked_for)),
+            };
+            let states = found.iter().map(|(name, state)| state_entity(name, state)).collect();
+            ApiResponse::json(&StatePage { states, next_page_token })
+        }))
+    }
+
+    fn state(&self, unit: &str) -> HandlerResult {
+        self.view.read(|cluster| match cluster.states().of(unit).next() {
+            Some(state) => Ok(ApiResponse::json(&state_entity(unit, state))),
+            None => Err(ApiResponse::error(404, "unit state does not exist")),
+        })
+    }
+
+    fn machines(&self, request: &ApiRequest) -> HandlerResult {
+        let page = self.page(request)?;
+        Ok(self.view.read(|cluster| {
+            let rest = cluster.machines().values().filter(|it| it.id.as_str() > page.after);
+            let (machines, next_page_token) = self.page_of(page, rest.map(machine_entity));
+            ApiResponse::json(&MachinePage { machines, next_page_token })
+        }))
+    }
+
+    async fn patch_machines(&self, request: &ApiRequest) -> HandlerResult {
+        let patches: Vec<MetadataPatch> = serde_json::from_slice(&request.body)
+            .map_err(|error| bad_request(&format!("the body is no list of patches: {error}")))?;
+        let changes: Vec<_> = patches
+            .iter()
+            .map(MetadataPatch::check)
+            .collect::<Result<_, _>>()
+            .map_err(|error| bad_request(&error.to_string()))?;
+        for change in &changes {
+            patiently(|| self.registry.set_metadata(change)).await?;
+        }
+        Ok(ApiResponse::empty(204))
+    }
+
+    async fn rebalance(&self) -> HandlerResult {
+        let mut status = self.view.read(rebalance::status);
+        if !status.running {
+            for request in &status.moves {
+                patiently(|| self.registry.request_move(request)).await?;
+            }
+            status.running = !status.moves.is_empty();
+        }
+        Ok(ApiResponse::json(&status))
+    }
+
+    fn placement(&self, name: &str) -> HandlerResult {
+        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        self.view.read(|cluster| {
+            let job = cluster.job(name.as_str()).ok_or_else(unit_not_found)?;
+            let Some(unit) = &job.unit else {
+                return Err(ApiResponse::error(404, "the unit's text is not in the registry"));
+            };
+            Ok(ApiResponse::json(&placement_entity(cluster, unit, job)))
+        })
+    }
+
+    async fn put_unit(&self, name: &str, request: &ApiRequest) -> HandlerResult {
+        let given = decode_unit(name, request)?;
+        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let known = self.view.read(|cluster| cluster.job(name.as_str()).cloned());
+        if known.is_none() && given.options.is_empty() {
+            return Err(ApiResponse::error(409, "unit does not exist and options field empty"));
+        }
+        let activates = given.desired_state.is_some_and(|state| state != JobState::Inactive);
+        if name.is_template() && activates {
+            return Err(bad_request(&format!(
+                "cannot activate template `{name}`; start an instance of it"
+            )));
+        }
+        let file = if given.options.is_empty() {
+            None
+        } else {
+            Some(unit_body::file(&name, given.options).map_err(|why| bad_request(&why))?)
+        };
+        let hash = known.as_ref().and_then(|job| job.hash);
+        match (file.filter(|file| hash != Some(file.hash())), given.desired_state) {
+            (Some(file), desired) => {
+                patiently(|| self.registry.save_unit(&name, &file)).await?;
+                // `fleetctl --replace` of CoreOS's fleet waits until the unit is inactive.
+                self.set_desired_state(&name, desired.unwrap_or_default()).await?;
+                Ok(ApiResponse::empty(201))
+            }
+            (None, None) => {
+                Err(ApiResponse::error(409, "must provide DesiredState to update existing unit"))
+            }
+            (None, Some(desired)) => {
+                self.set_desired_state(&name, desired).await?;
+                Ok(ApiResponse::empty(204))
+            }
+        }
+    }
+
+    async fn set_desired_state(
+        &self,
+        name: &UnitName,
+        desired: JobState,
+    ) -> Result<(), ApiResponse> {
+        let is_launched = self.view.read(|cluster| {
+            let job = cluster.job(name.as_str());
+            job.is_some_and(|job| is_launched(cluster, name.as_str(), job))
+        });
+        patiently(|| self.registry.set_target_state(name.as_str(), desired)).await?;
+        let now = Instant::now();
+        let mut stopping = self.stopping();
+        stopping.retain(|_, until| *until > now);
+        stopping.remove(name.as_str());
+        if is_launched && desired == JobState::Loaded {
+            stopping.insert(name.to_string(), now + LAUNCHED_GRACE);
+        }
+        Ok(())
+    }
+
+    fn stopping(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        self.stopping.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unit_entity(&self, cluster: &Cluster, name: &str, job: &Job) -> api::Unit {
+        let global = job.is_global();
+        let still_launched = self.stopping().get(name).is_some_and(|until| *until > Instant::now());
+        let state = cluster.current_state(name, job);
+        api::Unit {
+            name: name.to_owned(),
+            options: job.unit.as_ref().map(|unit| unit.file.options().to_vec()).unwrap_or_default(),
+            desired_state: Some(job.target_state),
+            current_state: if still_launched { Some(JobState::Launched) } else { state },
+            machine_id: job.target.clone().filter(|_| !global).unwrap_or_default(),
+        }
+    }
+
+    fn page<'a>(&self, request: &'a ApiRequest) -> Result<Page<'a>, ApiResponse> {
+        let tokens: Vec<&str> = request.parameters("nextPageToken").collect();
+        let number = match tokens[..] {
+            [] => Ok(1),
+            [token] => PageToken::accept(token, self.page_items)
+                .map(|token| token.page)
+                .map_err(|error| bad_request(&error.to_string())),
+            _ => Err(bad_request("too many values for nextPageToken; give one")),
+        }?;
+        Ok(Page { number, after: request.parameter(AFTER).unwrap_or_default() })
+    }
+
+    /// Returns one page of the items that follow `page.after`, and the token of the next page if there is
+    /// one.
+    fn page_of<T>(&self, page: Page<'_>, all: impl Iterator<Item = T>) -> (Vec<T>, Option<String>) {
+        let items = usize::from(self.page_items);
+        let skipped = if page.after.is_empty() { usize::from(page.number - 1) * items } else { 0 };
+        let mut rest = all.skip(skipped);
+        let page_items: Vec<T> = rest.by_ref().take(items).collect();
+        let more = rest.next().is_some();
+        let next = page.number.checked_add(1).filter(|_| more);
+        (page_items, next.map(|page| PageToken { limit: self.page_items, page }.encode()))
+    }
+}
+
+impl ApiRequest {
+    fn parameters<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns a non-empty query parameter.
+    fn parameter<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+        self.parameters(name).find(|value| !value.is_empty())
+    }
+}
+
+fn bad_request(message: &str) -> ApiResponse {
+    ApiResponse::error(400, message)
+}
+
+fn no_such_path() -> ApiResponse {
+    ApiResponse::error(404, "there is nothing at this path")
+}
+
+fn unit_not_found() -> ApiResponse {
+    ApiResponse::error(404, "unit does not exist")
+}
+
+fn not_allowed() -> ApiResponse {
+    ApiResponse::error(405, "this method is not supported here")
+}
+
+/// Repeats a write whose outcome is unknown, as during an election. Twice must have the effect of once.
+async fn patiently<T, F>(write: impl Fn() -> F) -> Result<T, ApiResponse>
+where
+    F: Future<Output = Result<T, KeysFailure>>,
+{
+    let end = Instant::now() + WRITE_DEADLINE;
+    loop {
+        match write().await {
+            Err(KeysFailure::Unknown { .. }) if Instant::now() < end => {}
+            result => return result.map_err(|failure| store_failed(&failure)),
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+fn store_failed(failure: &KeysFailure) -> ApiResponse {
+    match failure {
+        KeysFailure::Unreachable { .. } => ApiResponse::error(503, NO_STORE),
+        KeysFailure::Refused(_) | KeysFailure::Unknown { .. } => ApiResponse::error(
+            500,
+            &format!("the registry could not be written: {}", chain(failure)),
+        ),
+    }
+}
+
+/// Parses the body of a PUT request.
+fn decode_unit(name: &str, request: &ApiRequest) -> Result<api::Unit, ApiResponse> {
+    let [content_type] = &request.content_types[..] else {
+        return Err(ApiResponse::error(415, "give exactly one Content-Type, `application/json`"));
+    };
+    let media = content_type.split(';').next().unwrap_or_default().trim();
+    if !media.eq_ignore_ascii_case("application/json") {
+        return Err(ApiResponse::error(415, "Content-Type must be `application/json`"));
+    }
+    unit_body::decode(name, &request.body).map_err(|why| bad_request(&why))
+}
+
+fn is_launched(cluster: &Cluster, name: &str, job: &Job) -> bool {
+    cluster.current_state(name, job) == Some(JobState::Launched)
+}
+
+fn state_entity(name: &str, state: &StateObject) -> api::UnitState {
+    api::UnitState {
+        name: name.to_owned(),
+        hash: state.unit_hash.clone(),
+        machine_id: state.machine_state.id.clone(),
+        systemd_load_state: state.load_state.clone(),
+        systemd_active_state: state.active_state.clone(),
+        systemd_sub_state: state.sub_state.clone(),
+    }
+}
+
+fn machine_entity(machine: &MachineObject) -> api::Machine {
+    api::Machine {
+        id: machine.id.clone(),
+        primary_ip: machine.public_ip.clone(),
+        metadata: machine.metadata.clone(),
+    }
+}
+
+fn placement_entity(cluster: &Cluster, unit: &Arc<Unit>, job: &Job) -> Placement {
+    let verdicts = schedule::placement(cluster, unit);
+    let machines = verdicts.into_iter().map(|(machine, verdict)| {
+        let is_scheduled_here = job.target.as_deref() == Some(machine.id.as_str());
+        let (ok, reason) = match verdict {
+            Ok(_) if is_scheduled_here => (true, "it is scheduled here".to_owned()),
+            Ok(_) if job.is_global() => (true, "it belongs here".to_owned()),
+            Ok(_) if cluster.running_on(unit.name.as_str()).any(|id| id == machine.id) => {
+                (true, "it has to stop here before it starts anywhere".to_owned())
+            }
+            Ok(units) => (true, format!("it could run here, beside {units} units")),
+            Err(reason) => (false, reason.to_string()),
+        };
+        let primary_ip = machine.public_ip.clone();
+        MachineVerdict { machine_id: machine.id.clone(), primary_ip, ok, reason }
+    });
+    Placement { unit: unit.name.to_string(), machines: machines.collect() }
+}

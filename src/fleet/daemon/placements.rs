@@ -1,0 +1,299 @@
+//! Units on the registered machines, and the rules for adding one.
+//!
+//! Decisions change a [`Placements`] before they are written. It copies only the machines that change.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::index::MachineUnits;
+use crate::daemon::job::Unit;
+use crate::wire::registry::MachineObject;
+
+/// Reason why a machine cannot run a unit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RejectReason {
+    /// Unit requires another machine.
+    OtherMachine {
+        /// Id of that machine.
+        wanted: String,
+    },
+    /// Machine lacks required metadata.
+    Metadata {
+        /// Key.
+        key: String,
+        /// Accepted values.
+        wanted: Vec<String>,
+        /// Value of the machine.
+        found: Option<String>,
+    },
+    /// Required peer is not on the machine.
+    Peer {
+        /// Peer.
+        unit: String,
+    },
+    /// Conflicting unit is on the machine.
+    Conflict {
+        /// Conflicting unit.
+        unit: String,
+    },
+    /// Unit on the machine replaces this one (`Replaces=`).
+    ReplacedBy {
+        /// Replacing unit.
+        unit: String,
+    },
+    /// This unit and a scheduled one replace each other.
+    ReplaceEachOther {
+        /// Other unit.
+        unit: String,
+    },
+    /// Unit that would have to follow (`MachineOf=`) cannot run there.
+    Follower {
+        /// Following unit.
+        unit: String,
+    },
+    /// Units leave the machine.
+    Drained {
+        /// Reason.
+        why: String,
+    },
+}
+
+impl fmt::Display for RejectReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::OtherMachine { wanted } => {
+                write!(f, "the unit asks for machine {wanted} (MachineID)")
+            }
+            Self::Metadata { key, wanted, found: Some(found) } => {
+                let wanted = wanted.join(" or ");
+                write!(f, "metadata `{key}` is `{found}`, the unit asks for `{wanted}`")
+            }
+            Self::Metadata { key, wanted, found: None } => {
+                write!(
+                    f,
+                    "metadata `{key}` is missing, the unit asks for `{}`",
+                    wanted.join(" or ")
+                )
+            }
+            Self::Peer { unit } => write!(f, "peer `{unit}` is not scheduled here (MachineOf)"),
+            Self::Conflict { unit } => write!(f, "conflicts with `{unit}`, which is here"),
+            Self::ReplacedBy { unit } => write!(f, "`{unit}`, which is here, replaces it"),
+            Self::ReplaceEachOther { unit } => {
+                write!(f, "it and `{unit}`, which is scheduled, replace each other")
+            }
+            Self::Follower { unit } => write!(f, "`{unit}`, which follows it, cannot run here"),
+            Self::Drained { why } => write!(f, "the machine is being emptied ({why})"),
+        }
+    }
+}
+
+/// Machine with its units.
+#[derive(Debug)]
+struct Candidate<'a> {
+    machine: &'a MachineObject,
+    scheduled: Cow<'a, MachineUnits>,
+    global: Vec<&'a Arc<Unit>>,
+}
+
+impl Candidate<'_> {
+    fn load(&self) -> usize {
+        self.scheduled.names.len() + self.global.len()
+    }
+
+    fn names(&self) -> impl Iterator<Item = &str> {
+        let global = self.global.iter().map(|unit| unit.name.as_str());
+        self.scheduled.names.iter().map(String::as_str).chain(global)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.scheduled.names.contains(name) || self.global.iter().any(|it| it.name.as_str() == name)
+    }
+
+    /// Returns another unit than `unit` whose own requirements fulfil `rule`.
+    fn objector(&self, unit: &Unit, rule: impl Fn(&Unit) -> bool) -> Option<&str> {
+        let mut others = self.scheduled.constrained.values().chain(self.global.iter().copied());
+        others.find(|other| other.name != unit.name && rule(other)).map(|other| other.name.as_str())
+    }
+
+    /// Returns a unit on the machine that conflicts with `unit`.
+    fn conflict(&self, unit: &Unit) -> Option<&str> {
+        let (name, requirements) = (unit.name.as_str(), &unit.requirements);
+        let own = || self.names().find(|it| *it != name && requirements.conflicts_with(it));
+        let theirs = self.objector(unit, |other| other.requirements.conflicts_with(name));
+        theirs.or_else(|| if requirements.conflicts.is_empty() { None } else { own() })
+    }
+}
+
+/// Placement of all units, including the decisions so far.
+#[derive(Debug)]
+pub struct Placements<'a> {
+    candidates: BTreeMap<&'a str, Candidate<'a>>,
+    /// Machines that accept new units, by their number of units.
+    by_load: BTreeSet<(usize, &'a str)>,
+    /// Scheduled units that replace others.
+    replacing: BTreeMap<String, Arc<Unit>>,
+}
+
+impl<'a> Placements<'a> {
+    /// Returns the present placement.
+    pub fn of(cluster: &'a Cluster) -> Self {
+        let index = cluster.index();
+        let candidate = |machine: &'a MachineObject| {
+            let scheduled = index.scheduled.get(&machine.id).map(Cow::Borrowed).unwrap_or_default();
+            let suits =
+                |unit: &&Arc<Unit>| unit.requirements.unmet_metadata(&machine.metadata).is_none();
+            let global = index.global.values().filter(suits).collect();
+            (machine.id.as_str(), Candidate { machine, scheduled, global })
+        };
+        let candidates: BTreeMap<_, _> = cluster.machines().values().map(candidate).collect();
+        let open = candidates.iter().filter(|(_, it)| !it.machine.is_drained());
+        let by_load = open.map(|(id, it)| (it.load(), *id)).collect();
+        Self { candidates, by_load, replacing: index.replacing.clone() }
+    }
+
+    /// Returns `true` if a machine is registered.
+    pub fn has(&self, machine: &str) -> bool {
+        self.candidates.contains_key(machine)
+    }
+
+    /// Returns the number of units on a machine.
+    pub fn load(&self, machine: &str) -> usize {
+        self.candidates.get(machine).map_or(0, Candidate::load)
+    }
+
+    /// Returns the machines that accept new units, those with the fewest first.
+    pub fn open_machines(&self) -> impl DoubleEndedIterator<Item = &'a str> {
+        self.by_load.iter().map(|(_, id)| *id)
+    }
+
+    /// Puts a unit on a machine.
+    pub fn add(&mut self, unit: &Arc<Unit>, machine: &str) {
+        self.edit(machine, |units| units.insert(unit.name.as_str(), Some(unit)));
+        if !unit.requirements.replaces.is_empty() {
+            self.replacing.insert(unit.name.to_string(), unit.clone());
+        }
+    }
+
+    /// Takes a unit off a machine.
+    pub fn remove(&mut self, name: &str, machine: &str) {
+        self.edit(machine, |units| units.remove(name));
+        self.replacing.remove(name);
+    }
+
+    fn edit(&mut self, machine: &str, how: impl FnOnce(&mut MachineUnits)) {
+        let Some(candidate) = self.candidates.get_mut(machine) else { return };
+        let id = candidate.machine.id.as_str();
+        let is_open = self.by_load.remove(&(candidate.load(), id));
+        how(candidate.scheduled.to_mut());
+        if is_open {
+            self.by_load.insert((candidate.load(), id));
+        }
+    }
+
+    /// Checks that a registered machine can run a unit, which may already be there.
+    pub fn fits(&self, unit: &Unit, machine: &str) -> Result<(), RejectReason> {
+        let candidate = &self.candidates[machine];
+        let (name, requirements) = (unit.name.as_str(), &unit.requirements);
+        if !requirements.accepts_id(&candidate.machine.id) {
+            let wanted = requirements.machine_id.clone().unwrap_or_default();
+            return Err(RejectReason::OtherMachine { wanted });
+        }
+        if let Some(key) = requirements.unmet_metadata(&candidate.machine.metadata) {
+            return Err(RejectReason::Metadata {
+                key: key.to_owned(),
+                wanted: requirements.metadata[key].iter().cloned().collect(),
+                found: candidate.machine.metadata.get(key).cloned(),
+            });
+        }
+        if let Some(peer) = requirements.peers.iter().find(|peer| !candidate.has(peer)) {
+            return Err(RejectReason::Peer { unit: peer.clone() });
+        }
+        if let Some(other) = candidate.conflict(unit) {
+            return Err(RejectReason::Conflict { unit: other.to_owned() });
+        }
+        if let Some(other) = candidate.objector(unit, |other| other.requirements.replaces(name)) {
+            return Err(RejectReason::ReplacedBy { unit: other.to_owned() });
+        }
+        let mutual = self.replacing.iter().find(|(other, it)| {
+            *other != name && requirements.replaces(other) && it.requirements.replaces(name)
+        });
+        mutual.map_or(Ok(()), |(other, _)| {
+            Err(RejectReason::ReplaceEachOther { unit: other.clone() })
+        })
+    }
+
+    /// Chooses a machine: the preferred one, one with a unit to replace, or the one with the fewest units.
+    pub fn choose(&self, unit: &Unit, preferred: Option<&str>) -> Option<&'a str> {
+        let requirements = &unit.requirements;
+        let first = |rule: &dyn Fn(&str) -> bool| {
+            self.open_machines().find(|id| rule(id) && self.fits(unit, id).is_ok())
+        };
+        if let Some(id) = preferred.and_then(|preferred| first(&|id| id == preferred)) {
+            return Some(id);
+        }
+        if !requirements.replaces.is_empty()
+            && let Some(id) =
+                first(&|id| self.candidates[id].names().any(|it| requirements.replaces(it)))
+        {
+            return Some(id);
+        }
+        first(&|_| true)
+    }
+
+    /// Returns a unit, and then the units on `home` that follow it, also through others.
+    pub fn group(&self, unit: &Arc<Unit>, home: &str) -> Vec<Arc<Unit>> {
+        let mut group = vec![unit.clone()];
+        let Some(home) = self.candidates.get(home) else { return group };
+        let mut others: Vec<_> =
+            home.scheduled.constrained.values().filter(|it| it.name != unit.name).collect();
+        let mut next = 0;
+        while let Some(peer) = group.get(next).cloned() {
+            let followers =
+                others.extract_if(.., |it| it.requirements.peers.contains(peer.name.as_str()));
+            group.extend(followers.cloned());
+            next += 1;
+        }
+        group
+    }
+
+    /// Checks that a registered machine accepts a [`Self::group`] from another one. Changes nothing.
+    pub fn accepts(&mut self, group: &[Arc<Unit>], machine: &str) -> Result<(), RejectReason> {
+        if let Some(why) = self.candidates[machine].machine.drain_reason() {
+            return Err(RejectReason::Drained { why: why.to_owned() });
+        }
+        self.fits(&group[0], machine)?;
+        if group.len() == 1 {
+            return Ok(());
+        }
+        self.edit(machine, |units| {
+            for unit in group {
+                units.insert(unit.name.as_str(), Some(unit));
+            }
+        });
+        let rejected = group[1..].iter().find(|unit| self.fits(unit, machine).is_err());
+        self.edit(machine, |units| group.iter().for_each(|it| units.remove(it.name.as_str())));
+        rejected.map_or(Ok(()), |unit| Err(RejectReason::Follower { unit: unit.name.to_string() }))
+    }
+
+    /// Moves a group to the emptiest machine that accepts it and that `rule` allows, by its id and its
+    /// number of units.
+    pub fn relocate(
+        &mut self,
+        group: &[Arc<Unit>],
+        home: &str,
+        rule: impl Fn(&str, usize) -> bool,
+    ) -> Option<&'a str> {
+        let mut tried = self.by_load.first().copied()?;
+        while tried.1 == home || !rule(tried.1, tried.0) || self.accepts(group, tried.1).is_err() {
+            tried = *self.by_load.range(tried..).nth(1)?;
+        }
+        for unit in group {
+            self.remove(unit.name.as_str(), home);
+            self.add(unit, tried.1);
+        }
+        Some(tried.1)
+    }
+}

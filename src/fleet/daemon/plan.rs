@@ -1,0 +1,270 @@
+//! Plans unit tasks from the desired and the loaded units of this machine.
+//!
+//! Pure. The order is unload, load, reload, stop, start. Removed units come first, so that they
+//! free their ports for new ones.
+//!
+//! **Not here:** retries, since the next round plans a failed task again. `agent` skips a reload
+//! that has no effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::job::Unit;
+use crate::wire::UnitHash;
+use crate::wire::registry::{JobState, MachineObject};
+
+/// Unit that this machine should have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DesiredUnit {
+    /// Unit.
+    pub unit: Arc<Unit>,
+    /// `true` if the unit should run.
+    pub launched: bool,
+}
+
+/// Units that the registry assigns to this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DesiredUnits {
+    /// Units by name.
+    pub units: BTreeMap<String, DesiredUnit>,
+    /// Units whose file has not arrived yet; they are left unchanged.
+    pub incomplete: BTreeSet<String>,
+}
+
+/// Unit that is loaded on this machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LoadedUnit {
+    /// Hash of the loaded unit file.
+    pub hash: UnitHash,
+    /// `true` if the unit was started.
+    pub launched: bool,
+}
+
+/// Task for a unit. The variants are in the order of execution.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UnitTask {
+    /// Stop a unit and remove its file.
+    Unload(String),
+    /// Write a unit file and link it.
+    Load(Arc<Unit>),
+    /// Run `daemon-reload`.
+    Reload,
+    /// Stop a unit but keep it loaded.
+    Stop(String),
+    /// Start a unit.
+    Start(String),
+}
+
+/// Returns the units for machine `me`: those scheduled to it and the suitable global ones. Of two
+/// conflicting units, only the one whose name sorts first is returned.
+pub fn desired(cluster: &Cluster, me: &MachineObject) -> DesiredUnits {
+    let index = cluster.index();
+    let names: BTreeSet<&str> =
+        index.names_on(&me.id).chain(index.global.keys().map(String::as_str)).collect();
+    let mut units = BTreeMap::<String, DesiredUnit>::new();
+    let mut with_conflicts: Vec<&Unit> = Vec::new();
+    for (name, job) in names.into_iter().filter_map(|name| Some((name, cluster.job(name)?))) {
+        let Some(unit) = &job.unit else { continue };
+        let requirements = &unit.requirements;
+        if job.target_state == JobState::Inactive
+            || (requirements.global && requirements.unmet_metadata(&me.metadata).is_some())
+            || with_conflicts.iter().any(|other| other.requirements.conflicts_with(name))
+        {
+            continue;
+        }
+        if !requirements.conflicts.is_empty() {
+            if units.keys().any(|other| requirements.conflicts_with(other)) {
+                continue;
+            }
+            with_conflicts.push(unit);
+        }
+        let launched = job.target_state == JobState::Launched;
+        units.insert(name.to_owned(), DesiredUnit { unit: unit.clone(), launched });
+    }
+    // Without its file, a unit that has no machine may be global.
+    let may_be_here = |name: &&String| {
+        cluster.job(name).is_some_and(|job| {
+            job.target_state != JobState::Inactive
+                && job.target.as_ref().is_none_or(|id| *id == me.id)
+        })
+    };
+    DesiredUnits {
+        units,
+        incomplete: index.incomplete.iter().filter(may_be_here).cloned().collect(),
+    }
+}
+
+/// Plans the tasks that turn the loaded units into the desired ones.
+pub fn plan(desired_units: &DesiredUnits, loaded: &BTreeMap<String, LoadedUnit>) -> Vec<UnitTask> {
+    let mut steps = [const { Vec::new() }; 4];
+    let [unload, load, stop, start] = &mut steps;
+    for name in loaded.keys() {
+        if !desired_units.units.contains_key(name) && !desired_units.incomplete.contains(name) {
+            unload.push(UnitTask::Unload(name.clone()));
+        }
+    }
+    for (name, wanted) in &desired_units.units {
+        let found = loaded.get(name);
+        let same = found.is_some_and(|found| found.hash == wanted.unit.hash);
+        if !same {
+            if found.is_some() {
+                unload.push(UnitTask::Unload(name.clone()));
+            }
+            load.push(UnitTask::Load(wanted.unit.clone()));
+        }
+        let runs = same && found.is_some_and(|found| found.launched);
+        match (wanted.launched, runs) {
+            (true, false) => start.push(UnitTask::Start(name.clone())),
+            (false, true) => stop.push(UnitTask::Stop(name.clone())),
+            _ => {}
+        }
+    }
+    if !unload.is_empty() || !load.is_empty() {
+        load.push(UnitTask::Reload);
+    }
+    steps.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::daemon::cluster::build;
+    use crate::wire::{UnitFile, UnitName, UnitOption};
+
+    fn unit(name: &str, text: &str) -> Arc<Unit> {
+        let options = vec![UnitOption::new("Service", "ExecStart", text)];
+        let file = Arc::new(UnitFile::from_options(options).unwrap());
+        Arc::new(Unit::new(UnitName::parse(name).unwrap(), file))
+    }
+
+    fn desired_units(units: &[(&str, &str, bool)]) -> DesiredUnits {
+        let one = |(name, text, launched): &(&str, &str, bool)| {
+            ((*name).to_owned(), DesiredUnit { unit: unit(name, text), launched: *launched })
+        };
+        DesiredUnits { units: units.iter().map(one).collect(), incomplete: BTreeSet::new() }
+    }
+
+    fn loaded(units: &[(&str, &str, bool)]) -> BTreeMap<String, LoadedUnit> {
+        let one = |(name, text, launched): &(&str, &str, bool)| {
+            ((*name).to_owned(), LoadedUnit { hash: unit(name, text).hash, launched: *launched })
+        };
+        units.iter().map(one).collect()
+    }
+
+    fn described(tasks: &[UnitTask]) -> Vec<String> {
+        tasks
+            .iter()
+            .map(|task| match task {
+                UnitTask::Unload(name) => format!("unload {name}"),
+                UnitTask::Load(unit) => format!("load {}", unit.name),
+                UnitTask::Reload => "reload".to_owned(),
+                UnitTask::Stop(name) => format!("stop {name}"),
+                UnitTask::Start(name) => format!("start {name}"),
+            })
+            .collect()
+    }
+
+    #[test]
+    fn tasks_follow_the_difference() {
+        let a = "a.service";
+        let check = |want: &[(&str, &str, bool)], have: &[(&str, &str, bool)], tasks: &[&str]| {
+            assert_eq!(
+                described(&plan(&desired_units(want), &loaded(have))),
+                tasks,
+                "{want:?} {have:?}"
+            );
+        };
+        check(&[], &[(a, "1", true)], &["unload a.service", "reload"]);
+        check(&[(a, "1", true)], &[], &["load a.service", "reload", "start a.service"]);
+        check(&[(a, "1", false)], &[], &["load a.service", "reload"]);
+        check(&[(a, "1", true)], &[(a, "1", false)], &["start a.service"]);
+        check(&[(a, "1", false)], &[(a, "1", true)], &["stop a.service"]);
+        check(&[(a, "1", true)], &[(a, "1", true)], &[]);
+        check(&[(a, "1", false)], &[(a, "1", false)], &[]);
+        check(
+            &[(a, "2", true)],
+            &[(a, "1", true)],
+            &["unload a.service", "load a.service", "reload", "start a.service"],
+        );
+    }
+
+    #[test]
+    fn tasks_are_sorted_by_kind() {
+        let want = [("a.service", "1", true), ("b.service", "2", true), ("c.service", "1", false)];
+        let have = [("b.service", "1", true), ("c.service", "1", true), ("d.service", "1", true)];
+        let tasks = described(&plan(&desired_units(&want), &loaded(&have)));
+        let kinds = [
+            "unload d.service",
+            "unload b.service",
+            "load a.service",
+            "load b.service",
+            "reload",
+            "stop c.service",
+            "start a.service",
+            "start b.service",
+        ];
+        assert_eq!(tasks, kinds);
+    }
+
+    #[test]
+    fn unit_without_a_file_is_left_unchanged() {
+        let mut desired_units = desired_units(&[]);
+        desired_units.incomplete.insert("a.service".to_owned());
+        assert_eq!(plan(&desired_units, &loaded(&[("a.service", "1", true)])), []);
+    }
+
+    #[test]
+    fn machine_gets_scheduled_and_suitable_global_units() {
+        let mut cluster = Cluster::default();
+        build::machine(&mut cluster, "m1", &[("role", "store")]);
+        build::unit(&mut cluster, "a.service", "");
+        build::target(&mut cluster, "a.service", Some("m1"));
+        build::unit(&mut cluster, "b.service", "");
+        build::target(&mut cluster, "b.service", Some("m2"));
+        build::unit(&mut cluster, "g.service", "Global=true\nMachineMetadata=role=store");
+        build::unit(&mut cluster, "h.service", "Global=true\nMachineMetadata=role=other");
+        build::unit(&mut cluster, "i.service", "Global=true\nConflicts=g.service");
+        build::unit(&mut cluster, "j.service", "Global=true");
+        build::target_state(&mut cluster, "j.service", JobState::Inactive);
+        let desired_units = desired(&cluster, &cluster.machines()["m1"]);
+        let names: Vec<_> = desired_units.units.keys().map(String::as_str).collect();
+        assert_eq!(names, ["a.service", "g.service"]);
+    }
+
+    fn apply(loaded: &mut BTreeMap<String, LoadedUnit>, task: UnitTask) {
+        match task {
+            UnitTask::Unload(name) => {
+                assert!(loaded.remove(&name).is_some(), "only loaded units are unloaded");
+            }
+            UnitTask::Load(unit) => {
+                let new = LoadedUnit { hash: unit.hash, launched: false };
+                assert_eq!(loaded.insert(unit.name.to_string(), new), None, "loaded once");
+            }
+            UnitTask::Reload => {}
+            UnitTask::Stop(name) => loaded.get_mut(&name).unwrap().launched = false,
+            UnitTask::Start(name) => loaded.get_mut(&name).unwrap().launched = true,
+        }
+    }
+
+    fn units() -> impl Strategy<Value = Vec<(String, String, bool)>> {
+        prop::collection::vec(("[a-d]\\.service", "[12]", any::<bool>()), 0..6)
+    }
+
+    proptest! {
+        #[test]
+        fn applied_plan_leaves_no_tasks(want in units(), have in units()) {
+            let borrow = |units: &[(String, String, bool)]| -> Vec<(String, String, bool)> { units.to_vec() };
+            let want: Vec<_> = borrow(&want);
+            let want: Vec<_> = want.iter().map(|(a, b, c)| (a.as_str(), b.as_str(), *c)).collect();
+            let have: Vec<_> = have.iter().map(|(a, b, c)| (a.as_str(), b.as_str(), *c)).collect();
+            let (desired_units, mut loaded) = (desired_units(&want), loaded(&have));
+            for task in plan(&desired_units, &loaded) {
+                apply(&mut loaded, task);
+            }
+            prop_assert_eq!(plan(&desired_units, &loaded), vec![]);
+        }
+    }
+}

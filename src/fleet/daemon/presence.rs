@@ -1,0 +1,178 @@
+//! Registers this machine in the cluster and renews the registration before it expires.
+//!
+//! The first write requires that the key is absent, so that a second machine with the same id
+//! cannot join. A key with our own address is from an earlier run and is taken over. Later writes
+//! are unconditional, since the key may have expired during an outage.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::registry::RegistryClient;
+use crate::daemon::view::{ClusterView, Health};
+use crate::wire::registry::MachineObject;
+use base::backoff::Backoff;
+use rpc::keys::{Expect, KeysFailure};
+use rpc::wire::keys_v2::Code;
+
+/// Number of successive failed renewals after which the machine counts as absent.
+const FAILURES_MAX: u32 = 4;
+/// Retry delays while the store is unavailable. Machines return within a second after an outage.
+const STORE_RETRY_MIN: Duration = Duration::from_millis(100);
+const STORE_RETRY_MAX: Duration = Duration::from_secs(1);
+/// Retry delays while another machine has the same id.
+const ID_RETRY_MIN: Duration = Duration::from_secs(1);
+const ID_RETRY_MAX: Duration = Duration::from_mins(1);
+
+/// Registration failed.
+#[derive(Debug, thiserror::Error)]
+enum PresenceError {
+    #[error(
+        "a machine with the id {id} is registered from `{address}` already; \
+         give each machine its own /etc/machine-id, or wait until that one has expired"
+    )]
+    DuplicateId { id: String, address: String },
+    #[error(transparent)]
+    Store(KeysFailure),
+    #[error("no answer in time")]
+    Timeout,
+}
+
+/// Keeps this machine registered.
+#[derive(Debug)]
+pub struct Presence {
+    me: MachineObject,
+    registry: RegistryClient,
+    view: Arc<ClusterView>,
+    ttl: Duration,
+    registered: bool,
+    /// `true` if an unanswered write may have registered the machine.
+    maybe_registered: bool,
+}
+
+impl Presence {
+    /// Returns the presence of `me`, which expires `ttl` after each renewal.
+    pub fn new(
+        me: MachineObject,
+        registry: RegistryClient,
+        view: Arc<ClusterView>,
+        ttl: Duration,
+    ) -> Self {
+        Self { me, registry, view, ttl, registered: false, maybe_registered: false }
+    }
+
+    /// Renews the registration until `stop`. The key stays; leaving the cluster removes it.
+    /// A change of `address` is published at once.
+    pub async fn run(mut self, mut address: watch::Receiver<String>, stop: CancellationToken) {
+        let mut store_backoff = Backoff::new(STORE_RETRY_MIN, STORE_RETRY_MAX);
+        let mut id_backoff = Backoff::new(ID_RETRY_MIN, ID_RETRY_MAX);
+        let mut health = self.view.health();
+        let mut last_renewal = Instant::now();
+        let mut failures = 0;
+        loop {
+            self.me.public_ip.clone_from(&address.borrow_and_update());
+            let wait = match self.register_in_time().await {
+                Ok(()) => {
+                    (store_backoff, id_backoff) = (
+                        Backoff::new(STORE_RETRY_MIN, STORE_RETRY_MAX),
+                        Backoff::new(ID_RETRY_MIN, ID_RETRY_MAX),
+                    );
+                    (failures, last_renewal) = (0, Instant::now());
+                    self.view.set_present(true);
+                    self.ttl / 2
+                }
+                Err(error @ PresenceError::DuplicateId { .. }) => {
+                    tracing::error!(why = %error, "not part of the cluster");
+                    self.view.set_present(false);
+                    id_backoff.next_wait()
+                }
+                Err(error) => {
+                    failures += 1;
+                    if failures >= FAILURES_MAX || last_renewal.elapsed() >= self.ttl {
+                        self.view.set_present(false);
+                    }
+                    tracing::debug!(why = %error, failures, "registration not renewed; retrying");
+                    store_backoff.next_wait()
+                }
+            };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = removed(&self.view, &self.me.id), if self.registered => self.view.set_present(false),
+                Ok(()) = address.changed() => {}
+                () = store_available(&mut health) => {}
+                () = tokio::time::sleep(wait) => {}
+            }
+        }
+    }
+
+    async fn register_in_time(&mut self) -> Result<(), PresenceError> {
+        let limit = self.ttl / 3;
+        tokio::time::timeout(limit, self.register()).await.unwrap_or(Err(PresenceError::Timeout))
+    }
+
+    async fn register(&mut self) -> Result<(), PresenceError> {
+        if self.registered {
+            return self
+                .registry
+                .renew_presence(&self.me, self.ttl)
+                .await
+                .map_err(PresenceError::Store);
+        }
+        match self.registry.register(&self.me, self.ttl, Expect::Absent).await {
+            Ok(()) => {
+                self.registered = true;
+                tracing::info!(machine = %self.me.id, address = %self.me.public_ip, "registered");
+                Ok(())
+            }
+            Err(failure) if failure.is(Code::NodeExist) => self.take_over().await,
+            Err(failure) => {
+                self.maybe_registered |= matches!(failure, KeysFailure::Unknown { .. });
+                Err(PresenceError::Store(failure))
+            }
+        }
+    }
+
+    /// Takes over the key of an earlier run, but not that of another machine.
+    async fn take_over(&mut self) -> Result<(), PresenceError> {
+        let found = self.registry.presence(&self.me.id).await.map_err(PresenceError::Store)?;
+        let Some((other, index)) = found else { return self.write(Expect::Absent).await };
+        let same_place = !other.public_ip.is_empty() && other.public_ip == self.me.public_ip;
+        if same_place || (self.maybe_registered && other == self.me) {
+            return self.write(Expect::Index(index)).await;
+        }
+        Err(PresenceError::DuplicateId { id: self.me.id.clone(), address: other.public_ip })
+    }
+
+    async fn write(&mut self, expect: Expect) -> Result<(), PresenceError> {
+        self.registry.register(&self.me, self.ttl, expect).await.map_err(PresenceError::Store)?;
+        self.registered = true;
+        Ok(())
+    }
+}
+
+/// Waits until a machine vanishes from the view, as all do when the clock of etcd jumps ahead.
+async fn removed(view: &ClusterView, id: &str) {
+    let mut triggers = view.triggers();
+    for expected in [true, false] {
+        while view.read(|cluster| cluster.machines().contains_key(id)) != expected {
+            triggers.changed().await.ok();
+        }
+    }
+}
+
+/// Waits until the store is available again. The registration is then renewed at once.
+async fn store_available(health: &mut watch::Receiver<Health>) {
+    loop {
+        let was_available = health.borrow_and_update().up_to_date;
+        if health.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        if !was_available && health.borrow().up_to_date {
+            return;
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Publishes the states of this machine's units, and heartbeats for launched ones.
+//!
+//! The publisher reads a state when systemd reports a change, writes it if it differs, and renews
+//! it before it expires. It also repairs its keys: a daemon of CoreOS deletes the states of all machines
+//! when it unloads a unit, and keys expire during an outage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::daemon::agent::LoadedUnits;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::plan::LoadedUnit;
+use crate::daemon::registry::RegistryClient;
+use crate::daemon::view::{ClusterView, pause_after_round};
+use crate::wire::registry::{MachineObject, StateObject};
+use base::exit::chain;
+use base::systemd::{Change, Changes, Systemd, SystemdError, UnitName, UnitState};
+use rpc::keys::KeysFailure;
+
+/// Concurrent writes.
+const CONCURRENT_WRITES_MAX: usize = 8;
+/// Delay after an error.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of states in a cluster beyond which their TTL grows: the most that CoreOS's fleet supports.
+const STATES_PER_TTL: usize = 1_000;
+/// TTLs up to this length are renewed after half of their time.
+const SHORT_TTL: Duration = Duration::from_secs(10);
+
+/// Returns the interval for renewing unchanged states.
+pub fn renewal_interval(ttl: Duration) -> Duration {
+    if ttl > SHORT_TTL { ttl * 4 / 5 } else { ttl / 2 }
+}
+
+/// Returns the TTL of a state in a cluster with so many, so that renewals load the store no more than in a
+/// small one. The leader removes the states of a dead machine.
+pub fn state_ttl(agent_ttl: Duration, states: usize) -> Duration {
+    agent_ttl
+        .saturating_mul(u32::try_from(states.div_ceil(STATES_PER_TTL)).unwrap_or(u32::MAX).max(1))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Published {
+    state: StateObject,
+    loaded: LoadedUnit,
+    /// Time at which all keys must be written again.
+    renew_at: Instant,
+}
+
+/// Update of one unit's registry entries.
+#[derive(Debug)]
+struct StateUpdate {
+    unit: String,
+    loaded: Option<(LoadedUnit, StateObject)>,
+    /// Published state; `None` if all keys must be written.
+    before: Option<Published>,
+}
+
+/// Publishes states and heartbeats.
+#[derive(Debug)]
+pub struct Publisher {
+    machine: String,
+    registry: RegistryClient,
+    view: Arc<ClusterView>,
+    systemd: Arc<dyn Systemd>,
+    ttl: Duration,
+    loaded_units: watch::Receiver<LoadedUnits>,
+    published: BTreeMap<String, Published>,
+    dirty: BTreeSet<String>,
+}
+
+impl Publisher {
+    /// Returns the publisher of a machine.
+    pub fn new(
+        machine: &str,
+        (registry, view): (RegistryClient, Arc<ClusterView>),
+        systemd: Arc<dyn Systemd>,
+        ttl: Duration,
+        loaded_units: watch::Receiver<LoadedUnits>,
+    ) -> Self {
+        Self {
+            machine: machine.to_owned(),
+            registry,
+            view,
+            systemd,
+            ttl,
+            loaded_units,
+            published: BTreeMap::new(),
+            dirty: BTreeSet::new(),
+        }
+    }
+
+    /// Publishes from the time at which the agent knows its units. Never returns.
+    pub async fn run(mut self) {
+        self.loaded_units.changed().await.ok();
+        let (mut health, mut revision) = (self.view.health(), 0);
+        let mut changes: Option<Changes> = None;
+        loop {
+            if changes.is_none() {
+                changes = self.systemd.changes().await.ok();
+                self.mark_all_dirty();
+            }
+            let mut wake = Instant::now() + if changes.is_some() { self.ttl } else { RETRY_DELAY };
+            if health.borrow_and_update().live() {
+                if let Err(error) = self.publish().await {
+                    tracing::debug!(why = %error, "states not published; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    continue;
+                }
+                wake = self.published.values().map(|it| it.renew_at).fold(wake, Instant::min);
+            }
+            pause_after_round(self.published.len()).await;
+            tokio::select! {
+                biased;
+                change = next(&mut changes) => self.record_changes(change, &mut changes),
+                Ok(()) = health.changed() => {}
+                Ok(()) = self.loaded_units.changed() => {}
+                () = self.view.machine_changed(&self.machine, &mut revision) => {}
+                () = tokio::time::sleep_until(wake) => {}
+            }
+        }
+    }
+
+    /// Marks the units of all pending changes as dirty.
+    fn record_changes(&mut self, first: Option<Change>, changes: &mut Option<Changes>) {
+        let mut change = first;
+        loop {
+            match change {
+                None => {
+                    *changes = None;
+                    return;
+                }
+                Some(Change::Unit(unit)) => drop(self.dirty.insert(unit)),
+                Some(Change::Overrun) => self.mark_all_dirty(),
+            }
+            let Some(Some(more)) = next(changes).now_or_never() else { return };
+            change = Some(more);
+        }
+    }
+
+    fn mark_all_dirty(&mut self) {
+        self.dirty.extend(self.loaded_units.borrow().keys().cloned());
+    }
+
+    async fn publish(&mut self) -> Result<(), PublishError> {
+        let loaded_units = self.loaded_units.borrow_and_update().clone();
+        let now = Instant::now();
+        let (gone, ttl) = self.view.read(|cluster| {
+            let stored = cluster.states().by_machine().get(&self.machine).into_iter().flatten();
+            let known = stored.chain(self.published.keys());
+            let gone: BTreeSet<_> =
+                known.filter(|it| !loaded_units.contains_key(*it)).cloned().collect();
+            self.published.retain(|unit, it| now < it.renew_at && it.is_in(cluster, unit));
+            (gone, state_ttl(self.ttl, cluster.states().count()))
+        });
+        let outdated = loaded_units.iter().filter(|(unit, loaded)| {
+            self.dirty.contains(*unit)
+                || self.published.get(*unit).is_none_or(|it| it.loaded != **loaded)
+        });
+        let outdated: Vec<String> = outdated.map(|(unit, _)| unit.clone()).collect();
+        let states =
+            self.states(&outdated).await.map_err(|source| PublishError::States { source })?;
+        self.dirty.clear();
+        let gone = gone.into_iter().map(|unit| StateUpdate { unit, loaded: None, before: None });
+        let changed = states.iter().filter_map(|(unit, state)| {
+            let loaded = *loaded_units.get(unit.as_str())?;
+            let before = self.published.get(unit.as_str()).cloned();
+            let loaded = Some((loaded, self.state_object(&loaded, state)));
+            Some(StateUpdate { unit: unit.to_string(), loaded, before })
+        });
+        let updates = gone.chain(changed).collect();
+        self.write(updates, now + renewal_interval(ttl), ttl).await
+    }
+
+    async fn states(
+        &self,
+        units: &[String],
+    ) -> Result<BTreeMap<UnitName, UnitState>, SystemdError> {
+        let names: Vec<UnitName> =
+            units.iter().filter_map(|unit| UnitName::parse(unit).ok()).collect();
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        self.systemd.states(&names).await
+    }
+
+    fn state_object(&self, loaded: &LoadedUnit, state: &UnitState) -> StateObject {
+        StateObject {
+            load_state: state.load.clone(),
+            active_state: state.active.clone(),
+            sub_state: state.sub.clone(),
+            machine_state: MachineObject { id: self.machine.clone(), ..MachineObject::default() },
+            unit_hash: loaded.hash.to_string(),
+        }
+    }
+
+    async fn write(
+        &mut self,
+        updates: Vec<StateUpdate>,
+        renew_at: Instant,
+        ttl: Duration,
+    ) -> Result<(), PublishError> {
+        // After a failure, the next round writes all keys of the remaining units.
+        for update in &updates {
+            self.published.remove(&update.unit);
+        }
+        let (registry, machine) = (&self.registry, self.machine.as_str());
+        let mut writes = stream::iter(updates)
+            .map(
+                |update| async move { update.write(registry, machine, ttl).await.map(|()| update) },
+            )
+            .buffer_unordered(CONCURRENT_WRITES_MAX);
+        while let Some(written) = writes.next().await {
+            let update = written.map_err(|source| PublishError::Store { source })?;
+            if let Some((loaded, state)) = update.loaded {
+                let renew_at =
+                    update.before.map_or(renew_at, |before| before.renew_at.min(renew_at));
+                self.published.insert(update.unit, Published { state, loaded, renew_at });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Published {
+    /// Returns `true` if the registry still has the keys.
+    fn is_in(&self, cluster: &Cluster, unit: &str) -> bool {
+        let machine = &self.state.machine_state.id;
+        let own_job = cluster.job(unit).filter(|job| job.target.as_ref() == Some(machine));
+        let lacks_heartbeat =
+            self.loaded.launched && own_job.is_some_and(|job| job.heartbeat != job.target);
+        !lacks_heartbeat && cluster.states().on(unit, machine) == Some(&self.state)
+    }
+}
+
+impl StateUpdate {
+    async fn write(
+        &self,
+        registry: &RegistryClient,
+        machine: &str,
+        ttl: Duration,
+    ) -> Result<(), KeysFailure> {
+        let Some((loaded, state)) = &self.loaded else {
+            return registry.remove_state(&self.unit, machine).await;
+        };
+        if self.before.as_ref().is_none_or(|before| before.loaded.launched != loaded.launched) {
+            if loaded.launched {
+                registry.heartbeat(&self.unit, machine, ttl).await?;
+            } else {
+                registry.clear_heartbeat(&self.unit, machine).await?;
+            }
+        }
+        if self.before.as_ref().is_none_or(|before| before.state != *state) {
+            registry.save_state(&self.unit, state, ttl).await?;
+        }
+        Ok(())
+    }
+}
+
+/// States were not published.
+#[derive(Debug)]
+enum PublishError {
+    States { source: SystemdError },
+    Store { source: KeysFailure },
+}
+
+impl std::fmt::Display for PublishError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::States { source } => f.write_str(&chain(source)),
+            Self::Store { source } => f.write_str(&chain(source)),
+        }
+    }
+}
+
+async fn next(changes: &mut Option<Changes>) -> Option<Change> {
+    match changes {
+        Some(changes) => changes.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn states_of_a_large_cluster_live_longer() {
+        let seconds = |states| state_ttl(Duration::from_secs(30), states).as_secs();
+        assert_eq!([0, 1_000, 1_001, 100_000].map(seconds), [30, 30, 60, 3_000]);
+    }
+
+    #[test]
+    fn renewal_interval_follows_the_ttl() {
+        assert_eq!(renewal_interval(Duration::from_secs(30)), Duration::from_secs(24));
+        assert_eq!(renewal_interval(Duration::from_secs(10)), Duration::from_secs(5));
+        assert_eq!(renewal_interval(Duration::from_secs(3)), Duration::from_millis(1500));
+    }
+}

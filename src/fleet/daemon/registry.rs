@@ -1,0 +1,294 @@
+//! Writes fleet's registry. Each write is visible in this daemon's cluster view at once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::daemon::lease::{StoredLease, whole_seconds};
+use crate::daemon::metrics::Metrics;
+use crate::daemon::view::ClusterView;
+use crate::wire::api::{MetadataChange, Move};
+use crate::wire::registry::{
+    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, UnitObject,
+};
+use crate::wire::{UnitFile, UnitHash, UnitName};
+use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
+use rpc::wire::keys_v2::Code;
+
+/// Time after which a requested move is dropped. An engine of CoreOS never carries it out.
+const MOVE_TTL: Duration = Duration::from_hours(1);
+
+/// Result of a write.
+pub type WriteResult = Result<(), KeysFailure>;
+
+/// Client for fleet's registry in the store.
+#[derive(Debug, Clone)]
+pub struct RegistryClient {
+    keys: Arc<dyn Keys>,
+    paths: RegistryPaths,
+    view: Arc<ClusterView>,
+    metrics: Arc<Metrics>,
+}
+
+impl RegistryClient {
+    /// Returns a client that also updates `view`.
+    pub fn new(keys: Arc<dyn Keys>, paths: RegistryPaths, view: Arc<ClusterView>) -> Self {
+        Self { keys, paths, view, metrics: Arc::default() }
+    }
+
+    /// Returns the counters that all users of this client share.
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Creates or updates a unit and its file.
+    pub async fn save_unit(&self, name: &UnitName, file: &UnitFile) -> WriteResult {
+        let hash = file.hash();
+        let is_in_use = self.view.read(|cluster| {
+            cluster.files().contains_key(&hash) && cluster.index().file_users.contains_key(&hash)
+        });
+        if !is_in_use {
+            self.save_file(file).await?;
+        }
+        let object = JobObject { name: name.to_string(), unit_hash: hash };
+        self.set(&Key::JobObject(name.to_string()), to_json(&object)).await
+    }
+
+    /// Writes a unit file. If it exists, its new index keeps the collector from removing it.
+    pub async fn save_file(&self, file: &UnitFile) -> WriteResult {
+        self.set(&Key::Unit(file.hash()), to_json(&UnitObject { raw: file.canonical() })).await
+    }
+
+    /// Removes a unit file, unless it was written after `index`.
+    pub async fn remove_file(&self, hash: UnitHash, index: u64) -> WriteResult {
+        self.remove(&Key::Unit(hash), Expect::Index(index)).await
+    }
+
+    /// Asks the engine to move a unit.
+    pub async fn request_move(&self, request: &Move) -> WriteResult {
+        self.write(&Key::Move(request.unit.clone()), Write::set(&request.to).with_ttl(MOVE_TTL))
+            .await
+    }
+
+    /// Removes the request to move a unit.
+    pub async fn end_move(&self, unit: &str) -> WriteResult {
+        self.remove(&Key::Move(unit.to_owned()), Expect::Anything).await
+    }
+
+    /// Sets the desired state of a unit.
+    pub async fn set_target_state(&self, unit: &str, state: JobState) -> WriteResult {
+        self.set(&Key::JobTargetState(unit.to_owned()), state.to_string()).await
+    }
+
+    /// Removes a unit. Returns `false` if it does not exist.
+    pub async fn destroy(&self, unit: &str) -> Result<bool, KeysFailure> {
+        let delete = Delete { recursive: true, dir: true, expect: Expect::Anything };
+        match self.keys.delete(&self.paths.job(unit), delete).await {
+            Ok(answer) => {
+                self.view.update(|cluster| cluster.record_destroy(unit, answer.index));
+                Ok(true)
+            }
+            Err(failure) if failure.is(Code::KeyNotFound) => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Assigns a unit to a machine, if it has none.
+    pub async fn schedule(&self, unit: &str, machine: &str) -> WriteResult {
+        self.write(&Key::JobTarget(unit.to_owned()), Write::set(machine).expecting(Expect::Absent))
+            .await
+    }
+
+    /// Removes a unit from a machine, if it is assigned to it.
+    pub async fn unschedule(&self, unit: &str, machine: &str) -> WriteResult {
+        self.remove(&Key::JobTarget(unit.to_owned()), Expect::Value(machine.to_owned())).await
+    }
+
+    /// Reports a unit as launched on `machine`.
+    pub async fn heartbeat(&self, unit: &str, machine: &str, ttl: Duration) -> WriteResult {
+        let key = Key::JobHeartbeat(unit.to_owned());
+        if self
+            .view
+            .read(|it| it.job(unit).is_some_and(|job| job.heartbeat.as_deref() == Some(machine)))
+        {
+            return self.renew(&key, machine, ttl).await;
+        }
+        self.write(&key, Write::set(machine).with_ttl(whole_seconds(ttl))).await
+    }
+
+    /// Removes this report, unless another machine has replaced it.
+    pub async fn clear_heartbeat(&self, unit: &str, machine: &str) -> WriteResult {
+        match self
+            .remove(&Key::JobHeartbeat(unit.to_owned()), Expect::Value(machine.to_owned()))
+            .await
+        {
+            Err(failure) if failure.is(Code::TestFailed) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Publishes the state of a unit.
+    pub async fn save_state(&self, unit: &str, state: &StateObject, ttl: Duration) -> WriteResult {
+        let (machine, value) = (state.machine_state.id.clone(), to_json(state));
+        let is_unchanged = self.view.read(|it| it.states().on(unit, &machine) == Some(state));
+        for key in
+            [Key::State { unit: unit.to_owned(), machine }, Key::LegacyState(unit.to_owned())]
+        {
+            if is_unchanged {
+                self.renew(&key, &value, ttl).await?;
+            } else {
+                self.write(&key, Write::set(&value).with_ttl(whole_seconds(ttl))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes all that a machine has published about a unit.
+    pub async fn remove_state(&self, unit: &str, machine: &str) -> WriteResult {
+        self.clear_heartbeat(unit, machine).await?;
+        if self.view.read(|cluster| cluster.states().legacy(unit, machine).is_some()) {
+            self.remove(&Key::LegacyState(unit.to_owned()), Expect::Anything).await?;
+        }
+        let key = Key::State { unit: unit.to_owned(), machine: machine.to_owned() };
+        self.remove(&key, Expect::Anything).await?;
+        if self.view.read(|cluster| cluster.states().current(unit).is_empty()) {
+            // Directories never expire. The store keeps this one if another machine has written to it.
+            let empty = Delete { recursive: false, dir: true, expect: Expect::Anything };
+            self.keys.delete(&self.paths.states(unit), empty).await.ok();
+        }
+        Ok(())
+    }
+
+    /// Registers a machine.
+    pub async fn register(
+        &self,
+        machine: &MachineObject,
+        ttl: Duration,
+        expect: Expect,
+    ) -> WriteResult {
+        let write = Write::set(to_json(machine)).with_ttl(whole_seconds(ttl)).expecting(expect);
+        self.put(&Key::Machine(machine.id.clone()), write).await.map(drop)
+    }
+
+    /// Renews the registration of a machine, or registers it again.
+    pub async fn renew_presence(&self, machine: &MachineObject, ttl: Duration) -> WriteResult {
+        self.renew(&Key::Machine(machine.id.clone()), &to_json(machine), ttl).await
+    }
+
+    /// Reads the registration of a machine and the index of its last write.
+    pub async fn presence(&self, id: &str) -> Result<Option<(MachineObject, u64)>, KeysFailure> {
+        let found = self.get(&Key::Machine(id.to_owned())).await?;
+        Ok(found.and_then(|(value, index, _)| Some((serde_json::from_str(&value).ok()?, index))))
+    }
+
+    /// Removes the registration of a machine.
+    pub async fn unregister(&self, id: &str) -> WriteResult {
+        self.delete(&Key::Machine(id.to_owned()), Expect::Anything).await.map(drop)
+    }
+
+    /// Changes dynamic metadata. An empty value hides the configured one.
+    pub async fn set_metadata(&self, change: &MetadataChange) -> WriteResult {
+        let key = Key::Metadata { machine: change.machine.clone(), key: change.key.clone() };
+        self.set(&key, change.value.clone().unwrap_or_default()).await
+    }
+
+    /// Reads the engine's lease.
+    pub async fn lease(&self) -> Result<Option<StoredLease>, KeysFailure> {
+        let found = self.get(&Key::EngineLeader).await?;
+        Ok(found.map(|(value, index, left)| StoredLease {
+            lease: LeaseObject::parse(&value),
+            index,
+            left,
+        }))
+    }
+
+    /// Writes the engine's lease and returns its index.
+    pub async fn take_lease(
+        &self,
+        lease: &LeaseObject,
+        ttl: Duration,
+        expect: Expect,
+    ) -> Result<u64, KeysFailure> {
+        let write = Write::set(to_json(lease)).with_ttl(ttl).expecting(expect);
+        let answer = self.put(&Key::EngineLeader, write).await?;
+        Ok(index_of(&answer))
+    }
+
+    /// Releases the engine's lease.
+    pub async fn drop_lease(&self, index: u64) -> WriteResult {
+        self.delete(&Key::EngineLeader, Expect::Index(index)).await.map(drop)
+    }
+
+    /// Raises the engine version, unless it has changed since.
+    pub async fn raise_engine_version(&self, from: u64, to: u64) -> WriteResult {
+        let found = self.get(&Key::EngineVersion).await?;
+        let expect = match found {
+            Some((value, _, _)) if value.trim().parse::<u64>().unwrap_or(0) > from => return Ok(()),
+            Some((_, index, _)) => Expect::Index(index),
+            None => Expect::Absent,
+        };
+        let write = Write::set(to.to_string()).expecting(expect);
+        self.write(&Key::EngineVersion, write).await
+    }
+
+    async fn set(&self, key: &Key, value: String) -> WriteResult {
+        self.write(key, Write::set(value)).await
+    }
+
+    async fn write(&self, key: &Key, write: Write) -> WriteResult {
+        let value = write.value.clone();
+        let answer = self.put(key, write).await?;
+        self.record_write(key, Some(&value), &answer);
+        Ok(())
+    }
+
+    async fn renew(&self, key: &Key, value: &str, ttl: Duration) -> WriteResult {
+        self.keys.renew(&self.paths.path(key), value, whole_seconds(ttl)).await.map(drop)
+    }
+
+    async fn remove(&self, key: &Key, expect: Expect) -> WriteResult {
+        if let Some(answer) = self.delete(key, expect).await? {
+            self.record_write(key, None, &answer);
+        }
+        Ok(())
+    }
+
+    fn record_write(&self, key: &Key, value: Option<&str>, answer: &KeysResponse) {
+        let path = self.paths.path(key);
+        self.view.update(|cluster| cluster.record_write(&path, value, index_of(answer)));
+    }
+
+    async fn put(&self, key: &Key, write: Write) -> Result<KeysResponse, KeysFailure> {
+        self.keys.put(&self.paths.path(key), write).await
+    }
+
+    /// Deletes a key. Returns `None` if it does not exist.
+    async fn delete(&self, key: &Key, expect: Expect) -> Result<Option<KeysResponse>, KeysFailure> {
+        let delete = Delete { recursive: false, dir: false, expect };
+        match self.keys.delete(&self.paths.path(key), delete).await {
+            Ok(answer) => Ok(Some(answer)),
+            Err(failure) if failure.is(Code::KeyNotFound) => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Reads the value, index and remaining TTL of a key, with a quorum read.
+    async fn get(&self, key: &Key) -> Result<Option<(String, u64, Duration)>, KeysFailure> {
+        let answer = match self.keys.get(&self.paths.path(key), Read::QUORUM).await {
+            Ok(answer) => answer,
+            Err(failure) if failure.is(Code::KeyNotFound) => return Ok(None),
+            Err(failure) => return Err(failure),
+        };
+        let node = answer.event.node.unwrap_or_default();
+        let left = Duration::from_secs(u64::try_from(node.ttl).unwrap_or(0));
+        Ok(node.value.map(|value| (value, node.modified_index, left)))
+    }
+}
+
+/// Returns the index of the write, or the store's index if the answer has none.
+fn index_of(answer: &KeysResponse) -> u64 {
+    answer.event.node.as_ref().map_or(answer.index, |node| node.modified_index)
+}
+
+fn to_json(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).expect("values of the registry have string keys only")
+}

@@ -1,0 +1,363 @@
+//! Starts, reconfigures and stops the daemon.
+//!
+//! ```text
+//!   run ─▶ Daemon::start ─▶ wait … ─┬─ Reload: halt, start with the new configuration
+//!            ▲                      ├─ Stop: halt, unload all units, leave the cluster
+//!            └──────────────────────┘
+//! ```
+//! The listening sockets stay open during a reload.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::daemon::agent::{Agent, LoadedUnits};
+use crate::daemon::collector;
+use crate::daemon::config::Config;
+use crate::daemon::drain;
+use crate::daemon::engine::Engine;
+use crate::daemon::handlers::ApiHandler;
+use crate::daemon::presence::Presence;
+use crate::daemon::publisher::Publisher;
+use crate::daemon::registry::RegistryClient;
+use crate::daemon::server;
+use crate::daemon::unit_folder::UnitFolder;
+use crate::daemon::unit_jobs::AgentContext;
+use crate::daemon::view::ClusterView;
+use crate::wire::RegistryPaths;
+use crate::wire::registry::MachineObject;
+use base::http::client::HttpClient;
+use base::http::guard::Guard;
+use base::http::listen;
+use base::limits::STOP_GRACE;
+use base::net::tls::Trust;
+use base::net::{Address, Incoming, Net};
+use base::systemd::Systemd;
+use base::tasks::Tasks;
+use rpc::keys::Keys;
+use rpc::keys_http::KeysClient;
+
+/// Version of fleet with the same formats and protocols.
+pub const FLEET_VERSION: &str = "1.0.0";
+
+/// Time limit for removing this machine from the registry.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(5);
+
+/// Idle connections to the store: enough for the concurrent writes of the publisher.
+const IDLE_CONNECTIONS_MAX: usize = 12;
+
+/// Message that controls the daemon.
+#[derive(Debug)]
+pub enum ControlMessage {
+    /// Unload all units, leave the cluster and exit.
+    Stop,
+    /// Continue with another configuration.
+    Reload(Box<Config>),
+    /// Return the state of the daemon as JSON.
+    Dump(oneshot::Sender<String>),
+}
+
+/// Returns a client for the configured store.
+pub type Connect = Box<dyn Fn(&Config) -> Arc<dyn Keys> + Send + Sync>;
+
+/// Returns clients that connect through `net`.
+pub fn connect_through(net: Arc<dyn Net>) -> Connect {
+    Box::new(move |config| {
+        let endpoints =
+            config.etcd_servers.iter().filter_map(|server| server.parse().ok()).collect();
+        let net =
+            config.etcd_tls.clone().secure(net.clone(), Trust::Known).unwrap_or_else(|error| {
+                tracing::error!(%error, "the certificates for the store cannot be used");
+                net.clone()
+            });
+        let http = HttpClient::new(net)
+            .with_login(config.etcd_user.as_ref())
+            .with_idle_max(IDLE_CONNECTIONS_MAX);
+        Arc::new(KeysClient::new(http, endpoints).with_deadline(config.request_timeout))
+    })
+}
+
+/// Returns an address that never changes.
+pub fn fixed_address(address: String) -> watch::Receiver<String> {
+    watch::channel(address).1
+}
+
+/// Services and identity that the daemon uses.
+pub struct Context {
+    /// Connects to the store.
+    pub keys: Connect,
+    /// Service manager.
+    pub systemd: Arc<dyn Systemd>,
+    /// Id of this machine.
+    pub machine_id: String,
+    /// Id of this boot.
+    pub boot_id: String,
+    /// Address to publish if the configuration has none, and its changes.
+    pub address: watch::Receiver<String>,
+}
+
+impl fmt::Debug for Context {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Context").field("machine_id", &self.machine_id).finish_non_exhaustive()
+    }
+}
+
+/// Runs the daemon until it is stopped.
+pub async fn run(
+    mut config: Config,
+    context: Context,
+    incoming: Vec<Box<dyn Incoming>>,
+    mut control: mpsc::Receiver<ControlMessage>,
+    tasks: Tasks,
+) {
+    let current_api = watch::Sender::new(None);
+    for incoming in incoming {
+        let at = incoming.local();
+        match config.port.open(incoming) {
+            Ok((incoming, guard)) => {
+                announce(&at, &guard);
+                listen::serve(incoming, server::router(current_api.subscribe(), guard), &tasks);
+            }
+            Err(why) => tracing::error!(%at, %why, "not serving this port"),
+        }
+    }
+    loop {
+        let daemon = Daemon::start(&config, &context, &tasks);
+        current_api.send_replace(Some(daemon.api.clone()));
+        let new_config = next_config(&daemon, &mut control).await;
+        current_api.send_replace(None);
+        let Some(new_config) = new_config else {
+            daemon.leave().await;
+            break;
+        };
+        // The functional tests of CoreOS's fleet wait for this text in the journal.
+        tracing::info!("Reloading configuration");
+        daemon.halt().await;
+        if new_config.port != config.port {
+            tracing::warn!("the settings `listen_…` change with the next start of fleetd");
+        }
+        config = *new_config;
+    }
+    stop(tasks).await;
+}
+
+/// Logs that a port is served, and what that means.
+fn announce(at: &Address, guard: &Guard) {
+    let is_local = match at {
+        Address::Unix(_) => true,
+        Address::Tcp(address) => address.ip().is_loopback(),
+    };
+    match guard {
+        Guard::Closed => tracing::error!(
+            %at,
+            "refusing all requests here, because other machines reach this port and anybody there could \
+             start units, which are programs of root: name clients by `listen_clients` or \
+             `listen_cafile` in fleet.conf, or set `listen_to_anybody=true`"
+        ),
+        Guard::Open if !is_local => tracing::warn!(
+            %at,
+            "serving anybody: who reaches this port can start units, which are programs of root, on all \
+             machines of the cluster"
+        ),
+        Guard::Open | Guard::Known { .. } => tracing::info!(%at, "serving"),
+    }
+}
+
+/// Handles messages until a reload or stop. Returns the new configuration for a reload.
+async fn next_config(
+    daemon: &Daemon,
+    control: &mut mpsc::Receiver<ControlMessage>,
+) -> Option<Box<Config>> {
+    loop {
+        match control.recv().await {
+            None | Some(ControlMessage::Stop) => return None,
+            Some(ControlMessage::Reload(config)) => return Some(config),
+            Some(ControlMessage::Dump(reader)) => drop(reader.send(daemon.dump())),
+        }
+    }
+}
+
+/// Running tasks of the daemon.
+#[derive(Debug)]
+pub struct Daemon {
+    me: MachineObject,
+    view: Arc<ClusterView>,
+    registry: RegistryClient,
+    api: Arc<ApiHandler>,
+    loaded_units: watch::Receiver<LoadedUnits>,
+    agent: oneshot::Receiver<Agent>,
+    tasks: Tasks,
+    /// Task that renews the registration. It outlasts the units, or a slow one would run twice.
+    registration: Tasks,
+}
+
+impl Daemon {
+    /// Starts all tasks.
+    pub fn start(config: &Config, context: &Context, tasks: &Tasks) -> Self {
+        let (tasks, registration) = (tasks.child(), tasks.child());
+        let keys = (context.keys)(config);
+        let paths = RegistryPaths::below(&config.key_prefix);
+        let view = ClusterView::follow(keys.clone(), &paths, config.agent_ttl, &tasks);
+        let registry = RegistryClient::new(keys, paths, view.clone());
+        let me = machine(config, context);
+        let address =
+            config.public_ip.clone().map_or_else(|| context.address.clone(), fixed_address);
+        let presence = Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl);
+        registration.spawn("presence", |stop| presence.run(address, stop));
+        if !config.disable_engine {
+            let interval = config.engine_reconcile_interval;
+            let engine = Engine::new(&me.id, registry.clone(), view.clone(), interval);
+            tasks.spawn("engine", |stop| engine.run(stop));
+            tasks.spawn_until_stopped(
+                "collector",
+                collector::run(view.clone(), registry.clone(), me.id.clone()),
+            );
+        }
+        let (drained, writer) = (view.clone(), registry.clone());
+        let (machine_id, boot_id) = (me.id.clone(), context.boot_id.clone());
+        tasks.spawn("drain", |stop| {
+            drain::end_after_restart(drained, writer, machine_id, boot_id, stop)
+        });
+        let (loaded_units, agent) = start_agent(config, context, (&me, &view, &registry), &tasks);
+        let api = Arc::new(ApiHandler::new(view.clone(), registry.clone(), config.token_limit));
+        let (watched, servers) = (view.clone(), config.etcd_servers.join(", "));
+        tasks.spawn_until_stopped("store-warning", async move {
+            warn_if_unavailable(&watched, &servers).await;
+        });
+        Self { me, view, registry, api, loaded_units, agent, tasks, registration }
+    }
+
+    /// Returns the API handler.
+    pub fn api(&self) -> &Arc<ApiHandler> {
+        &self.api
+    }
+
+    /// Stops all tasks like a crash: units keep running and the registry is unchanged.
+    pub async fn halt(self) {
+        self.registration.stop();
+        stop(self.tasks).await;
+        stop(self.registration).await;
+    }
+
+    /// Stops all tasks, unloads all units and leaves the cluster.
+    pub async fn leave(self) {
+        let Self { me, view, registry, agent, tasks, registration, .. } = self;
+        // If another machine has our id, the registry entries belong to that machine.
+        let live = view.health().borrow().live();
+        stop(tasks).await;
+        let Ok(mut agent) = agent.await else { return stop(registration).await };
+        let units = agent.purge().await;
+        stop(registration).await;
+        if !live {
+            tracing::warn!(
+                "not part of the cluster; registry keys of this machine remain until they expire"
+            );
+            return;
+        }
+        let leaving = async {
+            let gone: Vec<_> =
+                units.iter().map(|unit| registry.remove_state(unit, &me.id)).collect();
+            let removed: Vec<_> =
+                stream::iter(gone).buffer_unordered(IDLE_CONNECTIONS_MAX).collect().await;
+            removed.into_iter().chain([registry.unregister(&me.id).await]).find_map(Result::err)
+        };
+        match tokio::time::timeout(LEAVE_DEADLINE, leaving).await {
+            Ok(None) => tracing::info!(units = units.len(), "left the cluster"),
+            Ok(Some(failure)) => {
+                tracing::warn!(why = %failure, "some registry keys remain until they expire");
+            }
+            Err(_) => tracing::warn!(
+                "the store did not answer in time; registry keys remain until they expire"
+            ),
+        }
+    }
+
+    /// Returns the state of the daemon as JSON.
+    pub fn dump(&self) -> String {
+        let health = *self.view.health().borrow();
+        let units: serde_json::Map<String, serde_json::Value> = self
+            .loaded_units
+            .borrow()
+            .iter()
+            .map(|(unit, loaded)| {
+                let state = if loaded.launched { "launched" } else { "loaded" };
+                (unit.clone(), serde_json::json!({"hash": loaded.hash.to_string(), "state": state}))
+            })
+            .collect();
+        self.view.read(|cluster| {
+            serde_json::json!({
+                "machine": self.me,
+                "store": {"listed": health.up_to_date, "present": health.present},
+                "agent": {"units": units},
+                "engine": {
+                    "leader": cluster.leader(),
+                    "version": cluster.engine_version(),
+                    "machines": cluster.machines().len(),
+                    "units": cluster.jobs().count(),
+                },
+            })
+            .to_string()
+        })
+    }
+}
+
+async fn stop(tasks: Tasks) {
+    if let Err(error) = tasks.drain(STOP_GRACE).await {
+        tracing::warn!(why = %error, "some tasks did not stop");
+    }
+}
+
+fn machine(config: &Config, context: &Context) -> MachineObject {
+    let capabilities =
+        [("DISABLE_ENGINE".to_owned(), config.disable_engine), ("GRPC".to_owned(), false)].into();
+    MachineObject {
+        id: context.machine_id.clone(),
+        public_ip: config.public_ip.clone().unwrap_or_else(|| context.address.borrow().clone()),
+        metadata: config.metadata.clone(),
+        capabilities,
+        version: FLEET_VERSION.to_owned(),
+    }
+}
+
+fn start_agent(
+    config: &Config,
+    context: &Context,
+    (me, view, registry): (&MachineObject, &Arc<ClusterView>, &RegistryClient),
+    tasks: &Tasks,
+) -> (watch::Receiver<LoadedUnits>, oneshot::Receiver<Agent>) {
+    let loaded_units = watch::Sender::new(LoadedUnits::default());
+    let subscription = loaded_units.subscribe();
+    let publisher = Publisher::new(
+        &me.id,
+        (registry.clone(), view.clone()),
+        context.systemd.clone(),
+        config.agent_ttl,
+        loaded_units.subscribe(),
+    );
+    tasks.spawn_until_stopped("publisher", publisher.run());
+    let agent_context = AgentContext {
+        me: me.clone(),
+        view: view.clone(),
+        systemd: context.systemd.clone(),
+        folder: UnitFolder::at(&config.units_directory),
+    };
+    let agent = Agent::new(agent_context, loaded_units, tasks);
+    let (back, returned) = oneshot::channel();
+    tasks.spawn("agent", |stop| async move { drop(back.send(agent.run(stop).await)) });
+    (subscription, returned)
+}
+
+/// Warns if the store is still unavailable a short time after the start.
+async fn warn_if_unavailable(view: &ClusterView, servers: &str) {
+    let mut health = view.health();
+    if tokio::time::timeout(STOP_GRACE, health.wait_for(|health| health.up_to_date)).await.is_err()
+    {
+        tracing::warn!(
+            "no store answers at {servers}: start one there, or name another in `etcd_servers`; \
+             until then units keep running and the API answers 503"
+        );
+    }
+}

@@ -1,0 +1,640 @@
+//! Complete daemons with a store in memory, a systemd in memory for each, and a paused clock.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::daemon::config::{self, Config};
+use crate::daemon::handlers::{ApiRequest, ApiResponse};
+use crate::daemon::run::{Context, Daemon, fixed_address};
+use crate::daemon::server;
+use crate::wire::api::{MachinePage, Placement, StatePage, Unit, UnitPage};
+use crate::wire::{JobState, UnitFile};
+use base::clock::{Timestamp, TokioClock};
+use base::http::client::{HttpClient, Request};
+use base::http::guard::Guard;
+use base::http::listen;
+use base::net::{Address, MemoryNet, Net};
+use base::systemd::{MemorySystemd, Systemd as _, UnitName};
+use base::tasks::Tasks;
+use base::url::Url;
+use rpc::keys::{Delete, Expect, Keys as _, Read, Write, leaves};
+use store::memory_keys::MemoryKeys;
+
+mod mixed;
+mod upkeep;
+
+/// Time limit for events that do not depend on a TTL.
+const SOON: Duration = Duration::from_secs(10);
+const TTL: Duration = Duration::from_secs(3);
+
+const EXAMPLE: &str = include_str!("../../../../testbed/inputs/example@.service");
+const PLAIN: &str = "[Service]\nExecStart=/web\n";
+const GLOBAL: &str = include_str!("../../../../testbed/inputs/example-global.service");
+
+struct Cluster {
+    keys: Arc<MemoryKeys>,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let clock = TokioClock::starting_at(Timestamp::from_secs(1_000_000));
+        Self { keys: Arc::new(MemoryKeys::new(Arc::new(clock))) }
+    }
+
+    /// Returns all keys of the registry.
+    async fn registry(&self) -> BTreeMap<String, String> {
+        let read = Read { recursive: true, sorted: true, quorum: true };
+        let answer = self.keys.get("/_coreos.com/fleet", read).await.unwrap();
+        let node = answer.event.node.unwrap();
+        let short = |path: &str| path.trim_start_matches("/_coreos.com/fleet/").to_owned();
+        leaves(&node).into_iter().map(|(path, value)| (short(path), value.to_owned())).collect()
+    }
+
+    /// Writes a key of the registry, as another program would.
+    async fn set(&self, key: &str, write: Write) {
+        self.keys.put(&format!("/_coreos.com/fleet/{key}"), write).await.unwrap();
+    }
+
+    async fn remove(&self, key: &str) {
+        let delete = Delete { recursive: true, dir: true, expect: Expect::Anything };
+        self.keys.delete(&format!("/_coreos.com/fleet/{key}"), delete).await.unwrap();
+    }
+
+    fn node(&self, id: &str) -> Node {
+        self.node_with(id, &[("FLEET_METADATA", "role=store")])
+    }
+
+    fn node_with(&self, id: &str, settings: &[(&str, &str)]) -> Node {
+        let folder = tempfile::tempdir().unwrap();
+        let tasks = Tasks::default();
+        let systemd = MemorySystemd::below(&tasks, folder.path());
+        let units = folder.path().join("units");
+        let mut environment: BTreeMap<String, String> =
+            settings.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        environment.insert("FLEET_UNITS_DIRECTORY".into(), units.display().to_string());
+        environment.entry("FLEET_AGENT_TTL".into()).or_insert_with(|| "3s".into());
+        let (config, _) = config::read(None, &environment).unwrap();
+        let keys = self.keys.clone();
+        let context = Context {
+            keys: Box::new(move |_| keys.clone()),
+            systemd: Arc::new(systemd.clone()),
+            machine_id: id.to_owned(),
+            boot_id: "boot".to_owned(),
+            address: fixed_address(format!("10.0.0.{}", id.trim_start_matches('m'))),
+        };
+        let daemon = Daemon::start(&config, &context, &tasks);
+        Node { config, context, daemon, systemd, tasks, _folder: folder }
+    }
+
+    /// Waits until `there` returns `true`, and returns the time that this took.
+    async fn wait(&self, what: &str, there: impl FnMut() -> bool) -> Duration {
+        self.wait_within(SOON, what, there).await
+    }
+
+    async fn wait_within(
+        &self,
+        limit: Duration,
+        what: &str,
+        mut there: impl FnMut() -> bool,
+    ) -> Duration {
+        let start = Instant::now();
+        while !there() {
+            assert!(start.elapsed() < limit, "{what} did not come about within {limit:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        start.elapsed()
+    }
+}
+
+struct Node {
+    config: Config,
+    context: Context,
+    daemon: Daemon,
+    systemd: MemorySystemd,
+    tasks: Tasks,
+    _folder: tempfile::TempDir,
+}
+
+impl Node {
+    fn running(&self) -> Vec<String> {
+        let units = self.systemd.list().now_or_never().unwrap().unwrap();
+        units.into_iter().filter(|(_, it)| it.active == "active").map(|(name, _)| name).collect()
+    }
+
+    /// Stops the daemon like a crash and starts it again.
+    async fn restart(self) -> Self {
+        self.daemon.halt().await;
+        let daemon = Daemon::start(&self.config, &self.context, &self.tasks);
+        Self { daemon, ..self }
+    }
+
+    async fn ask(&self, method: &str, path: &str, body: &str) -> ApiResponse {
+        let (path, query) = path.split_once('?').unwrap_or((path, ""));
+        let pair = |it: &str| {
+            let (key, value) = it.split_once('=').unwrap();
+            (key.to_owned(), value.to_owned())
+        };
+        let ask = ApiRequest {
+            method: method.to_owned(),
+            path: path.trim_start_matches('/').split('/').map(str::to_owned).collect(),
+            query: query.split('&').filter(|it| !it.is_empty()).map(pair).collect(),
+            content_types: vec!["application/json; charset=utf-8".to_owned()],
+            body: body.as_bytes().to_vec(),
+        };
+        self.daemon.api().handle(&ask).await
+    }
+
+    async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> T {
+        let reply = self.ask("GET", path, "").await;
+        assert_eq!(reply.status, 200, "{path}: {reply:?}");
+        serde_json::from_str(&reply.body.unwrap()).unwrap()
+    }
+
+    async fn put(&self, name: &str, text: Option<&str>, desired: Option<JobState>) -> u16 {
+        let file = text.map(|text| UnitFile::parse(text).unwrap());
+        let unit = Unit {
+            options: file.map(|file| file.options().to_vec()).unwrap_or_default(),
+            desired_state: desired,
+            ..Unit::default()
+        };
+        let body = serde_json::to_string(&unit).unwrap();
+        self.ask("PUT", &format!("/fleet/v1/units/{name}"), &body).await.status
+    }
+
+    async fn start(&self, name: &str, text: &str) {
+        assert_eq!(self.put(name, Some(text), Some(JobState::Launched)).await, 201);
+    }
+
+    /// Returns the machines that report a unit as running.
+    fn sees_running(&self, unit: &str) -> Vec<String> {
+        self.daemon.api().view().read(|seen| seen.running_on(unit).map(str::to_owned).collect())
+    }
+
+    fn live(&self) -> bool {
+        self.daemon.api().view().health().borrow().live()
+    }
+
+    fn calls(&self, verb: &str) -> Vec<String> {
+        self.systemd.log().into_iter().filter(|call| call.starts_with(verb)).collect()
+    }
+}
+
+/// Starts machines m1, m2, … and waits until all have registered.
+async fn nodes(cluster: &Cluster, count: usize) -> Vec<Node> {
+    let nodes: Vec<Node> = (1..=count).map(|at| cluster.node(&format!("m{at}"))).collect();
+    cluster.wait("a cluster", || nodes.iter().all(Node::live)).await;
+    let seen = |node: &Node| node.daemon.api().view().read(|seen| seen.machines().len());
+    cluster.wait("all see all", || nodes.iter().all(|node| seen(node) == count)).await;
+    nodes
+}
+
+fn all_running(nodes: &[Node]) -> Vec<String> {
+    let mut all: Vec<String> = nodes.iter().flat_map(Node::running).collect();
+    all.sort();
+    all
+}
+
+#[tokio::test(start_paused = true)]
+async fn unit_of_a_dead_machine_moves_after_its_ttl() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 4).await;
+    let units = ["example@1.service", "example@2.service", "example@3.service"];
+    for unit in units {
+        nodes[0].start(unit, EXAMPLE).await;
+    }
+    cluster.wait("three units", || all_running(&nodes) == units).await;
+    assert!(nodes.iter().all(|node| node.running().len() <= 1), "they exclude each other");
+    let victim = nodes.iter().position(|node| node.running() == [units[1]]).unwrap();
+    let dead = nodes.remove(victim);
+    let before: Vec<_> = nodes.iter().map(Node::running).collect();
+    dead.daemon.halt().await;
+    let took = cluster.wait("a new home", || all_running(&nodes) == units).await;
+    assert!(took < TTL + Duration::from_secs(2), "it took {took:?}");
+    for (node, before) in nodes.iter().zip(before) {
+        assert!(before.iter().all(|unit| node.running().contains(unit)), "only that unit moved");
+        assert_eq!(node.calls("stop"), [] as [&str; 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaving_machine_keeps_a_slow_unit_until_it_stops() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 2).await;
+    nodes[0].start("web.service", PLAIN).await;
+    cluster.wait("web", || nodes[0].running() == ["web.service"]).await;
+    let leaving = nodes.remove(0);
+    leaving.systemd.set_job_time(TTL * 10);
+    let moved = cluster.wait_within(TTL * 20, "the move", || !nodes[0].running().is_empty());
+    let ((), took) = tokio::join!(leaving.daemon.leave(), moved);
+    assert!((TTL * 10..TTL * 11).contains(&took), "it moved after {took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn moving_unit_is_never_on_two_machines() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 2).await;
+    for node in &nodes {
+        node.systemd.set_job_time(Duration::from_secs(2));
+    }
+    nodes[0].start("web.service", "[Service]\nExecStart=/web\n").await;
+    cluster.wait("web", || all_running(&nodes) == ["web.service"]).await;
+    let home = nodes.iter().position(|node| node.running() == ["web.service"]).unwrap();
+    let away = if home == 0 { "m2" } else { "m1" };
+    let pinned = format!("[Service]\nExecStart=/web\n[X-Fleet]\nMachineID={away}\n");
+    nodes[0].start("web.service", &pinned).await;
+    let moved = |nodes: &[Node]| {
+        assert!(all_running(nodes).len() <= 1, "{:?}", all_running(nodes));
+        nodes[1 - home].running() == ["web.service"]
+    };
+    cluster.wait("the move", || moved(&nodes)).await;
+    let leaving = nodes.remove(1 - home);
+    leaving.daemon.leave().await;
+    let left = leaving.systemd.list().await.unwrap();
+    assert!(left.values().all(|state| state.active != "active"), "{left:?}");
+    let registry = cluster.registry().await;
+    assert!(!registry.contains_key(&format!("machines/{away}/object")), "{registry:?}");
+    assert!(!registry.keys().any(|key| key.starts_with("states/")), "{registry:?}");
+    assert!(!registry.contains_key("job/web.service/job-state"), "{registry:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_of_the_store_stops_and_moves_no_unit() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 3).await;
+    nodes[0].start("example@1.service", EXAMPLE).await;
+    nodes[0].start("example@2.service", EXAMPLE).await;
+    nodes[0].start("example-global.service", GLOBAL).await;
+    cluster.wait("five", || all_running(&nodes).len() == 5).await;
+    let before: Vec<_> = nodes.iter().map(Node::running).collect();
+    cluster.keys.set_reachable(false);
+    cluster.wait("it is noticed", || !nodes.iter().any(Node::live)).await;
+    tokio::time::sleep(Duration::from_mins(5)).await;
+    cluster.keys.set_reachable(true);
+    cluster.wait("all are back", || nodes.iter().all(Node::live)).await;
+    tokio::time::sleep(TTL * 4).await;
+    assert_eq!(nodes.iter().map(Node::running).collect::<Vec<_>>(), before);
+    for node in &nodes {
+        assert_eq!(node.calls("stop"), [] as [&str; 0]);
+    }
+    let states: StatePage = nodes[1].get("/fleet/v1/state").await;
+    assert_eq!(states.states.len(), 5, "states are published again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_daemon_adopts_running_units() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 1).await;
+    let node = nodes.remove(0);
+    node.start("web.service", "[Service]\nExecStart=/web\n").await;
+    cluster.wait("web", || node.running() == ["web.service"]).await;
+    let (starts, links) = (node.calls("start").len(), node.calls("link").len());
+    let node = node.restart().await;
+    cluster.wait("it is back", || node.live()).await;
+    tokio::time::sleep(TTL * 3).await;
+    assert_eq!(node.running(), ["web.service"]);
+    assert_eq!((node.calls("start").len(), node.calls("link").len()), (starts, links));
+    assert_eq!(node.calls("stop"), [] as [&str; 0]);
+    let unit: Unit = node.get("/v1-alpha/units/web.service").await;
+    assert_eq!(unit.current_state, Some(JobState::Launched));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unit_follows_its_desired_state() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let node = &nodes[0];
+    let state = || async {
+        let unit: Unit = node.get("/fleet/v1/units/web.service").await;
+        unit.current_state.unwrap()
+    };
+    let settle = |wanted: JobState| async move {
+        let start = Instant::now();
+        while state().await != wanted {
+            assert!(start.elapsed() < SOON, "{wanted} not reached");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let text = "[Service]\nExecStart=/web\n[Install]\nWantedBy=x.target\n";
+    assert_eq!(node.put("web.service", Some(text), None).await, 201);
+    settle(JobState::Inactive).await;
+    for wanted in [JobState::Loaded, JobState::Launched, JobState::Loaded] {
+        assert_eq!(node.put("web.service", None, Some(wanted)).await, 204);
+        settle(wanted).await;
+        let runs = usize::from(wanted == JobState::Launched);
+        assert_eq!(node.running().len(), runs);
+        assert_eq!(node.systemd.enabled(&UnitName::parse("web.service").unwrap()).len(), 1);
+    }
+    node.put("web.service", None, Some(JobState::Launched)).await;
+    settle(JobState::Launched).await;
+    let other = text.replace("/web", "/other");
+    assert_eq!(node.put("web.service", Some(&other), Some(JobState::Launched)).await, 201);
+    let name = UnitName::parse("web.service").unwrap();
+    let new = || node.systemd.content(&name).is_some_and(|text| text.contains("/other"));
+    cluster.wait("the new text runs", || new() && node.running().len() == 1).await;
+    assert_eq!(node.ask("DELETE", "/fleet/v1/units/web.service", "").await.status, 204);
+    assert_eq!(node.ask("GET", "/fleet/v1/units/web.service", "").await.status, 404);
+    assert_eq!(node.ask("DELETE", "/fleet/v1/units/web.service", "").await.status, 404);
+    cluster.wait("it is gone", || node.running().is_empty()).await;
+    let gone = || node.daemon.api().view().read(|seen| seen.states().starting_at("").count() == 0);
+    cluster.wait("its state is gone", gone).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn reload_without_effect_is_skipped() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let node = &nodes[0];
+    node.start("plain.service", "[Service]\nExecStart=/plain\n").await;
+    cluster.wait("it runs", || node.running().len() == 1).await;
+    assert_eq!(node.calls("daemon-reload"), [""; 0]);
+    let wanted = "[Service]\nExecStart=/wanted\n[Install]\nWantedBy=x.target\n";
+    node.start("wanted.service", wanted).await;
+    cluster.wait("both run", || node.running().len() == 2).await;
+    assert_ne!(node.calls("daemon-reload"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_or_slow_start_blocks_no_other_unit() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let node = &nodes[0];
+    let bad = UnitName::parse("web-bad.service").unwrap();
+    node.systemd.fail_on_start(&bad, true);
+    node.start("web-bad.service", "[Service]\nExecStart=/bad\n").await;
+    cluster.wait("it failed", || node.calls("start web-bad").len() == 1).await;
+    node.start("web-good.service", "[Service]\nExecStart=/good\n").await;
+    cluster.wait("the other runs", || node.running() == ["web-good.service"]).await;
+    tokio::time::sleep(SOON).await;
+    assert_eq!(node.calls("start web-bad").len(), 1, "a failed unit is left to systemd");
+    node.systemd.set_job_time(Duration::from_hours(1));
+    node.start("web-slow.service", "[Service]\nExecStart=/slow\n").await;
+    cluster.wait("it starts", || node.calls("start web-slow").len() == 1).await;
+    node.systemd.set_job_time(Duration::ZERO);
+    node.ask("DELETE", "/fleet/v1/units/web-slow.service", "").await;
+    cluster.wait("its start is cut short", || node.calls("stop web-slow").len() == 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unit_that_systemd_refuses_to_start_stays_listed() {
+    let cluster = Cluster::new();
+    let node = cluster.node_with("m1", &[("FLEET_AGENT_TTL", "30s")]);
+    cluster.wait("the machine", || node.live()).await;
+    node.start("web.service", "[Unit]\nRefuseManualStart=yes\n[Service]\nExecStart=/web\n").await;
+    cluster.wait("a second try", || node.calls("start web").len() == 2).await;
+    // Each attempt updates the heartbeat, which must not delay the renewal of the state.
+    for _ in 0..10 {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let page: StatePage = node.get("/fleet/v1/state").await;
+        let states: Vec<_> = page.states.iter().map(|state| &state.systemd_sub_state[..]).collect();
+        assert_eq!(states, ["dead"]);
+    }
+}
+
+/// Imitates `fleetctl restart` of CoreOS's fleet: sets `loaded` and waits for `launched`.
+#[tokio::test(start_paused = true)]
+async fn restart_by_the_old_fleetctl_succeeds() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let node = &nodes[0];
+    node.start("web.service", "[Service]\nExecStart=/web\n").await;
+    let state = async || {
+        let unit: Unit = node.get("/fleet/v1/units/web.service").await;
+        unit.current_state
+    };
+    cluster.wait("web", || node.running() == ["web.service"]).await;
+    for wanted in [JobState::Loaded, JobState::Launched] {
+        assert_eq!(node.put("web.service", None, Some(wanted)).await, 204);
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        assert_eq!(state().await, Some(JobState::Launched), "{wanted}");
+    }
+    cluster.wait("web again", || node.running() == ["web.service"]).await;
+    assert_eq!((node.calls("stop").len(), node.calls("start").len()), (1, 2));
+    node.put("web.service", None, Some(JobState::Loaded)).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(state().await, Some(JobState::Loaded), "the grace has ended");
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_machine_with_the_same_id_must_wait() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let twin = cluster.node_with("m1", &[("FLEET_PUBLIC_IP", "10.0.0.99")]);
+    tokio::time::sleep(TTL * 3).await;
+    assert!(!twin.live(), "two machines of one id");
+    let [first] = <[Node; 1]>::try_from(nodes).ok().unwrap();
+    first.daemon.leave().await;
+    cluster.wait("the twin joins", || twin.live()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn units_follow_changed_metadata() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 2).await;
+    let text = "[Service]\nExecStart=/web\n[X-Fleet]\nMachineMetadata=disk=ssd\n";
+    nodes[0].start("web.service", text).await;
+    let placement: Placement = nodes[0].get("/fleet/v1/placement/web.service").await;
+    assert_eq!(placement.machines.len(), 2);
+    assert_eq!(placement.machines[1].reason, "metadata `disk` is missing, the unit asks for `ssd`");
+    let patch = r#"[{"op":"add","path":"/m2/metadata/disk","value":"ssd"}]"#;
+    assert_eq!(nodes[0].ask("PATCH", "/fleet/v1/machines", patch).await.status, 204);
+    cluster.wait("it goes there", || nodes[1].running() == ["web.service"]).await;
+    let page: MachinePage = nodes[0].get("/fleet/v1/machines").await;
+    assert_eq!(page.machines[1].metadata["disk"], "ssd");
+    assert_eq!(page.machines[1].metadata["role"], "store");
+    let patch = r#"[{"op":"remove","path":"/m2/metadata/disk"}]"#;
+    assert_eq!(nodes[1].ask("PATCH", "/fleet/v1/machines", patch).await.status, 204);
+    cluster.wait("it leaves", || all_running(&nodes).is_empty()).await;
+    let bad = r#"[{"op":"add","path":"/m2/disk","value":"ssd"}]"#;
+    assert_eq!(nodes[1].ask("PATCH", "/fleet/v1/machines", bad).await.status, 400);
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_returns_the_documented_status() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let node = &nodes[0];
+    let text = Some("[Service]\nExecStart=/a\n");
+    let never = Some("[X-Fleet]\nMachineID=1\nGlobal=true\n");
+    for (name, text, desired, status) in [
+        ("a.service", None, Some(JobState::Launched), 409),
+        ("a.service", None, None, 409),
+        ("_hidden.service", text, None, 400),
+        ("bad", text, None, 400),
+        ("a.service", never, None, 400),
+        ("a@.service", text, Some(JobState::Launched), 400),
+        ("a.service", text, None, 201),
+        ("a.service", text, None, 409),
+        ("a.service", text, Some(JobState::Inactive), 204),
+        ("a.service", Some("[Service]\nExecStart=/b\n"), None, 201),
+        ("a.service", never, Some(JobState::Inactive), 400),
+        ("a@.service", text, Some(JobState::Inactive), 201),
+        ("a@.service", None, Some(JobState::Loaded), 400),
+    ] {
+        assert_eq!(node.put(name, text, desired).await, status, "{name} {text:?} {desired:?}");
+    }
+    let url = "/fleet/v1/units/a.service";
+    let empty =
+        r#"{"options":[{"section":"Service","name":"ExecStart"}],"desiredState":"launched"}"#;
+    assert_eq!(node.ask("PUT", url, empty).await.status, 201, "CoreOS's fleet omits empty members");
+    assert_eq!(node.put("a.service", text, None).await, 201);
+    let unit: Unit = node.get(url).await;
+    assert_eq!(
+        unit.desired_state,
+        Some(JobState::Inactive),
+        "CoreOS's `fleetctl --replace` waits for it"
+    );
+    assert_eq!(node.ask("PUT", url, r#"{"name":"b.service"}"#).await.status, 400);
+    assert_eq!(node.ask("PUT", url, r#"{"desiredState":"flying"}"#).await.status, 400);
+    assert_eq!(node.ask("PUT", url, "{").await.status, 400);
+    for types in [vec![], vec!["text/plain".to_owned()], vec!["application/json".to_owned(); 2]] {
+        let path = ["fleet", "v1", "units", "a.service"].map(str::to_owned).into();
+        let ask = ApiRequest {
+            method: "PUT".into(),
+            path,
+            content_types: types,
+            ..ApiRequest::default()
+        };
+        assert_eq!(node.daemon.api().handle(&ask).await.status, 415);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn paths_and_methods_have_the_documented_status() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    for (method, path, status) in [
+        ("GET", "/", 405),
+        ("GET", "/fleet/v1", 405),
+        ("GET", "/fleet/v1/", 404),
+        ("GET", "/v1-alpha/units", 200),
+        ("POST", "/fleet/v1/units", 405),
+        ("POST", "/fleet/v1/units/a.service", 405),
+        ("GET", "/fleet/v1/units/a/b", 404),
+        ("DELETE", "/fleet/v1/units/..", 404),
+        ("DELETE", "/fleet/v1/units/", 404),
+        ("DELETE", "/fleet/v1/state", 405),
+        ("GET", "/fleet/v1/state/a.service", 404),
+        ("PUT", "/fleet/v1/machines", 405),
+        ("GET", "/fleet/v1/machines/m1", 404),
+        ("GET", "/fleet/v2/units", 404),
+        ("GET", "/fleet/v1/units?nextPageToken=x", 400),
+        ("GET", "/fleet/v1/units?nextPageToken=ZAABAA==&nextPageToken=ZAABAA==", 400),
+        ("GET", "/fleet/v1/placement/a.service", 404),
+    ] {
+        assert_eq!(nodes[0].ask(method, path, "").await.status, status, "{method} {path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_page_has_no_token() {
+    let cluster = Cluster::new();
+    let node = cluster.node_with("m1", &[("FLEET_TOKEN_LIMIT", "4")]);
+    cluster.wait("live", || node.live()).await;
+    for at in 0..8 {
+        assert_eq!(node.put(&format!("u{at}.service"), Some("[A]\nb=c\n"), None).await, 201);
+    }
+    let first: UnitPage = node.get("/fleet/v1/units").await;
+    let token = first.next_page_token.unwrap();
+    assert_eq!(token, "BAACAA==", "pages count from 1, as in CoreOS's fleet");
+    let second: UnitPage = node.get(&format!("/fleet/v1/units?nextPageToken={token}")).await;
+    assert_eq!((first.units.len(), second.units.len()), (4, 4));
+    assert_eq!(second.units[3].name, "u7.service");
+    assert_eq!(second.next_page_token, None, "no token that leads to an empty page");
+}
+
+#[tokio::test(start_paused = true)]
+async fn page_follows_the_last_item_of_a_changed_list() {
+    let cluster = Cluster::new();
+    let nodes = ["m1", "m2", "m3"].map(|id| cluster.node_with(id, &[("FLEET_TOKEN_LIMIT", "2")]));
+    cluster.wait("live", || nodes.iter().all(Node::live)).await;
+    let node = &nodes[0];
+    // The first pages had units and machines that are gone now.
+    for name in ["b.service", "c.service"] {
+        node.start(name, &format!("{PLAIN}[X-Fleet]\nGlobal=true\n")).await;
+    }
+    let count = || node.daemon.api().view().read(|seen| seen.states().starting_at("").count());
+    cluster.wait("the states", || count() == 6).await;
+    let second =
+        |list: &str, after: &str| format!("/fleet/v1/{list}?nextPageToken=AgACAA==&after={after}");
+
+    let page: UnitPage = node.get(&second("units", "b.service")).await;
+    assert_eq!(page.units.iter().map(|it| &it.name).collect::<Vec<_>>(), ["c.service"]);
+    let page: MachinePage = node.get(&second("machines", "m1")).await;
+    assert_eq!(page.machines.iter().map(|it| &it.id).collect::<Vec<_>>(), ["m2", "m3"]);
+    let page: StatePage = node.get(&second("state", "b.service/m1")).await;
+    let states: Vec<_> = page.states.iter().map(|it| (&*it.name, &*it.machine_id)).collect();
+    assert_eq!(states, [("b.service", "m2"), ("b.service", "m3")]);
+    assert_eq!(page.next_page_token.as_deref(), Some("AgADAA=="));
+}
+
+#[tokio::test(start_paused = true)]
+async fn registry_has_the_format_of_fleet() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let text = "[Service]\nExecStart=/bin/sleep 100\n";
+    nodes[0].start("web.service", text).await;
+    cluster.wait("web", || nodes[0].running() == ["web.service"]).await;
+    let launched = |nodes: &[Node]| {
+        nodes[0].daemon.api().view().read(|seen| {
+            let state = seen.state("web.service", "m1");
+            let job = seen.job("web.service").unwrap();
+            job.heartbeat.is_some() && state.is_some_and(|state| state.sub_state == "running")
+        })
+    };
+    cluster.wait("it is published", || launched(&nodes)).await;
+    let registry = cluster.registry().await;
+    let hash = "1c6fb6f3684bafb0c173d8b8b957ceff031180c1";
+    assert_eq!(
+        registry[&format!("unit/{hash}")],
+        r#"{"Raw":"[Service]\nExecStart=/bin/sleep 100\n"}"#
+    );
+    assert!(
+        registry["job/web.service/object"]
+            .starts_with(r#"{"Name":"web.service","UnitHash":[28,111,"#)
+    );
+    assert_eq!(registry["job/web.service/target"], "m1");
+    assert_eq!(registry["job/web.service/target-state"], "launched");
+    assert_eq!(registry["job/web.service/job-state"], "m1");
+    assert_eq!(registry["lease/engine-leader"], r#"{"MachineID":"m1","Version":1}"#);
+    assert_eq!(registry["engine/version"], "1");
+    assert_eq!(registry["states/web.service/m1"], registry["state/web.service"]);
+    assert!(registry["states/web.service/m1"].contains(hash));
+    assert!(
+        registry["machines/m1/object"]
+            .contains(r#""PublicIP":"10.0.0.1","Metadata":{"role":"store"}"#)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn server_returns_503_without_a_store() {
+    let cluster = Cluster::new();
+    let node = cluster.node("m1");
+    cluster.wait("live", || node.live()).await;
+    let net: Arc<dyn Net> = Arc::new(MemoryNet::default());
+    let address = Address::Tcp(([127, 0, 0, 1], 0).into());
+    let incoming = net.bind(&address).await.unwrap();
+    let slot = watch::Sender::new(Some(node.daemon.api().clone()));
+    let router = server::router(slot.subscribe(), Guard::Open);
+    let url: Url = format!("http://{}", incoming.local()).parse().unwrap();
+    listen::serve(incoming, router, &node.tasks);
+    let client = HttpClient::new(net);
+    let ask =
+        || async { client.call(&url.origin, Request::get("/fleet/v1/machines")).await.unwrap() };
+    let answer = ask().await;
+    assert_eq!(answer.status.as_u16(), 200);
+    assert_eq!(answer.headers["server"], "fleetd/1.0.0");
+    assert_eq!(answer.headers["content-type"], "application/json");
+    let page: MachinePage = serde_json::from_slice(&answer.body).unwrap();
+    assert_eq!(page.machines[0].primary_ip, "10.0.0.1");
+    cluster.keys.set_reachable(false);
+    cluster.wait("it is noticed", || !node.live()).await;
+    let answer = ask().await;
+    assert_eq!(answer.status.as_u16(), 503);
+    let said = String::from_utf8(answer.body.to_vec()).unwrap();
+    assert!(said.contains("fleet server unable to communicate with etcd"), "{said}");
+}

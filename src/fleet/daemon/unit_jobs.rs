@@ -1,0 +1,133 @@
+//! Loads, starts, stops and unloads one unit on this machine.
+
+use std::sync::Arc;
+
+use crate::daemon::job::Unit;
+use crate::daemon::unit_folder::UnitFolder;
+use crate::daemon::view::ClusterView;
+use crate::wire::UnitName;
+use crate::wire::registry::MachineObject;
+use base::durable_file::WriteError;
+use base::exit::chain;
+use base::systemd::{self, Lasting, Systemd, SystemdError, Verb};
+
+/// Services that the agent uses.
+#[derive(Debug, Clone)]
+pub struct AgentContext {
+    /// This machine, as configured.
+    pub me: MachineObject,
+    /// Shared view of the cluster.
+    pub view: Arc<ClusterView>,
+    /// Service manager.
+    pub systemd: Arc<dyn Systemd>,
+    /// Folder for unit files.
+    pub folder: UnitFolder,
+}
+
+/// Operation on a unit failed.
+#[derive(Debug, thiserror::Error)]
+pub enum UnitError {
+    /// Unit file cannot be written.
+    #[error("cannot write the file of `{unit}`")]
+    Write {
+        /// Unit.
+        unit: String,
+        /// Cause.
+        source: WriteError,
+    },
+    /// Unit file cannot be removed.
+    #[error("cannot remove the file of `{unit}`")]
+    Remove {
+        /// Unit.
+        unit: String,
+        /// Cause.
+        source: std::io::Error,
+    },
+    /// systemd returned an error.
+    #[error("cannot {what} `{unit}`")]
+    Systemd {
+        /// Operation, as a verb.
+        what: &'static str,
+        /// Unit.
+        unit: String,
+        /// Cause.
+        source: SystemdError,
+    },
+}
+
+/// Returns the name of a unit for systemd, which knows fewer types.
+pub fn to_systemd_name(unit: &UnitName) -> Result<systemd::UnitName, SystemdError> {
+    systemd::UnitName::parse(unit.as_str())
+}
+
+fn failed(what: &'static str, unit: &str) -> impl FnOnce(SystemdError) -> UnitError {
+    move |source| UnitError::Systemd { what, unit: unit.to_owned(), source }
+}
+
+/// Need for a `daemon-reload` after a unit was linked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reload {
+    /// systemd reads the file when it starts the unit.
+    Unneeded,
+    /// systemd has an older version in memory, or `[Install]` changes other units.
+    Needed,
+}
+
+/// Writes and links a unit file. A reload can take seconds and would delay a failover, so it is
+/// only requested if needed.
+pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitError> {
+    let name = unit.name.to_string();
+    let systemd_name = to_systemd_name(&unit.name).map_err(failed("load", &name))?;
+    let states = context.systemd.states(std::slice::from_ref(&systemd_name)).await;
+    let states = states.map_err(failed("query", &name))?;
+    let in_memory = states.get(&systemd_name).is_some_and(|state| state.load != "not-found");
+    context
+        .folder
+        .write(&unit.name, &unit.file)
+        .map_err(|source| UnitError::Write { unit: name.clone(), source })?;
+    let file = context.folder.file(&unit.name);
+    context.systemd.link(&file).await.map_err(failed("link", &name))?;
+    let installs = unit.file.has_section("Install");
+    if installs {
+        let enabled = context.systemd.enable(&[systemd_name], Lasting::Runtime).await;
+        if let Err(source) = enabled {
+            context
+                .folder
+                .remove(&unit.name)
+                .map_err(|source| UnitError::Remove { unit: name.clone(), source })?;
+            return Err(failed("enable", &name)(source));
+        }
+    }
+    Ok(if in_memory || installs { Reload::Needed } else { Reload::Unneeded })
+}
+
+/// Runs a job, and waits for its end.
+pub async fn job(
+    context: &AgentContext,
+    verb: Verb,
+    what: &'static str,
+    unit: &str,
+) -> Result<(), UnitError> {
+    let systemd_name = systemd::UnitName::parse(unit).map_err(failed(what, unit))?;
+    context.systemd.run(verb, &systemd_name).await.map_err(failed(what, unit))
+}
+
+/// Stops a unit and removes its file.
+pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError> {
+    let systemd_name = systemd::UnitName::parse(unit).map_err(failed("unload", unit))?;
+    match context.systemd.run(Verb::Stop, &systemd_name).await {
+        Ok(()) | Err(SystemdError::NotFound { .. }) => {}
+        Err(source) => return Err(failed("stop", unit)(source)),
+    }
+    let disabled =
+        context.systemd.disable(std::slice::from_ref(&systemd_name), Lasting::Runtime).await;
+    if let Err(error) = disabled {
+        tracing::debug!(%unit, why = %chain(&error), "not disabled");
+    }
+    context.systemd.reset_failed(&systemd_name).await.map_err(failed("reset", unit))?;
+    let Ok(name) = UnitName::parse(unit) else { return Ok(()) };
+    context
+        .folder
+        .remove(&name)
+        .map_err(|source| UnitError::Remove { unit: unit.to_owned(), source })
+}

@@ -1,0 +1,390 @@
+//! fleet's HTTP API v1: entities, pages, errors. Field names are those of fleet 1.0.0.
+//!
+//! CoreBox adds `GET /fleet/v1/placement/{unit}`: for each machine, the result of the scheduler's
+//! check and its reason. It also adds `/fleet/v1/rebalance`: `GET` returns a [`Rebalance`], and `POST`
+//! starts it.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::registry::JobState;
+use crate::wire::unit_file::UnitOption;
+
+/// Path prefix of all resources.
+pub const PREFIX: &str = "/fleet/v1";
+
+/// Path prefix before 1.0, with the same resources.
+pub const PREFIX_LEGACY: &str = "/v1-alpha";
+
+/// Query parameter with the last item of the previous page: `UNIT`, `UNIT/MACHINE` or `MACHINE`.
+///
+/// A token only counts items, so it skips or repeats some if the list changes. CoreOS's fleet ignores
+/// this parameter.
+pub const AFTER: &str = "after";
+
+/// Unix socket of the API on every machine.
+pub const SOCKET: &str = "/run/fleet.sock";
+
+/// Default number of items in a page.
+pub const PAGE_ITEMS: u16 = 100;
+
+/// Message of the 503 response while the daemon cannot reach the store.
+pub const NO_STORE: &str = "fleet server unable to communicate with etcd";
+
+/// A unit with its options, its target state and its current state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Unit {
+    /// Name of the unit.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// Lines of the unit file.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub options: Vec<UnitOption>,
+    /// Target state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub desired_state: Option<JobState>,
+    /// Current state. Missing for a global unit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current_state: Option<JobState>,
+    /// Machine that the unit is scheduled to.
+    #[serde(rename = "machineID", skip_serializing_if = "String::is_empty")]
+    pub machine_id: String,
+}
+
+/// State of a unit in the systemd of one machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct UnitState {
+    /// Name of the unit.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// Hash of the unit file on that machine: 40 hexadecimal digits.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub hash: String,
+    /// Id of the machine.
+    #[serde(rename = "machineID", skip_serializing_if = "String::is_empty")]
+    pub machine_id: String,
+    /// `loaded`, `not-found`, …
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub systemd_load_state: String,
+    /// `active`, `inactive`, `failed`, …
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub systemd_active_state: String,
+    /// `running`, `dead`, …
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub systemd_sub_state: String,
+}
+
+/// A machine of the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Machine {
+    /// Id of the machine.
+    pub id: String,
+    /// Public address.
+    #[serde(rename = "primaryIP", skip_serializing_if = "String::is_empty")]
+    pub primary_ip: String,
+    /// Metadata, such as `region=eu`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub metadata: BTreeMap<String, String>,
+}
+
+/// A page of units.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct UnitPage {
+    /// Units, sorted by name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub units: Vec<Unit>,
+    /// Token of the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+/// A page of states.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StatePage {
+    /// States, sorted by unit and machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub states: Vec<UnitState>,
+    /// Token of the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+/// A page of machines.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MachinePage {
+    /// Machines, sorted by id.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub machines: Vec<Machine>,
+    /// Token of the next page, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+/// Body of an error response.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorBody {
+    /// The error.
+    pub error: ApiError,
+}
+
+/// Status and message of an error.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ApiError {
+    /// HTTP status.
+    pub code: u16,
+    /// Description for people.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub message: String,
+}
+
+/// Result of the placement check for each machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// Name of the unit.
+    pub unit: String,
+    /// All machines, sorted by id.
+    pub machines: Vec<MachineVerdict>,
+}
+
+/// Result of the placement check for one machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MachineVerdict {
+    /// Id of the machine.
+    #[serde(rename = "machineID")]
+    pub machine_id: String,
+    /// Public address.
+    #[serde(rename = "primaryIP")]
+    pub primary_ip: String,
+    /// `true` if the unit can run there.
+    pub ok: bool,
+    /// Reason for the result.
+    pub reason: String,
+}
+
+/// Moves that even out the numbers of units on the machines.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rebalance {
+    /// `true` if the moves are requested and not done yet; `false` for a proposal.
+    pub running: bool,
+    /// Moves, sorted by unit.
+    pub moves: Vec<Move>,
+}
+
+/// Move of a unit. The units that require its machine (`MachineOf=`) follow it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Move {
+    /// Name of the unit.
+    pub unit: String,
+    /// Id of its machine; empty while it has none.
+    pub from: String,
+    /// Id of the new machine.
+    pub to: String,
+}
+
+/// One change of a machine's metadata, as in the body of `PATCH /machines`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetadataPatch {
+    /// `add`, `replace` or `remove`.
+    #[serde(default)]
+    pub op: String,
+    /// `/<machine>/metadata/<key>`.
+    #[serde(default)]
+    pub path: String,
+    /// Value, plain or as `{"value": …}`. Clients use both forms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<PatchValue>,
+}
+
+/// Value in one of its two forms.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum PatchValue {
+    /// Form in fleet's documentation.
+    Plain(String),
+    /// Form in fleet's code.
+    Wrapped {
+        /// The value.
+        value: String,
+    },
+}
+
+/// Validated [`MetadataPatch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MetadataChange {
+    /// Id of the machine.
+    pub machine: String,
+    /// Key of the metadata.
+    pub key: String,
+    /// New value. `None` removes the key.
+    pub value: Option<String>,
+}
+
+/// Error for an invalid [`MetadataPatch`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BadPatch {
+    /// The operation is unknown.
+    #[error("invalid op: `{0}` is none of add, replace, remove")]
+    Op(String),
+    /// The path does not name metadata of a machine.
+    #[error("invalid path: `{0}`; write `/<machine id>/metadata/<key>`")]
+    Path(String),
+    /// The value is missing.
+    #[error("missing value for `{0}`")]
+    Value(String),
+}
+
+impl MetadataPatch {
+    /// Validates the operation, the path and the value.
+    pub fn check(&self) -> Result<MetadataChange, BadPatch> {
+        if !["add", "replace", "remove"].contains(&self.op.as_str()) {
+            return Err(BadPatch::Op(self.op.clone()));
+        }
+        let parts: Vec<&str> = self.path.split('/').collect();
+        let ["", machine, "metadata", key] = parts[..] else {
+            return Err(BadPatch::Path(self.path.clone()));
+        };
+        let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+        let good = |part: &str| !part.is_empty() && part.chars().all(valid);
+        if !good(machine) || !good(key) {
+            return Err(BadPatch::Path(self.path.clone()));
+        }
+        let value = match &self.value {
+            _ if self.op == "remove" => None,
+            Some(PatchValue::Plain(value) | PatchValue::Wrapped { value }) if !value.is_empty() => {
+                Some(value.clone())
+            }
+            _ => return Err(BadPatch::Value(self.path.clone())),
+        };
+        Ok(MetadataChange { machine: machine.to_owned(), key: key.to_owned(), value })
+    }
+}
+
+/// Token of a page, as `nextPageToken` carries it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PageToken {
+    /// Items per page.
+    pub limit: u16,
+    /// Number of the page, from 1.
+    pub page: u16,
+}
+
+/// Error for an invalid page token.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid value for nextPageToken: `{0}`; take it from the page before")]
+pub struct BadToken(String);
+
+impl PageToken {
+    /// Encodes the token.
+    pub fn encode(self) -> String {
+        let ([a, b], [c, d]) = (self.limit.to_le_bytes(), self.page.to_le_bytes());
+        URL_SAFE.encode([a, b, c, d])
+    }
+
+    /// Decodes a token.
+    pub fn decode(text: &str) -> Result<Self, BadToken> {
+        let bad = || BadToken(text.to_owned());
+        let bytes = URL_SAFE.decode(text).map_err(|_| bad())?;
+        let [a, b, c, d] = <[u8; 4]>::try_from(bytes).map_err(|_| bad())?;
+        Ok(Self { limit: u16::from_le_bytes([a, b]), page: u16::from_le_bytes([c, d]) })
+    }
+
+    /// Decodes a token and checks that it belongs to a server with `limit` items per page.
+    pub fn accept(text: &str, limit: u16) -> Result<Self, BadToken> {
+        let token = Self::decode(text)?;
+        if token.limit == limit && token.page > 0 { Ok(token) } else { Err(BadToken(text.into())) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn known_tokens_are_reproduced() {
+        assert_eq!(PageToken { limit: 19, page: 11_852 }.encode(), "EwBMLg==");
+        assert_eq!(PageToken { limit: 12_482, page: 0 }.encode(), "wjAAAA==");
+    }
+
+    #[test]
+    fn token_of_another_server_is_refused() {
+        let token = PageToken { limit: 100, page: 1 }.encode();
+        assert!(PageToken::accept(&token, 100).is_ok());
+        assert!(PageToken::accept(&token, 50).is_err());
+        assert!(PageToken::accept(&PageToken { limit: 100, page: 0 }.encode(), 100).is_err());
+        for bad in ["", "EwBMLg", "EwBM", "!!!!!!==", "EwBMLgAA"] {
+            assert!(PageToken::accept(bad, 100).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn entities_match_fleets_json() {
+        let unit = Unit {
+            name: "a.service".into(),
+            options: vec![UnitOption::new("Service", "ExecStart", "/a")],
+            desired_state: Some(JobState::Launched),
+            current_state: Some(JobState::Inactive),
+            machine_id: "m1".into(),
+        };
+        assert_eq!(
+            serde_json::to_string(&unit).unwrap(),
+            r#"{"name":"a.service","options":[{"section":"Service","name":"ExecStart","value":"/a"}],"desiredState":"launched","currentState":"inactive","machineID":"m1"}"#,
+        );
+        assert_eq!(serde_json::to_string(&UnitPage::default()).unwrap(), "{}");
+        let error = ErrorBody { error: ApiError { code: 404, message: String::new() } };
+        assert_eq!(serde_json::to_string(&error).unwrap(), r#"{"error":{"code":404}}"#);
+        let machine: Machine =
+            serde_json::from_str(r#"{"id":"m1","primaryIP":"1.2.3.4"}"#).unwrap();
+        assert_eq!(machine.primary_ip, "1.2.3.4");
+    }
+
+    fn patch(text: &str) -> Result<MetadataChange, String> {
+        let patch: MetadataPatch = serde_json::from_str(text).unwrap();
+        patch.check().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn both_forms_of_a_value_are_accepted() {
+        for value in [r#""b""#, r#"{"value":"b"}"#] {
+            let text = format!(r#"{{"op":"add","path":"/m1/metadata/a.b","value":{value}}}"#);
+            let change = patch(&text).unwrap();
+            assert_eq!((change.machine.as_str(), change.key.as_str()), ("m1", "a.b"));
+            assert_eq!(change.value.as_deref(), Some("b"));
+        }
+        let removed = patch(r#"{"op":"remove","path":"/m1/metadata/a"}"#).unwrap();
+        assert_eq!(removed.value, None);
+    }
+
+    #[test]
+    fn errors_name_the_invalid_part() {
+        for (text, begins) in [
+            (r#"{"op":"move","path":"/m1/metadata/a"}"#, "invalid op"),
+            (r#"{"op":"add","path":"/m1/meta/a","value":"b"}"#, "invalid path"),
+            (r#"{"op":"add","path":"/m1/metadata/a/b","value":"b"}"#, "invalid path"),
+            (r#"{"op":"add","path":"/m1/metadata/ä","value":"b"}"#, "invalid path"),
+            (r#"{"op":"add","path":"/m1/metadata/a"}"#, "missing value"),
+        ] {
+            assert!(patch(text).unwrap_err().starts_with(begins), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn token_survives_a_round_trip(limit: u16, page: u16) {
+            let token = PageToken { limit, page };
+            prop_assert_eq!(PageToken::decode(&token.encode()), Ok(token));
+        }
+    }
+}

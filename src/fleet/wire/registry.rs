@@ -1,0 +1,403 @@
+//! fleet's registry in the store: keys below one prefix, and their values.
+//!
+//! ```text
+//!  job/<unit>/object        name and hash          unit/<hash>            text of the unit
+//!  job/<unit>/target        id of a machine        state/<unit>           legacy: last state
+//!  job/<unit>/target-state  target state           states/<unit>/<id>     state per machine
+//!  job/<unit>/job-state     launched heartbeat     machines/<id>/object   presence
+//!  lease/engine-leader      leader of the engines  machines/<id>/metadata/<key>
+//!  engine/version           highest seen           moves/<unit>           CoreBox: id of a machine
+//! ```
+//! Keys and values are compatible with fleet 1.0.0, so both can run in one cluster.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::wire::unit_file::UnitHash;
+
+/// Default prefix of fleet's keys.
+pub const PREFIX: &str = "/_coreos.com/fleet/";
+
+/// Metadata of a machine that gets no units, and whose units move away. The value is the reason.
+pub const DRAIN: &str = "corebox.drain";
+
+/// Beginning of the reason for a restart. The id of the boot follows, so that the next boot ends it.
+pub const DRAIN_FOR_RESTART: &str = "restart-";
+
+/// Version of the engine schema that this program uses.
+pub const ENGINE_VERSION: u64 = 1;
+
+/// Target state or current state of a unit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum JobState {
+    /// In the registry, but on no machine.
+    #[default]
+    Inactive,
+    /// Loaded on a machine, but not started by fleet.
+    Loaded,
+    /// Loaded on a machine and started.
+    Launched,
+}
+
+impl JobState {
+    /// Returns the name of the state.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Inactive => "inactive",
+            Self::Loaded => "loaded",
+            Self::Launched => "launched",
+        }
+    }
+
+    /// Parses the name of a state.
+    pub fn parse(word: &str) -> Option<Self> {
+        [Self::Inactive, Self::Loaded, Self::Launched].into_iter().find(|it| it.as_str() == word)
+    }
+}
+
+impl fmt::Display for JobState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// Key of the registry.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Key {
+    /// `job/<unit>/object`: a [`JobObject`].
+    JobObject(String),
+    /// `job/<unit>/target`: id of the machine that the unit is scheduled to.
+    JobTarget(String),
+    /// `job/<unit>/target-state`: a [`JobState`].
+    JobTargetState(String),
+    /// `job/<unit>/job-state`: id of the machine that launched it. The key expires without
+    /// heartbeats.
+    JobHeartbeat(String),
+    /// `unit/<hash>`: a [`UnitObject`].
+    Unit(UnitHash),
+    /// `state/<unit>`: a [`StateObject`], written by the last machine.
+    LegacyState(String),
+    /// `states/<unit>/<machine>`: a [`StateObject`].
+    State {
+        /// Name of the unit.
+        unit: String,
+        /// Id of the machine.
+        machine: String,
+    },
+    /// `machines/<id>/object`: a [`MachineObject`].
+    Machine(String),
+    /// `machines/<id>/metadata/<key>`: a plain value that overrides the machine's own.
+    Metadata {
+        /// Id of the machine.
+        machine: String,
+        /// Key of the metadata.
+        key: String,
+    },
+    /// `lease/engine-leader`: a [`LeaseObject`].
+    EngineLeader,
+    /// `engine/version`: a number.
+    EngineVersion,
+    /// `moves/<unit>`: id of the machine to which the engine is asked to move the unit.
+    Move(String),
+}
+
+/// Converts between keys and their paths in the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RegistryPaths {
+    /// Begins with a `/` and does not end with one. Empty if the registry is the whole store.
+    prefix: String,
+}
+
+impl Default for RegistryPaths {
+    fn default() -> Self {
+        Self::below(PREFIX)
+    }
+}
+
+impl RegistryPaths {
+    /// Creates the paths below `prefix`. Slashes around the prefix are optional.
+    pub fn below(prefix: &str) -> Self {
+        let trimmed = prefix.trim_matches('/');
+        let prefix = if trimmed.is_empty() { String::new() } else { format!("/{trimmed}") };
+        Self { prefix }
+    }
+
+    /// Returns the directory of all keys, without a trailing slash.
+    pub fn root(&self) -> &str {
+        if self.prefix.is_empty() { "/" } else { &self.prefix }
+    }
+
+    /// Returns the path of a key.
+    pub fn path(&self, key: &Key) -> String {
+        let prefix = &self.prefix;
+        match key {
+            Key::JobObject(unit) => format!("{prefix}/job/{unit}/object"),
+            Key::JobTarget(unit) => format!("{prefix}/job/{unit}/target"),
+            Key::JobTargetState(unit) => format!("{prefix}/job/{unit}/target-state"),
+            Key::JobHeartbeat(unit) => format!("{prefix}/job/{unit}/job-state"),
+            Key::Unit(hash) => format!("{prefix}/unit/{hash}"),
+            Key::LegacyState(unit) => format!("{prefix}/state/{unit}"),
+            Key::State { unit, machine } => format!("{prefix}/states/{unit}/{machine}"),
+            Key::Machine(id) => format!("{prefix}/machines/{id}/object"),
+            Key::Metadata { machine, key } => format!("{prefix}/machines/{machine}/metadata/{key}"),
+            Key::Move(unit) => format!("{prefix}/moves/{unit}"),
+            Key::EngineLeader => format!("{prefix}/lease/engine-leader"),
+            Key::EngineVersion => format!("{prefix}/engine/version"),
+        }
+    }
+
+    /// Returns the directory of a job. Destroying the unit removes it.
+    pub fn job(&self, unit: &str) -> String {
+        format!("{}/job/{unit}", self.prefix)
+    }
+
+    /// Returns the directory of a unit's states.
+    pub fn states(&self, unit: &str) -> String {
+        format!("{}/states/{unit}", self.prefix)
+    }
+
+    /// Parses a path. Returns `None` if it is not a key of the registry.
+    pub fn key(&self, path: &str) -> Option<Key> {
+        let mut parts = path.strip_prefix(&self.prefix)?.strip_prefix('/')?.split('/');
+        let mut next = || parts.next().unwrap_or_default();
+        let parts = [next(), next(), next(), next(), next()];
+        let owned = str::to_owned;
+        Some(match parts {
+            ["job", unit, "object", "", ""] => Key::JobObject(owned(unit)),
+            ["job", unit, "target", "", ""] => Key::JobTarget(owned(unit)),
+            ["job", unit, "target-state", "", ""] => Key::JobTargetState(owned(unit)),
+            ["job", unit, "job-state", "", ""] => Key::JobHeartbeat(owned(unit)),
+            ["unit", hash, "", "", ""] => Key::Unit(hash.parse().ok()?),
+            ["state", unit, "", "", ""] if !unit.is_empty() => Key::LegacyState(owned(unit)),
+            ["states", unit, machine, "", ""] if !machine.is_empty() => {
+                Key::State { unit: owned(unit), machine: owned(machine) }
+            }
+            ["machines", id, "object", "", ""] => Key::Machine(owned(id)),
+            ["machines", id, "metadata", key, ""] if !key.is_empty() => {
+                Key::Metadata { machine: owned(id), key: owned(key) }
+            }
+            ["moves", unit, "", "", ""] if !unit.is_empty() => Key::Move(owned(unit)),
+            ["lease", "engine-leader", "", "", ""] => Key::EngineLeader,
+            ["engine", "version", "", "", ""] => Key::EngineVersion,
+            _ => return None,
+        })
+    }
+}
+
+/// Value of `job/<unit>/object`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct JobObject {
+    /// Name of the unit.
+    pub name: String,
+    /// Hash of the unit file, as an array of 20 numbers.
+    pub unit_hash: UnitHash,
+}
+
+/// Value of `unit/<hash>`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct UnitObject {
+    /// Canonical text of the unit file.
+    pub raw: String,
+}
+
+/// Value of `machines/<id>/object`, also part of a [`StateObject`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct MachineObject {
+    /// Id of the machine: 32 hexadecimal digits.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// Public address.
+    #[serde(rename = "PublicIP")]
+    pub public_ip: String,
+    /// Metadata from the machine's configuration.
+    #[serde(deserialize_with = "null_is_empty")]
+    pub metadata: BTreeMap<String, String>,
+    /// Capabilities of the daemon: `GRPC`, `DISABLE_ENGINE`.
+    #[serde(deserialize_with = "null_is_empty")]
+    pub capabilities: BTreeMap<String, bool>,
+    /// Version of the daemon.
+    pub version: String,
+}
+
+impl MachineObject {
+    /// Returns the reason for which the units of this machine move away. `None` if they stay.
+    pub fn drain_reason(&self) -> Option<&str> {
+        self.metadata.get(DRAIN).map(String::as_str).filter(|reason| !reason.is_empty())
+    }
+
+    /// Returns `true` if the units of this machine move away.
+    pub fn is_drained(&self) -> bool {
+        self.drain_reason().is_some()
+    }
+
+    /// Merges dynamic metadata into the machine's own. An empty value removes a key.
+    #[must_use]
+    pub fn with_metadata(mut self, dynamic: &BTreeMap<String, String>) -> Self {
+        for (key, value) in dynamic {
+            if value.is_empty() {
+                self.metadata.remove(key);
+            } else {
+                self.metadata.insert(key.clone(), value.clone());
+            }
+        }
+        self
+    }
+}
+
+/// Value of `state/<unit>` and `states/<unit>/<machine>`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StateObject {
+    /// systemd's load state.
+    pub load_state: String,
+    /// systemd's active state.
+    pub active_state: String,
+    /// systemd's sub state.
+    pub sub_state: String,
+    /// The machine. Only its id is used.
+    #[serde(deserialize_with = "null_is_default")]
+    pub machine_state: MachineObject,
+    /// Hash of the unit file on that machine: 40 hexadecimal digits.
+    pub unit_hash: String,
+}
+
+/// Value of `lease/engine-leader`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseObject {
+    /// Id of the machine with the leading engine.
+    #[serde(rename = "MachineID")]
+    pub machine_id: String,
+    /// Engine schema version of that machine.
+    #[serde(rename = "Version", default)]
+    pub version: u64,
+}
+
+impl LeaseObject {
+    /// Parses a lease. A value that is not JSON is the machine id of an engine with version 0.
+    pub fn parse(value: &str) -> Self {
+        serde_json::from_str(value)
+            .unwrap_or_else(|_| Self { machine_id: value.to_owned(), version: 0 })
+    }
+}
+
+/// Reads `null` as an empty map, because Go writes it so.
+fn null_is_empty<'de, D, V>(input: D) -> Result<BTreeMap<String, V>, D::Error>
+where
+    D: Deserializer<'de>,
+    V: Deserialize<'de>,
+{
+    Ok(Option::deserialize(input)?.unwrap_or_default())
+}
+
+/// Reads `null` as a machine without values, because Go writes it so.
+fn null_is_default<'de, D: Deserializer<'de>>(input: D) -> Result<MachineObject, D::Error> {
+    Ok(Option::deserialize(input)?.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn json(value: &impl Serialize) -> String {
+        serde_json::to_string(value).unwrap()
+    }
+
+    #[test]
+    fn values_match_fleets_json() {
+        let hash = UnitHash([7; 20]);
+        let job = JobObject { name: "a.service".into(), unit_hash: hash };
+        let sevens = ["7"; 20].join(",");
+        assert_eq!(json(&job), format!(r#"{{"Name":"a.service","UnitHash":[{sevens}]}}"#));
+        assert_eq!(json(&UnitObject { raw: "[A]\n".into() }), r#"{"Raw":"[A]\n"}"#);
+        let lease = LeaseObject { machine_id: "m1".into(), version: 1 };
+        assert_eq!(json(&lease), r#"{"MachineID":"m1","Version":1}"#);
+        let machine = MachineObject { id: "m1".into(), ..MachineObject::default() };
+        let written = r#"{"ID":"m1","PublicIP":"","Metadata":{},"Capabilities":{},"Version":""}"#;
+        assert_eq!(json(&machine), written);
+        let state = StateObject { machine_state: machine, ..StateObject::default() };
+        let empty = r#""loadState":"","activeState":"","subState":"""#;
+        assert_eq!(json(&state), format!(r#"{{{empty},"machineState":{written},"unitHash":""}}"#));
+    }
+
+    #[test]
+    fn missing_and_null_fields_are_read() {
+        let machine: MachineObject =
+            serde_json::from_str(r#"{"ID":"m1","Metadata":null,"Capabilities":null}"#).unwrap();
+        assert_eq!(machine.id, "m1");
+        let state: StateObject = serde_json::from_str(r#"{"machineState":null}"#).unwrap();
+        assert_eq!(state, StateObject::default());
+    }
+
+    #[test]
+    fn plain_lease_belongs_to_an_old_engine() {
+        assert_eq!(LeaseObject::parse("m1"), LeaseObject { machine_id: "m1".into(), version: 0 });
+    }
+
+    #[test]
+    fn dynamic_metadata_overrides_and_removes() {
+        let map = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+            pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
+        };
+        let own = map(&[("a", "1"), ("b", "2")]);
+        let machine = MachineObject { metadata: own, ..MachineObject::default() };
+        let merged = machine.with_metadata(&map(&[("a", ""), ("b", "3"), ("c", "4")]));
+        assert_eq!(merged.metadata, map(&[("b", "3"), ("c", "4")]));
+    }
+
+    #[test]
+    fn slashes_around_the_prefix_are_optional() {
+        for prefix in ["/_coreos.com/fleet/", "_coreos.com/fleet", "/_coreos.com/fleet"] {
+            let path = RegistryPaths::below(prefix).path(&Key::EngineLeader);
+            assert_eq!(path, "/_coreos.com/fleet/lease/engine-leader");
+        }
+        assert_eq!(RegistryPaths::below("/").path(&Key::EngineVersion), "/engine/version");
+        assert_eq!(RegistryPaths::below("/").root(), "/");
+    }
+
+    #[test]
+    fn foreign_path_is_not_a_key() {
+        let paths = RegistryPaths::default();
+        for path in [
+            "/other/job/a/object",
+            "/_coreos.com/fleet/job/a/object/more",
+            "/_coreos.com/fleet/job/a",
+            "/_coreos.com/fleet/unit/xyz",
+            "/_coreos.com/fleet",
+        ] {
+            assert_eq!(paths.key(path), None, "{path}");
+        }
+    }
+
+    fn keys() -> impl Strategy<Value = Key> {
+        let name = "[a-z@.]{1,12}";
+        prop_oneof![
+            name.prop_map(Key::JobObject),
+            name.prop_map(Key::JobTarget),
+            name.prop_map(Key::JobTargetState),
+            name.prop_map(Key::JobHeartbeat),
+            any::<[u8; 20]>().prop_map(|hash| Key::Unit(UnitHash(hash))),
+            name.prop_map(Key::LegacyState),
+            (name, name).prop_map(|(unit, machine)| Key::State { unit, machine }),
+            name.prop_map(Key::Machine),
+            (name, name).prop_map(|(machine, key)| Key::Metadata { machine, key }),
+            Just(Key::EngineLeader),
+            Just(Key::EngineVersion),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn path_is_parsed_back_to_its_key(key in keys(), prefix in "(/[a-z]{1,5}){0,3}") {
+            let paths = RegistryPaths::below(&prefix);
+            prop_assert_eq!(paths.key(&paths.path(&key)), Some(key));
+        }
+    }
+}
