@@ -2,7 +2,6 @@
 //! through `rpc::client` and `wire`, like programs on different machines.
 
 pub mod environment;
-pub mod flannel;
 pub mod locksmith;
 pub mod omahad;
 pub mod provision;

@@ -11,11 +11,11 @@ use base::host::MemoryHost;
 use base::http::client::HttpClient;
 use base::netlink::{Entry, MemoryNetlink, Netlink as _};
 use base::random::Random;
-use corebox::agents::flannel::underlay::Choice;
-use corebox::agents::flannel::{Config, Context, run};
-use corebox::platform::carrier::MemoryCarrier;
-use corebox::platform::echo::MemoryEcho;
-use corebox::wire::flannel::{Dialect, Subnets};
+use flannel::daemon::underlay::Choice;
+use flannel::daemon::{Config, Context, run};
+use flannel::echo::MemoryEcho;
+use flannel::udp::MemoryCarrier;
+use flannel::wire::{Dialect, Subnets};
 use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
 use tokio::sync::mpsc;
@@ -116,7 +116,7 @@ impl Daemons {
             machine_id: Some(format!("machine-{number}")),
             random: Arc::new(Random::seeded(client.random.next_u64())),
         };
-        let joined = |env: &corebox::wire::flannel::SubnetEnv| self.claim(number, env.subnets());
+        let joined = |env: &flannel::wire::SubnetEnv| self.claim(number, env.subnets());
         run(&config, &context, joined, mpsc::channel(1).1, self.stop.clone()).await;
     }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use base::http::client::HttpClient;
 use base::net::TokioNet;
 use base::netlink::{Entry, Netlink as _, Rtnetlink};
-use corebox::agents::flannel::masquerade;
+use flannel::daemon::masquerade;
 use futures_util::StreamExt as _;
 use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;

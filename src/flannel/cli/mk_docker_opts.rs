@@ -1,0 +1,114 @@
+//! `mk-docker-opts`: options of a Docker daemon from flannel's `subnet.env`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use clap::{ArgAction, Args as _, Command, FromArgMatches as _, Parser};
+
+use crate::wire::docker_opts::{self, BadIpMasq, Form, OPTION_PREFIX};
+use base::cli::applet::Applet;
+use base::cli::environment;
+use base::cli::output::Output;
+use base::durable_file::{self, Attributes, WriteError};
+use base::env_file;
+use base::exit::{Exit, Hint, report};
+
+/// The entry in the table of applets.
+pub const APPLET: Applet = Applet {
+    name: NAME,
+    about: "Write the options that a Docker daemon needs on flannel's network",
+    command,
+    run,
+    usage_error: Exit::Failure,
+    ..Applet::PLAIN
+};
+
+const NAME: &str = "mk-docker-opts";
+
+/// Write the options that a Docker daemon needs on flannel's network
+#[derive(Debug, Parser)]
+#[command(name = NAME, disable_version_flag = true)]
+struct Cli {
+    /// File that flannel has written
+    #[arg(short = 'f', value_name = "FILE", default_value = "/run/flannel/subnet.env")]
+    from: PathBuf,
+
+    /// File to write
+    #[arg(short = 'd', value_name = "FILE", default_value = "/run/docker_opts.env")]
+    to: PathBuf,
+
+    /// Write one variable for each option, such as `DOCKER_OPT_MTU`
+    #[arg(short = 'i', action = ArgAction::SetTrue)]
+    individual: bool,
+
+    /// Write one variable with all options
+    #[arg(short = 'c', action = ArgAction::SetTrue)]
+    combined: bool,
+
+    /// Leave out --ip-masq, which old versions of Docker do not know
+    #[arg(short = 'm', action = ArgAction::SetTrue)]
+    no_masquerade: bool,
+
+    /// Name of the variable with all options
+    #[arg(short = 'k', value_name = "NAME", default_value = "DOCKER_OPTS")]
+    key: String,
+}
+
+fn command() -> Command {
+    Cli::augment_args(Command::new(NAME))
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("cannot read `{}`", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    IpMasq(#[from] BadIpMasq),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+impl Hint for Failure {
+    fn hint(&self) -> Option<String> {
+        None
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
+fn run(matches: clap::ArgMatches) -> Exit {
+    let written = Cli::from_arg_matches(&matches).map(|cli| write(&cli));
+    match written {
+        Ok(Ok(())) => Exit::Ok,
+        Ok(Err(failure)) => {
+            Output::of_process().complain(report(NAME, &failure));
+            Exit::Failure
+        }
+        Err(refusal) => {
+            refusal.print().ok();
+            Exit::Failure
+        }
+    }
+}
+
+fn write(cli: &Cli) -> Result<(), Failure> {
+    let text = read(&cli.from)?;
+    let others = environment::with_prefix(OPTION_PREFIX);
+    let options = docker_opts::options(&env_file::parse(&text), others, !cli.no_masquerade)?;
+    let form = match (cli.individual, cli.combined) {
+        (true, false) => Form::Individual,
+        (false, true) => Form::Combined,
+        _ => Form::Both,
+    };
+    let before = environment::variable(&cli.key).unwrap_or_default();
+    let text = docker_opts::format(&options, form, &cli.key, &before);
+    durable_file::replace(&cli.to, text.as_bytes(), Attributes::default())?;
+    Ok(())
+}
+
+/// Reads the file. As in the original, a missing one is empty.
+fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read.map_err(|source| Failure::Read { path: path.to_owned(), source }),
+    }
+}

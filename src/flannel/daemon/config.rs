@@ -1,0 +1,61 @@
+//! Settings of the daemon, and the services that it uses.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::daemon::underlay::Choice;
+use crate::echo::Echo;
+use crate::udp::Carrier;
+use crate::wire::Dialect;
+use base::host::Host;
+use base::netlink::Netlink;
+use base::random::Random;
+use rpc::keys::Keys;
+
+/// Settings.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// Folder of the network in the store.
+    pub prefix: String,
+    /// Details in which the lease documents differ.
+    pub dialect: Dialect,
+    /// Device of the backend `udp`.
+    pub udp_device: String,
+    /// Interface between the nodes.
+    pub choice: Choice,
+    /// Published address, if it is not that of the interface.
+    pub public_ip: Option<Ipv4Addr>,
+    /// Published IPv6 address.
+    pub public_ipv6: Option<Ipv6Addr>,
+    /// File for container engines.
+    pub subnet_file: PathBuf,
+    /// File with the private key of this node, for the backend `wireguard`.
+    pub wireguard_key: PathBuf,
+    /// `true` to masquerade packets that leave the network.
+    pub masquerade: bool,
+    /// Time to live of the lease.
+    pub lease_ttl: Duration,
+    /// Time before its expiry at which the lease is renewed.
+    pub renew_margin: Duration,
+}
+
+/// Services and identity that the daemon uses.
+#[derive(Debug, Clone)]
+pub struct Context {
+    /// The store.
+    pub keys: Arc<dyn Keys>,
+    /// The kernel's network tables.
+    pub netlink: Arc<dyn Netlink>,
+    /// Runs the commands of the backend `extension`.
+    pub host: Arc<dyn Host>,
+    /// Echo requests to the other nodes.
+    pub echo: Arc<dyn Echo>,
+    /// Tunnels in user space.
+    pub carrier: Arc<dyn Carrier>,
+    /// Id of this machine. Without one, another machine with the same address is not recognized.
+    pub machine_id: Option<String>,
+    /// Random numbers.
+    pub random: Arc<Random>,
+}

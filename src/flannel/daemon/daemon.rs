@@ -1,0 +1,145 @@
+//! One or several networks on this node, each with its own subnet, and with a socket for questions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Permissions;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::config::{Config, Context};
+use crate::daemon::{health, run};
+use crate::wire::SubnetEnv;
+use base::http::listen;
+use base::limits::STOP_GRACE;
+use base::net::{Address, Net};
+use base::tasks::Tasks;
+use rpc::mirror;
+
+/// Number of waiting questions.
+const QUESTIONS_MAX: usize = 16;
+/// Longest name of a device.
+const DEVICE_BYTES_MAX: usize = 15;
+
+/// Several networks below one folder of the store.
+#[derive(Debug, Clone)]
+pub struct Networks {
+    /// Their names. With `follow`, an empty set means all.
+    pub names: BTreeSet<String>,
+    /// `true` to join and leave networks as they appear and disappear in the store.
+    pub follow: bool,
+    /// Folder for a `subnet.env` of each network.
+    pub folder: PathBuf,
+}
+
+/// Joins a network until `stop`. Answers questions on a socket beside the subnet file, and at `health`.
+pub async fn serve(
+    config: &Config,
+    context: &Context,
+    net: &dyn Net,
+    health: Option<SocketAddr>,
+    ready: impl Fn(&SubnetEnv),
+    stop: CancellationToken,
+) {
+    let (sender, questions) = mpsc::channel(QUESTIONS_MAX);
+    let tasks = Tasks::default();
+    let router = health::router(sender);
+    let socket = config.subnet_file.with_extension("sock");
+    let folder = socket.parent().map(std::fs::create_dir_all);
+    if let Some(Err(why)) = folder {
+        tracing::warn!(%why, "cannot create the folder of the subnet file");
+    }
+    let addresses = std::iter::once(Address::Unix(socket.clone()));
+    for address in addresses.chain(health.map(Address::Tcp)) {
+        match net.bind(&address).await {
+            Ok(incoming) => listen::serve(incoming, router.clone(), &tasks),
+            Err(why) => tracing::warn!(%address, %why, "cannot answer questions about the network"),
+        }
+    }
+    // Everybody may ask, and nobody can change anything.
+    std::fs::set_permissions(&socket, Permissions::from_mode(0o666)).ok();
+    run(config, context, ready, questions, stop).await;
+    if let Err(late) = tasks.drain(STOP_GRACE).await {
+        tracing::warn!("{late}");
+    }
+}
+
+/// Joins several networks until `stop`.
+pub async fn serve_networks(
+    config: &Config,
+    context: &Context,
+    net: Arc<dyn Net>,
+    networks: Networks,
+    stop: CancellationToken,
+) {
+    let tasks = Tasks::default();
+    let mut running = BTreeMap::new();
+    let start = |name: &String| {
+        let mut device = format!("flannel-{name}");
+        device.truncate(device.floor_char_boundary(DEVICE_BYTES_MAX));
+        let config = Config {
+            prefix: format!("{}/{name}", config.prefix),
+            subnet_file: networks.folder.join(format!("{name}.env")),
+            udp_device: device,
+            ..config.clone()
+        };
+        let (context, net, stop) = (context.clone(), net.clone(), stop.child_token());
+        let stopped = stop.clone();
+        tasks.spawn("network", |_| async move {
+            serve(&config, &context, &*net, None, |_| {}, stopped).await;
+        });
+        stop
+    };
+    if !networks.follow {
+        running.extend(networks.names.iter().map(|name| (name.clone(), start(name))));
+    }
+    let folder = format!("/{}", config.prefix.trim_matches('/'));
+    let mut changes =
+        networks.follow.then(|| mirror::follow(context.keys.clone(), &folder, &tasks));
+    let mut found = BTreeSet::new();
+    let name_of = |path: &str| {
+        let (name, rest) = path.strip_prefix(&folder)?.strip_prefix('/')?.split_once('/')?;
+        let is_wanted = networks.names.is_empty() || networks.names.contains(name);
+        (rest == "config" && is_wanted).then(|| name.to_owned())
+    };
+    loop {
+        let followed = async {
+            match &mut changes {
+                Some(changes) => changes.recv().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => break,
+            change = followed => match change {
+                Some(mirror::Change::Listed(snapshot)) => {
+                    found = snapshot.entries.keys().filter_map(|path| name_of(path)).collect();
+                }
+                Some(mirror::Change::Changed { path, value, .. }) => {
+                    let Some(name) = name_of(&path) else { continue };
+                    if value.is_some() { found.insert(name) } else { found.remove(&name) };
+                }
+                Some(mirror::Change::Lost { .. }) => continue,
+                None => break,
+            },
+        }
+        for name in &found {
+            running.entry(name.clone()).or_insert_with(|| start(name));
+        }
+        running.retain(|name, stop| {
+            let stays = found.contains(name);
+            if !stays {
+                tracing::info!(name, "the network was removed");
+                stop.cancel();
+            }
+            stays
+        });
+    }
+    if let Err(late) = tasks.drain(STOP_GRACE).await {
+        tracing::warn!("{late}");
+    }
+}

@@ -1,0 +1,34 @@
+//! `flanneld`: gives this node a subnet of the cluster's network, and reaches the subnets of the others.
+//!
+//! ```text
+//!  store ─▶ registry ─▶ acquire: this node's subnet ─▶ subnet.env ─▶ container engine
+//!              └─▶ leases of the others ─▶ plane: the wanted devices and entries
+//!                                            └─▶ node ─▶ platform::netlink ◀─ repairs ─ run
+//!              flannel status, Prometheus ◀─ health ◀─ reach: which packets arrive
+//! ```
+//! The nodes know each other only through the store. The kernel forwards the packets, also while the
+//! daemon or the store is stopped.
+//!
+//! **Not here:** formats (`wire::flannel`), clouds' route tables, Kubernetes.
+
+pub mod acquire;
+pub mod config;
+mod daemon;
+pub mod extension;
+pub mod health;
+pub mod masquerade;
+pub mod node;
+pub mod plane;
+pub mod reach;
+pub mod registry;
+pub mod remote;
+pub mod run;
+pub mod server;
+#[cfg(test)]
+mod tests;
+pub mod underlay;
+mod wireguard_key;
+
+pub use config::{Config, Context};
+pub use daemon::{Networks, serve, serve_networks};
+pub use run::run;
