@@ -8,7 +8,7 @@ use std::process::Command;
 
 use base::image::RootHash;
 use clap::ValueEnum;
-use corebox::wire::omaha::APP_ID;
+use update::wire::omaha::APP_ID;
 
 use crate::files::{self, FileError};
 use crate::layout::{self, Layout, LayoutError};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use base::durable_file::{self, Attributes, WriteError};
 use base::random::secret;
-use corebox::wire::payload::key::{BadKey, SigningKey};
+use update::wire::payload::key::{BadKey, SigningKey};
 
 use crate::files::{self, FileError};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use base::image::{RootHash, hex};
-use corebox::wire::hash_tree::SALT;
+use update::wire::hash_tree::SALT;
 
 use crate::layout::fixed_uuid;
 use crate::tools::{self, ToolError};

@@ -2,8 +2,5 @@
 //! through `rpc::client` and `wire`, like programs on different machines.
 
 pub mod environment;
-pub mod locksmith;
-pub mod omahad;
 pub mod provision;
 pub mod ssh_keys;
-pub mod update;

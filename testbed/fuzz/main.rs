@@ -7,10 +7,10 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use corebox::agents::update::install::fuzz as payload;
-use corebox::wire::hash_tree::{self, HashTree, SALT, TreeBuilder};
-use corebox::wire::omaha::request::Request;
-use corebox::wire::omaha::response::Response;
+use update::engine::install::fuzz as payload;
+use update::wire::hash_tree::{self, HashTree, SALT, TreeBuilder};
+use update::wire::omaha::request::Request;
+use update::wire::omaha::response::Response;
 use libfuzzer_sys::fuzz_target;
 
 /// Requests and responses of the real `update_engine`.

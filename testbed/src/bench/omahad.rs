@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use base::tasks;
 use clap::Args;
-use corebox::agents::omahad::Store;
-use corebox::wire::omaha::APP_ID;
-use corebox::wire::omaha::request::{App, Request};
 use testbed::error::LabError;
 use testbed::etcd::TestEnv;
 use testbed::lab::LabFolders;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::Steps;
 use testbed::{proc, wait};
+use update::omahad::Store;
+use update::wire::omaha::APP_ID;
+use update::wire::omaha::request::{App, Request};
 
 use crate::bench::figures::Figures;
 use crate::bench::machine;

@@ -1,0 +1,244 @@
+//! `coreos-install`: installs the system on the disk of a machine.
+
+use std::io::{self, BufRead as _};
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use clap::{ArgGroup, CommandFactory as _, FromArgMatches as _, Parser};
+use tokio_util::sync::CancellationToken;
+
+use crate::cli::update_engine;
+use crate::engine::config::{NoKeys, trusted_keys};
+use crate::engine::daemon::Seams;
+use crate::engine::download::{Download, WebSource};
+use crate::engine::source::{FileSource, Source};
+use crate::installer::{
+    ConfigError, ImageError, RemoteError, Target, TargetError, add_cloud_config, fetch,
+    read_partitions, size_of, write,
+};
+use crate::wire::payload::key::{BadKey, SIGNATURE_BYTES, TrustedKeys};
+use base::cli::applet::Applet;
+use base::cli::daemon;
+use base::cli::output::Output;
+use base::exit::{Exit, Hint, report};
+use base::tasks::blocking;
+
+/// The entry in the table of applets.
+pub const APPLET: Applet = Applet {
+    name: NAME,
+    about: "Install the operating system on a disk",
+    command: Cli::command,
+    run,
+    ..Applet::PLAIN
+};
+
+const NAME: &str = "coreos-install";
+
+/// File name of the image below a base URL.
+const IMAGE: &str = "corebox.img.zst";
+
+/// Ending of the file with the signature of an image.
+const SIGNATURE: &str = ".sig";
+
+/// Install the operating system on a disk
+///
+/// Erases the disk. An image from a URL must be signed; one from a file is verified if `FILE.sig` exists.
+#[derive(Debug, Parser)]
+#[command(name = NAME, disable_version_flag = true)]
+#[command(group = ArgGroup::new("source").required(true))]
+struct Cli {
+    /// Disk to install on, such as `/dev/sda`
+    #[arg(short, value_name = "DEVICE")]
+    device: PathBuf,
+
+    /// Image, compressed or not
+    #[arg(short = 'f', value_name = "IMAGE", group = "source")]
+    file: Option<PathBuf>,
+
+    /// URL of a folder with `corebox.img.zst` and `corebox.img.zst.sig`
+    #[arg(short, value_name = "URL", group = "source")]
+    base_url: Option<String>,
+
+    /// Folder of this version below the URL
+    #[arg(short = 'V', value_name = "VERSION", requires = "base_url")]
+    version: Option<String>,
+
+    /// Cloud-config that each boot applies
+    #[arg(short, value_name = "CLOUD-CONFIG")]
+    cloud_config: Option<PathBuf>,
+
+    /// Public key that has signed the image [default: those of this machine]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+
+    /// Erase the disk without a question
+    #[arg(short, long)]
+    yes: bool,
+
+    /// Has no effect: the image has one channel
+    #[arg(short = 'C', value_name = "CHANNEL")]
+    channel: Option<String>,
+
+    /// Has no effect: the image is for x86-64
+    #[arg(short = 'B', value_name = "BOARD")]
+    board: Option<String>,
+
+    /// Has no effect: the image finds out its platform
+    #[arg(short, value_name = "OEM")]
+    oem: Option<String>,
+
+    /// Has no effect: no temporary file is needed
+    #[arg(short, value_name = "DIR")]
+    tmpdir: Option<PathBuf>,
+
+    /// Has no effect
+    #[arg(short)]
+    verbose: bool,
+}
+
+/// Reason for a failed installation.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Target(#[from] TargetError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Keys(#[from] NoKeys),
+    #[error("cannot use the key in `{}`", path.display())]
+    Key { path: PathBuf, source: BadKey },
+    #[error("cannot read `{}`", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+    #[error("the signature of the image is malformed")]
+    Signature,
+    #[error("the disk is not erased")]
+    Declined,
+}
+
+impl Hint for Failure {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Target(TargetError::InUse { .. }) => "unmount it, or choose another disk",
+            Self::Target(TargetError::NoDisk(_)) => "`lsblk` lists the disks",
+            Self::Keys(_) => "name the public key with `coreos-install --key`",
+            Self::Declined => "answer `yes`, or use `coreos-install --yes`",
+            Self::Target(_)
+            | Self::Image(_)
+            | Self::Config(_)
+            | Self::Key { .. }
+            | Self::Read { .. }
+            | Self::Remote(_)
+            | Self::Signature => return None,
+        };
+        Some(hint.to_owned())
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
+fn run(matches: clap::ArgMatches) -> Exit {
+    let cli = match Cli::from_arg_matches(&matches) {
+        Ok(cli) => cli,
+        Err(refusal) => {
+            refusal.print().ok();
+            return Exit::Usage;
+        }
+    };
+    daemon::run(|stop| async move {
+        let mut output = Output::of_process();
+        match install(cli, &update_engine::seams(), &mut output, stop).await {
+            Ok(()) => Exit::Ok,
+            Err(failure) => {
+                output.complain(report(NAME, &failure));
+                Exit::Failure
+            }
+        }
+    })
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(path).map_err(|source| Failure::Read { path: path.to_owned(), source })
+}
+
+async fn install(
+    cli: Cli,
+    seams: &Seams,
+    output: &mut Output,
+    stop: CancellationToken,
+) -> Result<(), Failure> {
+    let (disk, host) = (&*seams.disk, &*seams.host);
+    // `/dev/disk/by-id` has links to the devices.
+    let device_path = std::fs::canonicalize(&cli.device).unwrap_or_else(|_| cli.device.clone());
+    let target = Target::examine(disk, host, &device_path)?;
+    let config = cli.cloud_config.as_deref().map(read).transpose()?;
+    let (mut source, signature) = open(&cli, seams, stop).await?;
+    let keys = match (&signature, &cli.key) {
+        (None, _) => TrustedKeys::default(),
+        (Some(_), None) => trusted_keys(host)?,
+        (Some(_), Some(path)) => TrustedKeys::from_pem(&read(path)?)
+            .map_err(|source| Failure::Key { path: path.clone(), source })?,
+    };
+    show(&target, output);
+    if !cli.yes && !is_confirmed(output) {
+        return Err(Failure::Declined);
+    }
+    let device = disk.open(&device_path);
+    let device = device.map_err(|source| Failure::Read { path: device_path.clone(), source })?;
+    output.complain("writing the image");
+    let write = move || {
+        let signature = signature.as_ref().map(|signature| (&keys, signature));
+        write(&mut *source, signature, &*device)
+    };
+    blocking(write).await?;
+    read_partitions(host, &device_path).await?;
+    if let Some(config) = config {
+        let target = Target::examine(disk, host, &device_path)?;
+        add_cloud_config(host, &target.partitions, &config).await?;
+    }
+    output.line(format_args!("{} boots CoreBox now", cli.device.display()));
+    Ok(())
+}
+
+type Opened = (Box<dyn Source>, Option<[u8; SIGNATURE_BYTES]>);
+
+/// Opens the image and reads its signature.
+async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Opened, Failure> {
+    if let Some(path) = &cli.file {
+        let file = seams.disk.view(path);
+        let file = file.map_err(|source| Failure::Read { path: path.clone(), source })?;
+        let beside = PathBuf::from(format!("{}{SIGNATURE}", path.display()));
+        let signature = if beside.exists() { Some(signature(&read(&beside)?)?) } else { None };
+        return Ok((Box::new(FileSource::new(file)), signature));
+    }
+    let base = cli.base_url.as_deref().unwrap_or_default().trim_end_matches('/');
+    let version = cli.version.as_ref().map(|version| format!("/{version}")).unwrap_or_default();
+    let url = format!("{base}{version}/{IMAGE}");
+    let signature = signature(&fetch(&seams.web, &format!("{url}{SIGNATURE}")).await?)?;
+    let size_bytes = size_of(&seams.web, &url).await?;
+    let download = Download { urls: vec![url], size_bytes, ..Download::default() };
+    Ok((Box::new(WebSource::new(seams.web.clone(), download, stop)), Some(signature)))
+}
+
+fn signature(text: &[u8]) -> Result<[u8; SIGNATURE_BYTES], Failure> {
+    let bytes = STANDARD.decode(text.trim_ascii()).map_err(|_| Failure::Signature)?;
+    bytes.try_into().map_err(|_| Failure::Signature)
+}
+
+fn show(target: &Target, output: &mut Output) {
+    let Target { device, bytes, model, partitions } = target;
+    let (device, gibibytes) = (device.display(), bytes >> 30);
+    output.complain(format_args!("{device} has {gibibytes} GiB {model}"));
+    for (node, label) in partitions {
+        output.complain(format_args!("  {} {label}", node.display()));
+    }
+}
+
+fn is_confirmed(output: &mut Output) -> bool {
+    output.complain("Type `yes` to erase all of it:");
+    let mut answer = String::new();
+    io::stdin().lock().read_line(&mut answer).is_ok() && answer.trim() == "yes"
+}

@@ -1,0 +1,267 @@
+//! One attempt to update: check, download, verify, arm. The update server hears of each step.
+
+use std::path::{Path, PathBuf};
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use crate::engine::config::{Config, NoKeys, trusted_keys};
+use crate::engine::daemon::{EngineError, Order, Seams, slots};
+use crate::engine::download::{Download, WebSource};
+use crate::engine::extensions::{ExtensionError, Extensions};
+use crate::engine::install::{InstallError, install};
+use crate::engine::omaha::{CheckError, UpdateServer, event};
+use crate::engine::policy::{self, Facts, Ignored};
+use crate::engine::preferences::{Preference, Preferences};
+use crate::engine::slots::SlotError;
+use crate::engine::source::{FileSource, Source, TransferError};
+use crate::engine::status::{Operation, Status};
+use crate::wire::omaha::offer::{NoOffer, Offer};
+use crate::wire::omaha::request::{EventResult, EventType, InstallSource};
+use crate::wire::payload::key::TrustedKeys;
+use base::clock::Timestamp;
+use base::durable_file::WriteError;
+use base::tasks::blocking;
+
+/// Version before the first update.
+const NO_VERSION: &str = "0.0.0.0";
+
+/// Attempt to update this machine.
+#[derive(Debug)]
+pub(super) struct Attempt<'a> {
+    pub(super) seams: &'a Seams,
+    pub(super) config: &'a Config,
+    pub(super) server: Option<&'a UpdateServer>,
+    pub(super) preferences: &'a Preferences,
+    pub(super) status: &'a watch::Sender<Status>,
+    pub(super) source: InstallSource,
+    pub(super) order: Order,
+    /// Folder with the system extensions.
+    pub(super) extensions: &'a Path,
+    /// Keys to trust instead of those of this machine.
+    pub(super) keys: Option<TrustedKeys>,
+}
+
+/// Result of an attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Attempted {
+    /// Time until the next check, in seconds, if the server asks for one.
+    pub(super) interval_seconds: u32,
+    /// Version that was installed. `None` if there is no update.
+    pub(super) version: Option<String>,
+}
+
+/// Reason for which there is no update.
+#[derive(Debug, thiserror::Error)]
+pub enum AttemptError {
+    /// There is nobody to ask.
+    #[error("no update server is configured")]
+    NoServer,
+    /// The update check failed.
+    #[error(transparent)]
+    Check(#[from] CheckError),
+    /// The offered update is not for this machine.
+    #[error(transparent)]
+    Ignored(#[from] Ignored),
+    /// The machine trusts nobody.
+    #[error(transparent)]
+    NoKeys(#[from] NoKeys),
+    /// The file with the payload cannot be read.
+    #[error("cannot read `{}`", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// Cause.
+        source: std::io::Error,
+    },
+    /// The engine cannot work on this machine.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// The update cannot be installed.
+    #[error(transparent)]
+    Install(#[from] InstallError),
+    /// A system extension of this machine has no new version.
+    #[error(transparent)]
+    Extension(#[from] ExtensionError),
+    /// The state cannot be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+impl AttemptError {
+    /// Returns the number that `update_engine` reports in the `errorcode` of an event.
+    pub(super) fn code(&self) -> u32 {
+        match self {
+            Self::NoServer => 2,
+            Self::Check(error) => error.code(),
+            Self::Ignored(error) => error.code(),
+            Self::NoKeys(_) => 18,
+            Self::File { .. } | Self::Extension(_) => 9,
+            Self::Engine(_) | Self::Write(_) => 20,
+            Self::Install(error) => error.code(),
+        }
+    }
+
+    /// Returns `true` if the update server has to know.
+    pub(super) const fn is_reported(&self) -> bool {
+        !matches!(
+            self,
+            Self::NoServer | Self::Install(InstallError::Transfer(TransferError::Stopped))
+        )
+    }
+
+    /// Returns `true` if the server asks for fewer requests.
+    pub(super) const fn is_overload(&self) -> bool {
+        matches!(self, Self::Check(CheckError::Status(500 | 503)))
+    }
+
+    /// Returns `true` if the next attempt would probably fail, too.
+    const fn is_lasting(&self) -> bool {
+        matches!(self, Self::Install(error) if !matches!(error, InstallError::Transfer(_)))
+    }
+}
+
+impl From<SlotError> for AttemptError {
+    fn from(error: SlotError) -> Self {
+        Self::Install(error.into())
+    }
+}
+
+impl Attempt<'_> {
+    /// Updates the machine, or finds out that there is no update.
+    pub(super) async fn run(&self, stop: &CancellationToken) -> Result<Attempted, AttemptError> {
+        if let Some(path) = &self.order.file {
+            let file = self.seams.disk.view(path);
+            let file = file.map_err(|source| AttemptError::File { path: path.clone(), source })?;
+            let version = self.install(Box::new(FileSource::new(file)), None).await?;
+            return Ok(Attempted { interval_seconds: 0, version: Some(version) });
+        }
+        let server = self.server.ok_or(AttemptError::NoServer)?;
+        self.set(Operation::CheckingForUpdate);
+        let previous = self.preferences.get(Preference::PreviousVersion);
+        let previous = previous.unwrap_or_else(|| NO_VERSION.to_owned());
+        let wanted = self.order.version.clone().or_else(|| self.pinned());
+        let answer = server.check(self.source, previous, &wanted.unwrap_or_default()).await?;
+        self.preferences.set(Preference::PreviousVersion, "")?;
+        let now = self.seams.clock.now();
+        let seconds = i64::try_from(now.as_nanos() / 1_000_000_000).unwrap_or(i64::MAX);
+        self.status.send_modify(|status| status.last_checked = seconds);
+        let app = answer.apps.iter().find(|app| app.id.eq_ignore_ascii_case(&self.config.app_id));
+        let check = app.and_then(|app| app.update_check.as_ref());
+        let interval_seconds = check.map_or(0, |check| check.poll_interval_seconds);
+        let offer = match answer.offer(&self.config.app_id) {
+            Ok(offer) => offer,
+            Err(NoOffer::UpToDate) => return Ok(Attempted { interval_seconds, version: None }),
+            Err(error) => return Err(CheckError::from(error).into()),
+        };
+        policy::judge(&offer.version, &self.facts(&offer)?, now)?;
+        let download = Download {
+            urls: offer.urls().collect(),
+            size_bytes: offer.size_bytes.get(),
+            failures_per_url_max: offer.failures_per_url_max,
+            login: self.config.login.clone(),
+        };
+        let extensions = Extensions { folder: self.extensions, running: &self.config.version };
+        let keys = self.trusted_keys()?;
+        extensions.bring(&offer.version, &download, &self.seams.web, &keys, stop).await?;
+        let source = WebSource::new(self.seams.web.clone(), download, stop.clone());
+        let installed = self.install(Box::new(source), Some(offer.clone())).await;
+        match &installed {
+            Ok(_) => self.preferences.set(Preference::PayloadAttempts, 0)?,
+            Err(error) if error.is_lasting() && !offer.disable_payload_backoff => {
+                let failures = self.preferences.number(Preference::PayloadAttempts) + 1;
+                let until = now.plus(policy::backoff(failures, &self.seams.random));
+                self.preferences.set(Preference::PayloadAttempts, failures)?;
+                let until = until.as_nanos() / 1_000_000_000;
+                self.preferences.set(Preference::BackoffExpiry, until)?;
+            }
+            Err(_) => {}
+        }
+        Ok(Attempted { interval_seconds, version: Some(installed?) })
+    }
+
+    /// Installs a payload, and lets the next boot try it. Returns its version.
+    async fn install(
+        &self,
+        mut payload: Box<dyn Source>,
+        offer: Option<Offer>,
+    ) -> Result<String, AttemptError> {
+        let keys = self.trusted_keys()?;
+        self.status.send_modify(|status| {
+            status.operation = Operation::UpdateAvailable;
+            if let Some(offer) = &offer {
+                status.version.clone_from(&offer.version);
+                status.size_bytes = i64::try_from(offer.size_bytes.get()).unwrap_or(i64::MAX);
+            }
+        });
+        self.report(EventType::DownloadStarted).await;
+        self.set(Operation::Downloading);
+        let (seams, status) = (self.seams.clone(), self.status.clone());
+        let version = offer.as_ref().map(|offer| offer.version.clone());
+        let write = move || {
+            let slots = slots(&seams)?;
+            let (running, slot) = (slots.running()?, slots.clear()?);
+            let mut progress =
+                |part| status.send_modify(|status: &mut Status| status.progress = part);
+            let offer = offer.as_ref();
+            let written = install(&mut *payload, &keys, offer, &running, &slot, &mut progress)?;
+            info!(read_bytes = payload.read_bytes(), "the new system is written");
+            Ok::<_, AttemptError>((slot, written))
+        };
+        let (slot, written) = blocking(write).await?;
+        self.report(EventType::DownloadFinished).await;
+        self.set(Operation::Verifying);
+        let version = written.version.or(version).filter(|version| !version.is_empty());
+        let version = version.unwrap_or_else(|| "unknown".to_owned());
+        let (root_hash, kernel_sha256) = (written.root_hash, written.kernel_sha256);
+        let slot = blocking(move || slot.verify(&root_hash, &kernel_sha256)).await?;
+        self.set(Operation::Finalizing);
+        let named = version.clone();
+        blocking(move || slot.arm(&named)).await?;
+        if self.order.pin {
+            self.preferences.set(Preference::PinnedVersion, &version)?;
+        }
+        self.report(EventType::UpdateComplete).await;
+        Ok(version)
+    }
+
+    fn trusted_keys(&self) -> Result<TrustedKeys, NoKeys> {
+        self.keys.clone().map_or_else(|| trusted_keys(&*self.seams.host), Ok)
+    }
+
+    fn facts(&self, offer: &Offer) -> Result<Facts, WriteError> {
+        // Another payload has not failed yet.
+        let payload = offer.sha256.to_string();
+        if self.preferences.get(Preference::ResponseHash).as_ref() != Some(&payload) {
+            self.preferences.set(Preference::ResponseHash, payload)?;
+            self.preferences.set(Preference::PayloadAttempts, 0)?;
+            self.preferences.set(Preference::BackoffExpiry, 0)?;
+        }
+        Ok(Facts {
+            running: self.config.version.clone(),
+            pinned: self.pinned(),
+            rejected: self.preferences.get(Preference::RejectedVersion),
+            backoff_until: Timestamp::from_secs(self.preferences.number(Preference::BackoffExpiry)),
+            requested: self.order.version.clone(),
+            on_demand: self.source == InstallSource::OnDemand,
+        })
+    }
+
+    fn pinned(&self) -> Option<String> {
+        self.preferences.get(Preference::PinnedVersion)
+    }
+
+    fn set(&self, operation: Operation) {
+        self.status.send_modify(|status| {
+            status.operation = operation;
+            status.progress = 0.0;
+        });
+    }
+
+    async fn report(&self, kind: EventType) {
+        if let Some(server) = self.server {
+            server.report(self.source, event(kind, EventResult::Success)).await;
+        }
+    }
+}

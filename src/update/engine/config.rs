@@ -1,0 +1,141 @@
+//! Configuration of updates, and the identity that the update server sees.
+//!
+//! Each setting comes from the first file that has it, as in CoreOS.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crate::wire::omaha::APP_ID;
+use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::env_file;
+use base::host::Host;
+
+/// Files with settings. The first one belongs to the machine, the others to the system.
+const FILES: [&str; 3] =
+    ["/etc/coreos/update.conf", "/usr/share/coreos/update.conf", "/usr/share/coreos/release"];
+
+/// Description of the system, for images without a file `release`.
+const OS_RELEASE: &str = "/usr/lib/os-release";
+
+/// Files that describe the platform.
+const OEM_FILES: [&str; 2] = ["/etc/oem-release", "/usr/share/oem/oem-release"];
+
+/// Files with the public keys that sign updates.
+const KEY_FILES: [&str; 2] = [
+    "/etc/coreos/update-payload-key.pub.pem",
+    "/usr/share/update_engine/update-payload-key.pub.pem",
+];
+
+/// Value of `SERVER` that disables update checks.
+const DISABLED: &str = "disabled";
+
+/// Settings of this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Config {
+    /// URL of the update server. `None` if there are no update checks.
+    pub server: Option<String>,
+    /// Group of machines that receive the same version.
+    pub group: String,
+    /// Name of the machine, chosen by its owner.
+    pub alias: String,
+    /// User and password for the download.
+    pub login: Option<(String, String)>,
+    /// Version of the running system.
+    pub version: String,
+    /// Board.
+    pub board: String,
+    /// App id.
+    pub app_id: String,
+    /// Name and version of the platform.
+    pub oem: (String, String),
+}
+
+impl Config {
+    /// Reads the files of a machine. Missing files are empty.
+    pub fn read(host: &dyn Host) -> Self {
+        let files = |paths: &[&str]| -> Vec<BTreeMap<String, String>> {
+            let text = |path: &&str| host.read(Path::new(path)).unwrap_or_default();
+            paths.iter().map(|path| env_file::parse(&text(path))).collect()
+        };
+        let value = |files: &[BTreeMap<String, String>], name: &str| {
+            let mut set = files.iter().filter_map(|file| file.get(name));
+            set.next().cloned().unwrap_or_default()
+        };
+        let (settings, oem) = (files(&FILES), files(&OEM_FILES));
+        let setting = |name| value(&settings, name);
+        let or = |text: String, default: &str| {
+            if text.is_empty() { default.to_owned() } else { text }
+        };
+        let user = setting("DOWNLOAD_USER");
+        Self {
+            server: Some(setting("SERVER")).filter(|url| !url.is_empty() && url != DISABLED),
+            group: or(setting("GROUP"), "stable"),
+            alias: setting("MACHINE_ALIAS"),
+            login: (!user.is_empty()).then(|| (user, setting("DOWNLOAD_PASSWORD"))),
+            version: or(
+                setting("COREOS_RELEASE_VERSION"),
+                &value(&files(&[OS_RELEASE]), "VERSION"),
+            ),
+            board: or(setting("COREOS_RELEASE_BOARD"), "amd64-usr"),
+            app_id: or(setting("COREOS_RELEASE_APPID"), APP_ID),
+            oem: (value(&oem, "ID"), value(&oem, "VERSION_ID")),
+        }
+    }
+}
+
+/// Error for the keys of this machine.
+#[derive(Debug, thiserror::Error)]
+pub enum NoKeys {
+    /// There is no file with keys.
+    #[error("this machine has no key for updates: `{}` is missing", KEY_FILES[1])]
+    Missing,
+    /// The file cannot be used.
+    #[error("cannot use the keys for updates in `{path}`")]
+    Bad {
+        /// The file.
+        path: &'static str,
+        /// Cause.
+        source: BadKey,
+    },
+}
+
+/// Reads the public keys that sign updates, from the first of the files that exists.
+pub fn trusted_keys(host: &dyn Host) -> Result<TrustedKeys, NoKeys> {
+    let existing = |path: &&'static str| Some((*path, host.read(Path::new(path)).ok()?));
+    let (path, pem) = KEY_FILES.iter().find_map(existing).ok_or(NoKeys::Missing)?;
+    TrustedKeys::from_pem(&pem).map_err(|source| NoKeys::Bad { path, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::host::MemoryHost;
+
+    #[test]
+    fn first_file_with_a_setting_counts() {
+        let host = MemoryHost::default();
+        host.write(FILES[0], b"GROUP=beta\r\nREBOOT_STRATEGY=off\n");
+        host.write(FILES[1], b"GROUP=stable\nSERVER='https://update.example/v1/update/'\n");
+        host.write(FILES[2], b"COREOS_RELEASE_VERSION=0.2.0\nSERVER=http://other/\n");
+        host.write(OEM_FILES[1], b"ID=qemu\nVERSION_ID=0.1\n");
+        let config = Config::read(&host);
+        assert_eq!(config.group, "beta");
+        assert_eq!(config.server.as_deref(), Some("https://update.example/v1/update/"));
+        assert_eq!((config.version.as_str(), config.app_id.as_str()), ("0.2.0", APP_ID));
+        assert_eq!(config.oem, ("qemu".to_owned(), "0.1".to_owned()));
+        for disabled in ["SERVER=disabled", "SERVER="] {
+            host.write(FILES[0], disabled.as_bytes());
+            assert_eq!(Config::read(&host).server, None, "{disabled}");
+        }
+    }
+
+    #[test]
+    fn missing_or_bad_keys_are_refused() {
+        let host = MemoryHost::default();
+        assert!(matches!(trusted_keys(&host), Err(NoKeys::Missing)));
+        host.write(KEY_FILES[1], include_bytes!("../wire/payload/key/public.pem"));
+        trusted_keys(&host).unwrap();
+        host.write(KEY_FILES[0], b"");
+        assert!(matches!(trusted_keys(&host), Err(NoKeys::Bad { .. })));
+    }
+}

@@ -1,0 +1,268 @@
+//! The engine in memory: an update server, a disk with two slots, and what the server hears.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use axum::Router;
+use axum::extract::{Request as HttpRequest, State};
+use axum::response::Response as HttpResponse;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http_body_util::BodyExt as _;
+use sha2::{Digest as _, Sha256};
+
+use super::*;
+use crate::engine::install::tests::{keys, payload, systems};
+use crate::engine::slots::tests::{System, installed};
+use crate::wire::omaha::APP_ID;
+use crate::wire::omaha::digest::Digest;
+use crate::wire::omaha::request::{Event, Request};
+use crate::wire::omaha::response::{
+    Action, App, Manifest, Package, Response, Status as AppStatus, UpdateCheck,
+};
+use base::clock::{ManualClock, Timestamp};
+use base::disk::MemoryDisk;
+use base::host::MemoryHost;
+use base::http::listen;
+use base::net::{Address, MemoryNet, Net as _};
+use base::tasks::Tasks;
+
+/// Update server that offers one payload, or none.
+#[derive(Debug, Clone, Default)]
+struct Server {
+    version: String,
+    payload: Vec<u8>,
+    /// Files beside the payload, by their paths.
+    files: BTreeMap<String, Vec<u8>>,
+    heard: Arc<Mutex<Vec<String>>>,
+}
+
+impl Server {
+    fn answer(&self, request: &Request) -> Response {
+        let app = &request.apps[0];
+        assert_eq!((app.id.as_str(), app.track.as_str()), (APP_ID, "beta"));
+        let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
+        heard.extend(app.update_check.then(|| format!("check {}", app.target_version)));
+        heard.extend(app.events.iter().map(shown));
+        let is_new = !self.version.is_empty() && self.version != app.version;
+        let size_bytes = self.payload.len() as u64;
+        let package = Package { name: "payload".to_owned(), size_bytes, ..Package::default() };
+        let event = Action::POSTINSTALL.to_owned();
+        let action = Action { event, sha256: Some(Digest([1; 32])), ..Action::default() };
+        let (packages, actions) = (vec![package], vec![action]);
+        let manifest = Manifest { version: self.version.clone(), packages, actions };
+        let check = UpdateCheck {
+            status: if is_new { AppStatus::OK } else { AppStatus::NO_UPDATE },
+            codebases: vec!["http://127.0.0.1/".to_owned()],
+            manifest: is_new.then_some(manifest),
+            ..UpdateCheck::default()
+        };
+        let update_check = app.update_check.then_some(check);
+        let app = App { id: app.id.clone(), status: AppStatus::OK, update_check, ..App::default() };
+        Response { apps: vec![app], ..Response::default() }
+    }
+}
+
+/// Returns an event as `TYPE/RESULT`, with its details.
+fn shown(event: &Event) -> String {
+    let mut text = format!("{}/{}", event.kind.number(), event.result.number());
+    text.extend(event.previous_version.iter().map(|version| format!(" from {version:?}")));
+    text.extend(event.error_code.iter().map(|code| format!(" code {}", code - (1 << 28))));
+    text
+}
+
+async fn handle(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
+    let path = request.uri().path();
+    if path.contains(".raw") {
+        let file = server.files.get(path).cloned();
+        let status = if file.is_some() { 200 } else { 404 };
+        let file = file.unwrap_or_default();
+        let response = HttpResponse::builder().status(status).header("Content-Length", file.len());
+        return response.body(file.into()).unwrap();
+    }
+    let range = request.headers().get(http::header::RANGE).cloned();
+    let Some(range) = range else {
+        let body = request.into_body().collect().await.unwrap().to_bytes();
+        let answer = server.answer(&Request::parse(&body).unwrap());
+        return HttpResponse::new(answer.to_xml().into());
+    };
+    let range = range.to_str().unwrap().trim_start_matches("bytes=").to_owned();
+    let (from, to) = range.split_once('-').unwrap();
+    let (from, to): (usize, usize) = (from.parse().unwrap(), to.parse().unwrap());
+    let part = server.payload[from..=to].to_vec();
+    let range = format!("bytes {range}/{}", server.payload.len());
+    let response = HttpResponse::builder().status(206).header("Content-Range", range);
+    response.body(part.into()).unwrap()
+}
+
+/// Machine with an engine.
+struct Machine {
+    disk: MemoryDisk,
+    host: MemoryHost,
+    folder: tempfile::TempDir,
+    server: Server,
+}
+
+impl Machine {
+    fn new(running: &System) -> Self {
+        let disk = installed(running);
+        let host = MemoryHost::named("one");
+        let machine =
+            Self { disk, host, folder: tempfile::tempdir().unwrap(), server: Server::default() };
+        let put = |path: &str, text: &str| {
+            let path = format!("/sys/block/{path}");
+            machine.disk.create_folder(path.rsplit_once('/').unwrap().0.as_ref()).unwrap();
+            drop(machine.disk.open(path.as_ref()).unwrap());
+            machine.host.write(&path, text.as_bytes());
+        };
+        put("sda/queue/logical_block_size", "512");
+        put("dm-0/dm/name", "usr");
+        put("dm-0/slaves/sda2", "");
+        for (number, label) in (2..).zip(["USR-A", "USR-A-VERITY", "USR-B", "USR-B-VERITY"]) {
+            put(&format!("sda/sda{number}/partition"), "1");
+            put(&format!("sda/sda{number}/uevent"), &format!("PARTNAME={label}\n"));
+        }
+        machine.runs(running);
+        let public_key = keys().0.public_pem();
+        machine.host.write("/etc/coreos/update-payload-key.pub.pem", public_key.as_bytes());
+        machine
+    }
+
+    fn runs(&self, system: &System) {
+        let cmdline = format!("usrhash={}", system.root);
+        self.host.write("/proc/cmdline", cmdline.as_bytes());
+        let config = format!(
+            "GROUP=beta\nSERVER=http://127.0.0.1/update\nCOREOS_RELEASE_VERSION={}\n",
+            system.version
+        );
+        self.host.write("/etc/coreos/update.conf", config.as_bytes());
+        // `/run` is empty after a boot.
+        std::fs::remove_file(self.folder.path().join("completed")).ok();
+    }
+
+    fn offer(&mut self, version: &str, payload: Vec<u8>) {
+        (self.server.version, self.server.payload) = (version.to_owned(), payload);
+    }
+
+    /// Starts the engine, orders an update, and returns the last status and what the server heard.
+    async fn update(&self, order: Order) -> (Status, Vec<String>) {
+        let net = MemoryNet::default();
+        let tasks = Tasks::default();
+        let address = Address::Tcp(([127, 0, 0, 1], 80).into());
+        let router = Router::new().fallback(handle).with_state(self.server.clone());
+        listen::serve(net.bind(&address).await.unwrap(), router, &tasks);
+        let seams = Seams {
+            disk: Arc::new(self.disk.clone()),
+            host: Arc::new(self.host.clone()),
+            web: Arc::new(WebClient::new(Arc::new(net), "test")),
+            clock: Arc::new(ManualClock::at(Timestamp::from_secs(1000))),
+            random: Arc::new(Random::seeded(1)),
+        };
+        let at = |name: &str| self.folder.path().join(name);
+        let paths = Paths {
+            preferences: at("prefs"),
+            completed: at("completed"),
+            boot_failure: at("failure"),
+            extensions: at("extensions"),
+        };
+        let (engine, handle) = Engine::new(seams, paths);
+        let mut status = handle.status();
+        tasks.spawn("engine", |stop| engine.run(stop));
+        handle.update(order).unwrap();
+        let ended = |status: &Status| {
+            matches!(status.operation, Operation::Idle | Operation::UpdatedNeedReboot)
+        };
+        let status = status.wait_for(ended).await.unwrap().clone();
+        tasks.drain(Duration::from_secs(5)).await.unwrap();
+        let heard = std::mem::take(&mut *self.server.heard.lock().unwrap());
+        (status, heard)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_hears_each_step_of_an_update() {
+    let (old, new) = systems();
+    let mut machine = Machine::new(&old);
+    let (status, heard) = machine.update(Order::default()).await;
+    assert_eq!((status.operation, &*status.failure), (Operation::Idle, "the server has no update"));
+    assert_eq!(heard, ["check ", "3/2 from \"0.0.0.0\""]);
+    machine.offer("2.0.0", payload(&new, &[&old]));
+    let (status, heard) = machine.update(Order::default()).await;
+    assert_eq!(status.failure, "");
+    assert_eq!((status.operation, &*status.version), (Operation::UpdatedNeedReboot, "2.0.0"));
+    assert_eq!(heard, ["check ", "3/2 from \"\"", "13/1", "14/1", "3/1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn extension_for_the_new_version_comes_first() {
+    let (old, new) = systems();
+    let mut machine = Machine::new(&old);
+    let folder = machine.folder.path().join("extensions");
+    std::fs::create_dir(&folder).unwrap();
+    for version in ["0.9.0", "1.0.0"] {
+        std::fs::write(folder.join(format!("docker-{version}.raw")), version).unwrap();
+    }
+    machine.offer("2.0.0", payload(&new, &[]));
+    let failure = async |machine: &Machine| machine.update(Order::default()).await.0.failure;
+    let expected = "the server has no extension `docker` for version 2.0.0";
+    assert_eq!(failure(&machine).await, expected);
+    let path = "/docker-2.0.0.raw";
+    machine.server.files.insert(path.to_owned(), b"new".to_vec());
+    let signature = |signed: &[u8]| {
+        let signature = keys().0.sign(&Sha256::digest(signed));
+        (format!("{path}.sig"), STANDARD.encode(signature).into_bytes())
+    };
+    machine.server.files.extend([signature(b"other")]);
+    let expected = "the extension `docker` is not signed with a key that this machine trusts";
+    assert_eq!(failure(&machine).await, expected);
+    machine.server.files.extend([signature(b"new")]);
+    assert_eq!(failure(&machine).await, "");
+    let mut names: Vec<_> =
+        std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().file_name()).collect();
+    names.sort();
+    assert_eq!(names, ["docker-1.0.0.raw", "docker-2.0.0.raw"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_system_is_reported_and_left() {
+    let (old, new) = systems();
+    let mut machine = Machine::new(&old);
+    machine.offer("2.0.0", payload(&new, &[]));
+    machine.update(Order::default()).await;
+    // The new system failed its tries, so the old one runs again.
+    machine.runs(&old);
+    std::fs::write(machine.folder.path().join("failure"), "health check lab failed\n").unwrap();
+    let order = Order { version: Some("3.0.0".to_owned()), ..Order::default() };
+    let (status, heard) = machine.update(order).await;
+    assert_eq!(status.failure, "the server offers 2.0.0 instead of 3.0.0");
+    assert_eq!(heard[0], "3/0 code 44");
+    assert_eq!(heard.last().unwrap(), "3/0 code 35");
+    assert!(!machine.folder.path().join("failure").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusals_have_their_codes() {
+    let (old, new) = systems();
+    let good = payload(&new, &[]);
+    let mut machine = Machine::new(&old);
+    let check = |machine: &Machine, code: u32, reason: &str| {
+        let (status, heard) = tokio::task::block_in_place(|| {
+            tokio::runtime::Handle::current().block_on(machine.update(Order::default()))
+        });
+        assert_eq!((status.operation, &*status.failure), (Operation::Idle, reason));
+        assert_eq!(heard.last().unwrap(), &format!("3/0 code {code}"));
+    };
+    machine.offer("0.9.0", good.clone());
+    check(&machine, 35, "the server offers 0.9.0, which is older than 1.0.0");
+    machine.offer("2.0.1", good.clone());
+    check(&machine, 12, "the update has version 2.0.0, but the server announced 2.0.1");
+    let mut changed = good.clone();
+    changed[100] ^= 1;
+    machine.offer("2.0.0", changed);
+    check(&machine, 18, "the update is not signed with a key that this machine trusts");
+    machine.host.write("/etc/coreos/update-payload-key.pub.pem", b"");
+    machine.offer("2.0.0", good);
+    let reason = "cannot use the keys for updates in `/etc/coreos/update-payload-key.pub.pem`: \
+                  it has no `PUBLIC KEY`";
+    check(&machine, 18, reason);
+}

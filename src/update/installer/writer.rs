@@ -1,0 +1,204 @@
+//! Writes an image to a disk and reads it back. The image may be compressed by zstd.
+
+use std::io::{self, BufRead as _, BufReader, Read};
+
+use sha2::{Digest as _, Sha256};
+
+use crate::engine::source::{Source, TransferError};
+use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
+use base::disk::DiskFile;
+use base::image::gpt;
+
+/// Size of one read or write, in bytes. The partition table fits into one.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Beginning of a file that zstd has compressed.
+const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+
+/// Error while an image is written.
+#[derive(Debug, thiserror::Error)]
+pub enum ImageError {
+    /// The image cannot be read.
+    #[error("cannot read the image")]
+    Read(#[source] io::Error),
+    /// The image has no partition table.
+    #[error("the file is not a disk image")]
+    NoImage,
+    /// The image has another signature.
+    #[error("the image is not signed with a trusted key")]
+    Signature,
+    /// The disk is too small.
+    #[error("the image does not fit on the disk, which has {0} bytes")]
+    TooLarge(u64),
+    /// The disk returned an error.
+    #[error("cannot write the image")]
+    Write(#[source] io::Error),
+    /// The disk has other data than those written.
+    #[error("the disk is damaged: it changed what was written at byte {0}")]
+    Damaged(u64),
+}
+
+/// Writes an image. With a signature, it is verified before the disk can boot.
+pub fn write(
+    source: &mut dyn Source,
+    signature: Option<(&TrustedKeys, &[u8; SIGNATURE_BYTES])>,
+    disk: &dyn DiskFile,
+) -> Result<(), ImageError> {
+    source.read_in_order();
+    let room_bytes = disk.len().map_err(ImageError::Write)?;
+    let mut reader =
+        BufReader::with_capacity(PIECE_BYTES, SourceReader::new(source, signature.is_some()));
+    let is_compressed = reader.fill_buf().map_err(ImageError::Read)?.starts_with(&ZSTD);
+    let mut sums = Vec::new();
+    let mut first = Vec::new();
+    let mut copy = |image: &mut dyn Read| {
+        loop {
+            let at = (sums.len() * PIECE_BYTES) as u64;
+            let mut piece = Vec::with_capacity(PIECE_BYTES);
+            let read = image.take(PIECE_BYTES as u64).read_to_end(&mut piece);
+            if read.map_err(ImageError::Read)? == 0 {
+                return Ok(());
+            }
+            if at + piece.len() as u64 > room_bytes {
+                return Err(ImageError::TooLarge(room_bytes));
+            }
+            sums.push((crc32c::crc32c(&piece), piece.len()));
+            if at == 0 {
+                if piece.get(512..1024).and_then(gpt::header).is_none() {
+                    return Err(ImageError::NoImage);
+                }
+                first = piece;
+            } else if piece.iter().all(|byte| *byte == 0) {
+                disk.write_zeros(at, piece.len() as u64).map_err(ImageError::Write)?;
+            } else {
+                disk.write_at(at, &piece).map_err(ImageError::Write)?;
+            }
+        }
+    };
+    if is_compressed {
+        let mut image =
+            zstd::stream::read::Decoder::with_buffer(&mut reader).map_err(ImageError::Read)?;
+        copy(&mut image)?;
+    } else {
+        copy(&mut reader)?;
+    }
+    let digest = reader.into_inner().finish().map_err(ImageError::Read)?;
+    if let Some((keys, signature)) = signature
+        && !keys.verify(&digest, signature)
+    {
+        return Err(ImageError::Signature);
+    }
+    disk.sync().and_then(|()| disk.write_at(0, &first)).map_err(ImageError::Write)?;
+    disk.sync().and_then(|()| disk.drop_cache()).map_err(ImageError::Write)?;
+    let mut piece = vec![0; PIECE_BYTES];
+    for (number, (sum, bytes)) in sums.into_iter().enumerate() {
+        let at = (number * PIECE_BYTES) as u64;
+        disk.read_at(at, &mut piece[..bytes]).map_err(ImageError::Write)?;
+        if crc32c::crc32c(&piece[..bytes]) != sum {
+            return Err(ImageError::Damaged(at));
+        }
+    }
+    Ok(())
+}
+
+/// Reads a source from its beginning to its end, and computes its SHA-256 if there is a signature.
+struct SourceReader<'a> {
+    source: &'a mut dyn Source,
+    at: u64,
+    sum: Option<Sha256>,
+}
+
+impl<'a> SourceReader<'a> {
+    fn new(source: &'a mut dyn Source, is_signed: bool) -> Self {
+        Self { source, at: 0, sum: is_signed.then(Sha256::new) }
+    }
+
+    /// Reads the rest, and returns the SHA-256 of the whole source.
+    fn finish(mut self) -> io::Result<Vec<u8>> {
+        io::copy(&mut self, &mut io::sink())?;
+        Ok(self.sum.map(|sum| sum.finalize().to_vec()).unwrap_or_default())
+    }
+}
+
+impl Read for SourceReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let failed = |error: TransferError| io::Error::other(error);
+        let left = self.source.size_bytes().map_err(failed)?.saturating_sub(self.at);
+        let bytes = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        if bytes == 0 {
+            return Ok(0);
+        }
+        let data = self.source.read(self.at, bytes).map_err(failed)?;
+        buffer[..bytes].copy_from_slice(&data);
+        if let Some(sum) = &mut self.sum {
+            sum.update(&data);
+        }
+        self.at += bytes as u64;
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::engine::partition_table;
+    use crate::engine::source::FileSource;
+    use crate::wire::payload::key::tests::pair;
+    use base::disk::{Disk as _, MemoryDisk};
+    use base::random::Random;
+
+    fn file(disk: &MemoryDisk, name: &str, content: &[u8]) -> Arc<dyn DiskFile> {
+        disk.create_folder("/d".as_ref()).unwrap();
+        let file = disk.open(format!("/d/{name}").as_ref()).unwrap();
+        file.write_at(0, content).unwrap();
+        file
+    }
+
+    fn image() -> Vec<u8> {
+        let disk = MemoryDisk::new(Random::seeded(1), 0);
+        let image = file(&disk, "image", &[]);
+        partition_table::create(&*image, 3 << 20, &["USR-A"]);
+        image.write_at(2 << 20, b"data").unwrap();
+        let mut bytes = vec![0; 3 << 20];
+        image.read_at(0, &mut bytes).unwrap();
+        bytes
+    }
+
+    fn written(image: &[u8], secret: u8) -> Result<Vec<u8>, ImageError> {
+        let disk = MemoryDisk::new(Random::seeded(1), 0);
+        let target = file(&disk, "target", &vec![7; 4 << 20]);
+        let mut source = FileSource::new(file(&disk, "image", image));
+        let signature = pair(secret).0.sign(&Sha256::digest(image));
+        let (_, keys) = pair(1);
+        let result = write(&mut source, Some((&keys, &signature)), &*target);
+        let mut bytes = vec![0; 3 << 20];
+        target.read_at(0, &mut bytes).unwrap();
+        assert!(result.is_ok() || bytes[..PIECE_BYTES] == vec![7; PIECE_BYTES], "it may boot");
+        result.map(|()| bytes)
+    }
+
+    #[test]
+    fn image_is_written_whole() {
+        let image = image();
+        assert!(written(&image, 1).unwrap() == image);
+        let compressed = zstd::encode_all(&image[..], 3).unwrap();
+        assert!(written(&compressed, 1).unwrap() == image);
+    }
+
+    #[test]
+    fn bad_image_never_boots() {
+        let image = image();
+        assert!(matches!(written(&image, 2), Err(ImageError::Signature)));
+        assert!(matches!(written(&image[512..], 1), Err(ImageError::NoImage)));
+        assert!(matches!(written(b"text", 1), Err(ImageError::NoImage)));
+        let large = [&image[..], &vec![1; 2 << 20]].concat();
+        assert!(matches!(written(&large, 1), Err(ImageError::TooLarge(_))));
+        let compressed = zstd::encode_all(&image[..], 3).unwrap();
+        assert!(matches!(
+            written(&compressed[..compressed.len() - 9], 1),
+            Err(ImageError::Read(_))
+        ));
+    }
+}

@@ -1,0 +1,17 @@
+//! Installation and updates of the operating system.
+//!
+//! ```text
+//!   omahad ─Omaha, payload─▶ engine ─D-Bus─▶ locksmith ─▶ the lock, fleet's drain, a restart
+//!                              └─▶ the other slot
+//!   installer: writes the image to a new disk
+//!   wire: payloads, Omaha, the lock, rollouts, reboot windows
+//! ```
+//!
+//! **Not here:** building images (`os-image`), and booting a slot (`init`).
+
+pub mod cli;
+pub mod engine;
+pub mod installer;
+pub mod locksmith;
+pub mod omahad;
+pub mod wire;

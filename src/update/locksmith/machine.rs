@@ -1,0 +1,314 @@
+//! This machine, as far as a restart for an update concerns it.
+//!
+//! ```text
+//!   daemon, locksmithctl ──▶ Machine ──┬─▶ LocalMachine: update engine, logind, systemd, fleet, hooks
+//!                                      └─▶ MemoryMachine: a state that tests set
+//! ```
+
+use std::fmt;
+use std::future::Future;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::engine::client::{UpdateClient, UpdateClientError};
+use crate::locksmith::hooks;
+use crate::locksmith::logind::{Inhibitor, LoginClient};
+use crate::wire::locksmith::Holder;
+use crate::wire::update_bus::NEED_REBOOT;
+use crate::wire::utmp;
+use base::clock::Timestamp;
+use base::disk::Disk;
+use base::host::{Host, Program};
+use base::systemd::{Systemd, SystemdError, UnitName};
+use fleet::client::FleetClient;
+use fleet::client::drain::{self, Drained};
+use fleet::wire::registry::DRAIN_FOR_RESTART;
+
+/// Time limit for the message to the people on the machine.
+const WALL_DEADLINE: Duration = Duration::from_secs(10);
+/// Time for the units of the cluster to start elsewhere.
+const DRAIN_DEADLINE: Duration = Duration::from_mins(1);
+/// Interval of the question if the boot is complete.
+const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for the update engine to notice that the new system was left again.
+const FAILURE_DEADLINE: Duration = Duration::from_secs(30);
+/// File that exists once systemd-timesyncd has set the clock.
+const SYNCHRONIZED: &str = "/run/systemd/timesync/synchronized";
+/// List of the sessions on terminals.
+const UTMP: &str = "/run/utmp";
+
+/// Future of a call.
+pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, MachineError>> + Send + 'a>>;
+
+/// Update that waits for a restart.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Update {
+    /// Version of the new system. Empty if nobody knows it.
+    pub version: String,
+    /// Source of the wish.
+    pub source: Source,
+}
+
+/// Source of the wish to restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    /// The update engine. It may cancel the update.
+    Engine,
+    /// A signal on the bus, such as that of `locksmithctl send-need-reboot`.
+    Signal,
+}
+
+/// Failed call, or a reason not to restart now.
+#[derive(Debug, thiserror::Error)]
+pub enum MachineError {
+    /// The update engine cannot be asked.
+    #[error("cannot ask the update engine")]
+    Update(#[from] UpdateClientError),
+    /// logind cannot be asked.
+    #[error("cannot ask logind")]
+    Login(#[source] zbus::Error),
+    /// systemd cannot be asked.
+    #[error(transparent)]
+    Systemd(#[from] SystemdError),
+    /// A program asks for a later restart.
+    #[error("`{who}` does not allow a restart: {why}")]
+    Inhibited {
+        /// Program.
+        who: String,
+        /// Its reason.
+        why: String,
+    },
+    /// A hook refuses.
+    #[error("`{}` does not allow a restart: {why}", path.display())]
+    Hook {
+        /// The program.
+        path: PathBuf,
+        /// Its last line, or its exit code.
+        why: String,
+    },
+}
+
+/// Access to the machine.
+pub trait Machine: fmt::Debug + Send + Sync {
+    /// Waits until the boot is complete, with all health checks.
+    fn booted(&self) -> Call<'_, ()>;
+
+    /// Returns the name of the present operation of the update engine.
+    fn operation(&self) -> Call<'_, String>;
+
+    /// Waits until an update needs a restart.
+    fn update(&self) -> Call<'_, Update>;
+
+    /// Returns `true` while this update still needs a restart.
+    fn needs_restart<'a>(&'a self, update: &'a Update) -> Call<'a, bool>;
+
+    /// Returns the reason for which the last new system was left again. Empty if nobody knows it.
+    fn failure(&self) -> Call<'_, String>;
+
+    /// Returns `true` if etcd runs here, or starts.
+    fn has_store(&self) -> Call<'_, bool>;
+
+    /// Returns `true` if the clock follows a time server.
+    fn has_network_time(&self) -> bool;
+
+    /// Returns an error if a program forbids a restart now.
+    fn check_inhibitors(&self) -> Call<'_, ()>;
+
+    /// Writes a message to all terminals with a user. Returns their number.
+    fn tell_people<'a>(&'a self, message: &'a str) -> Call<'a, usize>;
+
+    /// Runs the hooks, and moves the units of the cluster to other machines.
+    fn prepare(&self) -> Call<'_, ()>;
+
+    /// Lets the machine have units again, after a restart that failed.
+    fn stay(&self) -> Call<'_, ()>;
+
+    /// Restarts the machine.
+    fn restart(&self) -> Call<'_, ()>;
+}
+
+/// Facts about this machine that the other machines see while it restarts.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Identity {
+    /// Id of the machine.
+    pub id: String,
+    /// Id of this boot.
+    pub boot_id: String,
+    /// Version of the running system.
+    pub version: String,
+}
+
+impl Identity {
+    /// Describes a restart that begins now.
+    pub fn holder(&self, now: Timestamp, reason: &str, version_after: &str) -> Holder {
+        Holder {
+            since: now.as_secs(),
+            ttl: Holder::TTL,
+            boot_id: self.boot_id.clone(),
+            reason: reason.to_owned(),
+            version_before: self.version.clone(),
+            version_after: version_after.to_owned(),
+            problem: String::new(),
+        }
+    }
+}
+
+/// The machine on which this program runs.
+#[derive(Debug)]
+pub struct LocalMachine {
+    /// Files and programs.
+    pub host: Arc<dyn Host>,
+    /// Folders.
+    pub disk: Arc<dyn Disk>,
+    /// Units.
+    pub systemd: Arc<dyn Systemd>,
+    /// Update engine.
+    pub engine: UpdateClient,
+    /// Sessions, inhibitors and the restart.
+    pub login: LoginClient,
+    /// Units of the cluster.
+    pub fleet: FleetClient,
+}
+
+impl LocalMachine {
+    /// Returns the active states of units, in this order.
+    async fn active<const N: usize>(&self, units: [&str; N]) -> Result<[String; N], MachineError> {
+        let names = units.map(UnitName::parse).into_iter().collect::<Result<Vec<_>, _>>()?;
+        let mut states = self.systemd.states(&names).await?;
+        let mut names = names.iter();
+        Ok([(); N].map(|()| {
+            let state = names.next().and_then(|name| states.remove(name)).unwrap_or_default();
+            if state.load == "not-found" { state.load } else { state.active }
+        }))
+    }
+
+    async fn move_units(&self) {
+        let Ok(id) = self.host.machine_id() else { return };
+        // The next boot ends this by itself.
+        let reason = format!("{DRAIN_FOR_RESTART}{}", self.host.boot_id());
+        match drain::drain(&self.fleet, &id, &reason, DRAIN_DEADLINE).await {
+            Ok(Drained::Empty) => {}
+            Ok(Drained::Left(units)) => {
+                tracing::warn!(
+                    units = units.join(" "),
+                    "units stop with this machine; no other one runs them yet"
+                );
+            }
+            // fleet may be off. If it runs, it stops its units with the machine.
+            Err(error) => {
+                tracing::info!(why = %error, "units of the cluster stay here until the end");
+            }
+        }
+    }
+}
+
+impl Machine for LocalMachine {
+    fn booted(&self) -> Call<'_, ()> {
+        Box::pin(async {
+            loop {
+                let units = ["boot-complete.target", "corebox-health.service", "multi-user.target"];
+                let [complete, health, users] = self.active(units).await?;
+                // Without the image, nothing checks the health of a boot.
+                if complete == "active" || (health == "not-found" && users == "active") {
+                    return Ok(());
+                }
+                sleep(BOOT_POLL_INTERVAL).await;
+            }
+        })
+    }
+
+    fn operation(&self) -> Call<'_, String> {
+        Box::pin(async { Ok(self.engine.status().await?.2) })
+    }
+
+    fn update(&self) -> Call<'_, Update> {
+        Box::pin(async {
+            let (version, is_announced) = self.engine.wait_for_update().await?;
+            let source = if is_announced { Source::Signal } else { Source::Engine };
+            Ok(Update { version, source })
+        })
+    }
+
+    fn needs_restart<'a>(&'a self, update: &'a Update) -> Call<'a, bool> {
+        Box::pin(async {
+            Ok(update.source == Source::Signal || self.engine.status().await?.2 == NEED_REBOOT)
+        })
+    }
+
+    fn failure(&self) -> Call<'_, String> {
+        Box::pin(async {
+            let until = Instant::now() + FAILURE_DEADLINE;
+            loop {
+                let failure = self.engine.fallback().await?;
+                if !failure.is_empty() || Instant::now() >= until {
+                    return Ok(failure);
+                }
+                sleep(BOOT_POLL_INTERVAL).await;
+            }
+        })
+    }
+
+    fn has_store(&self) -> Call<'_, bool> {
+        Box::pin(async {
+            let states = self.active(["etcd.service", "etcd2.service"]).await?;
+            Ok(states.iter().any(|state| !["inactive", "not-found", ""].contains(&state.as_str())))
+        })
+    }
+
+    fn has_network_time(&self) -> bool {
+        self.host.read(Path::new(SYNCHRONIZED)).is_ok()
+    }
+
+    fn check_inhibitors(&self) -> Call<'_, ()> {
+        Box::pin(async {
+            let inhibitors = self.login.inhibitors().await.map_err(MachineError::Login)?;
+            let blocks = inhibitors.into_iter().find(Inhibitor::blocks_shutdown);
+            blocks.map_or(Ok(()), |it| Err(MachineError::Inhibited { who: it.who, why: it.why }))
+        })
+    }
+
+    fn tell_people<'a>(&'a self, message: &'a str) -> Call<'a, usize> {
+        Box::pin(async move {
+            let terminals = utmp::terminals(&self.host.read(Path::new(UTMP)).unwrap_or_default());
+            if terminals.is_empty() {
+                return Ok(0);
+            }
+            let wall = Program {
+                path: "wall".into(),
+                arguments: vec![message.into()],
+                input: Vec::new(),
+                deadline: WALL_DEADLINE,
+            };
+            if let Err(error) = self.host.run(&wall).await {
+                tracing::warn!(%error, "cannot write to the terminals");
+            }
+            Ok(terminals.len())
+        })
+    }
+
+    fn prepare(&self) -> Call<'_, ()> {
+        Box::pin(async {
+            hooks::run(&*self.host, &*self.disk).await?;
+            self.move_units().await;
+            Ok(())
+        })
+    }
+
+    fn stay(&self) -> Call<'_, ()> {
+        Box::pin(async {
+            let Ok(id) = self.host.machine_id() else { return Ok(()) };
+            if let Err(error) = drain::end(&self.fleet, &id).await {
+                tracing::warn!(why = %error, "this machine gets no units until `fleetctl undrain`");
+            }
+            Ok(())
+        })
+    }
+
+    fn restart(&self) -> Call<'_, ()> {
+        Box::pin(async { self.login.reboot().await.map_err(MachineError::Login) })
+    }
+}

@@ -1,0 +1,186 @@
+//! Publishes the images of a build: packs and signs them, with patches from the latest versions.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use sha2::{Digest as _, Sha256};
+
+use crate::omahad::store::{Package, Store, StoreError};
+use crate::wire::hash_tree::{BadTree, HashTree, SALT, TreeBuilder};
+use crate::wire::payload::key::{BadKey, SigningKey, TrustedKeys};
+use crate::wire::payload::manifest::{BadPayload, HEAD_BYTES, Head};
+use crate::wire::payload::pack::{Content, Packer, System};
+use crate::wire::payload::{CHUNK_BLOCKS, Image, unpack};
+use base::clock::Clock;
+use base::disk::{Disk, Map};
+use base::exit::Hint;
+use base::image::RootHash;
+
+/// Number of older versions with a patch. Machines with others fetch whole chunks.
+const PATCHES_MAX: usize = 2;
+
+/// System extensions that a build may have beside its image.
+const EXTENSIONS: &[&str] = &["docker"];
+
+/// Error while a version is published.
+#[derive(Debug, thiserror::Error)]
+pub enum PublishError {
+    /// A file of the build cannot be read.
+    #[error("cannot read `{}`", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// Cause.
+        source: io::Error,
+    },
+    /// The hash tree does not match the image.
+    #[error("the hash tree of the image is wrong")]
+    Tree(#[from] BadTree),
+    /// The private key cannot be used.
+    #[error("cannot use the private key")]
+    Key(#[from] BadKey),
+    /// An older version cannot be read.
+    #[error("cannot read the published version {version}")]
+    Old {
+        /// The version.
+        version: String,
+        /// Cause.
+        source: BadPayload,
+    },
+    /// The data of an older version cannot be unpacked.
+    #[error("cannot unpack the published version {version}")]
+    Unpack {
+        /// The version.
+        version: String,
+        /// Cause.
+        source: io::Error,
+    },
+    /// The folder of the server cannot be used.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl Hint for PublishError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Read { .. } => {
+                Some("name the folder of a build, such as `target/dist`".to_owned())
+            }
+            Self::Store(error) => error.hint(),
+            Self::Tree(_) | Self::Key(_) | Self::Old { .. } | Self::Unpack { .. } => None,
+        }
+    }
+}
+
+/// The parts of `manifest.json` beside an image that a payload needs.
+#[derive(Debug, Deserialize)]
+struct Build {
+    version: String,
+    root_hash: String,
+}
+
+/// Images in memory.
+struct Images {
+    usr: Map,
+    usr_tree: HashTree,
+    kernel: Map,
+}
+
+impl Images {
+    fn system(&self) -> System<'_> {
+        let mut kernel_tree = TreeBuilder::new(SALT);
+        kernel_tree.add(&self.kernel);
+        System {
+            usr: Content { data: &self.usr, tree: self.usr_tree.clone() },
+            kernel: Content { data: &self.kernel, tree: kernel_tree.finish() },
+        }
+    }
+}
+
+/// Publishes the build in `folder`, and does not offer it yet. Blocks for minutes at a high `level`.
+pub fn publish(
+    store: &Store,
+    disk: &dyn Disk,
+    clock: &dyn Clock,
+    folder: &Path,
+    key: &SigningKey,
+    level: i32,
+) -> Result<Package, PublishError> {
+    let map = |name: &str| {
+        let path = folder.join(name);
+        disk.map(&path).map_err(|source| PublishError::Read { path, source })
+    };
+    let about = map("manifest.json")?;
+    let malformed = |source: io::Error| {
+        let path = folder.join("manifest.json");
+        PublishError::Read { path, source }
+    };
+    let build: Build = serde_json::from_slice(&about).map_err(|error| malformed(error.into()))?;
+    let root_hash = RootHash::parse(&build.root_hash);
+    let root_hash = root_hash.ok_or_else(|| malformed(io::ErrorKind::InvalidData.into()))?;
+    let usr_tree = HashTree::verify(&map("usr.verity")?, &root_hash)?;
+    let new = Images { usr: map("usr.erofs")?, usr_tree, kernel: map("corebox.efi")? };
+    let new = new.system();
+    let failed = |source| PublishError::Read { path: folder.to_owned(), source };
+    let mut packer = Packer::new(&build.version, &new, level).map_err(failed)?;
+    let older = store.packages()?.into_iter().filter(|package| package.version != build.version);
+    for package in older.take(PATCHES_MAX) {
+        let old = unpack_package(store, disk, &package, key)?;
+        packer.add_patch(&old.system()).map_err(failed)?;
+    }
+    for name in EXTENSIONS {
+        let file = format!("{name}-{}.raw", build.version);
+        if folder.join(&file).exists() {
+            let image = map(&file)?;
+            store.add_signed(&file, &image, &key.sign(&Sha256::digest(&*image)))?;
+        }
+    }
+    let published = clock.now().as_secs();
+    Ok(store.add(&build.version, published, |out| packer.finish(key, out))?)
+}
+
+/// Unpacks the images of a published version.
+fn unpack_package(
+    store: &Store,
+    disk: &dyn Disk,
+    package: &Package,
+    key: &SigningKey,
+) -> Result<Images, PublishError> {
+    let version = &package.version;
+    let path = store.packages_folder().join(package.file_name());
+    let payload = disk.map(&path).map_err(|source| PublishError::Read { path, source })?;
+    let bad = |source| PublishError::Old { version: version.clone(), source };
+    let short = || bad(BadPayload::Magic);
+    let keys = TrustedKeys::from_pem(key.public_pem().as_bytes())?;
+    let head = Head::parse(payload.first_chunk().ok_or_else(short)?).map_err(bad)?;
+    let manifest = payload.get(HEAD_BYTES..HEAD_BYTES + head.manifest_bytes).ok_or_else(short)?;
+    let manifest = head.manifest(manifest, &keys).map_err(bad)?;
+    let data = usize::try_from(manifest.data_at).ok().and_then(|at| payload.get(at..));
+    let data = data.ok_or_else(short)?;
+    let image = |image: &Image| {
+        unpack_image(image, data)
+            .map_err(|source| PublishError::Unpack { version: version.clone(), source })
+    };
+    let (usr, kernel) = (image(&manifest.usr)?, image(&manifest.kernel)?);
+    let mut tree = TreeBuilder::new(SALT);
+    tree.add(&usr);
+    Ok(Images { usr: Map::copied(usr), usr_tree: tree.finish(), kernel: Map::copied(kernel) })
+}
+
+fn unpack_image(image: &Image, data: &[u8]) -> io::Result<Vec<u8>> {
+    let mut unpacked = Vec::with_capacity(usize::try_from(image.bytes).map_err(io::Error::other)?);
+    let mut at = usize::try_from(image.chunks_at).map_err(io::Error::other)?;
+    for chunk_bytes in &image.chunks {
+        let end = at + *chunk_bytes as usize;
+        let chunk = data.get(at..end).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let left = unpacked.capacity() - unpacked.len();
+        unpacked.extend(unpack(
+            chunk,
+            &[],
+            left.min(CHUNK_BLOCKS * crate::wire::hash_tree::BLOCK),
+        )?);
+        at = end;
+    }
+    Ok(unpacked)
+}

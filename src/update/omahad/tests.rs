@@ -1,0 +1,228 @@
+//! Servers and machines in memory, with one store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Method;
+use tokio_util::sync::CancellationToken;
+
+use crate::omahad::Store;
+use crate::omahad::serve::{self, Config, Context};
+use crate::omahad::state::edit;
+use crate::wire::omaha::APP_ID;
+use crate::wire::omaha::request::{App, Event, EventResult, EventType, Request};
+use crate::wire::omaha::response::Response;
+use crate::wire::rollout::{Channel, Group, Kind};
+use base::clock::{Timestamp, TokioClock};
+use base::disk::MemoryDisk;
+use base::host::MemoryHost;
+use base::http::web::{WebClient, WebRequest};
+use base::net::{Address, MemoryNet};
+use base::random::Random;
+use base::tasks::Tasks;
+use store::memory_keys::MemoryKeys;
+
+const SOON: Duration = Duration::from_secs(30);
+
+struct Servers {
+    net: MemoryNet,
+    keys: Arc<MemoryKeys>,
+    clock: Arc<TokioClock>,
+    folder: tempfile::TempDir,
+    stop: CancellationToken,
+    tasks: Tasks,
+}
+
+impl Servers {
+    /// Starts servers at 10.0.0.1 and so on, which have published two versions.
+    async fn start(count: u8) -> Self {
+        let servers = Self::publish();
+        servers.serve(count).await;
+        servers.settle().await;
+        servers
+    }
+
+    /// Publishes two versions.
+    fn publish() -> Self {
+        let clock = Arc::new(TokioClock::starting_at(Timestamp::from_secs(1_700_000_000)));
+        let keys = Arc::new(MemoryKeys::new(clock.clone()));
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::new(folder.path());
+        for (published, version) in (1..).zip(["1.0.0", "2.0.0"]) {
+            store.add(version, published, |out| out.write_all(b"payload")).unwrap();
+        }
+        store.offer("2.0.0").unwrap();
+        let (net, stop, tasks) = (MemoryNet::default(), CancellationToken::new(), Tasks::default());
+        Self { net, keys, clock, folder, stop, tasks }
+    }
+
+    async fn serve(&self, count: u8) {
+        for number in 1..=count {
+            let context = Context {
+                disk: Arc::new(MemoryDisk::new(Random::seeded(1), 0)),
+                host: Arc::new(MemoryHost::default()),
+                clock: self.clock.clone(),
+                keys: self.keys.clone(),
+            };
+            let listen = Address::Tcp(format!("10.0.0.{number}:8000").parse().unwrap());
+            let config = Config { listen, public_url: None, poll_interval_seconds: 60 };
+            let store = Store::new(self.folder.path());
+            let (net, stop) = (self.net.clone(), self.stop.clone());
+            let (ready, is_ready) = tokio::sync::oneshot::channel();
+            self.tasks.spawn_short(async move {
+                let serving = |_: &Address| ready.send(()).unwrap();
+                serve::run(store, config, context, &net, serving, stop).await.unwrap();
+            });
+            is_ready.await.unwrap();
+        }
+    }
+
+    /// Lets all servers read the rules and write the machines.
+    async fn settle(&self) {
+        tokio::time::sleep(Duration::from_secs(11)).await;
+    }
+
+    async fn call(&self, server: u8, path: &str, body: Option<String>) -> (u16, String) {
+        let web = WebClient::new(Arc::new(self.net.clone()), "test");
+        let request = WebRequest {
+            method: if body.is_some() { Method::POST } else { Method::GET },
+            url: format!("http://10.0.0.{server}:8000{path}"),
+            headers: Vec::new(),
+            body: body.map(|body| ("text/xml", Bytes::from(body))),
+        };
+        let response = web.call(&request, SOON, 1 << 20).await.unwrap();
+        (response.status.as_u16(), String::from_utf8(response.body.to_vec()).unwrap())
+    }
+
+    /// Sends a request of a machine, and returns the offered version.
+    async fn ask(&self, server: u8, app: App) -> Option<String> {
+        let request = Request { apps: vec![app], ..Request::default() };
+        let (status, answer) = self.call(server, "/v1/update/", Some(request.to_xml())).await;
+        assert_eq!(status, 200, "{answer}");
+        let app = Response::parse(answer.as_bytes()).unwrap().apps.remove(0);
+        Some(app.update_check?.manifest?.version)
+    }
+
+    async fn stop(self) {
+        self.stop.cancel();
+        self.tasks.drain(SOON).await.unwrap();
+    }
+}
+
+fn machine(id: &str, version: &str, group: &str) -> App {
+    App {
+        id: APP_ID.to_owned(),
+        machine_id: id.to_owned(),
+        version: version.to_owned(),
+        track: group.to_owned(),
+        update_check: true,
+        ..App::default()
+    }
+}
+
+fn with_event(app: App, result: EventResult, previous: Option<&str>, reason: Option<&str>) -> App {
+    let event = Event {
+        kind: EventType::UpdateComplete,
+        result,
+        previous_version: previous.map(str::to_owned),
+        error_code: reason.map(|_| 44),
+        reason: reason.map(str::to_owned),
+    };
+    App { update_check: false, events: vec![event], ..app }
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_machines_receive_the_offer_without_rules() {
+    let servers = Servers::start(1).await;
+    for group in ["stable", "anything"] {
+        let offered = servers.ask(1, machine("a", "1.0.0", group)).await;
+        assert_eq!(offered.as_deref(), Some("2.0.0"));
+    }
+    assert_eq!(servers.ask(1, machine("a", "2.0.0", "stable")).await, None);
+    let wanted = App { target_version: "1.0.0".to_owned(), ..machine("a", "2.0.0", "stable") };
+    assert_eq!(servers.ask(1, wanted).await.as_deref(), Some("1.0.0"));
+    servers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_on_one_server_stops_the_group_on_all() {
+    let servers = Servers::start(2).await;
+    let keys = &*servers.keys;
+    let promote = |channel: &mut Channel| channel.version = "2.0.0".to_owned();
+    edit(keys, Kind::Channel, "beta", promote).await.unwrap();
+    let careful = |group: &mut Group| {
+        group.channel = "beta".to_owned();
+        group.safe_mode = true;
+    };
+    edit(keys, Kind::Group, "web", careful).await.unwrap();
+    servers.settle().await;
+    assert_eq!(servers.ask(1, machine("a", "1.0.0", "other")).await, None, "no such group");
+    assert_eq!(servers.ask(1, machine("a", "1.0.0", "web")).await.as_deref(), Some("2.0.0"));
+    assert_eq!(servers.ask(2, machine("b", "1.0.0", "web")).await, None, "`a` proves it first");
+    let why = "2.0.0: health check <web> failed";
+    let failed = with_event(machine("a", "1.0.0", "web"), EventResult::Error, None, Some(why));
+    assert_eq!(servers.ask(1, failed).await, None);
+    servers.settle().await;
+    // After a new system that failed, the version before the update is the present one.
+    let back = machine("a", "1.0.0", "web");
+    let back = with_event(back, EventResult::SuccessReboot, Some("1.0.0"), None);
+    assert_eq!(servers.ask(1, back).await, None);
+    for (server, id) in [(1, "a"), (2, "b"), (2, "c")] {
+        assert_eq!(servers.ask(server, machine(id, "1.0.0", "web")).await, None);
+    }
+    let (_, page) = servers.call(2, "/", None).await;
+    let alarm = "No more updates after a failure on a: 2.0.0: health check &lt;web&gt; failed";
+    assert!(page.contains(alarm), "{page}");
+    assert!(page.contains("<p>0 of 3 machines run 2.0.0."), "{page}");
+    assert!(
+        page.contains("<tr><td>a<td>1.0.0<td>2.0.0: health check &lt;web&gt; failed<td"),
+        "{page}"
+    );
+    let (_, metrics) = servers.call(2, "/metrics", None).await;
+    for line in [
+        "omahad_group_halted{group=\"web\"} 1",
+        "omahad_machines{group=\"web\",version=\"1.0.0\",stage=\"failed\"} 1",
+        "omahad_machines{group=\"web\",version=\"1.0.0\",stage=\"waiting\"} 2",
+    ] {
+        assert!(metrics.lines().any(|found| found == line), "{line} is not in {metrics}");
+    }
+    servers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn proven_version_reaches_everybody() {
+    let servers = Servers::start(2).await;
+    let keys = &*servers.keys;
+    let promote = |channel: &mut Channel| channel.version = "2.0.0".to_owned();
+    edit(keys, Kind::Channel, "web", promote).await.unwrap();
+    edit(keys, Kind::Group, "web", |group: &mut Group| group.safe_mode = true).await.unwrap();
+    servers.settle().await;
+    assert!(servers.ask(1, machine("a", "1.0.0", "web")).await.is_some());
+    let runs = machine("a", "2.0.0", "web");
+    let runs = with_event(runs, EventResult::SuccessReboot, Some("1.0.0"), None);
+    assert_eq!(servers.ask(2, runs).await, None);
+    servers.settle().await;
+    for server in [1, 2] {
+        let offered = servers.ask(server, machine("b", "1.0.0", "web")).await;
+        assert_eq!(offered.as_deref(), Some("2.0.0"), "server {server}");
+    }
+    edit(keys, Kind::Group, "web", |group: &mut Group| group.paused = true).await.unwrap();
+    servers.settle().await;
+    assert_eq!(servers.ask(1, machine("b", "1.0.0", "web")).await, None);
+    servers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_is_updated_before_the_rules_are_known() {
+    let servers = Servers::publish();
+    servers.keys.set_reachable(false);
+    servers.serve(1).await;
+    servers.settle().await;
+    let ask = async || servers.ask(1, machine("a", "1.0.0", "stable")).await;
+    assert_eq!(ask().await, None, "its group may be paused");
+    servers.keys.set_reachable(true);
+    servers.settle().await;
+    assert_eq!(ask().await.as_deref(), Some("2.0.0"));
+    servers.stop().await;
+}
