@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use base::cli::applet::Applet;
-use corebox::cli::APPLETS;
+use corebox::APPLETS;
 
 use crate::files;
 

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use base::cli::applet::Applet;
-use corebox::cli::APPLETS;
+use corebox::APPLETS;
 
 use crate::files::{self, FileError};
 use crate::initrd::lines;

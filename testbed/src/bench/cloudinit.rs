@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use corebox::agents::provision::cloud_config::{PlanInput, plan};
-use corebox::wire::cloud_config::config::CloudConfig;
-use corebox::wire::cloud_config::metadata::Metadata;
-use corebox::wire::cloud_config::substitute::Addresses;
+use provision::cloudinit::cloud_config::{PlanInput, plan};
+use provision::wire::cloud_config::config::CloudConfig;
+use provision::wire::cloud_config::metadata::Metadata;
+use provision::wire::cloud_config::substitute::Addresses;
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::LabError;
 use testbed::inputs;

@@ -4,8 +4,8 @@
 //! `HINT_`.
 
 use clap::{Arg, Command};
-use corebox::cli::APPLETS;
-use corebox::cli::corebox::command;
+use corebox::APPLETS;
+use corebox::command;
 
 use crate::sources;
 

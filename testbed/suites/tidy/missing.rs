@@ -5,7 +5,7 @@ use std::path::Path;
 
 use base::cli::applet::Applet;
 use base::missing::Feature;
-use corebox::cli::APPLETS;
+use corebox::APPLETS;
 
 /// Missing features without a command that could refuse them.
 const NOT_REFUSED: &[&str] = &["Secure Boot", "Resources in fleet"];

@@ -1,0 +1,144 @@
+//! `corebox` itself: the table of applets, and the commands that concern all of them.
+//!
+//! ```text
+//!   argv ─▶ multicall ─┬▶ applet      called by its name, or as `corebox APPLET`
+//!                      └▶ this file   --list, --install, --manual, --completions
+//! ```
+//!
+//! **Not here:** the applets, which are in the crates of their products.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, Command};
+
+use base::cli::BINARY;
+use base::cli::applet::Applet;
+use base::cli::output::Output;
+use base::exit::{Exit, report};
+use etcd::cli::certs;
+
+mod install;
+mod manual;
+pub mod multicall;
+mod reset;
+
+/// Every applet, in the order in which a machine needs them.
+///
+/// A new applet is one line here. `docs/contributing.md` has the whole checklist.
+pub const APPLETS: &[Applet] = &[
+    provision::cli::coreos_cloudinit::APPLET,
+    provision::cli::coreos_setup_environment::APPLET,
+    provision::cli::update_ssh_keys::APPLET,
+    etcd::cli::etcd::APPLET,
+    etcdctl::APPLET,
+    etcdctl::etcdutl::APPLET,
+    etcd::cli::discovery::APPLET,
+    fleet::cli::fleetd::APPLET,
+    fleet::cli::fleetctl::APPLET,
+    flannel::cli::flanneld::APPLET,
+    flannel::cli::flannel::APPLET,
+    flannel::cli::mk_docker_opts::APPLET,
+    update::cli::locksmithd::APPLET,
+    update::cli::locksmithctl::APPLET,
+    update::cli::update_engine::APPLET,
+    update::cli::update_engine_client::APPLET,
+    update::cli::omahad::APPLET,
+    update::cli::coreos_install::APPLET,
+];
+
+/// Returns the command line of `corebox` itself.
+pub fn command(applets: &[Applet]) -> Command {
+    let folder = |name: &'static str, help: &'static str| {
+        let parser = clap::value_parser!(PathBuf);
+        Arg::new(name).long(name).value_name("DIR").help(help).value_parser(parser).exclusive(true)
+    };
+    let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
+    Command::new(BINARY)
+        .about("A cluster's operating system in one binary")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox certs [NAME=HOST]…\n       corebox reset [--keep PATH]…\n       corebox OPTION")
+        .version(env!("CARGO_PKG_VERSION"))
+        .arg(list.action(ArgAction::SetTrue))
+        .arg(folder("install", "Link every applet into this folder"))
+        .arg(folder("manual", "Write the man pages of all applets into this folder"))
+        .arg(folder("completions", "Write completions for bash, zsh and fish into this folder"))
+        .subcommand(certs::command())
+        .subcommand(reset::command())
+        .after_help(format!("Applets:\n{}", list_of(applets)))
+}
+
+/// Runs `corebox` with options of its own, or with none.
+fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
+    let matches = match command(applets).try_get_matches_from(args) {
+        Ok(matches) => matches,
+        Err(error) => return multicall::print_clap_error(&error, Exit::Usage),
+    };
+    match matches.subcommand() {
+        Some((certs::NAME, matches)) => return certs::run(matches, output),
+        Some((reset::NAME, matches)) => return reset::run(matches, output),
+        Some(_) | None => {}
+    }
+    let folder = |name: &str| matches.get_one::<PathBuf>(name);
+    let done = if let Some(folder) = folder("install") {
+        install::install(applets, folder, output)
+    } else if let Some(folder) = folder("manual") {
+        manual::write_pages(commands(applets), folder, output)
+    } else if let Some(folder) = folder("completions") {
+        manual::write_completions(commands(applets), folder, output)
+    } else {
+        output.text(list_of(applets));
+        Ok(())
+    };
+    match done {
+        Ok(()) => Exit::Ok,
+        Err(error) => {
+            output.complain(report(BINARY, &error));
+            Exit::Failure
+        }
+    }
+}
+
+/// Returns the command lines of `corebox` and of each applet.
+fn commands(applets: &[Applet]) -> Vec<Command> {
+    let applet_commands = applets.iter().map(|applet| (applet.command)());
+    std::iter::once(command(applets)).chain(applet_commands).collect()
+}
+
+fn list_of(applets: &[Applet]) -> String {
+    let line = |applet: &Applet| format!("{:<24} {}\n", applet.name, applet.about);
+    applets.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::Command;
+
+    use super::*;
+
+    /// Finds arguments with the id of a global flag of an outer command. The flag would get their
+    /// value.
+    fn clashes(command: &Command, outer: &BTreeSet<String>, found: &mut Vec<String>) {
+        let ids = |global: bool| {
+            let arguments = command.get_arguments();
+            let arguments = arguments.filter(move |argument| !global || argument.is_global_set());
+            arguments.map(|argument| argument.get_id().to_string())
+        };
+        let clashing = ids(false).filter(|id| outer.contains(id));
+        found.extend(clashing.map(|id| format!("{} {id}", command.get_name())));
+        let outer = outer.iter().cloned().chain(ids(true)).collect();
+        for inner in command.get_subcommands() {
+            clashes(inner, &outer, found);
+        }
+    }
+
+    #[test]
+    fn arguments_do_not_change_global_flags() {
+        let mut found = Vec::new();
+        for applet in APPLETS {
+            clashes(&(applet.command)(), &BTreeSet::new(), &mut found);
+        }
+        assert!(found.is_empty(), "{}", found.join("\n"));
+    }
+}

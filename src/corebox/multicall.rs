@@ -1,0 +1,129 @@
+//! Picks the applet to run by the name in `argv[0]`.
+//!
+//! Only the base name counts, so every historical path works: `/usr/bin/etcd2` runs `etcd`.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+use std::process::ExitCode;
+
+use crate::reset;
+use base::cli::BINARY;
+use base::cli::applet::Applet;
+use base::cli::go_flags;
+use base::cli::output::Output;
+use base::exit::{Exit, with_hint};
+use etcd::cli::certs;
+
+/// Runs the program that the arguments name.
+pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let args: Vec<OsString> = args.into_iter().collect();
+    let mut output = Output::of_process();
+    let exit = match pick(applets, &args) {
+        Pick::Applet(applet, args) => run(applet, args),
+        Pick::Corebox => crate::run(applets, &args, &mut output),
+        Pick::Unknown(name) => unknown(name, &mut output),
+    };
+    ExitCode::from(exit.code())
+}
+
+/// Program that the arguments name.
+#[derive(Debug)]
+enum Pick<'a> {
+    /// An applet, with the arguments that it gets, its name first.
+    Applet(&'a Applet, &'a [OsString]),
+    /// `corebox` itself.
+    Corebox,
+    /// A name that no applet has.
+    Unknown(&'a OsStr),
+}
+
+/// Picks the program: by `argv[0]`, or by the first argument of `corebox APPLET …`.
+fn pick<'a>(applets: &'a [Applet], args: &'a [OsString]) -> Pick<'a> {
+    let find = |name: &'a OsStr, args| {
+        let applet = applets.iter().find(|applet| applet.names().any(|own| name == own));
+        applet.map_or(Pick::Unknown(name), |applet| Pick::Applet(applet, args))
+    };
+    let Some(called) = args.first().and_then(|path| Path::new(path).file_name()) else {
+        return Pick::Corebox;
+    };
+    if called != BINARY {
+        return find(called, args);
+    }
+    match args.get(1) {
+        None => Pick::Corebox,
+        Some(word) if word == certs::NAME || word == reset::NAME => Pick::Corebox,
+        Some(flag) if flag.as_encoded_bytes().starts_with(b"-") => Pick::Corebox,
+        Some(name) => find(name, &args[1..]),
+    }
+}
+
+fn run(applet: &Applet, args: &[OsString]) -> Exit {
+    let command = (applet.command)();
+    let args = go_flags::rewrite(&command, args);
+    match command.try_get_matches_from(args) {
+        Ok(matches) => (applet.run)(matches),
+        Err(error) => print_clap_error(&error, applet.usage_error),
+    }
+}
+
+/// Prints an error of clap, or the help that it also returns as an error.
+pub(super) fn print_clap_error(error: &clap::Error, usage: Exit) -> Exit {
+    // If the stream is closed, the message has no reader.
+    drop(error.print());
+    if error.use_stderr() { usage } else { Exit::Ok }
+}
+
+fn unknown(name: &OsStr, output: &mut Output) -> Exit {
+    let message = format!("{BINARY}: no applet named `{}`", name.display());
+    output.complain(with_hint(message, Some("`corebox --list` lists the applets")));
+    Exit::Usage
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::APPLETS;
+
+    fn picked(args: &[&str]) -> String {
+        let args: Vec<OsString> = args.iter().map(OsString::from).collect();
+        match pick(APPLETS, &args) {
+            Pick::Applet(applet, rest) => format!("{} {rest:?}", applet.name),
+            Pick::Corebox => "corebox".to_owned(),
+            Pick::Unknown(name) => format!("unknown {}", name.display()),
+        }
+    }
+
+    #[test]
+    fn the_base_name_picks_the_applet() {
+        assert_eq!(picked(&["/usr/bin/etcdctl", "ls"]), r#"etcdctl ["/usr/bin/etcdctl", "ls"]"#);
+        assert_eq!(picked(&["/opt/corebox", "etcdctl", "ls"]), r#"etcdctl ["etcdctl", "ls"]"#);
+    }
+
+    #[test]
+    fn other_names_are_unknown() {
+        assert_eq!(picked(&["corebox"]), "corebox");
+        assert_eq!(picked(&["corebox", "--list"]), "corebox");
+        assert_eq!(picked(&["corebox", "reset", "--keep", "/a"]), "corebox");
+        assert_eq!(picked(&["busybox"]), "unknown busybox");
+        assert_eq!(picked(&["corebox", "busybox"]), "unknown busybox");
+    }
+
+    #[test]
+    fn every_command_line_is_valid() {
+        crate::command(APPLETS).debug_assert();
+        for applet in APPLETS {
+            (applet.command)().debug_assert();
+        }
+    }
+
+    #[test]
+    fn applet_names_are_unique() {
+        let names: Vec<_> = APPLETS.iter().flat_map(Applet::names).collect();
+        assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
+        for applet in APPLETS {
+            assert_eq!((applet.command)().get_name(), applet.name);
+        }
+    }
+}

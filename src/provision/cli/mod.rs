@@ -1,0 +1,7 @@
+//! Command lines of `coreos-cloudinit`, `coreos-setup-environment` and `update-ssh-keys`. No decisions here.
+
+mod cloudinit_plan;
+mod cloudinit_try;
+pub mod coreos_cloudinit;
+pub mod coreos_setup_environment;
+pub mod update_ssh_keys;
