@@ -26,6 +26,7 @@ use hyper::rt::Executor;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::http::WRITE_BYTES;
+use crate::http::authority::FilteredReader;
 use crate::net::Io;
 
 /// Length of a write in bytes above which more writes are likely to follow.
@@ -135,31 +136,36 @@ impl ArcWake for SelfWaker {
 }
 
 /// Connection that buffers writes until [`run`] has nothing else to do, or until they reach
-/// [`WRITE_BYTES`]. Clones are the same connection.
+/// [`WRITE_BYTES`]. Reads pass a [`FilteredReader`]. Clones are the same connection.
 ///
 /// h2 does not combine responses of more than 256 bytes if the connection supports vectored writes.
 /// Without this buffer, the reads of 64 clients took 52,000 writes in two seconds instead of
 /// 12,500.
 #[derive(Clone)]
-pub(super) struct BufferedIo(Arc<Mutex<WriteBuffer>>);
+pub(super) struct BufferedIo(Arc<Mutex<Buffers>>);
 
-struct WriteBuffer {
+struct Buffers {
     io: Box<dyn Io>,
+    reader: FilteredReader,
     bytes: BytesMut,
 }
 
 impl BufferedIo {
     /// Wraps a connection, with an empty buffer.
     pub(super) fn new(io: Box<dyn Io>) -> Self {
-        Self(Arc::new(Mutex::new(WriteBuffer { io, bytes: BytesMut::new() })))
+        Self(Arc::new(Mutex::new(Buffers {
+            io,
+            reader: FilteredReader::new(),
+            bytes: BytesMut::new(),
+        })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, WriteBuffer> {
+    fn lock(&self) -> MutexGuard<'_, Buffers> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl WriteBuffer {
+impl Buffers {
     /// Writes the buffered bytes to the socket.
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.bytes.is_empty() {
@@ -204,7 +210,8 @@ impl AsyncRead for BufferedIo {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.lock().io).poll_read(context, buf)
+        let Buffers { io, reader, .. } = &mut *self.lock();
+        reader.poll_read(io, context, buf)
     }
 }
 

@@ -1,14 +1,17 @@
-//! HTTP servers on the network traits of `platform::net`.
+//! HTTP clients and servers on the seam `net`.
 //!
 //! ```text
+//!  web: URLs with redirects ─▶ client: HTTP/1.1 ─▶ dial
+//!
 //!  Incoming ─▶ listen ─▶ protocol ─┬─▶ HTTP/1.1: one request at a time, with deadlines
-//!                                  └─▶ HTTP/2: connection_task, one task for all requests
+//!                                  └─▶ HTTP/2: authority ─▶ connection_task, one task for all requests
 //! ```
 //! `body` reads a request's body within its limits. `guard` decides about the clients of the agents'
-//! ports. Only clients use `streams`.
+//! ports. Only clients use `streams`. `scripted` is a server for the tests of clients.
 //!
-//! **Not here:** routes and responses, which are in `server` and in the agents.
+//! **Not here:** routes and responses, which are in the products.
 
+mod authority;
 pub mod body;
 mod certified;
 pub mod client;

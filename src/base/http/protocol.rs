@@ -14,7 +14,7 @@ pub(super) const HEAD_DEADLINE: Duration = Duration::from_mins(1);
 /// First bytes of HTTP/2.
 const HTTP2: &[u8; 4] = b"PRI ";
 /// Length of the client's preface of HTTP/2 in bytes (RFC 9113, section 3.4).
-const HTTP2_BYTES: usize = 24;
+pub(super) const HTTP2_BYTES: usize = 24;
 
 /// Protocol of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
