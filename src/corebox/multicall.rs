@@ -60,10 +60,8 @@ fn pick<'a>(applets: &'a [Applet], args: &'a [OsString]) -> Pick<'a> {
 fn run(applet: &Applet, args: &[OsString]) -> Exit {
     let command = (applet.command)();
     let args = go_flags::rewrite(&command, args);
-    match command.try_get_matches_from(args) {
-        Ok(matches) => (applet.run)(matches),
-        Err(error) => print_clap_error(&error, applet.usage_error),
-    }
+    let ran = command.try_get_matches_from(args).and_then(|matches| (applet.run)(&matches));
+    ran.unwrap_or_else(|error| print_clap_error(&error, applet.usage_error))
 }
 
 /// Prints an error of clap, or the help that it also returns as an error.

@@ -13,7 +13,7 @@ pub const APPLET: Applet = Applet {
     name: "etcdutl",
     about: "Describe and restore snapshots of the store",
     command,
-    run,
+    run: |matches| Ok(run(matches)),
     usage_error: Exit::Failure,
     ..Applet::PLAIN
 };
@@ -48,8 +48,7 @@ fn command() -> Command {
         .subcommand(Command::new("version").about("Print the version"))
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: ArgMatches) -> Exit {
+fn run(matches: &ArgMatches) -> Exit {
     if let Some(("snapshot", verbs)) = matches.subcommand() {
         let Some((verb, words)) = verbs.subcommand() else { return Exit::Failure };
         let format = matches.get_one::<String>("write-out").map_or("simple", String::as_str);

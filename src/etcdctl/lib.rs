@@ -34,7 +34,7 @@ pub const APPLET: Applet = Applet {
     name: "etcdctl",
     about: "Read, write and watch the store's keys",
     command,
-    run,
+    run: |matches| Ok(run(matches)),
     usage_error: BAD_ARGUMENTS,
     ..Applet::PLAIN
 };
@@ -88,11 +88,10 @@ fn command() -> Command {
     Api::of_environment().command()
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the table of applets gives the words away")]
-fn run(matches: ArgMatches) -> Exit {
+fn run(matches: &ArgMatches) -> Exit {
     match Api::of_environment().of_verb(matches.subcommand_name()) {
-        Api::V2 => v2::run(&matches),
-        Api::V3 => v3::run(&matches),
+        Api::V2 => v2::run(matches),
+        Api::V3 => v3::run(matches),
     }
 }
 

@@ -15,8 +15,8 @@ pub struct Applet {
     pub about: &'static str,
     /// Its command line, the source of the help, the man page and the completions.
     pub command: fn() -> Command,
-    /// Its entry point.
-    pub run: fn(ArgMatches) -> Exit,
+    /// Its entry point. The caller prints an error as that of an invalid command line.
+    pub run: fn(&ArgMatches) -> Result<Exit, clap::Error>,
     /// Exit code for an invalid command line.
     pub usage_error: Exit,
 }
@@ -29,7 +29,7 @@ impl Applet {
         aliases: &[],
         about: "",
         command: || Command::new(""),
-        run: |_| Exit::Usage,
+        run: |_| Ok(Exit::Usage),
         usage_error: Exit::Usage,
     };
 

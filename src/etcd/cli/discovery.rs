@@ -19,7 +19,7 @@ pub const APPLET: Applet = Applet {
     name: "discovery",
     about: "Give out URLs at which new clusters find their members",
     command,
-    run,
+    run: |matches| Ok(run(matches)),
     ..Applet::PLAIN
 };
 
@@ -61,8 +61,7 @@ fn command() -> Command {
         )
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: ArgMatches) -> Exit {
+fn run(matches: &ArgMatches) -> Exit {
     let value = |name| matches.get_one::<String>(name).cloned().unwrap_or_default();
     let addr = value("addr");
     let Ok(listen) = addr.parse() else {

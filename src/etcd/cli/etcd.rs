@@ -32,7 +32,7 @@ pub const APPLET: Applet = Applet {
     aliases: &["etcd2"],
     about: "Serve the replicated store",
     command,
-    run: run_applet,
+    run: |matches| Ok(run_applet(matches)),
     usage_error: Exit::Failure,
 };
 
@@ -81,20 +81,19 @@ fn argument(flag: &'static Flag) -> Arg {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run_applet(matches: ArgMatches) -> Exit {
+fn run_applet(matches: &ArgMatches) -> Exit {
     if matches.get_flag("version") {
         let mut output = Output::of_process();
         output.line(format_args!("etcd Version: {SERVER_VERSION}"));
         output.line(format_args!("corebox {}", env!("CARGO_PKG_VERSION")));
         return Exit::Ok;
     }
-    match (first_word(&matches), matches.subcommand()) {
+    match (first_word(matches), matches.subcommand()) {
         (None, Some((GATEWAY, verb))) => return gateway::run(verb, context),
         (None, Some((GRPC_PROXY, verb))) => return grpc_proxy::run(verb, context),
         _ => {}
     }
-    let config = match settings(&matches) {
+    let config = match settings(matches) {
         Ok(config) => config,
         Err(error) => {
             Output::of_process().complain(report("etcd", &error));

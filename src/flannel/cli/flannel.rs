@@ -21,7 +21,8 @@ use base::net::TokioNet;
 use base::url::Url;
 
 /// The entry in the table of applets.
-pub const APPLET: Applet = Applet { name: NAME, about: ABOUT, command, run, ..Applet::PLAIN };
+pub const APPLET: Applet =
+    Applet { name: NAME, about: ABOUT, command, run: |matches| Ok(run(matches)), ..Applet::PLAIN };
 
 const NAME: &str = "flannel";
 const ABOUT: &str = "Show the container network; connect containers to it, as a CNI plugin";
@@ -114,8 +115,7 @@ fn cells(peer: &PeerStatus) -> Vec<String> {
     ]
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: ArgMatches) -> Exit {
+fn run(matches: &ArgMatches) -> Exit {
     if let Some(matches) = matches.subcommand_matches("status") {
         return status(matches);
     }

@@ -39,7 +39,8 @@ use rpc::keys_v3::KeysV3;
 use rpc::v3;
 
 /// The entry in the table of applets.
-pub const APPLET: Applet = Applet { name: NAME, about: ABOUT, command, run, ..Applet::PLAIN };
+pub const APPLET: Applet =
+    Applet { name: NAME, about: ABOUT, command, run: |matches| Ok(run(matches)), ..Applet::PLAIN };
 
 const NAME: &str = "flanneld";
 const ABOUT: &str = "Connect the containers of all nodes in one network";
@@ -336,13 +337,12 @@ struct Security {
     user: Option<(String, String)>,
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: ArgMatches) -> Exit {
+fn run(matches: &ArgMatches) -> Exit {
     if matches.get_flag("version") {
         Output::of_process().line(FLANNEL_VERSION);
         return Exit::Ok;
     }
-    let settings = Settings(&matches);
+    let settings = Settings(matches);
     let refused = |why: String| {
         Output::of_process().complain(format_args!("{NAME}: {why}"));
         Exit::Usage

@@ -18,7 +18,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Write the options that a Docker daemon needs on flannel's network",
     command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(|cli| run(&cli)),
     usage_error: Exit::Failure,
     ..Applet::PLAIN
 };
@@ -74,17 +74,11 @@ impl Hint for Failure {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let written = Cli::from_arg_matches(&matches).map(|cli| write(&cli));
-    match written {
-        Ok(Ok(())) => Exit::Ok,
-        Ok(Err(failure)) => {
+fn run(cli: &Cli) -> Exit {
+    match write(cli) {
+        Ok(()) => Exit::Ok,
+        Err(failure) => {
             Output::of_process().complain(report(NAME, &failure));
-            Exit::Failure
-        }
-        Err(refusal) => {
-            refusal.print().ok();
             Exit::Failure
         }
     }

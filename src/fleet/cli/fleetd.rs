@@ -31,7 +31,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Run this machine's share of the cluster's units",
     command,
-    run: run_applet,
+    run: |matches| Ok(run_applet(matches)),
     usage_error: Exit::Failure,
     ..Applet::PLAIN
 };
@@ -89,8 +89,7 @@ impl Hint for StartError {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run_applet(matches: ArgMatches) -> Exit {
+fn run_applet(matches: &ArgMatches) -> Exit {
     if matches.get_flag("version") || matches.contains_id("word") {
         Output::of_process().line(format_args!("{NAME} version {FLEET_VERSION}"));
         return Exit::Ok;

@@ -35,7 +35,7 @@ pub const APPLET: Applet = Applet {
     name: "coreos-cloudinit",
     about: "Provision this machine from its user-data",
     command,
-    run: main,
+    run: |matches| Ok(main(matches)),
     usage_error: Exit::Code(2),
     ..Applet::PLAIN
 };
@@ -229,9 +229,9 @@ fn command() -> Command {
         .after_help(EXITS)
 }
 
-fn main(matches: ArgMatches) -> Exit {
+fn main(matches: &ArgMatches) -> Exit {
     let err = &mut io::stderr();
-    let request = match request(&matches, || detect(&Linux::default())) {
+    let request = match request(matches, || detect(&Linux::default())) {
         Ok(request) => request,
         // Every machine runs this at boot, even outside of a cloud.
         Err(error @ UsageError::NoCloud) => {

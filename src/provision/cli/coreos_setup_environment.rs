@@ -17,7 +17,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Write this machine's addresses to /etc/environment",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(act),
     ..Applet::PLAIN
 };
 
@@ -42,17 +42,6 @@ struct Cli {
     /// Seconds to wait for an address
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     wait: u32,
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    match Cli::from_arg_matches(&matches) {
-        Ok(cli) => act(cli),
-        Err(refusal) => {
-            refusal.print().ok();
-            Exit::Usage
-        }
-    }
 }
 
 fn act(cli: Cli) -> Exit {

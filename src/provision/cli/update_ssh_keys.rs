@@ -19,7 +19,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Make a user's authorized_keys out of named parts",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     ..Applet::PLAIN
 };
 
@@ -105,15 +105,7 @@ impl Hint for CliError {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return Exit::Usage;
-        }
-    };
+fn run(cli: Cli) -> Exit {
     journal::start("info", journal::Format::Terminal);
     match act(cli, &Linux::default(), &mut io::stdout().lock()) {
         Ok(()) => Exit::Ok,

@@ -29,7 +29,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Install the operating system on a disk",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     ..Applet::PLAIN
 };
 
@@ -139,15 +139,7 @@ impl Hint for Failure {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return Exit::Usage;
-        }
-    };
+fn run(cli: Cli) -> Exit {
     daemon::run(|stop| async move {
         let mut output = Output::of_process();
         match install(cli, &update_engine::seams(), &mut output, stop).await {

@@ -24,7 +24,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Show and change the lock that machines hold while they reboot",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     usage_error: Exit::Code(2),
     ..Applet::PLAIN
 };
@@ -104,16 +104,8 @@ fn holder(identity: &Identity, id: &str, now: Timestamp) -> Holder {
     Holder { boot_id: String::new(), version_before: String::new(), ..of_this }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
+fn run(mut cli: Cli) -> Exit {
     let mut output = Output::of_process();
-    let mut cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return APPLET.usage_error;
-        }
-    };
     if cli.version {
         output.line(format_args!("{NAME} version {VERSION}"));
         return Exit::Ok;

@@ -33,7 +33,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Restart this machine after an update, in turn with the others",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     usage_error: Exit::Code(2),
     ..Applet::PLAIN
 };
@@ -110,15 +110,7 @@ impl Hint for Failure {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return APPLET.usage_error;
-        }
-    };
+fn run(cli: Cli) -> Exit {
     if cli.version {
         Output::of_process().line(format_args!("{NAME} version {VERSION}"));
         return Exit::Ok;

@@ -25,7 +25,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Update the operating system of this machine",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     ..Applet::PLAIN
 };
 
@@ -96,15 +96,7 @@ pub(super) fn seams() -> Seams {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return Exit::Usage;
-        }
-    };
+fn run(cli: Cli) -> Exit {
     daemon::start_logging("info");
     if let Some(file) = cli.install {
         return match cli.key.as_deref().map(read_key).transpose() {

@@ -18,7 +18,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Control the updates of this machine",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     usage_error: Exit::Failure,
     ..Applet::PLAIN
 };
@@ -89,15 +89,7 @@ impl Hint for UpdateClientError {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return Exit::Failure;
-        }
-    };
+fn run(cli: Cli) -> Exit {
     let mut output = Output::of_process();
     match runtime::on_this_thread(act(cli, &mut output)) {
         Ok(exit) => exit,

@@ -50,15 +50,14 @@ pub const APPLET: Applet = Applet {
     name: "fleetctl",
     about: "Submit, start and list the cluster's units",
     command: command_line::command,
-    run,
+    run: |matches| Ok(run(matches)),
     usage_error: Exit::Failure,
     ..Applet::PLAIN
 };
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: ArgMatches) -> Exit {
+fn run(matches: &ArgMatches) -> Exit {
     let mut output = Output::of_process();
-    let invocation = command_line::invocation(&matches, &environment::variable);
+    let invocation = command_line::invocation(matches, &environment::variable);
     runtime::on_this_thread(async {
         match invocation {
             Ok(invocation) => execute(invocation, Arc::new(TokioNet::default()), output).await,

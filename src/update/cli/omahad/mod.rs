@@ -33,7 +33,7 @@ pub const APPLET: Applet = Applet {
     name: NAME,
     about: "Serve updates of the operating system",
     command: Cli::command,
-    run,
+    run: |matches| Cli::from_arg_matches(matches).map(run),
     ..Applet::PLAIN
 };
 
@@ -152,15 +152,7 @@ impl Hint for Failure {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "the signature of `Applet::run`")]
-fn run(matches: clap::ArgMatches) -> Exit {
-    let cli = match Cli::from_arg_matches(&matches) {
-        Ok(cli) => cli,
-        Err(refusal) => {
-            refusal.print().ok();
-            return Exit::Usage;
-        }
-    };
+fn run(cli: Cli) -> Exit {
     let store = Store::new(cli.data_dir);
     let endpoints = cli.endpoints.or_else(|| environment::variable("OMAHAD_ENDPOINTS"));
     let mut output = Output::of_process();
