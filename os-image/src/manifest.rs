@@ -10,6 +10,7 @@ use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, FileError};
+use base::hex::hex;
 
 /// Content of `manifest.json`.
 #[derive(Debug, Serialize)]
@@ -58,11 +59,7 @@ pub fn describe(path: &Path, hashed: Hashed) -> Result<Product, FileError> {
         Hashed::Yes => {
             let mut sum = Sha256::new();
             io::copy(&mut file, &mut sum).map_err(files::failed("read", path))?;
-            Some(
-                sum.finalize()
-                    .iter()
-                    .fold(String::new(), |text, byte| text + &format!("{byte:02x}")),
-            )
+            Some(hex(&sum.finalize()))
         }
     };
     Ok(Product { bytes: about.len(), stored_bytes: about.blocks() * 512, sha256 })

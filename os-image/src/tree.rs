@@ -9,6 +9,7 @@ use crate::initrd::lines;
 use crate::lock::{self, Lock};
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
+use base::hex::hex;
 
 const PACKAGES: &str = include_str!("../packages.list");
 
@@ -97,7 +98,7 @@ fn key(sources: &str) -> String {
         sum.update(part);
         sum.update([0]);
     }
-    sum.finalize()[..8].iter().fold(String::new(), |digits, byte| digits + &format!("{byte:02x}"))
+    hex(&sum.finalize()[..8])
 }
 
 fn unpack(sources: &str, folder: &Path) -> Result<(), TreeError> {

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use base::image::{RootHash, hex};
+use base::hex::hex;
+use base::image::RootHash;
 use update::wire::hash_tree::SALT;
 
 use crate::layout::fixed_uuid;

@@ -21,6 +21,7 @@ pub mod env_file;
 pub mod exit;
 pub mod go_duration;
 pub mod go_path;
+pub mod hex;
 pub mod host;
 pub mod http;
 pub mod image;

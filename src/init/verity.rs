@@ -11,8 +11,9 @@ use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
 use crate::BootError;
+use base::hex::hex;
+use base::image::RootHash;
 use base::image::verity::{BLOCK_BYTES, SUPERBLOCK_BYTES, Superblock, superblock};
-use base::image::{self, RootHash};
 
 const CONTROL: &str = "/dev/mapper/control";
 
@@ -58,7 +59,7 @@ pub(crate) fn open(data: &Path, tree: &Path, hash: &RootHash) -> Result<PathBuf,
 
 /// Returns the parameters of the kernel's `verity` target.
 fn table(superblock: &Superblock, data: &Path, tree: &Path, hash: &RootHash) -> String {
-    let salt = image::hex(&superblock.salt);
+    let salt = hex(&superblock.salt);
     let salt = if salt.is_empty() { "-" } else { &salt };
     format!(
         "1 {} {} {BLOCK_BYTES} {BLOCK_BYTES} {} 1 sha256 {hash} {salt} 1 panic_on_corruption",

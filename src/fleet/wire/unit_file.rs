@@ -231,7 +231,7 @@ impl UnitHash {
 
 impl fmt::Display for UnitHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&base::hex::hex(&self.0))
     }
 }
 

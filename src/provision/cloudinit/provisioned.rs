@@ -20,6 +20,7 @@ use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::users::is_locked;
 use crate::wire::cloud_config::config::clean;
 use base::durable_file::{Attributes, WriteError, replace};
+use base::hex::hex;
 use base::systemd::Lasting;
 
 /// Version of the format.
@@ -193,8 +194,7 @@ fn password(user: &str, hash: &str, is_new: bool) -> Effect {
 
 /// Returns the SHA-256 digest of `content` in hexadecimal.
 pub(super) fn digest(content: &[u8]) -> String {
-    let digits: Vec<_> = Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect();
-    digits.concat()
+    hex(&Sha256::digest(content))
 }
 
 /// Returns the digest of a set of keys.

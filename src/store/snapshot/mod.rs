@@ -39,6 +39,7 @@ use std::panic::resume_unwind;
 
 use crate::bbolt::ReadError;
 use base::exit::{HINT_OTHER_VERSION, Hint};
+use base::hex::hex;
 use base::sha256::Sha256;
 
 /// Version of etcd whose data these are.
@@ -151,10 +152,6 @@ pub enum HashCheck {
     Skip,
 }
 
-fn hex(hash: [u8; HASH_BYTES]) -> String {
-    hash.map(|byte| format!("{byte:02x}")).concat()
-}
-
 /// Uses the bytes before the hash at the end of a file, and checks the hash in another thread meanwhile.
 /// `work` must not do anything that cannot be undone: a wrong hash is reported after it.
 pub fn checked_meanwhile<T, E: From<SnapshotError>>(
@@ -176,7 +173,7 @@ pub fn checked_meanwhile<T, E: From<SnapshotError>>(
         let found = found.map(|found| found.join().unwrap_or_else(|why| resume_unwind(why)));
         if let Some(found) = found.filter(|found| found != hash) {
             // This explains any other failure.
-            let [expected, found] = [*hash, found].map(hex);
+            let [expected, found] = [*hash, found].map(|hash| hex(&hash));
             return Err(SnapshotError::WrongHash { expected, found }.into());
         }
         worked

@@ -19,7 +19,7 @@ use sha1::Digest as _;
 use crate::wire::omaha::digest::{Digest, Sha1, Sha256};
 use base::durable_file::{self, Attributes, WriteError};
 use base::exit::Hint;
-use base::image::{from_hex, hex};
+use base::hex::{from_hex, hex};
 
 /// Longest description of a package, in bytes. It has about 200.
 const ABOUT_BYTES_MAX: u64 = 4096;

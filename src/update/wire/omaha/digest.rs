@@ -5,7 +5,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use base::image::from_hex;
+use base::hex::from_hex;
 
 /// SHA-1 digest.
 pub type Sha1 = Digest<20>;

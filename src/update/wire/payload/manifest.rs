@@ -5,7 +5,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::wire::hash_tree::BLOCK;
 use crate::wire::payload::key::{SIGNATURE_BYTES, SigningKey, TrustedKeys};
 use crate::wire::payload::{CHUNK_BLOCKS, REFERENCE_BLOCKS_MAX, SEGMENT_BLOCKS_MAX};
-use base::image::{RootHash, from_hex, hex};
+use base::hex::{from_hex, hex};
+use base::image::RootHash;
 
 /// Beginning of a payload, with the version of its format.
 const MAGIC: &[u8; 8] = b"CoreBox1";
