@@ -7,10 +7,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use serde::Serialize;
-use sha2::{Digest as _, Sha256};
 
 use crate::files::{self, FileError};
 use base::hex::hex;
+use base::sha256::Sha256;
 
 /// Content of `manifest.json`.
 #[derive(Debug, Serialize)]
@@ -57,7 +57,7 @@ pub fn describe(path: &Path, hashed: Hashed) -> Result<Product, FileError> {
     let sha256 = match hashed {
         Hashed::No => None,
         Hashed::Yes => {
-            let mut sum = Sha256::new();
+            let mut sum = Sha256::default();
             io::copy(&mut file, &mut sum).map_err(files::failed("read", path))?;
             Some(hex(&sum.finalize()))
         }

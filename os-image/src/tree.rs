@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest as _, Sha256};
-
 use crate::files::{self, FileError};
 use crate::initrd::lines;
 use crate::lock::{self, Lock};
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
 use base::hex::hex;
+use base::sha256::Sha256;
 
 const PACKAGES: &str = include_str!("../packages.list");
 
@@ -91,7 +90,7 @@ fn open(folder: &Path) -> Result<Tree, TreeError> {
 
 /// Returns the cache key of a tree: a hash over everything that determines its content.
 fn key(sources: &str) -> String {
-    let mut sum = Sha256::new();
+    let mut sum = Sha256::default();
     for part in
         [RELEASE, sources].into_iter().chain(lines(PACKAGES)).chain(EXCLUDED.iter().copied())
     {

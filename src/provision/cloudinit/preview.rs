@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use sha2::{Digest as _, Sha256};
 use similar::{ChangeTag, TextDiff};
 
 use super::change::{Change, Resource};
 use super::files::{File, FsEntry, Owner};
 use super::redact::{redacted, redacted_lines};
 use super::users::is_locked;
+use base::sha256::Sha256;
 use base::systemd::Lasting;
 
 /// Most diff lines of one file that a person can review.

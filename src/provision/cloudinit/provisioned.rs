@@ -10,7 +10,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use tracing::warn;
 
 use super::change::{Change, Resource};
@@ -21,6 +20,7 @@ use super::users::is_locked;
 use crate::wire::cloud_config::config::clean;
 use base::durable_file::{Attributes, WriteError, replace};
 use base::hex::hex;
+use base::sha256::Sha256;
 use base::systemd::Lasting;
 
 /// Version of the format.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -21,6 +20,7 @@ use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
 use base::durable_file::WriteError;
 use base::exit::Hint;
 use base::http::web::WebClient;
+use base::sha256::Sha256;
 use base::tasks::blocking;
 
 /// Ending of an extension, and of its signature.
@@ -157,7 +157,7 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> ExtensionError + use<> {
 /// Copies an extension, and returns its SHA-256.
 fn copy(source: &mut WebSource, bytes: u64, to: &Path) -> Result<[u8; 32], ExtensionError> {
     let mut file = File::create(to).map_err(failed(to))?;
-    let mut sum = Sha256::new();
+    let mut sum = Sha256::default();
     let mut at = 0;
     while at < bytes {
         let piece = source.read(at, usize::try_from(PIECE_BYTES.min(bytes - at)).unwrap_or(0))?;
@@ -166,5 +166,5 @@ fn copy(source: &mut WebSource, bytes: u64, to: &Path) -> Result<[u8; 32], Exten
         at += piece.len() as u64;
     }
     file.sync_all().map_err(failed(to))?;
-    Ok(sum.finalize().into())
+    Ok(sum.finalize())
 }

@@ -2,12 +2,11 @@
 
 use std::io::{self, BufRead as _, BufReader, Read};
 
-use sha2::{Digest as _, Sha256};
-
 use crate::engine::source::{Source, TransferError};
 use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
 use base::disk::DiskFile;
 use base::image::gpt;
+use base::sha256::Sha256;
 
 /// Size of one read or write, in bytes. The partition table fits into one.
 const PIECE_BYTES: usize = 1 << 20;
@@ -110,7 +109,7 @@ struct SourceReader<'a> {
 
 impl<'a> SourceReader<'a> {
     fn new(source: &'a mut dyn Source, is_signed: bool) -> Self {
-        Self { source, at: 0, sum: is_signed.then(Sha256::new) }
+        Self { source, at: 0, sum: is_signed.then(Sha256::default) }
     }
 
     /// Reads the rest, and returns the SHA-256 of the whole source.

@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256};
 
 use crate::omahad::store::{Package, Store, StoreError};
 use crate::wire::hash_tree::{BadTree, HashTree, SALT, TreeBuilder};
@@ -16,6 +15,7 @@ use base::clock::Clock;
 use base::disk::{Disk, Map};
 use base::exit::Hint;
 use base::image::RootHash;
+use base::sha256::Sha256;
 
 /// Number of older versions with a patch. Machines with others fetch whole chunks.
 const PATCHES_MAX: usize = 2;

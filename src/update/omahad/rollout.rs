@@ -3,11 +3,11 @@
 use std::fmt;
 
 use semver::Version;
-use sha2::{Digest as _, Sha256};
 
 use crate::wire::reboot_windows::Windows;
 use crate::wire::rollout::{Channel, Group, Rollout};
 use base::clock::Timestamp;
+use base::sha256::Sha256;
 
 /// Machine that asks for an update.
 #[derive(Debug, Clone, Copy)]
@@ -165,8 +165,8 @@ fn is_older(one: &str, other: &str) -> bool {
 /// Returns a number below 100 that only depends on the machine and the version. So other machines are the
 /// first ones each time.
 fn share(machine: &str, version: &str) -> u8 {
-    let digest = Sha256::new().chain_update(machine).chain_update([0]).chain_update(version);
-    let [a, b, ..] = <[u8; 32]>::from(digest.finalize());
+    let digest = Sha256::default().with(machine).with([0]).with(version);
+    let [a, b, ..] = digest.finalize();
     u8::try_from(u16::from_be_bytes([a, b]) % 100).unwrap_or(0)
 }
 

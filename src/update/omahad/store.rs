@@ -197,12 +197,17 @@ struct Hashed {
     file: File,
     size_bytes: u64,
     sha1: sha1::Sha1,
-    sha256: sha2::Sha256,
+    sha256: base::sha256::Sha256,
 }
 
 impl Hashed {
     fn new(file: File) -> Self {
-        Self { file, size_bytes: 0, sha1: sha1::Sha1::new(), sha256: sha2::Sha256::new() }
+        Self {
+            file,
+            size_bytes: 0,
+            sha1: sha1::Sha1::new(),
+            sha256: base::sha256::Sha256::default(),
+        }
     }
 }
 

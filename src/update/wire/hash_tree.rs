@@ -10,10 +10,9 @@
 
 use std::ops::Range;
 
-use sha2::{Digest as _, Sha256};
-
 use base::image::RootHash;
 use base::image::verity::{self, BLOCK_BYTES, BadSuperblock, SUPERBLOCK_BYTES, Superblock};
+use base::sha256::Sha256;
 
 /// Size of a block of data, and of a block of hashes, in bytes.
 pub const BLOCK: usize = BLOCK_BYTES as usize;
@@ -221,7 +220,7 @@ impl TreeBuilder {
     /// Adds data. Zeros complete the last block.
     pub fn add(&mut self, data: &[u8]) {
         for block in data.chunks(BLOCK) {
-            let mut hash = Sha256::new().chain_update(&self.salt).chain_update(block);
+            let mut hash = Sha256::default().with(&self.salt).with(block);
             hash.update(&[0; BLOCK][block.len()..]);
             self.leaves.extend_from_slice(&hash.finalize());
             self.data_blocks += 1;
@@ -287,7 +286,7 @@ fn hash_at(hashes: &[u8], number: usize) -> Option<&BlockHash> {
 }
 
 fn block_hash(salt: &[u8], block: &[u8]) -> BlockHash {
-    Sha256::new().chain_update(salt).chain_update(block).finalize().into()
+    Sha256::default().with(salt).with(block).finalize()
 }
 
 #[cfg(test)]

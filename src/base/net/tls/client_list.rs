@@ -12,10 +12,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use sha2::{Digest as _, Sha256};
-
 use crate::net::tls::files::{self, Stamp};
 use crate::net::tls::invalid;
+use crate::sha256::Sha256;
 
 /// Shortest token: 16 characters of a random text cannot be guessed over a network.
 const TOKEN_CHARS_MIN: usize = 16;
@@ -39,7 +38,7 @@ pub struct Clients {
 }
 
 fn hash(token: &str) -> [u8; 32] {
-    Sha256::digest(token.as_bytes()).into()
+    Sha256::digest(token.as_bytes())
 }
 
 impl Clients {

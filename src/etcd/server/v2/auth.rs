@@ -12,13 +12,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, Method, Request, StatusCode, header};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::server::passwords::Passwords;
 use crate::server::response::{empty, json_response, message, not_allowed, not_found, to_line};
 use crate::server::v2::Service;
 use base::http::body;
 use base::net::CertificateSlot;
+use base::sha256::Sha256;
 use store::auth::ROOT;
 use store::auth::v2::{AuthV2, AuthV2Change, GUEST, KeyAccess, Patterns, RefusalKind, UserV2};
 use store::{Command, Outcome};
@@ -46,7 +46,7 @@ impl V2Passwords {
 
     async fn is_right(&self, name: &str, password: String, stored: Option<String>) -> bool {
         let text = format!("{name}\0{}\0{password}", stored.as_deref().unwrap_or_default());
-        let key = Sha256::digest(text).into();
+        let key = Sha256::digest(text);
         let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if stored.is_some() && known().contains(&key) {
             return true;

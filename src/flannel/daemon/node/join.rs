@@ -6,7 +6,6 @@ use std::net::{IpAddr, SocketAddrV4};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use sha2::{Digest as _, Sha256};
 
 use crate::daemon::acquire::{self, AcquireError, acquire};
 use crate::daemon::config::{Config, Context};
@@ -21,6 +20,7 @@ use crate::wire::backend::Udp;
 use crate::wire::{Attributes, Backend, NetworkConfig, Subnets};
 use base::exit::Hint;
 use base::netlink::{Family, Mac};
+use base::sha256::Sha256;
 use base::tasks::Tasks;
 
 /// The node cannot join.
@@ -248,7 +248,7 @@ fn check(
 /// restart. The local address is part of it, because copied disk images share their machine id.
 fn tunnel_mac(context: &Context, local: IpAddr) -> Mac {
     let identity = context.machine_id.clone().unwrap_or_else(|| context.random.hex(16));
-    let sum = Sha256::new().chain_update(identity).chain_update(local.to_string()).finalize();
+    let sum = Sha256::default().with(identity).with(local.to_string()).finalize();
     let mut mac = Mac::default();
     mac.copy_from_slice(&sum[..6]);
     // Locally administered, and for one receiver.

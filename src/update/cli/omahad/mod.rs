@@ -8,7 +8,6 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use sha2::{Digest as _, Sha256};
 
 use crate::cli::omahad::rules::{RuleError, RuleVerb};
 use crate::omahad::publish::{self, PublishError};
@@ -25,6 +24,7 @@ use base::exit::{Exit, Hint, report};
 use base::host::Linux;
 use base::net::{Address, TokioNet};
 use base::random::secret;
+use base::sha256::Sha256;
 use rpc::keys::Keys;
 use store::memory_keys::MemoryKeys;
 
@@ -252,7 +252,7 @@ fn act(
         Verb::Sign { file, key } => {
             let key = read_key(&key)?;
             let failed = |source| Failure::Read { path: file.clone(), source };
-            let mut sum = Sha256::new();
+            let mut sum = Sha256::default();
             let mut image = std::fs::File::open(&file).map_err(failed)?;
             std::io::copy(&mut image, &mut sum).map_err(failed)?;
             let signature = STANDARD.encode(key.sign(&sum.finalize()));

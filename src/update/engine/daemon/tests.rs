@@ -9,7 +9,6 @@ use axum::response::Response as HttpResponse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http_body_util::BodyExt as _;
-use sha2::{Digest as _, Sha256};
 
 use super::*;
 use crate::engine::install::tests::{keys, payload, systems};
@@ -25,6 +24,7 @@ use base::disk::MemoryDisk;
 use base::host::MemoryHost;
 use base::http::listen;
 use base::net::{Address, MemoryNet, Net as _};
+use base::sha256::Sha256;
 use base::tasks::Tasks;
 
 /// Update server that offers one payload, or none.

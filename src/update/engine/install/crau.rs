@@ -3,8 +3,6 @@
 //! Such a payload has no hash tree, so this module computes it from the written `/usr`. The kernel image
 //! names the root hash, which the final verification compares.
 
-use sha2::{Digest as _, Sha256};
-
 use crate::engine::install::error::disk_error;
 use crate::engine::install::{InstallError, KERNEL, USR, Written};
 use crate::engine::slots::EmptySlot;
@@ -13,6 +11,7 @@ use crate::wire::crau::{Content, PayloadError, Reader, Target};
 use crate::wire::hash_tree::{SALT, TreeBuilder};
 use crate::wire::omaha::offer::Offer;
 use crate::wire::payload::key::TrustedKeys;
+use base::sha256::Sha256;
 
 /// Beginning of such a payload.
 pub(super) const MAGIC: &[u8] = b"CrAU";
@@ -56,7 +55,7 @@ pub(super) fn install(
     let new_kernel = new.kernel.ok_or(InstallError::NoKernel)?;
     kernel.set_len(new_kernel.size_bytes).map_err(disk_error("write", KERNEL))?;
 
-    let (mut tree, mut sum) = (TreeBuilder::new(SALT), Sha256::new());
+    let (mut tree, mut sum) = (TreeBuilder::new(SALT), Sha256::default());
     let mut at = 0;
     while at < new.usr.size_bytes {
         let bytes = READ_BYTES.min(new.usr.size_bytes - at);
@@ -92,10 +91,10 @@ fn read_all(
 }
 
 fn hash(source: &mut dyn Source, size_bytes: u64) -> Result<[u8; 32], InstallError> {
-    let mut sum = Sha256::new();
+    let mut sum = Sha256::default();
     read_all(source, size_bytes, |_, data| {
         sum.update(data);
         Ok(())
     })?;
-    Ok(sum.finalize().into())
+    Ok(sum.finalize())
 }

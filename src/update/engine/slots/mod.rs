@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use object::read::pe::PeFile64;
 use object::{Object as _, ObjectSection as _};
-use sha2::{Digest as _, Sha256};
 
 use crate::engine::partition_table::{PartitionTable, TableError};
 use crate::engine::stored_tree;
@@ -23,6 +22,7 @@ use crate::wire::kernel_name::{KernelName, TRIES, Tries};
 use base::disk::{Disk, DiskFile};
 use base::image::RootHash;
 use base::image::verity::BLOCK_BYTES;
+use base::sha256::Sha256;
 
 /// Name of a kernel image that is not complete. systemd-boot ignores it, and the next installation
 /// uses what it has.
@@ -409,7 +409,7 @@ impl EmptySlot {
             let file = self.kernel()?;
             file.sync().and_then(|()| file.drop_cache()).map_err(failed(&path))?;
             let bytes = file.len().map_err(failed(&path))?;
-            let (mut hash, mut at, mut buffer) = (Sha256::new(), 0, vec![0; READ_BYTES]);
+            let (mut hash, mut at, mut buffer) = (Sha256::default(), 0, vec![0; READ_BYTES]);
             while at < bytes {
                 let left = usize::try_from(bytes - at).unwrap_or(usize::MAX);
                 let part = &mut buffer[..READ_BYTES.min(left)];
@@ -417,7 +417,7 @@ impl EmptySlot {
                 hash.update(&*part);
                 at += part.len() as u64;
             }
-            Ok::<[u8; 32], SlotError>(hash.finalize().into())
+            Ok::<[u8; 32], SlotError>(hash.finalize())
         };
         if hash()? != *expected {
             return Err(SlotError::Kernel);

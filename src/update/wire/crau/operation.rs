@@ -5,11 +5,11 @@ use std::io::Read as _;
 use bytes::Bytes;
 use bzip2::bufread::BzDecoder;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use crate::wire::crau::error::PayloadError;
 use crate::wire::crau::messages::{self, OperationKind};
 use crate::wire::crau::{Target, Write};
+use base::sha256::Sha256;
 
 /// Largest size of an operation's data, in bytes, compressed and decompressed. CoreOS writes 1 MiB with
 /// each operation.

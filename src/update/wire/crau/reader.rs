@@ -1,10 +1,9 @@
 //! Splits the bytes of a payload into its parts, and checks the whole at the end.
 
-use sha2::{Digest as _, Sha256};
-
 use crate::wire::crau::error::PayloadError;
 use crate::wire::crau::manifest::Manifest;
 use crate::wire::crau::{Content, NewSystem, PublicKeys, Write};
+use base::sha256::Sha256;
 
 /// Beginning of a payload: the magic, and the version as a number of 64 bits.
 const FORMAT: [u8; 12] = *b"CrAU\0\0\0\0\0\0\0\x01";
@@ -49,7 +48,7 @@ enum Stage {
 impl Reader {
     /// Creates a reader for the payload that the update server announced.
     pub fn new(keys: PublicKeys, announced: Content) -> Self {
-        Self { keys, announced, stage: Stage::Header, part: Vec::new(), hash: Sha256::new() }
+        Self { keys, announced, stage: Stage::Header, part: Vec::new(), hash: Sha256::default() }
     }
 
     /// Takes bytes from the beginning of `input` up to the next write, or all of them.

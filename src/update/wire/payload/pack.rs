@@ -5,8 +5,6 @@ use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use sha2::{Digest as _, Sha256};
-
 use crate::wire::hash_tree::{BLOCK, HashTree};
 use crate::wire::payload::blocks::missing;
 use crate::wire::payload::codec::compress;
@@ -14,6 +12,7 @@ use crate::wire::payload::key::SigningKey;
 use crate::wire::payload::{
     CHUNK_BLOCKS, Image, Manifest, Patch, REFERENCE_BLOCKS_MAX, SEGMENT_BLOCKS_MAX, Segment,
 };
+use base::sha256::Sha256;
 
 /// Images of a system.
 #[derive(Debug)]
@@ -57,7 +56,7 @@ impl<'a> Packer<'a> {
             version: version.to_owned(),
             usr: image(&new.usr),
             kernel: image(&new.kernel),
-            kernel_sha256: Sha256::digest(new.kernel.data).into(),
+            kernel_sha256: Sha256::digest(new.kernel.data),
             patches: Vec::new(),
             data_at: 0,
         };

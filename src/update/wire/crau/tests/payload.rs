@@ -9,7 +9,6 @@ use bzip2::read::BzEncoder;
 use prost::Message as _;
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
-use sha2::{Digest as _, Sha256};
 
 use crate::wire::crau::messages::{
     Extent, InstallInfo, Manifest, Operation, OperationKind, Procedure, ProcedureKind, Signature,
@@ -17,6 +16,7 @@ use crate::wire::crau::messages::{
 };
 use crate::wire::crau::{Content, PublicKeys};
 use crate::wire::payload::key::TrustedKeys;
+use base::sha256::Sha256;
 
 /// Number of blocks in a piece, also in a last piece that is shorter.
 const PIECE_BLOCKS: usize = 256;
@@ -44,7 +44,7 @@ pub(super) fn key() -> PublicKeys {
 }
 
 pub(super) fn content(bytes: &[u8]) -> Content {
-    Content { size_bytes: bytes.len() as u64, sha256: Sha256::digest(bytes).into() }
+    Content { size_bytes: bytes.len() as u64, sha256: Sha256::digest(bytes) }
 }
 
 pub(super) fn bzip2(bytes: &[u8]) -> Vec<u8> {
