@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use base::durable_file::{self, Attributes, WriteError};
+use base::durable_file::{self, WriteError};
 use base::random::secret;
 use update::wire::payload::key::{BadKey, SigningKey};
 
@@ -24,10 +24,7 @@ pub enum UpdateKeyError {
 
 /// Returns the public key in PEM. Creates the private key if it is missing.
 pub fn public(path: &Path) -> Result<String, UpdateKeyError> {
-    if !path.exists() {
-        let pem = SigningKey::new_pem(&secret());
-        durable_file::replace(path, pem.as_bytes(), Attributes::mode(0o600))?;
-    }
+    durable_file::create_key_file(path, 0o600, || SigningKey::new_pem(&secret()))?;
     Ok(SigningKey::from_pem(&files::read(path)?)?.public_pem())
 }
 

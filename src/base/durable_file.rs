@@ -58,6 +58,18 @@ pub fn replace(path: &Path, contents: &[u8], attributes: Attributes) -> Result<(
     write(path, contents, attributes).map_err(|source| WriteError { path: path.to_owned(), source })
 }
 
+/// Writes a file with a new key, unless it exists. An error of the check is left to the file's reader.
+pub fn create_key_file(
+    path: &Path,
+    mode: u32,
+    new_key: impl FnOnce() -> String,
+) -> Result<(), WriteError> {
+    match path.try_exists() {
+        Ok(false) => replace(path, new_key().as_bytes(), Attributes::mode(mode)),
+        Ok(true) | Err(_) => Ok(()),
+    }
+}
+
 fn write(path: &Path, contents: &[u8], attributes: Attributes) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidFilename)?;
     let folder = match path.parent() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use base::durable_file::{self, Attributes, WriteError};
+use base::durable_file::{self, WriteError};
 use base::netlink::{Key, Secret};
 use base::random::secret;
 
@@ -31,20 +31,19 @@ pub enum KeyError {
 
 /// Reads the key, or creates one. Other programs of the user cannot read the file.
 pub(super) fn read_or_create(path: &Path) -> Result<Secret, KeyError> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => {
-            let key = BASE64.decode(text.trim()).ok().and_then(|key| key.try_into().ok());
-            return key.map(Secret).ok_or_else(|| KeyError::Invalid(path.to_owned()));
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(source) => return Err(KeyError::Read { path: path.to_owned(), source }),
-    }
+    durable_file::create_key_file(path, 0o400, new_key)?;
+    let text = std::fs::read_to_string(path);
+    let text = text.map_err(|source| KeyError::Read { path: path.to_owned(), source })?;
+    let key = BASE64.decode(text.trim()).ok().and_then(|key| key.try_into().ok());
+    key.map(Secret).ok_or_else(|| KeyError::Invalid(path.to_owned()))
+}
+
+fn new_key() -> String {
     let mut key: Key = secret();
     // The kernel uses the key in this form, and returns it so.
     key[0] &= 0xf8;
     key[31] = key[31] & 0x7f | 0x40;
-    durable_file::replace(path, BASE64.encode(key).as_bytes(), Attributes::mode(0o400))?;
-    Ok(Secret(key))
+    BASE64.encode(key)
 }
 
 #[cfg(test)]

@@ -261,10 +261,7 @@ fn act(
             durable_file::replace(&path, line.as_bytes(), Attributes::default())?;
         }
         Verb::Key { file } => {
-            if !file.exists() {
-                let pem = SigningKey::new_pem(&secret());
-                durable_file::replace(&file, pem.as_bytes(), Attributes::mode(0o600))?;
-            }
+            durable_file::create_key_file(&file, 0o600, || SigningKey::new_pem(&secret()))?;
             output.text(read_key(&file)?.public_pem());
         }
     }
