@@ -43,6 +43,11 @@ impl KeysFailure {
     pub fn is(&self, code: Code) -> bool {
         matches!(self, Self::Refused(error) if error.is(code))
     }
+
+    /// Returns `true` if the condition of a write failed, because another writer was faster.
+    pub fn is_conflict(&self) -> bool {
+        [Code::TestFailed, Code::NodeExist, Code::KeyNotFound].into_iter().any(|code| self.is(code))
+    }
 }
 
 /// Result of a call, with the index of the store.

@@ -10,6 +10,7 @@ use crate::wire::locksmith::{self, Holder, Refusal, Semaphore};
 use base::clock::Timestamp;
 use base::exit::Hint;
 use base::random::Random;
+use rpc::document;
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
 use rpc::wire::keys_v2::Code;
 
@@ -87,22 +88,20 @@ impl RebootLock {
     /// Reads the semaphore and the index of its last change.
     async fn read_at(&self) -> Result<(Semaphore, u64), LockError> {
         let path = self.path();
-        let read = Read { quorum: true, ..Read::default() };
-        let found = match self.keys.get(&path, read).await {
-            Err(failure) if failure.is(Code::KeyNotFound) => {
-                let first = Write::set(json(&Semaphore::new())).expecting(Expect::Absent);
-                match self.keys.put(&path, first).await {
-                    Err(failure) if !failure.is(Code::NodeExist) => return Err(failure.into()),
-                    Ok(_) | Err(_) => self.keys.get(&path, read).await?,
-                }
+        for _ in 0..ATTEMPTS_MAX {
+            if let Some((text, index)) = document::read(&*self.keys, &path).await? {
+                let semaphore = serde_json::from_str(&text);
+                return Ok((
+                    semaphore.map_err(|source| LockError::Invalid { path, source })?,
+                    index,
+                ));
             }
-            found => found?,
-        };
-        let node = found.event.node.unwrap_or_default();
-        match serde_json::from_str(&node.value.unwrap_or_default()) {
-            Ok(semaphore) => Ok((semaphore, node.modified_index)),
-            Err(source) => Err(LockError::Invalid { path, source }),
+            match document::swap(&*self.keys, &path, &Semaphore::new(), document::ABSENT).await {
+                Err(failure) if !failure.is_conflict() => return Err(failure.into()),
+                Ok(_) | Err(_) => {}
+            }
         }
+        Err(LockError::Busy)
     }
 
     /// Changes the semaphore as it is at that moment.
@@ -117,10 +116,9 @@ impl RebootLock {
             if after == before {
                 return Ok(result);
             }
-            let write = Write::set(json(&after)).expecting(Expect::Index(index));
-            match self.keys.put(&self.path(), write).await {
+            match document::swap(&*self.keys, &self.path(), &after, index).await {
                 Ok(_) => return Ok(result),
-                Err(failure) if failure.is(Code::TestFailed) || failure.is(Code::KeyNotFound) => {}
+                Err(failure) if failure.is_conflict() => {}
                 Err(failure) => return Err(failure.into()),
             }
             sleep(Duration::from_millis(self.random.below(PAUSE_MS_MAX))).await;

@@ -22,9 +22,9 @@ use crate::wire::rollout::{Channel, FOLDER, Group, Kind, Rollout};
 use base::clock::Clock;
 use base::host::{Host, time_zone};
 use base::tasks::Tasks;
-use rpc::keys::{Expect, Keys, KeysFailure, Read, Write};
+use rpc::document;
+use rpc::keys::{Keys, KeysFailure, Write};
 use rpc::mirror::{self, Change};
-use rpc::wire::keys_v2::Code;
 
 /// Interval at which changed tables of machines are written.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
@@ -248,21 +248,15 @@ impl State {
     /// Stores a rollout, unless another server has changed it. Returns `false` then.
     async fn store(&self, group: &str, rollout: Rollout, index: u64) -> bool {
         let path = Kind::Rollout.path(group);
-        let expect = if index == 0 { Expect::Absent } else { Expect::Index(index) };
-        let text = json(&rollout);
-        match self.keys.put(&path, Write::set(text).expecting(expect)).await {
-            Ok(answer) => {
-                let index = answer.event.node.map_or(answer.index, |node| node.modified_index);
+        match document::swap(&*self.keys, &path, &rollout, index).await {
+            Ok(index) => {
                 self.known().rollouts.insert(group.to_owned(), (rollout, index));
                 true
             }
             Err(why) => {
                 debug!(group, %why, "rollout not stored");
-                if let Ok(found) =
-                    self.keys.get(&path, Read { quorum: true, ..Read::default() }).await
-                    && let Some(node) = found.event.node
-                {
-                    self.apply(&path, node.value.as_deref(), node.modified_index);
+                if let Ok(Some((text, index))) = document::read(&*self.keys, &path).await {
+                    self.apply(&path, Some(&text), index);
                 }
                 false
             }
@@ -278,10 +272,6 @@ pub fn windows(host: &dyn Host, group: &Group) -> Result<Windows, String> {
         let is_half = error == BadWindow::Half;
         if is_half { "a window needs a start and a length".to_owned() } else { error.to_string() }
     })
-}
-
-fn json(document: &impl serde::Serialize) -> String {
-    serde_json::to_string(document).expect("the keys are strings")
 }
 
 fn parsed<T: serde::de::DeserializeOwned>(path: &str, value: Option<&str>) -> Option<T> {
@@ -311,31 +301,17 @@ where
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let read = Read { quorum: true, ..Read::default() };
-        let (mut document, expect) = match keys.get(&path, read).await {
-            Ok(found) => {
-                let node = found.event.node.unwrap_or_default();
-                let text = node.value.unwrap_or_default();
-                (
-                    serde_json::from_str(&text).unwrap_or_default(),
-                    Expect::Index(node.modified_index),
-                )
-            }
-            Err(failure) if failure.is(Code::KeyNotFound) => (T::default(), Expect::Absent),
-            Err(failure) => return Err(failure),
-        };
-        let before = document.clone();
-        change(&mut document);
-        if document == before {
-            return Ok(document);
+        let (text, index) =
+            document::read(keys, &path).await?.unwrap_or((String::new(), document::ABSENT));
+        let before: T = serde_json::from_str(&text).unwrap_or_default();
+        let mut after = before.clone();
+        change(&mut after);
+        if after == before {
+            return Ok(after);
         }
-        let text = json(&document);
-        match keys.put(&path, Write::set(text).expecting(expect)).await {
-            Ok(_) => return Ok(document),
-            // Somebody else was faster.
-            Err(failure)
-                if attempts < ATTEMPTS_MAX
-                    && (failure.is(Code::TestFailed) || failure.is(Code::NodeExist)) => {}
+        match document::swap(keys, &path, &after, index).await {
+            Ok(_) => return Ok(after),
+            Err(failure) if attempts < ATTEMPTS_MAX && failure.is_conflict() => {}
             Err(failure) => return Err(failure),
         }
     }
