@@ -243,7 +243,6 @@ fn main(matches: &ArgMatches) -> Exit {
             return EXIT_USAGE;
         }
     };
-    drop(matches);
     let in_unit = std::env::var_os("JOURNAL_STREAM").is_some();
     // The reader of a plan does not need the log of its making.
     let level = if request.task == Task::Plan { "warn" } else { "info" };
@@ -567,7 +566,7 @@ mod tests {
             Ok(Outcome::Applied { refused: Some(error.into()), mistakes: 0, failures: Vec::new() })
         };
         let failed = || {
-            let failure = crate::cloudinit::apply::ApplyError::NoPath;
+            let failure = crate::cloudinit::error::ApplyError::NoPath;
             Ok(Outcome::Applied { refused: None, mistakes: 0, failures: vec![failure] })
         };
         let left_out =

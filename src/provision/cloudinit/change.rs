@@ -4,11 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-
-use super::apply::ApplyError;
+use super::error::ApplyError;
 use super::files::{self, File, FsEntry};
 use super::machine_state::MachineState;
+use super::resource::{Change, Resource};
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::units::UnitError;
 use super::users;
@@ -16,99 +15,9 @@ use crate::wire::cloud_config::config::{Update, User, WriteFile, clean};
 use crate::wire::cloud_config::outputs;
 use crate::wire::ssh_keys;
 use base::env_file;
-use base::systemd::Lasting;
 
 const SHIPPED_UPDATE_CONF: &str = "/usr/share/coreos/update.conf";
 const HOSTS: &str = "/etc/hosts";
-
-/// Resource of the machine, with its value before or after a change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Resource {
-    /// Host name.
-    Hostname(String),
-    /// Password of a user.
-    Password {
-        /// User.
-        user: String,
-        /// Password hash or lock mark (`*`, `!`); `None` if it cannot be read.
-        hash: Option<String>,
-    },
-    /// Named set of a user's ssh keys; empty if it does not exist.
-    Keys {
-        /// User.
-        user: String,
-        /// Name of the set.
-        set: String,
-        /// Keys.
-        keys: Vec<String>,
-    },
-    /// Entry of the file system.
-    Path {
-        /// Path on the machine.
-        path: PathBuf,
-        /// Entry.
-        entry: FsEntry,
-    },
-    /// Enablement of a unit, as its `[Install]` section describes.
-    Enabled {
-        /// Unit.
-        unit: String,
-        /// Lifetime of the links.
-        lasting: Lasting,
-        /// `true` if the unit is enabled.
-        enabled: bool,
-    },
-}
-
-impl Resource {
-    /// Returns `true` if both are values of the same resource.
-    pub(super) fn is_same_resource(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Hostname(_), Self::Hostname(_)) => true,
-            (Self::Password { user, .. }, Self::Password { user: other, .. }) => user == other,
-            (Self::Keys { user, set, .. }, Self::Keys { user: other_user, set: other_set, .. }) => {
-                (user, set) == (other_user, other_set)
-            }
-            (Self::Path { path, .. }, Self::Path { path: other, .. }) => path == other,
-            (
-                Self::Enabled { unit, lasting, .. },
-                Self::Enabled { unit: other_unit, lasting: other_lasting, .. },
-            ) => (unit, lasting) == (other_unit, other_lasting),
-            _ => false,
-        }
-    }
-}
-
-/// Difference between the machine and a step.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) enum Change {
-    /// Create a user.
-    CreateUser {
-        /// User, with only the groups that exist.
-        user: User,
-        /// Groups that do not exist.
-        missing: Vec<String>,
-    },
-    /// Change a resource.
-    Set {
-        /// Present value.
-        before: Resource,
-        /// New value.
-        after: Resource,
-    },
-    /// Run a unit job. It may have no effect.
-    Job {
-        /// Unit.
-        unit: String,
-        /// Job, as a verb of `systemctl`.
-        command: String,
-        /// Active state of the unit before the job, such as `inactive`.
-        active: String,
-    },
-    /// Run a script.
-    RunScript(String),
-}
 
 /// Returns the changes that a step needs, given the machine's current state.
 pub(super) async fn changes(

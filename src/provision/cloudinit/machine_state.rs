@@ -7,10 +7,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use super::Machine;
-use super::apply::ApplyError;
-use super::change::{Change, Resource};
+use super::error::ApplyError;
 use super::files::{FsEntry, Owner};
 use super::owner;
+use super::resource::{Change, Resource};
 use super::units::{self, UnitError};
 use crate::wire::cloud_config::config::WriteFile;
 use crate::wire::ssh_keys;

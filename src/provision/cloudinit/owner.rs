@@ -1,6 +1,6 @@
 //! Parses the owner of a file as `chown` does.
 
-use super::apply::ApplyError;
+use super::error::ApplyError;
 use crate::wire::cloud_config::config::WriteFile;
 use base::host::{Host, User};
 

@@ -5,10 +5,11 @@ use std::path::Path;
 use tracing::warn;
 
 use super::Machine;
-use super::apply::{Applied, ApplyError, Executor, Mode};
-use super::change::{Change, Resource};
+use super::apply::{Applied, Executor, Mode};
+use super::error::ApplyError;
 use super::provisioned::{RecordFile, resources_of};
 use super::prune::{Removals, keep_last_login, removals, unit_at};
+use super::resource::{Change, Resource};
 use super::steps::{Step, UnitStep};
 
 /// Work that a source asks for.

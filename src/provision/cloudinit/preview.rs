@@ -8,9 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use similar::{ChangeTag, TextDiff};
 
-use super::change::{Change, Resource};
 use super::files::{File, FsEntry, Owner};
 use super::redact::{redacted, redacted_lines};
+use super::resource::{Change, Resource};
 use super::users::is_locked;
 use base::sha256::Sha256;
 use base::systemd::Lasting;

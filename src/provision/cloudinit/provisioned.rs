@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::change::{Change, Resource};
 use super::files::FsEntry;
+use super::resource::{Change, Resource};
 use super::sources::Source;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::users::is_locked;

@@ -8,10 +8,10 @@ use std::path::Path;
 
 use tracing::{info, warn};
 
-use super::change::{Change, Resource};
 use super::files::FsEntry;
 use super::machine_state::MachineState;
 use super::provisioned::{Created, ResourceId, digest, digest_of_keys};
+use super::resource::{Change, Resource};
 use super::users::{LOCKED, is_locked};
 
 /// Changes that remove resources.

@@ -7,9 +7,10 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 use super::Machine;
-use super::apply::{ApplyError, Mode};
+use super::apply::Mode;
 use super::change::without_overwritten;
 use super::cloud_config::{self, PlanInput};
+use super::error::ApplyError;
 use super::missing_addresses::{refuse_settings, refuse_steps};
 use super::plan::Plan;
 use super::preview::{self, PreviewLine};

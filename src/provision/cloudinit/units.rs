@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::Machine;
-use super::change::Resource;
 use super::files::{NULL, PutError};
+use super::resource::Resource;
 use base::systemd::{Call, Lasting, SystemdError, UnitName, Verb};
 
 /// Time limit for one job: half of the limit that the boot sets for all of provisioning.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::Machine;
-use super::apply::ApplyError;
+use super::error::ApplyError;
 use super::fetch;
 use crate::wire::cloud_config::config::User;
 use crate::wire::ssh_keys;

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use tracing::info;
 
 use super::Machine;
-use super::change::{Change, Resource};
 use super::files::FsEntry;
+use super::resource::{Change, Resource};
 use super::users;
 use base::durable_file::{Attributes, WriteError, replace};
 use base::exit::Hint;

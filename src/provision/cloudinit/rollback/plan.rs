@@ -7,11 +7,11 @@ use tracing::error;
 
 use crate::cloudinit::Machine;
 use crate::cloudinit::apply::{Executor, Mode};
-use crate::cloudinit::change::{Change, Resource};
 use crate::cloudinit::files::FsEntry;
 use crate::cloudinit::machine_state::MachineState;
 use crate::cloudinit::prune::{unit_at, unit_of_file};
 use crate::cloudinit::redact::redacted_lines;
+use crate::cloudinit::resource::{Change, Resource};
 use crate::cloudinit::steps::{Step, UnitStep};
 use crate::cloudinit::users::LOCKED;
 use base::exit::chain;

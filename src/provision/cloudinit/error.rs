@@ -1,0 +1,153 @@
+//! Failures of single steps of the provisioning.
+
+use std::io;
+use std::path::PathBuf;
+
+use super::fetch::FetchError;
+use super::files::PutError;
+use super::sources::ReadError;
+use super::units::UnitError;
+use crate::wire::network::NetworkError;
+use base::durable_file::WriteError;
+use base::env_file::EnvFileError;
+use base::systemd::SystemdError;
+
+/// A part of the provisioning failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// Metadata of the source is invalid.
+    #[error(transparent)]
+    Metadata(#[from] ReadError),
+    /// Network data of the source is invalid.
+    #[error("the network is left as it is")]
+    Network(#[source] NetworkError),
+    /// Host name was rejected.
+    #[error("cannot set the host name to `{name}`")]
+    Hostname {
+        /// Host name.
+        name: String,
+        /// Cause.
+        source: io::Error,
+    },
+    /// User database cannot be read.
+    #[error("cannot look up `{name}`")]
+    LookUp {
+        /// User or group.
+        name: String,
+        /// Cause.
+        source: io::Error,
+    },
+    /// Owner of a file is unknown.
+    #[error("`{path}` cannot belong to `{name}`: there is no such user or group")]
+    NoOwner {
+        /// File.
+        path: String,
+        /// User or group.
+        name: String,
+    },
+    /// Some groups of a new user do not exist.
+    #[error("`{user}` is not in `{}`: there is no such group", groups.join("`, `"))]
+    NoGroups {
+        /// User.
+        user: String,
+        /// Missing groups.
+        groups: Vec<String>,
+    },
+    /// Program cannot be started.
+    #[error("cannot run `{program}` for `{user}`")]
+    Run {
+        /// Program.
+        program: String,
+        /// User that it was to change.
+        user: String,
+        /// Cause.
+        source: io::Error,
+    },
+    /// Program ended with an error.
+    #[error("`{program}` for `{user}` ended with {code}: {errors}")]
+    Ended {
+        /// Program.
+        program: String,
+        /// User that it was to change.
+        user: String,
+        /// Exit code, or the word "signal".
+        code: String,
+        /// Standard error.
+        errors: String,
+    },
+    /// Download of ssh keys failed.
+    #[error("cannot import keys for `{user}`")]
+    Import {
+        /// User.
+        user: String,
+        /// Cause.
+        source: FetchError,
+    },
+    /// Downloaded list has no valid ssh key.
+    #[error("cannot import keys for `{user}`: `{url}` lists none")]
+    NoKeys {
+        /// User.
+        user: String,
+        /// URL of the list.
+        url: String,
+    },
+    /// Element of `write_files` has no path.
+    #[error("an element of `write_files` has no `path`")]
+    NoPath,
+    /// A folder in the path is a symbolic link that another user controls.
+    #[error(
+        "line {line}: `{path}` goes through `{}`, a link of user {uid}; write where it leads",
+        link.display()
+    )]
+    Link {
+        /// File.
+        path: String,
+        /// Line in the cloud-config.
+        line: usize,
+        /// Symbolic link.
+        link: PathBuf,
+        /// User id of the link's owner.
+        uid: u32,
+    },
+    /// File cannot be written.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// Path cannot be changed.
+    #[error(transparent)]
+    Put(#[from] PutError),
+    /// File to change cannot be read.
+    #[error("cannot read `{}`", path.display())]
+    Read {
+        /// File.
+        path: PathBuf,
+        /// Cause.
+        source: io::Error,
+    },
+    /// Environment file cannot hold the variable.
+    #[error("cannot change `{path}`")]
+    Variable {
+        /// File.
+        path: &'static str,
+        /// Cause.
+        source: EnvFileError,
+    },
+    /// Unit cannot be changed.
+    #[error("unit `{unit}`")]
+    Unit {
+        /// Unit.
+        unit: String,
+        /// Cause.
+        source: UnitError,
+    },
+    /// Planner refused the step.
+    #[error("{0}")]
+    Refused(String),
+    /// Script cannot be started.
+    #[error("cannot start the script `{}`", path.display())]
+    Script {
+        /// Script file.
+        path: PathBuf,
+        /// Cause.
+        source: SystemdError,
+    },
+}
