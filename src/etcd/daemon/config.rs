@@ -8,47 +8,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::consensus::AutoCompaction;
-use crate::daemon::flags::UNSUPPORTED;
+use crate::daemon::config_error::{ConfigError, invalid};
+use crate::daemon::flag::{Flag, FlagSupport, parts, used};
 use crate::daemon::security::{self, Security};
+use crate::daemon::unsupported_flags::UNSUPPORTED;
 use crate::daemon::users::{self, UserSettings};
 use crate::proxy::config::ProxyConfig;
 use crate::server::access::Access;
-use base::exit::Hint;
 use base::go_duration;
 use base::limits::{HTTP2_STREAMS_MAX, QUOTA_BYTES};
 use base::missing::{Feature, Unsupported};
-use base::net::tls::ProtocolError;
 use base::url::Url;
-
-/// Support for a flag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FlagSupport {
-    /// Supported.
-    Used,
-    /// Accepted without effect. The text is the reason.
-    NoEffect(&'static str),
-    /// Refused, unless the value does not need this missing feature.
-    Unsupported(Feature),
-}
-
-/// Command-line flag. Its environment variable is `ETCD_` and the name in capitals.
-#[derive(Debug, Clone, Copy)]
-pub struct Flag {
-    /// Name without dashes.
-    pub name: &'static str,
-    /// Default value.
-    pub default: &'static str,
-    /// Description for the help.
-    pub about: &'static str,
-    /// Support for the flag.
-    pub support: FlagSupport,
-    /// Values that do not need the missing feature, besides `false`, `off` and the empty one.
-    pub harmless: &'static [&'static str],
-}
-
-pub(super) const fn used(name: &'static str, default: &'static str, about: &'static str) -> Flag {
-    Flag { name, default, about, support: FlagSupport::Used, harmless: &[] }
-}
 
 /// Flags and their old names.
 const OLD_NAMES: [(&str, &str); 5] = [
@@ -292,69 +262,6 @@ impl Config {
     }
 }
 
-/// Invalid settings.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
-    /// A flag has an invalid value.
-    #[error("`--{flag}={value}` is not {wanted}")]
-    Value {
-        /// Name of the flag.
-        flag: &'static str,
-        /// Invalid value.
-        value: String,
-        /// Description of valid values.
-        wanted: &'static str,
-    },
-    /// A flag needs a missing feature.
-    #[error(transparent)]
-    Unsupported(#[from] Unsupported),
-    /// Both a list of members and a discovery URL are given.
-    #[error("`--initial-cluster` and `--discovery` exclude each other")]
-    MembersAndDiscovery,
-    /// A flag needs another one.
-    #[error("`--{flag}` needs `--{missing}`")]
-    Incomplete {
-        /// Name of the flag.
-        flag: &'static str,
-        /// Name of the other one.
-        missing: &'static str,
-    },
-    /// A port is to be encrypted, and has no certificate.
-    #[error("TLS key/cert (--{certificate}/--{key}) must be provided for {url}")]
-    NoCertificate {
-        /// URL of the port.
-        url: String,
-        /// Flag for the certificate.
-        certificate: &'static str,
-        /// Flag for its key.
-        key: &'static str,
-    },
-    /// The versions or cipher suites of TLS are invalid.
-    #[error(transparent)]
-    Protocols(ProtocolError),
-    /// URLs to listen on are given without URLs to advertise.
-    #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
-    AdvertiseMissing,
-}
-
-impl Hint for ConfigError {
-    fn hint(&self) -> Option<String> {
-        let hint = match self {
-            Self::Unsupported(error) => return error.hint(),
-            Self::Value { .. } | Self::Protocols(_) => return None,
-            Self::Incomplete { .. } => "give both, or neither",
-            Self::NoCertificate { .. } => {
-                "`corebox certs` makes certificates for a cluster; `etcd --auto-tls` and `etcd --peer-auto-tls` encrypt without proving who is who"
-            }
-            Self::MembersAndDiscovery => "give only one of them",
-            Self::AdvertiseMissing => {
-                "name the address at which clients reach this member: `etcd --advertise-client-urls`"
-            }
-        };
-        Some(hint.to_owned())
-    }
-}
-
 impl Config {
     /// Parses the settings. `given` returns the value of a flag or of its environment variable.
     pub fn read(given: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
@@ -489,10 +396,6 @@ fn initial_members(
 
 const WANTED_URL: &str = "an address such as `http://10.0.0.1:2380`";
 
-pub(super) fn invalid(flag: &'static str, value: &str, wanted: &'static str) -> ConfigError {
-    ConfigError::Value { flag, value: value.to_owned(), wanted }
-}
-
 /// Parses the limit of streams. 0 stands for no limit, and a larger number than ours is no mistake: the
 /// default of etcd is four billion.
 fn streams_max(value: &str) -> Result<u32, ConfigError> {
@@ -563,10 +466,6 @@ fn auto_compaction(mode: &str, retention: &str) -> Result<Option<AutoCompaction>
             wanted: "`periodic` or `revision`",
         }),
     }
-}
-
-pub(super) fn parts(value: &str) -> impl Iterator<Item = &str> {
-    value.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
 fn parsed(flag: &'static str, value: &str) -> Result<Vec<Url>, ConfigError> {

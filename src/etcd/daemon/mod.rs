@@ -7,14 +7,16 @@
 pub mod backup;
 pub mod bootstrap;
 pub mod config;
+pub mod config_error;
 pub mod config_file;
 pub mod corruption;
 pub mod data_dir;
 pub mod discovery;
 pub mod existing_cluster;
-pub mod flags;
+pub mod flag;
 mod new_data_dir;
 pub mod restore;
 pub mod run;
 pub mod security;
+pub mod unsupported_flags;
 pub mod users;

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::daemon::config::{ConfigError, Flag, invalid, parts, used};
+use crate::daemon::config_error::{ConfigError, invalid};
+use crate::daemon::flag::{Flag, parts, used};
 use base::clock::Timestamp;
 use base::exit::Hint;
 use base::net::tls::{

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::daemon::config::{ConfigError, Flag, invalid, used};
+use crate::daemon::config_error::{ConfigError, invalid};
+use crate::daemon::flag::{Flag, used};
 use crate::server::passwords::Passwords;
 use crate::server::v3::{JwtError, JwtKeys, TokenKind, Users};
 use base::clock::Clock;

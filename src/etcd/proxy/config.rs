@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::daemon::config::ConfigError;
+use crate::daemon::config_error::ConfigError;
 
 /// Connect timeout for a limit of 0. Linux itself gives up after about two minutes.
 const UNLIMITED: Duration = Duration::from_secs(130);

@@ -5,7 +5,7 @@
 //!
 //! **Not here:** supported flags ([`super::config`]).
 
-use crate::daemon::config::{Flag, FlagSupport};
+use crate::daemon::flag::{Flag, FlagSupport};
 use base::missing::Feature;
 
 /// Missing feature, and the part of it that a flag needs.

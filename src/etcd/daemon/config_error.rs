@@ -1,0 +1,72 @@
+//! Refusals of the settings of etcd.
+
+use base::exit::Hint;
+use base::missing::Unsupported;
+use base::net::tls::ProtocolError;
+
+/// Invalid settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// A flag has an invalid value.
+    #[error("`--{flag}={value}` is not {wanted}")]
+    Value {
+        /// Name of the flag.
+        flag: &'static str,
+        /// Invalid value.
+        value: String,
+        /// Description of valid values.
+        wanted: &'static str,
+    },
+    /// A flag needs a missing feature.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
+    /// Both a list of members and a discovery URL are given.
+    #[error("`--initial-cluster` and `--discovery` exclude each other")]
+    MembersAndDiscovery,
+    /// A flag needs another one.
+    #[error("`--{flag}` needs `--{missing}`")]
+    Incomplete {
+        /// Name of the flag.
+        flag: &'static str,
+        /// Name of the other one.
+        missing: &'static str,
+    },
+    /// A port is to be encrypted, and has no certificate.
+    #[error("TLS key/cert (--{certificate}/--{key}) must be provided for {url}")]
+    NoCertificate {
+        /// URL of the port.
+        url: String,
+        /// Flag for the certificate.
+        certificate: &'static str,
+        /// Flag for its key.
+        key: &'static str,
+    },
+    /// The versions or cipher suites of TLS are invalid.
+    #[error(transparent)]
+    Protocols(ProtocolError),
+    /// URLs to listen on are given without URLs to advertise.
+    #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
+    AdvertiseMissing,
+}
+
+impl Hint for ConfigError {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Unsupported(error) => return error.hint(),
+            Self::Value { .. } | Self::Protocols(_) => return None,
+            Self::Incomplete { .. } => "give both, or neither",
+            Self::NoCertificate { .. } => {
+                "`corebox certs` makes certificates for a cluster; `etcd --auto-tls` and `etcd --peer-auto-tls` encrypt without proving who is who"
+            }
+            Self::MembersAndDiscovery => "give only one of them",
+            Self::AdvertiseMissing => {
+                "name the address at which clients reach this member: `etcd --advertise-client-urls`"
+            }
+        };
+        Some(hint.to_owned())
+    }
+}
+
+pub(super) fn invalid(flag: &'static str, value: &str, wanted: &'static str) -> ConfigError {
+    ConfigError::Value { flag, value: value.to_owned(), wanted }
+}

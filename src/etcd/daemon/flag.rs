@@ -1,0 +1,37 @@
+//! A flag of etcd, as the tables of its settings describe it.
+
+use base::missing::Feature;
+
+/// Support for a flag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlagSupport {
+    /// Supported.
+    Used,
+    /// Accepted without effect. The text is the reason.
+    NoEffect(&'static str),
+    /// Refused, unless the value does not need this missing feature.
+    Unsupported(Feature),
+}
+
+/// Command-line flag. Its environment variable is `ETCD_` and the name in capitals.
+#[derive(Debug, Clone, Copy)]
+pub struct Flag {
+    /// Name without dashes.
+    pub name: &'static str,
+    /// Default value.
+    pub default: &'static str,
+    /// Description for the help.
+    pub about: &'static str,
+    /// Support for the flag.
+    pub support: FlagSupport,
+    /// Values that do not need the missing feature, besides `false`, `off` and the empty one.
+    pub harmless: &'static [&'static str],
+}
+
+pub(super) const fn used(name: &'static str, default: &'static str, about: &'static str) -> Flag {
+    Flag { name, default, about, support: FlagSupport::Used, harmless: &[] }
+}
+
+pub(super) fn parts(value: &str) -> impl Iterator<Item = &str> {
+    value.split(',').map(str::trim).filter(|part| !part.is_empty())
+}
