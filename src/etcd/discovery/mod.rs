@@ -11,7 +11,9 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
+use axum::routing::any;
 use http::{Request, StatusCode, Uri};
+use percent_encoding::percent_decode_str;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::identity::{Cluster, ClusterError, MEMBERS_MAX};
@@ -171,7 +173,7 @@ pub async fn run(
         guard,
     };
     serving(&incoming.local());
-    listen::serve(incoming, Router::new().fallback(handle).with_state(registry), &tasks);
+    listen::serve(incoming, router(registry), &tasks);
     stop.cancelled().await;
     let drained = tasks.drain(STOP_GRACE / 2).await;
     let stopped = member.stop(STOP_GRACE / 2).await;
@@ -181,28 +183,47 @@ pub async fn run(
     Ok(())
 }
 
-async fn handle(State(registry): State<Registry>, request: Request<Body>) -> Response {
-    match request.uri().path() {
-        "/" => text(StatusCode::OK, "Get a URL for a new cluster: /new?size=3\n"),
-        "/robots.txt" => text(StatusCode::OK, "User-agent: *\nDisallow: /\n"),
-        "/new" => match registry.guard.check(&request, Right::Write) {
-            Ok(()) => registry.create(request.uri().query().unwrap_or_default()).await,
-            Err(refusal) => text(refusal.status(), &format!("{refusal}\n")),
-        },
-        "/health" => registry.pass(request, "/health").await,
-        // The token of a cluster is enough for its keys: members of etcd show nothing else.
-        path if is_token(path) => {
-            let path = format!("/v2/keys/_etcd/registry{path}");
-            registry.pass(request, &path).await
-        }
-        _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
+fn router(registry: Registry) -> Router {
+    let page = |page: &'static str| any(move || async move { text(StatusCode::OK, page) });
+    Router::new()
+        .route("/", page("Get a URL for a new cluster: /new?size=3\n"))
+        .route("/robots.txt", page("User-agent: *\nDisallow: /\n"))
+        .route("/new", any(new_cluster))
+        .route("/health", any(health))
+        .fallback(keys_of_cluster)
+        .with_state(registry)
+}
+
+async fn new_cluster(State(registry): State<Registry>, request: Request<Body>) -> Response {
+    match registry.guard.check(&request, Right::Write) {
+        Ok(()) => registry.create(request.uri().query().unwrap_or_default()).await,
+        Err(refusal) => text(refusal.status(), &format!("{refusal}\n")),
     }
 }
 
-/// Returns `true` if the first segment of a path is a token. Other keys are not accessible.
+async fn health(State(registry): State<Registry>, request: Request<Body>) -> Response {
+    registry.pass(request, "/health").await
+}
+
+/// Serves the keys of a cluster to all who know its token: members of etcd show nothing else.
+async fn keys_of_cluster(State(registry): State<Registry>, request: Request<Body>) -> Response {
+    let path = request.uri().path();
+    if !is_token(path) {
+        return text(StatusCode::NOT_FOUND, "404 page not found\n");
+    }
+    let path = format!("/v2/keys/_etcd/registry{path}");
+    registry.pass(request, &path).await
+}
+
+/// Returns `true` if a path leads to a token or below it. Other keys are not accessible.
 fn is_token(path: &str) -> bool {
-    let token = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    token.len() == 2 * TOKEN_BYTES && token.bytes().all(|byte| byte.is_ascii_hexdigit())
+    // The store decodes the path, and follows each `..` in it.
+    let path = percent_decode_str(path).decode_utf8_lossy();
+    let mut segments = path.trim_start_matches('/').split('/');
+    let token = segments.next().unwrap_or_default();
+    token.len() == 2 * TOKEN_BYTES
+        && token.bytes().all(|byte| byte.is_ascii_hexdigit())
+        && segments.all(|segment| segment != "..")
 }
 
 /// Parses the cluster size of a query. An invalid size is returned as the error.
@@ -264,6 +285,9 @@ mod tests {
         assert!(is_token("/0123456789abcdef0123456789abcdef/_config/size"));
         assert!(!is_token("/v2/keys"));
         assert!(!is_token("/0123"));
+        for above in ["..", "%2e%2E", "a%2f..%2f.."] {
+            assert!(!is_token(&format!("/0123456789abcdef0123456789abcdef/{above}")), "{above}");
+        }
     }
 
     #[test]
