@@ -3,8 +3,7 @@
 //! Lists come from the cluster view, so that each page is consistent. Writes go to the registry and
 //! are visible in the view at once.
 //!
-//! **Not here:** connections, response headers and the response without a store, which belong to
-//! `server`.
+//! **Not here:** paths and methods (`routes`), connections and the response without a store (`server`).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +16,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::job::{Job, Unit};
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::ClusterView;
-use crate::daemon::{discovery, rebalance, schedule, unit_body};
+use crate::daemon::{rebalance, schedule, unit_body};
 use crate::wire::UnitName;
 use crate::wire::api::{
     self, AFTER, ApiError, ErrorBody, MachinePage, MachineVerdict, MetadataPatch, NO_STORE,
@@ -39,13 +38,9 @@ const WRITE_DEADLINE: Duration = Duration::from_secs(10);
 /// Delay between these attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Request with its decoded parts.
+/// Parts of a request besides its method and path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ApiRequest {
-    /// HTTP method.
-    pub method: String,
-    /// Decoded path segments.
-    pub path: Vec<String>,
     /// Decoded query parameters.
     pub query: Vec<(String, String)>,
     /// All `Content-Type` headers.
@@ -68,7 +63,7 @@ impl ApiResponse {
         Self { status, body: None }
     }
 
-    fn json(value: &impl Serialize) -> Self {
+    pub(super) fn json(value: &impl Serialize) -> Self {
         match serde_json::to_string(value) {
             Ok(body) => Self { status: 200, body: Some(body) },
             Err(error) => Self::error(500, &chain(&error)),
@@ -83,7 +78,7 @@ impl ApiResponse {
 }
 
 /// Response, or an error response that ends the handler early.
-type HandlerResult = Result<ApiResponse, ApiResponse>;
+pub(super) type HandlerResult = Result<ApiResponse, ApiResponse>;
 
 /// Requested page of a list.
 #[derive(Debug, Clone, Copy)]
@@ -120,43 +115,7 @@ impl ApiHandler {
         self.registry.metrics().page(&self.view)
     }
 
-    /// Handles a request.
-    pub async fn handle(&self, request: &ApiRequest) -> ApiResponse {
-        let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
-        let rest = match path[..] {
-            ["fleet", "v1", ref rest @ ..] | ["v1-alpha", ref rest @ ..] => rest,
-            [] | [""] => {
-                return ApiResponse::error(405, "only resources below /fleet/v1 are served");
-            }
-            _ => return no_such_path(),
-        };
-        let answered = match (rest, request.method.as_str()) {
-            ([.., ""], _) => Err(no_such_path()),
-            (["units"], "GET") => self.units(request),
-            (["units", name], "GET") => self.unit(name),
-            (["units", name], "PUT") => self.put_unit(name, request).await,
-            (["units", name], "DELETE") => self.destroy(name).await,
-            (["state"], "GET") => self.states(request),
-            (["state", unit], "GET") => self.state(unit),
-            (["machines"], "GET") => self.machines(request),
-            (["machines"], "PATCH") => self.patch_machines(request).await,
-            (["placement", name], "GET") => self.placement(name),
-            (["rebalance"], "GET") => Ok(ApiResponse::json(&self.view.read(rebalance::status))),
-            (["rebalance"], "POST") => self.rebalance().await,
-            (["discovery"], "GET") => Ok(ApiResponse::json(&discovery::document())),
-            (["discovery"], _) => Err(bad_request("only GET is supported here")),
-            (
-                []
-                | ["units" | "state" | "machines" | "rebalance"]
-                | ["units" | "state" | "placement", _],
-                _,
-            ) => Err(not_allowed()),
-            _ => Err(no_such_path()),
-        };
-        answered.unwrap_or_else(|refusal| refusal)
-    }
-
-    fn units(&self, request: &ApiRequest) -> HandlerResult {
+    pub(super) fn units(&self, request: &ApiRequest) -> HandlerResult {
         let page = self.page(request)?;
         Ok(self.view.read(|cluster| {
             let (jobs, next_page_token) = self.page_of(page, cluster.jobs_after(page.after));
@@ -166,14 +125,14 @@ impl ApiHandler {
         }))
     }
 
-    fn unit(&self, name: &str) -> HandlerResult {
+    pub(super) fn unit(&self, name: &str) -> HandlerResult {
         self.view.read(|cluster| match cluster.job(name) {
             Some(job) => Ok(ApiResponse::json(&self.unit_entity(cluster, name, job))),
             None => Err(unit_not_found()),
         })
     }
 
-    async fn destroy(&self, name: &str) -> HandlerResult {
+    pub(super) async fn destroy(&self, name: &str) -> HandlerResult {
         // A path such as `..` must not reach the store.
         UnitName::parse(name).map_err(|_| unit_not_found())?;
         // A repeated removal finds nothing.
@@ -182,7 +141,7 @@ impl ApiHandler {
         if is_removed || was_known { Ok(ApiResponse::empty(204)) } else { Err(unit_not_found()) }
     }
 
-    fn states(&self, request: &ApiRequest) -> HandlerResult {
+    pub(super) fn states(&self, request: &ApiRequest) -> HandlerResult {
         let page = self.page(request)?;
         let (machine, unit) = (request.parameter("machineID"), request.parameter("unitName"));
         let after = page.after.split_once('/').unwrap_or((page.after, ""));
@@ -203,14 +162,14 @@ impl ApiHandler {
         }))
     }
 
-    fn state(&self, unit: &str) -> HandlerResult {
+    pub(super) fn state(&self, unit: &str) -> HandlerResult {
         self.view.read(|cluster| match cluster.states().of(unit).next() {
             Some(state) => Ok(ApiResponse::json(&state_entity(unit, state))),
             None => Err(ApiResponse::error(404, "unit state does not exist")),
         })
     }
 
-    fn machines(&self, request: &ApiRequest) -> HandlerResult {
+    pub(super) fn machines(&self, request: &ApiRequest) -> HandlerResult {
         let page = self.page(request)?;
         Ok(self.view.read(|cluster| {
             let rest = cluster.machines().values().filter(|it| it.id.as_str() > page.after);
@@ -219,7 +178,7 @@ impl ApiHandler {
         }))
     }
 
-    async fn patch_machines(&self, request: &ApiRequest) -> HandlerResult {
+    pub(super) async fn patch_machines(&self, request: &ApiRequest) -> HandlerResult {
         let patches: Vec<MetadataPatch> = serde_json::from_slice(&request.body)
             .map_err(|error| bad_request(&format!("the body is no list of patches: {error}")))?;
         let changes: Vec<_> = patches
@@ -233,7 +192,11 @@ impl ApiHandler {
         Ok(ApiResponse::empty(204))
     }
 
-    async fn rebalance(&self) -> HandlerResult {
+    pub(super) fn rebalance_status(&self) -> ApiResponse {
+        ApiResponse::json(&self.view.read(rebalance::status))
+    }
+
+    pub(super) async fn rebalance(&self) -> HandlerResult {
         let mut status = self.view.read(rebalance::status);
         if !status.running {
             for request in &status.moves {
@@ -244,7 +207,7 @@ impl ApiHandler {
         Ok(ApiResponse::json(&status))
     }
 
-    fn placement(&self, name: &str) -> HandlerResult {
+    pub(super) fn placement(&self, name: &str) -> HandlerResult {
         let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
         self.view.read(|cluster| {
             let job = cluster.job(name.as_str()).ok_or_else(unit_not_found)?;
@@ -255,7 +218,7 @@ impl ApiHandler {
         })
     }
 
-    async fn put_unit(&self, name: &str, request: &ApiRequest) -> HandlerResult {
+    pub(super) async fn put_unit(&self, name: &str, request: &ApiRequest) -> HandlerResult {
         let given = decode_unit(name, request)?;
         let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
         let known = self.view.read(|cluster| cluster.job(name.as_str()).cloned());
@@ -364,20 +327,12 @@ impl ApiRequest {
     }
 }
 
-fn bad_request(message: &str) -> ApiResponse {
+pub(super) fn bad_request(message: &str) -> ApiResponse {
     ApiResponse::error(400, message)
-}
-
-fn no_such_path() -> ApiResponse {
-    ApiResponse::error(404, "there is nothing at this path")
 }
 
 fn unit_not_found() -> ApiResponse {
     ApiResponse::error(404, "unit does not exist")
-}
-
-fn not_allowed() -> ApiResponse {
-    ApiResponse::error(405, "this method is not supported here")
 }
 
 /// Repeats a write whose outcome is unknown, as during an election. Twice must have the effect of once.

@@ -7,7 +7,7 @@
 //!             view ───────┼─────────────┬──────────────┐
 //!              │          │             │              │
 //!           engine     presence       agent ──▶ publisher      server ◀── fleetctl
-//!     lease, schedule  registration  plan ─▶ systemd  states   handlers
+//!     lease, schedule  registration  plan ─▶ systemd  states   routes, handlers
 //!    drain, collector
 //! ```
 //! Every machine runs all parts. The one with the lease is the leader and schedules units. While
@@ -35,6 +35,7 @@ pub mod presence;
 pub mod publisher;
 pub mod rebalance;
 pub mod registry;
+pub mod routes;
 pub mod run;
 pub mod schedule;
 pub mod server;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use base::systemd::{MemorySystemd, Systemd as _};
 use base::tasks::Tasks;
 use fleet::daemon::config;
-use fleet::daemon::handlers::{ApiHandler, ApiRequest};
+use fleet::daemon::handlers::ApiHandler;
+use fleet::daemon::routes::Routes;
 use fleet::daemon::run::{Context, Daemon, connect_through, fixed_address};
 use futures_util::FutureExt as _;
 
@@ -56,18 +57,16 @@ impl Fleet {
             &tasks,
         );
         locked(&self.0).insert(number, (systemd, daemon.api().clone()));
+        let routes = Routes::default();
         for (unit, name, value) in UNITS {
             let options = serde_json::json!([{"section": "X-Fleet", "name": name, "value": value}]);
-            let request = ApiRequest {
-                method: "PUT".to_owned(),
-                path: ["fleet", "v1", "units", unit].map(str::to_owned).into(),
-                content_types: vec!["application/json".to_owned()],
-                body: serde_json::json!({"desiredState": "launched", "options": options})
-                    .to_string()
-                    .into(),
-                ..ApiRequest::default()
+            let body = serde_json::json!({"desiredState": "launched", "options": options});
+            let request = || {
+                let request = http::Request::put(format!("/fleet/v1/units/{unit}"));
+                let request = request.header("Content-Type", "application/json");
+                request.body(body.to_string().into()).expect("the names of the units are valid")
             };
-            while daemon.api().handle(&request).await.status >= 500 {
+            while routes.call(daemon.api().clone(), request()).await.status().is_server_error() {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         }

@@ -9,7 +9,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::daemon::config::{self, Config};
-use crate::daemon::handlers::{ApiRequest, ApiResponse};
+use crate::daemon::handlers::ApiResponse;
+use crate::daemon::routes::Routes;
 use crate::daemon::run::{Context, Daemon, fixed_address};
 use crate::daemon::server;
 use crate::wire::api::{MachinePage, Placement, StatePage, Unit, UnitPage};
@@ -134,19 +135,17 @@ impl Node {
     }
 
     async fn ask(&self, method: &str, path: &str, body: &str) -> ApiResponse {
-        let (path, query) = path.split_once('?').unwrap_or((path, ""));
-        let pair = |it: &str| {
-            let (key, value) = it.split_once('=').unwrap();
-            (key.to_owned(), value.to_owned())
-        };
-        let ask = ApiRequest {
-            method: method.to_owned(),
-            path: path.trim_start_matches('/').split('/').map(str::to_owned).collect(),
-            query: query.split('&').filter(|it| !it.is_empty()).map(pair).collect(),
-            content_types: vec!["application/json; charset=utf-8".to_owned()],
-            body: body.as_bytes().to_vec(),
-        };
-        self.daemon.api().handle(&ask).await
+        let request = http::Request::builder().method(method).uri(path);
+        let request = request.header("Content-Type", "application/json; charset=utf-8");
+        self.send(request.body(body.to_owned().into()).unwrap()).await
+    }
+
+    async fn send(&self, request: axum::extract::Request) -> ApiResponse {
+        let response = Routes::default().call(self.daemon.api().clone(), request).await;
+        let status = response.status().as_u16();
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        let body = String::from_utf8(body.to_vec()).unwrap();
+        ApiResponse { status, body: Some(body).filter(|body| !body.is_empty()) }
     }
 
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> T {
@@ -491,15 +490,11 @@ async fn put_returns_the_documented_status() {
     assert_eq!(node.ask("PUT", url, r#"{"name":"b.service"}"#).await.status, 400);
     assert_eq!(node.ask("PUT", url, r#"{"desiredState":"flying"}"#).await.status, 400);
     assert_eq!(node.ask("PUT", url, "{").await.status, 400);
-    for types in [vec![], vec!["text/plain".to_owned()], vec!["application/json".to_owned(); 2]] {
-        let path = ["fleet", "v1", "units", "a.service"].map(str::to_owned).into();
-        let ask = ApiRequest {
-            method: "PUT".into(),
-            path,
-            content_types: types,
-            ..ApiRequest::default()
-        };
-        assert_eq!(node.daemon.api().handle(&ask).await.status, 415);
+    for types in [&[][..], &["text/plain"], &["application/json"; 2]] {
+        let request = types
+            .iter()
+            .fold(http::Request::put(url), |request, one| request.header("Content-Type", *one));
+        assert_eq!(node.send(request.body("".into()).unwrap()).await.status, 415);
     }
 }
 
@@ -511,6 +506,9 @@ async fn paths_and_methods_have_the_documented_status() {
         ("GET", "/", 405),
         ("GET", "/fleet/v1", 405),
         ("GET", "/fleet/v1/", 404),
+        ("GET", "//fleet/v1/units", 200),
+        ("HEAD", "/fleet/v1/units", 405),
+        ("POST", "/fleet/v1/discovery", 400),
         ("GET", "/v1-alpha/units", 200),
         ("POST", "/fleet/v1/units", 405),
         ("POST", "/fleet/v1/units/a.service", 405),

@@ -1,0 +1,125 @@
+//! Paths and methods of the HTTP API.
+
+use std::sync::Arc;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::rejection::PathRejection;
+use axum::extract::{FromRequest, Path, Request};
+use axum::handler::Handler;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, any};
+use axum::{Extension, RequestExt as _, Router};
+use http::{HeaderValue, StatusCode, header};
+use tower_service::Service as _;
+
+use crate::daemon::discovery;
+use crate::daemon::handlers::{ApiHandler, ApiRequest, ApiResponse, bad_request};
+use base::limits::REQUEST_BYTES_MAX;
+
+/// Value of the `Server` header.
+const SERVER: &str = "fleetd/1.0.0";
+
+/// Routes of the API.
+#[derive(Debug, Clone)]
+pub struct Routes(Router);
+
+/// Request with the handler that serves it.
+struct Call {
+    api: Arc<ApiHandler>,
+    /// Name of a unit in the path; empty if the route has none.
+    name: String,
+    request: ApiRequest,
+}
+
+impl Default for Routes {
+    fn default() -> Self {
+        let unit = get(async |call: Call| call.api.unit(&call.name))
+            .put(async |call: Call| call.api.put_unit(&call.name, &call.request).await)
+            .delete(async |call: Call| call.api.destroy(&call.name).await);
+        let machines = get(async |call: Call| call.api.machines(&call.request))
+            .patch(async |call: Call| call.api.patch_machines(&call.request).await);
+        let rebalance = get(async |call: Call| call.api.rebalance_status())
+            .post(async |call: Call| call.api.rebalance().await);
+        let only_get = async || bad_request("only GET is supported here");
+        let document = async || ApiResponse::json(&discovery::document());
+        let resources = Router::new()
+            .route("/", any(not_allowed))
+            .route("/units", get(async |call: Call| call.api.units(&call.request)))
+            .route("/units/{name}", unit)
+            .route("/state", get(async |call: Call| call.api.states(&call.request)))
+            .route("/state/{name}", get(async |call: Call| call.api.state(&call.name)))
+            .route("/machines", machines)
+            .route("/placement/{name}", get(async |call: Call| call.api.placement(&call.name)))
+            .route("/rebalance", rebalance)
+            .route("/discovery", any(only_get).head(only_get).get(document));
+        let root = async || ApiResponse::error(405, "only resources below /fleet/v1 are served");
+        let router = Router::new()
+            .route("/", any(root))
+            .nest("/fleet/v1", resources.clone())
+            .nest("/v1-alpha", resources)
+            .fallback(async || ApiResponse::error(404, "there is nothing at this path"));
+        Self(router)
+    }
+}
+
+impl Routes {
+    /// Passes a request to its method of `api`.
+    pub async fn call(&self, api: Arc<ApiHandler>, mut request: Request) -> Response {
+        // An endpoint that ends with a slash gives a path that begins with two.
+        let target = request.uri().path_and_query().map_or("", |target| target.as_str());
+        if let Ok(uri) = format!("/{}", target.trim_start_matches('/')).parse() {
+            *request.uri_mut() = uri;
+        }
+        request.extensions_mut().insert(api);
+        let Ok(response) = self.0.clone().call(request).await;
+        response
+    }
+}
+
+/// Returns a route for `GET`. Methods that are not added get an error in JSON, `HEAD` too.
+fn get<T: 'static>(handler: impl Handler<T, ()>) -> MethodRouter {
+    any(not_allowed).head(not_allowed).get(handler)
+}
+
+async fn not_allowed() -> ApiResponse {
+    ApiResponse::error(405, "this method is not supported here")
+}
+
+impl FromRequest<()> for Call {
+    type Rejection = ApiResponse;
+
+    async fn from_request(mut request: Request, (): &()) -> Result<Self, ApiResponse> {
+        let Ok(Extension(api)) = request.extract_parts().await else {
+            return Err(ApiResponse::error(500, "the request has no handler"));
+        };
+        let name: Result<Option<Path<String>>, PathRejection> = request.extract_parts().await;
+        let name = name.map_err(|_| bad_request("the name in the path is not UTF-8"))?;
+        let (head, body) = request.into_parts();
+        let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
+        let query = query.into_owned().collect();
+        let types = head.headers.get_all(header::CONTENT_TYPE).iter();
+        let content_types =
+            types.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect();
+        let body = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(|_| {
+            let why = format!("the body is over {REQUEST_BYTES_MAX} bytes, or broke off");
+            ApiResponse::error(413, &why)
+        })?;
+        let request = ApiRequest { query, content_types, body: body.to_vec() };
+        Ok(Self { api, name: name.map(|name| name.0).unwrap_or_default(), request })
+    }
+}
+
+impl IntoResponse for ApiResponse {
+    fn into_response(self) -> Response {
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() =
+            StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let headers = response.headers_mut();
+        headers.insert(header::SERVER, HeaderValue::from_static(SERVER));
+        if let Some(body) = self.body {
+            headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            *response.body_mut() = Body::from(body);
+        }
+        response
+    }
+}
