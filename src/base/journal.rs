@@ -126,7 +126,7 @@ mod tests {
         }
         for reader in ["journal", "person"] {
             let mut child = std::process::Command::new(std::env::current_exe().unwrap())
-.args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
+                .args(["--exact", std::thread::current().name().unwrap(), "--nocapture"])
                 .env(AGAIN, reader)
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())

@@ -3,7 +3,7 @@
 //! ```text
 //!   cli     `Applet`, flags, output, the frame of a daemon
 //!   http    clients and servers                              url, env_file, image: formats
-//!   seams   disk, host, net (with TLS), netlink, systemd
+//!   seams   disk, host, interfaces, net (with TLS), systemd
 //!   basics  clock, random, tasks, limits, exit, journal, metrics
 //! ```
 //! A seam is a trait for one part of the outside world. Its folder has the real implementation, a twin in
@@ -25,12 +25,12 @@ pub mod hex;
 pub mod host;
 pub mod http;
 pub mod image;
+pub mod interfaces;
 pub mod journal;
 pub mod limits;
 pub mod metrics;
 pub mod missing;
 pub mod net;
-pub mod netlink;
 pub mod random;
 pub mod sha256;
 pub mod systemd;

@@ -16,5 +16,6 @@ pub mod cli;
 pub mod cni;
 pub mod daemon;
 pub mod echo;
+pub mod netlink;
 pub mod udp;
 pub mod wire;

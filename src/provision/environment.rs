@@ -17,7 +17,7 @@ use tracing::info;
 use base::durable_file::{self, Attributes, WriteError};
 use base::env_file::{self, EnvFileError};
 use base::exit::Hint;
-use base::netlink::{Link, LinkAddress, Netlink};
+use base::interfaces::{Interfaces, Link, LinkAddress};
 use base::tasks;
 
 /// Interface names that the image or the cloud provides.
@@ -257,27 +257,27 @@ pub struct Settings {
 ///
 /// IPv6 alone is accepted only at the end of the time limit, since IPv4 may arrive later.
 pub async fn run(
-    netlink: &dyn Netlink,
+    interfaces: &dyn Interfaces,
     settings: &Settings,
 ) -> Result<ChosenAddresses, EnvironmentError> {
     let named = OemInterfaces::parse(
         &read(&settings.oem)?
             .map_or_else(String::new, |text| String::from_utf8_lossy(&text).into_owned()),
     )?;
-    let chosen = wait(netlink, &named, settings.wait).await?;
+    let chosen = wait(interfaces, &named, settings.wait).await?;
     let (path, variables) = (settings.environment.clone(), chosen.variables());
     tasks::blocking(move || write(&path, &variables)).await?;
     Ok(chosen)
 }
 
 async fn wait(
-    netlink: &dyn Netlink,
+    interfaces: &dyn Interfaces,
     named: &OemInterfaces,
     wait: Duration,
 ) -> Result<ChosenAddresses, EnvironmentError> {
     let deadline = tokio::time::Instant::now() + wait;
     loop {
-        let network = read_network(netlink).await.map_err(EnvironmentError::Network)?;
+        let network = read_network(interfaces).await.map_err(EnvironmentError::Network)?;
         let chosen = choose(named, &network);
         let over = tokio::time::Instant::now() >= deadline;
         if chosen.is_complete() || (over && chosen.is_acceptable()) {
@@ -290,11 +290,11 @@ async fn wait(
     }
 }
 
-async fn read_network(netlink: &dyn Netlink) -> io::Result<NetworkState> {
+async fn read_network(interfaces: &dyn Interfaces) -> io::Result<NetworkState> {
     Ok(NetworkState {
-        links: netlink.links().await?,
-        addresses: netlink.addresses().await?,
-        default_route: netlink.default_route().await?,
+        links: interfaces.links().await?,
+        addresses: interfaces.addresses().await?,
+        default_route: interfaces.default_route().await?,
     })
 }
 
@@ -338,7 +338,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
-    use base::netlink::MemoryNetlink;
+    use base::interfaces::MemoryInterfaces;
     use base::tasks::Tasks;
 
     fn named(private: &str, public: &str) -> OemInterfaces {
@@ -347,20 +347,20 @@ mod tests {
     }
 
     /// Returns a machine with two network cards and a bridge, each with an address.
-    fn machine() -> MemoryNetlink {
-        let netlink = MemoryNetlink::default();
-        let (eth0, eth1) = (netlink.add_physical("eth0"), netlink.add_physical("eth1"));
-        let bridge = netlink.add_virtual("docker0");
-        netlink.add_address(eth0, "fe80::5".parse().unwrap());
-        netlink.add_address(eth0, "10.0.2.15".parse().unwrap());
-        netlink.add_address(eth0, "2001:db8::15".parse().unwrap());
-        netlink.add_address(eth1, "172.17.8.101".parse().unwrap());
-        netlink.add_address(bridge, "172.18.0.1".parse().unwrap());
-        netlink
+    fn machine() -> MemoryInterfaces {
+        let interfaces = MemoryInterfaces::default();
+        let (eth0, eth1) = (interfaces.add_physical("eth0"), interfaces.add_physical("eth1"));
+        let bridge = interfaces.add_virtual("docker0");
+        interfaces.add_address(eth0, "fe80::5".parse().unwrap());
+        interfaces.add_address(eth0, "10.0.2.15".parse().unwrap());
+        interfaces.add_address(eth0, "2001:db8::15".parse().unwrap());
+        interfaces.add_address(eth1, "172.17.8.101".parse().unwrap());
+        interfaces.add_address(bridge, "172.18.0.1".parse().unwrap());
+        interfaces
     }
 
-    async fn chosen(netlink: &MemoryNetlink, named: &OemInterfaces) -> Vec<String> {
-        let chosen = choose(named, &read_network(netlink).await.unwrap());
+    async fn chosen(interfaces: &MemoryInterfaces, named: &OemInterfaces) -> Vec<String> {
+        let chosen = choose(named, &read_network(interfaces).await.unwrap());
         chosen.variables().into_iter().map(|(name, value)| format!("{name}={value}")).collect()
     }
 
@@ -374,10 +374,10 @@ mod tests {
 
     #[tokio::test]
     async fn named_interface_wins_over_the_default_route() {
-        let netlink = machine();
-        netlink.set_default_route(Some(2));
+        let interfaces = machine();
+        interfaces.set_default_route(Some(2));
         assert_eq!(
-            chosen(&netlink, &named("eth1", "")).await,
+            chosen(&interfaces, &named("eth1", "")).await,
             [
                 "COREOS_PRIVATE_IPV4=172.17.8.101",
                 "COREOS_PUBLIC_IPV4=10.0.2.15",
@@ -388,24 +388,24 @@ mod tests {
 
     #[tokio::test]
     async fn default_route_selects_both_addresses() {
-        let netlink = machine();
-        netlink.set_default_route(Some(3));
+        let interfaces = machine();
+        interfaces.set_default_route(Some(3));
         assert_eq!(
-            chosen(&netlink, &OemInterfaces::default()).await,
+            chosen(&interfaces, &OemInterfaces::default()).await,
             ["COREOS_PRIVATE_IPV4=172.17.8.101", "COREOS_PUBLIC_IPV4=172.17.8.101"]
         );
     }
 
     #[tokio::test]
     async fn only_physical_interface_is_the_last_resort() {
-        let netlink = machine();
-        assert!(chosen(&netlink, &OemInterfaces::default()).await.is_empty());
-        let netlink = MemoryNetlink::default();
-        let (eth0, bridge) = (netlink.add_physical("eth0"), netlink.add_virtual("br0"));
-        netlink.add_address(bridge, "10.9.9.9".parse().unwrap());
-        netlink.add_address(eth0, "10.0.0.2".parse().unwrap());
+        let interfaces = machine();
+        assert!(chosen(&interfaces, &OemInterfaces::default()).await.is_empty());
+        let interfaces = MemoryInterfaces::default();
+        let (eth0, bridge) = (interfaces.add_physical("eth0"), interfaces.add_virtual("br0"));
+        interfaces.add_address(bridge, "10.9.9.9".parse().unwrap());
+        interfaces.add_address(eth0, "10.0.0.2".parse().unwrap());
         assert_eq!(
-            chosen(&netlink, &OemInterfaces::default()).await,
+            chosen(&interfaces, &OemInterfaces::default()).await,
             ["COREOS_PRIVATE_IPV4=10.0.0.2", "COREOS_PUBLIC_IPV4=10.0.0.2"]
         );
     }
@@ -425,33 +425,33 @@ mod tests {
         let settings = settings(root.path());
         std::fs::create_dir(root.path().join("etc")).unwrap();
         std::fs::write(&settings.environment, "# mine\nPATH=/bin\n").unwrap();
-        let netlink = MemoryNetlink::default();
-        let eth0 = netlink.add_physical("eth0");
+        let interfaces = MemoryInterfaces::default();
+        let eth0 = interfaces.add_physical("eth0");
         let tasks = Tasks::default();
-        let dhcp = netlink.clone();
+        let dhcp = interfaces.clone();
         tasks.spawn("dhcp", move |_stop| async move {
             tokio::time::sleep(Duration::from_secs(7)).await;
             dhcp.add_address(eth0, "10.0.0.2".parse().unwrap());
         });
         let before = tokio::time::Instant::now();
-        run(&netlink, &settings).await.unwrap();
+        run(&interfaces, &settings).await.unwrap();
         assert!(before.elapsed() < Duration::from_secs(8), "{:?}", before.elapsed());
         let text = std::fs::read_to_string(&settings.environment).unwrap();
         let addresses = "COREOS_PRIVATE_IPV4=10.0.0.2\nCOREOS_PUBLIC_IPV4=10.0.0.2\n";
         assert_eq!(text, format!("# mine\nPATH=/bin\n{addresses}"));
         let inode = || std::fs::metadata(&settings.environment).unwrap().ino();
         let written = inode();
-        run(&netlink, &settings).await.unwrap();
+        run(&interfaces, &settings).await.unwrap();
         assert_eq!(inode(), written, "nothing changed, so nothing was written");
     }
 
     #[tokio::test(start_paused = true)]
     async fn ipv6_alone_is_accepted_after_the_wait() {
         let root = tempfile::tempdir().unwrap();
-        let netlink = MemoryNetlink::default();
-        let eth0 = netlink.add_physical("eth0");
-        netlink.add_address(eth0, "2001:db8::2".parse().unwrap());
-        let chosen = run(&netlink, &settings(root.path())).await.unwrap();
+        let interfaces = MemoryInterfaces::default();
+        let eth0 = interfaces.add_physical("eth0");
+        interfaces.add_address(eth0, "2001:db8::2".parse().unwrap());
+        let chosen = run(&interfaces, &settings(root.path())).await.unwrap();
         assert_eq!(chosen.private.ipv6, Some("2001:db8::2".parse().unwrap()));
         assert_eq!(chosen.private.ipv4, None);
     }
@@ -459,10 +459,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn missing_address_error_names_the_interfaces() {
         let root = tempfile::tempdir().unwrap();
-        let netlink = MemoryNetlink::default();
-        netlink.add_physical("eth0");
-        netlink.add_physical("eth1");
-        let none = run(&netlink, &settings(root.path())).await.unwrap_err();
+        let interfaces = MemoryInterfaces::default();
+        interfaces.add_physical("eth0");
+        interfaces.add_physical("eth1");
+        let none = run(&interfaces, &settings(root.path())).await.unwrap_err();
         assert_eq!(
             none.to_string(),
             "no interface could be selected within 30s; there are `eth0`, `eth1`"
@@ -470,7 +470,7 @@ mod tests {
         let hint = "name the right interface in `/usr/share/oem/network.conf`";
         assert_eq!(none.hint().as_deref(), Some(hint));
         std::fs::write(root.path().join("network.conf"), "private-interface=eth7\n").unwrap();
-        let none = run(&netlink, &settings(root.path())).await.unwrap_err();
+        let none = run(&interfaces, &settings(root.path())).await.unwrap_err();
         assert!(none.to_string().starts_with("interface `eth7` got no address"), "{none}");
         assert!(!root.path().join("etc").exists(), "nothing was written");
     }

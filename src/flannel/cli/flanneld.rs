@@ -15,7 +15,8 @@ use crate::daemon::server::{self, Server};
 use crate::daemon::underlay::Choice;
 use crate::daemon::{Config, Context, Networks, serve, serve_networks};
 use crate::echo::Icmp;
-use crate::udp::TunCarrier;
+use crate::netlink::Rtnetlink;
+use crate::udp::TunUdpTunnels;
 use crate::wire::Dialect;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -30,7 +31,6 @@ use base::net::tls::{
     ClientRules, KeyPair, Protocols, ServerTls, ServerTlsOptions, TlsFiles, Trust,
 };
 use base::net::{Address, Incoming, Net, TokioNet};
-use base::netlink::Rtnetlink;
 use base::random::Random;
 use base::tasks::Tasks;
 use rpc::keys::Keys;
@@ -423,7 +423,7 @@ fn run(matches: &ArgMatches) -> Exit {
             keys,
             netlink: Arc::new(Rtnetlink),
             host: Arc::new(Linux::default()),
-            carrier: Arc::new(TunCarrier),
+            udp: Arc::new(TunUdpTunnels),
             echo: Arc::new(Icmp),
             machine_id: machine_id.ok(),
             random: Arc::new(Random::from_system()),

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crate::daemon::underlay::Choice;
 use crate::echo::Echo;
-use crate::udp::Carrier;
+use crate::netlink::Netlink;
+use crate::udp::UdpTunnels;
 use crate::wire::Dialect;
 use base::host::Host;
-use base::netlink::Netlink;
 use base::random::Random;
 use rpc::keys::Keys;
 
@@ -53,7 +53,7 @@ pub struct Context {
     /// Echo requests to the other nodes.
     pub echo: Arc<dyn Echo>,
     /// Tunnels in user space.
-    pub carrier: Arc<dyn Carrier>,
+    pub udp: Arc<dyn UdpTunnels>,
     /// Id of this machine. Without one, another machine with the same address is not recognized.
     pub machine_id: Option<String>,
     /// Random numbers.

@@ -2,8 +2,8 @@
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use base::netlink::firewall::Family;
-use base::netlink::{Condition, NatTable, Rule, Verdict};
+use crate::netlink::firewall::Family;
+use crate::netlink::{Condition, NatTable, Rule, Verdict};
 
 /// Mark of packets about which kube-proxy has decided.
 const DECIDED: u32 = 0x4000;

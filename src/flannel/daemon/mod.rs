@@ -13,7 +13,7 @@
 
 pub mod acquire;
 pub mod config;
-mod daemon;
+mod networks;
 pub mod extension;
 pub mod health;
 pub mod masquerade;
@@ -30,5 +30,5 @@ pub mod underlay;
 mod wireguard_key;
 
 pub use config::{Config, Context};
-pub use daemon::{Networks, serve, serve_networks};
+pub use networks::{Networks, serve, serve_networks};
 pub use run::run;

@@ -17,9 +17,9 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use crate::daemon::underlay::Underlay;
+use crate::netlink::{Entry, Key, Mac, Partner, Secret, Tunnel, TunnelKind, TunnelState};
 use crate::udp::{Accepts, sessions};
 use crate::wire::{Attributes, Backend, Dialect, Subnets};
-use base::netlink::{Entry, Key, Mac, Partner, Secret, Tunnel, TunnelKind, TunnelState};
 
 /// Bytes that a tunnel adds to each packet.
 const VXLAN_BYTES: u32 = 50;

@@ -13,12 +13,12 @@ use crate::daemon::health::Question;
 use crate::daemon::node::{JoinError, Memory, Node, Rules, join};
 use crate::daemon::reach::Reachability;
 use crate::daemon::registry::Registry;
+use crate::netlink::{Change, Netlink};
 use crate::wire::{Attributes, NetworkConfig, SubnetEnv};
 use base::durable_file::{self, Attributes as FileAttributes};
 use base::exit::{Hint as _, chain};
 use base::host::Host;
 use base::limits::STOP_GRACE;
-use base::netlink::{Change, Netlink};
 use base::tasks::Tasks;
 use rpc::mirror;
 

@@ -13,14 +13,14 @@ use crate::daemon::server::{Server, router};
 use crate::daemon::underlay::Choice;
 use crate::daemon::{Config, Context, run};
 use crate::echo::MemoryEcho;
-use crate::udp::MemoryCarrier;
+use crate::netlink::{Entry, MemoryNetlink, Netlink as _};
+use crate::udp::MemoryUdpTunnels;
 use crate::wire::Dialect;
 use base::clock::{Timestamp, TokioClock};
 use base::host::MemoryHost;
 use base::http::client::HttpClient;
 use base::http::listen;
 use base::net::{Address, MemoryNet, Net as _};
-use base::netlink::{Entry, MemoryNetlink, Netlink as _};
 use base::random::Random;
 use base::tasks::Tasks;
 use rpc::keys::{Delete, Expect, Keys, Write};
@@ -41,7 +41,7 @@ struct Cluster {
 
 struct Node {
     netlink: MemoryNetlink,
-    carrier: MemoryCarrier,
+    udp: MemoryUdpTunnels,
     stop: CancellationToken,
 }
 
@@ -62,11 +62,11 @@ impl Cluster {
     /// Starts a daemon with another path to the store.
     fn start_with(&mut self, number: u8, ip: u8, keys: Arc<dyn Keys>) {
         let netlink = MemoryNetlink::default();
-        let eth0 = netlink.add_physical("eth0");
+        let eth0 = netlink.interfaces.add_physical("eth0");
         netlink.add_address(eth0, [192, 0, 2, ip].into());
-        netlink.set_default_route(Some(eth0));
-        netlink.add_virtual("flannel0");
-        let (carrier, stop) = (MemoryCarrier::default(), CancellationToken::new());
+        netlink.interfaces.set_default_route(Some(eth0));
+        netlink.interfaces.add_virtual("flannel0");
+        let (udp, stop) = (MemoryUdpTunnels::default(), CancellationToken::new());
         let config = Config {
             prefix: PREFIX.to_owned(),
             dialect: Dialect::V2,
@@ -84,7 +84,7 @@ impl Cluster {
             keys,
             netlink: Arc::new(netlink.clone()),
             host: Arc::new(MemoryHost::default()),
-            carrier: Arc::new(carrier.clone()),
+            udp: Arc::new(udp.clone()),
             machine_id: Some(format!("machine-{number}")),
             random: Arc::new(Random::seeded(number.into())),
             echo: Arc::new(MemoryEcho::default()),
@@ -93,7 +93,7 @@ impl Cluster {
         self.tasks.spawn("flanneld", |_| async move {
             run(&config, &context, |_| {}, mpsc::channel(1).1, stopped).await;
         });
-        self.nodes.insert(number, Node { netlink, carrier, stop });
+        self.nodes.insert(number, Node { netlink, udp, stop });
     }
 
     async fn leases(&self) -> Leases {
@@ -202,7 +202,7 @@ async fn udp_daemon_knows_the_nodes_of_all_subnets() {
     cluster.start(2, 2);
     cluster.is_connected(2).await;
     let subnet = cluster.subnet_of(2).await.replace(".0-24", ".9");
-    let started = cluster.nodes[&1].carrier.started();
+    let started = cluster.nodes[&1].udp.started();
     let node = started[0].1.peer_of(subnet.parse().unwrap()).map(|peer| peer.node);
     assert_eq!(node, Some("192.0.2.2:8285".parse().unwrap()));
 }

@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use regex::Regex;
 
+use crate::netlink::Netlink;
 use base::exit::Hint;
-use base::netlink::{Link, LinkAddress, Netlink};
+use base::interfaces::{Link, LinkAddress};
 
 /// Choice of the administrator. The first one that names an interface counts, in the order of the fields.
 #[derive(Debug, Clone, Default)]
@@ -156,7 +157,7 @@ fn underlay(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use base::netlink::MemoryNetlink;
+    use crate::netlink::MemoryNetlink;
 
     const V4: Families = Families { v4: true, v6: false };
 
@@ -165,7 +166,7 @@ mod tests {
         for (name, ips) in
             [("eth0", &["169.254.7.7", "192.0.2.1"][..]), ("eth1", &["10.0.0.1", "fd00::1"])]
         {
-            let link = netlink.add_physical(name);
+            let link = netlink.interfaces.add_physical(name);
             for ip in ips {
                 netlink.add_address(link, ip.parse().unwrap());
             }
@@ -205,7 +206,7 @@ mod tests {
     async fn default_route_decides_without_a_choice() {
         let netlink = machine();
         check(&netlink, &Choice::default(), "there is no default route").await;
-        netlink.set_default_route(Some(3));
+        netlink.interfaces.set_default_route(Some(3));
         check(&netlink, &Choice::default(), "eth1 10.0.0.1").await;
         let both = Families { v4: true, v6: true };
         assert!(find(&netlink, &Choice::default(), both).await.unwrap().v6.is_some());

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
+use crate::netlink::{Key, Secret};
 use base::durable_file::{self, WriteError};
-use base::netlink::{Key, Secret};
 use base::random::secret;
 
 /// There is no key.

@@ -1,25 +1,25 @@
-//! Carrier that starts nothing.
+//! Twin in memory that starts nothing.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::udp::{Call, Carrier, CarrierSettings, Peers};
+use crate::udp::{Call, Peers, UdpTunnelSettings, UdpTunnels};
 use base::tasks::Tasks;
 
 /// Remembers the tunnels that were started. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryCarrier(Arc<Mutex<Vec<(CarrierSettings, Peers)>>>);
+pub struct MemoryUdpTunnels(Arc<Mutex<Vec<(UdpTunnelSettings, Peers)>>>);
 
-impl MemoryCarrier {
+impl MemoryUdpTunnels {
     /// Returns all tunnels with their peers.
-    pub fn started(&self) -> Vec<(CarrierSettings, Peers)> {
+    pub fn started(&self) -> Vec<(UdpTunnelSettings, Peers)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-impl Carrier for MemoryCarrier {
+impl UdpTunnels for MemoryUdpTunnels {
     fn start<'a>(
         &'a self,
-        settings: &'a CarrierSettings,
+        settings: &'a UdpTunnelSettings,
         peers: Peers,
         _tasks: &'a Tasks,
     ) -> Call<'a, ()> {

@@ -1,8 +1,8 @@
 //! Tunnel in user space: the packets of a TUN device, each in a UDP datagram.
 //!
 //! ```text
-//!   agents ──▶ Carrier ──┬─▶ TunCarrier ─▶ tunnel ─▶ packet, train, sessions
-//!                        └─▶ MemoryCarrier: remembers what was started
+//!   agents ──▶ UdpTunnels ──┬─▶ TunUdpTunnels ─▶ tunnel ─▶ packet, train, sessions
+//!                        └─▶ MemoryUdpTunnels: remembers what was started
 //! ```
 //! flannel's `udp` sends nothing but the packet. To nodes that accept it, this tunnel sends packets with partial
 //! checksums, or encrypted ones. The others work without encryption, so anybody who reaches their port can send
@@ -27,17 +27,17 @@ mod train;
 pub mod tun;
 mod tunnel;
 
-pub use memory::MemoryCarrier;
+pub use memory::MemoryUdpTunnels;
 pub use peers::{Accepts, Lost, Peer, Peers};
 pub use sessions::{Keys, PublicKey};
-pub use tun::TunCarrier;
+pub use tun::TunUdpTunnels;
 
 /// Future returned by the trait.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
 /// Tunnel to start.
 #[derive(Debug, Clone)]
-pub struct CarrierSettings {
+pub struct UdpTunnelSettings {
     /// Name of the device.
     pub name: String,
     /// MTU of the device.
@@ -49,11 +49,11 @@ pub struct CarrierSettings {
 }
 
 /// Starts tunnels.
-pub trait Carrier: fmt::Debug + Send + Sync {
+pub trait UdpTunnels: fmt::Debug + Send + Sync {
     /// Creates a device, and carries its packets until the tasks stop.
     fn start<'a>(
         &'a self,
-        settings: &'a CarrierSettings,
+        settings: &'a UdpTunnelSettings,
         peers: Peers,
         tasks: &'a Tasks,
     ) -> Call<'a, ()>;

@@ -1,4 +1,4 @@
-//! Carrier with a TUN device and a UDP socket.
+//! Tunnels with a TUN device and a UDP socket.
 //!
 //! The kernel handles many packets with one call on both sides: by segmentation offload at the device, and by
 //! `UDP_SEGMENT` and `UDP_GRO` at the socket (`quinn-udp`). Each direction has a thread, because tasks of a
@@ -15,21 +15,21 @@ use rustix::event::{EventfdFlags, eventfd};
 use crate::udp::device::Device;
 use crate::udp::sessions::Sessions;
 use crate::udp::tunnel::Tunnel;
-use crate::udp::{Call, Carrier, CarrierSettings, Peers};
+use crate::udp::{Call, Peers, UdpTunnelSettings, UdpTunnels};
 use base::host::process::take_turns;
 use base::tasks::{self, Tasks};
 
 /// Buffers of the socket in bytes: some milliseconds at full speed.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// Carrier in the network namespace of the calling thread.
+/// Tunnels in the network namespace of the calling thread.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct TunCarrier;
+pub struct TunUdpTunnels;
 
-impl Carrier for TunCarrier {
+impl UdpTunnels for TunUdpTunnels {
     fn start<'a>(
         &'a self,
-        settings: &'a CarrierSettings,
+        settings: &'a UdpTunnelSettings,
         peers: Peers,
         tasks: &'a Tasks,
     ) -> Call<'a, ()> {

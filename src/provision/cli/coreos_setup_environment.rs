@@ -9,8 +9,8 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use crate::environment::{self, OEM_FILE, Settings};
 use base::cli::applet::Applet;
 use base::exit::{Exit, report};
+use base::interfaces::KernelInterfaces;
 use base::journal;
-use base::netlink::Rtnetlink;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {
@@ -50,7 +50,7 @@ fn act(cli: Cli) -> Exit {
     let settings = Settings { oem: cli.oem, environment: cli.file, wait };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let done = match runtime {
-        Ok(runtime) => runtime.block_on(environment::run(&Rtnetlink, &settings)),
+        Ok(runtime) => runtime.block_on(environment::run(&KernelInterfaces, &settings)),
         Err(error) => Err(environment::EnvironmentError::Network(error)),
     };
     match done {

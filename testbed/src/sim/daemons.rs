@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use base::host::MemoryHost;
 use base::http::client::HttpClient;
-use base::netlink::{Entry, MemoryNetlink, Netlink as _};
 use base::random::Random;
 use flannel::daemon::underlay::Choice;
 use flannel::daemon::{Config, Context, run};
 use flannel::echo::MemoryEcho;
-use flannel::udp::MemoryCarrier;
+use flannel::netlink::{Entry, MemoryNetlink, Netlink as _};
+use flannel::udp::MemoryUdpTunnels;
 use flannel::wire::{Dialect, Subnets};
 use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
@@ -90,9 +90,9 @@ impl Daemons {
         }
         let number = client.number;
         let netlink = MemoryNetlink::default();
-        let eth0 = netlink.add_physical("eth0");
+        let eth0 = netlink.interfaces.add_physical("eth0");
         netlink.add_address(eth0, [192, 0, 2, u8::try_from(number).unwrap_or(u8::MAX)].into());
-        netlink.set_default_route(Some(eth0));
+        netlink.interfaces.set_default_route(Some(eth0));
         locked(&self.nodes).insert(number, netlink.clone());
         let config = Config {
             prefix: PREFIX.to_owned(),
@@ -111,7 +111,7 @@ impl Daemons {
             keys,
             netlink: Arc::new(netlink),
             host: Arc::new(MemoryHost::default()),
-            carrier: Arc::new(MemoryCarrier::default()),
+            udp: Arc::new(MemoryUdpTunnels::default()),
             echo: Arc::new(MemoryEcho::default()),
             machine_id: Some(format!("machine-{number}")),
             random: Arc::new(Random::seeded(client.random.next_u64())),

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use base::env_file;
-use base::netlink::{Netlink as _, Rtnetlink, contract, offload};
+use base::interfaces::Interfaces as _;
+use flannel::netlink::{Rtnetlink, contract, offload};
 use testbed::lab::Lab;
 use testbed::net::{self, Net};
 use testbed::process::{Lifetime, Program, RunningProgram};
@@ -336,7 +337,7 @@ fn kernel_keeps_the_netlink_contract() {
         runtime.block_on(async {
             let links = Rtnetlink.links().await?;
             let host0 = links.iter().find(|link| link.name == "host0").unwrap().index;
-            contract::reads(&Rtnetlink).await;
+            base::interfaces::contract(&Rtnetlink).await;
             contract::changes(&Rtnetlink, host0).await;
             contract::nat(&Rtnetlink).await;
             offload::contract("host0");

@@ -15,11 +15,11 @@ use crate::daemon::plane::{self, Identity, Own, Segment};
 use crate::daemon::registry::{Registry, RegistryError};
 use crate::daemon::underlay::{self, Families, Underlay, UnderlayError};
 use crate::daemon::wireguard_key;
-use crate::udp::{CarrierSettings, Keys, Peers};
+use crate::netlink::{Family, Mac};
+use crate::udp::{Keys, Peers, UdpTunnelSettings};
 use crate::wire::backend::Udp;
 use crate::wire::{Attributes, Backend, NetworkConfig, Subnets};
 use base::exit::Hint;
-use base::netlink::{Family, Mac};
 use base::sha256::Sha256;
 use base::tasks::Tasks;
 
@@ -175,7 +175,7 @@ pub async fn join(
     let acquired = acquire(registry, &network, me, &context.random).await?;
     let carried = match (&network.backend, underlay.v4) {
         (Backend::Udp(udp), Some(ip)) => {
-            let settings = CarrierSettings {
+            let settings = UdpTunnelSettings {
                 name: config.udp_device.clone(),
                 mtu: u16::try_from(mtu).unwrap_or(u16::MAX),
                 local: SocketAddrV4::new(ip, udp.port),
@@ -210,15 +210,15 @@ pub async fn join(
     })
 }
 
-/// Starts the carrier of the udp backend.
+/// Starts the tunnel of the udp backend.
 async fn carry(
     context: &Context,
     udp: Udp,
-    settings: CarrierSettings,
+    settings: UdpTunnelSettings,
     tasks: &Tasks,
 ) -> Result<Carried, JoinError> {
     let peers = Peers::default();
-    let started = context.carrier.start(&settings, peers.clone(), tasks).await;
+    let started = context.udp.start(&settings, peers.clone(), tasks).await;
     let device = settings.name;
     match started {
         Ok(()) => Ok(Carried { peers, udp, device }),

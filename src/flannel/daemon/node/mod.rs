@@ -10,10 +10,10 @@ use crate::daemon::extension::Extension;
 use crate::daemon::masquerade;
 use crate::daemon::plane::{self, Segment};
 use crate::daemon::underlay::{self, Families, Underlay};
+use crate::netlink::{Entry, Netlink, Partner, TunnelState};
 use crate::udp::{Accepts, Peers};
 use crate::wire::backend::Udp;
 use crate::wire::{Attributes, Backend, NetworkConfig, SubnetEnv, Subnets};
-use base::netlink::{Entry, Netlink, Partner, TunnelState};
 
 mod describe;
 mod join;

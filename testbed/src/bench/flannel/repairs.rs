@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use base::http::client::HttpClient;
 use base::net::TokioNet;
-use base::netlink::{Entry, Netlink as _, Rtnetlink};
 use flannel::daemon::masquerade;
+use flannel::netlink::{Entry, Netlink as _, Rtnetlink};
 use futures_util::StreamExt as _;
 use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;

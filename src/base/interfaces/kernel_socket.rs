@@ -21,11 +21,11 @@ const HEADER_BYTES: usize = 16;
 
 /// Socket to one part of the kernel, in the network namespace of the calling thread.
 #[derive(Debug)]
-pub(super) struct KernelSocket(Socket);
+pub struct KernelSocket(Socket);
 
 impl KernelSocket {
     /// Opens a socket for a netlink protocol.
-    pub(super) fn open(protocol: isize) -> io::Result<Self> {
+    pub fn open(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
@@ -36,7 +36,7 @@ impl KernelSocket {
     }
 
     /// Sends requests with these flags, and returns the result of each.
-    pub(super) fn send<T>(
+    pub fn send<T>(
         &self,
         requests: impl IntoIterator<Item = (T, u16)>,
     ) -> io::Result<Vec<io::Result<()>>>
@@ -58,7 +58,7 @@ impl KernelSocket {
     }
 
     /// Sends messages that take effect together or not at all. `begin` and `end` enclose them.
-    pub(super) fn transact<T>(&self, begin: T, requests: Vec<(T, u16)>, end: T) -> io::Result<()>
+    pub fn transact<T>(&self, begin: T, requests: Vec<(T, u16)>, end: T) -> io::Result<()>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {
@@ -101,7 +101,7 @@ impl KernelSocket {
     }
 
     /// Returns all entries of a table.
-    pub(super) fn list<T>(&self, request: T) -> io::Result<Vec<T>>
+    pub fn list<T>(&self, request: T) -> io::Result<Vec<T>>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {
@@ -109,7 +109,7 @@ impl KernelSocket {
     }
 
     /// Returns the answer to a question.
-    pub(super) fn ask<T>(&self, request: T) -> io::Result<Option<T>>
+    pub fn ask<T>(&self, request: T) -> io::Result<Option<T>>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {

@@ -15,7 +15,7 @@ use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProto
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use rustix::io::Errno;
 
-use crate::netlink::kernel_socket::KernelSocket;
+use base::interfaces::kernel_socket::KernelSocket;
 
 /// Number of nftables among the parts of netfilter. A transaction begins with it.
 const NFTABLES: u16 = 10;

@@ -16,8 +16,8 @@ use netlink_packet_wireguard::{
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
 use rustix::io::Errno;
 
-use crate::netlink::kernel_socket::KernelSocket;
 use crate::netlink::overlay::{Key, Partner, Secret};
+use base::interfaces::kernel_socket::KernelSocket;
 
 /// Number of partners in a message, which is far below its limit of 64 KiB.
 const PARTNERS_MAX: usize = 100;

@@ -11,32 +11,28 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::netlink::{
-    Call, Change, Entry, Family, Key, Link, LinkAddress, Mac, NatTable, Netlink, Partner, Path,
-    Tunnel, TunnelKind, TunnelState, is_global,
+    Change, Entry, Family, Key, Mac, NatTable, Netlink, Partner, Path, Tunnel, TunnelKind,
+    TunnelState,
 };
+use base::interfaces::{Call, Interfaces, Link, LinkAddress, MemoryInterfaces};
 
 /// Number of changes that a slow reader may miss.
 const CHANGES_MAX: usize = 64;
 
-/// Ethernet's MTU.
-const MTU: u32 = 1500;
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Tables {
-    links: Vec<Link>,
+    interfaces: MemoryInterfaces,
     tunnels: Vec<(u32, Tunnel)>,
-    addresses: Vec<LinkAddress>,
     entries: BTreeSet<Entry>,
     partners: BTreeMap<u32, BTreeSet<Partner>>,
     nat: Vec<NatTable>,
-    default_route: Option<u32>,
-    /// Index of the next interface. The kernel does not use one twice either.
-    next: u32,
 }
 
 /// Network tables in memory. Clones share them.
 #[derive(Debug, Clone)]
 pub struct MemoryNetlink {
+    /// Interfaces of the machine. Their direct changes are not reported.
+    pub interfaces: MemoryInterfaces,
     tables: Arc<Mutex<Tables>>,
     changes: broadcast::Sender<Change>,
 }
@@ -44,47 +40,18 @@ pub struct MemoryNetlink {
 impl Default for MemoryNetlink {
     /// Creates the tables of a machine with only `lo`.
     fn default() -> Self {
-        let lo = Link { index: 1, name: "lo".to_owned(), physical: false, up: true, mtu: 65_536 };
-        let ip = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let tables = Tables {
-            links: vec![lo],
-            tunnels: Vec::new(),
-            addresses: vec![LinkAddress { link: 1, ip, global: false }],
-            entries: BTreeSet::new(),
-            partners: BTreeMap::new(),
-            nat: Vec::new(),
-            default_route: None,
-            next: 2,
-        };
-        Self { tables: Arc::new(Mutex::new(tables)), changes: broadcast::Sender::new(CHANGES_MAX) }
+        let tables = Tables::default();
+        let (interfaces, changes) =
+            (tables.interfaces.clone(), broadcast::Sender::new(CHANGES_MAX));
+        Self { interfaces, tables: Arc::new(Mutex::new(tables)), changes }
     }
 }
 
 impl MemoryNetlink {
-    /// Adds a physical interface that is up. Returns its index.
-    pub fn add_physical(&self, name: &str) -> u32 {
-        self.tables().add_link(name, true, MTU)
-    }
-
-    /// Adds a virtual interface that is up. Returns its index.
-    pub fn add_virtual(&self, name: &str) -> u32 {
-        self.tables().add_link(name, false, MTU)
-    }
-
-    /// Adds an address to an interface.
+    /// Adds an address to an interface, and reports it.
     pub fn add_address(&self, link: u32, ip: IpAddr) {
-        self.tables().addresses.push(LinkAddress { link, ip, global: is_global(ip) });
+        self.interfaces.add_address(link, ip);
         self.tell(Change::Link);
-    }
-
-    /// Removes an address from its interface.
-    pub fn remove_address(&self, ip: IpAddr) {
-        self.tables().addresses.retain(|address| address.ip != ip);
-    }
-
-    /// Sets the interface of the default route.
-    pub fn set_default_route(&self, link: Option<u32>) {
-        self.tables().default_route = link;
     }
 
     /// Returns the partners of all WireGuard devices.
@@ -103,18 +70,10 @@ impl MemoryNetlink {
 }
 
 impl Tables {
-    fn add_link(&mut self, name: &str, physical: bool, mtu: u32) -> u32 {
-        let index = self.next;
-        self.next += 1;
-        self.links.push(Link { index, name: name.to_owned(), physical, up: true, mtu });
-        index
-    }
-
     /// Removes a link with everything that depends on it.
     fn remove_link(&mut self, index: u32) {
-        self.links.retain(|link| link.index != index);
+        self.interfaces.remove_link(index);
         self.tunnels.retain(|(tunnel, _)| *tunnel != index);
-        self.addresses.retain(|address| address.link != index);
         self.entries.retain(|entry| entry.device() != index);
     }
 
@@ -130,14 +89,14 @@ impl Tables {
             let index = *index;
             self.remove_link(index);
         }
-        let index = self.add_link(&tunnel.name, false, tunnel.mtu);
+        let index = self.interfaces.add_link(&tunnel.name, false, tunnel.mtu);
         let mac = tunnel.mac.or_else(|| Some(mac_of(index)));
         self.tunnels.push((index, Tunnel { mac, ..tunnel.clone() }));
         TunnelState { index, mac, key: key_of(&tunnel.kind) }
     }
 
-    fn add(&mut self, entry: Entry) -> io::Result<()> {
-        if !self.links.iter().any(|link| link.index == entry.device()) {
+    fn add(&mut self, entry: Entry, links: &[Link]) -> io::Result<()> {
+        if !links.iter().any(|link| link.index == entry.device()) {
             return Err(Errno::NODEV.into());
         }
         self.entries.retain(|old| old.key() != entry.key());
@@ -159,23 +118,25 @@ fn mac_of(index: u32) -> Mac {
     [2, 0, a, b, c, d]
 }
 
-impl Netlink for MemoryNetlink {
+impl Interfaces for MemoryNetlink {
     fn links(&self) -> Call<'_, Vec<Link>> {
-        Box::pin(async { Ok(self.tables().links.clone()) })
+        self.interfaces.links()
     }
 
     fn addresses(&self) -> Call<'_, Vec<LinkAddress>> {
-        Box::pin(async { Ok(self.tables().addresses.clone()) })
+        self.interfaces.addresses()
     }
 
     fn default_route(&self) -> Call<'_, Option<u32>> {
-        Box::pin(async { Ok(self.tables().default_route) })
+        self.interfaces.default_route()
     }
+}
 
+impl Netlink for MemoryNetlink {
     fn path_to(&self, ip: IpAddr) -> Call<'_, Option<Path>> {
         Box::pin(async move {
-            let tables = self.tables();
-            let near = tables.addresses.iter().find(|address| is_near(address.ip, ip));
+            let (addresses, default_route) = (self.addresses().await?, self.default_route().await?);
+            let near = addresses.iter().find(|address| is_near(address.ip, ip));
             let path = near.map(|address| Path {
                 device: address.link,
                 via: None,
@@ -183,7 +144,7 @@ impl Netlink for MemoryNetlink {
             });
             let default =
                 |device| Path { device, via: Some(Ipv4Addr::UNSPECIFIED.into()), source: None };
-            Ok(path.or_else(|| tables.default_route.map(default)))
+            Ok(path.or_else(|| default_route.map(default)))
         })
     }
 
@@ -200,10 +161,8 @@ impl Netlink for MemoryNetlink {
 
     fn remove_device<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
         Box::pin(async move {
-            let index = {
-                let tables = self.tables();
-                tables.links.iter().find(|link| link.name == name).map(|link| link.index)
-            };
+            let index =
+                self.links().await?.iter().find(|link| link.name == name).map(|link| link.index);
             if let Some(index) = index {
                 self.tables().remove_link(index);
                 self.tell(Change::Link);
@@ -223,8 +182,9 @@ impl Netlink for MemoryNetlink {
 
     fn add<'a>(&'a self, entries: &'a BTreeSet<Entry>) -> Call<'a, Vec<(Entry, io::Error)>> {
         Box::pin(async {
+            let links = self.links().await?;
             let mut tables = self.tables();
-            let refused = |entry: &Entry| Some((*entry, tables.add(*entry).err()?));
+            let refused = |entry: &Entry| Some((*entry, tables.add(*entry, &links).err()?));
             Ok(entries.iter().filter_map(refused).collect())
         })
     }
@@ -297,11 +257,11 @@ mod tests {
     #[tokio::test]
     async fn keeps_the_contract() {
         let netlink = MemoryNetlink::default();
-        let eth0 = netlink.add_physical("eth0");
+        let eth0 = netlink.interfaces.add_physical("eth0");
         netlink.add_address(eth0, "10.1.0.2".parse().unwrap());
         netlink.add_address(eth0, "fe80::1".parse().unwrap());
-        netlink.set_default_route(Some(eth0));
-        contract::reads(&netlink).await;
+        netlink.interfaces.set_default_route(Some(eth0));
+        base::interfaces::contract(&netlink).await;
         contract::changes(&netlink, eth0).await;
         contract::nat(&netlink).await;
     }

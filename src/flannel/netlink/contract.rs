@@ -11,27 +11,10 @@ use futures_util::StreamExt as _;
 use ipnet::IpNet;
 
 use crate::netlink::firewall::{Condition, Family, NatTable, Rule, Verdict};
-use crate::netlink::{Change, Entry, Netlink, Tunnel, TunnelKind, is_global};
+use crate::netlink::{Change, Entry, Netlink, Tunnel, TunnelKind};
 
 /// Time limit for a change to arrive.
 const SOON: Duration = Duration::from_secs(10);
-
-/// Reads the tables, and changes nothing.
-pub async fn reads(netlink: &dyn Netlink) {
-    let links = netlink.links().await.unwrap();
-    assert!(links.is_sorted_by(|a, b| a.index < b.index), "{links:?}");
-    let lo = links.iter().find(|link| link.name == "lo").expect("every namespace has a `lo`");
-    assert!(!lo.physical);
-    assert!(lo.mtu > 0);
-    let known = |index: u32| links.iter().any(|link| link.index == index);
-    for address in netlink.addresses().await.unwrap() {
-        assert!(known(address.link), "{address:?}");
-        assert!(!(address.ip.is_loopback() && address.global), "{address:?}");
-        assert_eq!(address.global, is_global(address.ip));
-    }
-    let default = netlink.default_route().await.unwrap();
-    assert!(default.is_none_or(known), "{default:?} of {links:?}");
-}
 
 /// Creates and removes a tunnel with its entries. `underlay` is an interface with an IPv4 address.
 pub async fn changes(netlink: &dyn Netlink, underlay: u32) {

@@ -1,24 +1,22 @@
 //! The kernel's network tables, with the changes that an overlay network needs.
 //!
 //! ```text
-//!   agents ──▶ Netlink ──┬─▶ Rtnetlink ─▶ tunnel, messages, wireguard ─▶ kernel_socket: this kernel
+//!   daemon ──▶ Netlink ──┬─▶ Rtnetlink ─▶ tunnel, messages, wireguard: this kernel
 //!                        └─▶ MemoryNetlink: tables in memory
 //! ```
 //!
-//! **Not here:** the entries that a network needs; `agents::flannel` decides.
+//! **Not here:** the entries that a network needs; `daemon` decides.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::future::Future;
 use std::io;
 use std::net::IpAddr;
-use std::pin::Pin;
 
 use futures_util::stream::BoxStream;
 
+use base::interfaces::{Call, Interfaces};
+
 pub mod contract;
 pub mod firewall;
-mod kernel_socket;
 pub mod memory;
 mod messages;
 pub mod offload;
@@ -35,47 +33,8 @@ pub use rtnetlink::Rtnetlink;
 /// Protocol number of our routes. Nothing else in `/etc/iproute2/rt_protos` has it.
 pub const ROUTE_PROTOCOL: u8 = 201;
 
-/// Future returned by the trait.
-pub type Call<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
-
-/// A network interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Link {
-    /// Index in the kernel.
-    pub index: u32,
-    /// Name, such as `eth0`.
-    pub name: String,
-    /// `true` for a hardware device. `lo`, bridges, veth pairs and tunnels are virtual.
-    pub physical: bool,
-    /// `true` if the interface is up.
-    pub up: bool,
-    /// MTU.
-    pub mtu: u32,
-}
-
-/// Address of an interface.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LinkAddress {
-    /// Index of the interface.
-    pub link: u32,
-    /// The address.
-    pub ip: IpAddr,
-    /// `true` if the address is neither loopback nor link-local.
-    pub global: bool,
-}
-
 /// Access to the kernel's network tables.
-pub trait Netlink: fmt::Debug + Send + Sync {
-    /// Returns all interfaces, sorted by index.
-    fn links(&self) -> Call<'_, Vec<Link>>;
-
-    /// Returns all addresses, in the kernel's order.
-    fn addresses(&self) -> Call<'_, Vec<LinkAddress>>;
-
-    /// Returns the interface index of the default route with the lowest metric. IPv4 routes are
-    /// preferred.
-    fn default_route(&self) -> Call<'_, Option<u32>>;
-
+pub trait Netlink: Interfaces {
     /// Returns the path to an address; `None` if no route leads there.
     fn path_to(&self, ip: IpAddr) -> Call<'_, Option<Path>>;
 
@@ -121,28 +80,4 @@ pub struct Path {
     pub via: Option<IpAddr>,
     /// Source address.
     pub source: Option<IpAddr>,
-}
-
-/// Returns `true` if an address is valid beyond its own link.
-pub fn is_global(ip: IpAddr) -> bool {
-    let near = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    !(near || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn local_addresses_are_not_global() {
-        for near in ["127.0.0.1", "169.254.1.1", "::1", "fe80::1", "0.0.0.0", "ff02::1"] {
-            assert!(!is_global(near.parse().unwrap()), "{near}");
-        }
-        for far in ["10.0.0.1", "172.17.8.101", "fd00::1", "2001:db8::1"] {
-            assert!(is_global(far.parse().unwrap()), "{far}");
-        }
-    }
 }

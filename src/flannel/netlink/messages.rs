@@ -17,8 +17,9 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
+use crate::netlink::ROUTE_PROTOCOL;
 use crate::netlink::overlay::{Entry, Mac};
-use crate::netlink::{ROUTE_PROTOCOL, is_global};
+use base::interfaces::is_global;
 
 /// Returns the message that adds an entry.
 pub(super) fn add(entry: &Entry) -> RouteNetlinkMessage {
