@@ -1,12 +1,14 @@
 //! Progress messages with durations.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
+
+use crate::error::LabError;
 
 /// Writes one line to standard error.
 pub fn say(line: &str) {
     // A closed standard error is no reason to stop.
-    writeln!(std::io::stderr().lock(), "{line}").ok();
+    writeln!(io::stderr().lock(), "{line}").ok();
 }
 
 /// Named steps of a scenario, with their durations.
@@ -35,4 +37,14 @@ impl Steps {
 
 fn stamp(time: Duration) -> String {
     format!("[{:6.1} s]", time.as_secs_f64())
+}
+
+/// Writes to standard output. A closed pipe is no error.
+pub fn print(text: &str) -> Result<(), LabError> {
+    match io::stdout().lock().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(LabError::Request { target: "standard output".to_owned(), source: error })
+        }
+        _ => Ok(()),
+    }
 }

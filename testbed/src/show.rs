@@ -17,10 +17,10 @@ use crate::up::{LabKind, RunningLab};
 pub(crate) fn status() -> Result<(), LabError> {
     let running = RunningLab::find()?;
     let status = running.view().status(&running.nodes)?;
-    crate::print(&format!("lab {}\n{}\n", running.id, tables(&status)))?;
+    testbed::progress::print(&format!("lab {}\n{}\n", running.id, tables(&status)))?;
     match &running.kind {
         LabKind::Machines(_) => Ok(()),
-        LabKind::Local(layout) => crate::print(&format!(
+        LabKind::Local(layout) => testbed::progress::print(&format!(
             "\nTo use it from a shell, run `. {}`, which sets\n\n{}",
             lab::environment().display(),
             layout.environment()

@@ -76,14 +76,14 @@ fn once(options: &Options, members: Vec<SocketAddrV4>) -> Result<(), LabError> {
     let versions: Vec<_> = report.versions.iter().map(String::as_str).collect();
     let about = format!(
         "{}\nmembers: {count}, version {}; seed {seed}, {rate} requests a second for {time:?}",
-        crate::bench::machine()?,
+        testbed::hardware::describe()?,
         versions.join(" "),
     );
     let Report { events, bookmarks, resumed, conflicts, .. } = &report;
     let counters = format!(
         "events {events}, bookmarks {bookmarks}, streams ended {resumed}, conflicts {conflicts}"
     );
-    crate::print(&format!("{about}\n\n{}\n{counters}\n\n", report.table()))?;
+    testbed::progress::print(&format!("{about}\n\n{}\n{counters}\n\n", report.table()))?;
     judge(&report)
 }
 

@@ -43,31 +43,31 @@ fn update_in_order(name: &str, order: [usize; 3]) {
 }
 
 #[test]
-fn members_are_updated_in_the_order_abc() {
+fn soak_members_are_updated_in_the_order_abc() {
     update_in_order("abc", [0, 1, 2]);
 }
 
 #[test]
-fn members_are_updated_in_the_order_acb() {
+fn soak_members_are_updated_in_the_order_acb() {
     update_in_order("acb", [0, 2, 1]);
 }
 
 #[test]
-fn members_are_updated_in_the_order_bac() {
+fn soak_members_are_updated_in_the_order_bac() {
     update_in_order("bac", [1, 0, 2]);
 }
 
 #[test]
-fn members_are_updated_in_the_order_bca() {
+fn soak_members_are_updated_in_the_order_bca() {
     update_in_order("bca", [1, 2, 0]);
 }
 
 #[test]
-fn members_are_updated_in_the_order_cab() {
+fn soak_members_are_updated_in_the_order_cab() {
     update_in_order("cab", [2, 0, 1]);
 }
 
 #[test]
-fn members_are_updated_in_the_order_cba() {
+fn soak_members_are_updated_in_the_order_cba() {
     update_in_order("cba", [2, 1, 0]);
 }

@@ -1,5 +1,5 @@
-//! Builds of the programs: plain ones for tests on this machine, optimized ones for the image of the
-//! test cluster, and those for distribution.
+//! Builds of the programs: one for all tests and the image of the test cluster, and one for distribution
+//! and benchmarks.
 
 use std::path::{Path, PathBuf};
 
@@ -10,18 +10,6 @@ use crate::run::{Failure, Invocation, root, say};
 /// Output folder of cargo for the target in `.cargo/config.toml`.
 const TARGET: &str = "target/x86_64-unknown-linux-gnu";
 
-/// Folder of the optimized programs. Cargo puts them where the plain ones are, so they are linked to here.
-const LAB: &str = "target/programs/lab";
-
-/// Folder of the programs with planted mistakes.
-const PLANTED: &str = "target/programs/planted";
-
-/// Flags of cargo for optimized programs.
-const LAB_FLAGS: &str = "--config .cargo/lab.toml";
-
-/// Programs of the workspace, without this one.
-const PROGRAMS: [&str; 4] = ["corebox", "corebox-init", "os-image", "testbed"];
-
 /// Private key that signs updates of images that are built here.
 const UPDATE_KEY: &str = "target/update-key.pem";
 
@@ -31,11 +19,9 @@ const NEXT_VERSION: &str = "999.0.0";
 /// Build profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Build {
-    /// Fast to build.
+    /// Fast to build, and fast enough for emulated machines.
     Dev,
-    /// Optimized, for the image of the test cluster.
-    Lab,
-    /// Optimized for size, for distribution.
+    /// Optimized, for distribution and benchmarks.
     Release,
 }
 
@@ -43,62 +29,10 @@ impl Build {
     /// Returns the path of a program.
     pub(crate) fn program(self, name: &str) -> PathBuf {
         let folder = match self {
-            Self::Dev => root().join(TARGET).join("debug"),
-            Self::Lab => root().join(LAB),
-            Self::Release => root().join(TARGET).join("release"),
+            Self::Dev => "debug",
+            Self::Release => "release",
         };
-        folder.join(name)
-    }
-
-    /// Builds all programs, with the features that the tests need. With other packages or features,
-    /// cargo would build all dependencies a second time.
-    pub(crate) fn programs(self) -> Result<(), Failure> {
-        let flags = self.cargo_flags();
-        Invocation::cargo(&format!("build {flags} --workspace --bins --test sim")).run()?;
-        if self == Self::Lab { link_programs(&root().join(LAB)) } else { Ok(()) }
-    }
-
-    /// Returns the flags with which cargo makes this build.
-    pub(crate) fn cargo_flags(self) -> &'static str {
-        match self {
-            Self::Dev => "",
-            Self::Lab => LAB_FLAGS,
-            Self::Release => "--release",
-        }
-    }
-
-    /// Builds all programs and runs a verb of `testbed`.
-    pub(crate) fn testbed(self, verb: &[&str], rest: &[&str]) -> Result<(), Failure> {
-        self.programs()?;
-        self.run("testbed", verb, rest)
-    }
-
-    /// Runs a program without building it.
-    pub(crate) fn run(self, name: &str, verb: &[&str], rest: &[&str]) -> Result<(), Failure> {
-        self.run_on(self, name, verb, rest)
-    }
-
-    /// Runs a program of this build, which tests the `corebox` program of another one.
-    pub(crate) fn run_on(
-        self,
-        product: Self,
-        name: &str,
-        verb: &[&str],
-        rest: &[&str],
-    ) -> Result<(), Failure> {
-        product.environment(Invocation::program(self.program(name)).args(verb).args(rest)).run()
-    }
-
-    /// Returns the build with the newest program of this name.
-    pub(crate) fn newest(name: &str) -> Option<Self> {
-        let made = |build: &Self| {
-            std::fs::metadata(build.program(name)).and_then(|file| file.modified()).ok()
-        };
-        let builds = [Self::Dev, Self::Lab].into_iter();
-        builds
-            .filter_map(|build| Some((made(&build)?, build)))
-            .max_by_key(|(at, _)| *at)
-            .map(|(_, build)| build)
+        root().join(TARGET).join(folder).join(name)
     }
 
     /// Sets the environment variables with the paths of the tested programs.
@@ -111,27 +45,47 @@ impl Build {
     }
 }
 
-/// Links the programs that cargo has just built into `folder`, where the next build leaves them alone.
-fn link_programs(folder: &Path) -> Result<(), Failure> {
-    let failed =
-        |error| Failure::Start(format!("link the programs into {}", folder.display()), error);
-    std::fs::create_dir_all(folder).map_err(failed)?;
-    for name in PROGRAMS {
-        let (built, link) = (Build::Dev.program(name), folder.join(name));
-        std::fs::remove_file(&link).ok();
-        std::fs::hard_link(built, link).map_err(failed)?;
-    }
-    Ok(())
+/// Builds these programs and nothing that only others need. The whole workspace is selected, because the
+/// selection determines the features of the libraries.
+pub(crate) fn programs(names: &[&str]) -> Result<(), Failure> {
+    let names = names.iter().flat_map(|name| ["--bin", name]);
+    Invocation::cargo("build --workspace").args(names).run()
 }
 
-/// Builds `testbed` with mistakes planted into the product, and returns its path. No other suite and no
-/// release can use it.
-pub(crate) fn planted() -> Result<PathBuf, Failure> {
-    let planted = "--workspace --bins --features testbed/planted-mistakes";
-    Invocation::cargo(&format!("build {LAB_FLAGS} {planted}")).run()?;
-    let folder = root().join(PLANTED);
-    link_programs(&folder)?;
-    Ok(folder.join("testbed"))
+/// Builds all programs and tests that the suites need.
+pub(crate) fn everything() -> Result<(), Failure> {
+    Invocation::cargo("build --workspace --tests --bin corebox --bin corebox-init --bin os-image")
+        .run()
+}
+
+/// Runs a verb of `testbed` without building it.
+pub(crate) fn run_testbed(verb: &str, rest: &[&str]) -> Result<(), Failure> {
+    let step = Invocation::program(Build::Dev.program("testbed")).args([verb]).args(rest);
+    Build::Dev.environment(step).run()
+}
+
+/// Builds `corebox` and `testbed`, and runs a verb of the latter.
+pub(crate) fn testbed(verb: &str, rest: &[&str]) -> Result<(), Failure> {
+    programs(&["corebox", "testbed"])?;
+    run_testbed(verb, rest)
+}
+
+/// Builds and runs the simulation. Only this program is built with the mistakes that `--break` plants, so
+/// no suite and no release can contain them.
+pub(crate) fn simulate(rest: &[&str]) -> Result<(), Failure> {
+    let is_planted = rest.iter().any(|word| word.starts_with("--break"));
+    let features = if is_planted { "--features simulation/planted-mistakes" } else { "" };
+    Invocation::cargo(&format!("build --workspace --bin simulate {features}")).run()?;
+    Invocation::program(Build::Dev.program("simulate")).args(rest).run()
+}
+
+/// Builds and runs the benchmarks. The released program is built before.
+pub(crate) fn bench(rest: &[&str]) -> Result<(), Failure> {
+    // With the packages of the release, the libraries have its features and are not built again.
+    let packages = "--package corebox --package init --package bench";
+    Invocation::cargo(&format!("build --release {packages} --bin bench")).run()?;
+    let step = Invocation::program(Build::Release.program("bench")).args(rest);
+    Build::Release.environment(step).env("COREBOX_OS_IMAGE", Build::Dev.program("os-image")).run()
 }
 
 /// Returns the folder of the test cluster's image.
@@ -139,21 +93,24 @@ pub(crate) fn image_folder() -> PathBuf {
     root().join("target/image/lab")
 }
 
-/// Builds the image of the test cluster.
-pub(crate) fn image() -> Result<(), Failure> {
-    Build::Lab.programs()?;
-    image_of(Build::Lab, "lab", &image_folder()).run()
+/// Builds the image of the test cluster. The programs of a release are built before.
+pub(crate) fn image(build: Build) -> Result<(), Failure> {
+    match build {
+        Build::Dev => programs(&["corebox", "corebox-init", "os-image"])?,
+        Build::Release => programs(&["os-image"])?,
+    }
+    image_of(build, "lab", &image_folder()).run()
 }
 
 /// Builds the image of a later version with the same programs, for tests of updates.
-pub(crate) fn next_image() -> Result<(), Failure> {
-    let step = image_of(Build::Lab, "lab", &image_folder().with_file_name("next"));
+pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
+    let step = image_of(build, "lab", &image_folder().with_file_name("next"));
     step.args(["--os-version", NEXT_VERSION]).run()
 }
 
 /// Builds the system extension with Docker for the image in `folder`.
 pub(crate) fn extension(folder: &Path) -> Result<(), Failure> {
-    let step = Invocation::program(Build::Lab.program("os-image")).args(["extension"]);
+    let step = Invocation::program(Build::Dev.program("os-image")).args(["extension"]);
     step.args(["--out".into(), folder.to_owned()]).args(["--tree-cache".into(), trees()]).run()
 }
 
@@ -163,9 +120,9 @@ pub(crate) fn released() -> Result<(), Failure> {
     Invocation::cargo("build --release --package corebox --package init --bins").run()
 }
 
-/// Builds the Debian package of the `lab` build in the folder of its image.
+/// Builds the Debian package of the test build in the folder of its image.
 pub(crate) fn package() -> Result<(), Failure> {
-    package_of(Build::Lab, &image_folder()).run()
+    package_of(Build::Dev, &image_folder()).run()
 }
 
 /// Builds the files for distribution: the tested program, its Debian package, the image and the extension with
@@ -174,7 +131,7 @@ pub(crate) fn package() -> Result<(), Failure> {
 pub(crate) fn dist(locked: bool) -> Result<(), Failure> {
     let out = root().join("target/dist");
     released()?;
-    Build::Lab.programs()?;
+    programs(&["os-image"])?;
     let packages = if locked { "locked" } else { "served" };
     image_of(Build::Release, "production", &out).args(["--packages", packages]).run()?;
     extension(&out)?;
@@ -205,8 +162,8 @@ fn compress(out: &Path) -> Result<(), Failure> {
 
 /// Updates `packages.lock`.
 pub(crate) fn lock() -> Result<(), Failure> {
-    Build::Lab.programs()?;
-    let step = Invocation::program(Build::Lab.program("os-image")).args(["lock"]);
+    programs(&["os-image"])?;
+    let step = Invocation::program(Build::Dev.program("os-image")).args(["lock"]);
     step.args(["--tree-cache".into(), trees()]).run()
 }
 
@@ -217,7 +174,7 @@ fn trees() -> PathBuf {
 
 /// Returns the command that builds a Debian package with the program of `build`.
 fn package_of(build: Build, out: &Path) -> Invocation {
-    Invocation::program(Build::Lab.program("os-image"))
+    Invocation::program(Build::Dev.program("os-image"))
         .args(["package"])
         .args(["--corebox".into(), build.program("corebox")])
         .args(["--out".as_ref(), out])
@@ -225,7 +182,7 @@ fn package_of(build: Build, out: &Path) -> Invocation {
 
 /// Returns the command that builds an image with the programs of `build`.
 fn image_of(build: Build, flavour: &str, out: &Path) -> Invocation {
-    Invocation::program(Build::Lab.program("os-image"))
+    Invocation::program(Build::Dev.program("os-image"))
         .args(["build", "--flavour", flavour])
         .args(["--corebox".into(), build.program("corebox")])
         .args(["--init".into(), build.program("corebox-init")])

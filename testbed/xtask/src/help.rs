@@ -175,7 +175,7 @@ Of `security`:
   --seconds N        how long each load lasts [default: 3]
   --mebibytes N      how much a snapshot has [default: 1024]
 
-What `etcd` and `leaders` measure is the released program. All of `etcd` takes about twenty minutes, on a computer that
+All measure the released program. All of `etcd` takes about twenty minutes, on a computer that
 does nothing else. The etcds are fetched from Debian and PyPI once and unpacked into target/peers;
 nothing is installed. docs/benchmarks.md describes each row.",
     },
@@ -213,8 +213,8 @@ The inputs stay in target/fuzz, and the next run begins with them. An input that
     Verb {
         name: "manual",
         usage: "",
-        about: "Write the manual pages to docs/man",
-        more: "They come from the applets' own command lines; a test says when they are out of date.",
+        about: "Write the manual pages to target/man",
+        more: "They come from the applets' own command lines. The Debian package has them too.",
     },
     Verb {
         name: "tour",

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::build::Build;
+use crate::build::{self, Build};
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
@@ -19,7 +19,7 @@ const PAGE_SECONDS: &str = "300";
 
 /// Runs all pages.
 pub(crate) fn run() -> Result<(), Failure> {
-    Build::Dev.programs()?;
+    build::programs(&["corebox"])?;
     let folder = root().join("target/operate");
     fs::remove_dir_all(&folder).ok();
     let applets = folder.join("bin");

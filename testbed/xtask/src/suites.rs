@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
-use self::Turn::{Alone, Background, Foreground};
+use self::Turn::{Alone, Background, Beside, Foreground};
 use crate::build::{self, Build};
 use crate::clients;
 use crate::operate;
@@ -28,26 +28,34 @@ struct Suite {
 enum Turn {
     /// It runs before the next suite.
     Foreground,
+    /// It mostly waits, so it runs beside the next suites.
+    Beside,
     /// Its results do not depend on time, so it uses the processors while the next suites wait.
     Background,
-    /// It needs all processors, so it waits for the suites in the background.
+    /// It needs all processors, so it waits for the suites before it.
     Alone,
 }
 
 const MACHINES: &[Need] = &[Need::Network, Need::Machines, Need::Image, Need::Drives];
 
-/// All suites. The fastest ones are first, so that most failures show early. Those from `sim` on use the
-/// optimized build, whose programs replace the plain ones.
+/// All suites. The fastest ones are first, so that most failures show early.
 const SUITES: &[Suite] = &[
-    Suite { name: "check", needs: &[], turn: Background, run: lints },
+    Suite { name: "check", needs: &[], turn: Foreground, run: lints },
     Suite { name: "unit", needs: &[Need::Drives], turn: Foreground, run: unit },
-    Suite { name: "tidy", needs: &[], turn: Foreground, run: |cases| dev("tidy", cases) },
-    Suite { name: "cli", needs: &[], turn: Foreground, run: |cases| dev("cli", cases) },
+    Suite { name: "tidy", needs: &[], turn: Foreground, run: |cases| quick("tidy", cases) },
+    Suite { name: "cli", needs: &[], turn: Foreground, run: |cases| quick("cli", cases) },
+    Suite { name: "sim", needs: &[], turn: Background, run: |cases| quick("sim", cases) },
     Suite {
         name: "tour",
         needs: &[],
         turn: Foreground,
         run: |_| tour::walk().and_then(|()| operate::run()),
+    },
+    Suite {
+        name: "nodes",
+        needs: &[Need::Network, Need::Nodes, Need::Image],
+        turn: Beside,
+        run: nodes,
     },
     Suite {
         name: "cluster",
@@ -59,29 +67,14 @@ const SUITES: &[Suite] = &[
         name: "netns",
         needs: &[Need::Network, Need::Plugins, Need::Faults],
         turn: Foreground,
-        run: |cases| dev("netns", cases),
+        run: |cases| quick("netns", cases),
     },
-    Suite { name: "sim", needs: &[], turn: Background, run: simulated },
-    Suite {
-        name: "nodes",
-        needs: &[Need::Network, Need::Nodes, Need::Image],
-        turn: Foreground,
-        run: nodes,
-    },
-    Suite {
-        name: "vm",
-        needs: MACHINES,
-        turn: Alone,
-        run: |cases| machines("not test(soak_)", cases),
-    },
-    Suite { name: SOAK, needs: MACHINES, turn: Alone, run: |cases| machines("test(soak_)", cases) },
+    Suite { name: "vm", needs: MACHINES, turn: Alone, run: machines },
+    Suite { name: SOAK, needs: MACHINES, turn: Alone, run: soak },
 ];
 
-/// Suite that runs only on request: on two slow cores it takes as long as all others together.
+/// Suite that runs only on request: it takes as long as all others together.
 const SOAK: &str = "soak";
-
-/// Flags that give the lints their own build folder, so that they hold no lock that a build needs.
-pub(crate) const LINT_FLAGS: &str = "--workspace --target-dir target/lints";
 
 /// Suites of `cargo xtask check`.
 const FAST_SUITES: &[&str] = &["check", "unit", "tidy"];
@@ -107,12 +100,18 @@ type Row = (&'static str, SuiteResult, Duration);
 pub(crate) fn test(words: &[&str]) -> Result<(), Failure> {
     let end = words.iter().position(|word| *word == "--").unwrap_or(words.len());
     let (names, cases) = (&words[..end], words.get(end + 1..).unwrap_or_default());
-    if names == ["--soak"] {
-        return report(&run_all(SUITES.iter(), cases)?);
-    }
-    if names.is_empty() {
-        let result = report(&run_all(SUITES.iter().filter(|suite| suite.name != SOAK), cases)?);
-        say("\nThe suite `soak` was not run: `cargo xtask test soak`");
+    let is_whole = names == ["--soak"];
+    if is_whole || names.is_empty() {
+        let begun = Instant::now();
+        let suites: Vec<_> = SUITES.iter().filter(|suite| is_whole || suite.name != SOAK).collect();
+        let result = report(&run_all(&suites, cases)?);
+        say(&format!(
+            "\nThe run took {} s. Some steps ran at the same time.",
+            begun.elapsed().as_secs()
+        ));
+        if !is_whole {
+            say("The suite `soak` was not run: `cargo xtask test soak`");
+        }
         return result;
     }
     if let Some(name) = names.iter().find(|name| !SUITES.iter().any(|suite| suite.name == **name)) {
@@ -138,23 +137,27 @@ fn run_named(names: &[&str], cases: &[&str]) -> Result<(), Failure> {
 }
 
 /// Runs suites, each in its [`Turn`].
-fn run_all(
-    suites: impl Iterator<Item = &'static Suite>,
-    cases: &[&str],
-) -> Result<Vec<Row>, Failure> {
+fn run_all(suites: &[&'static Suite], cases: &[&str]) -> Result<Vec<Row>, Failure> {
     ensure_nextest()?;
+    let [installed, built] = prepare(suites);
+    let is_built = built.1 == SuiteResult::Passed;
+    // Without a package, only the suites that need it fail.
+    let mut rows = vec![installed, built];
+    if !is_built {
+        return Ok(rows);
+    }
     let finish = |thread: ScopedJoinHandle<'_, (Row, String)>| {
         let (row, output) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         say(&output);
         row
     };
-    Ok(std::thread::scope(|scope| {
-        let (mut rows, mut running) = (Vec::new(), Vec::new());
+    std::thread::scope(|scope| {
+        let mut running = Vec::new();
         for suite in suites {
             if suite.turn == Alone {
                 rows.extend(running.drain(..).map(finish));
             }
-            if suite.turn == Background {
+            if [Background, Beside].contains(&suite.turn) {
                 say(&format!("── {}: in the background, its output follows later ──", suite.name));
                 running.push(scope.spawn(move || in_background(suite, cases)));
             } else {
@@ -162,8 +165,28 @@ fn run_all(
             }
         }
         rows.extend(running.into_iter().map(finish));
-        rows
-    }))
+    });
+    Ok(rows)
+}
+
+/// Installs the packages, clients and peers of the suites while the compiler runs.
+fn prepare(suites: &[&Suite]) -> [Row; 2] {
+    let possible = suites.iter().filter(|suite| packages::unmet(suite.needs).is_none());
+    let needs: Vec<_> = possible.flat_map(|suite| suite.needs).copied().collect();
+    let install = || {
+        packages::ensure(&needs)?;
+        clients::install().and_then(|()| peers::unpack())
+    };
+    let step = |name, work: &dyn Fn() -> Result<(), Failure>| {
+        let begun = Instant::now();
+        let failed = work().err().map(|failure| SuiteResult::Failed(failure.to_string()));
+        (name, failed.unwrap_or(SuiteResult::Passed), begun.elapsed())
+    };
+    std::thread::scope(|scope| {
+        let installed = scope.spawn(|| step("install", &install));
+        let built = step("build", &build::everything);
+        [installed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), built]
+    })
 }
 
 fn in_foreground(suite: &Suite, cases: &[&str]) -> Row {
@@ -172,11 +195,12 @@ fn in_foreground(suite: &Suite, cases: &[&str]) -> Row {
     (suite.name, one(suite, cases), begun.elapsed())
 }
 
-/// Runs a suite in a process with the lowest priority. Returns its output too.
+/// Runs a suite in another process. Returns its output too.
 fn in_background(suite: &Suite, cases: &[&str]) -> (Row, String) {
     let begun = Instant::now();
     // A build may replace the file of this program at any time.
-    let line = format!("nice -n 19 /proc/{}/exe test {} --", std::process::id(), suite.name);
+    let nice = if suite.turn == Background { 19 } else { 0 };
+    let line = format!("nice -n {nice} /proc/{}/exe test {} --", std::process::id(), suite.name);
     let (result, output) = match Invocation::line(&line).args(cases).capture(|_| ()) {
         Ok(output) if output.success => (SuiteResult::Passed, output.text),
         Ok(output) => (SuiteResult::Failed(failures_in(&output.text)), output.text),
@@ -238,20 +262,20 @@ fn table(rows: &[Row]) -> String {
         };
         format!("\n{name:<9} {verdict:<12} {:>8.1}", took.as_secs_f64())
     });
-    let head = format!("\n{:<9} {:<12} {:>8}", "SUITE", "RESULT", "SECONDS");
+    let head = format!("\n{:<9} {:<12} {:>8}", "STEP", "RESULT", "SECONDS");
     std::iter::once(head).chain(lines).collect()
 }
 
 fn lints(_: &[&str]) -> Result<(), Failure> {
     Invocation::cargo("fmt --all --check").run()?;
-    Invocation::cargo(&format!("clippy {LINT_FLAGS} --all-targets -- -D warnings")).run()?;
-    Invocation::cargo(&format!("doc {LINT_FLAGS} --no-deps --document-private-items"))
+    Invocation::cargo("clippy --workspace --all-targets -- -D warnings").run()?;
+    Invocation::cargo("doc --workspace --no-deps --document-private-items")
         .env("RUSTDOCFLAGS", "-D warnings")
         .run()
 }
 
 fn unit(cases: &[&str]) -> Result<(), Failure> {
-    nextest("--workspace --lib --bins", cases, Build::Dev)?;
+    nextest("--lib --bins", cases)?;
     if cases.is_empty() {
         // nextest does not run doc tests.
         Invocation::cargo("test --quiet --workspace --doc").run()?;
@@ -259,45 +283,45 @@ fn unit(cases: &[&str]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn dev(suite: &str, cases: &[&str]) -> Result<(), Failure> {
-    Build::Dev.programs()?;
-    nextest(&format!("--workspace --test {suite}"), cases, Build::Dev)
+/// Runs the cases of a file in `testbed/suites` that are not part of `soak`.
+fn quick(suite: &str, cases: &[&str]) -> Result<(), Failure> {
+    build::programs(&["corebox"])?;
+    nextest(&format!("--test {suite} --filterset !test(soak_)"), cases)
 }
 
 fn cluster(cases: &[&str]) -> Result<(), Failure> {
     clients::install()?;
     peers::unpack()?;
-    released::build()?;
-    dev("cluster", cases)
-}
-
-fn simulated(cases: &[&str]) -> Result<(), Failure> {
-    // The simulation takes long, so it uses the optimized build, which the image needs too.
-    nextest("--workspace --test sim", cases, Build::Lab)
+    quick("cluster", cases)
 }
 
 fn nodes(cases: &[&str]) -> Result<(), Failure> {
-    build::image()?;
+    build::image(Build::Dev)?;
     build::package()?;
-    on_image("nodes", cases)
+    quick("nodes", cases)
 }
 
-/// Runs the cases with virtual machines that match a filter of nextest.
-fn machines(filter: &str, cases: &[&str]) -> Result<(), Failure> {
-    build::image()?;
-    build::next_image()?;
-    build::extension(&build::image_folder())?;
-    on_image("vm", &[&["--filterset", filter], cases].concat())
+fn machines(cases: &[&str]) -> Result<(), Failure> {
+    images()?;
+    quick("vm", cases)
 }
 
-fn on_image(suite: &str, cases: &[&str]) -> Result<(), Failure> {
-    nextest(&format!("--workspace --test {suite}"), cases, Build::Lab)
+fn soak(cases: &[&str]) -> Result<(), Failure> {
+    released::build()?;
+    images()?;
+    nextest("--test cluster --test sim --test vm --filterset test(soak_)", cases)
 }
 
-fn nextest(what: &str, cases: &[&str], build: Build) -> Result<(), Failure> {
-    let flags = build.cargo_flags();
-    let step = Invocation::cargo(&format!("nextest run --profile ci {flags} {what}"));
-    let step = build.environment(step.args(cases));
+/// Builds the files that virtual machines boot and fetch.
+fn images() -> Result<(), Failure> {
+    build::image(Build::Dev)?;
+    build::next_image(Build::Dev)?;
+    build::extension(&build::image_folder())
+}
+
+fn nextest(what: &str, cases: &[&str]) -> Result<(), Failure> {
+    let step = Invocation::cargo(&format!("nextest run --profile ci --workspace {what}"));
+    let step = Build::Dev.environment(step.args(cases));
     // nextest shows its progress only if it writes to the terminal itself.
     if std::io::stderr().is_terminal() {
         return step.run();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::build::Build;
+use crate::build;
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
@@ -18,7 +18,7 @@ struct ClusterGuard;
 
 impl Drop for ClusterGuard {
     fn drop(&mut self) {
-        if let Err(failure) = Build::Dev.run("testbed", &["down"], &[]) {
+        if let Err(failure) = build::run_testbed("down", &[]) {
             say(&format!("the tour's cluster stays: {failure}"));
         }
     }
@@ -54,7 +54,7 @@ pub(crate) fn walk() -> Result<(), Failure> {
     let text = fs::read_to_string(root().join(PAGE))
         .map_err(|error| Failure::First(format!("cannot read {PAGE}: {error}")))?;
     let blocks = blocks(&text).map_err(|error| Failure::First(format!("{PAGE}: {error}")))?;
-    Build::Dev.programs()?;
+    build::programs(&["corebox", "testbed"])?;
     let down = ClusterGuard;
     let state = State::fresh();
     let walked = blocks.iter().try_for_each(|block| run(block, &state));

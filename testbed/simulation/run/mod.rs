@@ -1,0 +1,812 @@
+//! Runs one seed: a cluster of one, three or five members, its clients, faults, and the checks.
+//!
+//! A run has two phases. In the first, links break, members lose power, disks fail or slow down,
+//! and leadership moves. In the second everything is repaired, and all members must answer and
+//! reach the same state.
+
+mod faults;
+mod losses;
+mod outages;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Once};
+use std::time::Duration;
+
+use base::clock::Timestamp;
+use base::disk::{DiskSnapshot, MemoryDisk};
+use base::http::listen;
+use base::net::{Address, Net as _};
+use base::random::Random;
+use base::tasks::Tasks;
+use etcd::consensus::auto_compaction::AutoCompaction;
+use etcd::consensus::log_writer::WriterKind;
+use etcd::consensus::mistakes::Mistakes;
+use etcd::consensus::versions::Versions;
+use etcd::consensus::{Cluster, Member, Options, Peer, Seams};
+use etcd::server::access::Access;
+use etcd::server::client_port::ClientPort;
+use etcd::server::v3::deletions::Deletions;
+use etcd::server::{peer, v2, v3};
+use store::wal::Sizes;
+
+use crate::context::ClientContext;
+use crate::daemons::Daemons;
+use crate::fleet::Fleet;
+use crate::guarantees::{self, V3Response, WatchObservation};
+use crate::invariants::Invariants;
+use crate::linearizability::{V2Response, linearizable};
+use crate::locked;
+use crate::member_writer;
+use crate::net::{SimClock, TurmoilNet};
+use crate::permissions::{Decided, Permissions};
+use crate::recorder::Recorder;
+use crate::restarts::Restarts;
+use crate::run::faults::{LinkFault, PendingCrash};
+use crate::run::losses::RecoveringMember;
+use crate::v2_client::V2Client;
+use crate::v3_client::V3Client;
+use crate::watcher::Watcher;
+
+/// Sizes of the cluster, of which the seed picks one. A single member is special: it reads without
+/// a quorum round, openraft's ticks are off, and after a start it takes its whole log as committed.
+const MEMBERS: [u64; 6] = [3, 3, 3, 5, 5, 1];
+/// Numbers of the v2 clients, of the v3 clients, and of the watchers.
+const V2_CLIENTS: Range<u64> = 11..13;
+const V3_CLIENTS: Range<u64> = 13..15;
+const WATCHERS: Range<u64> = 15..17;
+/// Number of the client that checks the repaired cluster.
+const PROBE: u64 = 20;
+/// Number of the first daemon.
+const FIRST_DAEMON: u64 = 100;
+const PEER_PORT: u16 = 2380;
+const CLIENT_PORT: u16 = 2379;
+/// Time limit of a member for a client's request.
+const DEADLINE: Duration = Duration::from_millis(900);
+/// Number of entries that the clients and timers can write in one step, with a margin.
+const STEP_ENTRIES_MAX: u64 = 16;
+
+/// Parameters of a run.
+#[derive(Debug, Clone)]
+pub struct Setup {
+    /// Seed of all random numbers.
+    pub seed: u64,
+    /// Planted mistakes of the members.
+    pub mistakes: Mistakes,
+    /// Simulated time with faults, in milliseconds.
+    pub fault_ms: u64,
+    /// Time limit for the repaired cluster to recover, in simulated milliseconds.
+    pub repair_ms: u64,
+    /// Number of daemons of the container network, which then replace the other clients.
+    pub daemons: u64,
+    /// Number of machines that take turns to restart. They replace the other clients, too.
+    pub restarts: u64,
+    /// Number of users whose permission changes. They replace the other clients, too.
+    pub users: u64,
+    /// Number of machines with fleet. They replace the other clients, too.
+    pub machines: u64,
+    /// Delay of every message, in milliseconds; `None` for random ones.
+    pub latency_ms: Option<u64>,
+    /// `true` to keep the lines of the trace besides their hash.
+    pub keep_lines: bool,
+}
+
+impl Setup {
+    /// Returns the default parameters for a seed.
+    pub fn new(seed: u64) -> Self {
+        let mistakes = Mistakes::default();
+        let (daemons, restarts, users, machines) = (0, 0, 0, 0);
+        let (fault_ms, repair_ms, keep_lines) = (10_000, 20_000, false);
+        Self {
+            seed,
+            mistakes,
+            fault_ms,
+            repair_ms,
+            daemons,
+            restarts,
+            users,
+            machines,
+            latency_ms: None,
+            keep_lines,
+        }
+    }
+
+    /// Returns the parameters for a seed with machines of fleet.
+    pub fn with_fleet(seed: u64) -> Self {
+        Self { machines: 4, repair_ms: 600_000, ..Self::new(seed) }
+    }
+}
+
+/// Result of a run.
+#[derive(Debug, Clone, Default)]
+pub struct Outcome {
+    /// Hash of the trace.
+    pub hash: u64,
+    /// Number of steps.
+    pub steps: u64,
+    /// Calls of v2 clients.
+    pub calls: usize,
+    /// v2 calls with a response.
+    pub answered: usize,
+    /// v3 calls with a response.
+    pub answered_v3: usize,
+    /// Events that watches received.
+    pub events: usize,
+    /// Crashes of members.
+    pub crashes: u64,
+    /// Crashes during a sync of the disk.
+    pub crashes_in_sync: u64,
+    /// Members that stopped because of a disk error.
+    pub disk_errors: u64,
+    /// Checkpoints that members installed.
+    pub installed: u64,
+    /// Compactions of the v3 keys.
+    pub compactions: usize,
+    /// Calls of users whose answer their permission decides.
+    pub decided: Decided,
+    /// Leases that expired or were revoked.
+    pub leases_ended: usize,
+    /// Alarms that were raised.
+    pub alarms: u64,
+    /// Unsynced disk operations that crashes lost or tore.
+    pub lost_writes: u64,
+    /// Losses besides unsynced operations.
+    pub losses: Losses,
+    /// First violation.
+    pub violation: Option<String>,
+    /// Lines of the trace, if [`Setup::keep_lines`] is `true`.
+    pub lines: Vec<String>,
+}
+
+/// Numbers of faults that cost members more than unsynced operations.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Losses {
+    /// Disks that were replaced by empty ones.
+    pub disks_lost: u64,
+    /// Disks that were restored from an older copy.
+    pub disks_restored: u64,
+    /// Clocks that were set, to a wrong time or back.
+    pub clocks_set: u64,
+    /// Members that were removed and replaced by new ones.
+    pub replaced: u64,
+}
+
+impl std::ops::AddAssign for Losses {
+    fn add_assign(&mut self, other: Self) {
+        self.disks_lost += other.disks_lost;
+        self.disks_restored += other.disks_restored;
+        self.clocks_set += other.clocks_set;
+        self.replaced += other.replaced;
+    }
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} steps, {} of {} calls answered, {} of v3, {} events, {} compactions, {} leases ended, {} alarms, {} crashes ({} in a sync) lost {} unsynced operations, {} disk errors, {} checkpoints installed, {:?}, hash {:016x}",
+            self.steps,
+            self.answered,
+            self.calls,
+            self.answered_v3,
+            self.events,
+            self.compactions,
+            self.leases_ended,
+            self.alarms,
+            self.crashes,
+            self.crashes_in_sync,
+            self.lost_writes,
+            self.disk_errors,
+            self.installed,
+            self.losses,
+            self.hash
+        )
+    }
+}
+
+/// Simulated host of a member.
+struct Host {
+    ip: IpAddr,
+    disk: MemoryDisk,
+    /// Older copy of the disk.
+    copy: Option<DiskSnapshot>,
+    clock: Arc<SimClock>,
+    /// Options for the next start.
+    options: Arc<Mutex<Options>>,
+    member: Slot<Member>,
+    /// Runtime of the member, which has the simulated time.
+    runtime: Slot<tokio::runtime::Handle>,
+    /// Error of a failed start.
+    failed: Slot<String>,
+    /// Time of the next start, in milliseconds; `None` while the host runs.
+    down_until: Option<u64>,
+    /// Time at which a failed disk operation was first observed, in milliseconds.
+    refused_at: Option<u64>,
+}
+
+/// Value that a simulated host shares with the simulation.
+type Slot<T> = Arc<Mutex<Option<T>>>;
+
+impl Host {
+    fn options(&self) -> MutexGuard<'_, Options> {
+        locked(&self.options)
+    }
+
+    fn election_ms(&self) -> u64 {
+        self.options().election_ms
+    }
+
+    fn failed(&self) -> MutexGuard<'_, Option<String>> {
+        locked(&self.failed)
+    }
+
+    fn member(&self) -> MutexGuard<'_, Option<Member>> {
+        locked(&self.member)
+    }
+
+    /// Returns `true` if the member leads, and has heard from a quorum lately.
+    fn leads(&self) -> bool {
+        // Outside of its runtime, the member would read the real clock.
+        let runtime = locked(&self.runtime);
+        let _inside = runtime.as_ref().map(tokio::runtime::Handle::enter);
+        self.member()
+            .as_ref()
+            .is_some_and(|member| member.status().is_leader && member.has_leader())
+    }
+}
+
+fn ip(number: u64) -> IpAddr {
+    Ipv4Addr::new(192, 168, 0, u8::try_from(number).unwrap_or(u8::MAX)).into()
+}
+
+thread_local! {
+    /// First panic of this run. The simulator reports only that there was one.
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Runs one seed. A panic is a violation too.
+pub fn run(setup: &Setup) -> Outcome {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let usual = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            if turmoil::in_simulation() {
+                PANIC.with_borrow_mut(|first| {
+                    first.get_or_insert_with(|| info.to_string());
+                });
+            } else {
+                usual(info);
+            }
+        }));
+    });
+    PANIC.take();
+    align_task_numbers();
+    Simulation::new(setup.clone()).run()
+}
+
+/// Advances tokio's task ids to the same position in each run.
+///
+/// The ids increase for the lifetime of the process, and a runtime drops its tasks in an order that
+/// depends on the lowest bits of their ids. So they would decide the order in which connections of
+/// a crashed member close.
+fn align_task_numbers() {
+    /// Larger than the number of lists in which a runtime keeps its tasks, and like that a power of
+    /// two.
+    const PERIOD: u64 = 1 << 10;
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    let runtime = runtime.expect("a runtime without I/O and timers always starts");
+    let next = || runtime.spawn(async {}).id().to_string().parse::<u64>();
+    while !next().expect("a task's number").is_multiple_of(PERIOD) {}
+}
+
+/// Software of a member's host, from one start to the next crash.
+async fn serve(
+    options: Options,
+    seams: Seams,
+    member: Slot<Member>,
+    failed: Slot<String>,
+    stop: Arc<AtomicBool>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    match start(options, seams, &stop).await {
+        Ok(started) => *locked(&member) = Some(started),
+        // The simulation decides if the failure is allowed.
+        Err(error) => {
+            let why = error.to_string();
+            *locked(&failed) = Some(why);
+        }
+    }
+    std::future::pending().await
+}
+
+async fn start(
+    options: Options,
+    seams: Seams,
+    stop: &Arc<AtomicBool>,
+) -> Result<Member, Box<dyn std::error::Error>> {
+    let random = seams.random.fork();
+    let election = Duration::from_millis(options.election_ms);
+    let member = Member::start(options, seams).await?;
+    let tasks = Tasks::default();
+    let any = |port| Address::Tcp(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
+    peer::serve(TurmoilNet.bind(&any(PEER_PORT)).await?, &member, &tasks);
+    let grpc = v3::Service::new(v3::Shared {
+        member: member.clone(),
+        random: Arc::new(random.fork()),
+        deadline: DEADLINE,
+        election,
+        stop: tasks.stopping(),
+        deletions: Deletions::new(tasks.clone()),
+        readers: Arc::default(),
+        users: v3::Users::default(),
+    });
+    grpc.readers.watch(&tasks);
+    let service = v2::Service {
+        member: member.clone(),
+        clock: member.clock(),
+        deadline: DEADLINE,
+        stop: tasks.stopping(),
+        passwords: v2::V2Passwords::default(),
+    };
+    let clients = TurmoilNet.bind(&any(CLIENT_PORT)).await?;
+    let answers = ClientPort::new(Arc::new(grpc), service, Access::default());
+    listen::serve_http1_and_http2(clients, answers, &listen::ConnectionLimit::default(), &tasks);
+    let (writes, stop) = (member.clone(), stop.clone());
+    tasks.spawn(
+        "member-writer",
+        |_| async move { member_writer::work(writes, random, &stop).await },
+    );
+    Ok(member)
+}
+
+/// Returns random options for a member.
+fn options(setup: &Setup, cluster: &Cluster, id: u64, random: &Random) -> Options {
+    let heartbeat_ms = random.between(40, 80);
+    let segment_bytes = random.between(4, 32) << 10;
+    let compaction_ms = random.between(300, 3_000);
+    let keep = AutoCompaction::Periodic(Duration::from_millis(compaction_ms));
+    // A single member can write and purge an entry within one step, so that the checks never see it.
+    let kept_min = if cluster.members.len() == 1 { STEP_ENTRIES_MAX } else { 0 };
+    Options {
+        heartbeat_ms,
+        election_ms: heartbeat_ms * random.between(4, 6),
+        writer: WriterKind::Task,
+        sizes: Sizes { first_bytes: 4 << 10, segment_bytes },
+        checkpoint_log_bytes: random.between(1, 16) << 10,
+        entries_kept: kept_min + random.between(0, 10),
+        quota_bytes: random.one_in(6).then(|| random.between(600, 3_000)),
+        auto_compaction: random.one_in(4).then_some(keep),
+        // Members do not publish their URLs here, so none counts as started.
+        strict_changes: false,
+        versions: if random.one_in(4) { Versions::RELEASED } else { Versions::OWN },
+        mistakes: setup.mistakes,
+        ..Options::new(id, cluster.clone(), PathBuf::from("/member"))
+    }
+}
+
+struct Simulation {
+    setup: Setup,
+    random: Random,
+    sim: turmoil::Sim<'static>,
+    recorder: Arc<Recorder>,
+    hosts: BTreeMap<u64, Host>,
+    invariants: Invariants,
+    stop: Arc<AtomicBool>,
+    /// Violation that a client has found.
+    client_error: Arc<Mutex<Option<String>>>,
+    tick_ms: u64,
+    now_ms: u64,
+    steps: u64,
+    link_fault: LinkFault,
+    heal_at: Option<u64>,
+    crashes: u64,
+    crashes_in_sync: u64,
+    disk_errors: u64,
+    pending_crash: Option<PendingCrash>,
+    recovering: Option<RecoveringMember>,
+    losses: Losses,
+    latency_ms_max: u64,
+    members: u64,
+    /// Revision of the v3 keys after the last change of the run; 0 until it is known.
+    last: Arc<AtomicI64>,
+    daemons: Arc<Daemons>,
+    restarts: Arc<Restarts>,
+    fleet: Arc<Fleet>,
+    permissions: Arc<Permissions>,
+}
+
+impl Simulation {
+    fn new(setup: Setup) -> Self {
+        let random = Random::seeded(setup.seed);
+        let members = MEMBERS[usize::try_from(random.below(6)).unwrap_or_default()];
+        let tick_ms = [1, 2, 5][usize::try_from(random.below(3)).unwrap_or_default()];
+        // The faults of machines last minutes.
+        let tick_ms = if setup.machines > 0 { 10 } else { tick_ms };
+        let latency_ms_max = setup.latency_ms.unwrap_or_else(|| random.between(1, 20));
+        let sim = turmoil::Builder::new()
+            .rng_seed(random.next_u64())
+            .epoch(std::time::UNIX_EPOCH)
+            .tick_duration(Duration::from_millis(tick_ms))
+            .simulation_duration(Duration::from_millis(setup.fault_ms + setup.repair_ms + 1_000))
+            .min_message_latency(Duration::from_millis(
+                setup.latency_ms.unwrap_or_else(|| random.between(0, 1)),
+            ))
+            .max_message_latency(Duration::from_millis(latency_ms_max))
+            .enable_random_order()
+            .tcp_capacity(1024)
+            .build();
+        let mut simulation = Self {
+            recorder: Arc::new(Recorder::new(setup.keep_lines)),
+            setup,
+            random,
+            sim,
+            hosts: BTreeMap::new(),
+            invariants: Invariants::default(),
+            stop: Arc::default(),
+            client_error: Arc::default(),
+            tick_ms,
+            now_ms: 0,
+            steps: 0,
+            link_fault: LinkFault { name: "", at: ip(1), other: ip(1) },
+            heal_at: None,
+            crashes: 0,
+            crashes_in_sync: 0,
+            disk_errors: 0,
+            pending_crash: None,
+            recovering: None,
+            losses: Losses::default(),
+            latency_ms_max,
+            members,
+            last: Arc::default(),
+            daemons: Arc::default(),
+            restarts: Arc::default(),
+            fleet: Arc::default(),
+            permissions: Arc::default(),
+        };
+        simulation.add_members();
+        simulation.add_clients();
+        simulation
+    }
+
+    fn add_members(&mut self) {
+        let peer = |number| Peer {
+            name: format!("m{number}"),
+            peer_urls: vec![format!("http://{}:{PEER_PORT}", ip(number))],
+        };
+        let peers = (1..=self.members).map(peer);
+        let cluster = Cluster::new(peers, "sim").expect("any of these numbers makes a cluster");
+        for number in 1..=self.members {
+            let disk = MemoryDisk::new(self.random.fork(), self.random.between(0, 20));
+            let id = cluster.named(&format!("m{number}")).expect("the cluster has this name");
+            let options = options(&self.setup, &cluster, id, &self.random);
+            let clock = Arc::new(SimClock::starting_at(Timestamp::from_secs(
+                1_000_000 + self.random.below(3),
+            )));
+            let seams = Seams {
+                net: Arc::new(TurmoilNet),
+                disk: Arc::new(disk.clone()),
+                clock: clock.clone(),
+                random: Arc::new(self.random.fork()),
+            };
+            let (member, failed): (Slot<Member>, Slot<String>) = Default::default();
+            let (slot, why, stop) = (member.clone(), failed.clone(), self.stop.clone());
+            let options = Arc::new(Mutex::new(options));
+            let runtime = Slot::default();
+            let (next, current) = (options.clone(), runtime.clone());
+            self.sim.host(ip(number), move || {
+                let (slot, why, stop) = (slot.clone(), why.clone(), stop.clone());
+                let options = locked(&next).clone();
+                let (seams, current) = (seams.clone(), current.clone());
+                async move {
+                    *locked(&current) = Some(tokio::runtime::Handle::current());
+                    serve(options, seams, slot, why, stop).await
+                }
+            });
+            let host = Host {
+                ip: ip(number),
+                disk,
+                copy: None,
+                clock,
+                options,
+                member,
+                runtime,
+                failed,
+                down_until: None,
+                refused_at: None,
+            };
+            self.hosts.insert(number, host);
+        }
+    }
+
+    fn add_clients(&mut self) {
+        if self.setup.machines > 0 {
+            return self.add_machines();
+        }
+        if !self.daemon_numbers().is_empty() {
+            return self.add_daemons();
+        }
+        for number in V2_CLIENTS {
+            let client = V2Client::new(self.client(number));
+            let (stop, error) = (self.stop.clone(), self.client_error.clone());
+            self.sim.client(ip(number), async move {
+                if let Err(violation) = client.work(&stop).await {
+                    *locked(&error) = Some(violation);
+                }
+                Ok(())
+            });
+        }
+        for number in V3_CLIENTS {
+            let client = V3Client::new(self.client(number));
+            let stop = self.stop.clone();
+            self.sim.client(ip(number), async move {
+                client.work(&stop).await;
+                Ok(())
+            });
+        }
+        for number in WATCHERS {
+            let watcher = Watcher::new(self.client(number));
+            let last = self.last.clone();
+            self.sim.client(ip(number), async move {
+                watcher.work(&last).await;
+                Ok(())
+            });
+        }
+    }
+
+    fn daemon_numbers(&self) -> Range<u64> {
+        let Setup { daemons, restarts, users, machines, .. } = self.setup;
+        FIRST_DAEMON..FIRST_DAEMON + daemons + restarts + users + machines
+    }
+
+    fn add_daemons(&mut self) {
+        for number in self.daemon_numbers() {
+            let (client, is_first) = (self.client(number), number == FIRST_DAEMON);
+            if number < FIRST_DAEMON + self.setup.daemons {
+                let daemons = self.daemons.clone();
+                self.sim.client(ip(number), async move {
+                    daemons.work(client, is_first).await;
+                    Ok(())
+                });
+            } else if self.setup.users > 0 {
+                let permissions = self.permissions.clone();
+                let users: Vec<IpAddr> = self.daemon_numbers().map(ip).collect();
+                self.sim.client(ip(number), async move {
+                    permissions.work(client, ip(number), &users).await;
+                    Ok(())
+                });
+            } else {
+                let restarts = self.restarts.clone();
+                self.sim.client(ip(number), async move {
+                    restarts.work(client, is_first).await;
+                    Ok(())
+                });
+            }
+        }
+    }
+
+    /// Returns the context of a new client.
+    fn client(&self, number: u64) -> ClientContext {
+        let url = |number: &u64| (*number, format!("http://{}:{CLIENT_PORT}", ip(*number)));
+        ClientContext {
+            number,
+            urls: self.hosts.keys().map(url).collect(),
+            recorder: self.recorder.clone(),
+            random: self.random.fork(),
+        }
+    }
+
+    fn run(mut self) -> Outcome {
+        let violation = match catch_unwind(AssertUnwindSafe(|| self.phases())) {
+            Ok(result) => result.err(),
+            Err(_) => Some(PANIC.take().unwrap_or_else(|| "panic".to_owned())),
+        };
+        let inner = self.recorder.inner();
+        let answered =
+            |answer: &V2Response| !matches!(answer, V2Response::Unknown | V2Response::Refused);
+        let model = self.invariants.model();
+        let observations = inner.watches.iter().flat_map(|watch| &watch.observations);
+        let events = |observation: &WatchObservation| match observation {
+            WatchObservation::Events { facts, .. } => facts.len(),
+            WatchObservation::Asked { .. }
+            | WatchObservation::Progress { .. }
+            | WatchObservation::Lost { .. } => 0,
+        };
+        Outcome {
+            answered_v3: inner
+                .v3_calls
+                .iter()
+                .filter(|call| call.response != V3Response::Nothing)
+                .count(),
+            events: observations.map(events).sum(),
+            crashes_in_sync: self.crashes_in_sync,
+            disk_errors: self.disk_errors,
+            installed: self.invariants.installed(),
+            compactions: model.compactions.len(),
+            decided: self.permissions.check().unwrap_or_default(),
+            leases_ended: model.revoked.len(),
+            alarms: model.alarms,
+            hash: inner.hash,
+            steps: self.steps,
+            calls: inner.v2_calls.len(),
+            answered: inner.v2_calls.iter().filter(|one| answered(&one.response)).count(),
+            crashes: self.crashes,
+            lost_writes: self.hosts.values().map(|host| host.disk.lost()).sum(),
+            losses: self.losses,
+            violation,
+            lines: inner.lines.clone(),
+        }
+    }
+
+    fn phases(&mut self) -> Result<(), String> {
+        let mut next_fault = self.random.between(200, 1500);
+        let pause_max = self.random.between(300, 2500);
+        while self.now_ms < self.setup.fault_ms {
+            if self.now_ms >= next_fault {
+                self.fault();
+                next_fault = self.now_ms + self.random.between(20, pause_max);
+            }
+            self.step()?;
+        }
+        self.repair();
+        self.connect_daemons()?;
+        self.finish_restarts()?;
+        if self.setup.machines > 0 {
+            self.run_outages()?;
+        }
+        self.permissions.stop.cancel();
+        self.probe()?;
+        self.check_history()
+    }
+
+    /// Runs until the daemons reach each other, and ends them.
+    fn connect_daemons(&mut self) -> Result<(), String> {
+        let count = usize::try_from(self.setup.daemons).unwrap_or(usize::MAX);
+        let deadline = self.now_ms + self.setup.repair_ms;
+        while count > 0 && !self.daemons.are_connected(count) {
+            self.step()?;
+            if self.now_ms > deadline {
+                return Err("the daemons do not know each other's subnets".to_owned());
+            }
+        }
+        self.daemons.stop.cancel();
+        Ok(())
+    }
+
+    /// Runs until all machines have restarted.
+    fn finish_restarts(&mut self) -> Result<(), String> {
+        let count = usize::try_from(self.setup.restarts).unwrap_or(usize::MAX);
+        let deadline = self.now_ms + self.setup.repair_ms;
+        while count > 0 && !self.restarts.are_complete(count) {
+            self.step()?;
+            if self.now_ms > deadline {
+                return Err(format!("some machines do not get the lock: {:?}", self.restarts));
+            }
+        }
+        self.restarts.stop.cancel();
+        Ok(())
+    }
+
+    /// Runs until all members answer with the same state and all watchers have received every
+    /// event.
+    fn probe(&mut self) -> Result<(), String> {
+        let probe = V2Client::new(self.client(PROBE));
+        let answered = Arc::new(AtomicBool::new(false));
+        let done = answered.clone();
+        self.sim.client(ip(PROBE), async move {
+            probe.check_all_members().await;
+            done.store(true, Ordering::Relaxed);
+            Ok(())
+        });
+        let deadline = self.now_ms + self.setup.repair_ms;
+        loop {
+            let done = self.step()?;
+            let recovered = answered.load(Ordering::Relaxed) && self.have_same_state();
+            if recovered {
+                let revision = self.invariants.model().revision();
+                self.last.store(revision, Ordering::Relaxed);
+                if done {
+                    return Ok(());
+                }
+            }
+            if self.now_ms > deadline {
+                let what = if recovered {
+                    "watchers lack events"
+                } else {
+                    "members differ or do not answer"
+                };
+                return Err(format!("{what} {} ms after the repair", self.setup.repair_ms));
+            }
+        }
+    }
+
+    /// Checks the history of the whole run.
+    fn check_history(&self) -> Result<(), String> {
+        let model = self.invariants.model();
+        for host in self.hosts.values() {
+            let member = host.member();
+            let member = member.as_ref().ok_or("a member is down at the end")?;
+            if member.status().applied >= model.next() {
+                return Err(format!("the checks have not seen entry {}", model.next()));
+            }
+            if !member.read(|machine| machine == model.machine()) {
+                return Err(format!("{} does not have the committed state", host.ip));
+            }
+        }
+        self.permissions.check()?;
+        let inner = self.recorder.inner();
+        linearizable(&inner.v2_calls)?;
+        guarantees::calls(model, &inner.v3_calls)?;
+        guarantees::leases(model, &inner.renewals, self.tick_ms)?;
+        let last = self.last.load(Ordering::Relaxed);
+        inner.watches.iter().try_for_each(|watch| guarantees::watch(model, watch, last))
+    }
+
+    /// Advances the simulation by one tick and checks all members. Returns `true` if all clients
+    /// are done.
+    fn step(&mut self) -> Result<bool, String> {
+        let done = self.sim.step().map_err(|error| match PANIC.take() {
+            Some(panic) => panic,
+            None => error.to_string(),
+        })?;
+        self.now_ms += self.tick_ms;
+        self.steps += 1;
+        self.recorder.inner().now_us = u128::from(self.now_ms) * 1000;
+        let violation = locked(&self.client_error).take();
+        let violation = violation.or_else(|| self.daemons.violation());
+        let violation = violation.or_else(|| self.restarts.violation());
+        if let Some(violation) = violation {
+            return Err(violation);
+        }
+        self.end_refused()?;
+        let mut running = Vec::new();
+        for (number, host) in &self.hosts {
+            let Some(member) = host.member().clone() else { continue };
+            // The disk error that stopped this member was just observed; the next step ends its
+            // process.
+            if member.status().failed.is_some() && host.disk.has_refused() {
+                continue;
+            }
+            if let Some(status) = self.invariants.check(*number, &member, self.now_ms)? {
+                self.recorder.note(*number, format_args!("{status}"));
+            }
+            if member.unreadable() > 0 {
+                return Err(format!("member {number} received messages of a newer version"));
+            }
+            // A member that has lost its data may lack committed entries until it has recovered.
+            if member.has_recovered() {
+                running.push(member);
+            }
+        }
+        self.invariants.check_quorum(&running, self.members)?;
+        self.crash_in_sync();
+        self.advance_recovery();
+        self.restart_due();
+        Ok(done)
+    }
+
+    /// Returns `true` if all members have applied the same entries and have no leases left.
+    fn have_same_state(&self) -> bool {
+        let applied = |host: &Host| {
+            let member = host.member();
+            let member = member.as_ref()?;
+            let leases = member.read(|machine| machine.keys_v3.snapshot().leases().count());
+            (leases == 0).then(|| member.status().applied)
+        };
+        let applied: Vec<_> = self.hosts.values().map(applied).collect();
+        applied.iter().all(|one| one.is_some() && *one == applied[0])
+    }
+
+    fn all_addresses(&self) -> Vec<IpAddr> {
+        let clients = if self.daemon_numbers().is_empty() {
+            V2_CLIENTS.chain(V3_CLIENTS).chain(WATCHERS).map(ip).collect::<Vec<_>>()
+        } else {
+            self.daemon_numbers().map(ip).collect()
+        };
+        self.hosts.values().map(|host| host.ip).chain(clients).collect()
+    }
+}
