@@ -14,6 +14,7 @@ use crate::net::Net;
 use crate::nodes::Node;
 use crate::process::Lifetime;
 use crate::store::Store;
+use crate::tls::Credentials;
 use crate::view::ClusterView;
 use crate::vm::{Spec, Vm};
 
@@ -35,6 +36,8 @@ pub struct Cluster {
     /// Declared first, so that the machines stop before the lab is removed.
     machines: Vec<Box<dyn Machine>>,
     discovery: Option<Discovery>,
+    /// Certificate for the store, if the machines have `tls-secret`.
+    pub credentials: Option<Credentials>,
     kind: Kind,
     lab: Lab,
 }
@@ -43,7 +46,7 @@ impl Cluster {
     /// Creates a lab without machines.
     pub fn empty(kind: Kind, lifetime: Lifetime) -> Result<Self, LabError> {
         let lab = Lab::start(lifetime)?;
-        Ok(Self { machines: Vec::new(), discovery: None, kind, lab })
+        Ok(Self { machines: Vec::new(), discovery: None, credentials: None, kind, lab })
     }
 
     /// Creates a lab with `size` nodes that bootstrap a store through the discovery service. On
@@ -143,7 +146,7 @@ impl Cluster {
     /// View of the cluster's state from outside.
     #[must_use]
     pub fn view(&self) -> ClusterView<'_> {
-        ClusterView::Lab(self.net())
+        ClusterView::Lab(self.net(), self.credentials.as_ref())
     }
 
     /// Client of the store that uses the node with this number.

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::error::LabError;
 use crate::net::Net;
+use crate::tls::Credentials;
 
 /// Size limit of a response in bytes. The whole registry of a test cluster has less than 1 MiB.
 const RESPONSE_BYTES_MAX: u64 = 64 << 20;
@@ -65,6 +66,21 @@ pub fn ask(
     let target = request.target(server);
     let failed = |source| LabError::Request { target: target.clone(), source };
     let stream = net.connect(server, limit).and_then(|stream| limited(stream, limit));
+    exchange(stream.map_err(failed)?, request, &target)
+}
+
+/// Like [`ask`], with TLS.
+pub fn ask_encrypted(
+    net: &Net,
+    server: SocketAddrV4,
+    credentials: &Credentials,
+    request: &Request<'_>,
+    limit: Duration,
+) -> Result<HttpResponse, LabError> {
+    let target = request.target(server);
+    let failed = |source| LabError::Request { target: target.clone(), source };
+    let stream = net.connect(server, limit).and_then(|stream| limited(stream, limit));
+    let stream = stream.and_then(|stream| credentials.encrypt(stream, *server.ip()));
     exchange(stream.map_err(failed)?, request, &target)
 }
 

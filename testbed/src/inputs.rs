@@ -18,6 +18,9 @@ pub fn fleet_only(urls: &str) -> String {
     include_str!("../inputs/fleet-only.yml").replace("STORE_URLS", urls)
 }
 
+/// Value of `tls-secret` in the lab.
+pub const TLS_SECRET: &str = "6f1d4c1b8e0a4f7db3c2a9586e7d01f2";
+
 /// Cloud-config of one node that uses most of the schema.
 pub const FULL: &str = include_str!("../inputs/full.yml");
 

@@ -9,8 +9,9 @@ use serde_json::Value;
 use crate::error::LabError;
 use crate::http::{self, HttpResponse, Request};
 use crate::net::Net;
+use crate::tls::Credentials;
 
-/// Time limit for a response.
+/// Default time limit for a response.
 const ANSWER: Duration = Duration::from_secs(10);
 /// Port for clients of the store.
 pub const CLIENTS: u16 = 2379;
@@ -54,19 +55,39 @@ pub struct Store<'a> {
     /// Network of the lab, or `None` for this host's own.
     net: Option<&'a Net>,
     server: SocketAddrV4,
+    credentials: Option<&'a Credentials>,
+    /// Time limit for a response.
+    limit: Duration,
 }
 
 impl<'a> Store<'a> {
     /// Creates a client that uses the node at `address`.
     #[must_use]
     pub fn at(net: &'a Net, address: Ipv4Addr) -> Self {
-        Self { net: Some(net), server: SocketAddrV4::new(address, CLIENTS) }
+        Self {
+            net: Some(net),
+            server: SocketAddrV4::new(address, CLIENTS),
+            credentials: None,
+            limit: ANSWER,
+        }
     }
 
     /// Creates a client that uses a member on this host.
     #[must_use]
     pub const fn on_this_host(server: SocketAddrV4) -> Self {
-        Self { net: None, server }
+        Self { net: None, server, credentials: None, limit: ANSWER }
+    }
+
+    /// Uses TLS in the lab's network, if there are credentials.
+    #[must_use]
+    pub const fn with(self, credentials: Option<&'a Credentials>) -> Self {
+        Self { credentials, ..self }
+    }
+
+    /// Sets the time limit for a response.
+    #[must_use]
+    pub const fn within(self, limit: Duration) -> Self {
+        Self { limit, ..self }
     }
 
     /// Returns `true` if this member has a quorum.
@@ -100,7 +121,7 @@ impl<'a> Store<'a> {
         let path = format!("/v2/keys{key}");
         let form = format!("value={}", escaped(value));
         let body = Some(("application/x-www-form-urlencoded", form.as_str()));
-        let response = self.ask(&Request { method: "PUT", path: &path, body }, ANSWER)?;
+        let response = self.ask(&Request { method: "PUT", path: &path, body }, self.limit)?;
         response.json().map(drop)
     }
 
@@ -132,13 +153,14 @@ impl<'a> Store<'a> {
     }
 
     fn get(&self, path: &str) -> Result<HttpResponse, LabError> {
-        self.ask(&Request { method: "GET", path, body: None }, ANSWER)
+        self.ask(&Request { method: "GET", path, body: None }, self.limit)
     }
 
     fn ask(&self, request: &Request<'_>, limit: Duration) -> Result<HttpResponse, LabError> {
-        match self.net {
-            Some(net) => http::ask(net, self.server, request, limit),
-            None => http::ask_local(self.server, request, limit),
+        match (self.net, self.credentials) {
+            (Some(net), Some(own)) => http::ask_encrypted(net, self.server, own, request, limit),
+            (Some(net), None) => http::ask(net, self.server, request, limit),
+            (None, _) => http::ask_local(self.server, request, limit),
         }
     }
 }

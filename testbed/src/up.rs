@@ -94,7 +94,7 @@ impl RunningLab {
     /// View of the cluster's state.
     pub(crate) fn view(&self) -> ClusterView<'_> {
         match &self.kind {
-            LabKind::Machines(lab) => ClusterView::Lab(lab.net()),
+            LabKind::Machines(lab) => ClusterView::Lab(lab.net(), None),
             LabKind::Local(layout) => ClusterView::Local(layout),
         }
     }

@@ -11,13 +11,14 @@ use crate::fleet::{self, FleetMachine, UnitState};
 use crate::local::LocalLayout;
 use crate::net::Net;
 use crate::store::{Member, Store};
+use crate::tls::Credentials;
 use crate::wait;
 
 /// Address of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub enum ClusterView<'a> {
     /// Machines on a lab's network.
-    Lab(&'a Net),
+    Lab(&'a Net, Option<&'a Credentials>),
     /// Nodes inside one process on this host.
     Local(&'a LocalLayout),
 }
@@ -40,7 +41,7 @@ impl<'a> ClusterView<'a> {
     #[must_use]
     pub fn address(self, number: u8) -> Ipv4Addr {
         match self {
-            Self::Lab(_) => Net::address(number),
+            Self::Lab(..) => Net::address(number),
             Self::Local(layout) => layout.address(number),
         }
     }
@@ -49,7 +50,7 @@ impl<'a> ClusterView<'a> {
     #[must_use]
     pub fn store(self, number: u8) -> Store<'a> {
         match self {
-            Self::Lab(net) => Store::at(net, Net::address(number)),
+            Self::Lab(net, credentials) => Store::at(net, Net::address(number)).with(credentials),
             Self::Local(layout) => layout.store(number),
         }
     }

@@ -146,7 +146,7 @@ impl Vm {
             Boot::Kernel { .. } => "",
         };
         let mut program = Program::line(
-            "qemu-system-x86_64 -M q35 -accel tcg,thread=multi,tb-size=128 -cpu qemu64 \
+            "qemu-system-x86_64 -M q35 -accel tcg,thread=multi,tb-size=256 -cpu qemu64 \
              -nodefaults -no-user-config -display none -device virtio-rng-pci",
         )
         .args(["-name", &self.name, "-m", &self.spec.memory.to_string()])

@@ -12,8 +12,6 @@ use testbed::wait;
 
 use super::{BOOT, MEMBERS};
 
-/// The line that turns a plain cluster into an encrypted one.
-const SECRET: &str = "tls-secret: 6f1d4c1b8e0a4f7db3c2a9586e7d01f2";
 /// Services that run all the time.
 const SERVICES: &str = "etcd.service etcd2.service fleet.service flanneld.service locksmithd.service \
     update-engine.service";
@@ -25,7 +23,11 @@ fn one_line_encrypts_a_cluster() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
     let url = cluster.discovery_url(MEMBERS.len()).unwrap();
-    let config = inputs::cluster(&url).replacen("coreos:", &format!("coreos:\n  {SECRET}"), 1);
+    let config = inputs::cluster(&url).replacen(
+        "coreos:",
+        &format!("coreos:\n  tls-secret: {}", inputs::TLS_SECRET),
+        1,
+    );
     for number in MEMBERS {
         cluster.add(number, &config).unwrap();
     }

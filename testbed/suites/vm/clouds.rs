@@ -5,15 +5,13 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
 use std::sync::Arc;
 
-use testbed::cluster::{Cluster, Kind};
-use testbed::inputs;
+use testbed::cluster::Cluster;
+use testbed::machine::Machine;
 use testbed::net::{self, Net};
-use testbed::process::Lifetime;
 use testbed::progress::Steps;
-use testbed::vm::{Spec, Vm};
-use testbed::wait;
+use testbed::vm::Spec;
 
-use super::{BOOT, CHANGE, cloudinit_has_ended, tail};
+use super::{CHANGE, cloudinit_has_ended, tail};
 
 /// Address of the metadata service of EC2. Here it is an address inside the lab's network, which
 /// has no route out.
@@ -21,26 +19,20 @@ const SERVICE: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
 const TOKEN: &str = "a-secret";
 
-#[test]
-fn ec2_machine_with_bad_user_data_is_reachable() {
-    let steps = Steps::default();
-    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
+/// Starts the metadata service with this user-data. Returns a machine that asks it.
+pub(super) fn machine(cluster: &Cluster, number: u8, user_data: &str) -> Spec {
     cluster.net().ip(&format!("addr add {SERVICE}/32 dev lo")).unwrap();
-    serve(cluster.net(), cluster.lab().key().public());
-    let vendor = Some("Amazon EC2".to_owned());
-    let spec = Spec { user_data: None, processors: 2, vendor, ..Spec::new(1, "") };
-    let vm = Vm::create(cluster.lab(), spec).unwrap();
-    cluster.add_machine(Box::new(vm)).unwrap();
+    serve(cluster, number, user_data);
+    Spec { user_data: None, vendor: Some("Amazon EC2".to_owned()), ..Spec::new(number, "") }
+}
 
-    let ssh = cluster.machine(1).ssh();
-    steps.step("the machine boots and is reachable", || ssh.ready(BOOT).unwrap());
-    steps.step("cloudinit has ended", || {
-        let ended = || cloudinit_has_ended(ssh, "oem-cloudinit.service");
-        wait::until("cloudinit to have ended", BOOT, ended).unwrap();
-    });
-    steps.step("the valid parts are applied", || {
+/// Checks a machine whose user-data has the lines of `mistakes.yml`.
+pub(super) fn check(steps: &Steps, machine: &dyn Machine, user_data: &str) {
+    let ssh = machine.ssh();
+    cloudinit_has_ended(ssh, "oem-cloudinit.service");
+    steps.step("EC2: the valid parts are applied", || {
         assert_eq!(ssh.run("cat /etc/hostname").unwrap(), "Adas-laptop\n");
-        let address = Net::address(1);
+        let address = machine.address();
         assert_eq!(ssh.run("cat /etc/lab/good").unwrap(), format!("for {address}\n"));
         assert_eq!(ssh.run("stat -c %a /etc/lab/decimal").unwrap(), "600\n");
         assert_eq!(ssh.run("systemctl is-active lab-good.service").unwrap(), "active\n");
@@ -48,11 +40,11 @@ fn ec2_machine_with_bad_user_data_is_reachable() {
         let environment = ssh.run("cat /etc/environment").unwrap();
         assert!(environment.contains("COREOS_PUBLIC_IPV4=192.0.2.5"), "{environment}");
     });
-    steps.step("journal, console and login message name the lines", || {
-        let wrong = (1..).zip(inputs::MISTAKES.lines()).filter(|(_, line)| line.ends_with("wrong"));
+    steps.step("EC2: journal, console and login message name the lines", || {
+        let wrong = (1..).zip(user_data.lines()).filter(|(_, line)| line.ends_with("wrong"));
         let lines: Vec<_> = wrong.map(|(number, _)| format!("line {number}: ")).collect();
         let journal = ssh.root("journalctl -b --no-pager -o cat -u oem-cloudinit.service").unwrap();
-        let console = std::fs::read(cluster.machine(1).console()).unwrap();
+        let console = std::fs::read(machine.console()).unwrap();
         let login = ssh.run("cat /run/motd.d/*").unwrap();
         for (place, text) in [
             ("journal", journal),
@@ -66,28 +58,28 @@ fn ec2_machine_with_bad_user_data_is_reachable() {
         }
         assert!(lines.len() >= 13, "{lines:?}");
     });
-    steps.step("the login message mentions it", || {
+    steps.step("EC2: the login message mentions it", || {
         let shown = ssh.login("exit\n", CHANGE).unwrap();
         assert!(shown.contains("not all that its user-data asks for"), "{shown}");
     });
 }
 
 /// Serves the metadata of EC2 to clients with a token.
-fn serve(net: &Net, key: &str) {
+fn serve(cluster: &Cluster, number: u8, user_data: &str) {
     let answers: BTreeMap<&str, String> = [
         ("/", "meta-data\nuser-data"),
-        ("/user-data", inputs::MISTAKES),
+        ("/user-data", user_data),
         ("/meta-data/public-keys", "0=lab"),
-        ("/meta-data/public-keys/0/openssh-key", key),
-        ("/meta-data/hostname", "ip-10-99-0-11.ec2.internal"),
-        ("/meta-data/local-ipv4", &Net::address(1).to_string()),
+        ("/meta-data/public-keys/0/openssh-key", cluster.lab().key().public()),
+        ("/meta-data/hostname", "ip-10-99-0-13.ec2.internal"),
+        ("/meta-data/local-ipv4", &Net::address(number).to_string()),
         ("/meta-data/public-ipv4", "192.0.2.5"),
     ]
     .map(|(path, text)| (path, text.to_owned()))
     .into();
     let answers = Arc::new(answers);
     let bind = || TcpListener::bind(SocketAddrV4::new(SERVICE, 80));
-    let listener = net::enter(net.namespace(), bind).unwrap();
+    let listener = net::enter(cluster.net().namespace(), bind).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let Ok(stream) = stream else { return };

@@ -28,15 +28,17 @@ const UNIT: (&str, &str) = (
      [X-Fleet]\nConflicts=pod@*.service\n",
 );
 
+/// Starts flannel on machines whose cloud-config does not.
+pub(super) fn start_network(cluster: &Cluster) {
+    configure(cluster, "vxlan");
+    on_each(cluster, |ssh| {
+        ssh.root("systemctl enable --now flanneld").unwrap();
+    });
+}
+
 /// Installs Docker on all machines, and starts two instances of a unit with a container.
 pub(super) fn start_containers(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u8, String>) {
     let server = steps.step("the extension with Docker is served", || serve(cluster));
-    steps.step("each machine joins the container network", || {
-        configure(cluster, "vxlan");
-        on_each(cluster, |ssh| {
-            ssh.root("systemctl enable --now flanneld").unwrap();
-        });
-    });
     steps.step("each machine merges the extension, and starts Docker", || {
         on_each(cluster, install);
     });
@@ -52,7 +54,10 @@ pub(super) fn start_containers(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<
     steps.step("a container reaches those of other machines by their addresses", || {
         pages_are_served(cluster, ids);
     });
-    // The build machine has no kernel with these.
+}
+
+/// Changes the network to the backends for which the build machine has no kernel.
+pub(super) fn change_backends(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u8, String>) {
     for backend in ["wireguard", "ipip"] {
         steps.step(&format!("the network changes to {backend}, and connects them again"), || {
             configure(cluster, backend);
@@ -64,15 +69,6 @@ pub(super) fn start_containers(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<
             pages_are_served(cluster, ids);
         });
     }
-}
-
-/// Installs Docker on a single machine with flannel, and runs a container.
-pub(super) fn run_one(cluster: &Cluster) {
-    let (_server, ssh) = (serve(cluster), cluster.machine(1).ssh());
-    wait::until("flanneld", BOOT, || ssh.run("systemctl is-active flanneld")).unwrap();
-    install(ssh);
-    let addresses = ssh.run_within("docker run --rm busybox busybox ip address", BOOT).unwrap();
-    assert!(addresses.contains("inet 10.42."), "{addresses}");
 }
 
 fn configure(cluster: &Cluster, backend: &str) {
@@ -122,6 +118,7 @@ fn serve(cluster: &Cluster) -> RunningProgram {
 }
 
 fn install(ssh: &Ssh) {
+    wait::until("flanneld", BOOT, || ssh.run("systemctl is-active flanneld")).unwrap();
     let script = format!(
         "set -e
         . /usr/lib/os-release
@@ -163,12 +160,19 @@ fn pages_are_served(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
     }
 }
 
-/// Removes the containers, Docker and the network, which cost the next steps much time.
+/// Removes the containers and Docker from all machines.
 pub(super) fn remove(cluster: &Cluster) {
     cluster.machine(1).ssh().run("fleetctl destroy pod@1 pod@2 pod@").unwrap();
     on_each(cluster, |ssh| {
-        let remove = "systemctl disable --now flanneld; systemctl stop docker.socket docker; \
+        let remove = "systemctl stop docker.socket docker; \
                       systemctl stop systemd-sysext; rm -r /var/lib/extensions";
         ssh.run_within(&format!("sudo sh -c '{remove}'"), BOOT).unwrap();
+    });
+}
+
+/// Stops flannel on all machines.
+pub(super) fn stop_network(cluster: &Cluster) {
+    on_each(cluster, |ssh| {
+        ssh.root("systemctl disable --now flanneld").unwrap();
     });
 }

@@ -5,13 +5,13 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use testbed::cluster::{Cluster, Kind};
-use testbed::process::{Lifetime, Program};
+use testbed::cluster::Cluster;
+use testbed::process::Program;
 use testbed::progress::Steps;
 use testbed::ssh::Ssh;
-use testbed::vm::{self, Spec, Vm};
+use testbed::vm::{self, Spec};
 
-use super::{BOOT, CHANGE};
+use super::{BOOT, CHANGE, ETCDCTL};
 use crate::pages::{Block, blocks};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate");
@@ -21,14 +21,11 @@ const SECTOR_BYTES: u64 = 512;
 /// Number of the partition for the cloud-config, as the manual names it.
 const OEM_PARTITION: u32 = 6;
 
-#[test]
-fn image_on_a_disk_runs_the_commands_of_the_manual() {
-    let steps = Steps::default();
-    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
-    let url = cluster.discovery_url(1).unwrap();
+/// Writes the image and a cloud-config to a disk, as the manual describes. Returns a machine with this disk.
+pub(super) fn machine(steps: &Steps, cluster: &Cluster, number: u8, config: &str) -> Spec {
     let dir = cluster.lab().folder("installed").unwrap();
     let key = cluster.lab().key().public().trim().to_owned();
-    let config = testbed::inputs::cluster(&url).replace("region=lab,role=store", "role=web");
+    let config = config.replace("region=lab,role=store", "role=web");
     let config = format!("{config}hostname: installed\nssh_authorized_keys: [\"{key}\"]\n");
     fs::write(dir.join("node.yml"), config).unwrap();
     symlink(vm::image().unwrap(), dir.join("corebox.img")).unwrap();
@@ -50,15 +47,12 @@ fn image_on_a_disk_runs_the_commands_of_the_manual() {
         let limits = [format!("--offset={start}"), format!("--sizelimit={}", bytes.trim())];
         run(configure, "oem", &LoopDevice::attach(&disk, &limits));
     });
+    Spec { user_data: None, disk: Some(disk), ..Spec::new(number, "") }
+}
 
-    let spec = Spec { user_data: None, processors: 2, disk: Some(disk), ..Spec::new(1, "") };
-    let machine = Vm::create(cluster.lab(), spec).unwrap();
-    cluster.add_machine(Box::new(machine)).unwrap();
-    let ssh = cluster.machine(1).ssh();
-    steps.step("the machine boots with its cloud-config", || {
-        ssh.ready(BOOT).unwrap();
-        assert_eq!(ssh.run("hostname").unwrap(), "installed\n");
-    });
+/// Runs the pages of the manual on that machine.
+pub(super) fn check(steps: &Steps, ssh: &Ssh) {
+    assert_eq!(ssh.run("hostname").unwrap(), "installed\n");
     for page in ["install.md", "logs-and-metrics.md", "run-units.md", "lose-a-machine.md"] {
         steps.step(page, || run_on(ssh, page));
     }
@@ -73,7 +67,10 @@ fn run_on(ssh: &Ssh, page: &str) {
     let blocks = of(page, "machine");
     assert!(!blocks.is_empty(), "{page} has no commands for a machine");
     for block in blocks {
-        let printed = ssh.run_within(&format!("set -eu\n{}", block.script), BOOT);
+        let printed = ssh.run_within(
+            &format!("set -eu\netcdctl() {{ command {ETCDCTL} \"$@\"; }}\n{}", block.script),
+            BOOT,
+        );
         block.check(page, &printed.unwrap()).unwrap();
     }
 }

@@ -2,37 +2,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::chain;
-use testbed::http::{self, Request};
+use testbed::http;
 use testbed::inputs;
 use testbed::net::Net;
 use testbed::process::Lifetime;
 use testbed::progress::{Steps, say};
 use testbed::wait;
 
-use super::updates::{HEALTH_CHECK, PORT, Server, UPDATE, allow_one_attempt, version};
-use super::{CHANGE, PAGE, THREE, ready, start, submit};
+use super::load::{LOCK, start_service, under_load};
+use super::updates::{HEALTH_CHECK, PORT, Server, UPDATE, allow_one_attempt, server_url, version};
+use super::{CHANGE, THREE, ready};
 
 /// Time limit for all three machines.
 const ROLLOUT: Duration = Duration::from_mins(15);
-/// Time limit for a page before a client asks another machine, and for a write.
-const PAGE_DEADLINE: Duration = Duration::from_secs(10);
+/// Time limit for a request to the update server.
 const REQUEST: Duration = Duration::from_secs(2);
-/// Pause between two requests.
-const INTERVAL: Duration = Duration::from_millis(100);
-/// Duration after which a write is slow.
-const SLOW: Duration = Duration::from_millis(500);
-/// Seconds after which a write has met an outage. Emulated machines that install an update are slow.
-const OUTAGE: f64 = 30.0;
 /// Time in which nobody may restart.
 const QUIET: Duration = Duration::from_secs(30);
-
-const LOCK: &str = "/coreos.com/updateengine/rebootlock";
 
 /// Program that runs before each restart, as another element of `write_files`.
 const HOOK: &str = "
@@ -43,121 +34,13 @@ const HOOK: &str = "
       echo restart >> /var/lib/lab-restarts
 ";
 
-/// Clients that use the cluster until they are stopped.
-#[derive(Debug, Default)]
-struct Seen {
-    /// Number of requests for the page.
-    requests: u32,
-    /// Times of those that no machine answered, in seconds since the start.
-    unanswered: Vec<f64>,
-    /// Writes that took long: their ends, and their durations, in seconds.
-    slow_writes: Vec<(f64, f64)>,
-    /// Machines that held the lock, in this order.
-    holders: Vec<String>,
-    /// Largest number of holders at once.
-    holders_max: usize,
-}
-
-fn pause() {
-    let (_timer, never) = mpsc::channel::<()>();
-    never.recv_timeout(INTERVAL).ok();
-}
-
-fn has_page(net: &Net, number: u8) -> bool {
-    let server = SocketAddrV4::new(Net::address(number), 80);
-    let answer = http::get(net, server, "/", PAGE_DEADLINE);
-    answer.is_ok_and(|answer| answer.status == 200 && answer.body.contains(PAGE))
-}
-
-/// Asks the machines for the page, as the client of a service with two instances.
-fn read_pages(net: &Net, stop: &AtomicBool) -> (u32, Vec<f64>) {
-    let (mut requests, mut unanswered, mut last) = (0, Vec::new(), 0);
-    let begun = Instant::now();
-    while !stop.load(Ordering::Relaxed) {
-        let answers = |number: &usize| has_page(net, THREE[*number % 3]);
-        requests += 1;
-        match (last..last + 3).find(answers) {
-            Some(number) => last = number % 3,
-            None => unanswered.push(begun.elapsed().as_secs_f64()),
-        }
-        pause();
-    }
-    (requests, unanswered)
-}
-
-/// Writes through one machine, and through the next one if it does not answer.
-fn write(net: &Net, stop: &AtomicBool) -> Vec<(f64, f64)> {
-    let (mut slow, mut last, mut number) = (Vec::new(), Instant::now(), 0);
-    let begun = last;
-    while !stop.load(Ordering::Relaxed) {
-        let server = SocketAddrV4::new(Net::address(THREE[number % 3]), 2379);
-        let form = Some(("application/x-www-form-urlencoded", "value=1"));
-        let request = Request { method: "PUT", path: "/v2/keys/lab/load", body: form };
-        let written = http::ask(net, server, &request, REQUEST);
-        if written.is_ok_and(|answer| answer.status < 300) {
-            if last.elapsed() > SLOW {
-                slow.push((begun.elapsed().as_secs_f64(), last.elapsed().as_secs_f64()));
-            }
-            pause();
-            last = Instant::now();
-        } else {
-            number += 1;
-        }
-    }
-    slow
-}
-
-/// Records the holders of the lock.
-fn watch_lock(net: &Net, stop: &AtomicBool) -> (Vec<String>, usize) {
-    let (mut holders, mut most) = (Vec::<String>::new(), 0);
-    let mut number = 0;
-    while !stop.load(Ordering::Relaxed) {
-        let server = SocketAddrV4::new(Net::address(THREE[number % 3]), 2379);
-        let path = format!("/v2/keys{LOCK}/semaphore");
-        let found = http::get(net, server, &path, REQUEST).and_then(|answer| answer.json());
-        let Ok(found) = found else {
-            number += 1;
-            continue;
-        };
-        let semaphore = found["node"]["value"].as_str().unwrap_or("{}");
-        let semaphore: serde_json::Value = serde_json::from_str(semaphore).unwrap();
-        let now = semaphore["holders"].as_array().cloned().unwrap_or_default();
-        most = most.max(now.len());
-        for id in now.iter().filter_map(|id| id.as_str()) {
-            if holders.last().is_none_or(|last| last != id) {
-                holders.push(id.to_owned());
-            }
-        }
-        pause();
-    }
-    (holders, most)
-}
-
-/// Runs `work` while clients use the cluster.
-fn under_load(cluster: &Cluster, work: impl FnOnce()) -> Seen {
-    let stop = AtomicBool::new(false);
-    let namespace = cluster.net().namespace();
-    let net = || Net::existing(namespace);
-    std::thread::scope(|scope| {
-        let pages = scope.spawn(|| read_pages(&net(), &stop));
-        let writes = scope.spawn(|| write(&net(), &stop));
-        let lock = scope.spawn(|| watch_lock(&net(), &stop));
-        let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
-        stop.store(true, Ordering::Relaxed);
-        let ((requests, unanswered), slow_writes) = (pages.join().unwrap(), writes.join().unwrap());
-        let (holders, holders_max) = lock.join().unwrap();
-        worked.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        Seen { requests, unanswered, slow_writes, holders, holders_max }
-    })
-}
-
 fn begin(steps: &Steps) -> (Cluster, Server, BTreeMap<u8, String>) {
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
     let url = cluster.discovery_url(THREE.len()).unwrap();
     let update = format!(
-        "coreos:\n  update: {{group: lab, server: 'http://{}:{PORT}/v1/update/', reboot-strategy: etcd-lock}}",
-        Net::host()
+        "coreos:\n  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}",
+        server_url()
     );
     let config = inputs::cluster(&url).replacen("coreos:", &update, 1) + HEALTH_CHECK + HOOK;
     let ids = steps.step("three machines form a cluster", || {
@@ -170,7 +53,7 @@ fn begin(steps: &Steps) -> (Cluster, Server, BTreeMap<u8, String>) {
 }
 
 /// Waits until a machine runs this version, with a complete boot.
-fn runs(cluster: &Cluster, number: u8, wanted: &str) {
+pub(super) fn runs(cluster: &Cluster, number: u8, wanted: &str) {
     let ssh = cluster.machine(number).ssh();
     wait::until(&format!("node{number} to run {wanted}"), ROLLOUT, || {
         ssh.disconnect();
@@ -182,7 +65,12 @@ fn runs(cluster: &Cluster, number: u8, wanted: &str) {
 }
 
 /// Waits until the lock is as described.
-fn lock_is(cluster: &Cluster, through: u8, what: &str, is_so: impl Fn(&str) -> bool) -> String {
+pub(super) fn lock_is(
+    cluster: &Cluster,
+    through: u8,
+    what: &str,
+    is_so: impl Fn(&str) -> bool,
+) -> String {
     let ssh = cluster.machine(through).ssh();
     wait::until(what, ROLLOUT, || {
         let status = ssh.run("locksmithctl status --verbose").map_err(|error| chain(&error))?;
@@ -197,13 +85,7 @@ fn soak_cluster_updates_itself_and_stops_at_a_bad_version() {
     let (mut cluster, server, ids) = begin(&steps);
     let [old, new] = &server.versions;
     steps.step("a service with two instances runs", || {
-        submit(&cluster, inputs::EXAMPLE);
-        start(&cluster, &["example@1.service", "example@2.service"]);
-        wait::until("two machines to serve the page", CHANGE, || {
-            let count = THREE.into_iter().filter(|number| has_page(cluster.net(), *number)).count();
-            if count == 2 { Ok(()) } else { Err(format!("{count} do")) }
-        })
-        .unwrap();
+        start_service(&cluster);
         cluster.store(1).set("/lab/before", "kept").unwrap();
     });
     steps.step("restarts by hand take turns, too", || restarts_by_hand(&cluster));
@@ -222,14 +104,9 @@ fn soak_cluster_updates_itself_and_stops_at_a_bad_version() {
         });
         let seconds = begun.elapsed().as_secs_f64();
         say(&format!("  {seconds:.0} s from the offer to the last complete boot"));
-        let [requests, slow] = [seen.requests as usize, seen.slow_writes.len()];
-        let worst = seen.slow_writes.iter().map(|(_, took)| *took).fold(0.0, f64::max);
-        say(&format!("  {} of {requests} requests unanswered", seen.unanswered.len()));
-        say(&format!("  {slow} writes over {SLOW:?}, the longest took {worst:.2} s"));
-        assert_eq!(seen.holders_max, 1, "{seen:?}");
+        seen.check();
         let holders: BTreeSet<_> = seen.holders.iter().collect();
         assert_eq!((seen.holders.len(), holders), (3, ids.values().collect()));
-        assert!(seen.unanswered.is_empty() && worst < OUTAGE, "{seen:?}");
     });
     steps.step("the cluster is whole", || {
         assert_eq!(ready(&cluster, &THREE), ids);

@@ -31,7 +31,7 @@ const CONFIG: &str = "#cloud-config
 coreos:
   update:
     group: lab
-    server: http://HOST/v1/update/
+    server: SERVER
     reboot-strategy: 'off'
 ";
 
@@ -99,6 +99,11 @@ impl Server {
     }
 }
 
+/// Returns the URL of the update server.
+pub(super) fn server_url() -> String {
+    format!("http://{}:{PORT}/v1/update/", Net::host())
+}
+
 /// Returns the command line for the packages in a folder.
 fn omahad(data: &std::path::Path) -> Program {
     Program::new(testbed::binary()).args(["omahad", "--data-dir"]).arg(data)
@@ -138,7 +143,7 @@ fn begin(steps: &Steps) -> (Cluster, Server) {
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
     server.offer();
-    let config = CONFIG.replace("HOST", &format!("{}:{PORT}", Net::host())) + HEALTH_CHECK;
+    let config = CONFIG.replace("SERVER", &server_url()) + HEALTH_CHECK;
     cluster.add_alone(1, &config).unwrap();
     steps.step("the machine boots", || {
         engine_is_ready(cluster.machine(1).ssh());
@@ -175,26 +180,25 @@ fn lose_power(steps: &Steps, cluster: &mut Cluster, old: &str) {
     }
 }
 
-/// Installs the offered version and boots it.
-fn update(steps: &Steps, ssh: &Ssh, [old, new]: &[String; 2]) {
-    steps.step("it installs the offered version", || {
-        let output = ssh.run_within("sudo update_engine_client -update", UPDATE).unwrap();
-        assert!(output.contains("CURRENT_OP=UPDATE_STATUS_UPDATED_NEED_REBOOT"), "{output}");
-        let status = ssh.run("update_engine_client -status").unwrap();
-        assert!(status.contains(&format!("SLOT_B={new} (next, 3 tries left)")), "{status}");
-    });
-    steps.step("the new version runs after a restart", || {
-        restart(ssh);
-        assert_eq!(version(ssh), *new);
-        let status = ssh.run("update_engine_client -status").unwrap();
-        assert!(status.contains(&format!("SLOT_A={old} (ready)")), "{status}");
-        assert!(status.contains(&format!("SLOT_B={new} (running)")), "{status}");
-    });
+/// Installs the offered version.
+pub(super) fn install(ssh: &Ssh, new: &str) {
+    let output = ssh.run_within("sudo update_engine_client -update", UPDATE).unwrap();
+    assert!(output.contains("CURRENT_OP=UPDATE_STATUS_UPDATED_NEED_REBOOT"), "{output}");
+    let status = ssh.run("update_engine_client -status").unwrap();
+    assert!(status.contains(&format!("SLOT_B={new} (next, 3 tries left)")), "{status}");
+}
+
+/// Checks that the second version runs, and that the first one is in the other slot.
+pub(super) fn is_updated(ssh: &Ssh, [old, new]: &[String; 2]) {
+    assert_eq!(version(ssh), *new);
+    let status = ssh.run("update_engine_client -status").unwrap();
+    assert!(status.contains(&format!("SLOT_A={old} (ready)")), "{status}");
+    assert!(status.contains(&format!("SLOT_B={new} (running)")), "{status}");
 }
 
 /// Defect of an installed system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Defect {
+pub(super) enum Defect {
     FlippedByte,
     KernelPanic,
     FailingCheck,
@@ -222,7 +226,7 @@ impl Defect {
 }
 
 /// Installs the first version again, with a defect. The machine must return to the second one.
-fn survive(steps: &Steps, ssh: &Ssh, server: &Server, defect: Defect) {
+pub(super) fn survive(steps: &Steps, ssh: &Ssh, server: &Server, defect: Defect) {
     let [bad, good] = &server.versions;
     let (command, reason) = defect.command_and_reason(bad);
     steps.step(&format!("{defect:?}: the machine returns to the good version"), || {
@@ -246,22 +250,17 @@ pub(super) fn allow_one_attempt(ssh: &Ssh, version: &str) {
 }
 
 #[test]
-fn machine_is_updated_and_leaves_an_unhealthy_system() {
-    let steps = Steps::default();
-    let (cluster, server) = begin(&steps);
-    let ssh = cluster.machine(1).ssh();
-    update(&steps, ssh, &server.versions);
-    survive(&steps, ssh, &server, Defect::FailingCheck);
-}
-
-#[test]
 fn soak_update_survives_power_losses_and_bad_systems() {
     let steps = Steps::default();
     let (mut cluster, server) = begin(&steps);
     let old = &server.versions[0];
     lose_power(&steps, &mut cluster, old);
     let ssh = cluster.machine(1).ssh();
-    update(&steps, ssh, &server.versions);
+    steps.step("it installs the offered version", || install(ssh, &server.versions[1]));
+    steps.step("the new version runs after a restart", || {
+        restart(ssh);
+        is_updated(ssh, &server.versions);
+    });
     for defect in [Defect::FlippedByte, Defect::KernelPanic, Defect::HangingCheck] {
         survive(&steps, ssh, &server, defect);
     }

@@ -1,0 +1,179 @@
+//! One cluster with every feature on, as production runs it. It lives through a failure and an update.
+//!
+//! | machine | its cloud-config is on | also shows |
+//! |---|---|---|
+//! | 1 | a CD-ROM | most of the schema; the leader's loss of power |
+//! | 2 | its installed disk | the pages of the manual; an update, and one that fails |
+//! | 3 | the metadata service of EC2 | mistakes in user-data |
+//!
+//! A new feature joins this cluster instead of booting a machine of its own.
+
+use std::collections::BTreeMap;
+
+use testbed::cluster::{Cluster, Kind};
+use testbed::error::chain;
+use testbed::fleet;
+use testbed::inputs;
+use testbed::process::Lifetime;
+use testbed::progress::Steps;
+use testbed::ssh::Ssh;
+use testbed::tls::Credentials;
+use testbed::vm::{Drive, Spec, Vm};
+use testbed::wait;
+
+use super::load::{start_service, under_load};
+use super::rolling::{lock_is, runs};
+use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
+use super::{
+    BOOT, CHANGE, THREE, clouds, docker, each_is_healthy, full, operator, ready, values_are_shared,
+};
+
+const FROM_CDROM: u8 = 1;
+const FROM_DISK: u8 = 2;
+const FROM_CLOUD: u8 = 3;
+
+/// Times of the store for three emulated machines on two busy cores, as lines of `etcd2`.
+const SLOW_MACHINES: &str = "    heartbeat-interval: 500\n    election-timeout: 3000\n";
+/// Last element of `units`.
+const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n";
+
+#[test]
+fn cluster_with_everything_on_survives_a_failure_and_an_update() {
+    let steps = Steps::default();
+    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
+    let server = steps.step("two versions are published", || Server::start(&cluster));
+    let ids = boot(&steps, &mut cluster);
+    steps.step("a service with two instances runs", || start_service(&cluster));
+    docker::start_containers(&steps, &cluster, &ids);
+    leader_loses_power(&steps, &mut cluster, &ids);
+    // The sandbox of the engine does not let it fetch the extension for the new version.
+    steps.step("Docker is removed", || docker::remove(&cluster));
+    update(&steps, &cluster, &server, &ids[&FROM_DISK]);
+    steps.step("the cluster is whole", || assert_eq!(ready(&cluster, &THREE), ids));
+    steps.step("one shuts down when its button is pressed", || {
+        cluster.machine_mut(FROM_CLOUD).shut_down(CHANGE * 2).unwrap();
+    });
+}
+
+/// Adds the settings that all machines have to a cloud-config.
+fn with_common(config: &str) -> String {
+    let secret = format!("coreos:\n  tls-secret: {}\n", inputs::TLS_SECRET);
+    let config = config.replacen("coreos:\n", &secret, 1);
+    config.replacen("  etcd2:\n", &format!("  etcd2:\n{SLOW_MACHINES}"), 1)
+}
+
+/// Boots the three machines, and checks the effects of their cloud-configs. Returns their ids.
+fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
+    cluster.credentials = Some(Credentials::of_secret(inputs::TLS_SECRET).unwrap());
+    let discovery = cluster.discovery_url(THREE.len()).unwrap();
+    let member = inputs::cluster(&discovery) + FLANNEL;
+    let (_, sections) = member.split_once("coreos:\n").unwrap();
+    let mistakes = with_common(&inputs::MISTAKES.replacen("  units:\n", sections, 1));
+    let update = format!(
+        "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
+        server_url()
+    );
+    let installed = with_common(&(member.clone() + &update + HEALTH_CHECK));
+    for spec in [
+        Spec {
+            drive: Drive::Cdrom,
+            ..Spec::new(FROM_CDROM, &with_common(&full::config(&discovery)))
+        },
+        operator::machine(steps, cluster, FROM_DISK, &installed),
+        clouds::machine(cluster, FROM_CLOUD, &mistakes),
+    ] {
+        cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
+    }
+    let ids = steps.step("they boot, find each other and join fleet", || ready(cluster, &THREE));
+    steps.step("their boots end", || {
+        cluster.machines().iter().for_each(|machine| settled(machine.ssh()));
+    });
+    steps.step("each reports a healthy cluster, and reads the others' values", || {
+        each_is_healthy(cluster);
+        values_are_shared(cluster);
+    });
+    full::check(steps, cluster.machine(FROM_CDROM).ssh(), &discovery);
+    operator::check(steps, cluster.machine(FROM_DISK).ssh());
+    clouds::check(steps, cluster.machine(FROM_CLOUD), &mistakes);
+    ids
+}
+
+/// Waits until a machine has no more jobs of its boot. Until then it is too busy for the time limits of clients.
+fn settled(ssh: &Ssh) {
+    ssh.attempt("systemctl is-system-running --wait", BOOT).unwrap();
+}
+
+/// Makes the first machine the leader, cuts its power, and turns it on again.
+fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, String>) {
+    steps.step("the leader loses power", || {
+        let members = cluster.store(FROM_CDROM).members().unwrap();
+        let address = cluster.machine(FROM_CDROM).address();
+        let id = &members.iter().find(|member| member.is_at(address)).unwrap().id;
+        wait::until("the first machine to lead", CHANGE, || {
+            let leader = cluster.leader(&THREE)?;
+            if leader == FROM_CDROM {
+                return Ok(());
+            }
+            let moved = cluster
+                .machine(leader)
+                .ssh()
+                .run(&format!("ETCDCTL_API=3 etcdctl move-leader {id}"));
+            Err(moved.unwrap_or_else(|error| chain(&error)))
+        })
+        .unwrap();
+        cluster.machine_mut(FROM_CDROM).kill();
+    });
+    let others = [FROM_DISK, FROM_CLOUD];
+    steps.step("the others write, and take over service and containers", || {
+        cluster.store_ready(&others, CHANGE).unwrap();
+        wait::until("a write", CHANGE, || {
+            cluster.store(FROM_DISK).set("/lab/survivors", "write too")
+        })
+        .unwrap();
+        cluster.fleet_ready(FROM_DISK, &others, BOOT).unwrap();
+        let on_both = |states: &[fleet::UnitState]| {
+            let units = ["example@1", "example@2", "pod@1", "pod@2"];
+            let has_moved = |unit: &&str| {
+                let places = fleet::runs_on(states, &format!("{unit}.service"));
+                matches!(places[..], [id] if id != ids[&FROM_CDROM])
+            };
+            units.iter().all(has_moved).then_some(())
+        };
+        cluster.states_until(FROM_DISK, "all units on the others", BOOT, on_both).unwrap();
+        super::pages_are_served(cluster, &others);
+    });
+    steps.step("it returns as the same machine", || {
+        cluster.machine_mut(FROM_CDROM).power_on().unwrap();
+        assert_eq!(&ready(cluster, &THREE), ids);
+        assert_eq!(cluster.store(FROM_CDROM).value("/lab/survivors").unwrap(), "write too");
+    });
+    steps.step("its second boot changes nothing", || {
+        full::second_boot_changes_nothing(cluster.machine(FROM_CDROM).ssh());
+    });
+}
+
+/// Updates the second machine, which has this id. Then it tries a version that fails its health check.
+fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
+    let (ssh, new) = (cluster.machine(FROM_DISK).ssh(), &server.versions[1]);
+    let lock = |verb: &str| {
+        cluster.machine(FROM_CLOUD).ssh().run(&format!("locksmithctl {verb} lab")).unwrap()
+    };
+    steps.step("one machine updates under the lock while clients write", || {
+        lock("lock");
+        let seen = under_load(cluster, || {
+            server.offer();
+            updates::install(ssh, new);
+            lock("unlock");
+            runs(cluster, FROM_DISK, new);
+            lock_is(cluster, FROM_CLOUD, "a free lock", |status| {
+                status.starts_with("Available: 1")
+            });
+        });
+        seen.check();
+        assert_eq!(seen.holders, ["lab", id]);
+        updates::is_updated(ssh, &server.versions);
+    });
+    // locksmithd must not restart the machine before its defect is in place.
+    lock("lock");
+    updates::survive(steps, ssh, server, Defect::FailingCheck);
+}
