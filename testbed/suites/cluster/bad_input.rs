@@ -124,19 +124,19 @@ fn checkpoints(member: &Member) -> Vec<PathBuf> {
 #[test]
 fn checkpoint_is_reused_and_a_damaged_one_is_refused() {
     let mut member = super::one_member("checkpoint");
-    // A checkpoint is due after 64 MiB of log.
+    // An idle log gets a checkpoint from 2 MiB on, so there is exactly one, after the third value.
     let padding = "x".repeat(1_000_000);
     let value = |number: usize| format!("{number}{padding}");
-    for number in 0..70 {
-        member.set(&format!("/w/{}", number % 4), &value(number)).unwrap();
+    for number in 0..3 {
+        member.set(&format!("/w/{}", number % 2), &value(number)).unwrap();
     }
     let made = testbed::wait::until("a checkpoint", START, || {
         checkpoints(&member).pop().ok_or("there is none")
     });
     member.kill();
     member.start_healthy().unwrap();
-    for number in 66..70 {
-        let key = format!("/w/{}", number % 4);
+    for number in 1..3 {
+        let key = format!("/w/{}", number % 2);
         assert!(member.value(&key).unwrap() == value(number), "{key} is not what was written");
     }
     member.kill();
