@@ -1,12 +1,16 @@
 //! Two workers reach the store of three other machines through their own proxies.
 
+use std::time::Duration;
+
 use testbed::cluster::{Cluster, Kind};
 use testbed::process::Lifetime;
 use testbed::progress::Steps;
 use testbed::{fleet, inputs, wait};
 
-use super::{AGENT_TTL, BOOT, RESCHEDULING, SHUTDOWN};
+use super::{BOOT, SHUTDOWN, with_agent_ttl};
 
+/// Time limit for a write or a start, with an election before it.
+const SOON: Duration = Duration::from_secs(30);
 const ALL: [u8; 5] = [1, 2, 3, 4, 5];
 const WORKERS: [u8; 2] = [4, 5];
 /// Name and text of a global unit.
@@ -18,7 +22,7 @@ const GLOBAL_UNIT: (&str, &str) = (
 /// Waits until `etcdctl` on the machine writes and reads a key.
 fn wait_for_write(cluster: &Cluster, number: u8, value: &str) {
     let ssh = cluster.machine(number).ssh();
-    wait::until("a worker to write a key", AGENT_TTL, || {
+    wait::until("a worker to write a key", SOON, || {
         let output =
             ssh.run(&format!("etcdctl set /from/{number} {value} && etcdctl get /from/{number}"));
         let output = output.map_err(|error| error.to_string())?;
@@ -34,9 +38,7 @@ fn wait_until_everywhere(cluster: &Cluster, through: u8, numbers: &[u8]) {
         let hosts = fleet::runs_on(states, GLOBAL_UNIT.0);
         ids.values().all(|id| hosts.contains(&id.as_str())).then_some(())
     };
-    cluster
-        .states_until(through, "the unit to run everywhere", AGENT_TTL + RESCHEDULING, everywhere)
-        .unwrap();
+    cluster.states_until(through, "the unit to run everywhere", SOON, everywhere).unwrap();
 }
 
 #[test]
@@ -47,7 +49,7 @@ fn workers_reach_the_store_through_their_own_proxies() {
     for number in ALL {
         let is_worker = WORKERS.contains(&number);
         let data = if is_worker { inputs::worker(&url) } else { inputs::cluster(&url) };
-        cluster.add(number, &data).unwrap();
+        cluster.add(number, &with_agent_ttl(&data)).unwrap();
     }
     steps.step("three members and two workers are in fleet", || {
         cluster.store_ready(&[1, 2, 3], BOOT).unwrap();
