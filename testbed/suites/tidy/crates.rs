@@ -1,0 +1,133 @@
+//! Rules for the crates of the workspace and their libraries, from `cargo metadata`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::Deserialize;
+use testbed::process::Program;
+
+/// Crates that every product may use. Each of them uses only those before it.
+const SHARED: [&str; 3] = ["base", "rpc", "store"];
+/// Products that use another one. `docs/architecture.md` has the reasons.
+const EXCEPTIONS: [(&str, &str); 2] = [("etcdctl", "etcd"), ("update", "fleet")];
+
+/// Licences that allow a static binary under Apache-2.0.
+const LICENCES: &str =
+    "0BSD Apache-2.0 BSD-2-Clause BSD-3-Clause bzip2-1.0.6 ISC MIT Unicode-3.0 Zlib";
+
+/// Libraries that are built in several versions, because other libraries ask for them. Each costs build time.
+const DOUBLED: &str = "base64 bit-vec block-buffer convert_case cpufeatures crypto-common derive_more digest \
+    embedded-io getrandom hashbrown prettyplease quick-xml rand rand_core sha1 sha2 syn synstructure \
+    thiserror thiserror-impl unicode-width";
+
+#[derive(Debug, Deserialize)]
+struct Metadata {
+    packages: Vec<Package>,
+    workspace_root: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct Package {
+    name: String,
+    license: Option<String>,
+    /// Registry; `None` for a crate of the workspace.
+    source: Option<String>,
+    manifest_path: String,
+    dependencies: Vec<Dependency>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Dependency {
+    name: String,
+    /// `None` for a library.
+    path: Option<String>,
+}
+
+impl Metadata {
+    fn read() -> Self {
+        let flags =
+            "metadata --locked --format-version 1 --filter-platform x86_64-unknown-linux-gnu";
+        let json = Program::new(env!("CARGO")).args(flags.split(' ')).run(Duration::from_mins(1));
+        serde_json::from_str(&json.unwrap()).unwrap()
+    }
+
+    /// Returns the crates that are a folder of `src/`.
+    fn products(&self) -> impl Iterator<Item = &Package> {
+        let manifest = |name| format!("{}/src/{name}/Cargo.toml", self.workspace_root);
+        self.packages.iter().filter(move |package| package.manifest_path == manifest(&package.name))
+    }
+}
+
+impl Package {
+    fn libraries(&self) -> impl Iterator<Item = &str> {
+        self.dependencies.iter().filter(|used| used.path.is_none()).map(|used| used.name.as_str())
+    }
+}
+
+#[test]
+fn products_use_only_the_shared_crates() {
+    let metadata = Metadata::read();
+    let mut others = BTreeSet::new();
+    for product in metadata.products() {
+        let below = SHARED.iter().take_while(|shared| **shared != product.name);
+        let allowed: Vec<_> = below.chain(&["features"]).copied().collect();
+        let ours = product.dependencies.iter().filter(|used| used.path.is_some());
+        let wrong = ours.filter(|used| !allowed.contains(&used.name.as_str()));
+        others.extend(wrong.map(|used| (product.name.as_str(), used.name.as_str())));
+    }
+    assert_eq!(others, EXCEPTIONS.into());
+}
+
+#[test]
+fn tests_of_all_products_see_the_same_features() {
+    let metadata = Metadata::read();
+    let features = metadata.packages.iter().find(|package| package.name == "features").unwrap();
+    let listed: BTreeSet<_> = features.libraries().collect();
+    let ours = metadata.packages.iter().filter(|package| package.source.is_none());
+    let ours =
+        ours.filter(|package| package.name != "features" && package.name != "base2histogram");
+    let used: BTreeSet<_> = ours.flat_map(Package::libraries).collect();
+    let differing: Vec<_> = used.symmetric_difference(&listed).collect();
+    assert!(
+        differing.is_empty(),
+        "testbed/features must list exactly the used libraries: {differing:?}"
+    );
+    for product in metadata.products() {
+        let has_it = product.dependencies.iter().any(|used| used.name == "features");
+        assert!(has_it, "`features` is no dev-dependency of `{}`", product.name);
+    }
+}
+
+#[test]
+fn libraries_have_allowed_licences() {
+    let packages = Metadata::read().packages.into_iter();
+    let wrong = packages.filter(|package| !package.license.as_deref().is_some_and(is_allowed));
+    let wrong: Vec<_> = wrong.map(|package| (package.name, package.license)).collect();
+    assert_eq!(wrong, []);
+}
+
+#[test]
+fn doubled_libraries_are_those_of_the_list() {
+    let mut versions = BTreeMap::<String, u32>::new();
+    for package in Metadata::read().packages {
+        *versions.entry(package.name).or_default() += 1;
+    }
+    let doubled = versions.iter().filter(|(_, count)| **count > 1).map(|(name, _)| name.as_str());
+    assert_eq!(doubled.collect::<Vec<_>>(), DOUBLED.split_whitespace().collect::<Vec<_>>());
+}
+
+#[test]
+fn one_choice_must_have_only_allowed_licences() {
+    for good in ["MIT", "GPL-2.0 OR MIT", "MIT/Apache-2.0", "(GPL-2.0 OR MIT) AND ISC"] {
+        assert!(is_allowed(good), "{good}");
+    }
+    for bad in ["", "GPL-2.0", "MIT AND LGPL-3.0", "(MIT OR ISC) AND GPL-2.0"] {
+        assert!(!is_allowed(bad), "{bad}");
+    }
+}
+
+/// Returns `true` if each part between the `AND`s of an SPDX expression offers an allowed licence.
+fn is_allowed(expression: &str) -> bool {
+    let is_listed = |word| LICENCES.split(' ').any(|licence| licence == word);
+    expression.split(" AND ").all(|part| part.split([' ', '/', '(', ')']).any(is_listed))
+}
