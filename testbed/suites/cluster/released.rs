@@ -128,36 +128,73 @@ fn zero_ttls(value: &mut Value) {
     }
 }
 
-/// Starts members on a copy of released data, and compares the recorded answers.
-fn check_recording(archive: &str, recording: &str, names: &[&str]) {
-    let test_env = super::test_env(archive);
-    let file = format!("{}/golden/released/c0911ce/{archive}.tar.zst", env!("CARGO_MANIFEST_DIR"));
+/// Returns the path of a file of a released version.
+fn golden(commit: &str, name: &str) -> String {
+    format!("{}/golden/released/{commit}/{name}", env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Starts members on a copy of released data. They need the returned network.
+fn restored(
+    commit: &str,
+    archive: &str,
+    names: &[&str],
+) -> (Vec<Restored>, RunningProgram, TestEnv) {
+    let test_env = super::test_env(&format!("{archive}{}", &commit[..1]));
     let unpack = Program::line("tar --zstd --no-same-owner -C").arg(&test_env.dir);
-    unpack.arg("-xf").arg(file).run(START).unwrap();
-    let (_network, within) = network(&test_env);
+    unpack.arg("-xf").arg(golden(commit, &format!("{archive}.tar.zst"))).run(START).unwrap();
+    let (network, within) = network(&test_env);
     let mut members: Vec<_> =
         names.iter().map(|name| Restored::new(&test_env, name, &within)).collect();
     for restored in &mut members {
         restored.member.start().unwrap();
     }
     members.iter().for_each(Restored::healthy);
-    let recorded = recorded(recording);
-    assert_eq!(recorded.len(), 5);
-    for restored in &members {
-        for Recorded { method, path, answer } in &recorded {
-            let found = restored.ask(method, path).unwrap();
-            assert_eq!(&found, answer, "{path} of {}", restored.member.name);
+    (members, network, test_env)
+}
+
+/// Compares the answers of members on the data of each released version with the recorded ones.
+fn check_recordings(archive: &str, names: &[&str]) {
+    for (commit, requests) in [("c0911ce", 5), ("149ad78", 4)] {
+        let running = restored(commit, archive, names);
+        let recording = std::fs::read_to_string(golden(commit, &format!("{archive}.txt"))).unwrap();
+        let recorded = recorded(&recording);
+        assert_eq!(recorded.len(), requests);
+        for restored in &running.0 {
+            for Recorded { method, path, answer } in &recorded {
+                let found = restored.ask(method, path).unwrap();
+                assert_eq!(&found, answer, "{path} of {} of {commit}", restored.member.name);
+            }
         }
     }
 }
 
 #[test]
 fn data_of_a_released_member_opens_whole() {
-    check_recording("one", include_str!("../../golden/released/c0911ce/one.txt"), &["one"]);
+    check_recordings("one", &["one"]);
 }
 
 #[test]
 fn data_of_a_released_cluster_opens_whole() {
-    let recording = include_str!("../../golden/released/c0911ce/three.txt");
-    check_recording("three", recording, &["m1", "m2", "m3"]);
+    check_recordings("three", &["m1", "m2", "m3"]);
+}
+
+#[test]
+fn users_of_a_released_member_keep_their_rights() {
+    let running = restored("149ad78", "users", &["one"]);
+    let member = &running.0[0];
+    let keys = std::fs::read(golden("149ad78", "users-v2.json")).unwrap();
+    let keys: Value = serde_json::from_slice(&keys).unwrap();
+    assert_eq!(member.ask("GET", "/v2/keys/?recursive=true&sorted=true").unwrap(), keys);
+    let status = |method, path, body: &str| {
+        let request = Request { method, path, body: Some(("application/json", body)) };
+        http::ask_socket(&member.socket, &request, ANSWER).unwrap().status
+    };
+    assert_eq!(status("PUT", "/v2/keys/open/a?value=2", ""), 401, "guests may not write");
+    assert_eq!(status("POST", "/v3/kv/range", r#"{"key":"YQ=="}"#), 400, "reads need a user");
+    for (name, password, expected) in
+        [("buyer", "pw", 200), ("late", "pw2", 200), ("late", "pw", 400)]
+    {
+        let login = format!(r#"{{"name":"{name}","password":"{password}"}}"#);
+        assert_eq!(status("POST", "/v3/auth/authenticate", &login), expected, "{login}");
+    }
 }
