@@ -9,7 +9,7 @@
 //!                        └─▶ MemorySystemd: a graph of units whose jobs take tokio's time
 //! ```
 //!
-//! **Not here:** the meaning of unit files (`wire::fleet` and `agents`), and automatic reloads. The
+//! **Not here:** the meaning of unit files (the products), and automatic reloads. The
 //! caller must call `daemon_reload` after `link`, `enable`, `mask` and similar calls. Only a unit
 //! that is not in memory is loaded by its next job, with its drop-ins.
 

@@ -7,7 +7,7 @@
 //!  http::listen ─▶ peer ─┬─▶ frames between members ──────────────┤
 //!                        └─▶ GET /members, /members/hashkv ───────┘
 //! ```
-//! **Not here:** connections, which are in `rpc::http`, and the logic of the store, which is in
+//! **Not here:** connections, which are in `base::http`, and the logic of the store, which is in
 //! `consensus` and `store`.
 
 pub mod access;

@@ -1,7 +1,7 @@
 //! The verbs of the v3 API.
 //!
 //! ```text
-//!   words ─▶ a verb of keys, txn, watch, lease, lock, cluster, perf ─▶ rpc::client::v3 ─▶ show ─▶ output
+//!   words ─▶ a verb of keys, txn, watch, lease, lock, cluster, perf ─▶ rpc::v3 ─▶ show ─▶ output
 //! ```
 //! Exit codes are those of the original: 0 success, 1 error, 2 connection, 3 input, 4 unsupported
 //! feature, 5 interrupted, 6 I/O, 128 arguments. An error is one line on standard error,

@@ -3,20 +3,20 @@
 //! ```text
 //!  store ─▶ registry ─▶ acquire: this node's subnet ─▶ subnet.env ─▶ container engine
 //!              └─▶ leases of the others ─▶ plane: the wanted devices and entries
-//!                                            └─▶ node ─▶ platform::netlink ◀─ repairs ─ run
+//!                                            └─▶ node ─▶ netlink ◀─ repairs ─ run
 //!              flannel status, Prometheus ◀─ health ◀─ reach: which packets arrive
 //! ```
 //! The nodes know each other only through the store. The kernel forwards the packets, also while the
 //! daemon or the store is stopped.
 //!
-//! **Not here:** formats (`wire::flannel`), clouds' route tables, Kubernetes.
+//! **Not here:** formats (`wire`), clouds' route tables, Kubernetes.
 
 pub mod acquire;
 pub mod config;
-mod networks;
 pub mod extension;
 pub mod health;
 pub mod masquerade;
+mod networks;
 pub mod node;
 pub mod plane;
 pub mod reach;

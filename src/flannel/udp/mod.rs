@@ -1,8 +1,8 @@
 //! Tunnel in user space: the packets of a TUN device, each in a UDP datagram.
 //!
 //! ```text
-//!   agents ──▶ UdpTunnels ──┬─▶ TunUdpTunnels ─▶ tunnel ─▶ packet, train, sessions
-//!                        └─▶ MemoryUdpTunnels: remembers what was started
+//!   daemon ──▶ UdpTunnels ──┬─▶ TunUdpTunnels ─▶ tunnel ─▶ packet, train, sessions
+//!                           └─▶ MemoryUdpTunnels: remembers what was started
 //! ```
 //! flannel's `udp` sends nothing but the packet. To nodes that accept it, this tunnel sends packets with partial
 //! checksums, or encrypted ones. The others work without encryption, so anybody who reaches their port can send

@@ -9,7 +9,7 @@
 //! ```
 //! All formats but `status` are compatible with flannel 0.7 and 0.20.
 //!
-//! **Not here:** decisions and I/O; `agents::flannel` has them.
+//! **Not here:** decisions and I/O; `daemon` has them.
 
 pub mod backend;
 pub mod cni;

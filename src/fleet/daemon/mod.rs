@@ -13,7 +13,7 @@
 //! Every machine runs all parts. The one with the lease is the leader and schedules units. While
 //! the store is unavailable, units keep running, nothing is scheduled and the API answers 503.
 //!
-//! **Not here:** the formats, which belong to `wire::fleet`. Resource limits and fencing are not
+//! **Not here:** the formats, which belong to `wire`. Resource limits and fencing are not
 //! supported.
 
 pub mod agent;

@@ -8,7 +8,7 @@
 //! ```
 //! All formats are compatible with fleet 1.0.0.
 //!
-//! **Not here:** decisions and I/O; `agents::fleet` has them.
+//! **Not here:** decisions and I/O; `daemon` has them.
 
 pub mod api;
 pub mod glob;

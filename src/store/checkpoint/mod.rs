@@ -11,7 +11,7 @@
 //! A file is written under a temporary name, synced and renamed, and its folder is synced before
 //! anything relies on it. So there is always a manifest whose parts are complete. The calls block.
 //!
-//! `consensus` makes a checkpoint after 16 MiB of log, or after 2 MiB if the log is idle. Versions
+//! `etcd::consensus` makes a checkpoint after 16 MiB of log, or after 2 MiB if the log is idle. Versions
 //! that no checkpoint has take memory: a million puts leave 16 MiB of them. With a checkpoint after
 //! 32 MiB, and parts of 256 MiB, it was 110 MiB.
 //!
@@ -20,7 +20,7 @@
 //! parts.
 //!
 //! **Not here:** the decision to make a checkpoint, and its transfer between members; see
-//! `consensus`.
+//! `etcd::consensus`.
 
 mod importer;
 mod manifest;

@@ -1,7 +1,7 @@
 //! The v3 keys: the engine, with requests and responses in etcd's protobuf messages.
 //!
 //! ```text
-//!  wire::etcd::v3 ── request ─▶ mvcc::Op ─▶ mvcc::Store ─▶ OpOutcome ── response ─▶ wire::etcd::v3
+//!  rpc::wire::v3 ── request ─▶ mvcc::Op ─▶ mvcc::Store ─▶ OpOutcome ── response ─▶ rpc::wire::v3
 //! ```
 //! The log has a change as the client sent it. Its response is a protobuf message too, so a member
 //! that forwards a write to the leader can return the leader's response to its client.
@@ -9,7 +9,7 @@
 //! [`Alarms`] refuse changes when a store is full or members differ. [`cost`] estimates the space
 //! that a change needs.
 //!
-//! **Not here:** the quota (`consensus::quota`), and the deadlines of leases (`consensus::leases`).
+//! **Not here:** the quota (`etcd::consensus::quota`), and the deadlines of leases (`etcd::consensus::leases`).
 
 pub mod alarm;
 pub mod cost;

@@ -26,7 +26,7 @@
 //! same results, even if their compactions have freed different amounts of memory.
 //!
 //! **Not here:** errors on the wire (`rpc`), permissions (there are none), quotas and alarms
-//! ([`crate::keys_v3`]), waiting for events (the watch server in `rpc`).
+//! ([`crate::keys_v3`]), waiting for events (the watch server in `etcd`).
 
 pub mod canonical;
 pub mod compaction;

@@ -19,7 +19,7 @@
 //! The caller defines the content of the records. The calls block. `docs/formats/wal.md` describes
 //! the format.
 //!
-//! **Not here:** threads and waiting for a sync; see `consensus::log_writer`.
+//! **Not here:** threads and waiting for a sync; see `etcd::consensus::log_writer`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -155,7 +155,7 @@ pub struct Wal {
     /// Size of the current segment.
     bytes: u64,
     spares: Vec<PathBuf>,
-    /// `true` leaves a torn tail in place; see `consensus::mistakes`.
+    /// `true` leaves a torn tail in place; see `etcd::consensus::mistakes`.
     keep_torn_tail: bool,
 }
 

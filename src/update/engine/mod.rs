@@ -1,7 +1,7 @@
 //! Updates of the operating system on this machine.
 //!
 //! ```text
-//!  bus ─▶ engine ─▶ attempt:  omaha ─▶ policy ─▶ install ─▶ slots
+//!  bus ─▶ daemon ─▶ attempt:  omaha ─▶ policy ─▶ install ─▶ slots
 //!          schedule             check    decide   download   verify, arm: the next boot tries it
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! The v3 API as JSON over HTTP, for clients without gRPC: `POST /v3/kv/range` and others.
 //!
 //! ```text
-//!  POST, JSON ─▶ wire::etcd::v3::json ─▶ the gRPC services, in this process ─▶ json ─▶ JSON
+//!  POST, JSON ─▶ rpc::wire::v3::json ─▶ the gRPC services, in this process ─▶ json ─▶ JSON
 //! ```
 //! `ROUTES` maps paths to gRPC methods, which also check the requests. A streaming method responds
 //! with an object on each line: `{"result":…}`, and `{"error":…}` on the last line if the stream

@@ -4,8 +4,8 @@
 //!   command_line, settings ─▶ connect ─▶ session ─┬─▶ content: source of a unit's text
 //!                                                 ├─▶ waiting, why: progress and obstacles
 //!                                                 ├─▶ listings, columns, table ─▶ output
-//!                                                 ├─▶ remote ─▶ shells ─▶ rpc::client::ssh
-//!                                                 └─▶ rpc::client::fleet ─▶ fleetd
+//!                                                 ├─▶ remote ─▶ shells ─▶ ssh
+//!                                                 └─▶ client ─▶ fleetd
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
 //! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance` and `why`.

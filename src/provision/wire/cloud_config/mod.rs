@@ -8,7 +8,7 @@
 //! Hyphens and underscores in keys are equivalent. Parts that do not match the schema are dropped
 //! and reported. They never keep the rest from being applied.
 //!
-//! **Not here:** fetching and applying user-data (`agents::provision`).
+//! **Not here:** fetching and applying user-data (`cloudinit`).
 
 pub mod access;
 pub mod config;

@@ -8,7 +8,7 @@
 //! An error has its line or key, and then nothing is converted. Options that do not concern
 //! addresses, routes, names, bonds or VLANs are ignored.
 //!
-//! **Not here:** fetching the data and writing the files (`agents::provision`).
+//! **Not here:** fetching the data and writing the files (`cloudinit`).
 
 mod address;
 mod bond;
