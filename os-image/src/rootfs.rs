@@ -97,6 +97,11 @@ fn complete_boot_requires_a_healthy_machine() {
     assert_eq!(words(complete, "JobTimeoutAction"), Vec::<String>::new());
     assert!(units().join("sysinit.target.wants/corebox-trial.timer").is_symlink());
     assert_eq!(words(&texts["corebox-trial.timer"], "Unit"), ["corebox-give-up-slot.service"]);
-    let health = words(&texts["corebox-health.service"], "Requires");
-    assert_eq!(health, ["ssh.service", "systemd-networkd-wait-online.service"]);
+    let health = &texts["corebox-health.service"];
+    assert_eq!(words(health, "Wants"), ["ssh.service", "systemd-networkd-wait-online.service"]);
+    assert_eq!(
+        words(health, "Requires"),
+        Vec::<String>::new(),
+        "their restarts would fail the check"
+    );
 }

@@ -34,8 +34,11 @@ const FROM_CLOUD: u8 = 3;
 
 /// Times of the store for three emulated machines on two busy cores, as lines of `etcd2`.
 const SLOW_MACHINES: &str = "    heartbeat-interval: 500\n    election-timeout: 3000\n";
-/// Last element of `units`.
+/// Element of `units`.
 const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n";
+/// Further element of `units`, for which each boot restarts the network.
+const NETWORK: &str =
+    "    - {name: 90-lab.network, runtime: true, content: \"[Match]\\nName=lab*\\n\"}\n";
 
 #[test]
 fn cluster_with_everything_on_survives_a_failure_and_an_update() {
@@ -73,7 +76,7 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
         "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
         server_url()
     );
-    let installed = with_common(&(member.clone() + &update + HEALTH_CHECK));
+    let installed = with_common(&(member.clone() + NETWORK + &update + HEALTH_CHECK));
     for spec in [
         Spec {
             drive: Drive::Cdrom,
