@@ -10,6 +10,10 @@ use crate::run::{Failure, Invocation, root, say};
 /// Output folder of cargo for the target in `.cargo/config.toml`.
 const TARGET: &str = "target/x86_64-unknown-linux-gnu";
 
+/// Flags of the linker for the released program: it merges equal functions, and packs the relocations,
+/// which needs glibc 2.36 at build time.
+const SMALL: &str = "-C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
+
 /// Private key that signs updates of images that are built here.
 const UPDATE_KEY: &str = "target/update-key.pem";
 
@@ -117,7 +121,8 @@ pub(crate) fn extension(folder: &Path) -> Result<(), Failure> {
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {
-    Invocation::cargo("build --release --package corebox --package init --bins").run()
+    Invocation::cargo("build --release --package corebox --package init --bin corebox-init").run()?;
+    Invocation::cargo(&format!("rustc --release --package corebox --bin corebox -- {SMALL}")).run()
 }
 
 /// Builds the Debian package of the test build in the folder of its image.
