@@ -121,7 +121,8 @@ pub(crate) fn extension(folder: &Path) -> Result<(), Failure> {
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {
-    Invocation::cargo("build --release --package corebox --package init --bin corebox-init").run()?;
+    Invocation::cargo("build --release --package corebox --package init --bin corebox-init")
+        .run()?;
     Invocation::cargo(&format!("rustc --release --package corebox --bin corebox -- {SMALL}")).run()
 }
 
