@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use axum::body::{Body, to_bytes};
-use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequest, Path, Request};
 use axum::handler::Handler;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any};
 use axum::{Extension, RequestExt as _, Router};
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, StatusCode, Uri, header};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use tower_service::Service as _;
 
 use crate::daemon::discovery;
@@ -65,15 +65,22 @@ impl Default for Routes {
 impl Routes {
     /// Passes a request to its method of `api`.
     pub async fn call(&self, api: Arc<ApiHandler>, mut request: Request) -> Response {
-        // An endpoint that ends with a slash gives a path that begins with two.
-        let target = request.uri().path_and_query().map_or("", |target| target.as_str());
-        if let Ok(uri) = format!("/{}", target.trim_start_matches('/')).parse() {
+        if let Ok(uri) = normal_target(request.uri()).parse() {
             *request.uri_mut() = uri;
         }
         request.extensions_mut().insert(api);
         let Ok(response) = self.0.clone().call(request).await;
         response
     }
+}
+
+/// Returns a path with its query, in the one spelling that the routes match. fleet decodes a path before it
+/// splits it. An endpoint that ends with a slash gives a path that begins with two.
+fn normal_target(uri: &Uri) -> String {
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-');
+    let path = percent_decode_str(uri.path()).decode_utf8_lossy();
+    let path = utf8_percent_encode(path.trim_start_matches('/'), ENCODED);
+    format!("/{path}?{}", uri.query().unwrap_or_default())
 }
 
 /// Returns a route for `GET`. Methods that are not added get an error in JSON, `HEAD` too.
@@ -92,8 +99,7 @@ impl FromRequest<()> for Call {
         let Ok(Extension(api)) = request.extract_parts().await else {
             return Err(ApiResponse::error(500, "the request has no handler"));
         };
-        let name: Result<Option<Path<String>>, PathRejection> = request.extract_parts().await;
-        let name = name.map_err(|_| bad_request("the name in the path is not UTF-8"))?;
+        let name: Option<Path<String>> = request.extract_parts().await.unwrap_or_default();
         let (head, body) = request.into_parts();
         let query = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
         let query = query.into_owned().collect();
