@@ -3,7 +3,7 @@
 //! | machine | its cloud-config is on | also shows |
 //! |---|---|---|
 //! | 1 | a CD-ROM | most of the schema; the leader's loss of power |
-//! | 2 | its installed disk | the pages of the manual; an update, and one that fails |
+//! | 2 | its installed disk | the page about its installation; an update, and one that fails |
 //! | 3 | the metadata service of EC2 | mistakes in user-data |
 //!
 //! A new feature joins this cluster instead of booting a machine of its own.
@@ -33,9 +33,12 @@ const FROM_DISK: u8 = 2;
 const FROM_CLOUD: u8 = 3;
 
 /// Times of the store for three emulated machines on two busy cores, as lines of `etcd2`.
-const SLOW_MACHINES: &str = "    heartbeat-interval: 500\n    election-timeout: 3000\n";
-/// Element of `units`.
-const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n";
+const SLOW_MACHINES: &str = "    heartbeat-interval: 1000\n    election-timeout: 5000\n";
+/// The same for `fleet`.
+const PATIENT_FLEET: &str = "    etcd-request-timeout: 10\n";
+/// Element of `units`. The daemon waits until the first machine has configured the network.
+const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n      \
+    drop-ins: [{name: 50-lab.conf, content: \"[Service]\\nTimeoutStartSec=8min\\n\"}]\n";
 /// Further element of `units`, for which each boot restarts the network.
 const NETWORK: &str =
     "    - {name: 90-lab.network, runtime: true, content: \"[Match]\\nName=lab*\\n\"}\n";
@@ -62,6 +65,7 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
 fn with_common(config: &str) -> String {
     let secret = format!("coreos:\n  tls-secret: {}\n", inputs::TLS_SECRET);
     let config = config.replacen("coreos:\n", &secret, 1);
+    let config = config.replacen("  fleet:\n", &format!("  fleet:\n{PATIENT_FLEET}"), 1);
     config.replacen("  etcd2:\n", &format!("  etcd2:\n{SLOW_MACHINES}"), 1)
 }
 
@@ -76,7 +80,8 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
         "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
         server_url()
     );
-    let installed = with_common(&(member.clone() + NETWORK + &update + HEALTH_CHECK));
+    let check = HEALTH_CHECK.replace("CHECK_TIMEOUT=5", "CHECK_TIMEOUT=60");
+    let installed = with_common(&(member.clone() + NETWORK + &update + &check));
     for spec in [
         Spec {
             drive: Drive::Cdrom,
@@ -109,10 +114,11 @@ fn settled(ssh: &Ssh) {
 /// Makes the first machine the leader, cuts its power, and turns it on again.
 fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, String>) {
     steps.step("the leader loses power", || {
-        let members = cluster.store(FROM_CDROM).members().unwrap();
+        let members =
+            wait::until("the members", CHANGE, || cluster.store(FROM_CDROM).members()).unwrap();
         let address = cluster.machine(FROM_CDROM).address();
         let id = &members.iter().find(|member| member.is_at(address)).unwrap().id;
-        wait::until("the first machine to lead", CHANGE, || {
+        wait::until("the first machine to lead", BOOT, || {
             let leader = cluster.leader(&THREE)?;
             if leader == FROM_CDROM {
                 return Ok(());
@@ -128,7 +134,7 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     });
     let others = [FROM_DISK, FROM_CLOUD];
     steps.step("the others write, and take over service and containers", || {
-        cluster.store_ready(&others, CHANGE).unwrap();
+        cluster.store_ready(&others, BOOT).unwrap();
         wait::until("a write", CHANGE, || {
             cluster.store(FROM_DISK).set("/lab/survivors", "write too")
         })
@@ -148,7 +154,8 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     steps.step("it returns as the same machine", || {
         cluster.machine_mut(FROM_CDROM).power_on().unwrap();
         assert_eq!(&ready(cluster, &THREE), ids);
-        assert_eq!(cluster.store(FROM_CDROM).value("/lab/survivors").unwrap(), "write too");
+        let read = || cluster.store(FROM_CDROM).value("/lab/survivors");
+        assert_eq!(wait::until("a read", CHANGE, read).unwrap(), "write too");
     });
     steps.step("its second boot changes nothing", || {
         full::second_boot_changes_nothing(cluster.machine(FROM_CDROM).ssh());
@@ -158,15 +165,12 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
 /// Updates the second machine, which has this id. Then it tries a version that fails its health check.
 fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
     let (ssh, new) = (cluster.machine(FROM_DISK).ssh(), &server.versions[1]);
-    let lock = |verb: &str| {
-        cluster.machine(FROM_CLOUD).ssh().run(&format!("locksmithctl {verb} lab")).unwrap()
-    };
     steps.step("one machine updates under the lock while clients write", || {
-        lock("lock");
+        hold_lock(cluster, "lock");
         let seen = under_load(cluster, || {
             server.offer();
             updates::install(ssh, new);
-            lock("unlock");
+            hold_lock(cluster, "unlock");
             runs(cluster, FROM_DISK, new);
             lock_is(cluster, FROM_CLOUD, "a free lock", |status| {
                 status.starts_with("Available: 1")
@@ -177,6 +181,18 @@ fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
         updates::is_updated(ssh, &server.versions);
     });
     // locksmithd must not restart the machine before its defect is in place.
-    lock("lock");
+    hold_lock(cluster, "lock");
     updates::survive(steps, ssh, server, Defect::FailingCheck);
+}
+
+/// Runs `lock` or `unlock` for the holder `lab`, until the lock shows it. A busy store may answer too late.
+fn hold_lock(cluster: &Cluster, verb: &str) {
+    let command = format!("locksmithctl {verb} lab; locksmithctl status");
+    wait::until(&format!("`{verb}` to have its effect"), BOOT, || {
+        let status =
+            cluster.machine(FROM_CLOUD).ssh().run(&command).map_err(|error| chain(&error))?;
+        let is_held = status.split_whitespace().any(|word| word == "lab");
+        if is_held == (verb == "lock") { Ok(()) } else { Err(status) }
+    })
+    .unwrap();
 }

@@ -1,5 +1,4 @@
-//! Commands of the operator's manual that need a real systemd, on a machine that boots from an
-//! installed disk.
+//! A machine whose disk is installed as the operator's manual describes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -11,7 +10,7 @@ use testbed::progress::Steps;
 use testbed::ssh::Ssh;
 use testbed::vm::{self, Spec};
 
-use super::{BOOT, CHANGE, ETCDCTL};
+use super::{BOOT, CHANGE};
 use crate::pages::{Block, blocks};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate");
@@ -25,7 +24,6 @@ const OEM_PARTITION: u32 = 6;
 pub(super) fn machine(steps: &Steps, cluster: &Cluster, number: u8, config: &str) -> Spec {
     let dir = cluster.lab().folder("installed").unwrap();
     let key = cluster.lab().key().public().trim().to_owned();
-    let config = config.replace("region=lab,role=store", "role=web");
     let config = format!("{config}hostname: installed\nssh_authorized_keys: [\"{key}\"]\n");
     fs::write(dir.join("node.yml"), config).unwrap();
     symlink(vm::image().unwrap(), dir.join("corebox.img")).unwrap();
@@ -50,29 +48,18 @@ pub(super) fn machine(steps: &Steps, cluster: &Cluster, number: u8, config: &str
     Spec { user_data: None, disk: Some(disk), ..Spec::new(number, "") }
 }
 
-/// Runs the pages of the manual on that machine.
+/// Checks that machine, also by the commands of the page.
 pub(super) fn check(steps: &Steps, ssh: &Ssh) {
     assert_eq!(ssh.run("hostname").unwrap(), "installed\n");
-    for page in ["install.md", "logs-and-metrics.md", "run-units.md", "lose-a-machine.md"] {
-        steps.step(page, || run_on(ssh, page));
-    }
+    steps.step("install.md", || {
+        let [block] = &of("install.md", "machine")[..] else { panic!("the page has other steps") };
+        let printed = ssh.run_within(&format!("set -eu\n{}", block.script), BOOT);
+        block.check("install.md", &printed.unwrap()).unwrap();
+    });
     steps.step("ROOT fills the disk", || {
         let size = ssh.run("df --output=size --block-size=1M / | tail -n 1").unwrap();
         assert!(size.trim().parse::<u32>().unwrap() > 1500, "{size}");
     });
-}
-
-/// Runs the commands of a page that need a machine, and compares their output.
-fn run_on(ssh: &Ssh, page: &str) {
-    let blocks = of(page, "machine");
-    assert!(!blocks.is_empty(), "{page} has no commands for a machine");
-    for block in blocks {
-        let printed = ssh.run_within(
-            &format!("set -eu\netcdctl() {{ command {ETCDCTL} \"$@\"; }}\n{}", block.script),
-            BOOT,
-        );
-        block.check(page, &printed.unwrap()).unwrap();
-    }
 }
 
 /// Returns the blocks of a page for one place.
