@@ -15,11 +15,14 @@ const PIPE_BYTES: usize = 64 << 10;
 const BACKLOG: usize = 128;
 
 type Listeners = BTreeMap<Address, mpsc::Sender<Box<dyn Io>>>;
+/// Hosts and ports, by the name of their SRV records.
+type Services = BTreeMap<String, Vec<(String, u16)>>;
 
 /// Pipes by address. Clones are the same network.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryNet {
     listeners: Arc<Mutex<ListenersDebug>>,
+    services: Arc<Mutex<Services>>,
 }
 
 #[derive(Default)]
@@ -32,6 +35,12 @@ impl std::fmt::Debug for ListenersDebug {
 }
 
 impl MemoryNet {
+    /// Adds an SRV record.
+    pub fn add_service(&self, name: &str, host: &str, port: u16) {
+        let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+        services.entry(name.to_owned()).or_default().push((host.to_owned(), port));
+    }
+
     fn listeners(&self) -> MutexGuard<'_, ListenersDebug> {
         self.listeners.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -80,6 +89,11 @@ impl Net for MemoryNet {
 
     fn resolve<'a>(&'a self, host: &'a str) -> Call<'a, Vec<IpAddr>> {
         Box::pin(async move { literal_address(host) })
+    }
+
+    fn services<'a>(&'a self, name: &'a str) -> Call<'a, Vec<(String, u16)>> {
+        let services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+        Box::pin(std::future::ready(Ok(services.get(name).cloned().unwrap_or_default())))
     }
 
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>> {

@@ -16,6 +16,7 @@ mod dial;
 pub mod memory;
 pub mod metered;
 mod prefixed;
+pub mod srv;
 pub mod timed;
 pub mod tls;
 pub mod tokio_net;
@@ -124,6 +125,14 @@ pub trait Net: fmt::Debug + Send + Sync {
 
     /// Resolves a host name; an address in text form is its own answer.
     fn resolve<'a>(&'a self, host: &'a str) -> Call<'a, Vec<IpAddr>>;
+
+    /// Returns the hosts and ports of the SRV records with this name; none if there are no such records.
+    /// A network without name servers cannot.
+    fn services<'a>(&'a self, _name: &'a str) -> Call<'a, Vec<(String, u16)>> {
+        Box::pin(async {
+            Err(io::Error::new(io::ErrorKind::Unsupported, "this network has no name servers"))
+        })
+    }
 
     /// Takes the sockets that the service manager opened for us (`sd_listen_fds(3)`), once.
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>>;

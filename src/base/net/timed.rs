@@ -44,6 +44,10 @@ impl Net for TimedNet {
         self.net.resolve(host)
     }
 
+    fn services<'a>(&'a self, name: &'a str) -> Call<'a, Vec<(String, u16)>> {
+        self.net.services(name)
+    }
+
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>> {
         self.net.inherited()
     }

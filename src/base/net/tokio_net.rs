@@ -11,6 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::proto::rr::RData;
 use hickory_resolver::{TokioResolver, system_conf};
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -153,6 +154,22 @@ impl Net for TokioNet {
             let hosts = tokio::fs::read_to_string(HOSTS).await.unwrap_or_default();
             let known = in_hosts(&hosts, host);
             if known.is_empty() { self.ask(host).await } else { Ok(known) }
+        })
+    }
+
+    fn services<'a>(&'a self, name: &'a str) -> Call<'a, Vec<(String, u16)>> {
+        Box::pin(async move {
+            let found = match self.resolver(Path::new(RESOLV_CONF)).await?.srv_lookup(name).await {
+                Ok(found) => found,
+                Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
+                Err(error) => return Err(io::Error::other(error)),
+            };
+            let targets = found.answers().iter().filter_map(|record| {
+                let RData::SRV(service) = &record.data else { return None };
+                Some((service.target.to_ascii().trim_end_matches('.').to_owned(), service.port))
+            });
+            // The target `.` says that there is no such service.
+            Ok(targets.filter(|(host, _)| !host.is_empty()).collect())
         })
     }
 
