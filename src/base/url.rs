@@ -73,7 +73,7 @@ impl Origin {
     pub fn server_name(&self) -> &str {
         match self {
             Self::Tcp { host, .. } => host,
-            Self::Unix { .. } => "localhost",
+            Self::Unix { path, .. } => path.to_str().and_then(socket_host).unwrap_or("localhost"),
         }
     }
 
@@ -100,6 +100,14 @@ impl fmt::Display for Origin {
 /// Returns the port of a URL that has none.
 const fn default_port(tls: bool) -> u16 {
     if tls { 443 } else { 80 }
+}
+
+/// Returns the host of a socket that is named `host:port`. Such a socket is in the working directory,
+/// as with etcd.
+fn socket_host(path: &str) -> Option<&str> {
+    let (host, port) = path.rsplit_once(':')?;
+    let is_port = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
+    (is_port && !host.is_empty() && !host.contains('/')).then_some(host)
 }
 
 fn bracketed(host: &str) -> String {
@@ -151,8 +159,10 @@ impl FromStr for Url {
         let malformed = || UrlError { url: text.to_owned() };
         for (scheme, tls) in [("unix://", false), ("unixs://", true)] {
             if let Some(path) = text.strip_prefix(scheme) {
-                let absolute = path.starts_with('/').then(|| PathBuf::from(path));
-                let origin = Origin::Unix { path: absolute.ok_or_else(malformed)?, tls };
+                if !path.starts_with('/') && socket_host(path).is_none() {
+                    return Err(malformed());
+                }
+                let origin = Origin::Unix { path: path.into(), tls };
                 return Ok(Self { origin, target: "/".to_owned() });
             }
         }
@@ -201,6 +211,7 @@ mod tests {
         check("https://core-1:443/", "https://core-1");
         check("https://core-1:80", "https://core-1:80");
         check("unixs:///run/a", "unixs:///run/a");
+        check("unix://localhost:2380", "unix://localhost:2380");
     }
 
     #[test]
