@@ -55,12 +55,13 @@ pub async fn run(
                     .unwrap_or_else(PoisonError::into_inner)
                     .in_turn(Instant::now());
                 let connecting = tunnel::connect(&*net, candidates, &endpoints, CONNECT_DEADLINE);
-                if let Some(Some(member)) = stop.run_until_cancelled(connecting).await {
+                if let Some(Some((_, member))) = stop.run_until_cancelled(connecting).await {
                     tunnel::forward(client, member, &stop).await;
                 }
             }
         });
     }
+    tracing::info!("ready to proxy client requests");
     (context.notify)(Notification::Ready);
     stop.cancelled().await;
     tracing::info!("stopping");

@@ -23,7 +23,7 @@ const START: &str = "start";
 
 /// Flags with the path of a file for TLS.
 const TLS: [(&str, &str); 7] = [
-    ("cert", "Certificate for the members; with a common name, every client is that user"),
+    ("cert", "Certificate for the members; its name is never the user of a client"),
     ("key", "Private key of `--cert`"),
     ("cacert", "Authorities of the members, instead of those of this machine"),
     ("cert-file", "Certificate of this proxy; its clients then use TLS"),

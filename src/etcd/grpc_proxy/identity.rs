@@ -1,10 +1,13 @@
 //! Headers with which a client identifies itself to the members.
 
+use http::HeaderMap;
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
+use crate::server::claims::{self, PROXIED};
+
 /// Headers of a client that the members read.
-const HEADERS: [&str; 4] = ["token", "authorization", "hasleader", "client-api-version"];
+const HEADERS: [&str; 5] = [PROXIED, "token", "authorization", "hasleader", "client-api-version"];
 
 /// Identity of a client. Clients with equal ones may share responses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +18,13 @@ impl Identity {
     pub(super) fn of(metadata: &MetadataMap) -> Self {
         let header = |name| Some((name, metadata.get(name)?.as_bytes().to_vec()));
         Self(HEADERS.into_iter().filter_map(header).collect())
+    }
+
+    /// Returns the identity of a client that has none.
+    pub(super) fn nobody() -> Self {
+        let mut headers = HeaderMap::new();
+        claims::mark_proxied(&mut headers);
+        Self::of(&MetadataMap::from_headers(headers))
     }
 
     /// Splits a request into its client and its message.

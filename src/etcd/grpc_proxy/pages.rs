@@ -9,8 +9,10 @@ use tokio::time::timeout;
 
 use crate::grpc_proxy::service::Proxy;
 use crate::server::response::{json_response, not_allowed, not_found, text, text_error};
+use crate::server::v3::errors;
 use base::http::client::Request as PageRequest;
 use base::metrics::{Kind, Page};
+use rpc::v3::ClientError;
 use rpc::wire::v3::etcdserverpb as pb;
 
 /// Time limit for a member to answer.
@@ -42,6 +44,8 @@ impl Proxy {
         let read = timeout(DEADLINE, self.client.range(&range)).await;
         health(match read {
             Ok(Ok(_)) => Ok(()),
+            // The quorum is confirmed before the user is checked.
+            Ok(Err(ClientError::Refused { status })) if errors::is_about_user(&status) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("no answer within {DEADLINE:?}")),
         })

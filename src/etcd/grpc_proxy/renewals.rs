@@ -1,4 +1,4 @@
-//! Renews the leases of all clients over one stream.
+//! Renews the leases of all clients without a user over one stream.
 //!
 //! ```text
 //!  clients ─ renew ─▶ one task ─┬─▶ stream to a member
@@ -13,10 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::grpc_proxy::identity::Identity;
 use crate::server::v3::errors;
 use base::backoff::Backoff;
 use base::tasks::Tasks;
-use rpc::v3::{Client, Stream};
+use rpc::v3::{Client, ClientError, Stream};
 use rpc::wire::v3::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// Number of clients whose requests wait for the task. More wait in their calls.
@@ -30,8 +31,11 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 #[derive(Debug, Clone)]
 pub(super) struct Renewals(mpsc::Sender<Renewal>);
 
+/// Sender for the response to a client.
+type Waiting = oneshot::Sender<Result<LeaseKeepAliveResponse, Status>>;
+
 /// Request of a client, with the sender for its response.
-type Renewal = (i64, oneshot::Sender<LeaseKeepAliveResponse>);
+type Renewal = (i64, Waiting);
 
 impl Renewals {
     /// Starts the task.
@@ -47,7 +51,7 @@ impl Renewals {
         let (sender, response) = oneshot::channel();
         let renewed = async {
             self.0.send((id, sender)).await.map_err(|_| errors::stopped())?;
-            response.await.map_err(|_| errors::stopped())
+            response.await.map_err(|_| errors::stopped())?
         };
         tokio::time::timeout(DEADLINE, renewed).await.unwrap_or_else(|_| Err(errors::timed_out()))
     }
@@ -57,7 +61,7 @@ impl Renewals {
 struct Work {
     client: Client,
     /// Clients that wait, by lease.
-    open: BTreeMap<i64, Vec<oneshot::Sender<LeaseKeepAliveResponse>>>,
+    open: BTreeMap<i64, Vec<Waiting>>,
     /// Leases in `open` whose request is not sent yet.
     unsent: VecDeque<i64>,
 }
@@ -72,7 +76,9 @@ impl Work {
             else {
                 return;
             };
-            let opened = self.client.keep_alive(LeaseKeepAliveRequest { id: first });
+            let opened = self
+                .client
+                .keep_alive_with(Identity::nobody().request(LeaseKeepAliveRequest { id: first }));
             let ended = match stop.run_until_cancelled(opened).await {
                 None => return,
                 Some(Ok(stream)) => {
@@ -82,8 +88,16 @@ impl Work {
                         Some(ended) => ended,
                     }
                 }
+                Some(Err(ClientError::Refused { status })) => status,
                 Some(Err(error)) => Status::unavailable(error.to_string()),
             };
+            if errors::is_about_user(&ended) {
+                // Every member would say so, and for every lease.
+                for client in std::mem::take(&mut self.open).into_values().flatten() {
+                    client.send(Err(ended.clone())).ok();
+                }
+                continue;
+            }
             tracing::debug!(status = %ended, "renewals continue at the next member");
             self.client.switch_endpoint();
             self.unsent = self.open.keys().copied().collect();
@@ -135,7 +149,7 @@ impl Work {
                         retry.reset();
                         for client in self.open.remove(&response.id).unwrap_or_default() {
                             // The client may have left.
-                            client.send(response).ok();
+                            client.send(Ok(response)).ok();
                         }
                     }
                     Ok(None) => return Status::unavailable("the stream has ended"),

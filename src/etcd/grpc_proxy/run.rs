@@ -32,6 +32,13 @@ pub async fn run(
     let metrics = bind(net, config.listen_metrics.as_slice(), tls.as_ref()).await?;
     let net = config.member_tls.clone().secure(context.seams.net.clone(), config.trust);
     let net = net.map_err(SecurityError::from)?;
+    let checks_clients = config.tls.as_ref().is_some_and(|tls| tls.clients.is_some());
+    if config.member_tls.certificate.is_some() && !checks_clients {
+        tracing::warn!(
+            "clients without a certificate reach the members through this proxy: give it \
+             `--trusted-ca-file`, or give the store users"
+        );
+    }
     let (tasks, servers) = (Tasks::default(), Tasks::default());
     let settings = Settings {
         // The member limits the time of a call, and waits for a lock have no limit.
@@ -67,6 +74,7 @@ pub async fn run(
     if registers {
         servers.spawn("register", |stop| proxy.register(stop));
     }
+    tracing::info!("started gRPC proxy");
     (context.notify)(Notification::Ready);
     stop.cancelled().await;
     tracing::info!("stopping");

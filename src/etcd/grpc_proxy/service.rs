@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use axum::body::Body;
 use axum::response::Response;
-use http::{Request, header};
+use http::Request;
 use hyper::body::Incoming;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -19,6 +19,8 @@ use crate::grpc_proxy::config::GrpcProxyConfig;
 use crate::grpc_proxy::feed::Feeds;
 use crate::grpc_proxy::namespace::{Namespace, NoKey};
 use crate::grpc_proxy::renewals::Renewals;
+use crate::server::claims;
+use crate::server::client_port::is_grpc;
 use crate::server::v3::errors;
 use base::http::client::HttpClient;
 use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
@@ -33,7 +35,9 @@ use rpc::wire::v3::v3lockpb::lock_server::LockServer;
 const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX;
 
 /// Metadata with the token of a user.
-const TOKEN: &str = "token";
+const TOKENS: [&str; 2] = ["token", "authorization"];
+/// Method that renews leases. Its messages have no keys.
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// State that the services share. Clones share it too.
 #[derive(Debug, Clone)]
@@ -92,7 +96,7 @@ impl Service<Request<Incoming>> for Handler {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Incoming>) -> ResponseFuture {
+    fn call(&mut self, mut request: Request<Incoming>) -> ResponseFuture {
         macro_rules! by {
             ($server:ident) => {{
                 let mut server =
@@ -101,11 +105,14 @@ impl Service<Request<Incoming>> for Handler {
                 Box::pin(async move { Ok(response.await?.map(Body::new)) })
             }};
         }
-        let content_type = request.headers().get(header::CONTENT_TYPE);
-        if content_type.is_none_or(|value| !value.as_bytes().starts_with(b"application/grpc")) {
+        if !is_grpc(&request) {
             return Pages(self.0.clone()).call(request);
         }
-        if request.headers().contains_key(TOKEN) && self.0.config.namespace.is_empty() {
+        claims::mark_proxied(request.headers_mut());
+        let has_token = TOKENS.iter().any(|name| request.headers().contains_key(*name));
+        let needs_no_change =
+            self.0.config.namespace.is_empty() || request.uri().path() == KEEP_ALIVE;
+        if has_token && needs_no_change {
             // Members check what a user may do, so nothing is shared with other clients.
             let proxy = self.0.clone();
             return Box::pin(async move { Ok(proxy.forward(request).await) });

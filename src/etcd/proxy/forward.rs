@@ -19,6 +19,7 @@ use crate::proxy::endpoints::Endpoints;
 use crate::proxy::headers;
 use crate::proxy::metrics::ProxyMetrics;
 use crate::server::access::{Access, HOST_REFUSED};
+use crate::server::client_port::is_for_monitors;
 use crate::server::metrics;
 use crate::server::response::{empty, message, not_allowed, not_found, text, text_error};
 use base::exit::chain;
@@ -32,7 +33,6 @@ const BODY_DEADLINE: Duration = Duration::from_secs(30);
 /// Path of the endpoint list.
 const ENDPOINTS: &str = "/v2/config/local/proxy";
 const METRICS: &str = "/metrics";
-const HEALTH: &str = "/health";
 
 /// State that all connections of a proxy share.
 #[derive(Debug)]
@@ -55,9 +55,17 @@ impl Forwarder {
         self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the response to an HTTP request that the settings of this proxy do not allow.
+    pub(super) fn refusal<B>(&self, request: &Request<B>) -> Option<Response> {
+        if !self.access.allows_host(request) {
+            return Some(text_error(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED));
+        }
+        self.access.is_off(request.uri().path()).then(not_found)
+    }
+
     async fn answer(&self, from: Option<IpAddr>, request: Request<Body>) -> Response {
-        if !self.access.allows_host(&request) {
-            return text_error(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
+        if let Some(refusal) = self.refusal(&request) {
+            return refusal;
         }
         let method = request.method().clone();
         if self.mode == Mode::ReadOnly && method != Method::GET || method == Method::CONNECT {
@@ -211,7 +219,7 @@ impl tower_service::Service<Request<hyper::body::Incoming>> for ProxyService {
 
     fn call(&mut self, request: Request<hyper::body::Incoming>) -> ResponseFuture {
         let Self { forward, port, from } = self.clone();
-        if port == Port::Metrics && ![METRICS, HEALTH].contains(&request.uri().path()) {
+        if port == Port::Metrics && !is_for_monitors(request.uri().path()) {
             return Box::pin(std::future::ready(Ok(not_found())));
         }
         Box::pin(async move { Ok(forward.answer(from, request.map(Body::new)).await) })
@@ -228,7 +236,7 @@ pub enum Http2Refusal {
 }
 
 impl Http2Refusal {
-    fn answer(self, is_grpc: bool) -> Response {
+    pub(super) fn answer(self, is_grpc: bool) -> Response {
         // gRPC status codes: `UNIMPLEMENTED` and `UNAVAILABLE`.
         let (code, text) = match self {
             Self::ReadOnly => ("12", "proxy: read-only, so that only reads by HTTP/1.1 are served"),

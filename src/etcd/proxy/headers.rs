@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
+use crate::server::claims;
+
 /// Hop-by-hop headers.
 const HOP_BY_HOP: [HeaderName; 10] = [
     header::CONNECTION,
@@ -34,12 +36,14 @@ pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Converts the headers of a client request to those of the request to a member. The proxy sends
-/// the body in one piece, and adds the client's address to `X-Forwarded-For`.
+/// the body in one piece, marks the request as its client's, and adds the client's address to
+/// `X-Forwarded-For`.
 pub fn forwarded(mut headers: HeaderMap, from: Option<IpAddr>) -> HeaderMap {
     remove_hop_by_hop(&mut headers);
     for name in [header::HOST, header::CONTENT_LENGTH, header::EXPECT] {
         headers.remove(name);
     }
+    claims::mark_proxied(&mut headers);
     let Some(from) = from else { return headers };
     let before = headers.get_all(FORWARDED_FOR);
     let before = before.iter().filter_map(|value| value.to_str().ok());
@@ -53,6 +57,8 @@ pub fn forwarded(mut headers: HeaderMap, from: Option<IpAddr>) -> HeaderMap {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MARK: (&str, &str) = (claims::PROXIED, "*/*");
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         let pair = |(name, value): &(&'static str, &'static str)| {
@@ -80,9 +86,13 @@ mod tests {
     fn client_address_is_appended() {
         let from = Some(IpAddr::from([10, 0, 0, 9]));
         let passed = forwarded(headers(&[("host", "x"), ("content-length", "3")]), from);
-        assert_eq!(passed, headers(&[("x-forwarded-for", "10.0.0.9")]));
+        assert_eq!(passed, headers(&[MARK, ("x-forwarded-for", "10.0.0.9")]));
         let passed = forwarded(headers(&[("x-forwarded-for", "10.0.0.7")]), from);
-        assert_eq!(passed, headers(&[("x-forwarded-for", "10.0.0.7, 10.0.0.9")]));
-        assert_eq!(forwarded(HeaderMap::new(), None), HeaderMap::new());
+        assert_eq!(passed, headers(&[MARK, ("x-forwarded-for", "10.0.0.7, 10.0.0.9")]));
+    }
+
+    #[test]
+    fn client_cannot_remove_the_mark_of_the_proxy() {
+        assert_eq!(forwarded(headers(&[("connection", MARK.0)]), None), headers(&[MARK]));
     }
 }

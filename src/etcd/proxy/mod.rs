@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  client ─┬─ HTTP/1.1 ─▶ forward ─┬─▶ endpoints ─▶ a member
-//!          └─ HTTP/2 ───▶ tunnel ──┘       ▲
+//!          └─ HTTP/2 ─┬─▶ tunnel ──┤       ▲
+//!                     └─▶ relay ───┘       │
 //!                                       refresh ─▶ GET /members of a peer URL
 //!                                          └─────▶ peer_urls_file: DATA_DIR/proxy/cluster
 //! ```
@@ -17,5 +18,6 @@ pub mod headers;
 pub mod metrics;
 pub mod peer_urls_file;
 pub mod refresh;
+mod relay;
 pub mod run;
 pub mod tunnel;

@@ -16,7 +16,7 @@ use crate::proxy::forward::{Forwarder, Http2Refusal, Port, ProxyService};
 use crate::proxy::metrics::ProxyMetrics;
 use crate::proxy::peer_urls_file::PeerUrlsFile;
 use crate::proxy::refresh::Refresh;
-use crate::proxy::tunnel;
+use crate::proxy::{relay, tunnel};
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
 use base::http::protocol::{self, Protocol};
@@ -48,8 +48,12 @@ pub async fn run(
         metrics: ProxyMetrics::default(),
     });
     let (tasks, servers) = (Tasks::default(), Tasks::default());
-    let upstream =
-        Upstream { forward: forward.clone(), net: members.clone(), dial: config.proxy.dial };
+    let upstream = Upstream {
+        forward: forward.clone(),
+        net: members.clone(),
+        dial: config.proxy.dial,
+        tasks: tasks.clone(),
+    };
     serve(listeners, &upstream, context.connections_max, &servers);
     let ended = follow_members(config, &context, upstream, &tasks, stop).await;
     let drained = servers.drain(STOP_GRACE / 2).await;
@@ -67,6 +71,8 @@ struct Upstream {
     net: Arc<dyn Net>,
     /// Time limit for a connection.
     dial: Duration,
+    /// Owner of the streams to members.
+    tasks: Tasks,
 }
 
 /// Finds the members, and follows changes of their URLs until `stop`.
@@ -157,10 +163,11 @@ fn serve(listeners: ClientListeners, upstream: &Upstream, connections_max: usize
     }
 }
 
-/// Serves one connection. HTTP/1.1 is forwarded by request, HTTP/2 as a byte stream.
+/// Serves one connection. HTTP/1.1 is forwarded by request. HTTP/2 goes to one member, as a byte
+/// stream if the proxy need not look at its requests.
 async fn connection(
     (io, caller): Accepted,
-    Upstream { forward, net, dial }: Upstream,
+    Upstream { forward, net, dial, tasks }: Upstream,
     stop: CancellationToken,
 ) {
     let io = match protocol::detect(io, &stop).await {
@@ -183,9 +190,14 @@ async fn connection(
         Some(None) => {
             refuse(io, Http2Refusal::Unavailable).await;
         }
-        Some(Some(member)) => {
+        Some(Some((url, member))) => {
             let _counted = forward.metrics.tunnels.enter();
-            Box::pin(tunnel::forward(io, member, &stop)).await;
+            if url.origin.is_encrypted() || forward.access.restricts() {
+                let member = (url.origin, member);
+                Box::pin(relay::forward(io, member, forward.clone(), tasks, &stop)).await;
+            } else {
+                Box::pin(tunnel::forward(io, member, &stop)).await;
+            }
         }
     }
 }

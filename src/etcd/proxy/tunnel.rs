@@ -22,11 +22,11 @@ pub async fn connect(
     candidates: Vec<Url>,
     endpoints: &Mutex<Endpoints>,
     limit: Duration,
-) -> Option<Box<dyn Io>> {
+) -> Option<(Url, Box<dyn Io>)> {
     for url in candidates {
         let until = Some(Instant::now() + limit);
         let error = match dial::connect(net, &url.origin, Alpn::Http2, until).await {
-            Ok(io) => return Some(io),
+            Ok(io) => return Some((url, io)),
             Err(error) => error,
         };
         tracing::warn!(endpoint = %url, %error, "endpoint failed");

@@ -1,7 +1,9 @@
-//! Access rules of the client port for browsers: origins of pages (`--cors`), and names of this
-//! server (`--host-whitelist`), against DNS rebinding.
+//! Access rules of the client port: the APIs that are off, and for browsers the origins of pages
+//! (`--cors`) and the names of this server (`--host-whitelist`), against DNS rebinding.
 
 use http::{HeaderValue, Request, header};
+
+use crate::server::v3::gateway;
 
 /// Wildcard for every name.
 const ANY: &str = "*";
@@ -10,16 +12,30 @@ const ANY: &str = "*";
 pub const HOST_REFUSED: &str =
     "this name is not one under which this member may be called; add it to --host-whitelist\n";
 
-/// Allowed names. An empty list allows all.
+/// Allowed APIs and names. An empty list allows all names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
     /// Origins of pages, such as `https://example.com`.
     pub origins: Vec<String>,
     /// Names of this server, without a port.
     pub hosts: Vec<String>,
+    /// `true` if the v2 API is off.
+    pub is_v2_off: bool,
+    /// `true` if the JSON gateway of the v3 API is off.
+    pub is_gateway_off: bool,
 }
 
 impl Access {
+    /// Returns `true` if any request can be refused.
+    pub fn restricts(&self) -> bool {
+        self.is_v2_off || self.is_gateway_off || !is_open(&self.hosts)
+    }
+
+    /// Returns `true` if a path belongs to an API that is off.
+    pub fn is_off(&self, path: &str) -> bool {
+        self.is_v2_off && path.starts_with("/v2/") || self.is_gateway_off && gateway::serves(path)
+    }
+
     /// Returns `true` if the request calls the server by an allowed name.
     pub fn allows_host<B>(&self, request: &Request<B>) -> bool {
         if is_open(&self.hosts) {
@@ -70,14 +86,18 @@ mod tests {
         let open = Access::default();
         assert!(open.allows_host(&request("x", "http://a")));
         assert_eq!(open.origin(&request("x", "http://a")).unwrap(), "*");
-        let star = Access { origins: vec!["*".into()], hosts: vec!["a".into(), "*".into()] };
+        let star =
+            Access { origins: vec!["*".into()], hosts: vec!["a".into(), "*".into()], ..open };
         assert!(star.allows_host(&request("x", "http://a")));
     }
 
     #[test]
     fn only_listed_names_are_allowed() {
-        let access =
-            Access { origins: vec!["http://a".into()], hosts: vec!["a".into(), "::1".into()] };
+        let access = Access {
+            origins: vec!["http://a".into()],
+            hosts: vec!["a".into(), "::1".into()],
+            ..Access::default()
+        };
         for (host, allowed) in
             [("a", true), ("a:1", true), ("[::1]:1", true), ("b:1", false), ("", false)]
         {

@@ -16,9 +16,11 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::Response;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header};
+use tonic::Status;
 use tonic::codegen::StdError;
 
 use crate::server::access::{Access, HOST_REFUSED};
+use crate::server::claims::{self, Claim};
 use crate::server::response::{empty, if_method, json_response, not_found, text, text_error};
 use crate::server::v2::{self, form, keys};
 use crate::server::v3::calls::{CallFuture, GrpcRouter};
@@ -38,6 +40,18 @@ pub struct ClientPort {
     grpc: GrpcRouter,
     http_api: Arc<HttpApi>,
     router: Router,
+    protocols: Protocols,
+}
+
+/// Protocols that a port serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Protocols {
+    /// gRPC and HTTP.
+    All,
+    /// Only gRPC.
+    Grpc,
+    /// The JSON gateway, the v2 API and the pages.
+    Http,
 }
 
 impl ClientPort {
@@ -48,7 +62,14 @@ impl ClientPort {
             grpc: GrpcRouter::new(v3),
             http_api: Arc::new(http_api.clone()),
             router: http_api.router(),
+            protocols: Protocols::All,
         }
+    }
+
+    /// Returns the same port with only these protocols.
+    #[must_use]
+    pub fn serving(&self, protocols: Protocols) -> Self {
+        Self { protocols, ..self.clone() }
     }
 }
 
@@ -65,9 +86,18 @@ where
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<B>) -> CallFuture {
+    fn call(&mut self, mut request: Request<B>) -> CallFuture {
+        let refuse = |response| -> CallFuture { Box::pin(std::future::ready(Ok(response))) };
+        claims::forget_proxy(&mut request);
         if is_grpc(&request) {
+            if self.protocols == Protocols::Http {
+                return refuse(Status::unimplemented("this port serves no gRPC").into_http());
+            }
             return self.grpc.call(request);
+        }
+        let access = &self.http_api.access;
+        if self.protocols == Protocols::Grpc || access.is_off(request.uri().path()) {
+            return refuse(not_found());
         }
         if keys::skips_router(&request) {
             if let Some(response) = self.http_api.try_local_read(&request) {
@@ -79,6 +109,9 @@ where
         }
         let request = request.map(Body::new);
         if gateway::serves(request.uri().path()) {
+            if !access.allows_host(&request) {
+                return refuse(text_error(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED));
+            }
             let grpc = self.grpc.clone();
             return Box::pin(async move { Ok(gateway::respond(grpc, request).await) });
         }
@@ -87,7 +120,8 @@ where
     }
 }
 
-fn is_grpc<B>(request: &Request<B>) -> bool {
+/// Returns `true` for a call of gRPC.
+pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
@@ -97,17 +131,19 @@ pub fn v2_router(v2: v2::Service, access: Access) -> Router {
     HttpApi { v2, access }.router()
 }
 
-/// Returns the router of an address that serves `/metrics` and `/health` alone.
+/// Returns the router of an address that serves metrics and health alone.
 pub fn metrics_router(v2: v2::Service) -> Router {
     let http_api = HttpApi { v2, access: Access::default() };
     Router::new().fallback(respond_metrics).with_state(http_api)
 }
 
 async fn respond_metrics(State(http_api): State<HttpApi>, request: Request<Body>) -> Response {
-    match request.uri().path() {
-        "/metrics" | "/health" => http_api.route(request).await,
-        _ => not_found(),
-    }
+    if is_for_monitors(request.uri().path()) { http_api.route(request).await } else { not_found() }
+}
+
+/// Returns `true` for the paths that an address for metrics serves.
+pub(crate) fn is_for_monitors(path: &str) -> bool {
+    path == "/metrics" || health::serves(path)
 }
 
 /// The v2 API and the pages.
@@ -160,7 +196,10 @@ impl HttpApi {
             // As in etcd, every method is allowed.
             "/metrics" => metrics::metrics(member),
             "/debug/vars" => if_method(&Method::GET, method, || debug::vars(member)),
-            "/config/local/log" => debug::log(request).await,
+            "/config/local/log" => {
+                let may_change = self.v2.permits_management(Claim::of(&request)).await;
+                if may_change { debug::log(request).await } else { v2::denied() }
+            }
             "/version" => {
                 if_method(&Method::GET, method, || json_response(StatusCode::OK, version::json()))
             }

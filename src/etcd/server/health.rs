@@ -123,8 +123,7 @@ impl Check {
                 (member.status().failed.is_none(), "etcdserver: server stopped")
             }
             Self::LinearizableRead => (member.barrier(DEADLINE).await.is_ok(), TIMED_OUT),
-            // Learners pass this check too.
-            Self::NonLearner => (true, ""),
+            Self::NonLearner => (member.is_voter(), "not supported for learner"),
         };
         if passed { Ok(()) } else { Err(reason) }
     }

@@ -11,6 +11,7 @@
 //! `consensus` and `store`.
 
 pub mod access;
+pub(crate) mod claims;
 pub mod client_port;
 mod debug;
 pub mod hash_kv;

@@ -334,7 +334,17 @@ impl Client {
         &self,
         first: pb::LeaseKeepAliveRequest,
     ) -> Result<Stream<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>, ClientError> {
+        self.keep_alive_with(Request::new(first)).await
+    }
+
+    /// Opens a stream for renewals, with the headers of the first request.
+    pub async fn keep_alive_with(
+        &self,
+        first: Request<pb::LeaseKeepAliveRequest>,
+    ) -> Result<Stream<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>, ClientError> {
+        let (headers, extensions, first) = first.into_parts();
         let (requests, stream) = stream_of(vec![first]);
+        let stream = Request::from_parts(headers, extensions, stream);
         let answers =
             self.write(|mut services| async move { services.lease.lease_keep_alive(stream).await });
         Ok((requests, answers.await?))

@@ -76,7 +76,7 @@ impl Auth {
         let caller = caller.as_ref();
         match change {
             Change::Op(op) => self.permit_op(caller, op, keys),
-            Change::LeaseRevoke { id } => self.permit_lease(caller, *id, keys),
+            Change::LeaseRevoke { id } => self.permit_lease(caller, *id, keys, Access::Write),
             Change::LeaseGrant { .. } => self.granted(caller).map(drop),
             Change::Compact { .. } | Change::RaiseAlarm(_) | Change::ClearAlarm(_) => {
                 self.permit_root(caller)
@@ -84,16 +84,18 @@ impl Auth {
         }
     }
 
-    /// Checks that the caller may write all keys of a lease.
-    fn permit_lease(
+    /// Checks access to all keys of a lease.
+    pub fn permit_lease(
         &self,
         caller: Option<&Caller>,
         id: i64,
         keys: &Snapshot,
+        access: Access,
     ) -> Result<(), AuthError> {
-        self.granted(caller)?;
-        let mut leased = keys.lease_keys(id);
-        leased.try_for_each(|key| self.permit(caller, &KeyRange::One(key), Access::Write))
+        if !self.is_enabled() || matches!(self.granted(caller)?, Granted::Everything) {
+            return Ok(());
+        }
+        keys.lease_keys(id).try_for_each(|key| self.permit(caller, &KeyRange::One(key), access))
     }
 
     /// Checks an operation, with all branches of a transaction.
@@ -114,7 +116,7 @@ impl Auth {
             Some(Request::RequestPut(put)) => {
                 permit(&put.key, b"", Access::Write)?;
                 if put.lease != 0 {
-                    self.permit_lease(caller, put.lease, keys)?;
+                    self.permit_lease(caller, put.lease, keys, Access::Write)?;
                 }
                 if put.prev_kv { permit(&put.key, b"", Access::Read) } else { Ok(()) }
             }

@@ -1,102 +1,24 @@
-//! `/v2/auth`: users and roles of the v2 API, and the check of their passwords.
-//!
-//! A password is hashed for 50 ms. So a member remembers the passwords that were right, as hashes
-//! that are fast to make and that it keeps in memory only.
+//! `/v2/auth`: users and roles of the v2 API.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::body::Body;
 use axum::response::Response;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use http::{HeaderMap, Method, Request, StatusCode, header};
+use http::{Method, Request, StatusCode};
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 
-use crate::server::passwords::Passwords;
+use crate::server::claims::Claim;
 use crate::server::response::{empty, json_response, message, not_allowed, not_found, to_line};
 use crate::server::v2::Service;
 use base::http::body;
-use base::net::CertificateSlot;
-use base::sha256::Sha256;
-use store::auth::ROOT;
 use store::auth::v2::{AuthV2, AuthV2Change, GUEST, KeyAccess, Patterns, RefusalKind, UserV2};
 use store::{Command, Outcome};
 
 /// Longest body of a request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Number of right passwords that a member remembers.
-const KNOWN_MAX: usize = 1_000;
 /// Text for a user who may not do something.
 pub(super) const DENIED: &str = "Insufficient credentials";
-
-/// Check of passwords. Clones share what they remember.
-#[derive(Debug, Clone, Default)]
-pub struct V2Passwords {
-    passwords: Passwords,
-    /// Hashes of user, stored hash and password, of those that were right.
-    known: Arc<Mutex<BTreeSet<[u8; 32]>>>,
-}
-
-impl V2Passwords {
-    /// Hashes passwords like the v3 API.
-    pub fn new(passwords: Passwords) -> Self {
-        Self { passwords, known: Arc::default() }
-    }
-
-    async fn is_right(&self, name: &str, password: String, stored: Option<String>) -> bool {
-        let text = format!("{name}\0{}\0{password}", stored.as_deref().unwrap_or_default());
-        let key = Sha256::digest(text);
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if stored.is_some() && known().contains(&key) {
-            return true;
-        }
-        let right = self.passwords.is_password(password, stored).await;
-        if right {
-            let mut known = known();
-            if known.len() >= KNOWN_MAX {
-                known.clear();
-            }
-            known.insert(key);
-        }
-        right
-    }
-}
-
-/// Returns the name and the password of a request.
-fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
-    let text = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-    let (scheme, encoded) = text.split_once(' ')?;
-    let decoded = STANDARD.decode(encoded.trim()).ok()?;
-    let (name, password) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
-    scheme.eq_ignore_ascii_case("basic").then(|| (name.to_owned(), password.to_owned()))
-}
-
-/// Identity that a request claims.
-pub(super) enum Claim {
-    /// None.
-    Nobody,
-    /// One that cannot be read.
-    Invalid,
-    /// A user with its password.
-    Password(String, String),
-    /// A user with a certificate, which is verified.
-    Certificate(String),
-}
-
-impl Claim {
-    pub(super) fn of<B>(request: &Request<B>) -> Self {
-        if request.headers().contains_key(header::AUTHORIZATION) {
-            let credentials = credentials(request.headers());
-            return credentials.map_or(Self::Invalid, |(name, word)| Self::Password(name, word));
-        }
-        let certificate = request.extensions().get::<CertificateSlot>();
-        match certificate.and_then(CertificateSlot::get) {
-            Some(certificate) => Self::Certificate(certificate.common_name.clone()),
-            None => Self::Nobody,
-        }
-    }
-}
 
 /// A role in a request or a response.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -179,7 +101,7 @@ fn missing(what: &str, name: &str) -> Response {
 }
 
 /// Response to a user who may not do something.
-pub(super) fn denied() -> Response {
+pub(crate) fn denied() -> Response {
     message(StatusCode::UNAUTHORIZED, DENIED)
 }
 
@@ -209,9 +131,8 @@ impl Service {
     }
 
     /// Returns `true` if the caller may manage the cluster.
-    pub(super) async fn permits_management(&self, claim: Claim) -> bool {
-        !self.member.read(|machine| machine.auth_v2.is_enabled())
-            || self.roles(claim).await.is_some_and(|roles| roles.contains(ROOT))
+    pub(crate) async fn permits_management(&self, claim: Claim) -> bool {
+        claim.may_manage(&self.member, &self.passwords).await
     }
 
     /// Responds to a request below `/v2/auth`.
@@ -223,7 +144,8 @@ impl Service {
         }
         let named = |folder| {
             let name = rest.strip_prefix(folder)?.strip_prefix('/')?;
-            (!name.is_empty() && !name.contains('/')).then_some(name)
+            let is_one = !name.is_empty() && !name.contains('/');
+            percent_decode_str(name).decode_utf8().ok().filter(|_| is_one)
         };
         match rest.trim_end_matches('/') {
             "/enable" => self.enabled(request.method()).await,
@@ -239,8 +161,8 @@ impl Service {
             }),
             "/users" | "/roles" => not_allowed("GET"),
             _ => match (named("/users"), named("/roles")) {
-                (Some(name), _) => self.user(name, request).await,
-                (None, Some(name)) => self.role(name, request).await,
+                (Some(name), _) => self.user(&name, request).await,
+                (None, Some(name)) => self.role(&name, request).await,
                 (None, None) => not_found(),
             },
         }
@@ -300,7 +222,7 @@ impl Service {
         let password = if asked.password.is_empty() {
             String::new()
         } else {
-            let hash = self.passwords.passwords.hash(asked.password).await;
+            let hash = self.passwords.hash(asked.password).await;
             hash.ok_or_else(|| invalid("the password cannot be hashed"))?
         };
         // As in etcd, a user that is created with roles is no new resource.

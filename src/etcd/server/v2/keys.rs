@@ -7,8 +7,9 @@ use axum::response::Response;
 use http::{HeaderName, Method, Request, StatusCode, header};
 
 use crate::consensus::proposer::ProposeError;
+use crate::server::claims::Claim;
 use crate::server::response::{self, JSON, json_response, set_cluster, to_line};
-use crate::server::v2::auth::{self, Claim};
+use crate::server::v2::auth;
 use crate::server::v2::params::{self, Extent, KeysRequest, Params};
 use crate::server::v2::{Service, form, is_below};
 use base::http::body;

@@ -25,8 +25,10 @@ use http::{Method, Request};
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::Member;
+use crate::server::claims::Claim;
+pub use crate::server::claims::V2Passwords;
 use crate::server::response::{not_found, set_cluster};
-pub use crate::server::v2::auth::V2Passwords;
+pub(super) use crate::server::v2::auth::denied;
 use base::clock::Clock;
 
 /// The v2 API of one member.
@@ -54,8 +56,8 @@ impl Service {
         }
         if let Some(rest) = below("/v2/members") {
             let reads = [Method::GET, Method::HEAD].contains(request.method());
-            if !reads && !self.permits_management(auth::Claim::of(&request)).await {
-                return auth::denied();
+            if !reads && !self.permits_management(Claim::of(&request)).await {
+                return denied();
             }
             return members::members(&self.member, rest, request, self.deadline).await;
         }

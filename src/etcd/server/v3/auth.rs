@@ -3,6 +3,7 @@
 use tonic::{Code, Request, Response, Status};
 
 use crate::consensus::{logins, versions};
+use crate::server::claims::Claim;
 use crate::server::v3::users::NewToken;
 use crate::server::v3::{Service, errors};
 use rpc::wire::v3::authpb;
@@ -19,6 +20,7 @@ const LOGIN_TRIES: usize = 5;
 impl Service {
     /// Changes users or roles, for this caller.
     async fn change_auth(&self, change: AuthChange) -> Result<Option<pb::ResponseHeader>, Status> {
+        self.permit_v2_root().await?;
         let mut service = self.clone();
         loop {
             match service.propose_auth(service.author()?, change.clone()).await? {
@@ -62,6 +64,7 @@ impl Service {
         look: impl FnOnce(&Users, Option<&Caller>) -> Result<T, AuthError>,
     ) -> Result<T, Status> {
         self.read_barrier().await?;
+        self.permit_v2_root().await?;
         let caller = self.caller()?;
         self.member.read(|machine| look(&machine.auth, caller).map_err(errors::of_auth))
     }
@@ -75,7 +78,7 @@ impl Service {
                 (machine.auth.is_enabled(), machine.auth.revision(), hash)
             });
             if !enabled {
-                return Err(errors::of_auth(AuthError::NotEnabled));
+                return self.log_in_v2_root(name, password).await;
             }
             if !self.users.passwords.is_password(password.to_owned(), hash).await {
                 let text = "authentication failed, invalid user ID or password";
@@ -97,6 +100,18 @@ impl Service {
             }
         }
         Err(errors::of_auth(AuthError::OldRevision))
+    }
+
+    /// Returns a token for the root of the v2 API while only that API has users, so that a client of
+    /// the v3 API can manage the cluster. The token is the header of the v2 API.
+    async fn log_in_v2_root(&self, name: &str, password: &str) -> Result<String, Status> {
+        let claim = Claim::Password(name.to_owned(), password.to_owned());
+        if self.member.read(|machine| machine.auth_v2.is_enabled())
+            && claim.may_manage(&self.member, &self.users.v2_passwords).await
+        {
+            return Ok(Claim::encode(name, password));
+        }
+        Err(errors::of_auth(AuthError::NotEnabled))
     }
 
     async fn hash(&self, password: String) -> Result<String, Status> {
@@ -156,7 +171,7 @@ impl Auth for Service {
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
         let request = request.into_inner();
         // Hashing takes long, so it is only done for those who may add a user.
-        self.permit_root()?;
+        self.permit_root().await?;
         let password = match request.options {
             Some(options) if options.no_password => None,
             Some(_) | None => Some(self.hash(request.password).await?),
@@ -206,7 +221,7 @@ impl Auth for Service {
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
         let request = request.into_inner();
-        self.permit_root()?;
+        self.permit_root().await?;
         let password = self.hash(request.password).await?;
         let header = self.change_auth(AuthChange::ChangePassword(request.name, password)).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))

@@ -24,7 +24,7 @@ impl Service {
 
     /// Changes the members. Returns the id of the changed member.
     async fn change_members(&self, change: MemberChange) -> Result<u64, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         if let MemberChange::Add { peer_urls, .. } | MemberChange::Update { peer_urls, .. } =
             &change
             && peer_urls::check_change(peer_urls).is_err()

@@ -134,6 +134,12 @@ pub fn of_proposal(error: &ProposeError) -> Status {
     }
 }
 
+/// Returns `true` if a member refuses a call because of its user, or the lack of one.
+pub fn is_about_user(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
+        || status.message() == of_auth(AuthError::NoUser).message()
+}
+
 /// Replaces tonic's error for a message that exceeds the size limit. tonic has the code
 /// `OutOfRange`, which for clients of etcd means a revision out of range.
 pub fn too_large(mut response: Response) -> Response {

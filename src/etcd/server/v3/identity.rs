@@ -8,6 +8,7 @@
 use http::HeaderMap;
 use tonic::Status;
 
+use crate::server::claims::Claim;
 use crate::server::v3::{Service, errors};
 use base::net::CertificateSlot;
 use store::auth::{Auth, AuthError, Author, Caller};
@@ -36,16 +37,22 @@ pub enum Identity {
 }
 
 impl Service {
-    /// Returns the service as this caller may use it, or `None` if authentication is off.
+    /// Returns the service as this caller may use it, or `None` if neither API has users.
     pub(super) fn for_caller(
         &self,
         headers: &HeaderMap,
         certificate: Option<&CertificateSlot>,
     ) -> Option<Self> {
-        let auth = |auth: &Auth| auth.is_enabled().then(|| auth.revision());
-        let revision = self.member.read(|machine| auth(&machine.auth))?;
-        let token = headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION));
-        let identity = match token {
+        let (revision, has_v2_users) = self.member.read(|machine| {
+            let revision = machine.auth.is_enabled().then(|| machine.auth.revision());
+            (revision, machine.auth_v2.is_enabled())
+        });
+        let token = || headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION));
+        let Some(revision) = revision else {
+            return has_v2_users
+                .then(|| Self { claim: Claim::new(token(), certificate), ..self.clone() });
+        };
+        let identity = match token() {
             Some(token) => {
                 let token = token.to_str().unwrap_or_default();
                 let token = token.strip_prefix("Bearer ").unwrap_or(token);
@@ -59,7 +66,7 @@ impl Service {
                 None => Identity::Nobody,
             },
         };
-        Some(Self { identity, shared: self.shared.clone() })
+        Some(Self { identity, shared: self.shared.clone(), claim: Claim::Nobody })
     }
 
     /// Returns the caller, if it named a user.
@@ -83,7 +90,7 @@ impl Service {
         let revision = self.member.read(|machine| machine.auth.revision());
         let caller = Caller { revision, ..caller.clone() };
         let identity = Identity::User { caller, renews: true };
-        Some(Self { identity, shared: self.shared.clone() })
+        Some(Self { identity, shared: self.shared.clone(), claim: Claim::Nobody })
     }
 
     /// Checks the caller with `permit`, and returns the keys of the same moment.
@@ -118,8 +125,24 @@ impl Service {
     }
 
     /// Checks that the caller may manage the cluster.
-    pub(super) fn permit_root(&self) -> Result<(), Status> {
+    pub(super) async fn permit_root(&self) -> Result<(), Status> {
+        self.permit_v2_root().await?;
         self.member.read(|machine| self.permit(&machine.auth, Auth::permit_root))
+    }
+
+    /// Checks that the caller is root of the v2 API, if only that API has users.
+    pub(super) async fn permit_v2_root(&self) -> Result<(), Status> {
+        if self.member.read(|machine| machine.auth.is_enabled())
+            || self.claim.may_manage(&self.member, &self.users.v2_passwords).await
+        {
+            return Ok(());
+        }
+        let is_nobody = matches!(self.claim, Claim::Nobody);
+        Err(errors::of_auth(if is_nobody {
+            AuthError::NoUser
+        } else {
+            AuthError::PermissionDenied
+        }))
     }
 }
 

@@ -221,6 +221,9 @@ impl Service {
 
     /// Proposes a change to the log and returns its result.
     pub(super) async fn change(&self, change: Change) -> Result<ChangeResponse, Status> {
+        if matches!(change, Change::RaiseAlarm(_) | Change::ClearAlarm(_)) {
+            self.permit_v2_root().await?;
+        }
         self.admit(&change).await?;
         if matches!(self.identity, Identity::Nobody) {
             return self

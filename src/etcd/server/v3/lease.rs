@@ -13,7 +13,6 @@ use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::lease_server::Lease;
 use store::auth::{Access, Auth};
 use store::keys_v3::{Change, ChangeResponse};
-use store::mvcc::KeyRange;
 use store::mvcc::lease::granted_ttl;
 
 /// Remaining time that the API reports for a missing lease.
@@ -67,9 +66,11 @@ impl Lease for Service {
         let request = request.into_inner();
         self.read_barrier().await?;
         let snapshot = self.permitted_snapshot(|auth, caller, keys| {
-            auth.permit_user(caller)?;
-            let mut shown = keys.lease_keys(request.id).filter(|_| request.keys);
-            shown.try_for_each(|key| auth.permit(caller, &KeyRange::One(key), Access::Read))
+            if request.keys {
+                auth.permit_lease(caller, request.id, keys, Access::Read)
+            } else {
+                auth.permit_user(caller)
+            }
         })?;
         let lease = snapshot.lease(request.id);
         let left = match lease {
@@ -96,7 +97,11 @@ impl Lease for Service {
         _request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         self.read_barrier().await?;
-        let snapshot = self.permitted_snapshot(|auth, caller, _| auth.permit_user(caller))?;
+        let snapshot = self.permitted_snapshot(|auth, caller, keys| {
+            auth.permit_user(caller)?;
+            keys.leases()
+                .try_for_each(|lease| auth.permit_lease(caller, lease.id, keys, Access::Read))
+        })?;
         let leases = snapshot.leases().map(|lease| pb::LeaseStatus { id: lease.id }).collect();
         let header = self.header(snapshot.revision());
         Ok(Response::new(pb::LeaseLeasesResponse { header, leases }))
@@ -152,7 +157,14 @@ impl Service {
         }
     }
 
+    /// Renews a lease, for a caller that may write its keys.
     pub(super) async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
+        self.member.read(|machine| {
+            let keys = machine.keys_v3.now();
+            self.permit(&machine.auth, |auth, caller| {
+                auth.permit_lease(caller, id, keys, Access::Write)
+            })
+        })?;
         let ttl = self.ask_leader(LeaseRequest::Renew(id)).await?.unwrap_or(0);
         Ok(pb::LeaseKeepAliveResponse { header: self.header_now(), id, ttl })
     }

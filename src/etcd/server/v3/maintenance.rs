@@ -42,7 +42,7 @@ impl Maintenance for Service {
             storage_version: CLUSTER_VERSION.to_owned(),
             downgrade_info: Some(pb::DowngradeInfo::default()),
             errors: no_leader.into_iter().chain(alarms).collect(),
-            ..pb::StatusResponse::default()
+            is_learner: !self.member.is_voter(),
         }))
     }
 
@@ -83,7 +83,7 @@ impl Maintenance for Service {
         &self,
         _request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         Ok(Response::new(pb::DefragmentResponse { header: self.header_now() }))
     }
 
@@ -91,7 +91,7 @@ impl Maintenance for Service {
         &self,
         _request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         let snapshot = self.store_snapshot();
         let header = self.header(snapshot.revision());
         let append = |hash, chunk: Vec<u8>| crc32c::crc32c_append(hash, &chunk);
@@ -103,7 +103,7 @@ impl Maintenance for Service {
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         let (snapshot, request) = (self.store_snapshot(), request.into_inner());
         let header = self.header(snapshot.revision());
         // Hashing reads all keys.
@@ -123,7 +123,7 @@ impl Maintenance for Service {
         &self,
         _request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         self.send_snapshot().await.map(Response::new)
     }
 
@@ -131,7 +131,7 @@ impl Maintenance for Service {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         let moved = self.member.move_leader(request.into_inner().target_id, self.deadline).await;
         moved.map_err(|error| match error {
             MoveError::NotLeader => errors::refused(Code::FailedPrecondition, "not leader"),
@@ -148,7 +148,7 @@ impl Maintenance for Service {
         &self,
         _request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.permit_root()?;
+        self.permit_root().await?;
         Err(errors::unsupported("Downgrade", Feature::EtcdctlCommands))
     }
 }

@@ -48,6 +48,7 @@ use futures_util::Stream;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::Member;
+use crate::server::claims::Claim;
 use crate::server::v3::deletions::Deletions;
 pub use crate::server::v3::identity::Identity;
 pub use crate::server::v3::jwt::{JwtError, JwtKeys};
@@ -69,6 +70,8 @@ pub struct Service {
     shared: Arc<Shared>,
     /// Identity of the caller.
     identity: Identity,
+    /// Claim of the caller, while only the v2 API has users.
+    claim: Claim,
 }
 
 impl std::ops::Deref for Service {
@@ -106,7 +109,7 @@ type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>
 impl Service {
     /// Creates the services for callers without an identity.
     pub fn new(shared: Shared) -> Self {
-        Self { shared: Arc::new(shared), identity: Identity::default() }
+        Self { shared: Arc::new(shared), identity: Identity::default(), claim: Claim::Nobody }
     }
 
     /// Creates a response header with a revision of the store.

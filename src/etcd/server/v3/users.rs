@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::logins::Logins;
+use crate::server::claims::V2Passwords;
 use crate::server::passwords::Passwords;
 use crate::server::v3::identity::Identity;
 use crate::server::v3::jwt::JwtKeys;
@@ -31,6 +32,8 @@ pub struct Users {
     ttl: Duration,
     /// Check of passwords.
     pub(super) passwords: Passwords,
+    /// Check of the password of the v2 API's root.
+    pub(super) v2_passwords: V2Passwords,
 }
 
 impl Default for Users {
@@ -42,7 +45,7 @@ impl Default for Users {
 impl Users {
     /// Creates tokens of this kind. `ttl` is the life of simple ones.
     pub fn new(tokens: TokenKind, ttl: Duration, passwords: Passwords) -> Self {
-        Self { tokens, ttl, passwords }
+        Self { tokens, ttl, v2_passwords: V2Passwords::new(passwords.clone()), passwords }
     }
 
     /// Returns the identity that a token proves. `revision` is the current one of users and roles.
