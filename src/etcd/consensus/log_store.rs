@@ -25,6 +25,10 @@ use base::disk::Disk;
 use base::tasks::Tasks;
 use store::wal::{self, Sizes, Wal, WalError};
 
+/// Size in bytes at which a message with entries is complete. A follower that lags behind long requests
+/// would else get more than a frame holds.
+const MESSAGE_BYTES: usize = 8 << 20;
+
 /// Settings for a log.
 #[derive(Debug, Clone, Copy)]
 pub struct LogOptions {
@@ -234,6 +238,20 @@ impl RaftLogReader<TypeConfig> for LogStore {
         wanted.into_iter().map(EncodedEntry::entry).collect()
     }
 
+    /// Returns the entries of one message to a follower: at least one, and then as many as fit.
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let last = {
+            let (memory, mut bytes) = (self.memory(), 0);
+            let mut wanted = memory.entries.range(start..).take_while(|(index, _)| **index < end);
+            let last = wanted.find(|(_, kept)| {
+                bytes += kept.body.len();
+                bytes >= MESSAGE_BYTES
+            });
+            last.map(|(index, _)| *index)
+        };
+        self.try_get_log_entries(start..last.map_or(end, |last| last + 1)).await
+    }
+
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         Ok(self.memory().state.vote)
     }
@@ -347,6 +365,19 @@ mod tests {
         drop((store, tasks));
         let (mut store, _tasks) = open(&disk);
         assert_eq!(store.try_get_log_entries(1..=last).await.unwrap(), wanted);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn message_to_a_follower_has_few_long_entries() {
+        let (mut store, _tasks) = open(&MemoryDisk::new(Random::seeded(1), 0));
+        for (index, bytes) in [(1, 1), (2, MESSAGE_BYTES), (3, MESSAGE_BYTES), (4, 1)] {
+            let decoded = Some(Entry::new_blank(id(index)));
+            let kept = EncodedEntry { id: id(index), body: vec![0; bytes].into(), decoded };
+            store.memory().apply(LogRecord::Entry(kept));
+        }
+        for (start, end, count) in [(1, 5, 2), (3, 5, 1), (4, 5, 1), (1, 2, 1), (2, 2, 0)] {
+            assert_eq!(store.limited_get_log_entries(start, end).await.unwrap().len(), count);
+        }
     }
 
     #[tokio::test(start_paused = true)]

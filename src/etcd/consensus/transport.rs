@@ -22,8 +22,9 @@ use crate::consensus::messages::{Hello, Reply, Request, Welcome};
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::types::TypeConfig;
 use crate::consensus::versions::{RELEASED, VersionError, Versions};
-use base::net::{Alpn, Io, Metered, Net, dial};
-use base::url::{Origin, Url};
+use base::http::dial;
+use base::net::{Alpn, Io, Metered, Net};
+use base::url::Url;
 
 /// Idle time after which a connection is not used again. It is much shorter than the time after
 /// which the other end closes the connection, so that no request is lost.
@@ -220,14 +221,11 @@ impl PeerClient {
         let urls = &self.peer.peer_urls;
         let url = urls.get(self.next_url % urls.len().max(1)).cloned().unwrap_or_default();
         self.next_url += 1;
-        let Ok(Url { origin: Origin::Tcp { host, port, tls }, .. }) = url.parse() else {
+        let Ok(Url { origin, .. }) = url.parse() else {
             let why = format!("`{url}` is not a peer URL");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         };
-        let mut io = dial(&*transport.net, &host, port, None).await?;
-        if tls {
-            io = transport.net.secure(io, &host, Alpn::Unnamed).await?;
-        }
+        let io = dial::connect(&*transport.net, &origin, Alpn::Unnamed, None).await?;
         let mut io: Box<dyn Io> =
             Box::new(Metered::new(io, transport.metrics.peer_traffic(self.target)));
         io.write_all(MAGIC).await?;
