@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
@@ -26,10 +27,15 @@ static CHANGE: OnceLock<Change> = OnceLock::new();
 
 /// Starts logging at `level` and above. Later calls have no effect.
 pub fn start(level: &str, format: Format) {
+    start_to(level, format, BoxMakeWriter::new(std::io::stderr));
+}
+
+/// Starts logging like [`start`], to other places than standard error.
+pub(crate) fn start_to(level: &str, format: Format, writer: BoxMakeWriter) {
     let filter = EnvFilter::try_new(directives(level)).unwrap_or_else(|_| EnvFilter::new("info"));
     // A failed write is dropped. By default the crate reports it with `eprintln!`, which panics if
     // nobody reads standard error, and a panic ends the process.
-    let builder = tracing_subscriber::fmt().with_writer(std::io::stderr).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt().with_writer(writer).log_internal_errors(false);
     // Only the outermost layer can be reloaded.
     let (started, change): (_, Change) = match format {
         Format::Journal => {

@@ -7,6 +7,9 @@ use std::time::Duration;
 /// Longest request body in bytes, and longest v3 write: the default of etcd's `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX: usize = 1_572_864;
 
+/// Largest value of `--max-request-bytes`. A write is one entry of the log, and holds up all others.
+pub const REQUEST_BYTES_SET_MAX: usize = 32 << 20;
+
 /// Longest head of an HTTP/1 request in bytes, and size of a connection's read buffer. It is nine times
 /// the usual 8 KiB, because the v2 API accepts values in the query.
 pub const HEAD_BYTES_MAX: usize = 72 << 10;
@@ -41,13 +44,9 @@ pub const LEASES_REVOKED_MAX: usize = 1_000;
 /// of etcd's `--max-txn-ops`.
 pub const TXN_OPS_MAX: usize = 128;
 
-/// Bytes that a gRPC message may have beyond [`REQUEST_BYTES_MAX`], as in etcd. A slightly longer
+/// Bytes that a gRPC message may have beyond the longest request, as in etcd. A slightly longer
 /// request is then refused with the error of the API and not by the transport.
 pub const GRPC_OVERHEAD_BYTES_MAX: usize = 512 << 10;
-
-/// Longest v3 message as JSON, in bytes. Base64 makes the longest gRPC message a third longer, and the
-/// names of fields are added.
-pub const GATEWAY_BYTES_MAX: usize = 2 * (REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX);
 
 /// Bytes of keys in one message of a streamed range. Only one message is in memory at a time.
 pub const RANGE_PART_BYTES: u64 = 512 << 10;

@@ -1,9 +1,12 @@
 //! Runtime, signals, logging and readiness notification that all daemons share.
 
+use std::fs::File;
 use std::future::Future;
+use std::io;
 
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
+use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 
 use crate::cli::environment;
 use crate::cli::output::Output;
@@ -57,6 +60,27 @@ async fn until_signal<F: Future<Output = Exit>>(work: impl FnOnce(CancellationTo
 pub fn start_logging(level: &str) {
     let journal = environment::variable("JOURNAL_STREAM").is_some();
     journal::start(level, if journal { Format::Journal } else { Format::Terminal });
+}
+
+/// Starts logging to `stdout`, to files, and to standard error, which has several names.
+pub fn start_logging_to(level: &str, outputs: &[String]) -> io::Result<()> {
+    let is_stderr = |name: &str| matches!(name, "default" | "stderr" | "systemd/journal");
+    if outputs.iter().all(|name| is_stderr(name)) {
+        start_logging(level);
+        return Ok(());
+    }
+    let open = |name: &String| match name.as_str() {
+        "stdout" => Ok(BoxMakeWriter::new(io::stdout)),
+        name if is_stderr(name) => Ok(BoxMakeWriter::new(io::stderr)),
+        path => match File::options().create(true).append(true).open(path) {
+            Ok(file) => Ok(BoxMakeWriter::new(file)),
+            Err(error) => Err(io::Error::other(format!("cannot log to `{path}`: {error}"))),
+        },
+    };
+    let none = BoxMakeWriter::new(io::sink);
+    let add = |all: BoxMakeWriter, name| open(name).map(|one| BoxMakeWriter::new(all.and(one)));
+    journal::start_to(level, Format::Terminal, outputs.iter().try_fold(none, add)?);
+    Ok(())
 }
 
 /// Logs the failure that ends `program`, and the hint as a line of its own.

@@ -1,5 +1,7 @@
 //! `etcd`: a member of the store.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::sync::Arc;
 
 use clap::{Arg, ArgMatches, Command};
@@ -102,7 +104,10 @@ fn run_applet(matches: &ArgMatches) -> Exit {
             return Exit::Failure;
         }
     };
-    daemon::start_logging(&config.log_level);
+    if let Err(error) = daemon::start_logging_to(&config.log_level, &config.log_outputs) {
+        Output::of_process().complain(format_args!("etcd: {error}"));
+        return Exit::Failure;
+    }
     let connections_max = daemon::raise_descriptor_limit();
     daemon::run(|stop| async move {
         match run::run(config, context(connections_max), stop).await {
@@ -154,10 +159,12 @@ fn settings(matches: &ArgMatches) -> Result<Config, SettingsError> {
     let Some(path) = given("config-file").filter(|path| !path.is_empty()) else {
         return Ok(Config::read(given)?);
     };
-    let text = std::fs::read_to_string(&path);
-    let text = text.map_err(|source| SettingsError::Read { path: path.clone(), source })?;
-    let known = |name: &str| config::all().any(|flag| flag.name == name);
-    let file = config_file::read(&text, known);
+    let mut bytes = Vec::new();
+    let limit = config_file::BYTES_MAX as u64 + 1;
+    let read = File::open(&path).and_then(|file| file.take(limit).read_to_end(&mut bytes));
+    read.map_err(|source| SettingsError::Read { path: path.clone(), source })?;
+    let known = |name: &str| config::all().find(|flag| flag.name == name);
+    let file = config_file::read(&bytes, known);
     let file = file.map_err(|source| SettingsError::File { path, source })?;
     Ok(Config::read(|name| file.get(name).cloned())?)
 }

@@ -29,9 +29,7 @@ pub(super) fn gateway() -> Command {
     let value = |name: &'static str, about: &'static str| {
         Arg::new(name).long(name).value_name("VALUE").help(about)
     };
-    let start = Command::new(START)
-        .about("Start the gateway")
-        .args_override_self(true)
+    let flags = Command::new(GATEWAY)
         .arg(
             value("endpoints", "The members, as `host:port`, separated by commas")
                 .default_value("127.0.0.1:2379")
@@ -50,12 +48,18 @@ pub(super) fn gateway() -> Command {
                 .action(ArgAction::SetTrue),
         )
         .args(UNSUPPORTED.map(|(name, about)| value(name, about)));
-    Command::new(GATEWAY)
-        .about("Pass connections on to members, which take turns")
+    with_start(flags, "Start the gateway").about("Pass connections on to members, which take turns")
+}
+
+/// Adds the verb `start` to a command. Its flags may be before or after the verb.
+pub(super) fn with_start(flags: Command, about: &'static str) -> Command {
+    flags
+        .mut_args(|flag| flag.global(true))
+        .args_override_self(true)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .disable_help_subcommand(true)
-        .subcommand(start)
+        .subcommand(Command::new(START).about(about).args_override_self(true))
 }
 
 /// A flag has a value that is no address.

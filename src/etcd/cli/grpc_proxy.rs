@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::cli::gateway::{AddressError, address, listen_address};
+use crate::cli::gateway::{AddressError, address, listen_address, with_start};
 use crate::daemon::run::Context;
 use crate::daemon::security::CLIENT_PROTOCOLS;
 use crate::grpc_proxy::config::{GrpcProxyConfig, Resolver};
@@ -14,7 +14,9 @@ use base::cli::output::Output;
 use base::exit::{Exit, Hint, report};
 use base::host::{Host as _, Linux};
 use base::missing::{Feature, Unsupported};
-use base::net::tls::{ClientRules, KeyPair, Protocols, ServerTlsOptions, TlsFiles, Trust};
+use base::net::tls::{
+    ClientRules, KeyPair, ProtocolError, Protocols, ServerTlsOptions, TlsFiles, Trust,
+};
 use base::url::Url;
 
 /// Verb that passes gRPC calls on.
@@ -65,9 +67,7 @@ pub(super) fn grpc_proxy() -> Command {
     let bytes = |name, about, default: &'static str| {
         value(name, about).value_parser(clap::value_parser!(u32).range(1..)).default_value(default)
     };
-    let start = Command::new(START)
-        .about("Start the proxy")
-        .args_override_self(true)
+    let flags = Command::new(GRPC_PROXY)
         .arg(
             value("endpoints", "The members, as `host:port`, separated by commas")
                 .default_value("127.0.0.1:2379")
@@ -77,6 +77,10 @@ pub(super) fn grpc_proxy() -> Command {
         .args([
             value("listen-addr", "Where to listen").default_value("127.0.0.1:23790"),
             value("metrics-addr", "A further address that serves metrics and health only"),
+            value(
+                "listen-cipher-suites",
+                "Cipher suites of TLS 1.2 for clients, by their names in Go",
+            ),
             value("namespace", "Show clients only the keys with this prefix, and without it"),
             value(
                 "advertise-client-url",
@@ -97,12 +101,8 @@ pub(super) fn grpc_proxy() -> Command {
         .args(IGNORED.map(|(name, about)| value(name, about).hide(true)))
         .args(UNSUPPORTED.map(|(name, _)| value(name, "Not supported yet").hide(true)))
         .args(UNSUPPORTED_SWITCHES.map(|(name, _)| switch(name, "Not supported yet").hide(true)));
-    Command::new(GRPC_PROXY)
+    with_start(flags, "Start the proxy")
         .about("Pass gRPC calls on to members, and combine equal watches, renewals and reads")
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .disable_help_subcommand(true)
-        .subcommand(start)
 }
 
 /// A proxy cannot start with these settings.
@@ -112,6 +112,8 @@ enum GrpcProxyError {
     Unsupported(Unsupported),
     #[error(transparent)]
     Address(#[from] AddressError),
+    #[error(transparent)]
+    Suites(ProtocolError),
     #[error("`--endpoints` names no member")]
     NoEndpoints,
     #[error("`--resolver-prefix` needs `--resolver-ttl`")]
@@ -126,7 +128,11 @@ impl Hint for GrpcProxyError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Unsupported(error) => error.hint(),
-            Self::Address(_) | Self::NoEndpoints | Self::NoTtl | Self::NoCertificate => None,
+            Self::Address(_)
+            | Self::Suites(_)
+            | Self::NoEndpoints
+            | Self::NoTtl
+            | Self::NoCertificate => None,
         }
     }
 }
@@ -229,7 +235,9 @@ fn server_tls(
     };
     let clients = authorities
         .map(|path| ClientRules { revoked: revoked.map(PathBuf::from), ..ClientRules::of(path) });
-    let protocols = Protocols::default();
+    let suites = file("listen-cipher-suites").unwrap_or_default();
+    let suites: Vec<_> = suites.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
+    let protocols = Protocols::parse("TLS1.2", "", &suites).map_err(GrpcProxyError::Suites)?;
     Ok(Some(ServerTlsOptions { identity, clients, protocols, alpn: CLIENT_PROTOCOLS }))
 }
 

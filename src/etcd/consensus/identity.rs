@@ -118,6 +118,14 @@ impl Cluster {
         Ok(Self { id: first_eight(hash), members })
     }
 
+    /// Returns the id of this cluster if it begins with a snapshot whose content has this checksum.
+    /// Members with other data, or with that of the cluster before, are then strangers to it.
+    pub fn id_when_restored(&self, content: u32) -> u64 {
+        first_eight(
+            Sha1::new().chain_update(self.id.to_be_bytes()).chain_update(content.to_be_bytes()),
+        )
+    }
+
     /// Returns the id of the member with this name.
     pub fn named(&self, name: &str) -> Option<u64> {
         self.members.iter().find(|(_, peer)| peer.name == name).map(|(id, _)| *id)

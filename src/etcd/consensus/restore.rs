@@ -28,7 +28,8 @@ pub enum RestoreError {
     Checkpoint(#[from] CheckpointError),
 }
 
-/// Writes the storage of a member in `folder`, which has none yet.
+/// Writes the storage of a member in `folder`, which has none yet. Returns a checksum of the content,
+/// which does not depend on the layout of the file.
 ///
 /// All members of the cluster must begin with the same snapshot and the same `cluster`. Their logs
 /// are then equal: one entry with this state and membership.
@@ -41,15 +42,23 @@ pub fn restore(
     folder: &Path,
     cluster: &Cluster,
     saved: SavedStore<'_>,
-) -> Result<(), RestoreError> {
+) -> Result<u32, RestoreError> {
     let folder = folder.join("checkpoint");
     let mut importer = CheckpointImporter::new(disk, &folder)?;
-    saved.each_version(|version| importer.push(version).map_err(RestoreError::from))?;
+    let (machine, keys) = (&saved.machine, &saved.keys);
+    let leases: Vec<_> = keys.leases.iter().map(|lease| lease.id).collect();
+    let head = (machine, machine.auth.revision(), keys.revision, keys.compact_revision, leases);
+    let mut content =
+        crc32c::crc32c(&postcard::to_stdvec(&head).expect("plain data always encodes"));
+    saved.each_version(|version| {
+        content = crc32c::crc32c_append(content, version.encoded());
+        importer.push(version).map_err(RestoreError::from)
+    })?;
     let position = postcard::to_stdvec(&position(cluster)).expect("plain data always encodes");
     importer.finish((INDEX, position), saved.machine, saved.keys)?;
     // Builds the state as the member will do at its start.
     checkpoint::open(disk, &folder)?;
-    Ok(())
+    Ok(content)
 }
 
 fn position(cluster: &Cluster) -> Position {

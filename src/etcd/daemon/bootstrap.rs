@@ -1,6 +1,9 @@
 //! Determines the identity of a member: from its data directory, or from the settings of a new
 //! member.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::consensus::identity::{Cluster, ClusterError, member_id};
@@ -8,8 +11,11 @@ use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
 use crate::daemon::discovery::{DiscoveryClient, DiscoveryError, Registration};
 use crate::daemon::existing_cluster::{self, RunningCluster};
+use crate::daemon::flag::parts;
+use crate::daemon::srv_members::SrvMembers;
 use base::exit::Hint;
 use base::http::client::HttpClient;
+use base::net::Net;
 
 /// Delay before the members of a cluster to join are queried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -23,6 +29,17 @@ pub enum BootstrapError {
     /// The members were not found.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
+    /// The SRV records cannot be read.
+    #[error("cannot find the members of `--discovery-srv`")]
+    Srv(#[source] io::Error),
+    /// The SRV records do not include this member.
+    #[error("no SRV record leads to this member at {peer_urls}; they list {listed}")]
+    NoRecord {
+        /// Peer URLs of this member.
+        peer_urls: String,
+        /// Members in the records.
+        listed: String,
+    },
     /// The list of initial members is invalid.
     #[error("the list of initial members is invalid")]
     Cluster {
@@ -98,19 +115,22 @@ impl Hint for BootstrapError {
             Self::NoOthers { name, peer_urls } => Some(format!(
                 "on a member of the cluster run `etcdctl member add {name} --peer-urls={peer_urls}`, and use the settings that it prints"
             )),
-            Self::Cluster { .. } | Self::OtherUrls { .. } => None,
+            Self::NoRecord { .. } => Some(
+                "a record must have the scheme, the port and an address of `etcd --initial-advertise-peer-urls`".to_owned(),
+            ),
+            Self::Srv(_) | Self::Cluster { .. } | Self::OtherUrls { .. } => None,
         }
     }
 }
 
 /// Returns the identity of this member. `report_status` receives the reason of each wait.
 ///
-/// `http` calls the other members, and `discovery` the service at which they find each other.
+/// `http` calls the other members, and `net` leads to the service at which they find each other.
 pub async fn identify(
     config: &Config,
     data: &DataDir,
     http: &HttpClient,
-    discovery: &HttpClient,
+    net: &Arc<dyn Net>,
     report_status: impl Fn(&str),
 ) -> Result<Identity, BootstrapError> {
     let token = config.initial_members.token();
@@ -120,14 +140,24 @@ pub async fn identify(
         }
         return Ok(identity);
     }
+    let mut as_listed = None;
     let members = match &config.initial_members {
+        InitialMembers::Srv { domain, .. } => {
+            let found = SrvMembers::find(&**net, domain).await.map_err(BootstrapError::Srv)?;
+            as_listed = found.as_listed(&**net, config).await;
+            if as_listed.is_none() {
+                let peer_urls = config.advertise_peer.join(",");
+                return Err(BootstrapError::NoRecord { peer_urls, listed: found.listed() });
+            }
+            found.listed()
+        }
         InitialMembers::Static { cluster, .. } => cluster.clone(),
         InitialMembers::Discovery { url, .. } => {
             let own: Vec<_> =
                 config.advertise_peer.iter().map(|url| format!("{}={url}", config.name)).collect();
             let id = format!("{:x}", member_id(&config.advertise_peer, token));
             let own = Some(Registration { id, value: own.join(",") });
-            DiscoveryClient { http: discovery.clone(), url: url.clone(), own }
+            DiscoveryClient { http: HttpClient::new(net.clone()), url: url.clone(), own }
                 .find(&report_status)
                 .await?
         }
@@ -135,8 +165,12 @@ pub async fn identify(
     let identity = if config.joins {
         join(config, &members, token, http, report_status).await?
     } else {
-        let identity = new_cluster(config, &members, token)?;
+        let mut identity = new_cluster(as_listed.as_ref().unwrap_or(config), &members, token)?;
         let running = existing_cluster::query_all(http, &others(&identity)).await;
+        // The id of a restored cluster depends on its snapshot. Its members give this one the data.
+        if let Some(restored) = running.iter().find(|running| has_members_of(running, &identity)) {
+            identity.cluster = restored.cluster;
+        }
         running.iter().try_for_each(|running| check_not_started(&identity, running))?;
         identity
     };
@@ -148,6 +182,12 @@ pub async fn identify(
 fn others(identity: &Identity) -> Vec<String> {
     let others = identity.members.iter().filter(|(id, _)| *id != identity.member);
     others.flat_map(|(_, peer)| peer.peer_urls.clone()).collect()
+}
+
+/// Returns `true` if a running cluster has the same members, and so the same token.
+fn has_members_of(running: &RunningCluster, identity: &Identity) -> bool {
+    running.peers().map(|(id, _)| id).collect::<BTreeSet<_>>()
+        == identity.members.iter().map(|(id, _)| *id).collect()
 }
 
 /// Returns an error if this member has started before. Its data are lost, with entries that it had
@@ -174,7 +214,11 @@ async fn join(
     http: &HttpClient,
     report_status: impl Fn(&str),
 ) -> Result<Identity, BootstrapError> {
-    let listed = Cluster::parse(members, token);
+    // A list that is made from `member list` has no name for a member that has not started.
+    let named = parts(members).enumerate().map(|(at, part)| {
+        if part.starts_with('=') { format!("unstarted-{at}{part}") } else { part.to_owned() }
+    });
+    let listed = Cluster::parse(&named.collect::<Vec<_>>().join(","), token);
     let listed = listed.map_err(|source| BootstrapError::Cluster { source })?;
     let urls = listed.members.into_values().flat_map(|peer| peer.peer_urls);
     let others: Vec<_> = urls.filter(|url| !config.advertise_peer.contains(url)).collect();

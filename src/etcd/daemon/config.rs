@@ -1,148 +1,27 @@
-//! Settings of the etcd daemon: the table of its flags, and the parsed configuration.
+//! Settings of the etcd daemon, parsed from its flags.
 //!
 //! A flag of a missing feature is refused by name. Otherwise a server that should be protected
-//! would be open. The flags and their defaults are those of etcd 3.5
-//! (`etcd.io/docs/v3.5/op-guide/configuration`).
+//! would be open.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::consensus::AutoCompaction;
 use crate::daemon::config_error::{ConfigError, invalid};
-use crate::daemon::flag::{Flag, FlagSupport, parts, used};
+use crate::daemon::flag::{Flag, FlagSupport, parts};
 use crate::daemon::security::{self, Security};
+use crate::daemon::supported_flags::{FLAGS, OLD_NAMES};
 use crate::daemon::unsupported_flags::UNSUPPORTED;
 use crate::daemon::users::{self, UserSettings};
 use crate::proxy::config::ProxyConfig;
 use crate::server::access::Access;
+use crate::server::v3::Limits;
+use base::cli::go_flags::boolean;
 use base::go_duration;
-use base::limits::{HTTP2_STREAMS_MAX, QUOTA_BYTES};
+use base::limits::{HTTP2_STREAMS_MAX, QUOTA_BYTES, REQUEST_BYTES_SET_MAX};
 use base::missing::{Feature, Unsupported};
+use base::net::srv::SrvDomain;
 use base::url::Url;
-
-/// Flags and their old names.
-const OLD_NAMES: [(&str, &str); 5] = [
-    ("corrupt-check-time", "experimental-corrupt-check-time"),
-    ("advertise-client-urls", "addr"),
-    ("listen-client-urls", "bind-addr"),
-    ("initial-advertise-peer-urls", "peer-addr"),
-    ("listen-peer-urls", "peer-bind-addr"),
-];
-
-/// Supported flags.
-pub const FLAGS: &[Flag] = &[
-    used("name", "default", "This member's name"),
-    used("data-dir", "", "Where the data is kept (default `NAME.etcd`)"),
-    used("listen-peer-urls", "http://localhost:2380", "Where to listen for other members"),
-    used("listen-client-urls", "http://localhost:2379", "Where to listen for clients"),
-    used(
-        "initial-advertise-peer-urls",
-        "http://localhost:2380",
-        "Where other members reach this one",
-    ),
-    used("advertise-client-urls", "http://localhost:2379", "Where clients reach this member"),
-    used("initial-cluster", "", "The members to begin with: `a=http://10.0.0.1:2380,b=…`"),
-    used("initial-cluster-state", "new", "`new`: begin a cluster; `existing`: join one that runs"),
-    used(
-        "force-new-cluster",
-        "false",
-        "Start a cluster of one from this member's data, after the majority is lost for good",
-    ),
-    used("initial-cluster-token", "etcd-cluster", "Tells clusters with the same addresses apart"),
-    used("discovery", "", "The discovery URL at which the members find each other"),
-    used(
-        "discovery-fallback",
-        "proxy",
-        "What to do when the discovered cluster is full: `proxy`, be a proxy of it, or `exit`",
-    ),
-    used(
-        "proxy",
-        "off",
-        "`on`: be no member, and pass requests on to members; `readonly`: only those that read",
-    ),
-    used(
-        "proxy-failure-wait",
-        "5000",
-        "Milliseconds for which a proxy does not ask a member that failed",
-    ),
-    used(
-        "proxy-refresh-interval",
-        "30000",
-        "Milliseconds between two looks of a proxy at the list of members",
-    ),
-    used(
-        "proxy-dial-timeout",
-        "1000",
-        "Milliseconds that a proxy's connect to a member may take; 0 for no limit",
-    ),
-    used(
-        "proxy-write-timeout",
-        "5000",
-        "Milliseconds that a proxy's write to a member may wait; 0 for no limit",
-    ),
-    used(
-        "proxy-read-timeout",
-        "0",
-        "Milliseconds that a proxy's read from a member may wait; 0 for no limit, which watches need",
-    ),
-    used("heartbeat-interval", "100", "Heartbeat interval in milliseconds"),
-    used("election-timeout", "1000", "Milliseconds of silence after which another may lead"),
-    used(
-        "strict-reconfig-check",
-        "true",
-        "Refuse changes of the members that could cost the quorum",
-    ),
-    used(
-        "max-concurrent-streams",
-        "16384",
-        "How many requests a connection of gRPC may have at a time; 16384 at most",
-    ),
-    used("debug", "false", "Log more"),
-    used("log-level", "info", "How much to log: debug, info, warn, error"),
-    used(
-        "quota-backend-bytes",
-        "0",
-        "How many bytes the v3 keys may take: 0 for 2 GiB, less for any number",
-    ),
-    used(
-        "auto-compaction-mode",
-        "periodic",
-        "What the retention is: `periodic`, a time, or `revision`, a number of revisions",
-    ),
-    used(
-        "auto-compaction-retention",
-        "0",
-        "How much of the v3 keys' history is kept: hours, a time such as `30m`, or revisions; 0 for all",
-    ),
-    used("cors", "*", "Origins of web pages that may use the API, or `*`"),
-    used("host-whitelist", "*", "Names under which HTTP clients may call this member, or `*`"),
-    used(
-        "experimental-initial-corrupt-check",
-        "false",
-        "Compare this member's v3 keys with the others' before it serves clients",
-    ),
-    used(
-        "corrupt-check-time",
-        "0s",
-        "Time between two comparisons of all members' v3 keys; 0 for none",
-    ),
-    used("experimental-corrupt-check-time", "0s", "Name of --corrupt-check-time before etcd 3.6"),
-    used(
-        "feature-gates",
-        "",
-        "`InitialCorruptCheck=true` does what --experimental-initial-corrupt-check does",
-    ),
-    used("listen-metrics-urls", "", "Where else to serve `/metrics` and `/health`"),
-    used(
-        "config-file",
-        "",
-        "A file in YAML with these settings; then all others are not looked at",
-    ),
-    used("addr", "", "An old way to say --advertise-client-urls: `host:port`"),
-    used("bind-addr", "", "An old way to say --listen-client-urls: `host:port`"),
-    used("peer-addr", "", "An old way to say --initial-advertise-peer-urls: `host:port`"),
-    used("peer-bind-addr", "", "An old way to say --listen-peer-urls: `host:port`"),
-];
 
 /// Returns the supported flags.
 pub fn supported() -> impl Iterator<Item = &'static Flag> {
@@ -171,13 +50,22 @@ pub enum InitialMembers {
         /// Discovery URL as it was given, which is also the token of the cluster.
         token: String,
     },
+    /// Members that the SRV records of a domain list.
+    Srv {
+        /// Domain.
+        domain: SrvDomain,
+        /// Token that distinguishes the cluster from others with the same URLs.
+        token: String,
+    },
 }
 
 impl InitialMembers {
     /// Returns the token that distinguishes the cluster from others.
     pub fn token(&self) -> &str {
         match self {
-            Self::Static { token, .. } | Self::Discovery { token, .. } => token,
+            Self::Static { token, .. }
+            | Self::Discovery { token, .. }
+            | Self::Srv { token, .. } => token,
         }
     }
 }
@@ -200,6 +88,17 @@ pub enum OtherMembers {
     Remove,
 }
 
+/// Times at which the members compare their data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Checks {
+    /// `true` if the member compares its data with the others before it serves clients.
+    pub at_start: bool,
+    /// Interval of comparisons between all members; `None` if they are off.
+    pub interval: Option<Duration>,
+    /// Interval of looks for a compaction, which is followed by a comparison; `None` if they are off.
+    pub compaction_interval: Option<Duration>,
+}
+
 /// Parsed and validated settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
@@ -207,10 +106,14 @@ pub struct Config {
     pub name: String,
     /// Data directory.
     pub data_dir: PathBuf,
+    /// Folder for the log, if it is outside of the data directory.
+    pub wal_dir: Option<PathBuf>,
     /// URLs to listen on for other members.
     pub listen_peer: Vec<Url>,
     /// URLs to listen on for clients.
     pub listen_client: Vec<Url>,
+    /// URLs that serve clients without gRPC. If there are any, the others serve only gRPC.
+    pub listen_http: Vec<Url>,
     /// URLs that are published to other members.
     pub advertise_peer: Vec<String>,
     /// URLs that are published to clients.
@@ -233,24 +136,26 @@ pub struct Config {
     pub election_ms: u64,
     /// Largest number of concurrent requests on an HTTP/2 connection of a client.
     pub streams_max: u32,
+    /// Limits of v3 requests.
+    pub limits: Limits,
     /// Limit for the size of the v3 keys in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,
     /// Automatic compaction of the v3 keys; `None` if it is off.
     pub auto_compaction: Option<AutoCompaction>,
-    /// `true` if the member compares its data with the others before it serves clients.
-    pub initial_corrupt_check: bool,
-    /// Interval of data comparisons between all members; `None` if they are off.
-    pub corrupt_check_interval: Option<Duration>,
+    /// Comparisons of the members' data.
+    pub checks: Checks,
     /// TLS of all ports, and for calls to other members.
     pub security: Security,
     /// Passwords and tokens of users.
     pub users: UserSettings,
     /// Additional URLs that serve metrics and health only.
     pub listen_metrics: Vec<Url>,
-    /// Allowed origins and host names of HTTP clients.
+    /// Allowed APIs, origins and host names of HTTP clients.
     pub access: Access,
     /// Log level.
     pub log_level: String,
+    /// Places of the log, as `--log-outputs` names them.
+    pub log_outputs: Vec<String>,
     /// Given flags that have no effect, each with the reason.
     pub ignored: Vec<(&'static str, &'static str)>,
 }
@@ -269,8 +174,13 @@ impl Config {
         let given = |name: &str| given(name).or_else(|| old_value(&given, name));
         let value = |name: &'static str| {
             let flag = supported().find(|flag| flag.name == name);
-            given(name)
-                .unwrap_or_else(|| flag.map_or(String::new(), |flag| flag.default.to_owned()))
+            let default = || flag.map_or("", |flag| flag.default).to_owned();
+            match given(name) {
+                Some(text) if flag.is_some_and(Flag::is_switch) => {
+                    boolean(&text).map_or_else(default, |is_on| is_on.to_string())
+                }
+                given => given.unwrap_or_else(default),
+            }
         };
         let proxy = ProxyConfig::read(value)?;
         let advertises = given("advertise-client-urls").is_some() || proxy.mode.is_some();
@@ -299,17 +209,28 @@ impl Config {
             let wanted = "at least five heartbeat intervals and at most 50000";
             return Err(invalid("election-timeout", &election_ms.to_string(), wanted));
         }
-        let debug = value("debug") == "true";
         let names = |name| parts(&value(name)).map(str::to_owned).collect();
-        let access = Access { origins: names("cors"), hosts: names("host-whitelist") };
+        let access = Access {
+            origins: names("cors"),
+            hosts: names("host-whitelist"),
+            is_v2_off: is_deprecated(&value("v2-deprecation"))? || value("enable-v2") == "false",
+            is_gateway_off: value("enable-grpc-gateway") == "false",
+        };
+        let listen_http = parsed("listen-client-http-urls", &value("listen-client-http-urls"))?;
         let listen_peer = listeners("listen-peer-urls", &value("listen-peer-urls"))?;
         let listen_client = listeners("listen-client-urls", &value("listen-client-urls"))?;
         Ok(Self {
             data_dir,
-            security: Security::read(value, &listen_client, &listen_peer)?,
+            wal_dir: given("wal-dir").filter(|path| !path.is_empty()).map(PathBuf::from),
+            security: Security::read(
+                value,
+                &[&listen_client[..], &listen_http].concat(),
+                &listen_peer,
+            )?,
             users: UserSettings::read(value)?,
             listen_peer,
             listen_client,
+            listen_http,
             advertise_peer,
             advertise_client: urls("advertise-client-urls", &value("advertise-client-urls"))?,
             initial_members,
@@ -321,11 +242,8 @@ impl Config {
                 _ => OtherMembers::Keep,
             },
             strict_changes: value("strict-reconfig-check") != "false",
-            initial_corrupt_check: initial_check(
-                &value("experimental-initial-corrupt-check"),
-                &value("feature-gates"),
-            )?,
-            corrupt_check_interval: interval("corrupt-check-time", &value("corrupt-check-time"))?,
+            checks: checks(value)?,
+            limits: limits(value)?,
             listen_metrics: parsed("listen-metrics-urls", &value("listen-metrics-urls"))?,
             access,
             streams_max: streams_max(&value("max-concurrent-streams"))?,
@@ -336,14 +254,16 @@ impl Config {
                 &value("auto-compaction-mode"),
                 &value("auto-compaction-retention"),
             )?,
-            log_level: if debug { "debug".to_owned() } else { value("log-level") },
+            log_level: log_level(value),
+            log_outputs: names("log-outputs"),
             ignored,
             name,
         })
     }
 }
 
-/// Refuses flags of missing features, and returns the given flags that have no effect.
+/// Refuses flags of missing features and switches that are neither on nor off. Returns the given flags
+/// that have no effect.
 fn check_support(
     given: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<(&'static str, &'static str)>, ConfigError> {
@@ -351,6 +271,11 @@ fn check_support(
     for flag in all() {
         let Some(value) = given(flag.name) else { continue };
         match flag.support {
+            FlagSupport::Used
+                if flag.is_switch() && !value.is_empty() && boolean(&value).is_none() =>
+            {
+                return Err(invalid(flag.name, &value, "`true` or `false`"));
+            }
             FlagSupport::Used => {}
             FlagSupport::NoEffect(why) => ignored.push((flag.name, why)),
             FlagSupport::Unsupported(_) if needs_no_feature(flag, &value) => {}
@@ -363,6 +288,7 @@ fn check_support(
 }
 
 fn needs_no_feature(flag: &Flag, value: &str) -> bool {
+    let value = boolean(value).map_or(value, |is_on| if is_on { "true" } else { "false" });
     ["", "false", "off"].contains(&value) || flag.harmless.contains(&value)
 }
 
@@ -380,6 +306,19 @@ fn initial_members(
     token: String,
 ) -> Result<InitialMembers, ConfigError> {
     let set = |name| given(name).filter(|value| !value.is_empty());
+    if let Some(domain) = set("discovery-srv") {
+        if set("initial-cluster").or_else(|| set("discovery")).is_some() {
+            return Err(ConfigError::MembersAndDiscovery);
+        }
+        let cluster = set("discovery-srv-name").unwrap_or_default();
+        return Ok(InitialMembers::Srv { domain: SrvDomain { domain, cluster }, token });
+    }
+    if set("discovery-srv-name").is_some() {
+        return Err(ConfigError::Incomplete {
+            flag: "discovery-srv-name",
+            missing: "discovery-srv",
+        });
+    }
     match (set("initial-cluster"), set("discovery")) {
         (Some(_), Some(_)) => Err(ConfigError::MembersAndDiscovery),
         (None, Some(token)) => {
@@ -417,22 +356,73 @@ fn interval(flag: &'static str, value: &str) -> Result<Option<Duration>, ConfigE
     Ok((!interval.is_zero()).then_some(interval))
 }
 
-/// Returns `true` if the data is compared at the start: by its own flag, or by a feature gate of
-/// etcd 3.6. Other feature gates are not supported and can only be off.
-fn initial_check(flag: &str, gates: &str) -> Result<bool, ConfigError> {
-    let mut check = flag == "true";
-    for gate in parts(gates) {
-        match gate.split_once('=') {
-            Some(("InitialCorruptCheck", value @ ("true" | "false"))) => check = value == "true",
-            Some((_, "false")) => {}
-            Some((_, "true")) => {
+/// Reads the comparisons of the data from their own flags, and from the feature gates of etcd 3.6.
+/// Other feature gates are not supported and can only be off.
+fn checks(value: impl Fn(&'static str) -> String) -> Result<Checks, ConfigError> {
+    let mut at_start = value("experimental-initial-corrupt-check") == "true";
+    let mut at_compactions = value("compact-hash-check-enabled") == "true";
+    for gate in parts(&value("feature-gates")) {
+        match gate.split_once('=').and_then(|(name, is_on)| Some((name, boolean(is_on)?))) {
+            Some(("InitialCorruptCheck", is_on)) => at_start = is_on,
+            Some(("CompactHashCheck", is_on)) => at_compactions = is_on,
+            // These two are about bbolt, and change nothing here.
+            Some((_, false) | ("TxnModeWriteWithSharedBuffer" | "StopGRPCServiceOnDefrag", _)) => {}
+            Some((_, true)) => {
                 let gate = format!("--feature-gates={gate}");
                 return Err(Unsupported::new(gate, Feature::EtcdSettings).into());
             }
-            _ => return Err(invalid("feature-gates", gate, "`NAME=true` or `NAME=false`")),
+            None => return Err(invalid("feature-gates", gate, "`NAME=true` or `NAME=false`")),
         }
     }
-    Ok(check)
+    let time = |flag| interval(flag, &value(flag));
+    let looks = time("compact-hash-check-time")?.unwrap_or(Duration::from_mins(1));
+    let compaction_interval = at_compactions.then_some(looks);
+    Ok(Checks { at_start, interval: time("corrupt-check-time")?, compaction_interval })
+}
+
+/// Shortest interval of progress notifications, as in etcd.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+fn limits(value: impl Fn(&'static str) -> String) -> Result<Limits, ConfigError> {
+    let count = |flag, default, max, wanted| match value(flag).parse() {
+        Ok(count) if (1..=max).contains(&count) => Ok(count),
+        _ if value(flag).is_empty() => Ok(default),
+        _ => Err(invalid(flag, &value(flag), wanted)),
+    };
+    let (default, bytes) = (Limits::default(), "a number of bytes from 1 to 33554432");
+    let flag = "watch-progress-notify-interval";
+    let progress = interval(flag, &value(flag))?.unwrap_or(default.progress_interval);
+    Ok(Limits {
+        request_bytes_max: count(
+            "max-request-bytes",
+            default.request_bytes_max,
+            REQUEST_BYTES_SET_MAX,
+            bytes,
+        )?,
+        txn_ops_max: count("max-txn-ops", default.txn_ops_max, usize::MAX, "a number above 0")?,
+        progress_interval: progress.max(PROGRESS_INTERVAL_MIN),
+    })
+}
+
+/// Returns `true` if etcd serves no v2 API at this stage of its deprecation.
+fn is_deprecated(stage: &str) -> Result<bool, ConfigError> {
+    match stage {
+        "" | "not-yet" => Ok(false),
+        "write-only" | "write-only-drop-data" | "write-only-skip-check" | "gone" => Ok(true),
+        _ => Err(invalid("v2-deprecation", stage, "`not-yet`, `write-only` or `gone`")),
+    }
+}
+
+/// Returns the log level, with the names that only etcd has translated.
+fn log_level(value: impl Fn(&'static str) -> String) -> String {
+    let level = value("log-level");
+    match level.to_ascii_lowercase().as_str() {
+        _ if value("debug") == "true" => "debug".to_owned(),
+        "" => "info".to_owned(),
+        "warning" => "warn".to_owned(),
+        "dpanic" | "panic" | "fatal" => "error".to_owned(),
+        _ => level,
+    }
 }
 
 /// Parses a quota: 0 means the default, and a negative number means no limit.
@@ -537,11 +527,47 @@ mod tests {
 
     #[test]
     fn values_that_need_no_feature_are_accepted() {
-        for (flag, value) in [("max-request-bytes", "1572864"), ("enable-grpc-gateway", "true")] {
-            assert!(read(&[(flag, value)]).is_ok(), "{flag}");
+        for flag in [("memory-mlock", "False"), ("discovery-insecure-transport", "1")] {
+            assert!(read(&[flag]).is_ok(), "{flag:?}");
         }
-        for (flag, value) in [("max-request-bytes", "1000"), ("enable-grpc-gateway", "x")] {
-            assert!(matches!(read(&[(flag, value)]), Err(ConfigError::Unsupported(_))), "{flag}");
+        for flag in [("memory-mlock", "T"), ("discovery-insecure-transport", "x")] {
+            assert!(matches!(read(&[flag]), Err(ConfigError::Unsupported(_))), "{flag:?}");
+        }
+    }
+
+    #[test]
+    fn every_switch_has_the_spellings_of_go_and_no_others() {
+        let switches: Vec<_> = supported().filter(|flag| flag.is_switch()).collect();
+        assert!(switches.len() > 10);
+        for Flag { name, .. } in switches {
+            let with = |value| {
+                read(&[("trusted-ca-file", "a"), ("peer-trusted-ca-file", "a"), (name, value)])
+            };
+            for (plain, others) in [("true", ["True", "1", "T"]), ("false", ["FALSE", "0", "f"])] {
+                assert!(others.iter().all(|other| with(other) == with(plain)), "{name}={plain}");
+            }
+            let refused = with("yes").unwrap_err().to_string();
+            assert_eq!(refused, format!("`--{name}=yes` is not `true` or `false`"));
+        }
+        let forced = read(&[("force-new-cluster", "True")]).unwrap();
+        assert_eq!(forced.other_members, OtherMembers::Remove);
+    }
+
+    #[test]
+    fn limits_of_requests_can_be_set_within_bounds() {
+        let limits = |flags: &[(&str, &str)]| read(flags).map(|config| config.limits);
+        assert_eq!(limits(&[]), Ok(Limits::default()));
+        let set = limits(&[
+            ("max-request-bytes", "33554432"),
+            ("max-txn-ops", "10000"),
+            ("experimental-watch-progress-notify-interval", "5s"),
+        ]);
+        let progress_interval = Duration::from_secs(5);
+        let expected =
+            Limits { request_bytes_max: 32 << 20, txn_ops_max: 10_000, progress_interval };
+        assert_eq!(set, Ok(expected));
+        for flag in [("max-request-bytes", "33554433"), ("max-txn-ops", "0")] {
+            assert!(limits(&[flag]).is_err(), "{flag:?}");
         }
     }
 
@@ -596,7 +622,7 @@ mod tests {
     #[test]
     fn corruption_checks_accept_flags_of_both_versions() {
         let checks = |flags: &[(&str, &str)]| {
-            read(flags).map(|config| (config.initial_corrupt_check, config.corrupt_check_interval))
+            read(flags).map(|config| (config.checks.at_start, config.checks.interval))
         };
         let hour = Some(Duration::from_hours(1));
         assert_eq!(checks(&[]), Ok((false, None)));
@@ -612,6 +638,13 @@ mod tests {
             ],
         ] {
             assert_eq!(checks(&flags), Ok((true, hour)), "{flags:?}");
+        }
+        for flag in [
+            ("feature-gates", "CompactHashCheck=true"),
+            ("experimental-compact-hash-check-enabled", "true"),
+        ] {
+            let looks = read(&[flag]).unwrap().checks.compaction_interval;
+            assert_eq!(looks, Some(Duration::from_mins(1)), "{flag:?}");
         }
         for flag in [("corrupt-check-time", "0s"), ("corrupt-check-time", "0")] {
             assert_eq!(checks(&[flag]), Ok((false, None)), "{flag:?}");

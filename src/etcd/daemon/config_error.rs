@@ -20,8 +20,8 @@ pub enum ConfigError {
     /// A flag needs a missing feature.
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
-    /// Both a list of members and a discovery URL are given.
-    #[error("`--initial-cluster` and `--discovery` exclude each other")]
+    /// The initial members are given in several ways.
+    #[error("`--initial-cluster`, `--discovery` and `--discovery-srv` exclude each other")]
     MembersAndDiscovery,
     /// A flag needs another one.
     #[error("`--{flag}` needs `--{missing}`")]

@@ -5,15 +5,44 @@
 
 use std::collections::BTreeMap;
 
+use saphyr_parser::{Event, Parser};
 use serde_yaml::Value;
 
-/// Sections with TLS settings, each with the prefix of the flag names.
-const SECTIONS: [(&str, &str); 2] =
-    [("client-transport-security", ""), ("peer-transport-security", "peer-")];
+use crate::daemon::flag::Flag;
+use base::text::{self, BadEncoding};
+
+/// Longest file in bytes. etcd's sample has 4 KiB, with its comments.
+pub const BYTES_MAX: usize = 256 << 10;
+/// Deepest nesting. A list in a section has three levels.
+const DEPTH_MAX: usize = 8;
+/// Largest number of aliases. Each may repeat all that is before it, and so double the size.
+const ALIASES_MAX: usize = 8;
+
+/// Sections, each with the prefix of its flags, and the prefix of those that begin with `allowed-`.
+const SECTIONS: [(&str, &str, &str); 3] = [
+    ("client-transport-security", "", "client-cert-"),
+    ("peer-transport-security", "peer-", "peer-cert-"),
+    ("socket-options", "socket-", ""),
+];
 
 /// Invalid configuration file.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigFileError {
+    /// The file is too long.
+    #[error("the file has more than {BYTES_MAX} bytes")]
+    TooLong,
+    /// The file is no text.
+    #[error(transparent)]
+    Encoding(BadEncoding),
+    /// The file would take too long to read.
+    #[error("line {line} has more than {DEPTH_MAX} levels, or is after {ALIASES_MAX} aliases")]
+    TooDeep {
+        /// Number of the line.
+        line: usize,
+    },
+    /// The file cannot be scanned.
+    #[error("the file is not YAML")]
+    Syntax(#[source] saphyr_parser::ScanError),
     /// The file is not YAML.
     #[error("the file is not YAML")]
     Yaml(#[source] serde_yaml::Error),
@@ -34,24 +63,50 @@ pub enum ConfigFileError {
     },
 }
 
-/// Parses the settings. `known` returns `true` if a flag has this name.
+/// Parses the settings. `known` finds a flag by its name.
 pub fn read(
-    text: &str,
-    known: impl Fn(&str) -> bool,
+    bytes: &[u8],
+    known: impl Fn(&str) -> Option<&'static Flag>,
 ) -> Result<BTreeMap<String, String>, ConfigFileError> {
-    let parsed: Value = serde_yaml::from_str(text).map_err(ConfigFileError::Yaml)?;
+    if bytes.len() > BYTES_MAX {
+        return Err(ConfigFileError::TooLong);
+    }
+    let text = text::decode(bytes).map_err(ConfigFileError::Encoding)?;
+    check_shape(&text)?;
+    let parsed: Value = serde_yaml::from_str(&text).map_err(ConfigFileError::Yaml)?;
     let mut settings = BTreeMap::new();
     for (name, value) in fields(&parsed)? {
-        match SECTIONS.iter().find(|(section, _)| *section == name) {
-            Some((_, prefix)) => {
-                for (inner, value) in fields(value)? {
-                    insert(&mut settings, format!("{prefix}{inner}"), value, &known)?;
-                }
-            }
-            None => insert(&mut settings, name.to_owned(), value, &known)?,
+        let Some((_, plain, allowed)) = SECTIONS.iter().find(|(section, ..)| *section == name)
+        else {
+            insert(&mut settings, name.to_owned(), value, &known)?;
+            continue;
+        };
+        for (inner, value) in fields(value)? {
+            let prefix = if inner.starts_with("allowed-") { allowed } else { plain };
+            insert(&mut settings, format!("{prefix}{inner}"), value, &known)?;
         }
     }
     Ok(settings)
+}
+
+/// Refuses a text for which the decoder would need much more time or memory than its length suggests.
+fn check_shape(text: &str) -> Result<(), ConfigFileError> {
+    let (mut depth, mut aliases) = (0, 0);
+    for parsed in Parser::new_from_str(text) {
+        let (event, span) = match parsed {
+            Ok(parsed) => parsed,
+            // The decoder is more lenient about indentation, and decides about a short text.
+            Err(_) if text.matches(['[', '{', '*']).count() <= 2 * DEPTH_MAX => return Ok(()),
+            Err(error) => return Err(ConfigFileError::Syntax(error)),
+        };
+        depth += usize::from(matches!(event, Event::SequenceStart(..) | Event::MappingStart(..)));
+        depth -= usize::from(matches!(event, Event::SequenceEnd | Event::MappingEnd));
+        aliases += usize::from(matches!(event, Event::Alias(_)));
+        if depth > DEPTH_MAX || aliases > ALIASES_MAX {
+            return Err(ConfigFileError::TooDeep { line: span.start.line() });
+        }
+    }
+    Ok(())
 }
 
 fn fields(value: &Value) -> Result<Vec<(&str, &Value)>, ConfigFileError> {
@@ -73,20 +128,21 @@ fn insert(
     settings: &mut BTreeMap<String, String>,
     name: String,
     value: &Value,
-    known: impl Fn(&str) -> bool,
+    known: impl Fn(&str) -> Option<&'static Flag>,
 ) -> Result<(), ConfigFileError> {
-    if !known(&name) {
-        return Err(ConfigFileError::Unknown { name });
-    }
-    match flag_value(value) {
-        None => Err(ConfigFileError::Value { name }),
+    let Some(flag) = known(&name) else { return Err(ConfigFileError::Unknown { name }) };
+    let Some(text) = flag_value(value) else { return Err(ConfigFileError::Value { name }) };
+    let text = match text.to_ascii_lowercase().as_str() {
         // An empty value means that the setting is not given, as with flags.
-        Some(value) if value.is_empty() => Ok(()),
-        Some(value) => {
-            settings.insert(name, value);
-            Ok(())
-        }
-    }
+        "" => return Ok(()),
+        // etcd reads YAML 1.1, and a number as nanoseconds.
+        "y" | "yes" | "on" if flag.is_switch() => "true".to_owned(),
+        "n" | "no" | "off" if flag.is_switch() => "false".to_owned(),
+        _ if flag.is_time() && value.is_number() => format!("{text}ns"),
+        _ => text,
+    };
+    settings.insert(name, text);
+    Ok(())
 }
 
 fn flag_value(value: &Value) -> Option<String> {
@@ -104,10 +160,45 @@ fn flag_value(value: &Value) -> Option<String> {
 mod tests {
     use super::*;
 
-    const KNOWN: [&str; 5] = ["name", "snapshot-count", "cors", "cert-file", "peer-cert-file"];
+    use crate::daemon::config;
 
     fn parse(text: &str) -> Result<BTreeMap<String, String>, ConfigFileError> {
-        read(text, |name| KNOWN.contains(&name))
+        read(text.as_bytes(), |name| config::all().find(|flag| flag.name == name))
+    }
+
+    #[test]
+    fn spellings_of_etcd_become_those_of_flags() {
+        let settings = parse(
+            "\u{feff}enable-v2: No\nexperimental-watch-progress-notify-interval: 5000000000\n\
+             cipher-suites: [\n  a,\n  b\n]\nsocket-options: {reuse-address: true}\n\
+             client-transport-security: {allowed-hostname: [h]}\n\
+             peer-transport-security: {allowed-cn: [a, b], allowed-hostname: ~}\n",
+        );
+        let expected = [
+            ("enable-v2", "false"),
+            ("experimental-watch-progress-notify-interval", "5000000000ns"),
+            ("cipher-suites", "a,b"),
+            ("socket-reuse-address", "true"),
+            ("client-cert-allowed-hostname", "h"),
+            ("peer-cert-allowed-cn", "a,b"),
+        ];
+        let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(settings.unwrap(), BTreeMap::from(expected));
+    }
+
+    #[test]
+    fn size_nesting_and_aliases_have_limits() {
+        assert!(matches!(parse(&"#".repeat(BYTES_MAX + 1)), Err(ConfigFileError::TooLong)));
+        let deep = format!("name: a\ncors: {}a{}", "[".repeat(20), "]".repeat(20));
+        assert!(matches!(parse(&deep), Err(ConfigFileError::TooDeep { line: 2 })));
+        let unclosed = format!("cors: {}", "[".repeat(100_000));
+        assert!(matches!(
+            parse(&unclosed),
+            Err(ConfigFileError::Syntax(_) | ConfigFileError::TooDeep { .. })
+        ));
+        let repeated = |count| parse(&format!("name: &a b\ncors: [{}]", "*a,".repeat(count)));
+        assert_eq!(repeated(2).unwrap()["cors"], "b,b");
+        assert!(matches!(repeated(9), Err(ConfigFileError::TooDeep { line: 2 })));
     }
 
     #[test]

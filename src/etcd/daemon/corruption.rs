@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio_util::sync::CancellationToken;
 
 use crate::consensus::versions::by_cluster;
 use crate::consensus::{Member, Peer};
@@ -18,6 +17,7 @@ use crate::server::hash_kv::{self, HashKv, HashQuery, PATH};
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
 use store::keys_v3::{Alarm, Change, RaisedAlarm};
+use store::mvcc::revision::NEVER_COMPACTED;
 
 /// Time limit for the hash of another member, which has to read all its keys.
 const HASH_DEADLINE: Duration = Duration::from_mins(1);
@@ -74,22 +74,26 @@ pub async fn check_start(member: &Member, http: &HttpClient) -> Result<(), Corru
     if differs { Err(CorruptError { member: member.id() }) } else { Ok(()) }
 }
 
-/// Compares all members every `interval` while this one is the leader, until `stop`.
-pub async fn check_regularly(
-    member: Member,
-    http: HttpClient,
-    interval: Duration,
-    stop: CancellationToken,
-) {
-    let work = async {
-        loop {
-            tokio::time::sleep(interval).await;
-            if member.status().is_leader {
-                check_once(&member, &http).await;
-            }
+/// Condition for a regular comparison.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Due {
+    /// After each interval.
+    Always,
+    /// Only if the keys were compacted since the last comparison.
+    AfterCompaction,
+}
+
+/// Compares all members every `interval` while this one is the leader. Never returns.
+pub async fn check_regularly(member: Member, http: HttpClient, interval: Duration, due: Due) {
+    let compacted = || member.read(|machine| machine.keys_v3.now().compact_revision());
+    let mut checked = NEVER_COMPACTED;
+    loop {
+        tokio::time::sleep(interval).await;
+        if member.status().is_leader && (due == Due::Always || compacted() != checked) {
+            checked = compacted();
+            check_once(&member, &http).await;
         }
-    };
-    stop.run_until_cancelled(work).await;
+    }
 }
 
 async fn check_once(member: &Member, http: &HttpClient) {

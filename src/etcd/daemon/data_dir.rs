@@ -3,7 +3,7 @@
 //! ```text
 //!  DATA_DIR/member/lock          locked by the running process
 //!  DATA_DIR/member/identity      JSON: format, cluster, member, token, initial members
-//!  DATA_DIR/member/wal/          the log
+//!  DATA_DIR/member/wal/          the log, or a link to it
 //!  DATA_DIR/member/checkpoint/   checkpoints of the state
 //!  DATA_DIR/proxy/               data of a proxy; excludes `member`
 //! ```
@@ -21,6 +21,9 @@ use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 
 /// Format version. This program reads no other version.
 pub const FORMAT: u32 = 1;
+
+/// Folder in which a restoration or a backup writes data that is not complete yet.
+pub(super) const UNFINISHED: &str = "unfinished";
 
 /// Name of the lock file.
 const LOCK: &str = "lock";
@@ -58,6 +61,12 @@ pub enum DataDirError {
         /// Data directory.
         path: PathBuf,
     },
+    /// The writing of the data directory was interrupted.
+    #[error("the restoration of `{}` has not finished", path.display())]
+    Unfinished {
+        /// Data directory.
+        path: PathBuf,
+    },
     /// The identity has an unknown format version.
     #[error("`{}` has format version {found}, and this program reads only version {FORMAT}", path.display())]
     Format {
@@ -83,6 +92,7 @@ impl Hint for DataDirError {
             Self::InUse { .. } => "stop it, or choose another directory with `etcd --data-dir`",
             Self::NotEmpty { .. } => "choose a directory that is missing or empty",
             Self::Both { .. } => "remove the directory `member` or `proxy` that is not wanted",
+            Self::Unfinished { .. } => "remove its folder `unfinished`, and restore it again",
             Self::Format { .. } => HINT_OTHER_VERSION,
             Self::Damaged { .. } => HINT_REPLACE_MEMBER,
         };
@@ -155,6 +165,9 @@ impl Role {
         };
         // A member that has found no cluster yet has created only the lock.
         let is_member = files.iter().any(|file| *file != member.join(LOCK));
+        if !is_member && disk::exists(disk, &path.join(UNFINISHED)).map_err(failed)? {
+            return Err(DataDirError::Unfinished { path: path.to_owned() });
+        }
         match (is_member, disk::exists(disk, &path.join("proxy")).map_err(failed)?) {
             (true, true) => Err(DataDirError::Both { path: path.to_owned() }),
             (true, false) => Ok(Self::Member),
@@ -305,6 +318,9 @@ mod tests {
         assert_eq!(role().unwrap(), Role::Unused, "a lock alone is no data");
         dir.remove().unwrap();
         assert_eq!(disk.list(path).unwrap(), Vec::<PathBuf>::new());
+        disk.create_folder(&path.join(UNFINISHED)).unwrap();
+        assert!(matches!(role().unwrap_err(), DataDirError::Unfinished { .. }));
+        disk.remove_folder(&path.join(UNFINISHED)).unwrap();
         disk.create_folder(&path.join("proxy")).unwrap();
         assert_eq!(role().unwrap(), Role::Proxy);
         let dir = DataDir::open(disk.clone(), path).unwrap();

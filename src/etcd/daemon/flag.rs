@@ -1,5 +1,6 @@
 //! A flag of etcd, as the tables of its settings describe it.
 
+use base::go_duration;
 use base::missing::Feature;
 
 /// Support for a flag.
@@ -26,6 +27,18 @@ pub struct Flag {
     pub support: FlagSupport,
     /// Values that do not need the missing feature, besides `false`, `off` and the empty one.
     pub harmless: &'static [&'static str],
+}
+
+impl Flag {
+    /// Returns `true` for a supported flag that is on or off.
+    pub fn is_switch(&self) -> bool {
+        matches!(self.default, "true" | "false")
+    }
+
+    /// Returns `true` for a supported flag whose value is a time such as `5s`.
+    pub fn is_time(&self) -> bool {
+        self.default.ends_with(['s', 'm']) && go_duration::parse(self.default).is_some()
+    }
 }
 
 pub(super) const fn used(name: &'static str, default: &'static str, about: &'static str) -> Flag {

@@ -6,17 +6,17 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::daemon::data_dir::DataDirError;
-use base::disk::Disk;
-
-/// Folder with data that is not complete yet.
-const UNFINISHED: &str = "unfinished";
+use crate::daemon::data_dir::{DataDirError, UNFINISHED};
+use crate::daemon::stock_data::KEPT;
+use base::disk::{self, Disk};
 
 /// Data directory that is being written. Its files are removed unless [`NewDataDir::finish`] is called.
 #[derive(Debug)]
 pub(super) struct NewDataDir<'d> {
     disk: &'d dyn Disk,
     path: PathBuf,
+    /// `true` if the folder `member` has files of etcd.
+    replaces_etcd: bool,
 }
 
 impl<'d> NewDataDir<'d> {
@@ -27,9 +27,28 @@ impl<'d> NewDataDir<'d> {
             content => content,
         };
         match content {
-            Ok(files) if files.is_empty() => Ok(Self { disk, path: path.to_owned() }),
+            // A file system of its own has this folder.
+            Ok(files) if files.iter().all(|file| file.ends_with("lost+found")) => {
+                Ok(Self { disk, path: path.to_owned(), replaces_etcd: false })
+            }
             other => Err(DataDirError::NotEmpty { path: path.to_owned(), source: other.err() }),
         }
+    }
+
+    /// Checks that the directory has no data of ours. The files of etcd stay until the new data are
+    /// complete, and are then kept under another name.
+    pub(super) fn in_place_of_etcd(disk: &'d dyn Disk, path: &Path) -> Result<Self, DataDirError> {
+        for name in ["member/identity", KEPT] {
+            let exists = disk::exists(disk, &path.join(name));
+            if !matches!(exists, Ok(false)) {
+                return Err(DataDirError::NotEmpty { path: path.to_owned(), source: exists.err() });
+            }
+        }
+        let new = Self { disk, path: path.to_owned(), replaces_etcd: true };
+        let failed =
+            |source| DataDirError::Disk { operation: "remove", path: new.unfinished(), source };
+        new.clear().map_err(failed)?;
+        Ok(new)
     }
 
     /// Returns the data directory to write into.
@@ -48,9 +67,9 @@ impl<'d> NewDataDir<'d> {
     /// Moves the complete data of the member to their place.
     pub(super) fn finish(self) -> Result<(), DataDirError> {
         let member = self.path.join("member");
-        let moved = self
-            .disk
-            .rename(&self.unfinished().join("member"), &member)
+        let aside = || self.disk.rename(&member, &self.path.join(KEPT));
+        let moved = if self.replaces_etcd { aside() } else { Ok(()) }
+            .and_then(|()| self.disk.rename(&self.unfinished().join("member"), &member))
             .and_then(|()| self.disk.remove_folder(&self.unfinished()))
             .and_then(|()| self.disk.sync_folder(&self.path));
         moved.map_err(|source| DataDirError::Disk { operation: "write", path: member, source })

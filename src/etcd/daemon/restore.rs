@@ -8,7 +8,9 @@ use crate::consensus::restore::{RestoreError as StorageError, restore as write_s
 use crate::daemon::bootstrap::{BootstrapError, new_cluster};
 use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, DataDirError};
+use crate::daemon::log_folder::{self, LogFolderError};
 use crate::daemon::new_data_dir::NewDataDir;
+use crate::daemon::stock_data;
 use base::disk::Disk;
 use base::exit::Hint;
 use store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
@@ -42,6 +44,9 @@ pub enum RestoreError {
     /// The log and the checkpoint cannot be written.
     #[error(transparent)]
     Storage(StorageError),
+    /// The folder for the log cannot be used.
+    #[error(transparent)]
+    LogFolder(#[from] LogFolderError),
     /// The data directory cannot be written.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -54,6 +59,7 @@ impl Hint for RestoreError {
             Self::Snapshot(error) | Self::Storage(StorageError::Snapshot(error)) => error.hint(),
             Self::Cluster(error) => error.hint(),
             Self::Storage(StorageError::Checkpoint(error)) => error.hint(),
+            Self::LogFolder(error) => error.hint(),
             Self::DataDir(error) => error.hint(),
         }
     }
@@ -62,13 +68,19 @@ impl Hint for RestoreError {
 /// Creates the data directory of `config` from the snapshot at a path.
 ///
 /// `config` has the name and the peer URLs of the member, and the initial members of its cluster.
+/// If the snapshot is the database of etcd in that directory, the files of etcd are moved aside.
 pub fn restore(
     disk: &Arc<dyn Disk>,
     snapshot: &Path,
     config: &Config,
     options: RestoreOptions,
 ) -> Result<(), RestoreError> {
-    let new = NewDataDir::new(&**disk, &config.data_dir)?;
+    let new = if stock_data::is_database_of(&config.data_dir, snapshot) {
+        NewDataDir::in_place_of_etcd(&**disk, &config.data_dir)?
+    } else {
+        NewDataDir::new(&**disk, &config.data_dir)?
+    };
+    config.wal_dir.as_deref().map(log_folder::check_unused).transpose()?;
     let read = |source| RestoreError::Read { path: snapshot.to_owned(), source };
     let file = disk.map(snapshot).map_err(read)?;
     checked_meanwhile(&file, options.hash_check, |database| {
@@ -77,12 +89,14 @@ pub fn restore(
         let members = match &config.initial_members {
             InitialMembers::Static { cluster, .. } => cluster.as_str(),
             // No setting of a restoration selects this.
-            InitialMembers::Discovery { .. } => "",
+            InitialMembers::Discovery { .. } | InitialMembers::Srv { .. } => "",
         };
-        let identity = new_cluster(config, members, config.initial_members.token())?;
+        let mut identity = new_cluster(config, members, config.initial_members.token())?;
         let data = DataDir::open(disk.clone(), &new.unfinished())?;
-        write_storage(&**disk, &data.member(), &identity.initial_cluster(), saved)
-            .map_err(RestoreError::Storage)?;
+        let cluster = identity.initial_cluster();
+        let written = write_storage(&**disk, &data.member(), &cluster, saved);
+        identity.cluster = cluster.id_when_restored(written.map_err(RestoreError::Storage)?);
+        log_folder::place(&data.member(), config.wal_dir.as_deref())?;
         Ok::<_, RestoreError>(data.write_identity(&identity)?)
     })?;
     Ok(new.finish()?)

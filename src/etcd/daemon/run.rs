@@ -11,15 +11,18 @@ use crate::consensus::log_writer::WriterKind;
 use crate::consensus::member::StartError;
 use crate::consensus::{Member, Options, Rejection, Seams, Status, force_new};
 use crate::daemon::bootstrap::{self, BootstrapError};
-use crate::daemon::config::{Config, DiscoveryFallback, OtherMembers};
-use crate::daemon::corruption::{self, CorruptError};
+use crate::daemon::config::{Checks, Config, DiscoveryFallback, OtherMembers};
+use crate::daemon::corruption::{self, CorruptError, Due};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity, Role};
 use crate::daemon::discovery::DiscoveryError;
+use crate::daemon::log_folder::{self, LogFolderError};
 use crate::daemon::security::{SecurityError, SelfSigned};
+use crate::daemon::stock_data::{self, StockDataError};
 use crate::daemon::users::TokenError;
 use crate::proxy;
-use crate::server::client_port::{ClientPort, metrics_router};
+use crate::server::client_port::{ClientPort, Protocols, metrics_router};
 use crate::server::v3::deletions::Deletions;
+use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
 use base::exit::Hint;
 use base::http::client::HttpClient;
@@ -43,6 +46,12 @@ pub enum RunError {
     /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The data directory is one of etcd.
+    #[error(transparent)]
+    StockData(#[from] StockDataError),
+    /// The folder of the log cannot be used.
+    #[error(transparent)]
+    LogFolder(#[from] LogFolderError),
     /// The member has no cluster.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
@@ -89,6 +98,8 @@ impl Hint for RunError {
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::DataDir(error) => return error.hint(),
+            Self::StockData(error) => return error.hint(),
+            Self::LogFolder(error) => return error.hint(),
             Self::Bootstrap(error) => return error.hint(),
             Self::Start(error) => return error.hint(),
             Self::Security(error) => return error.hint(),
@@ -103,7 +114,7 @@ impl Hint for RunError {
                 "no acknowledged write is lost: remove the cause and start the member again"
             }
             Self::OtherCluster { .. } => {
-                "the members have another `etcd --initial-cluster` or `etcd --initial-cluster-token`; correct that, remove the data of this member and start it again"
+                "the members have another `etcd --initial-cluster` or `etcd --initial-cluster-token`, or were restored from another snapshot; correct that, remove the data of this member and start it again"
             }
             Self::Rejected(Rejection::Removed) => {
                 "to add it again, remove its data directory, run `etcdctl member add` on another member, and start it with the settings that this prints"
@@ -148,15 +159,15 @@ impl fmt::Debug for Context {
 
 /// Listeners for clients.
 pub struct ClientListeners {
-    /// Listeners that serve the whole API.
-    pub clients: Vec<Box<dyn Incoming>>,
+    /// Listeners that serve the API, each with its protocols.
+    pub clients: Vec<(Box<dyn Incoming>, Protocols)>,
     /// Listeners that serve metrics and health only.
     pub metrics: Vec<Box<dyn Incoming>>,
 }
 
 impl fmt::Debug for ClientListeners {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let local = self.clients.iter().map(|incoming| incoming.local());
+        let local = self.clients.iter().map(|(incoming, _)| incoming.local());
         f.debug_list().entries(local).finish()
     }
 }
@@ -167,7 +178,14 @@ impl ClientListeners {
         let tls = config.security.for_clients(&own)?;
         warn_if_plain(tls.as_ref(), &config.listen_client);
         let net = &*context.seams.net;
-        let clients = bind(net, &config.listen_client, tls.as_ref()).await?;
+        let first = if config.listen_http.is_empty() { Protocols::All } else { Protocols::Grpc };
+        let mut clients = Vec::new();
+        for (urls, protocols) in
+            [(&config.listen_client, first), (&config.listen_http, Protocols::Http)]
+        {
+            let bound = bind(net, urls, tls.as_ref()).await?;
+            clients.extend(bound.into_iter().map(|incoming| (incoming, protocols)));
+        }
         Ok(Self { clients, metrics: bind(net, &config.listen_metrics, tls.as_ref()).await? })
     }
 }
@@ -196,6 +214,7 @@ pub async fn run(
     for (flag, why) in &config.ignored {
         tracing::warn!(flag, why, "flag has no effect");
     }
+    stock_data::refuse(&*context.seams.disk, &config)?;
     let role = Role::read(&*context.seams.disk, &config.data_dir)?;
     match (role, config.proxy.mode) {
         (Role::Member, Some(_)) => {
@@ -221,6 +240,7 @@ async fn run_member(
     stop: CancellationToken,
 ) -> Result<(), RunError> {
     let data = DataDir::open(context.seams.disk.clone(), &config.data_dir)?;
+    log_folder::place(&data.member(), config.wal_dir.as_deref())?;
     let own = self_signed(&context, &config, "peer", &config.advertise_peer);
     let tls = config.security.for_peers(&own)?;
     warn_if_plain(tls.as_ref(), &config.listen_peer);
@@ -234,8 +254,7 @@ async fn run_member(
     };
     let tasks = Tasks::default();
     let ready = notify_ready(&context, &tasks);
-    let discovery = HttpClient::new(context.seams.net.clone());
-    let identifying = bootstrap::identify(&config, &data, &http, &discovery, report_status);
+    let identifying = bootstrap::identify(&config, &data, &http, &context.seams.net, report_status);
     let identity = tokio::select! {
         biased;
         () = stop.cancelled() => return Ok(()),
@@ -270,7 +289,7 @@ async fn run_member(
     for incoming in peers {
         peer::serve(incoming, &member, &tasks);
     }
-    if config.initial_corrupt_check {
+    if config.checks.at_start {
         let check = corruption::check_start(&member, &http);
         if let Some(Err(error)) = stop.run_until_cancelled(check).await {
             // The process ends in any case, so a late task does not matter.
@@ -303,11 +322,17 @@ async fn run_member(
         deletions: Deletions::new(servers.clone()),
         readers: Arc::default(),
         users,
+        limits: config.limits,
     }));
     grpc.readers.watch(&servers);
-    for incoming in listeners.clients {
-        let service = ClientPort::new(grpc.clone(), service.clone(), config.access.clone());
-        listen::serve_http1_and_http2(incoming, service, &connection_limit, &servers);
+    let port = ClientPort::new(grpc, service, config.access.clone());
+    for (incoming, protocols) in listeners.clients {
+        listen::serve_http1_and_http2(
+            incoming,
+            port.serving(protocols),
+            &connection_limit,
+            &servers,
+        );
     }
     let ended = supervise(&member, &context, stop).await;
     // Open requests are finished first, while the member can still answer them.
@@ -323,10 +348,11 @@ async fn run_member(
 
 /// Compares the data with those of the other members regularly, if the settings say so.
 fn check_regularly(config: &Config, member: &Member, http: &HttpClient, tasks: &Tasks) {
-    if let Some(interval) = config.corrupt_check_interval {
-        let (member, http) = (member.clone(), http.clone());
-        let check = move |stop| corruption::check_regularly(member, http, interval, stop);
-        tasks.spawn("corruption", check);
+    let Checks { interval, compaction_interval, .. } = config.checks;
+    for (interval, due) in [(interval, Due::Always), (compaction_interval, Due::AfterCompaction)] {
+        let Some(interval) = interval else { continue };
+        let checking = corruption::check_regularly(member.clone(), http.clone(), interval, due);
+        tasks.spawn_until_stopped("corruption", checking);
     }
 }
 
@@ -447,6 +473,10 @@ fn publish(config: &Config, member: &Member, tasks: &Tasks, ready: CancellationT
     let publishing = member.publish(MemberAttributes { name, client_urls });
     tasks.spawn_until_stopped("publish", async move {
         publishing.await;
+        // Test harnesses and supervisors wait for these words of etcd.
+        tracing::info!("published local member to cluster through raft");
+        tracing::info!(version = CLUSTER_VERSION, "enabled capabilities for version");
+        tracing::info!("ready to serve client requests");
         ready.cancel();
     });
 }

@@ -3,7 +3,7 @@
 //! A flag that needs a missing feature is refused. Otherwise a server that should be protected
 //! would be open.
 //!
-//! **Not here:** supported flags ([`super::config`]).
+//! **Not here:** supported flags (`supported_flags`).
 
 use crate::daemon::flag::{Flag, FlagSupport};
 use base::missing::Feature;
@@ -11,14 +11,10 @@ use base::missing::Feature;
 /// Missing feature, and the part of it that a flag needs.
 type MissingPart = (Feature, &'static str);
 
-const SRV: MissingPart = (Feature::Discovery, "discovery by DNS");
 const DISCOVERY_V3: MissingPart = (Feature::Discovery, "discovery through etcd's v3 API");
-const LIMIT: MissingPart = setting("another limit on requests");
 const TRACING: MissingPart = setting("distributed tracing");
 const LEASES: MissingPart = setting("leases whose remaining time outlives a leader");
-const CHECKS: MissingPart = setting("a comparison of the members' data at each compaction");
 const MLOCK: MissingPart = setting("memory that is never swapped out");
-const LOG_FILE: MissingPart = setting("a log in a file");
 const PEERS: MissingPart = setting("members by an old flag (now `--initial-cluster` names them)");
 
 const SIZED: &str = "checkpoints are made by the size of the log";
@@ -29,18 +25,15 @@ const ONE_LEARNER: &str = "a cluster has at most one learner";
 const SILENT: &str = "a silent connection gets a ping after 5 minutes";
 const ALWAYS: &str = "it is always on";
 const WARNINGS: &str = "the metrics have the durations";
-const NO_COMPACT_CHECKS: &str = "members do not compare their data at compactions";
 const STEPS: &str = "a compaction always frees memory in small steps";
 const IGNORED: &str = "etcd has ignored it since version 2";
 const GO: &str = "there is no Go runtime to profile";
-const LOGGED: &str = "the log goes to standard error, for the journal or for a person";
+const LOGGED: &str = "the log has one format for the journal, and one for a person";
 
 /// All unsupported flags.
 pub const UNSUPPORTED: &[Flag] = &[
     // Refused.
     unsupported("discovery-proxy", (Feature::Discovery, "discovery through a proxy"), &[]),
-    unsupported("discovery-srv", SRV, &[]),
-    unsupported("discovery-srv-name", SRV, &[]),
     unsupported("discovery-token", DISCOVERY_V3, &[]),
     unsupported("discovery-endpoints", DISCOVERY_V3, &[]),
     unsupported("discovery-cert", DISCOVERY_V3, &[]),
@@ -54,27 +47,18 @@ pub const UNSUPPORTED: &[Flag] = &[
     unsupported("discovery-request-timeout", DISCOVERY_V3, &["5s"]),
     unsupported("discovery-keepalive-time", DISCOVERY_V3, &["2s"]),
     unsupported("discovery-keepalive-timeout", DISCOVERY_V3, &["6s"]),
-    unsupported("wal-dir", setting("a separate folder for the log"), &[]),
-    unsupported("listen-client-http-urls", setting("a separate address for HTTP"), &[]),
-    unsupported("enable-grpc-gateway", setting("a port without the JSON gateway"), &["true"]),
-    unsupported("max-request-bytes", LIMIT, &["1572864"]),
-    unsupported("max-txn-ops", LIMIT, &["128"]),
     unsupported("experimental-enable-lease-checkpoint", LEASES, &[]),
     unsupported("experimental-enable-lease-checkpoint-persist", LEASES, &[]),
     unsupported("memory-mlock", MLOCK, &[]),
     unsupported("experimental-memory-mlock", MLOCK, &[]),
     unsupported("socket-reuse-port", setting("a shared port"), &[]),
-    unsupported("socket-reuse-address", setting("a shared address"), &[]),
-    unsupported("log-outputs", LOG_FILE, &["default", "stderr", "systemd/journal"]),
-    unsupported("enable-log-rotation", LOG_FILE, &[]),
-    unsupported("compact-hash-check-enabled", CHECKS, &[]),
-    unsupported("experimental-compact-hash-check-enabled", CHECKS, &[]),
+    unsupported("enable-log-rotation", setting("rotation of log files"), &[]),
     unsupported("experimental-enable-v2v3", setting("the v2 API on the v3 keys"), &[]),
     unsupported("enable-distributed-tracing", TRACING, &[]),
     unsupported("experimental-enable-distributed-tracing", TRACING, &[]),
     unsupported(
-        "experimental-stop-grpc-service-on-defrag",
-        setting("a pause during a defragmentation, which needs none"),
+        "experimental-set-member-localaddr",
+        setting("a source address for calls to members"),
         &[],
     ),
     unsupported("peers", PEERS, &[]),
@@ -85,11 +69,13 @@ pub const UNSUPPORTED: &[Flag] = &[
     no_effect("max-wals", SIZED),
     no_effect("snapshot-catchup-entries", SIZED),
     no_effect("experimental-snapshot-catchup-entries", SIZED),
+    no_effect("experimental-snapshot-catch-up-entries", SIZED),
+    no_effect("experimental-stop-grpc-service-on-defrag", NO_BBOLT),
+    no_effect("socket-reuse-address", ALWAYS),
     no_effect("log-package-levels", "use --log-level"),
     no_effect("logger", LOGGED),
     no_effect("log-format", LOGGED),
     no_effect("log-rotation-config-json", LOGGED),
-    no_effect("enable-v2", "the v2 API is always on"),
     no_effect("experimental-v3demo", "the v3 API is always on"),
     no_effect("experimental-gRPC-addr", "the v3 API is on the clients' port"),
     no_effect("max-learners", ONE_LEARNER),
@@ -126,13 +112,6 @@ pub const UNSUPPORTED: &[Flag] = &[
     no_effect("compaction-sleep-interval", STEPS),
     no_effect("experimental-compaction-batch-limit", STEPS),
     no_effect("experimental-compaction-sleep-interval", STEPS),
-    no_effect("compact-hash-check-time", NO_COMPACT_CHECKS),
-    no_effect("experimental-compact-hash-check-time", NO_COMPACT_CHECKS),
-    no_effect("watch-progress-notify-interval", "a watch gets its progress every 10 minutes"),
-    no_effect(
-        "experimental-watch-progress-notify-interval",
-        "a watch gets its progress every 10 minutes",
-    ),
     no_effect("downgrade-check-time", "a running cluster has one version"),
     no_effect("experimental-downgrade-check-time", "a running cluster has one version"),
     no_effect("wait-cluster-ready-timeout", "the service counts as up after 30 seconds"),

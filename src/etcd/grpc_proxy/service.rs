@@ -31,9 +31,6 @@ use rpc::wire::v3::etcdserverpb::watch_server::WatchServer;
 use rpc::wire::v3::v3electionpb::election_server::ElectionServer;
 use rpc::wire::v3::v3lockpb::lock_server::LockServer;
 
-/// Longest message of a client in bytes, as for a member.
-const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX;
-
 /// Metadata with the token of a user.
 const TOKENS: [&str; 2] = ["token", "authorization"];
 /// Method that renews leases. Its messages have no keys.
@@ -97,10 +94,11 @@ impl Service<Request<Incoming>> for Handler {
     }
 
     fn call(&mut self, mut request: Request<Incoming>) -> ResponseFuture {
+        let bytes_max =
+            self.0.config.request_bytes_max.max(REQUEST_BYTES_MAX) + GRPC_OVERHEAD_BYTES_MAX;
         macro_rules! by {
             ($server:ident) => {{
-                let mut server =
-                    $server::new(self.0.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                let mut server = $server::new(self.0.clone()).max_decoding_message_size(bytes_max);
                 let response = server.call(request);
                 Box::pin(async move { Ok(response.await?.map(Body::new)) })
             }};

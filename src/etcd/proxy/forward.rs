@@ -25,7 +25,6 @@ use crate::server::response::{empty, message, not_allowed, not_found, text, text
 use base::exit::chain;
 use base::http::body::{self, BodyError};
 use base::http::client::{self, HttpClient, HttpError, StreamingResponse};
-use base::limits::GATEWAY_BYTES_MAX;
 use base::url::Url;
 
 /// Time limit for the body of a client request, as in members.
@@ -45,6 +44,8 @@ pub struct Forwarder {
     pub mode: Mode,
     /// Allowed host names of the proxy.
     pub access: Access,
+    /// Longest body of a request, in bytes.
+    pub body_bytes_max: usize,
     /// Metrics.
     pub metrics: ProxyMetrics,
 }
@@ -79,7 +80,7 @@ impl Forwarder {
         }
         self.metrics.received(&method);
         let (head, body) = request.into_parts();
-        let body = match body::read_within(body, GATEWAY_BYTES_MAX, BODY_DEADLINE).await {
+        let body = match body::read_within(body, self.body_bytes_max, BODY_DEADLINE).await {
             Ok(body) => body,
             Err(error) => return message(status_of(&error), &error.to_string()),
         };
@@ -302,6 +303,7 @@ mod tests {
         let first = ScriptedServer::start(&net, &order[0].origin, &tasks, first).await;
         let second = ScriptedServer::start(&net, &order[1].origin, &tasks, second).await;
         let forward = Forwarder {
+            body_bytes_max: 1 << 20,
             http: HttpClient::new(Arc::new(net)),
             endpoints: Mutex::new(endpoints),
             mode,

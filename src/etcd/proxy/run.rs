@@ -10,6 +10,7 @@ use crate::daemon::bootstrap::BootstrapError;
 use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::discovery::DiscoveryClient;
 use crate::daemon::run::{ClientListeners, Context, Notification, RunError, notify_ready};
+use crate::daemon::srv_members::SrvMembers;
 use crate::proxy::config::Mode;
 use crate::proxy::endpoints::Endpoints;
 use crate::proxy::forward::{Forwarder, Http2Refusal, Port, ProxyService};
@@ -45,6 +46,7 @@ pub async fn run(
         endpoints: Mutex::new(Endpoints::new(config.proxy.failure_wait)),
         mode: config.proxy.mode.unwrap_or(Mode::ReadWrite),
         access: config.access.clone(),
+        body_bytes_max: config.limits.json_bytes_max(),
         metrics: ProxyMetrics::default(),
     });
     let (tasks, servers) = (Tasks::default(), Tasks::default());
@@ -130,6 +132,16 @@ async fn peer_urls(
             let http = HttpClient::new(context.seams.net.clone());
             DiscoveryClient { http, url: url.clone(), own: None }.find(report_status).await?
         }
+        InitialMembers::Srv { domain, .. } => {
+            match SrvMembers::find(&*context.seams.net, domain).await {
+                Ok(found) => found.listed(),
+                Err(error) if known.is_empty() => return Err(BootstrapError::Srv(error)),
+                Err(error) => {
+                    tracing::warn!(%error, "the members of the last run are used");
+                    return Ok(known);
+                }
+            }
+        }
         InitialMembers::Static { cluster, .. } => cluster.clone(),
     };
     let cluster = Cluster::parse(&members, config.initial_members.token());
@@ -155,7 +167,7 @@ fn serve(listeners: ClientListeners, upstream: &Upstream, connections_max: usize
             listen::http1_connection(io, service, stop)
         });
     }
-    for incoming in listeners.clients {
+    for (incoming, _) in listeners.clients {
         let upstream = upstream.clone();
         listen::accept(incoming, &connection_limit, tasks, move |accepted, stop| {
             connection(accepted, upstream.clone(), stop)

@@ -336,6 +336,7 @@ async fn start(
     let any = |port| Address::Tcp(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
     peer::serve(TurmoilNet.bind(&any(PEER_PORT)).await?, &member, &tasks);
     let grpc = v3::Service::new(v3::Shared {
+        limits: v3::Limits::default(),
         member: member.clone(),
         random: Arc::new(random.fork()),
         deadline: DEADLINE,

@@ -225,3 +225,37 @@ fn members_compare_their_data() {
     .unwrap();
     assert_eq!(members[0].get("/health").unwrap().status, 200);
 }
+
+#[test]
+fn names_of_v2_users_and_roles_are_decoded() {
+    let member = super::one_member("v2-names");
+    for (path, body) in [
+        ("/v2/auth/users/Build%20Robot", r#"{"user":"Build Robot","password":"pw"}"#),
+        ("/v2/auth/roles/caf%C3%A9", r#"{"role":"café"}"#),
+    ] {
+        let request = Request { method: "PUT", path, body: Some(("application/json", body)) };
+        assert_eq!(member.ask(&request).unwrap().status, 201, "{path}");
+        assert_eq!(member.get(path).unwrap().status, 200, "{path}");
+    }
+}
+
+#[test]
+fn learner_says_that_it_is_one() {
+    let test_env = super::test_env("learner-status");
+    let one =
+        super::started_with(&test_env, &["one"], |one| one.flag("strict-reconfig-check", "0"));
+    let two = Member::new(&test_env, "two").unwrap();
+    let add = format!(r#"{{"peerURLs":["http://{}"],"isLearner":true}}"#, two.peer);
+    let post = |member: &Member, path, body| {
+        let request = Request { method: "POST", path, body: Some(("application/json", body)) };
+        member.ask(&request).unwrap().json().unwrap()
+    };
+    post(&one[0], "/v3/cluster/member/add", &add);
+    let listed = format!("{},{}", one[0].listed(), two.listed());
+    let mut two = two.flag("initial-cluster", listed).flag("initial-cluster-state", "existing");
+    two.start_healthy().unwrap();
+    for (member, is_learner, status) in [(&one[0], None, 200), (&two, Some(true), 503)] {
+        assert_eq!(post(member, "/v3/maintenance/status", "{}")["isLearner"].as_bool(), is_learner);
+        assert_eq!(member.get("/readyz/non_learner").unwrap().status, status);
+    }
+}

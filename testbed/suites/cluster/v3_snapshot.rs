@@ -117,3 +117,49 @@ fn backup_of_a_running_member_starts_alone() {
     assert_eq!(copy.value("/v2").unwrap(), "is kept");
     assert_eq!(etcdctl(&copy, &["member", "list"]).lines().count(), 1);
 }
+
+#[test]
+fn data_of_stock_etcd_moves_over_by_the_printed_command() {
+    let test_env = super::test_env("data-of-etcd");
+    let stock = test_env.cluster(&["one"]).unwrap().remove(0);
+    let mut stock = stock.by(&super::peers().join("pypi/etcd"));
+    stock.start_healthy().unwrap();
+    write(&stock, "stock");
+    let before = content(&stock);
+    stock.terminate().unwrap();
+    stock.ended(START).unwrap();
+    let mut own = stock.by_corebox(None);
+    let (code, refusal) = own.refused().unwrap();
+    assert_eq!(code, Some(1), "{refusal}");
+    let command = refusal.split('`').find(|part| part.starts_with("etcdutl")).unwrap();
+    let shell = Program::line("sh -c").arg(format!("\"$0\" {command}"));
+    shell.arg(testbed::binary()).run(START).unwrap();
+    own.start_healthy().unwrap();
+    assert_eq!(content(&own), before);
+    assert!(own.data.join("member.etcd/snap/db").exists());
+}
+
+#[test]
+fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
+    let test_env = super::test_env("restored-in-part");
+    let mut members = super::started_quick(&test_env, &["a", "b", "c"]);
+    etcdctl(&members[0], &["put", "k", "saved"]);
+    let snapshot = save(&test_env, &members[0]);
+    etcdctl(&members[2], &["put", "k", "later"]);
+    members.iter_mut().for_each(Member::kill);
+    let listed = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    for member in &members[..2] {
+        std::fs::remove_dir_all(&member.data).unwrap();
+        let restore =
+            Program::new(testbed::binary()).args(["etcdutl", "snapshot", "restore", &snapshot]);
+        let restore = restore.args(["--name", &member.name, "--initial-cluster", &listed]);
+        let peer = format!("--initial-advertise-peer-urls=http://{}", member.peer);
+        restore.arg(peer).arg("--data-dir").arg(&member.data).run(START).unwrap();
+    }
+    super::start_all(&mut members[..2]);
+    let (_, refusal) = members[2].refused().unwrap();
+    assert!(refusal.contains("restored from another snapshot"), "{refusal}");
+    std::fs::remove_dir_all(&members[2].data).unwrap();
+    members[2].start_healthy().unwrap();
+    assert_eq!(etcdctl(&members[2], &["get", "k"]), "k\nsaved\n");
+}

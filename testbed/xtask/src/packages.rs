@@ -71,6 +71,8 @@ impl Need {
             Self::Plugins => &[("containernetworking-plugins", "/usr/lib/cni/bridge")],
             Self::Faults => &[("nftables", "/usr/sbin/nft"), ("strace", "/usr/bin/strace")],
             Self::Clients => &[
+                // Serves the SRV records of a cluster.
+                ("dnsmasq-base", "/usr/sbin/dnsmasq"),
                 ("python3-pip", "/usr/bin/pip3"),
                 ("nodejs", "/usr/bin/node"),
                 ("npm", "/usr/bin/npm"),

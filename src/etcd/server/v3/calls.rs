@@ -22,7 +22,7 @@ use crate::server::v3::call_metrics::{self, CountedRequest};
 use crate::server::v3::complete_messages::CompleteMessages;
 use crate::server::v3::leader::requires_leader;
 use crate::server::v3::range_body::RangeBody;
-use crate::server::v3::{CLIENT_VERSION, MESSAGE_BYTES_MAX, Service, errors, health};
+use crate::server::v3::{CLIENT_VERSION, Limits, Service, errors, health};
 use base::net::CertificateSlot;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::auth_server::AuthServer;
@@ -65,6 +65,11 @@ impl GrpcRouter {
         Self { service }
     }
 
+    /// Returns the limits of requests.
+    pub(super) fn limits(&self) -> &Limits {
+        &self.service.limits
+    }
+
     /// Responds to a call.
     pub(crate) fn call<B>(&self, request: Request<B>) -> CallFuture
     where
@@ -77,8 +82,9 @@ impl GrpcRouter {
             let refused = errors::bad_client_version().into_http();
             return Box::pin(std::future::ready(Ok(call_metrics::count_response(refused, call))));
         }
-        let request =
-            request.map(|body| CountedRequest::new(CompleteMessages::new(body), call.as_ref()));
+        let bytes_max = self.limits().message_bytes_max();
+        let request = request
+            .map(|body| CountedRequest::new(CompleteMessages::new(body, bytes_max), call.as_ref()));
         let certificate = request.extensions().get::<CertificateSlot>();
         let calls = match self.service.for_caller(request.headers(), certificate) {
             Some(service) => Self::new(Arc::new(service)),
@@ -87,13 +93,13 @@ impl GrpcRouter {
         if requires_leader(request.headers()) && !self.service.member.has_leader() {
             return Box::pin(async move {
                 Ok(match calls.service.leader_found().await {
-                    Ok(()) => finish(calls.route(request), call).await,
+                    Ok(()) => finish(calls.route(request), call, bytes_max).await,
                     Err(refused) => call_metrics::count_response(refused.into_http(), call),
                 })
             });
         }
         let pending = calls.route(request);
-        Box::pin(async move { Ok(finish(pending, call).await) })
+        Box::pin(async move { Ok(finish(pending, call, bytes_max).await) })
     }
 
     /// Passes a call to its service.
@@ -105,10 +111,11 @@ impl GrpcRouter {
         B: HttpBody<Data = Bytes> + Send + 'static,
         B::Error: Into<StdError> + Send + 'static,
     {
+        let bytes_max = self.limits().message_bytes_max();
         macro_rules! by {
             ($server:ident) => {
                 $server::from_arc(self.service.clone())
-                    .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                    .max_decoding_message_size(bytes_max)
                     .call(request)
             };
         }
@@ -116,8 +123,8 @@ impl GrpcRouter {
         if path == RANGE {
             let method = RangeMethod(self.service.clone());
             return Box::pin(async move {
-                let mut grpc = Grpc::new(RangeCodec)
-                    .apply_max_message_size_config(Some(MESSAGE_BYTES_MAX), None);
+                let mut grpc =
+                    Grpc::new(RangeCodec).apply_max_message_size_config(Some(bytes_max), None);
                 let mut response = grpc.unary(method, request).await;
                 Ok(match response.extensions_mut().remove::<RangeBody>() {
                     Some(body) => response.map(|_nothing| tonic::body::Body::new(body)),
@@ -154,9 +161,10 @@ impl GrpcRouter {
 async fn finish(
     pending: BoxFuture<http::Response<tonic::body::Body>, Infallible>,
     call: Option<Call>,
+    bytes_max: usize,
 ) -> Response {
     let Ok(response) = pending.await;
-    call_metrics::count_response(errors::too_large(response.map(Body::new)), call)
+    call_metrics::count_response(errors::too_large(response.map(Body::new), bytes_max), call)
 }
 
 /// Adapter of `Range` for tonic, which would copy a response of several megabytes once more. So

@@ -12,18 +12,18 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::Sleep;
 use tonic::codegen::StdError;
 
-use crate::server::v3::MESSAGE_BYTES_MAX;
-
 /// Length of the head of a gRPC message in bytes: a flag for compression, and the length of the
 /// message.
 pub(super) const HEAD_BYTES: usize = 5;
-/// Time limit for a message from first to last byte: enough for the longest message at 35 kB/s.
+/// Time limit for a message from first to last byte: enough for 2 MiB at 35 kB/s.
 const DEADLINE: Duration = Duration::from_mins(1);
 
 /// Request body that yields only complete messages.
 #[derive(Debug)]
 pub(super) struct CompleteMessages<B> {
     body: B,
+    /// Longest message, in bytes.
+    bytes_max: usize,
     /// Received part of an incomplete message, with its head.
     incomplete: BytesMut,
     /// Time limit for the rest of this message.
@@ -34,18 +34,19 @@ pub(super) struct CompleteMessages<B> {
 
 impl<B> CompleteMessages<B> {
     /// Creates a body that yields the complete messages of `body`.
-    pub(super) fn new(body: B) -> Self {
-        Self { body, incomplete: BytesMut::new(), deadline: None, trailers: None }
+    pub(super) fn new(body: B, bytes_max: usize) -> Self {
+        Self { body, bytes_max, incomplete: BytesMut::new(), deadline: None, trailers: None }
     }
 
     /// Adds received bytes. Returns the messages that are complete now.
     fn take(&mut self, data: Bytes) -> Option<Bytes> {
         // The usual case needs no copy.
-        if self.incomplete.is_empty() && complete_length(&data) == data.len() {
+        if self.incomplete.is_empty() && complete_length(&data, self.bytes_max) == data.len() {
             return Some(data);
         }
         self.incomplete.extend_from_slice(&data);
-        let ready = self.incomplete.split_to(complete_length(&self.incomplete)).freeze();
+        let complete = complete_length(&self.incomplete, self.bytes_max);
+        let ready = self.incomplete.split_to(complete).freeze();
         if self.incomplete.is_empty() {
             self.deadline = None;
         } else if self.deadline.is_none() || !ready.is_empty() {
@@ -57,11 +58,11 @@ impl<B> CompleteMessages<B> {
 
 /// Returns the length of all complete messages at the start of `data`. A message that exceeds the
 /// size limit counts as complete, with everything after it, because tonic refuses it at its head.
-fn complete_length(data: &[u8]) -> usize {
+fn complete_length(data: &[u8], bytes_max: usize) -> usize {
     let mut at = 0;
     while let Some(&[_, a, b, c, d]) = data.get(at..at + HEAD_BYTES) {
         let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-        if length > MESSAGE_BYTES_MAX {
+        if length > bytes_max {
             return data.len();
         }
         if at + HEAD_BYTES + length > data.len() {
@@ -145,7 +146,7 @@ mod tests {
         let parts: Vec<_> = parts.iter().map(|part| Bytes::copy_from_slice(part)).collect();
         let parts = stream::iter(parts).map(|part| Ok::<_, Infallible>(Frame::data(part)));
         let body = if ends { parts.boxed() } else { parts.chain(stream::pending()).boxed() };
-        let mut messages = CompleteMessages::new(StreamBody::new(body));
+        let mut messages = CompleteMessages::new(StreamBody::new(body), 2 << 20);
         let mut lengths = Vec::new();
         while let Some(frame) = messages.frame().await {
             let data = frame.map(|frame| frame.into_data().unwrap().len());

@@ -5,7 +5,6 @@ use http::HeaderValue;
 use tonic::{Code, Status};
 
 use crate::consensus::proposer::ProposeError;
-use crate::server::v3::MESSAGE_BYTES_MAX;
 use base::missing::{Feature, Unsupported};
 use store::auth::AuthError;
 use store::keys_v3::RequestError;
@@ -142,7 +141,7 @@ pub fn is_about_user(status: &Status) -> bool {
 
 /// Replaces tonic's error for a message that exceeds the size limit. tonic has the code
 /// `OutOfRange`, which for clients of etcd means a revision out of range.
-pub fn too_large(mut response: Response) -> Response {
+pub fn too_large(mut response: Response, bytes_max: usize) -> Response {
     let headers = response.headers_mut();
     let number = |code: Code| HeaderValue::from(i32::from(code));
     if headers.get("grpc-status").is_none_or(|status| *status != number(Code::OutOfRange)) {
@@ -155,7 +154,7 @@ pub fn too_large(mut response: Response) -> Response {
         .split_once("length too large: found ")
         .and_then(|(_, rest)| rest.split_once(' ').map(|(length, _)| length.to_owned()));
     let Some(length) = found else { return response };
-    let text = format!("received message larger than max ({length} vs. {MESSAGE_BYTES_MAX})");
+    let text = format!("received message larger than max ({length} vs. {bytes_max})");
     if let Ok(text) = HeaderValue::try_from(text) {
         headers.insert("grpc-status", number(Code::ResourceExhausted));
         headers.insert("grpc-message", text);

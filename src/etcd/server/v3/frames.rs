@@ -12,8 +12,8 @@
 use axum::body::Bytes;
 use prost::Message as _;
 
-use crate::server::v3::MESSAGE_BYTES_MAX;
 use crate::server::v3::complete_messages::HEAD_BYTES;
+use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
 use rpc::wire::v3::etcdserverpb as pb;
 use store::mvcc::wire::{put_field, put_varint, varint_bytes};
 use store::mvcc::{Snapshot, Version, events};
@@ -22,7 +22,7 @@ use store::mvcc::{Snapshot, Version, events};
 pub(super) const BURST_BYTES: usize = 256 << 10;
 /// Largest size of the events in one fragment of a response, in bytes. The rest of a message is for
 /// the other fields.
-const PART_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 1024;
+const PART_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX - 1024;
 
 // Fields of a `WatchResponse`, with their wire types.
 const WATCH_ID: u8 = 2 << 3;

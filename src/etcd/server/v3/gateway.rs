@@ -29,7 +29,6 @@ use crate::server::v3::errors;
 use crate::server::v3::json_objects::JsonObjects;
 use base::exit::chain;
 use base::http::body::{self, BodyError};
-use base::limits::GATEWAY_BYTES_MAX;
 use rpc::wire::v3::json::{self, Method};
 
 /// Time limit for a client to send the body of a request with a single message.
@@ -38,7 +37,7 @@ const BODY_DEADLINE: Duration = Duration::from_mins(1);
 const METADATA: &str = "grpc-metadata-";
 
 /// Paths below the prefix, and their gRPC methods.
-const ROUTES: &[(&str, &str)] = &[
+pub const ROUTES: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
     ("kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -118,10 +117,11 @@ pub(crate) async fn respond(grpc: GrpcRouter, request: Request<Body>) -> Respons
         return error_response(&Status::unimplemented("Method Not Allowed"));
     }
     let (head, body) = request.into_parts();
+    let bytes_max = grpc.limits().json_bytes_max();
     let body = if method.client_streaming {
-        Ok(read_stream(method, body))
+        Ok(read_stream(method, body, bytes_max))
     } else {
-        read_single(method, body).await
+        read_single(method, body, bytes_max).await
     };
     let call = match body {
         Ok(body) => {
@@ -176,8 +176,8 @@ fn encode(method: &Method, body: &[u8]) -> Result<Bytes, Status> {
 }
 
 /// Reads the single message of a request. An empty body is a message without fields.
-async fn read_single(method: &Method, body: Body) -> Result<Body, Status> {
-    let body = body::read_within(body, GATEWAY_BYTES_MAX, BODY_DEADLINE).await;
+async fn read_single(method: &Method, body: Body, bytes_max: usize) -> Result<Body, Status> {
+    let body = body::read_within(body, bytes_max, BODY_DEADLINE).await;
     let body = body.map_err(|error| match error {
         BodyError::TimedOut { .. } => Status::deadline_exceeded("the body did not come in time"),
         BodyError::TooLarge { bytes_max } => {
@@ -190,8 +190,8 @@ async fn read_single(method: &Method, body: Body) -> Result<Body, Status> {
 }
 
 /// Reads a stream of messages.
-fn read_stream(method: &'static Method, body: Body) -> Body {
-    let messages = RequestStream { method, body, objects: JsonObjects::new(GATEWAY_BYTES_MAX) };
+fn read_stream(method: &'static Method, body: Body, bytes_max: usize) -> Body {
+    let messages = RequestStream { method, body, objects: JsonObjects::new(bytes_max) };
     Body::from_stream(stream::try_unfold(messages, |mut messages| async move {
         Ok::<_, Status>(messages.next().await?.map(|frame| (frame, messages)))
     }))

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use crate::server::v3::calls::SERVICES;
-use crate::server::v3::{MESSAGE_BYTES_MAX, Responses, Service, errors};
+use crate::server::v3::{Responses, Service, errors};
 
 /// Paths of the methods.
 pub(super) const CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -55,7 +55,7 @@ impl Service {
         B::Error: Into<StdError> + Send + 'static,
     {
         let mut grpc = Grpc::new(ProstCodec::default())
-            .apply_max_message_size_config(Some(MESSAGE_BYTES_MAX), None);
+            .apply_max_message_size_config(Some(self.limits.message_bytes_max()), None);
         if request.uri().path() == CHECK {
             grpc.unary(Health(self.clone()), request).await
         } else {

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::server::v3::complete_messages::HEAD_BYTES;
 use crate::server::v3::range_body::RangeBody;
 use crate::server::v3::{Identity, Responses, Service, errors};
-use base::limits::{RANGE_PART_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
+use base::limits::RANGE_PART_BYTES;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::kv_server::Kv;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
@@ -268,9 +268,9 @@ impl Service {
     /// Checks an operation and proposes it to the log.
     async fn write(&self, request: Op) -> Result<OpResponse, Status> {
         let op = pb::RequestOp { request: Some(request) };
-        let checked = request::op(&op).and_then(|op| Ok(op.check(TXN_OPS_MAX)?));
+        let checked = request::op(&op).and_then(|op| Ok(op.check(self.limits.txn_ops_max)?));
         checked.map_err(|refused| errors::of_store(&refused))?;
-        if op.encoded_len() > REQUEST_BYTES_MAX {
+        if op.encoded_len() > self.limits.request_bytes_max {
             return Err(errors::request_too_large());
         }
         match self.change(Change::Op(op)).await? {
@@ -290,7 +290,7 @@ impl Service {
             if !txn.is_read_only() {
                 return Ok(None);
             }
-            let checked = store::mvcc::check_txn(&txn, TXN_OPS_MAX);
+            let checked = store::mvcc::check_txn(&txn, self.limits.txn_ops_max);
             checked.map_err(|error| of_store(error.into()))?;
         }
         if !is_serializable(request) {

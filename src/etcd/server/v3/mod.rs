@@ -29,6 +29,7 @@ mod jwt;
 pub mod kv;
 mod leader;
 pub mod lease;
+mod limits;
 mod lock;
 pub mod maintenance;
 mod queue;
@@ -50,16 +51,14 @@ use tokio_util::sync::CancellationToken;
 use crate::consensus::Member;
 use crate::server::claims::Claim;
 use crate::server::v3::deletions::Deletions;
+pub use crate::server::v3::gateway::ROUTES as JSON_ROUTES;
 pub use crate::server::v3::identity::Identity;
 pub use crate::server::v3::jwt::{JwtError, JwtKeys};
+pub use crate::server::v3::limits::Limits;
 use crate::server::v3::range_body::Readers;
 pub use crate::server::v3::users::{TokenKind, Users};
-use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
 use base::random::Random;
 use rpc::wire::v3::etcdserverpb as pb;
-
-/// Longest message that a client may send, in bytes.
-const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + GRPC_OVERHEAD_BYTES_MAX;
 
 /// Header with the API version of a client.
 const CLIENT_VERSION: &str = "client-api-version";
@@ -101,6 +100,8 @@ pub struct Shared {
     pub readers: Arc<Readers>,
     /// Settings for passwords and tokens.
     pub users: Users,
+    /// Limits of requests.
+    pub limits: Limits,
 }
 
 /// Stream of responses.

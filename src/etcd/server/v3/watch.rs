@@ -29,17 +29,12 @@ use crate::server::v3::frames::{BURST_BYTES, Frames};
 use crate::server::v3::identity::cancel_reason;
 use crate::server::v3::leader::requires_leader;
 use crate::server::v3::watches::{Watches, refused};
-use crate::server::v3::{MESSAGE_BYTES_MAX, Service, errors};
+use crate::server::v3::{Service, errors};
 use base::metrics::GaugeGuard;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use store::auth::Access;
 use store::mvcc::{KeyRange, Snapshot};
-
-/// Time between two progress notifications to an idle watch that requested them, as in etcd.
-const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
-/// Largest random addition to this time in milliseconds, so that streams do not all send at once.
-const PROGRESS_JITTER_MS: u64 = 60_000;
 
 impl Service {
     /// Checks that the caller may watch a range.
@@ -59,8 +54,8 @@ impl Service {
         let required = requires_leader(request.headers());
         let mut requests = None;
         let codec = ProstCodec::<pb::WatchResponse, pb::WatchRequest>::default();
-        let mut grpc =
-            Grpc::new(codec).apply_max_message_size_config(Some(MESSAGE_BYTES_MAX), None);
+        let mut grpc = Grpc::new(codec)
+            .apply_max_message_size_config(Some(self.limits.message_bytes_max()), None);
         let response = grpc.streaming(TakeRequests(&mut requests), request).await;
         let Some(requests) = requests else { return response };
         let frames =
@@ -111,8 +106,10 @@ type FrameResult = Result<Frame<Bytes>, Infallible>;
 impl WatchStream {
     fn new(service: &Service, requests: Streaming<pb::WatchRequest>, required: bool) -> Self {
         let metrics = service.member.metrics();
-        let jitter = service.random.below(PROGRESS_JITTER_MS);
-        let every = PROGRESS_INTERVAL + Duration::from_millis(jitter);
+        // Up to a tenth is added, so that streams do not all send at once.
+        let interval = service.limits.progress_interval;
+        let tenth_ms = u64::try_from(interval.as_millis() / 10).unwrap_or_default();
+        let every = interval + Duration::from_millis(service.random.below(tenth_ms.max(1)));
         let mut idle_timer = tokio::time::interval_at(Instant::now() + every, every);
         // After an hour without reads, a client needs one notification and not six.
         idle_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -14,7 +14,7 @@ use crate::consensus::member::{Member, Options, Seams};
 use crate::server::access::Access;
 use crate::server::client_port::ClientPort;
 use crate::server::v3::deletions::Deletions;
-use crate::server::v3::{Service, Shared, Users};
+use crate::server::v3::{Limits, Service, Shared, Users};
 use crate::server::{peer, v2};
 use base::clock::{ManualClock, Timestamp};
 use base::disk::MemoryDisk;
@@ -99,6 +99,7 @@ impl TestCluster {
             deletions: Deletions::new(self.tasks.clone()),
             readers: Arc::default(),
             users: Users::default(),
+            limits: Limits::default(),
         })
     }
 }
