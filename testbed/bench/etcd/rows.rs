@@ -170,7 +170,16 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
-        ..row("put-1", "put, 1 client", load(NEW, 1), &[bar(Metric::Median, 0.75, 0.6)])
+        ..row("put-1", "put, 1 client", load(NEW, 1), &[bar(Metric::Median, 1.05, 0.9)])
+    },
+    Row {
+        shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
+        ..row(
+            "put-1-three",
+            "put, 1 client, three members",
+            Work::Load { op: NEW, clients: 1, members: 3 },
+            &[bar(Metric::Median, 1.0, 0.7)],
+        )
     },
     Row {
         shown: &[Metric::Cpu, Metric::Client, Metric::P99],

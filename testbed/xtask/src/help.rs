@@ -146,8 +146,8 @@ failure says with which words here it is told again.",
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost
 
 Of `etcd`:
-  --rows NAME…       only these rows: put-64 put-1000 put-1 put-three get-64 list-8 txn-64 watch
-                     fill start idle put-v2 get-v2 compact
+  --rows NAME…       only these rows: put-64 put-1000 put-1 put-1-three put-three get-64 list-8
+                     txn-64 watch fill start idle put-v2 get-v2 compact
   --rounds N         how many times, but for fill, idle and compact; figures are medians [default: 3]
   --seconds N        how long each load lasts [default: 3]
   --idle-seconds N   how long the idle are looked at [default: 120]
