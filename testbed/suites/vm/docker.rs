@@ -32,7 +32,8 @@ const UNIT: (&str, &str) = (
 pub(super) fn start_network(cluster: &Cluster) {
     configure(cluster, "vxlan");
     on_each(cluster, |ssh| {
-        ssh.root("systemctl enable --now flanneld").unwrap();
+        // A reload takes an emulated machine half a minute.
+        ssh.root("systemctl enable --no-reload flanneld && systemctl start flanneld").unwrap();
     });
 }
 
