@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::pages::line_matches;
+use crate::manual::pages::line_matches;
 
 /// Words of a recording that stand for any text.
 const PLACEHOLDERS: [&str; 6] = ["TIME host", "TIME", "PID", "AGE ago", "DURATION", "FINGERPRINT"];

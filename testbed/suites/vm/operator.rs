@@ -11,9 +11,8 @@ use testbed::ssh::Ssh;
 use testbed::vm::{self, Spec};
 
 use super::{BOOT, CHANGE};
-use crate::pages::{Block, blocks};
+use crate::manual::{self, pages::Block};
 
-const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate");
 /// Size of the disk that the manual requires, in bytes.
 const DISK_BYTES: u64 = 4_000_000_000;
 const SECTOR_BYTES: u64 = 512;
@@ -34,7 +33,7 @@ pub(super) fn machine(steps: &Steps, cluster: &Cluster, number: u8, config: &str
             let script = format!("set -eu; cd '{}'\n{}", dir.display(), block.script);
             Program::line("bash -c").arg(script).env(variable, &device.0).run(CHANGE).unwrap();
         };
-        let blocks = of("install.md", "disk");
+        let blocks = manual::blocks("install.md", "disk");
         let [write, configure] = &blocks[..] else { panic!("the page has other steps") };
         run(write, "disk", &LoopDevice::attach(&disk, &["--partscan"]));
         let part =
@@ -51,21 +50,11 @@ pub(super) fn machine(steps: &Steps, cluster: &Cluster, number: u8, config: &str
 /// Checks that machine, also by the commands of the page.
 pub(super) fn check(steps: &Steps, ssh: &Ssh) {
     assert_eq!(ssh.run("hostname").unwrap(), "installed\n");
-    steps.step("install.md", || {
-        let [block] = &of("install.md", "machine")[..] else { panic!("the page has other steps") };
-        let printed = ssh.run_within(&format!("set -eu\n{}", block.script), BOOT);
-        block.check("install.md", &printed.unwrap()).unwrap();
-    });
+    steps.step("install.md", || manual::run(ssh, "install.md", "machine", BOOT));
     steps.step("ROOT fills the disk", || {
         let size = ssh.run("df --output=size --block-size=1M / | tail -n 1").unwrap();
         assert!(size.trim().parse::<u32>().unwrap() > 1500, "{size}");
     });
-}
-
-/// Returns the blocks of a page for one place.
-fn of(page: &str, place: &str) -> Vec<Block> {
-    let text = fs::read_to_string(Path::new(PAGES).join(page)).unwrap();
-    blocks(&text).unwrap().into_iter().filter(|block| block.place == place).collect()
 }
 
 /// Loop device for a disk image or one of its partitions, since the nodes of partitions are missing
