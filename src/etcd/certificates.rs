@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use base::clock::Timestamp;
 use base::durable_file::{self, Attributes, WriteError};
 use base::exit::Hint;
-use base::net::tls::{Authority, Holder, Issued, KeyPair, Subject, Validity};
+use base::net::tls::{Authority, Holder, Issued, KeyPair, Subject, Validity, revoked_serials};
 
 /// Days for which an authority is valid: ten years.
 const AUTHORITY_DAYS: u32 = 3_650;
@@ -147,7 +147,10 @@ impl CertificateFolder {
             Holder::read(&path).map_err(|source| CertificatesError::Read { path, source })?;
         let list = self.folder.join(REVOKED);
         let before = if list.exists() { Some(read(&list)?) } else { None };
-        let text = self.authority.revoke(before.as_deref(), &holder.serial, self.now);
+        let before = before.as_deref().map(revoked_serials).transpose();
+        let mut serials = before.map_err(issue_error(name))?.unwrap_or_default();
+        serials.insert(holder.serial);
+        let text = self.authority.revoke(&serials, self.now);
         let text = text.map_err(issue_error(name))?;
         durable_file::replace(&list, text.as_bytes(), Attributes::default())?;
         Ok(list)

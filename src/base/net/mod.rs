@@ -134,6 +134,11 @@ pub trait Net: fmt::Debug + Send + Sync {
         })
     }
 
+    /// Returns the host names of an address. A network without name servers knows none.
+    fn names_of(&self, _address: IpAddr) -> Call<'_, Vec<String>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     /// Takes the sockets that the service manager opened for us (`sd_listen_fds(3)`), once.
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>>;
 }

@@ -48,6 +48,10 @@ impl Net for TimedNet {
         self.net.services(name)
     }
 
+    fn names_of(&self, address: IpAddr) -> Call<'_, Vec<String>> {
+        self.net.names_of(address)
+    }
+
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>> {
         self.net.inherited()
     }

@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::RData;
+use hickory_resolver::proto::rr::{Name, RData};
 use hickory_resolver::{TokioResolver, system_conf};
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -173,6 +173,24 @@ impl Net for TokioNet {
         })
     }
 
+    fn names_of(&self, address: IpAddr) -> Call<'_, Vec<String>> {
+        Box::pin(async move {
+            let hosts = tokio::fs::read_to_string(HOSTS).await.unwrap_or_default();
+            let known = names_in_hosts(&hosts, address);
+            if !known.is_empty() {
+                return Ok(known);
+            }
+            let resolver = self.resolver(Path::new(RESOLV_CONF)).await?;
+            let found = resolver.reverse_lookup(Name::from(address)).await;
+            let found = found.map_err(io::Error::other)?;
+            let names = found.answers().iter().filter_map(|record| {
+                let RData::PTR(name) = &record.data else { return None };
+                Some(name.0.to_ascii())
+            });
+            Ok(names.collect())
+        })
+    }
+
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>> {
         let count = self.inherited.swap(0, std::sync::atomic::Ordering::Relaxed);
         (FIRST_INHERITED..FIRST_INHERITED + count).map(adopt).collect()
@@ -245,6 +263,15 @@ fn in_hosts(text: &str, host: &str) -> Vec<IpAddr> {
     found
 }
 
+/// Finds the names of an address in the text of `/etc/hosts`.
+fn names_in_hosts(text: &str, address: IpAddr) -> Vec<String> {
+    let lines = text.lines().filter_map(|line| {
+        let mut words = line.split('#').next()?.split_whitespace();
+        (words.next()?.parse() == Ok(address)).then_some(words)
+    });
+    lines.flatten().map(str::to_owned).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -304,6 +331,7 @@ mod tests {
     fn the_hosts_file_is_read_as_everyone_reads_it() {
         let text = "127.0.0.1 localhost # me\n10.0.0.2 core2 core2.lab\n";
         assert_eq!(in_hosts(text, "CORE2.lab"), [IpAddr::from([10, 0, 0, 2])]);
+        assert_eq!(names_in_hosts(text, [10, 0, 0, 2].into()), ["core2", "core2.lab"]);
         assert_eq!(in_hosts(text, "core3"), [] as [IpAddr; 0]);
         assert_eq!(in_hosts("", "localhost"), [IpAddr::from([127, 0, 0, 1])]);
     }

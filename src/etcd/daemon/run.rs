@@ -242,7 +242,7 @@ async fn run_member(
     let data = DataDir::open(context.seams.disk.clone(), &config.data_dir)?;
     log_folder::place(&data.member(), config.wal_dir.as_deref())?;
     let own = self_signed(&context, &config, "peer", &config.advertise_peer);
-    let tls = config.security.for_peers(&own)?;
+    let tls = config.security.for_peers(&own, context.seams.net.clone())?;
     warn_if_plain(tls.as_ref(), &config.listen_peer);
     let peers = bind(&*context.seams.net, &config.listen_peer, tls.as_ref()).await?;
     let listeners = ClientListeners::bind(&context, &config).await?;

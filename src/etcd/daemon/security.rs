@@ -2,11 +2,13 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use crate::daemon::config_error::{ConfigError, invalid};
 use crate::daemon::flag::{Flag, parts, used};
 use base::clock::Timestamp;
 use base::exit::Hint;
+use base::net::Net;
 use base::net::tls::{
     Authorities, ClientRules, ClientTls, ClientTlsOptions, Holder, KeyPair, Protocols, ServerTls,
     ServerTlsOptions, Subject, Validity, self_signed,
@@ -17,6 +19,10 @@ use base::url::Url;
 const YEAR_DAYS: u32 = 365;
 /// Protocols that the port for clients offers by name.
 pub const CLIENT_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
+
+/// Names of the flag that accepts a member from any address.
+const ANY_ORIGIN: [&str; 2] =
+    ["peer-skip-client-san-verification", "experimental-peer-skip-client-san-verification"];
 
 /// Flags for TLS.
 pub const FLAGS: &[Flag] = &[
@@ -50,6 +56,8 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Host names of which a member's certificate must have one, separated by commas",
     ),
+    used(ANY_ORIGIN[0], "false", "Accept a member from an address that is not in its certificate"),
+    used(ANY_ORIGIN[1], "false", "An old way to say --peer-skip-client-san-verification"),
     used(
         "peer-auto-tls",
         "false",
@@ -88,6 +96,8 @@ pub struct Security {
     peer_client: Option<KeyPair>,
     /// Authorities of the other members.
     peer_authorities: Option<PathBuf>,
+    /// `true` if a member may connect from an address that is not in its certificate.
+    allows_any_origin: bool,
     protocols: Protocols,
     self_signed_days: u32,
 }
@@ -230,6 +240,7 @@ impl Security {
             peers,
             peer_client: key_pair(&value, "peer-client-cert-file", "peer-client-key-file")?,
             peer_authorities: authorities.or_else(|| path(&value, PEERS.old_authorities)),
+            allows_any_origin: ANY_ORIGIN.into_iter().any(|flag| value(flag) == "true"),
             protocols: protocols.map_err(ConfigError::Protocols)?,
             self_signed_days: years * YEAR_DAYS,
         })
@@ -237,12 +248,21 @@ impl Security {
 
     /// Loads the files for the port of clients. `None` if it has no certificate.
     pub fn for_clients(&self, own: &SelfSigned) -> Result<Option<ServerTls>, SecurityError> {
+        if !self.protocols.lacking().is_empty() {
+            let suites = self.protocols.lacking().join(",");
+            tracing::warn!(suites, "cipher suites that are not supported are left out");
+        }
         self.port(&self.clients, CLIENT_PROTOCOLS, own)
     }
 
-    /// Loads the files for the port of members.
-    pub fn for_peers(&self, own: &SelfSigned) -> Result<Option<ServerTls>, SecurityError> {
-        self.port(&self.peers, &[], own)
+    /// Loads the files for the port of members. `net` resolves the names in their certificates.
+    pub fn for_peers(
+        &self,
+        own: &SelfSigned,
+        net: Arc<dyn Net>,
+    ) -> Result<Option<ServerTls>, SecurityError> {
+        let tls = self.port(&self.peers, &[], own)?;
+        Ok(tls.map(|tls| if self.allows_any_origin { tls } else { tls.checking_origins(net) }))
     }
 
     fn port(

@@ -20,7 +20,6 @@ const PEERS: MissingPart = setting("members by an old flag (now `--initial-clust
 const SIZED: &str = "checkpoints are made by the size of the log";
 const NO_BBOLT: &str = "there is no bbolt here";
 const NO_OWN_CALLS: &str = "a member does not call its own port for clients";
-const NO_SAN: &str = "a member's address is not compared with its certificate";
 const ONE_LEARNER: &str = "a cluster has at most one learner";
 const SILENT: &str = "a silent connection gets a ping after 5 minutes";
 const ALWAYS: &str = "it is always on";
@@ -95,8 +94,6 @@ pub const UNSUPPORTED: &[Flag] = &[
     no_effect("grpc-keepalive-timeout", SILENT),
     no_effect("client-cert-file", NO_OWN_CALLS),
     no_effect("client-key-file", NO_OWN_CALLS),
-    no_effect("peer-skip-client-san-verification", NO_SAN),
-    no_effect("experimental-peer-skip-client-san-verification", NO_SAN),
     no_effect("backend-bbolt-freelist-type", NO_BBOLT),
     no_effect("backend-batch-interval", NO_BBOLT),
     no_effect("backend-batch-limit", NO_BBOLT),

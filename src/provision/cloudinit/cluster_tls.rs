@@ -71,6 +71,8 @@ pub(super) fn secured<'a>(
         }
         set(store, "ETCD_CLIENT_CERT_AUTH", "true");
         set(store, "ETCD_PEER_CLIENT_CERT_AUTH", "true");
+        // A machine may connect from another card, and each can make a certificate for any address.
+        set(store, "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "true");
     }
     for (agent, prefix, address) in [
         (&mut coreos.fleet, "FLEET", "FLEET_ETCD_SERVERS"),

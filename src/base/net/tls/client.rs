@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
+use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
-use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError, RootCertStore};
 
+use crate::net::tls::chain::Trusted;
 use crate::net::tls::files::{self, KeyPair, Stamp};
 use crate::net::tls::invalid;
 use crate::net::tls::protocol::Protocols;
+use crate::net::tls::refusal::{Explaining, Remote, explained};
 use crate::net::tls::verify::KnownServers;
 use crate::net::{Address, Alpn, Call, Incoming, Io, Net};
 
@@ -100,28 +102,13 @@ impl ClientTls {
     }
 
     fn load(&self) -> io::Result<ClientConfig> {
-        let provider = self.options.protocols.provider()?;
-        let (roots, known) = match &self.options.authorities {
-            Authorities::System => (Arc::new(of_system()?), Vec::new()),
-            Authorities::File(path) => files::authorities(path)?,
-            Authorities::Known(known) => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(known.iter().cloned());
-                (Arc::new(roots), known.clone())
-            }
-            Authorities::Anybody => (Arc::new(RootCertStore::empty()), Vec::new()),
-        };
-        let trusted = if self.options.authorities == Authorities::Anybody || roots.is_empty() {
-            None
-        } else {
-            let inner = WebPkiServerVerifier::builder_with_provider(roots, provider.clone());
-            Some((inner.build().map_err(invalid)? as _, known))
-        };
-        if trusted.is_none() && self.options.authorities != Authorities::Anybody {
-            return Err(invalid("no authority is trusted"));
-        }
-        let verifier = KnownServers { trusted, provider: provider.clone() };
-        let builder = ClientConfig::builder_with_provider(provider.clone())
+        let verifier = KnownServers(match &self.options.authorities {
+            Authorities::System => Some(Trusted::of_system()?),
+            Authorities::File(path) => Some(Trusted::read(path)?),
+            Authorities::Known(known) => Some(Trusted::of(known.clone())?),
+            Authorities::Anybody => None,
+        });
+        let builder = ClientConfig::builder_with_provider(self.options.protocols.provider())
             .with_protocol_versions(self.options.protocols.versions())
             .map_err(invalid)?
             .dangerous()
@@ -129,7 +116,7 @@ impl ClientTls {
         let mut config = match &self.options.identity {
             None => builder.with_no_client_auth(),
             Some(pair) => {
-                let identity = Arc::unwrap_or_clone(pair.load(&provider)?);
+                let identity = Arc::unwrap_or_clone(pair.load()?);
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
             }
         };
@@ -148,33 +135,17 @@ impl ClientTls {
             config = Arc::new(with_protocol);
         }
         let connected = TlsConnector::from(config).connect(server, io).await;
-        Ok(Box::new(connected.map_err(explained)?))
+        let stream = connected.map_err(|error| {
+            if error.kind() == io::ErrorKind::UnexpectedEof {
+                return io::Error::new(
+                    error.kind(),
+                    format!("{error}; perhaps it serves only `http://`"),
+                );
+            }
+            explained(error, Remote::Server)
+        })?;
+        Ok(Box::new(Explaining(stream)))
     }
-}
-
-/// Adds the likely cause to the errors of a handshake that wrong settings bring about.
-fn explained(error: io::Error) -> io::Error {
-    let cause = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(TlsError::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "perhaps the file with the server's authority is not named, or is another one",
-        Some(TlsError::InvalidMessage(_)) => "perhaps it serves only `http://`",
-        None if error.kind() == io::ErrorKind::UnexpectedEof => "perhaps it serves only `http://`",
-        _ => return error,
-    };
-    io::Error::new(error.kind(), format!("{error}; {cause}"))
-}
-
-/// Returns the authorities of this machine.
-fn of_system() -> io::Result<RootCertStore> {
-    let found = rustls_native_certs::load_native_certs();
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
-    if roots.is_empty() {
-        let why = "no certificates of authorities; install `ca-certificates`";
-        return Err(io::Error::new(io::ErrorKind::NotFound, why));
-    }
-    Ok(roots)
 }
 
 /// A network whose clients use these settings for TLS.
@@ -210,6 +181,10 @@ impl Net for SecureNet {
 
     fn services<'a>(&'a self, name: &'a str) -> Call<'a, Vec<(String, u16)>> {
         self.net.services(name)
+    }
+
+    fn names_of(&self, address: IpAddr) -> Call<'_, Vec<String>> {
+        self.net.names_of(address)
     }
 
     fn inherited(&self) -> io::Result<Vec<Box<dyn Incoming>>> {

@@ -5,18 +5,23 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio_rustls::rustls::RootCertStore;
-use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer,
 };
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use crate::net::tls::algorithms::signing_key;
 use crate::net::tls::invalid;
+use crate::net::tls::refusal::{SHORT_KEY, has_short_key};
+use crate::net::tls::stand_in::readable;
 
 /// Largest file of certificates that is read: all authorities of a machine take a quarter of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Cause for a private key that cannot be loaded.
+const OTHER_KEY: &str =
+    "the key is damaged, or none of RSA with 2048 to 4096 bits, P-256, P-384, P-521 and Ed25519";
 
 /// Files with a certificate chain and its private key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,8 +44,8 @@ pub(super) fn stamps(paths: &[&Path]) -> Vec<Stamp> {
     paths.iter().copied().map(stamp).collect()
 }
 
-/// Reads a file of limited size.
-pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+/// Reads a file with keys or certificates, of at most 1 MiB.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let named = |error: io::Error| {
         io::Error::new(error.kind(), format!("cannot read `{}`: {error}", path.display()))
     };
@@ -66,30 +71,27 @@ pub(super) fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static
 
 impl KeyPair {
     /// Reads the files, and checks that the key belongs to the certificate.
-    pub(super) fn load(&self, provider: &CryptoProvider) -> io::Result<Arc<CertifiedKey>> {
+    pub(super) fn load(&self) -> io::Result<Arc<CertifiedKey>> {
         let chain = certificates(&self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
             .map_err(|_| invalid(format!("`{}` has no private key in PEM", self.key.display())))?;
-        let loaded = CertifiedKey::from_der(chain, key, provider).map_err(|error| {
+        let unusable = |why: &str| {
             let (certificate, key) = (self.certificate.display(), self.key.display());
-            invalid(format!("cannot use `{certificate}` with `{key}`: {error}"))
+            invalid(format!("cannot use `{certificate}` with `{key}`: {why}"))
+        };
+        let own = readable(&chain[0]);
+        if has_short_key(&own) {
+            return Err(unusable(SHORT_KEY));
+        }
+        let key = signing_key(&key).ok_or_else(|| unusable(OTHER_KEY))?;
+        let parsed = webpki::EndEntityCert::try_from(&own).map_err(|_| {
+            unusable("the certificate is damaged, or has an unknown critical extension")
         })?;
-        Ok(Arc::new(loaded))
+        if key.public_key() != Some(parsed.subject_public_key_info()) {
+            return Err(unusable("the key belongs to another certificate"));
+        }
+        Ok(Arc::new(CertifiedKey::new(chain, key)))
     }
-}
-
-/// Reads the authorities of a file. Returns them for the verifier, and as they are.
-pub(super) fn authorities(
-    path: &Path,
-) -> io::Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>)> {
-    let found = certificates(path)?;
-    let mut roots = RootCertStore::empty();
-    for authority in &found {
-        roots.add(authority.clone()).map_err(|error| {
-            invalid(format!("`{}` has an unusable certificate: {error}", path.display()))
-        })?;
-    }
-    Ok((Arc::new(roots), found))
 }
 
 /// Reads the revocation lists of a file, in PEM, or one in DER.

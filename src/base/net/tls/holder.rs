@@ -1,5 +1,6 @@
-//! Reads certificates and revocation lists, to renew and extend them.
+//! Reads certificates and revocation lists, to check, renew and extend them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
-use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
+use x509_parser::prelude::{ASN1Time, CertificateRevocationList, FromDer as _, X509Certificate};
 
 use crate::clock::Timestamp;
 use crate::net::tls::files::certificates;
@@ -23,6 +24,8 @@ pub struct Holder {
     pub subject: Subject,
     /// Serial number.
     pub serial: Vec<u8>,
+    /// Begin of its validity.
+    pub valid_from: Timestamp,
     /// End of its validity.
     pub valid_until: Timestamp,
 }
@@ -42,12 +45,15 @@ impl Holder {
 
     /// Reads the first certificate of a file.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let chain = certificates(path)?;
-        let own = chain.first().and_then(|own| X509Certificate::from_der(own).ok());
-        let (_, own) =
-            own.ok_or_else(|| invalid(format!("`{}` cannot be read", path.display())))?;
+        let holder = certificates(path)?.first().and_then(|own| Self::of(own));
+        holder.ok_or_else(|| invalid(format!("`{}` is damaged", path.display())))
+    }
+
+    /// Reads a certificate in DER.
+    pub(super) fn of(certificate: &[u8]) -> Option<Self> {
+        let (_, own) = X509Certificate::from_der(certificate).ok()?;
         let name = own.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let names = own.subject_alternative_name().map_err(invalid)?;
+        let names = own.subject_alternative_name().ok()?;
         let names = names.iter().flat_map(|names| &names.value.general_names);
         let hosts = names.filter_map(|name| {
             if let GeneralName::IPAddress(bytes) = name {
@@ -56,17 +62,18 @@ impl Holder {
             let GeneralName::DNSName(name) = name else { return None };
             Some((*name).to_owned())
         });
-        let end = u64::try_from(own.validity().not_after.timestamp()).unwrap_or(0);
-        Ok(Self {
+        let moment = |at: ASN1Time| Timestamp::from_secs(at.timestamp().try_into().unwrap_or(0));
+        Some(Self {
             subject: Subject { name: name.unwrap_or_default().to_owned(), hosts: hosts.collect() },
             serial: own.raw_serial().to_vec(),
-            valid_until: Timestamp::from_secs(end),
+            valid_from: moment(own.validity().not_before),
+            valid_until: moment(own.validity().not_after),
         })
     }
 }
 
 /// Returns the serial numbers in a revocation list in PEM.
-pub(super) fn revoked_serials(list: &str) -> io::Result<Vec<Vec<u8>>> {
+pub fn revoked_serials(list: &str) -> io::Result<BTreeSet<Vec<u8>>> {
     let (_, pem) = parse_x509_pem(list.as_bytes()).map_err(invalid)?;
     let (_, parsed) = CertificateRevocationList::from_der(&pem.contents).map_err(invalid)?;
     Ok(parsed.iter_revoked_certificates().map(|revoked| revoked.raw_serial().to_vec()).collect())

@@ -1,5 +1,6 @@
 //! Makes certificates: of an authority, and of the servers and clients that it vouches for.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use jiff::Timestamp as Moment;
@@ -12,7 +13,6 @@ use rcgen::{
 
 use crate::clock::Timestamp;
 use crate::durable_file::{self, Attributes, WriteError};
-use crate::net::tls::holder::revoked_serials;
 use crate::net::tls::secret::DerivedKey;
 use crate::net::tls::{KeyPair as KeyPairFiles, invalid};
 
@@ -148,6 +148,15 @@ impl SigningKey for Key {
     }
 }
 
+fn authority_params(name: &str, validity: Validity) -> io::Result<CertificateParams> {
+    let mut params = CertificateParams::default();
+    validity.set(&mut params)?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
 /// An authority, which issues certificates.
 pub struct Authority(Issuer<'static, Key>);
 
@@ -164,11 +173,7 @@ impl Authority {
     }
 
     pub(super) fn with_key(key: Key, name: &str, validity: Validity) -> io::Result<(Self, Issued)> {
-        let mut params = CertificateParams::default();
-        validity.set(&mut params)?;
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let params = authority_params(name, validity)?;
         let certificate = params.self_signed(&key).map_err(invalid)?;
         let issued = Issued { certificate: certificate.pem(), key: key.pem()? };
         Ok((Self(Issuer::new(params, key)), issued))
@@ -180,17 +185,17 @@ impl Authority {
         Ok(Self(Issuer::from_ca_cert_pem(&own.certificate, key).map_err(invalid)?))
     }
 
-    /// Returns the revocation list `before`, with one more certificate.
-    pub fn revoke(
-        &self,
-        before: Option<&str>,
-        serial: &[u8],
-        now: Timestamp,
-    ) -> io::Result<String> {
-        let mut serials = before.map_or(Ok(Vec::new()), revoked_serials)?;
-        if !serials.iter().any(|known| known == serial) {
-            serials.push(serial.to_vec());
-        }
+    /// Returns a new certificate for an authority that was made with this name. The key stays, so
+    /// both certificates vouch for all that it has signed and will sign.
+    pub fn renewed(&self, name: &str, validity: Validity) -> io::Result<String> {
+        let mut params = authority_params(name, validity)?;
+        // The default follows from the key, and would be that of the first certificate.
+        params.serial_number = Some(validity.from.as_nanos().into());
+        Ok(params.self_signed(self.0.key()).map_err(invalid)?.pem())
+    }
+
+    /// Returns a revocation list with these serial numbers.
+    pub fn revoke(&self, serials: &BTreeSet<Vec<u8>>, now: Timestamp) -> io::Result<String> {
         let today = midnight(now, 0)?;
         let revoked = serials.iter().map(|serial| RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),

@@ -3,6 +3,7 @@
 //! ```text
 //!  ClientTls ─▶ SecureNet: a network whose `secure` uses these files
 //!  ServerTls ─▶ wraps the connections of an `Incoming`; the handshake is part of the first read
+//!  both ─▶ verify (rules, names) ─▶ chain (webpki, with `stand_in` and `algorithms`) ─▶ refusal
 //! ```
 //! Certificates, keys and lists are read again for each handshake if their files have changed, so
 //! that they can be renewed while a daemon runs.
@@ -12,15 +13,21 @@
 //!
 //! `issue` makes certificates, for those who have none.
 
+mod algorithms;
+mod chain;
 mod client;
 mod client_files;
 mod client_list;
 mod files;
 mod holder;
+mod incoming;
 mod issue;
+mod origin;
 mod protocol;
+mod refusal;
 mod secret;
 mod server;
+mod stand_in;
 mod verify;
 
 use std::io;
@@ -32,8 +39,8 @@ use tokio_rustls::rustls::crypto::ring::{self, kx_group};
 pub use client::{Authorities, ClientTls, ClientTlsOptions, SecureNet};
 pub use client_files::{TlsFiles, Trust};
 pub use client_list::{ClientList, Clients, Right};
-pub use files::KeyPair;
-pub use holder::Holder;
+pub use files::{KeyPair, read as read_key_file};
+pub use holder::{Holder, revoked_serials};
 pub use issue::{Authority, Issued, Subject, Validity, self_signed};
 pub use protocol::{ProtocolError, Protocols};
 pub use secret::Secret;
@@ -47,12 +54,19 @@ pub use server::{CertificateSlot, ClientCertificate, ClientRules, ServerTls, Ser
 pub fn provider() -> Arc<CryptoProvider> {
     // A client offers a key of the first group. The library begins with P-384, the slowest one.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
-    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
+    let signature_verification_algorithms = *algorithms::ALGORITHMS;
+    Arc::new(CryptoProvider {
+        kx_groups,
+        signature_verification_algorithms,
+        ..ring::default_provider()
+    })
 }
 
 fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
+#[cfg(test)]
+mod openssl_tests;
 #[cfg(test)]
 mod tests;

@@ -1,12 +1,11 @@
 //! Versions and cipher suites of TLS, by the names that etcd's flags use.
 
-use std::io;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::{CipherSuite, SupportedProtocolVersion, version};
 
-use crate::net::tls::{invalid, provider};
+use crate::net::tls::provider;
 
 /// Cipher suites of TLS 1.2, by the names of Go. The last two have two names.
 const SUITES: [(&str, CipherSuite); 8] = [
@@ -38,6 +37,26 @@ const SUITES: [(&str, CipherSuite); 8] = [
     ),
 ];
 
+/// Other cipher suites that Go knows. They have no forward secrecy, or a weak cipher.
+const LACKING: [&str; 16] = [
+    "TLS_RSA_WITH_RC4_128_SHA",
+    "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_RSA_WITH_AES_128_CBC_SHA256",
+    "TLS_RSA_WITH_AES_128_GCM_SHA256",
+    "TLS_RSA_WITH_AES_256_GCM_SHA384",
+    "TLS_ECDHE_ECDSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
+    "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
+    "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA",
+    "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
+];
+
 static BOTH: &[&SupportedProtocolVersion] = &[&version::TLS13, &version::TLS12];
 static TLS12: &[&SupportedProtocolVersion] = &[&version::TLS12];
 static TLS13: &[&SupportedProtocolVersion] = &[&version::TLS13];
@@ -58,12 +77,18 @@ pub enum ProtocolError {
     /// The oldest version is newer than the newest one.
     #[error("the oldest version of TLS is newer than the newest one")]
     Order,
-    /// An unknown or weak cipher suite.
-    #[error("`{name}` is no cipher suite that is supported; these are: {}", suite_names())]
+    /// An unknown cipher suite.
+    #[error("`{name}` is no name of a cipher suite; these are supported: {}", suite_names())]
     Suite {
         /// Its name.
         name: String,
     },
+    /// A list allows nothing that can be used.
+    #[error(
+        "none of the listed cipher suites is supported; for TLS 1.2 these are: {}",
+        suite_names()
+    )]
+    NoSuite,
 }
 
 fn suite_names() -> String {
@@ -76,6 +101,8 @@ pub struct Protocols {
     only: Option<Version>,
     /// Cipher suites of TLS 1.2; all if it is empty.
     suites: Vec<CipherSuite>,
+    /// Listed cipher suites that are not supported.
+    lacking: Vec<&'static str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,21 +122,34 @@ impl Protocols {
             _ => Err(ProtocolError::Version { name: name.to_owned() }),
         };
         let (oldest, newest) = (version(oldest, Version::Tls12)?, version(newest, Version::Tls13)?);
-        let only = match oldest.cmp(&newest) {
+        let mut only = match oldest.cmp(&newest) {
             std::cmp::Ordering::Less => None,
             std::cmp::Ordering::Equal => Some(oldest),
             std::cmp::Ordering::Greater => return Err(ProtocolError::Order),
         };
-        let mut allowed = Vec::new();
+        let (mut allowed, mut lacking) = (Vec::new(), Vec::new());
         for name in suites.iter().copied() {
-            if TLS13_SUITES.contains(&name) {
-                continue;
+            if let Some((_, suite)) = SUITES.iter().find(|(known, _)| *known == name) {
+                allowed.push(*suite);
+            } else if let Some(known) = LACKING.into_iter().find(|known| *known == name) {
+                lacking.push(known);
+            } else if !TLS13_SUITES.contains(&name) {
+                return Err(ProtocolError::Suite { name: name.to_owned() });
             }
-            let known = SUITES.iter().find(|(known, _)| *known == name);
-            let (_, suite) = known.ok_or_else(|| ProtocolError::Suite { name: name.to_owned() })?;
-            allowed.push(*suite);
         }
-        Ok(Self { only, suites: allowed })
+        // Such a list leaves nothing for TLS 1.2.
+        if allowed.is_empty() && !suites.is_empty() {
+            if lacking.len() == suites.len() || newest == Version::Tls12 {
+                return Err(ProtocolError::NoSuite);
+            }
+            only = Some(Version::Tls13);
+        }
+        Ok(Self { only, suites: allowed, lacking })
+    }
+
+    /// Returns the listed cipher suites that are not supported. A list only allows, so they are left out.
+    pub fn lacking(&self) -> &[&'static str] {
+        &self.lacking
     }
 
     pub(super) fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
@@ -121,25 +161,25 @@ impl Protocols {
     }
 
     /// Returns the cryptography with the allowed suites.
-    pub(super) fn provider(&self) -> io::Result<Arc<CryptoProvider>> {
+    pub(super) fn provider(&self) -> Arc<CryptoProvider> {
         if self.suites.is_empty() {
-            return Ok(provider());
+            return provider();
         }
         let mut provider = Arc::unwrap_or_clone(provider());
         provider.cipher_suites.retain(|suite| {
             suite.version().version == version::TLS13.version
                 || self.suites.contains(&suite.suite())
         });
-        if self.only == Some(Version::Tls12) && provider.cipher_suites.is_empty() {
-            return Err(invalid("no cipher suite is left"));
-        }
-        Ok(Arc::new(provider))
+        Arc::new(provider)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MODERN: &str = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
+    const OLD: &str = "TLS_RSA_WITH_AES_256_GCM_SHA384";
 
     #[test]
     fn names_of_versions_and_suites_are_checked() {
@@ -148,12 +188,17 @@ mod tests {
         assert_eq!(parse("TLS1.3", "", &[]).unwrap().versions().len(), 1);
         assert_eq!(parse("TLS1.3", "TLS1.2", &[]), Err(ProtocolError::Order));
         assert!(matches!(parse("TLS1.0", "", &[]), Err(ProtocolError::Version { .. })));
-        assert!(matches!(
-            parse("", "", &["TLS_RSA_WITH_AES_128_CBC_SHA"]),
-            Err(ProtocolError::Suite { .. })
-        ));
-        let chosen = parse("", "", &["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]).unwrap();
-        let suites = chosen.provider().unwrap().cipher_suites.len();
-        assert_eq!(suites, 1 + TLS13_SUITES.len());
+        assert!(matches!(parse("", "", &[MODERN, "TLS_AES"]), Err(ProtocolError::Suite { .. })));
+    }
+
+    #[test]
+    fn list_allows_those_of_its_suites_that_are_supported() {
+        let chosen = Protocols::parse("", "", &[OLD, MODERN]).unwrap();
+        assert_eq!(chosen.provider().cipher_suites.len(), 1 + TLS13_SUITES.len());
+        assert_eq!(chosen.lacking(), [OLD]);
+        assert_eq!(Protocols::parse("", "", &[OLD]), Err(ProtocolError::NoSuite));
+        let newest = [OLD, TLS13_SUITES[0]];
+        assert_eq!(Protocols::parse("", "", &newest).unwrap().only, Some(Version::Tls13));
+        assert_eq!(Protocols::parse("", "TLS1.2", &newest), Err(ProtocolError::NoSuite));
     }
 }

@@ -1,28 +1,22 @@
 //! The server's side: its certificate, and the clients that it accepts.
 
-use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{NamedGroup, ServerConfig};
-use tokio_rustls::{Accept, TlsAcceptor, server::TlsStream};
 
+use crate::net::tls::chain::Trusted;
 use crate::net::tls::files::{self, KeyPair, Stamp};
-use crate::net::tls::invalid;
+use crate::net::tls::incoming::SecureIncoming;
 use crate::net::tls::protocol::Protocols;
-use crate::net::tls::verify::{NamedClients, common_name};
-use crate::net::{Accepted, Address, Call, Caller, Incoming, Io, with_prefix};
-
-/// First byte of a client that speaks TLS: the type of a handshake record (RFC 8446, section 5.1).
-const TLS_HANDSHAKE: u8 = 22;
+use crate::net::tls::refusal::NO_NAMES;
+use crate::net::tls::verify::KnownClients;
+use crate::net::tls::{Holder, invalid};
+use crate::net::{Incoming, Net};
 
 /// Clients that a server accepts, by their certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +55,7 @@ pub struct ClientCertificate {
 
 /// The certificate of a client, which is there after the first bytes of the connection.
 #[derive(Debug, Clone, Default)]
-pub struct CertificateSlot(Arc<OnceLock<ClientCertificate>>);
+pub struct CertificateSlot(pub(super) Arc<OnceLock<ClientCertificate>>);
 
 impl CertificateSlot {
     /// Returns the certificate of a client that a network without TLS knows by other means.
@@ -80,6 +74,8 @@ impl CertificateSlot {
 pub struct ServerTls {
     options: Arc<ServerTlsOptions>,
     loaded: Arc<Mutex<Loaded>>,
+    /// Resolves names, if a client must come from a host in its certificate.
+    pub(super) origins: Option<Arc<dyn Net>>,
 }
 
 #[derive(Default)]
@@ -98,9 +94,15 @@ impl std::fmt::Debug for ServerTls {
 impl ServerTls {
     /// Reads the files and uses these settings.
     pub fn new(options: ServerTlsOptions) -> io::Result<Self> {
-        let tls = Self { options: Arc::new(options), loaded: Arc::default() };
+        let tls = Self { options: Arc::new(options), loaded: Arc::default(), origins: None };
         tls.config()?;
         Ok(tls)
+    }
+
+    /// Refuses a member that does not connect from a host in its certificate. `net` resolves names.
+    #[must_use]
+    pub fn checking_origins(self, net: Arc<dyn Net>) -> Self {
+        Self { origins: Some(net), ..self }
     }
 
     /// Encrypts the connections that come in.
@@ -114,14 +116,13 @@ impl ServerTls {
     }
 
     /// Returns the configuration, made again if a file has changed.
-    fn config(&self) -> io::Result<Arc<ServerConfig>> {
+    pub(super) fn config(&self) -> io::Result<Arc<ServerConfig>> {
         let stamps = files::stamps(&self.paths().collect::<Vec<_>>());
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(config) = loaded.config.as_ref().filter(|_| loaded.stamps == stamps) {
             return Ok(config.clone());
         }
-        let provider = self.options.protocols.provider()?;
-        let identity = match (self.options.identity.load(&provider), &loaded.identity) {
+        let identity = match (self.options.identity.load(), &loaded.identity) {
             (Ok(identity), _) => identity,
             // Its two files are replaced one after the other.
             (Err(error), Some(last)) => {
@@ -130,7 +131,12 @@ impl ServerTls {
             }
             (Err(error), None) => return Err(error),
         };
-        let config = Arc::new(self.load(provider, &identity)?);
+        let own = identity.cert.first().and_then(|own| Holder::of(own));
+        if own.is_some_and(|own| own.subject.hosts.is_empty()) {
+            let file = self.options.identity.certificate.display();
+            tracing::warn!(%file, why = NO_NAMES, "clients will refuse the certificate");
+        }
+        let config = Arc::new(self.load(&identity)?);
         *loaded = Loaded { stamps, config: Some(config.clone()), identity: Some(identity) };
         Ok(config)
     }
@@ -143,19 +149,15 @@ impl ServerTls {
         [&identity.certificate, &identity.key].into_iter().chain(clients).map(PathBuf::as_path)
     }
 
-    fn load(
-        &self,
-        provider: Arc<CryptoProvider>,
-        identity: &Arc<CertifiedKey>,
-    ) -> io::Result<ServerConfig> {
-        let verifier = match &self.options.clients {
-            None => WebPkiClientVerifier::no_client_auth(),
-            Some(rules) => rules.load(provider.clone())?,
+    fn load(&self, identity: &CertifiedKey) -> io::Result<ServerConfig> {
+        let verifier: Arc<dyn ClientCertVerifier> = match &self.options.clients {
+            None => Arc::new(NoClientAuth),
+            Some(rules) => Arc::new(rules.load()?),
         };
-        let identity = SingleCertAndKey::from(CertifiedKey::clone(identity));
+        let identity = SingleCertAndKey::from(identity.clone());
         // rustls chooses P-384 whenever a client lists it, as nearly all do. That costs a round trip and
         // most of the processor time. Every client has P-256 (RFC 8446, section 9.1).
-        let mut provider = Arc::unwrap_or_clone(provider);
+        let mut provider = Arc::unwrap_or_clone(self.options.protocols.provider());
         provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(self.options.protocols.versions())
@@ -186,201 +188,11 @@ impl ClientRules {
         Self { are_required: false, ..Self::of(authorities) }
     }
 
-    fn load(&self, provider: Arc<CryptoProvider>) -> io::Result<Arc<dyn ClientCertVerifier>> {
-        let (roots, _) = files::authorities(&self.authorities)?;
-        let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider);
+    fn load(&self) -> io::Result<KnownClients> {
+        let mut trusted = Trusted::read(&self.authorities)?;
         if let Some(path) = &self.revoked {
-            // A list covers the certificates of its own authority.
-            builder =
-                builder.with_crls(files::revocation_lists(path)?).allow_unknown_revocation_status();
+            trusted.revoke(path)?;
         }
-        if !self.are_required {
-            builder = builder.allow_unauthenticated();
-        }
-        let inner = builder.build().map_err(|error| match &self.revoked {
-            Some(path) => invalid(format!("cannot use `{}`: {error}", path.display())),
-            None => invalid(error),
-        })?;
-        if self.names.is_empty() && self.hosts.is_empty() {
-            return Ok(inner);
-        }
-        let (names, hosts) = (self.names.clone(), self.hosts.clone());
-        Ok(Arc::new(NamedClients { inner, names, hosts }))
-    }
-}
-
-struct SecureIncoming {
-    incoming: Box<dyn Incoming>,
-    tls: ServerTls,
-    /// `true` to serve clients without TLS too.
-    serves_plain: bool,
-}
-
-impl Incoming for SecureIncoming {
-    fn accept(&mut self) -> Call<'_, Accepted> {
-        Box::pin(async move {
-            let (io, caller) = self.incoming.accept().await?;
-            let certificate = CertificateSlot::default();
-            let state = match self.tls.config() {
-                Ok(config) if self.serves_plain => Handshake::Detecting(Some((io, config))),
-                Ok(config) => Handshake::Running(Box::new(TlsAcceptor::from(config).accept(io))),
-                Err(error) => {
-                    tracing::error!(%error, "TLS connection refused");
-                    Handshake::Failed
-                }
-            };
-            let from = caller.address;
-            let secure = SecureIo { state, certificate: certificate.clone(), from };
-            Ok((Box::new(secure) as Box<dyn Io>, Caller { certificate, ..caller }))
-        })
-    }
-
-    fn local(&self) -> Address {
-        self.incoming.local()
-    }
-}
-
-/// A connection whose handshake is part of its first read or write, so that a slow client delays
-/// no other and the deadline of the reader holds for the handshake too.
-struct SecureIo {
-    state: Handshake,
-    certificate: CertificateSlot,
-    from: Option<SocketAddr>,
-}
-
-/// Connection after the handshake.
-type SecureStream = TlsStream<Box<dyn Io>>;
-
-enum Handshake {
-    /// The first byte will show whether the client speaks TLS.
-    Detecting(Option<(Box<dyn Io>, Arc<ServerConfig>)>),
-    /// The client does not speak TLS, and need not.
-    Plain(Box<dyn Io>),
-    Running(Box<Accept<Box<dyn Io>>>),
-    Done(Box<SecureStream>),
-    Failed,
-}
-
-impl SecureIo {
-    /// Waits for the first byte, if it decides about TLS.
-    fn poll_detected(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Handshake::Detecting(waiting) = &mut self.state else { return Poll::Ready(Ok(())) };
-        let Some((io, _)) = waiting.as_mut() else {
-            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
-        };
-        let mut first = [0];
-        let mut buf = ReadBuf::new(&mut first);
-        ready!(Pin::new(io).poll_read(context, &mut buf))?;
-        if buf.filled().is_empty() {
-            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
-        }
-        if let Some((io, config)) = waiting.take() {
-            let io = with_prefix(first, io);
-            self.state = if first == [TLS_HANDSHAKE] {
-                Handshake::Running(Box::new(TlsAcceptor::from(config).accept(io)))
-            } else {
-                Handshake::Plain(io)
-            };
-        }
-        Poll::Ready(Ok(()))
-    }
-
-    /// Waits for the end of the handshake.
-    fn poll_done(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> Poll<io::Result<Pin<&mut (dyn Io + 'static)>>> {
-        ready!(self.poll_detected(context))?;
-        if let Handshake::Running(handshake) = &mut self.state {
-            match ready!(Pin::new(&mut **handshake).poll(context)) {
-                Ok(stream) => {
-                    self.remember_client(&stream);
-                    self.state = Handshake::Done(Box::new(stream));
-                }
-                Err(error) => {
-                    self.state = Handshake::Failed;
-                    self.report(&error);
-                    return Poll::Ready(Err(error));
-                }
-            }
-        }
-        Poll::Ready(match &mut self.state {
-            Handshake::Done(stream) => Ok(Pin::new(&mut **stream as &mut dyn Io)),
-            Handshake::Plain(io) => Ok(Pin::new(&mut **io)),
-            Handshake::Detecting(_) | Handshake::Running(_) | Handshake::Failed => {
-                Err(io::ErrorKind::NotConnected.into())
-            }
-        })
-    }
-
-    fn remember_client(&self, stream: &SecureStream) {
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        if let Some(common_name) = certificate.and_then(common_name) {
-            // It is set once, because there is one handshake.
-            self.certificate.0.set(ClientCertificate { common_name }).ok();
-        }
-    }
-
-    fn report(&self, error: &io::Error) {
-        let from = self.from.map(|address| address.to_string()).unwrap_or_default();
-        // A check that only connects ends so.
-        if error.kind() == io::ErrorKind::UnexpectedEof {
-            tracing::debug!(from, %error, "TLS connection ended during the handshake");
-        } else {
-            tracing::warn!(from, %error, "TLS connection refused");
-        }
-    }
-}
-
-impl AsyncRead for SecureIo {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        ready!(self.poll_done(context))?.poll_read(context, buf)
-    }
-}
-
-impl AsyncWrite for SecureIo {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        data: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_done(context))?.poll_write(context, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        parts: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_done(context))?.poll_write_vectored(context, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.state {
-            Handshake::Done(stream) => Pin::new(&mut **stream).poll_flush(context),
-            Handshake::Plain(io) => Pin::new(&mut **io).poll_flush(context),
-            // Nothing was written.
-            Handshake::Detecting(_) | Handshake::Running(_) | Handshake::Failed => {
-                Poll::Ready(Ok(()))
-            }
-        }
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.state {
-            Handshake::Done(stream) => Pin::new(&mut **stream).poll_shutdown(context),
-            Handshake::Plain(io) => Pin::new(&mut **io).poll_shutdown(context),
-            Handshake::Detecting(_) | Handshake::Running(_) | Handshake::Failed => {
-                Poll::Ready(Ok(()))
-            }
-        }
+        Ok(KnownClients { trusted, rules: self.clone() })
     }
 }

@@ -6,7 +6,9 @@ use std::path::Path;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::{ClientConfig, HandshakeKind, NamedGroup, SignatureScheme};
+use tokio_rustls::rustls::{
+    ClientConfig, HandshakeKind, NamedGroup, RootCertStore, SignatureScheme,
+};
 
 use super::*;
 use crate::clock::{Clock as _, SystemClock, Timestamp};
@@ -72,6 +74,16 @@ fn year() -> Validity {
 
 /// Sends a word to a server and back. Returns the name of the client, as the server sees it.
 async fn echoed(server: &ServerTls, client: ClientTlsOptions) -> io::Result<Option<String>> {
+    let (name, ended) = both_ends(server, client).await;
+    ended?;
+    name
+}
+
+/// Does the same, and returns the results of the server and of the client.
+pub(super) async fn both_ends(
+    server: &ServerTls,
+    client: ClientTlsOptions,
+) -> (io::Result<Option<String>>, io::Result<()>) {
     let net = MemoryNet::default();
     let address = Address::Tcp(SocketAddr::new(HOST.parse().unwrap(), 443));
     let mut incoming = server.listen(net.bind(&address).await.unwrap());
@@ -94,9 +106,7 @@ async fn echoed(server: &ServerTls, client: ClientTlsOptions) -> io::Result<Opti
         assert_eq!(&word, b"ping");
         Ok::<_, io::Error>(())
     };
-    let (name, ended) = tokio::join!(serve, call);
-    ended?;
-    name
+    tokio::join!(serve, call)
 }
 
 #[tokio::test]
@@ -110,10 +120,13 @@ async fn handshakes_use_the_fast_curves() {
         io
     };
     let call = async {
+        let mut roots = RootCertStore::empty();
+        roots
+            .add_parsable_certificates(files::certificates(&site.files("ca").certificate).unwrap());
         let config = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .unwrap()
-            .with_root_certificates(files::authorities(&site.files("ca").certificate).unwrap().0)
+            .with_root_certificates(roots)
             .with_no_client_auth();
         let io = net.connect(&address).await.unwrap();
         TlsConnector::from(Arc::new(config)).connect(HOST.try_into().unwrap(), io).await.unwrap()
@@ -125,7 +138,7 @@ async fn handshakes_use_the_fast_curves() {
 
     Secret::new("secret").authority().unwrap().1.write(&site.files("derived")).unwrap();
     for name in ["ca", "server", "derived"] {
-        let key = site.files(name).load(&provider()).unwrap().key.clone();
+        let key = site.files(name).load().unwrap().key.clone();
         assert!(key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]).is_some(), "{name}");
     }
 }
@@ -155,22 +168,17 @@ async fn foreign_expired_and_revoked_certificates_are_refused() {
 
     site.issue("bob", &[], year());
     let revoked = site.folder.path().join("revoked.pem");
-    let revoke = |name: &str, before: Option<&str>| {
-        let holder = Holder::read(&site.files(name).certificate).unwrap();
-        site.authority.revoke(before, &holder.serial, SystemClock.now()).unwrap()
+    let revoke = |name: &str| {
+        let serial = Holder::read(&site.files(name).certificate).unwrap().serial;
+        site.authority.revoke(&[serial].into(), SystemClock.now()).unwrap()
     };
-    std::fs::write(&revoked, revoke("old", None)).unwrap();
+    std::fs::write(&revoked, revoke("old")).unwrap();
     let rules = ClientRules { revoked: Some(revoked.clone()), ..site.rules() };
     let server = site.server(Some(rules));
     assert!(echoed(&server, site.client(Some("ann"))).await.is_ok());
-    let before = std::fs::read_to_string(&revoked).unwrap();
-    std::fs::write(&revoked, revoke("ann", Some(&before))).unwrap();
+    std::fs::write(&revoked, revoke("ann")).unwrap();
     assert!(echoed(&server, site.client(Some("ann"))).await.is_err(), "it was revoked meanwhile");
     assert!(echoed(&server, site.client(Some("bob"))).await.is_ok());
-    assert_eq!(
-        holder::revoked_serials(&std::fs::read_to_string(&revoked).unwrap()).unwrap().len(),
-        2
-    );
 }
 
 #[tokio::test]
@@ -203,6 +211,17 @@ async fn renewed_certificate_is_used_at_once() {
     let authorities = Authorities::File(site.files("next").certificate);
     let client = ClientTlsOptions { authorities, ..Default::default() };
     assert!(echoed(&server, client).await.is_ok());
+}
+
+#[tokio::test]
+async fn both_certificates_of_a_renewed_authority_vouch_for_the_same() {
+    let site = Site::new();
+    let renewed = site.files("renewed").certificate;
+    std::fs::write(&renewed, site.authority.renewed("test", year()).unwrap()).unwrap();
+    let server = site.server(Some(ClientRules::of(&renewed)));
+    let client =
+        ClientTlsOptions { authorities: Authorities::File(renewed), ..site.client(Some("ann")) };
+    assert_eq!(echoed(&server, client).await.unwrap().as_deref(), Some("ann"));
 }
 
 #[tokio::test]

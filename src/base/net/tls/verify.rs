@@ -1,60 +1,41 @@
-//! Checks of certificates beyond those of the library.
+//! Decides in a handshake whether the other end is accepted.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::crypto::{
-    CryptoProvider, verify_tls12_signature, verify_tls13_signature,
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
-};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use webpki::KeyUsage;
 
-/// Returns the common name of a certificate.
-pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
-    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
-    Some(name.to_owned())
-}
+use crate::net::tls::algorithms::ALGORITHMS;
+use crate::net::tls::chain::Trusted;
+use crate::net::tls::refusal::{self, NO_NAMES, SHORT_KEY, because, has_short_key};
+use crate::net::tls::stand_in::readable;
+use crate::net::tls::{ClientRules, Holder};
 
-/// Accepts only clients with certain names, after the checks of `inner`.
+/// Accepts the clients that the rules allow.
 #[derive(Debug)]
-pub(super) struct NamedClients {
-    pub(super) inner: Arc<dyn ClientCertVerifier>,
-    /// Allowed common names; all if it is empty.
-    pub(super) names: Vec<String>,
-    /// Allowed host names, of which the certificate must have one; all if it is empty.
-    pub(super) hosts: Vec<String>,
+pub(super) struct KnownClients {
+    pub(super) trusted: Trusted,
+    pub(super) rules: ClientRules,
 }
 
-impl NamedClients {
-    fn allows(&self, certificate: &CertificateDer<'_>) -> Result<bool, Error> {
-        let name = || common_name(certificate);
-        if !self.names.is_empty() && !name().is_some_and(|name| self.names.contains(&name)) {
-            return Ok(false);
-        }
-        if self.hosts.is_empty() {
-            return Ok(true);
-        }
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let has = |host: &String| {
-            let host = ServerName::try_from(host.as_str());
-            host.is_ok_and(|host| verify_server_name(&parsed, &host).is_ok())
-        };
-        Ok(self.hosts.iter().any(has))
+impl ClientCertVerifier for KnownClients {
+    fn client_auth_mandatory(&self) -> bool {
+        let ClientRules { are_required, names, hosts, .. } = &self.rules;
+        *are_required || !names.is_empty() || !hosts.is_empty()
     }
-}
 
-impl ClientCertVerifier for NamedClients {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        &self.trusted.subjects
     }
 
     fn verify_client_cert(
@@ -63,12 +44,21 @@ impl ClientCertVerifier for NamedClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        if self.allows(end_entity)? {
-            Ok(verified)
-        } else {
-            Err(CertificateError::ApplicationVerificationFailure.into())
+        self.trusted.verify(end_entity, intermediates, KeyUsage::client_auth(), now)?;
+        let ClientRules { names, hosts, .. } = &self.rules;
+        if !names.is_empty() {
+            let name = holder(end_entity)?.subject.name;
+            if !names.contains(&name) {
+                return Err(because(format!("its common name `{name}` is not an allowed one")));
+            }
         }
+        let has = |host: &String| {
+            ServerName::try_from(host.as_str()).is_ok_and(|host| is_for(end_entity, &host))
+        };
+        if !hosts.is_empty() && !hosts.iter().any(has) {
+            return Err(because("it has none of the allowed host names"));
+        }
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -77,7 +67,7 @@ impl ClientCertVerifier for NamedClients {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        proves_key(verify_tls12_signature, message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -86,24 +76,17 @@ impl ClientCertVerifier for NamedClients {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        proves_key(verify_tls13_signature, message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 
-/// Accepts a server whose own certificate is one of the trusted ones, or any server.
-///
-/// `openssl req -x509` marks a server's own certificate as one of an authority. The library refuses
-/// it then, while Go's clients accept it.
+/// Accepts a server with a certificate for its name. `None` accepts any certificate.
 #[derive(Debug)]
-pub(super) struct KnownServers {
-    /// `None` accepts any certificate.
-    pub(super) trusted: Option<(Arc<dyn ServerCertVerifier>, Vec<CertificateDer<'static>>)>,
-    pub(super) provider: Arc<CryptoProvider>,
-}
+pub(super) struct KnownServers(pub(super) Option<Trusted>);
 
 impl ServerCertVerifier for KnownServers {
     fn verify_server_cert(
@@ -111,32 +94,24 @@ impl ServerCertVerifier for KnownServers {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some((inner, known)) = &self.trusted else {
+        let Some(trusted) = &self.0 else { return Ok(ServerCertVerified::assertion()) };
+        if trusted.names(end_entity) {
+            // As in Go, its authority need not be known.
+            is_current(&holder(end_entity)?, now).map_err(|why| refusal::of_certificate(&why))?;
+        } else {
+            trusted.verify(end_entity, intermediates, KeyUsage::server_auth(), now)?;
+        }
+        if is_for(end_entity, server_name) {
             return Ok(ServerCertVerified::assertion());
-        };
-        if !known.contains(end_entity) {
-            return inner.verify_server_cert(
-                end_entity,
-                intermediates,
-                server_name,
-                ocsp_response,
-                now,
-            );
         }
-        verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
-        let (_, parsed) =
-            X509Certificate::from_der(end_entity).map_err(|_| CertificateError::BadEncoding)?;
-        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        if now < parsed.validity().not_before.timestamp() {
-            return Err(CertificateError::NotValidYet.into());
+        let hosts = holder(end_entity)?.subject.hosts;
+        if hosts.is_empty() {
+            return Err(because(NO_NAMES));
         }
-        if now > parsed.validity().not_after.timestamp() {
-            return Err(CertificateError::Expired.into());
-        }
-        Ok(ServerCertVerified::assertion())
+        Err(because(format!("it is for {}, not for {}", hosts.join(", "), server_name.to_str())))
     }
 
     fn verify_tls12_signature(
@@ -145,8 +120,7 @@ impl ServerCertVerifier for KnownServers {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, algorithms)
+        proves_key(verify_tls12_signature, message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -155,11 +129,52 @@ impl ServerCertVerifier for KnownServers {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, algorithms)
+        proves_key(verify_tls13_signature, message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        ALGORITHMS.supported_schemes()
     }
+}
+
+fn holder(certificate: &CertificateDer<'_>) -> Result<Holder, Error> {
+    Holder::of(certificate).ok_or_else(|| because("it is damaged"))
+}
+
+fn is_for(certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let certificate = readable(certificate);
+    ParsedCertificate::try_from(&certificate).and_then(|own| verify_server_name(&own, host)).is_ok()
+}
+
+fn is_current(holder: &Holder, time: UnixTime) -> Result<(), webpki::Error> {
+    let [not_before, not_after] = [holder.valid_from, holder.valid_until]
+        .map(|moment| UnixTime::since_unix_epoch(Duration::from_secs(moment.as_secs())));
+    if time < not_before {
+        return Err(webpki::Error::CertNotValidYet { time, not_before });
+    }
+    if time > not_after {
+        return Err(webpki::Error::CertExpired { time, not_after });
+    }
+    Ok(())
+}
+
+/// The library's check of the signature in a handshake, for one version of TLS.
+type HandshakeCheck = fn(
+    &[u8],
+    &CertificateDer<'_>,
+    &DigitallySignedStruct,
+    &WebPkiSupportedAlgorithms,
+) -> Result<HandshakeSignatureValid, Error>;
+
+/// Checks that the other end has the key of its certificate.
+fn proves_key(
+    check: HandshakeCheck,
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signature: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    check(message, &readable(certificate), signature, &ALGORITHMS).map_err(|_| {
+        let unproved = "the handshake has no valid signature of its key";
+        because(if has_short_key(certificate) { SHORT_KEY } else { unproved })
+    })
 }
