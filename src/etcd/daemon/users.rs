@@ -11,6 +11,7 @@ use crate::server::v3::{JwtError, JwtKeys, TokenKind, Users};
 use base::clock::Clock;
 use base::exit::Hint;
 use base::go_duration;
+use base::net::tls::read_key_file;
 
 /// Life of a signed token if the settings name none.
 const JWT_TTL: Duration = Duration::from_mins(5);
@@ -49,13 +50,8 @@ struct Jwt {
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// A key cannot be read.
-    #[error("cannot read the key `{}`", path.display())]
-    Read {
-        /// Its file.
-        path: PathBuf,
-        /// Cause.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    Read(std::io::Error),
     /// A key or the method cannot be used.
     #[error("cannot sign tokens")]
     Jwt(#[from] JwtError),
@@ -69,7 +65,7 @@ impl Hint for TokenError {
 
 impl Jwt {
     fn parse(value: &str) -> Result<Self, ConfigError> {
-        let wrong = || invalid("auth-token", value, "`simple` or `jwt,sign-method=…,pub-key=…`");
+        let wrong = || invalid("auth-token", value, "`simple` or `jwt,sign-method=…,priv-key=…`");
         let mut parts = value.split(',').map(str::trim);
         if parts.next() != Some("jwt") {
             return Err(wrong());
@@ -77,6 +73,7 @@ impl Jwt {
         let mut jwt = Self { method: String::new(), public: None, private: None, ttl: JWT_TTL };
         for part in parts {
             match part.split_once('=').ok_or_else(wrong)? {
+                ("pub-key" | "priv-key" | "ttl", "") => {}
                 ("sign-method", method) => method.clone_into(&mut jwt.method),
                 ("pub-key", path) => jwt.public = Some(path.into()),
                 ("priv-key", path) => jwt.private = Some(path.into()),
@@ -89,11 +86,7 @@ impl Jwt {
 
     fn keys(&self, clock: Arc<dyn Clock>) -> Result<JwtKeys, TokenError> {
         let read = |path: &Option<PathBuf>| {
-            let read = |path: &PathBuf| {
-                let failed = |source| TokenError::Read { path: path.clone(), source };
-                std::fs::read(path).map_err(failed)
-            };
-            path.as_ref().map(read).transpose()
+            path.as_deref().map(read_key_file).transpose().map_err(TokenError::Read)
         };
         let (private, public) = (read(&self.private)?, read(&self.public)?);
         let keys =
@@ -150,6 +143,8 @@ mod tests {
         let jwt = read("auth-token", "jwt,pub-key=a,priv-key=b,sign-method=RS256,ttl=10m").unwrap();
         let jwt = jwt.jwt.unwrap();
         assert_eq!((jwt.method.as_str(), jwt.ttl), ("RS256", Duration::from_mins(10)));
+        let alone = read("auth-token", "jwt,pub-key=,priv-key=b,sign-method=RS256").unwrap();
+        assert_eq!(alone.jwt.unwrap().public, None);
         for (flag, value) in [
             ("auth-token", "jwt"),
             ("auth-token", "jwt,sign-method=RS256,key=a"),
