@@ -27,7 +27,8 @@ pub fn command() -> Command {
         .long_about(
             "Make and renew the certificates of a cluster.\n\n\
              The first call makes an authority. A certificate that is still valid for a month is \
-             kept. Without names, all certificates in the folder are renewed where needed.",
+             kept. Without names, the authority and all certificates that are not revoked are \
+             renewed where needed.",
         )
         .arg(
             Arg::new("servers")
@@ -39,7 +40,13 @@ pub fn command() -> Command {
             "client",
             "Make a certificate for a client; the store takes its name for a user",
         ))
-        .arg(names("revoke", "Add a certificate to `revoked.pem`, which servers read"))
+        .arg(names("revoke", "Add all certificates of a name to `revoked.pem`, which servers read"))
+        .arg(
+            Arg::new("renew-authority")
+                .long("renew-authority")
+                .help("Renew the authority for ten years; all certificates stay valid")
+                .action(ArgAction::SetTrue),
+        )
         .arg(
             Arg::new("dir")
                 .long("dir")
@@ -111,10 +118,26 @@ fn act(
     let days = matches.get_one::<u32>("days").copied().unwrap_or_default();
     let certificates = CertificateFolder::open(&text("dir"), days, SystemClock.now())?;
     for name in revoked {
-        let list = certificates.revoke(name)?;
-        output.line(format_args!("{name} is revoked in {}", list.display()));
+        let revocation = certificates.revoke(name)?;
+        output.line(format_args!("{name} is revoked in {}", revocation.list.display()));
+        if let Some(copies) = revocation.incomplete {
+            let why = format!(
+                "{BINARY} {NAME}: `{}` lacks what an earlier version or another program has issued, \
+                 so older certificates of `{name}` may still be valid",
+                copies.display()
+            );
+            let hint = "put them into that folder and revoke again, or replace the authority";
+            output.complain(with_hint(why, Some(hint)));
+        }
     }
-    if wanted.is_empty() && revoked.is_empty() {
+    let renews_authority = matches.get_flag("renew-authority");
+    let renews_all = wanted.is_empty() && revoked.is_empty() && !renews_authority;
+    if (renews_authority || renews_all)
+        && let Some(renewal) = certificates.renew_authority(renews_authority)?
+    {
+        output.line(described(&renewal));
+    }
+    if renews_all {
         wanted = certificates.holders()?;
     }
     for subject in &wanted {

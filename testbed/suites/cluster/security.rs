@@ -1,8 +1,11 @@
 //! TLS, certificates of clients, and users with passwords, with stock clients.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base::clock::{Clock as _, SystemClock};
+use base::net::tls::{Authority, Issued, KeyPair, Subject, Validity};
 use testbed::etcd::{ANSWER, Member, TestEnv};
 use testbed::process::Program;
 use testbed::wait;
@@ -21,6 +24,13 @@ fn certs(folder: &Path, words: &[&str]) -> String {
         .args(words)
         .run(ANSWER)
         .unwrap()
+}
+
+/// Copies certificates and their keys.
+fn copy(from: &Path, to: &Path, names: &[&str]) {
+    for file in names.iter().flat_map(|name| [format!("{name}.pem"), format!("{name}-key.pem")]) {
+        fs::copy(from.join(&file), to.join(&file)).unwrap();
+    }
 }
 
 /// A member whose ports accept only the certificates in the folder.
@@ -72,13 +82,24 @@ impl Site {
             member.start().unwrap();
         }
         let site = Self { members, certificates, _test_env: test_env };
+        site.wait_until_healthy();
+        site
+    }
+
+    fn wait_until_healthy(&self) {
         wait::until("the cluster to be healthy", SOON, || {
-            let health = site.etcdctl(Some("root"), &["endpoint", "health"]).finish(ANSWER);
+            let health = self.etcdctl(Some("root"), &["endpoint", "health"]).finish(ANSWER);
             let health = health.map_err(|error| error.to_string())?;
             if health.status.success() { Ok(()) } else { Err(health.stderr) }
         })
         .unwrap();
-        site
+    }
+
+    /// Restarts a member, so that it makes new connections to the others, and they to it.
+    fn restart(&mut self, member: usize) {
+        self.members[member].terminate().unwrap();
+        self.members[member].start().unwrap();
+        self.wait_until_healthy();
     }
 
     /// Returns the stock client with the certificate of a user, or without one.
@@ -142,10 +163,81 @@ fn only_clients_with_a_valid_certificate_are_served() {
     site.refused(None, &[&foreign[0], &foreign[1], "put", "k", "2"]);
     assert_eq!(site.run("ann", &["get", "k"]), "k\n1\n");
     // A renewed certificate needs no restart, and a revocation neither.
+    let earlier = site.certificates.with_file_name("earlier");
+    fs::create_dir(&earlier).unwrap();
+    copy(&site.certificates, &earlier, &["ann"]);
     certs(&site.certificates, &["--force"]);
+    site.refused(Some("old"), &["get", "k"]);
+    assert_eq!(site.run("../earlier/ann", &["get", "k"]), "k\n1\n");
     assert_eq!(site.run("ann", &["get", "k"]), "k\n1\n");
     certs(&site.certificates, &["--revoke", "ann"]);
     site.refused(Some("ann"), &["get", "k"]);
+    site.refused(Some("../earlier/ann"), &["get", "k"]);
+}
+
+#[test]
+fn authority_is_renewed_and_replaced_without_a_stop() {
+    let mut site = Site::start("tls-authority");
+    let (folder, next) = (site.certificates.clone(), site.certificates.with_file_name("next"));
+    let read = |folder: &Path| fs::read_to_string(folder.join("ca.pem")).unwrap();
+    let first = read(&folder);
+    certs(&folder, &["--renew-authority"]);
+    assert_ne!(read(&folder), first);
+    site.restart(0);
+    site.refused(Some("old"), &["get", "k"]);
+
+    let servers = site.members.iter().map(|one| format!("{}={}", one.name, one.peer.ip()));
+    let servers: Vec<_> = servers.collect();
+    certs(&next, &[&servers[0], &servers[1], &servers[2], "--client", "root"]);
+    fs::write(folder.join("ca.pem"), read(&folder) + &read(&next)).unwrap();
+    copy(&next, &folder, &["b", "root"]);
+    site.restart(1);
+    assert_eq!(site.run("ann", &["put", "k", "1"]), "OK\n");
+    copy(&next, &folder, &["a", "c"]);
+    fs::write(folder.join("ca.pem"), read(&next)).unwrap();
+    site.restart(2);
+    assert_eq!(site.run("root", &["get", "k"]), "k\n1\n");
+    site.refused(Some("ann"), &["get", "k"]);
+}
+
+#[test]
+fn member_must_connect_from_an_address_in_its_certificate() {
+    let test_env = super::test_env("tls-origin");
+    let folder = test_env.dir.join("certs");
+    certs(&folder, &[&format!("one={}", test_env.host), "--client", "old"]);
+    certs(&folder, &["--revoke", "old"]);
+    let read = |name| fs::read_to_string(folder.join(name)).unwrap();
+    let authority =
+        Authority::load(&Issued { certificate: read("ca.pem"), key: read("ca-key.pem") });
+    let subject = Subject { name: "far".to_owned(), hosts: vec!["192.0.2.1".to_owned()] };
+    let far = authority.unwrap().issue(&subject, Validity { from: SystemClock.now(), days: 1 });
+    let files = KeyPair { certificate: folder.join("far.pem"), key: folder.join("far-key.pem") };
+    far.unwrap().write(&files).unwrap();
+    // The port for members serves the list of members too.
+    let is_served = |member: &Member, name: &str| {
+        let curl = Program::new("curl").args(["--silent", "--fail", "--noproxy", "*"]);
+        let curl = curl.arg("--cacert").arg(folder.join("ca.pem"));
+        let curl = curl.arg("--cert").arg(folder.join(format!("{name}.pem")));
+        let curl = curl.arg("--key").arg(folder.join(format!("{name}-key.pem")));
+        let outcome = curl.arg(format!("https://{}/members", member.peer)).finish(ANSWER).unwrap();
+        if outcome.status.success() { Ok(()) } else { Err(outcome.status.to_string()) }
+    };
+    let member = secured(Member::new(&test_env, "one").unwrap(), &folder);
+    let listed = format!("one=https://{}", member.peer);
+    let mut member = member.flag("initial-cluster", listed);
+    member.start().unwrap();
+    wait::until("the member to serve its peers", SOON, || is_served(&member, "one")).unwrap();
+    is_served(&member, "far").unwrap_err();
+    let cause = "it is for 192.0.2.1, but the member connects from 127.";
+    wait::until("the cause in the log", SOON, || {
+        let log = member.log().map_err(|error| error.to_string())?;
+        if log.contains(cause) { Ok(()) } else { Err(log) }
+    })
+    .unwrap();
+    member.terminate().unwrap();
+    let mut member = member.flag("experimental-peer-skip-client-san-verification", "true");
+    member.start().unwrap();
+    wait::until("the member to serve any address", SOON, || is_served(&member, "far")).unwrap();
 }
 
 #[test]
@@ -164,6 +256,13 @@ fn etcdctl_names_the_likely_cause_of_a_failed_connection() {
         let said = etcdctl.arg(other.join("ca.pem")).finish(ANSWER).unwrap().stderr;
         assert!(said.contains(cause), "{endpoint}: {said}");
     }
+    let mut etcdctl = Program::new(testbed::binary()).arg("etcdctl").env("ETCDCTL_API", "3");
+    for (flag, file) in [("--cacert", "ca.pem"), ("--cert", "old.pem"), ("--key", "old-key.pem")] {
+        etcdctl = etcdctl.arg(flag).arg(site.certificates.join(file));
+    }
+    let etcdctl = etcdctl.args(["--endpoints", &format!("https://{secure}"), "get", "k"]);
+    let said = etcdctl.finish(ANSWER).unwrap().stderr;
+    assert!(said.contains("refuses the client's certificate: it is revoked"), "{said}");
 }
 
 #[test]
