@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::consensus::encoding::{self, Encoded};
 use crate::consensus::types::{Entry, LogId, Vote};
 
 /// Record whose entry has the type `E`: the whole entry, or a part of it.
@@ -10,14 +11,15 @@ use crate::consensus::types::{Entry, LogId, Vote};
 /// The encoding of a record with an [`Entry`] begins with that of the same record with its
 /// [`LogId`].
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "E: Encoded")]
 pub(super) enum LogRecord<E = Entry> {
-    Vote(Vote),
-    Entry(E),
+    Vote(#[serde(with = "encoding")] Vote),
+    Entry(#[serde(with = "encoding")] E),
     /// Entries after this one are deleted.
-    Truncate(Option<LogId>),
+    Truncate(#[serde(with = "encoding")] Option<LogId>),
     /// Entries up to this one are deleted, since a checkpoint has them.
-    Purge(LogId),
-    Committed(Option<LogId>),
+    Purge(#[serde(with = "encoding")] LogId),
+    Committed(#[serde(with = "encoding")] Option<LogId>),
     /// State from older segments, at the start of a new segment.
     State(HardState),
 }
@@ -25,8 +27,11 @@ pub(super) enum LogRecord<E = Entry> {
 /// State that must survive the deletion of older segments.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct HardState {
+    #[serde(with = "encoding")]
     pub(super) purged: Option<LogId>,
+    #[serde(with = "encoding")]
     pub(super) vote: Option<Vote>,
+    #[serde(with = "encoding")]
     pub(super) committed: Option<LogId>,
 }
 

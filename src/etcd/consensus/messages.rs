@@ -3,7 +3,8 @@
 //! While a member works on a request, it sends `Working` at intervals. So a checkpoint may take any
 //! time, and a caller does not wait for a lost answer.
 //!
-//! New variants go to the end, since the encoding identifies variants by their numbers.
+//! New variants go to the end, since the encoding identifies variants by their numbers. `encoding`
+//! has the bytes of openraft's types.
 
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
@@ -11,6 +12,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::consensus::encoding;
 use crate::consensus::identity::MEMBERS_MAX;
 use crate::consensus::types::{SnapshotMeta, TypeConfig, Vote};
 use crate::consensus::versions::Versions;
@@ -144,16 +146,18 @@ pub struct Applied {
 #[derive(Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "openraft's own messages")]
 pub enum Request {
-    Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
+    Append(#[serde(with = "encoding")] AppendEntriesRequest<TypeConfig>),
+    Vote(#[serde(with = "encoding")] VoteRequest<TypeConfig>),
+    PreVote(#[serde(with = "encoding")] VoteRequest<TypeConfig>),
     /// Manifest of a checkpoint, sent after all parts.
     Snapshot {
+        #[serde(with = "encoding")]
         vote: Vote,
+        #[serde(with = "encoding")]
         meta: SnapshotMeta,
         manifest: Vec<u8>,
     },
-    TransferLeader(TransferLeaderRequest<TypeConfig>),
+    TransferLeader(#[serde(with = "encoding")] TransferLeaderRequest<TypeConfig>),
     /// Commands for the leader. A member that does not lead does not forward them.
     Propose(Vec<Command>),
     /// Asks for the index that a member must have applied before a linearizable read.
@@ -201,10 +205,10 @@ impl Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "openraft's own messages")]
 pub enum Reply {
-    Append(AppendEntriesResponse<TypeConfig>),
-    Vote(VoteResponse<TypeConfig>),
-    Snapshot(SnapshotResponse<TypeConfig>),
-    TransferLeader(TransferLeaderResponse<TypeConfig>),
+    Append(#[serde(with = "encoding")] AppendEntriesResponse<TypeConfig>),
+    Vote(#[serde(with = "encoding")] VoteResponse<TypeConfig>),
+    Snapshot(#[serde(with = "encoding")] SnapshotResponse<TypeConfig>),
+    TransferLeader(#[serde(with = "encoding")] TransferLeaderResponse<TypeConfig>),
     Proposed(Applied),
     ReadIndex(u64),
     /// This member does not lead. Nothing was done.

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::consensus::clock::ClusterClock;
+use crate::consensus::encoding;
 use crate::consensus::lease_deadlines::LeaseDeadlines;
 use crate::consensus::logins::Logins;
 use crate::consensus::metrics::MemberMetrics;
@@ -28,8 +29,10 @@ use store::machine::Machine;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// Last applied entry.
+    #[serde(with = "encoding")]
     pub applied: Option<LogId>,
     /// Membership after that entry.
+    #[serde(with = "encoding")]
     pub membership: Membership,
 }
 
