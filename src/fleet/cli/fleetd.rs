@@ -1,7 +1,7 @@
 //! `fleetd`: the command line, settings and signals of the fleet daemon.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -66,6 +66,9 @@ fn command() -> Command {
         .arg(Arg::new("word").hide(true).value_parser(["version"]))
 }
 
+/// Longest configuration file, in bytes. All settings together need a few hundred.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
 /// The daemon cannot start.
 #[derive(Debug, thiserror::Error)]
 enum StartError {
@@ -121,7 +124,7 @@ fn run_applet(matches: &ArgMatches) -> Exit {
 /// Reads the settings. The default file may be missing, but not a file from `--config`.
 fn load(file: Option<&Path>) -> Result<(Config, Vec<String>), StartError> {
     let path = file.unwrap_or(Path::new(config::FILE));
-    let text = match std::fs::read(path) {
+    let text = match read(path) {
         Err(error) if file.is_none() && error.kind() == io::ErrorKind::NotFound => None,
         Err(source) => return Err(StartError::File { path: path.to_owned(), source }),
         Ok(bytes) => Some(
@@ -133,6 +136,17 @@ fn load(file: Option<&Path>) -> Result<(Config, Vec<String>), StartError> {
         .filter_map(|name| environment::variable(&name).map(|value| (name, value)))
         .collect();
     Ok(config::read(text.as_deref().map(|text| (name.as_str(), text)), &variables)?)
+}
+
+/// Reads a file of at most [`FILE_BYTES_MAX`] bytes. It may be a device without an end.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        let why = format!("a configuration file has at most {FILE_BYTES_MAX} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
+    }
+    Ok(bytes)
 }
 
 /// Decodes the file. The encoding of comments does not matter.
@@ -302,6 +316,18 @@ mod tests {
     fn version_is_the_only_argument() {
         assert!(command().try_get_matches_from([NAME, "version"]).is_ok());
         assert!(command().try_get_matches_from([NAME, "start"]).is_err());
+    }
+
+    #[test]
+    fn config_file_has_a_size_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "#".repeat(1 << 20)).unwrap();
+        load(Some(file.path())).unwrap();
+        std::fs::write(&file, "#".repeat((1 << 20) + 1)).unwrap();
+        for path in [file.path(), Path::new("/dev/zero")] {
+            let refused = report(NAME, &load(Some(path)).unwrap_err());
+            assert!(refused.contains("has at most 1048576 bytes"), "{refused}");
+        }
     }
 
     #[test]
