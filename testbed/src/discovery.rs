@@ -26,7 +26,7 @@ impl Discovery {
     pub fn start(lab: &Lab) -> Result<Self, LabError> {
         let data = lab.folder("discovery")?;
         let running = Program::new(crate::binary())
-            .args(["discovery", "--listen-to-anybody", "--addr", &format!("0.0.0.0:{PORT}")])
+            .args(["discovery", "--addr", &format!("0.0.0.0:{PORT}")])
             .args(["--public-url", &format!("http://{}:{PORT}", Net::host())])
             .arg("--data-dir")
             .arg(&data)

@@ -5,18 +5,28 @@
 //!                      └─▶ Guard: asked about each request
 //! ```
 //! The permissions of a unix socket are those of its file, so the guard lets everybody pass there.
+//! A TCP port without named clients serves everybody, as in CoreOS, unless its settings or the
+//! machine's `tls-secret` close it.
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use http::{HeaderMap, Method, Request, StatusCode, header};
 
+use crate::durable_file::{Attributes, replace};
+use crate::exit::chain;
 use crate::net::tls::{
     ClientList, ClientRules, KeyPair, Protocols, Right, ServerTls, ServerTlsOptions,
 };
 use crate::net::{Address, CertificateSlot, Incoming};
+
+/// File that exists while a cloud-config of this machine has `tls-secret`. It outlasts a boot, since
+/// a daemon may start before the config is applied.
+pub const TLS_SECRET_MARK: &str = "/etc/corebox/has-tls-secret";
+/// Folder for login messages (`pam_motd(8)`).
+pub const LOGIN_MESSAGES: &str = "/run/motd.d";
 
 /// Settings of a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,8 +37,22 @@ pub struct PortSettings {
     pub authorities: Option<PathBuf>,
     /// File with the list of clients.
     pub clients: Option<PathBuf>,
-    /// `true` to serve everybody beyond this machine too.
-    pub is_for_anybody: bool,
+    /// `false` to serve other machines only if clients are named. By default it is `false` only on a
+    /// machine with `tls-secret`.
+    pub is_for_anybody: Option<bool>,
+    /// Root folder of the machine; `None` for a daemon without one, as in a simulation.
+    pub root: Option<PathBuf>,
+}
+
+/// Login message about a port that serves everybody. It is removed when this value is dropped.
+#[derive(Debug)]
+pub struct LoginWarning(PathBuf);
+
+impl Drop for LoginWarning {
+    fn drop(&mut self) {
+        // It is gone after the next boot in any case.
+        std::fs::remove_file(&self.0).ok();
+    }
 }
 
 /// Decides who may use a port. Clones share the list of clients.
@@ -36,7 +60,7 @@ pub struct PortSettings {
 pub enum Guard {
     /// Everybody.
     Open,
-    /// Nobody: the port is reached from other machines, and the settings name no clients.
+    /// Nobody: other machines reach the port, it is not for anybody, and no clients are named.
     Closed,
     /// Clients with a certificate or a token.
     Known {
@@ -98,10 +122,49 @@ impl PortSettings {
         Ok((tls.listen(incoming), guard))
     }
 
+    /// Warns in the log and at login if `guard` lets other machines do what `danger` says.
+    #[must_use]
+    pub fn warn_if_open(
+        &self,
+        guard: &Guard,
+        address: &Address,
+        program: &str,
+        danger: &str,
+    ) -> Option<LoginWarning> {
+        let Address::Tcp(address) = address else { return None };
+        let message = format!("{LOGIN_MESSAGES}/60-{program}-{address}");
+        let warning = self.on_machine(&message).map(LoginWarning);
+        if !matches!(guard, Guard::Open) || address.ip().is_loopback() {
+            // Dropping it removes the message of a daemon that was killed.
+            return None;
+        }
+        tracing::warn!(%address, "serving anybody: who reaches this port can {danger}");
+        let warning = warning?;
+        let text = format!(
+            "\nWarning: {program} serves anybody at {address}.\n  Who reaches it can {danger}.\n"
+        );
+        if let Err(error) = replace(&warning.0, text.as_bytes(), Attributes::default()) {
+            tracing::info!(why = chain(&error), "no warning at login");
+        }
+        Some(warning)
+    }
+
+    fn on_machine(&self, path: &str) -> Option<PathBuf> {
+        Some(self.root.as_deref()?.join(path.trim_start_matches('/')))
+    }
+
+    /// Returns `true` also if the mark cannot be looked for.
+    fn has_tls_secret(&self) -> bool {
+        let mark = self.on_machine(TLS_SECRET_MARK);
+        mark.as_deref().map(Path::try_exists).is_some_and(|found| found.unwrap_or(true))
+    }
+
     fn guard(&self, address: SocketAddr, list: Option<Arc<ClientList>>) -> Guard {
         if list.is_some() || self.authorities.is_some() {
             Guard::Known { list }
-        } else if self.is_for_anybody || address.ip().is_loopback() {
+        } else if address.ip().is_loopback()
+            || self.is_for_anybody.unwrap_or_else(|| !self.has_tls_secret())
+        {
             Guard::Open
         } else {
             Guard::Closed
@@ -172,17 +235,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn port_beyond_this_machine_is_closed_until_told_otherwise() {
-        let silent = PortSettings::default();
-        let local = guard([127, 0, 0, 1], &silent).await.unwrap();
-        assert_eq!(verdict(&local, None, Right::Write), Ok(()));
-        for address in [[0, 0, 0, 0], [10, 0, 0, 1]] {
-            let closed = guard(address, &silent).await.unwrap();
-            assert_eq!(verdict(&closed, None, Right::Read), Err(Refusal::Closed));
-            let told = PortSettings { is_for_anybody: true, ..PortSettings::default() };
-            let open = guard(address, &told).await.unwrap();
-            assert_eq!(verdict(&open, None, Right::Write), Ok(()));
+    async fn port_is_open_unless_a_setting_or_a_secret_closes_it() {
+        let (plain, secret) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let mark = secret.path().join(&TLS_SECRET_MARK[1..]);
+        replace(&mark, b"", Attributes::default()).unwrap();
+        for (root, is_for_anybody, expected) in [
+            (&plain, None, Ok(())),
+            (&plain, Some(false), Err(Refusal::Closed)),
+            (&secret, None, Err(Refusal::Closed)),
+            (&secret, Some(true), Ok(())),
+        ] {
+            let root = Some(root.path().to_owned());
+            let settings = PortSettings { is_for_anybody, root, ..PortSettings::default() };
+            let local = guard([127, 0, 0, 1], &settings).await.unwrap();
+            assert_eq!(verdict(&local, None, Right::Write), Ok(()));
+            for address in [[0, 0, 0, 0], [10, 0, 0, 1]] {
+                let guard = guard(address, &settings).await.unwrap();
+                assert_eq!(verdict(&guard, None, Right::Write), expected, "{settings:?}");
+            }
         }
+    }
+
+    #[test]
+    fn login_warns_while_other_machines_are_served() {
+        let root = tempfile::tempdir().unwrap();
+        let settings = PortSettings { root: Some(root.path().into()), ..PortSettings::default() };
+        let warn = |guard, ip: [u8; 4]| {
+            settings.warn_if_open(&guard, &Address::Tcp((ip, 80).into()), "a", "do harm")
+        };
+        let message = root.path().join("run/motd.d/60-a-0.0.0.0:80");
+        assert!(warn(Guard::Open, [127, 0, 0, 1]).is_none());
+        let warning = warn(Guard::Open, [0; 4]);
+        let text = std::fs::read_to_string(&message).unwrap();
+        assert!(text.contains("a serves anybody at 0.0.0.0:80") && text.contains("do harm"));
+        drop(warning);
+        assert!(!message.exists());
+        std::fs::write(&message, "of a killed daemon").unwrap();
+        assert!(warn(Guard::Known { list: None }, [0; 4]).is_none() && !message.exists());
     }
 
     #[tokio::test]
@@ -192,7 +281,7 @@ mod tests {
         std::fs::write(&path, format!("read token {READER}\nwrite token {WRITER}\n")).unwrap();
         let settings = PortSettings {
             clients: Some(path.clone()),
-            is_for_anybody: true,
+            is_for_anybody: Some(true),
             ..PortSettings::default()
         };
         let guard = guard([127, 0, 0, 1], &settings).await.unwrap();

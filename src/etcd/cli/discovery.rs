@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 
 use crate::cli::etcd;
 use crate::discovery::{self, Config};
 use base::cli::applet::Applet;
-use base::cli::daemon;
 use base::cli::output::Output;
+use base::cli::{daemon, go_flags};
 use base::exit::Exit;
 use base::http::guard::PortSettings;
 use base::net::Address;
@@ -34,8 +34,8 @@ fn command() -> Command {
             "Give out URLs at which new clusters find their members.\n\n\
              `curl 'http://HOST:8087/new?size=3'` answers with a URL for three members; give it to \
              each of them as `discovery:` of its cloud-config, or to `etcd --discovery`.\n\n\
-             A port that other machines reach needs to know its clients: by certificates or by a list \
-             with lines such as `write token 3f1c…`. The members of a cluster only need its URL.",
+             Everybody who reaches the port may make URLs, unless you name its clients: by certificates or by \
+             a list with lines such as `write token 3f1c…`. The members of a cluster only need its URL.",
         )
         .arg(option("addr", "HOST:PORT", "127.0.0.1:8087", "Where to listen"))
         .arg(option("data-dir", "DIR", "discovery.data", "Where the registry is kept"))
@@ -56,8 +56,12 @@ fn command() -> Command {
         .arg(
             Arg::new("listen-to-anybody")
                 .long("listen-to-anybody")
-                .action(ArgAction::SetTrue)
-                .help("Let everybody who reaches this port make URLs"),
+                .value_name("BOOL")
+                .num_args(0..=1)
+                .require_equals(true)
+                .default_missing_value("true")
+                .value_parser(|text: &str| go_flags::boolean(text).ok_or("not `true` or `false`"))
+                .help("Serve other machines if no clients are named (default true, but false with `tls-secret`)"),
         )
 }
 
@@ -77,7 +81,8 @@ fn run(matches: &ArgMatches) -> Exit {
             .map(|(certificate, key)| KeyPair { certificate, key }),
         authorities: path("trusted-ca-file"),
         clients: path("clients"),
-        is_for_anybody: matches.get_flag("listen-to-anybody"),
+        is_for_anybody: matches.get_one("listen-to-anybody").copied(),
+        root: Some("/".into()),
     };
     let scheme = if port.identity.is_some() { "https" } else { "http" };
     let public_url = matches.get_one::<String>("public-url").cloned();

@@ -72,7 +72,7 @@ pub enum DiscoveryServiceError {
         /// Cause.
         source: std::io::Error,
     },
-    /// Other machines reach the port, and the settings name no clients.
+    /// Other machines reach the port, it is not for anybody, and no clients are named.
     #[error("anybody who reaches {address} could make URLs for clusters, and fill this disk")]
     Closed {
         /// Address.
@@ -145,13 +145,11 @@ pub async fn run(
         .port
         .open(incoming)
         .map_err(|source| DiscoveryServiceError::Port { address: address.clone(), source })?;
-    match guard {
-        Guard::Closed => return Err(DiscoveryServiceError::Closed { address }),
-        Guard::Open if config.port.is_for_anybody => {
-            tracing::warn!(%address, "anybody who reaches this port can make URLs for clusters");
-        }
-        Guard::Open | Guard::Known { .. } => {}
+    if matches!(guard, Guard::Closed) {
+        return Err(DiscoveryServiceError::Closed { address });
     }
+    let danger = "make URLs for clusters, and fill this disk";
+    let _warning = config.port.warn_if_open(&guard, &incoming.local(), "discovery", danger);
     // A single member has no peers, so its peer URL is never used.
     let cluster = Cluster::parse("discovery=http://localhost:1", "discovery");
     let cluster = cluster.map_err(|source| DiscoveryServiceError::Cluster { source })?;

@@ -135,7 +135,10 @@ fn load(file: Option<&Path>) -> Result<(Config, Vec<String>), StartError> {
     let variables: BTreeMap<String, String> = config::variables()
         .filter_map(|name| environment::variable(&name).map(|value| (name, value)))
         .collect();
-    Ok(config::read(text.as_deref().map(|text| (name.as_str(), text)), &variables)?)
+    let (mut config, warnings) =
+        config::read(text.as_deref().map(|text| (name.as_str(), text)), &variables)?;
+    config.port.root = Some("/".into());
+    Ok((config, warnings))
 }
 
 /// Reads a file of at most [`FILE_BYTES_MAX`] bytes. It may be a device without an end.

@@ -252,8 +252,8 @@ impl Setting {
 
     fn flag(&self) -> Result<bool, ConfigError> {
         match self.value.to_ascii_lowercase().as_str() {
-            "true" | "1" | "t" | "yes" | "on" => Ok(true),
-            "false" | "0" | "f" | "no" | "off" | "" => Ok(false),
+            "true" | "1" | "t" | "y" | "yes" | "on" => Ok(true),
+            "false" | "0" | "f" | "n" | "no" | "off" | "" => Ok(false),
             _ => Err(self.bad("`true` or `false`")),
         }
     }
@@ -377,7 +377,8 @@ fn port<'a>(get: &impl Fn(&str) -> Option<&'a Setting>) -> Result<PortSettings, 
         identity,
         authorities: path("listen_cafile"),
         clients: path("listen_clients"),
-        is_for_anybody: get("listen_to_anybody").map_or(Ok(false), Setting::flag)?,
+        is_for_anybody: get("listen_to_anybody").map(Setting::flag).transpose()?,
+        root: None,
     })
 }
 

@@ -114,11 +114,14 @@ pub async fn run(
     tasks: Tasks,
 ) {
     let current_api = watch::Sender::new(None);
+    let mut warnings = Vec::new();
     for incoming in incoming {
         let at = incoming.local();
         match config.port.open(incoming) {
             Ok((incoming, guard)) => {
                 announce(&at, &guard);
+                let danger = "run programs as root on all machines of the cluster";
+                warnings.extend(config.port.warn_if_open(&guard, &at, "fleetd", danger));
                 listen::serve(incoming, server::router(current_api.subscribe(), guard), &tasks);
             }
             Err(why) => tracing::error!(%at, %why, "not serving this port"),
@@ -142,25 +145,16 @@ pub async fn run(
         config = *new_config;
     }
     stop(tasks).await;
+    drop(warnings);
 }
 
-/// Logs that a port is served, and what that means.
+/// Logs that a port is served, or why it is not.
 fn announce(at: &Address, guard: &Guard) {
-    let is_local = match at {
-        Address::Unix(_) => true,
-        Address::Tcp(address) => address.ip().is_loopback(),
-    };
     match guard {
         Guard::Closed => tracing::error!(
             %at,
-            "refusing all requests here, because other machines reach this port and anybody there could \
-             start units, which are programs of root: name clients by `listen_clients` or \
-             `listen_cafile` in fleet.conf, or set `listen_to_anybody=true`"
-        ),
-        Guard::Open if !is_local => tracing::warn!(
-            %at,
-            "serving anybody: who reaches this port can start units, which are programs of root, on all \
-             machines of the cluster"
+            "refusing all requests here because of `tls-secret` or `listen_to_anybody=false`: name \
+             clients by `listen_clients` or `listen_cafile` in fleet.conf, or set `listen_to_anybody=true`"
         ),
         Guard::Open | Guard::Known { .. } => tracing::info!(%at, "serving"),
     }

@@ -11,13 +11,11 @@ use super::sources::Source;
 use crate::wire::cloud_config::finding::{Finding, Kind};
 use base::durable_file::{Attributes, replace};
 use base::exit::chain;
+use base::http::guard::LOGIN_MESSAGES;
 
 /// Most findings for the console and the login message. More would not fit on a screen and would be
 /// slow on a serial console.
 const FINDINGS_MAX: usize = 20;
-
-/// Folder for login messages (`pam_motd(8)`).
-const MESSAGES: &str = "/run/motd.d";
 
 /// Problems of one run.
 pub(super) struct Report<'a> {
@@ -95,7 +93,7 @@ fn path(sources: &[Source]) -> PathBuf {
     let words = name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     let mut name = words.collect::<Vec<_>>().join("-");
     name.truncate(100);
-    PathBuf::from(MESSAGES).join(format!("50-cloudinit-{name}"))
+    PathBuf::from(LOGIN_MESSAGES).join(format!("50-cloudinit-{name}"))
 }
 
 #[cfg(test)]

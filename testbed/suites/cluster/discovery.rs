@@ -5,6 +5,7 @@ use std::net::SocketAddrV4;
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
 use testbed::http::{self, Request};
 use testbed::process::{Lifetime, Program, RunningProgram};
+use testbed::sandbox::Sandbox;
 use testbed::wait;
 
 /// Starts the discovery service, which lives as long as the returned process.
@@ -78,4 +79,38 @@ fn only_known_clients_get_a_url_and_members_need_nothing_else() {
     let url = made.strip_suffix(" 200").unwrap();
     let mut member = Member::new(&test_env, "a").unwrap().flag("discovery", url);
     member.start_healthy().unwrap();
+}
+
+#[test]
+fn named_address_is_served_with_a_warning_unless_closed() {
+    let test_env = super::test_env("discovery-open");
+    let sandbox = Sandbox::new(&test_env.dir).unwrap().without_network();
+    let discovery = || {
+        let program = sandbox.applet("discovery");
+        program.args(["--addr", "0.0.0.0:8087", "--data-dir", "/var/lib/registry"])
+    };
+    let log = test_env.dir.join("discovery.log");
+    let mut running = discovery().start(Lifetime::Owned, &log).unwrap();
+    let message = test_env.dir.join("run/motd.d/60-discovery-0.0.0.0:8087");
+    let warning = wait::until("the login message", START, || {
+        std::fs::read_to_string(&message).map_err(|error| error.to_string())
+    });
+    assert!(warning.unwrap().contains("discovery serves anybody at 0.0.0.0:8087"));
+    let ask = "ip link set lo up && curl -sSf --noproxy '*' http://127.0.0.1:8087/new";
+    let inside = Program::line("nsenter --user --net --preserve-credentials -t");
+    let url = inside.args([&running.id().to_string(), "sh", "-c", ask]).run(START).unwrap();
+    assert!(url.starts_with("http://0.0.0.0:8087/"), "{url}");
+    running.terminate().unwrap();
+    running.wait(START).unwrap();
+    assert!(std::fs::read_to_string(&log).unwrap().contains("serving anybody"));
+    assert!(!message.exists());
+
+    let is_refused = |program: Program| {
+        let ended = program.finish(START).unwrap();
+        ended.status.code() == Some(1) && ended.stderr.contains("anybody who reaches 0.0.0.0:8087")
+    };
+    assert!(is_refused(discovery().arg("--listen-to-anybody=false")));
+    std::fs::create_dir(test_env.dir.join("etc/corebox")).unwrap();
+    sandbox.write("etc/corebox/has-tls-secret", "").unwrap();
+    assert!(is_refused(discovery()));
 }

@@ -1,6 +1,7 @@
 //! Schema of cloud-config: one table for decoding, validation and generated files.
 
 use super::patterns::{self, Accepts};
+use super::scalar;
 
 /// Type of a field.
 #[derive(Debug, Clone, Copy)]
@@ -233,7 +234,10 @@ pub const FLEET: &[Field] = &[
     Field::new("listen_certfile", Type::Text),
     Field::new("listen_clients", Type::Text),
     Field::new("listen_keyfile", Type::Text),
-    Field::new("listen_to_anybody", Type::Flag),
+    // A flag is left out if it is false or invalid, which would open the port.
+    Field::new("listen_to_anybody", Type::Text)
+        .accepts(|text| scalar::as_bool(text).is_some())
+        .repair(|_| "false".to_owned()),
     Field::new("metadata", Type::Text),
     Field::new("public_ip", Type::Text),
     Field::new("token_limit", Type::Integer),
