@@ -19,7 +19,7 @@ pub fn fleet_only(urls: &str) -> String {
 }
 
 /// Value of `tls-secret` in the lab.
-pub const TLS_SECRET: &str = "6f1d4c1b8e0a4f7db3c2a9586e7d01f2";
+pub const TLS_SECRET: &str = "c84e07b19a3d52f6e1b07c9d48a2f35e";
 
 /// Cloud-config of one node that uses most of the schema.
 pub const FULL: &str = include_str!("../inputs/full.yml");

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::error::ApplyError;
 use super::files::{self, File, FsEntry};
 use super::machine_state::MachineState;
+use super::prune::stop;
 use super::resource::{Change, Resource};
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::units::UnitError;
@@ -150,8 +151,11 @@ async fn unit_changes(
         UnitStep::Unmask { path } if current.entry(path).masks() => {
             put(path, FsEntry::Nothing, current)
         }
+        UnitStep::StopWithout(path) if current.entry(path) == FsEntry::Nothing => {
+            stop(unit, current).await.into_iter().collect()
+        }
         // A regular unit file is not a mask and stays.
-        UnitStep::Unmask { .. } | UnitStep::Reload => Vec::new(),
+        UnitStep::Unmask { .. } | UnitStep::StopWithout(_) | UnitStep::Reload => Vec::new(),
         UnitStep::Enable(lasting) => {
             let enabled = current.is_enabled(unit, *lasting).await?;
             // The file may have a new `[Install]` section.

@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 
 use super::cluster_tls;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
+use super::unusable_secret::{block_services, without_services};
 use crate::wire::cloud_config::config::{
-    CloudConfig, CoreOs, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
+    CloudConfig, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
 };
 use crate::wire::cloud_config::hostname::to_valid_hostname;
 use crate::wire::cloud_config::metadata::Metadata;
 use crate::wire::cloud_config::outputs;
 use crate::wire::cloud_config::substitute::Addresses;
+use crate::wire::cloud_config::tls_secret::{CONSEQUENCE, TlsSecret};
 use crate::wire::network::{Network, NetworkFile};
 use base::systemd::Lasting;
 
@@ -65,15 +67,23 @@ pub fn network(network: &Network) -> Vec<Step> {
 /// Plans all steps. Host name, users and keys come first; key downloads follow the local keys.
 pub fn plan(input: PlanInput<'_>) -> Vec<Step> {
     let hostname = hostname(input).unwrap_or_default();
-    match cluster_tls::secured(input.config, &hostname, input.addresses) {
-        Ok(config) => steps(PlanInput { config: &config, ..input }),
-        Err(error) => {
-            // Without certificates, no service of the cluster may start.
-            let config = CloudConfig { coreos: CoreOs::default(), ..input.config.clone() };
-            let why = format!("cannot make certificates from `tls-secret`: {error}");
-            let mut steps = steps(PlanInput { config: &config, ..input });
-            steps.push(unit_step("etcd2.service", UnitStep::Refuse(why)));
-            steps
+    let secured = match &input.config.coreos.tls_secret {
+        TlsSecret::Absent => return steps(input),
+        TlsSecret::Given(secret) => {
+            cluster_tls::secured(input.config, secret, &hostname, input.addresses)
+                .map_err(|error| format!("no certificates follow from `tls-secret` ({error})"))
+        }
+        TlsSecret::Unusable => Err("user-data has no usable `tls-secret`".to_owned()),
+    };
+    let marked = |mut config: CloudConfig| {
+        config.write_files.push(cluster_tls::mark());
+        steps(PlanInput { config: &config, ..input })
+    };
+    match secured {
+        Ok(config) => marked(config),
+        Err(why) => {
+            let others = marked(without_services(input.config));
+            block_services(others, format!("{why}: {CONSEQUENCE} without certificates"))
         }
     }
 }
@@ -363,6 +373,7 @@ mod tests {
                 UnitStep::Reload => "reload".to_owned(),
                 UnitStep::Command(command) => format!("{command} {unit}"),
                 UnitStep::RestartIfChanged { .. } => format!("restart {unit}"),
+                UnitStep::StopWithout(path) => format!("stop {unit} without {}", path.display()),
                 UnitStep::Refuse(why) => format!("refuse {unit}: {why}"),
             })
         };

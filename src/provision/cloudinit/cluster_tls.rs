@@ -10,15 +10,18 @@
 //!
 //! `http://` in the settings of the store and of its clients becomes `https://`.
 
-use std::borrow::Cow;
 use std::io;
 
-use crate::wire::cloud_config::config::{CloudConfig, FILE_MODE, Setting, WriteFile};
+use super::advertised;
+use crate::wire::cloud_config::config::{CloudConfig, CoreOs, FILE_MODE, Setting, WriteFile};
 use crate::wire::cloud_config::substitute::Addresses;
+use base::http::guard::TLS_SECRET_MARK;
 use base::net::tls::{Secret, Subject};
 
 /// Folder of the certificates. They are made at each boot.
 const FOLDER: &str = "/run/corebox/tls";
+/// Certificate of the store.
+pub(super) const MEMBER_CERTIFICATE: &str = "/run/corebox/tls/member.pem";
 /// Address of the store on this machine.
 const STORE: &str = "https://127.0.0.1:2379";
 
@@ -44,18 +47,23 @@ const ADDRESSES: [(&str, &str); 5] = [
     ("ETCD_INITIAL_CLUSTER", ""),
 ];
 
-/// Returns the config with certificates in its files and settings; the same one if it has no secret.
-pub(super) fn secured<'a>(
-    config: &'a CloudConfig,
+/// Returns the file that tells daemons, also early in a later boot, that the machine has a secret.
+pub(super) fn mark() -> WriteFile {
+    let text =
+        "The cloud-config has `tls-secret`, so fleetd and discovery serve only named clients.\n";
+    file(TLS_SECRET_MARK, text.to_owned(), "", FILE_MODE)
+}
+
+/// Returns the config with certificates in its files and settings.
+pub(super) fn secured(
+    config: &CloudConfig,
+    secret: &str,
     hostname: &str,
     addresses: &Addresses,
-) -> io::Result<Cow<'a, CloudConfig>> {
-    if config.coreos.tls_secret.is_empty() {
-        return Ok(Cow::Borrowed(config));
-    }
+) -> io::Result<CloudConfig> {
     let mut config = config.clone();
     let coreos = &mut config.coreos;
-    config.write_files.extend(files(&coreos.tls_secret, hostname, addresses)?);
+    config.write_files.extend(files(secret, hosts(coreos, hostname, addresses))?);
     for store in [&mut coreos.etcd, &mut coreos.etcd2] {
         for (variable, otherwise) in ADDRESSES {
             encrypt(store, variable, otherwise);
@@ -86,13 +94,18 @@ pub(super) fn secured<'a>(
             set(agent, &format!("{prefix}_ETCD_{file}"), &format!("{FOLDER}/{value}"));
         }
     }
-    Ok(Cow::Owned(config))
+    Ok(config)
 }
 
 /// Makes the URLs of a setting encrypted, or sets it to `otherwise`.
 fn encrypt(settings: &mut Vec<Setting>, variable: &str, otherwise: &str) {
     match settings.iter_mut().find(|setting| setting.variable == variable) {
-        Some(setting) => setting.value = setting.value.replace("http://", "https://"),
+        Some(setting) => {
+            let lower = setting.value.to_ascii_lowercase();
+            for (at, plain) in lower.rmatch_indices("http://") {
+                setting.value.replace_range(at..at + plain.len(), "https://");
+            }
+        }
         None if otherwise.is_empty() => {}
         None => set(settings, variable, otherwise),
     }
@@ -105,31 +118,30 @@ fn set(settings: &mut Vec<Setting>, variable: &str, value: &str) {
     }
 }
 
-fn files(secret: &str, hostname: &str, addresses: &Addresses) -> io::Result<Vec<WriteFile>> {
-    let secret = Secret::new(secret);
-    let (authority, own) = secret.authority()?;
+/// Returns the names and addresses for the certificate of the member.
+fn hosts(coreos: &CoreOs, hostname: &str, addresses: &Addresses) -> Vec<String> {
     let local = ["localhost", "127.0.0.1", "::1", hostname].into_iter();
-    let hosts = local.chain(addresses.each().map(|(_, _, address)| address));
-    let mut hosts: Vec<_> = hosts.filter(|host| !host.is_empty()).map(str::to_owned).collect();
+    let known = local.chain(addresses.each().map(|(_, _, address)| address));
+    let mut hosts: Vec<_> = known.filter(|host| !host.is_empty()).map(str::to_owned).collect();
+    hosts.extend(advertised::hosts(coreos, hostname));
     hosts.sort();
     hosts.dedup();
+    hosts
+}
+
+fn files(secret: &str, hosts: Vec<String>) -> io::Result<Vec<WriteFile>> {
+    let secret = Secret::new(secret);
+    let (authority, own) = secret.authority()?;
     let member = secret.issue(&authority, &Subject { name: "member".to_owned(), hosts })?;
     let client = Subject { name: "root".to_owned(), hosts: Vec::new() };
     let client = secret.issue(&authority, &client)?;
     let clients = CLIENTS.map(|(variable, file)| format!("{variable}={FOLDER}/{file}\n")).concat();
     let clients = format!("ETCDCTL_ENDPOINTS={STORE}\nLOCKSMITHCTL_ENDPOINT={STORE}\n{clients}");
-    let file = |name: &str, content: String, owner: &str, mode| WriteFile {
-        path: name.to_owned(),
-        content: content.into_bytes(),
-        owner: owner.to_owned(),
-        mode,
-        line: 0,
-    };
     let tls =
         |name: &str, content, owner, mode| file(&format!("{FOLDER}/{name}"), content, owner, mode);
     Ok(vec![
         tls("ca.pem", own.certificate, "", FILE_MODE),
-        tls("member.pem", member.certificate, "", FILE_MODE),
+        file(MEMBER_CERTIFICATE, member.certificate, "", FILE_MODE),
         tls("member-key.pem", member.key, "etcd", 0o600),
         tls("client.pem", client.certificate, "", FILE_MODE),
         tls("client-key.pem", client.key, "root:sudo", 0o640),
@@ -137,17 +149,23 @@ fn files(secret: &str, hostname: &str, addresses: &Addresses) -> io::Result<Vec<
     ])
 }
 
+fn file(path: &str, content: String, owner: &str, mode: u32) -> WriteFile {
+    let (path, owner) = (path.to_owned(), owner.to_owned());
+    WriteFile { path, content: content.into_bytes(), owner, mode, line: 0 }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const CONFIG: &str = "coreos:\n  tls-secret: 0123456789abcdef0123456789abcdef\n  etcd2:\n    \
+    const SECRET: &str = "0123456789abcdef0123456789abcdef";
+    const CONFIG: &str = "coreos:\n  etcd2:\n    \
                           discovery: http://10.0.0.9:8087/x\n    listen-peer-urls: http://10.0.0.1:2380\n  \
-                          fleet:\n    etcd-servers: http://10.0.0.2:2379\n";
+                          fleet:\n    etcd-servers: HTTP://10.0.0.2:2379\n";
 
     fn secured_on(address: &str) -> CloudConfig {
         let addresses = Addresses { private_ipv4: address.to_owned(), ..Addresses::default() };
-        secured(&CloudConfig::parse(CONFIG).unwrap(), "a", &addresses).unwrap().into_owned()
+        secured(&CloudConfig::parse(CONFIG).unwrap(), SECRET, "a", &addresses).unwrap()
     }
 
     fn value<'a>(settings: &'a [Setting], variable: &str) -> &'a str {
@@ -162,8 +180,21 @@ mod tests {
         assert_eq!(value(&coreos.etcd2, "ETCD_PEER_CERT_FILE"), "/run/corebox/tls/member.pem");
         assert_eq!(value(&coreos.fleet, "FLEET_ETCD_SERVERS"), "https://10.0.0.2:2379");
         assert_eq!(value(&coreos.flannel, "FLANNELD_ETCD_ENDPOINTS"), STORE);
-        let plain = CloudConfig::parse("coreos: {etcd2: {name: a}}").unwrap();
-        assert_eq!(*secured(&plain, "a", &Addresses::default()).unwrap(), plain);
+    }
+
+    #[test]
+    fn certificate_has_the_addresses_of_the_config() {
+        let with_literal = secured_on("192.0.2.7").write_files;
+        let hosts = ["10.0.0.1", "127.0.0.1", "192.0.2.7", "::1", "a", "localhost"];
+        assert_eq!(with_literal, files(SECRET, hosts.map(str::to_owned).into()).unwrap());
+    }
+
+    #[test]
+    fn certificates_are_those_of_the_released_version() {
+        let released = include_str!("../../../testbed/golden/released/149ad78/certificates.txt");
+        let files = secured_on("10.0.0.1").write_files;
+        let made = [0, 1, 3].map(|at| String::from_utf8_lossy(&files[at].content));
+        assert_eq!(made.concat(), released.split_once('\n').unwrap().1);
     }
 
     #[test]

@@ -27,6 +27,7 @@ use base::host::Host;
 use base::random::Random;
 use base::systemd::Systemd;
 
+mod advertised;
 pub mod apply;
 mod change;
 pub mod cloud_config;
@@ -51,6 +52,7 @@ pub mod steps;
 #[cfg(test)]
 mod tests;
 mod units;
+mod unusable_secret;
 pub mod user_data;
 mod users;
 

@@ -171,8 +171,8 @@ fn decide_password(
     remove(state(hash), state(LOCKED.to_owned()))
 }
 
-/// Returns the job that stops a running unit before its file is removed.
-async fn stop(unit: &str, current: &MachineState<'_>) -> Option<Change> {
+/// Returns the job that stops a unit; `None` if it does not run.
+pub(super) async fn stop(unit: &str, current: &MachineState<'_>) -> Option<Change> {
     let active = current.active_state(unit).await;
     let runs = ["active", "activating", "reloading"].contains(&&*active);
     runs.then(|| Change::Job { unit: unit.to_owned(), command: "stop".to_owned(), active })

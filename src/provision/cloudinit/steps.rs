@@ -88,6 +88,8 @@ pub enum UnitStep {
     Reload,
     /// Run a job and wait for its end.
     Command(String),
+    /// Stop the unit if it runs and this file does not exist.
+    StopWithout(PathBuf),
     /// Restart the unit if it is not active or if this run has changed its configuration.
     RestartIfChanged {
         /// Units and paths with its configuration.

@@ -25,6 +25,7 @@ mod golden;
 mod prune;
 mod rollback;
 mod second_run;
+mod tls_secret;
 
 /// Config that uses most of the schema.
 pub(super) const FULL: &str = include_str!("../../../../testbed/inputs/full.yml");

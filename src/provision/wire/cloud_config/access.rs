@@ -5,10 +5,12 @@
 //! element fails, its lines.
 
 use super::config::{CloudConfig, NO_BREAK_SPACE, User};
+use super::tls_secret::TlsSecret;
 use crate::wire::ssh_keys;
 use base::text::UNREADABLE;
 
 /// Reads the access settings of a cloud-config. Names with an unreadable character are dropped.
+/// A `tls-secret` in it is unusable.
 pub fn read(text: &str) -> CloudConfig {
     let text = text.replace(NO_BREAK_SPACE, " ");
     // Succeeds if only the header is wrong.
@@ -18,6 +20,7 @@ pub fn read(text: &str) -> CloudConfig {
         }
         Err(_) => by_section(&text),
     };
+    access.coreos.tls_secret = TlsSecret::of_damaged(&text);
     let is_readable = |name: &str| !name.contains(UNREADABLE);
     access.users.retain(|user| is_readable(&user.name));
     if !is_readable(&access.hostname) {

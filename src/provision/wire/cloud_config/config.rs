@@ -7,6 +7,7 @@ use super::finding::Finding;
 use super::fit::{Fitted, fit};
 use super::scalar;
 use super::schema::{self, Field, Type};
+use super::tls_secret::TlsSecret;
 use super::yaml::{self, Node, Value, YamlError};
 
 /// Cloud-config. Missing texts are empty.
@@ -42,7 +43,7 @@ pub struct CoreOs {
     /// Vendor that adapted the image to its cloud.
     pub oem: Oem,
     /// Secret from which the machines of a cluster make their certificates.
-    pub tls_secret: String,
+    pub tls_secret: TlsSecret,
     /// Source of updates, and the reboot strategy.
     pub update: Update,
     /// Units to write, enable, mask and run, in this order.
@@ -189,6 +190,8 @@ pub struct Decoded {
     pub fitted: Fitted,
     /// Findings for files that were dropped, because their content cannot be decoded.
     pub undecodable: Vec<Finding>,
+    /// Finding about `tls-secret`.
+    pub secret: Option<Finding>,
 }
 
 impl CloudConfig {
@@ -208,12 +211,13 @@ impl CloudConfig {
         };
         let mut fitted = fit(&tree);
         fitted.structure.extend(spaces);
+        let (tls_secret, secret) = TlsSecret::read(&tree, &fitted.tree);
         let mut undecodable = Vec::new();
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
         let config = Self {
             ssh_authorized_keys: texts(tree, "ssh_authorized_keys"),
-            coreos: tree.get("coreos").map(coreos).unwrap_or_default(),
+            coreos: CoreOs { tls_secret, ..tree.get("coreos").map(coreos).unwrap_or_default() },
             write_files: files
                 .filter_map(|file| write_file(file).map_err(|found| undecodable.push(found)).ok())
                 .collect(),
@@ -221,24 +225,21 @@ impl CloudConfig {
             users: elements(tree, "users").iter().map(user).collect(),
             manage_etc_hosts: text(tree, "manage_etc_hosts"),
         };
-        Ok(Decoded { config, fitted, undecodable })
+        Ok(Decoded { config, fitted, undecodable, secret })
     }
 
     /// Merges another part of the same user-data. The first host name wins. For other single values
     /// the last one wins.
     pub fn add(&mut self, part: Self) {
-        fn last(value: &mut String, other: String) {
-            if !other.is_empty() {
-                *value = other;
-            }
-        }
         self.ssh_authorized_keys.extend(part.ssh_authorized_keys);
         self.write_files.extend(part.write_files);
         self.users.extend(part.users);
         if self.hostname.is_empty() {
             self.hostname = part.hostname;
         }
-        last(&mut self.manage_etc_hosts, part.manage_etc_hosts);
+        if !part.manage_etc_hosts.is_empty() {
+            self.manage_etc_hosts = part.manage_etc_hosts;
+        }
         let (coreos, other) = (&mut self.coreos, part.coreos);
         coreos.units.extend(other.units);
         for (settings, others) in [
@@ -252,7 +253,7 @@ impl CloudConfig {
             settings.retain(|it| others.iter().all(|other| other.variable != it.variable));
             settings.extend(others);
         }
-        last(&mut coreos.tls_secret, other.tls_secret);
+        coreos.tls_secret.add(other.tls_secret);
         if !other.oem.id.is_empty() {
             coreos.oem = other.oem;
         }
@@ -305,7 +306,7 @@ fn coreos(node: &Node) -> CoreOs {
         fleet: of("fleet", schema::FLEET, "FLEET_"),
         locksmith: of("locksmith", schema::LOCKSMITH, "LOCKSMITHD_"),
         oem: node.get("oem").map(oem).unwrap_or_default(),
-        tls_secret: text(node, "tls_secret"),
+        tls_secret: TlsSecret::Absent,
         update: Update { settings: update },
         units: elements(node, "units").iter().map(unit).collect(),
     }

@@ -6,7 +6,7 @@
 //!                                   └─ syntax error, no header ─▶ access: host name, users, keys
 //! ```
 //! Hyphens and underscores in keys are equivalent. Parts that do not match the schema are dropped
-//! and reported. They never keep the rest from being applied.
+//! and reported. They never keep the rest from being applied; only an unusable `tls-secret` does.
 //!
 //! **Not here:** fetching and applying user-data (`cloudinit`).
 
@@ -23,6 +23,7 @@ pub mod patterns;
 pub mod scalar;
 pub mod schema;
 pub mod substitute;
+pub mod tls_secret;
 pub mod user_data;
 pub mod validate;
 pub mod yaml;

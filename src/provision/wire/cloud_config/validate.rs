@@ -60,7 +60,7 @@ pub fn read(text: &str) -> Result<(CloudConfig, Vec<Finding>), YamlError> {
     findings.extend(read.fitted.values);
     findings.extend(read_only(tree));
     findings.extend(hostname(tree));
-    findings.extend(short_secret(tree));
+    findings.extend(read.secret);
     findings.extend(read.fitted.misplaced);
     Ok((read.config, findings))
 }
@@ -70,19 +70,6 @@ fn discovery(tree: &Node) -> Option<Finding> {
     let url = entry.node.text()?;
     (!url.is_empty() && !patterns::discovery_url(&url))
         .then(|| Finding::warning(entry.line, "discovery URL is not valid"))
-}
-
-/// Shortest secret for certificates that cannot be guessed. Their public keys are known to everybody.
-const SECRET_CHARS_MIN: usize = 32;
-
-fn short_secret(tree: &Node) -> Option<Finding> {
-    let entry = tree.get("coreos")?.entry("tls_secret")?;
-    let length = entry.node.text()?.chars().count();
-    (1..SECRET_CHARS_MIN).contains(&length).then(|| {
-        let message = "a tls-secret of fewer than 32 characters can be guessed; take that of \
-                       `openssl rand -hex 32`";
-        Finding::warning(entry.line, message)
-    })
 }
 
 /// Reports a host name that will be changed. A name with an unresolved variable is accepted.
