@@ -154,11 +154,11 @@ fn restored(
 
 /// Compares the answers of members on the data of each released version with the recorded ones.
 fn check_recordings(archive: &str, names: &[&str]) {
-    for (commit, requests) in [("c0911ce", 5), ("149ad78", 4)] {
+    for commit in ["c0911ce", "149ad78"] {
         let running = restored(commit, archive, names);
         let recording = std::fs::read_to_string(golden(commit, &format!("{archive}.txt"))).unwrap();
         let recorded = recorded(&recording);
-        assert_eq!(recorded.len(), requests);
+        assert_eq!(recorded.len(), 5);
         for restored in &running.0 {
             for Recorded { method, path, answer } in &recorded {
                 let found = restored.ask(method, path).unwrap();
@@ -179,9 +179,29 @@ fn data_of_a_released_cluster_opens_whole() {
 }
 
 #[test]
-fn users_of_a_released_member_keep_their_rights() {
-    let running = restored("149ad78", "users", &["one"]);
-    let member = &running.0[0];
+fn released_users_keep_their_rights_also_in_a_snapshot() {
+    let (mut members, _network, test_env) = restored("149ad78", "users", &["one"]);
+    let restored = &mut members[0];
+    check_users(restored);
+
+    let member = &mut restored.member;
+    member.kill();
+    std::fs::remove_dir_all(&member.data).unwrap();
+    Program::new(testbed::binary())
+        .args(["etcdutl", "snapshot", "restore"])
+        .arg(test_env.dir.join("users.db"))
+        .args(["--name", "one", "--initial-cluster", &member.listed()])
+        .args(["--initial-advertise-peer-urls", &format!("http://{}", member.peer), "--data-dir"])
+        .arg(&member.data)
+        .run(START)
+        .unwrap();
+    member.start().unwrap();
+    restored.healthy();
+    check_users(restored);
+}
+
+/// Checks the v2 keys and the users of the archive `users`.
+fn check_users(member: &Restored) {
     let keys = std::fs::read(golden("149ad78", "users-v2.json")).unwrap();
     let keys: Value = serde_json::from_slice(&keys).unwrap();
     assert_eq!(member.ask("GET", "/v2/keys/?recursive=true&sorted=true").unwrap(), keys);
