@@ -1,4 +1,4 @@
-//! A rolling update from the released version.
+//! Rolling updates from the released versions.
 
 use std::path::PathBuf;
 
@@ -8,16 +8,33 @@ use testbed::writer::Writer;
 
 use super::members::leader;
 
-/// Returns the path of the released program.
-fn released() -> PathBuf {
-    let program = std::env::var_os("COREBOX_RELEASED");
-    program.expect("run the suites through `cargo xtask test`").into()
+const OLDER: &str = "c0911ce";
+const NEWER: &str = "149ad78";
+
+/// Returns the path of a released program.
+fn released(commit: &str) -> PathBuf {
+    let folder = std::env::var_os("COREBOX_RELEASED");
+    PathBuf::from(folder.expect("run the suites through `cargo xtask test`"))
+        .join(commit)
+        .join("corebox")
+}
+
+/// Updates clusters of each release, and clusters of both. In those, all three versions meet.
+fn update_in_order(name: &str, order: [usize; 3]) {
+    let clusters = [[OLDER; 3], [NEWER; 3], [OLDER, OLDER, NEWER], [OLDER, NEWER, NEWER]];
+    for (number, commits) in clusters.into_iter().enumerate() {
+        println!("members of {commits:?}");
+        update(&format!("{name}{number}"), commits, order);
+    }
 }
 
 /// Updates three members one after the other in this order, while a client writes.
-fn update_in_order(name: &str, order: [usize; 3]) {
-    let old = |member: Member| member.by_corebox(Some(&released()));
-    let mut members = super::started_with(&super::test_env(name), &["a", "b", "c"], old);
+fn update(name: &str, commits: [&str; 3], order: [usize; 3]) {
+    let test_env = super::test_env(name);
+    let members = test_env.cluster(&["a", "b", "c"]).unwrap().into_iter().zip(commits);
+    let old = |(member, commit): (Member, &str)| member.by_corebox(Some(&released(commit)));
+    let mut members: Vec<_> = members.map(old).collect();
+    super::start_all(&mut members);
     let writer = Writer::start(&members);
     for at in order {
         // The leader changes with the updates, so its place in the order is arbitrary.

@@ -45,7 +45,7 @@ impl Build {
             .env("COREBOX_IMAGE", image_folder())
             .env("COREBOX_TREES", trees())
             .env("COREBOX_PEERS", peers::folder())
-            .env("COREBOX_RELEASED", released::program())
+            .env("COREBOX_RELEASED", released::folder())
     }
 }
 

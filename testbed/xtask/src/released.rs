@@ -1,15 +1,15 @@
-//! Builds the released program from the history of this repository. During an update, members of
-//! that version and of the current one have to form one cluster.
+//! Builds the released programs from the history of this repository. During an update, members of
+//! those versions and of the current one have to form one cluster.
 
 use std::path::PathBuf;
 
 use crate::run::{Failure, Invocation, root, say};
 
-/// Commit of version 0.1.0, the oldest compatible one.
-const COMMIT: &str = "c0911ce";
+/// Released commits, from the oldest: version 0.1.0.
+const COMMITS: [&str; 2] = ["c0911ce", "149ad78"];
 
-/// Script that builds the program. Its dependencies have other versions and features than today's, so
-/// they are compiled for it alone.
+/// Script that builds one program. Its dependencies have other versions and features than today's, so
+/// they are compiled for it alone. Its tree has the crates that it patches.
 const BUILD: &str = r#"
 target=x86_64-unknown-linux-gnu
 rm -rf "$2" && mkdir -p "$2/source"
@@ -26,33 +26,37 @@ rm -rf "$2/source" "$2/target"
 mv "$2/corebox.new" "$2/corebox"
 "#;
 
-/// Returns the path of the program.
-pub(crate) fn program() -> PathBuf {
-    root().join("target/released").join(COMMIT).join("corebox")
+/// Returns the folder with `COMMIT/corebox` for each release.
+pub(crate) fn folder() -> PathBuf {
+    root().join("target/released")
 }
 
-/// Builds the program if it is missing.
+/// Builds the programs that are missing.
 pub(crate) fn build() -> Result<(), Failure> {
-    if program().exists() {
+    COMMITS.into_iter().try_for_each(build_one)
+}
+
+fn build_one(commit: &str) -> Result<(), Failure> {
+    let folder = folder().join(commit);
+    if folder.join("corebox").exists() {
         return Ok(());
     }
     let has_commit =
-        || Invocation::line("git cat-file -e").args([format!("{COMMIT}^{{commit}}")]).silently();
+        || Invocation::line("git cat-file -e").args([format!("{commit}^{{commit}}")]).silently();
     // A shallow clone can fetch the missing history.
     if !has_commit() {
         Invocation::line("git fetch --quiet --unshallow").silently();
     }
     if !has_commit() {
         return Err(Failure::First(format!(
-            "members of the released version cannot be tried: this checkout has no commit {COMMIT}; \
+            "members of the released version cannot be tried: this checkout has no commit {commit}; \
              fetch the whole history with `git fetch --unshallow`"
         )));
     }
-    say(&format!("building the released program from commit {COMMIT}"));
-    let folder = root().join("target/released").join(COMMIT);
+    say(&format!("building the released program from commit {commit}"));
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     Invocation::line("sh -euc")
-        .args([BUILD, "sh", COMMIT])
+        .args([BUILD, "sh", commit])
         .args([folder.into_os_string(), cargo])
         .run()
 }

@@ -307,9 +307,13 @@ fn machines(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn soak(cases: &[&str]) -> Result<(), Failure> {
-    released::build()?;
+    let what = "--test cluster --test sim --test vm --filterset test(soak_)";
+    let list = Invocation::cargo(&format!("nextest list --profile ci --workspace {what}"));
+    if list.args(cases).text()?.contains("members_are_updated") {
+        released::build()?;
+    }
     images()?;
-    nextest("--test cluster --test sim --test vm --filterset test(soak_)", cases)
+    nextest(what, cases)
 }
 
 /// Builds the files that virtual machines boot and fetch.
