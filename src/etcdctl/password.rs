@@ -15,7 +15,8 @@ impl Silence {
         let before = tcgetattr(io::stdin())?;
         let mut silent = before.clone();
         silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(io::stdin(), OptionalActions::Flush, &silent)?;
+        // A script may have sent the password already, so waiting input stays.
+        tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
         Ok(Self(before))
     }
 }
@@ -23,15 +24,16 @@ impl Silence {
 impl Drop for Silence {
     fn drop(&mut self) {
         // The terminal is gone if this fails.
-        tcsetattr(io::stdin(), OptionalActions::Flush, &self.0).ok();
+        tcsetattr(io::stdin(), OptionalActions::Now, &self.0).ok();
     }
 }
 
 /// Reads one line. On a terminal, prints `prompt` before, and does not show what is typed.
 pub fn read(prompt: &str) -> io::Result<String> {
     let silence = if io::stdin().is_terminal() {
+        let silence = Silence::begin()?;
         write!(io::stderr(), "{prompt}")?;
-        Some(Silence::begin()?)
+        Some(silence)
     } else {
         None
     };
