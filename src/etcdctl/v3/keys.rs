@@ -1,5 +1,6 @@
 //! `put`, `get`, `del` and `compaction`.
 
+use std::ffi::OsString;
 use std::pin::pin;
 
 use clap::{Arg, ArgMatches, Command};
@@ -29,6 +30,15 @@ pub(super) fn word(name: &'static str, value_name: &'static str, help: &'static 
     Arg::new(name).value_name(value_name).help(help)
 }
 
+/// Creates an optional argument that need not be text. [`bytes`] reads it.
+fn binary(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
+    word(name, value_name, help).value_parser(clap::value_parser!(OsString))
+}
+
+fn bytes(words: &ArgMatches, name: &str) -> Option<Vec<u8>> {
+    words.get_one::<OsString>(name).map(|word| word.as_encoded_bytes().to_vec())
+}
+
 /// Creates a flag for a number.
 pub(super) fn number(name: &'static str, help: &'static str) -> Arg {
     let number = value(name, "NUMBER", help).value_parser(clap::value_parser!(i64));
@@ -38,8 +48,8 @@ pub(super) fn number(name: &'static str, help: &'static str) -> Arg {
 /// Returns the arguments and flags for one key or a range.
 pub(super) fn of_range() -> [Arg; 3] {
     [
-        word(KEY, "KEY", "The key"),
-        word("range-end", "RANGE_END", "Where a range ends that begins with the key"),
+        binary(KEY, "KEY", "The key"),
+        binary("range-end", "RANGE_END", "Where a range ends that begins with the key"),
         flag("prefix", "Every key that begins with this one"),
     ]
 }
@@ -77,8 +87,8 @@ pub(super) fn verb_get() -> Command {
 /// Describes `put`.
 pub(super) fn verb_put() -> Command {
     verb("put", "Write a key").args([
-        word(KEY, "KEY", "The key"),
-        word("value", "VALUE", "The value; standard input if it is left out"),
+        binary(KEY, "KEY", "The key"),
+        binary("value", "VALUE", "The value; standard input if it is left out"),
         value("lease", "LEASE", "The lease that it lives with, in hex").default_value("0"),
         flag("prev-kv", "Print what was there before"),
         flag("ignore-value", "Keep the value that is there"),
@@ -241,8 +251,8 @@ fn is_serializable(words: &ArgMatches) -> CommandResult<bool> {
 
 /// Decides which keys are meant: a key and where its range ends.
 fn key_and_end(words: &ArgMatches, needs: &str) -> CommandResult<(Vec<u8>, Vec<u8>)> {
-    let key = words.get_one::<String>(KEY).ok_or_else(|| CommandError::arguments(needs))?;
-    let end = words.get_one::<String>("range-end");
+    let key = bytes(words, KEY).ok_or_else(|| CommandError::arguments(needs))?;
+    let end = bytes(words, "range-end");
     let (prefix, from_key) = (words.get_flag("prefix"), words.get_flag("from-key"));
     if prefix && from_key {
         let text = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
@@ -253,9 +263,8 @@ fn key_and_end(words: &ArgMatches, needs: &str) -> CommandResult<(Vec<u8>, Vec<u
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
         return Err(CommandError::arguments(text));
     }
-    let key = key.as_bytes().to_vec();
     Ok(match end {
-        Some(end) => (key, end.as_bytes().to_vec()),
+        Some(end) => (key, end),
         None if (prefix || from_key) && key.is_empty() => (EVERYTHING.into(), EVERYTHING.into()),
         None if from_key => (key, EVERYTHING.into()),
         None if prefix => prefix_range(key),
@@ -265,7 +274,7 @@ fn key_and_end(words: &ArgMatches, needs: &str) -> CommandResult<(Vec<u8>, Vec<u
 
 /// Returns `true` if the value comes from standard input.
 fn value_is_read(words: &ArgMatches) -> bool {
-    let has = |name| words.get_one::<String>(name).is_some();
+    let has = |name| words.contains_id(name);
     has(KEY) && !has("value") && !words.get_flag("ignore-value")
 }
 
@@ -275,19 +284,19 @@ pub(super) fn put(words: &ArgMatches, read: Option<Vec<u8>>) -> CommandResult<pb
         let text = "put command needs 1 argument and input from stdin or 2 arguments";
         CommandError::arguments(text)
     };
-    let key = words.get_one::<String>(KEY).ok_or_else(needs)?;
+    let key = bytes(words, KEY).ok_or_else(needs)?;
     let ignore_value = words.get_flag("ignore-value");
-    let value = match words.get_one::<String>("value") {
+    let value = match bytes(words, "value") {
         Some(_) if ignore_value => {
             let text = "put command needs only 1 argument when 'ignore-value' is set";
             return Err(CommandError::arguments(text));
         }
-        Some(value) => value.as_bytes().to_vec(),
+        Some(value) => value,
         None if ignore_value => Vec::new(),
         None => read.ok_or_else(needs)?,
     };
     Ok(pb::PutRequest {
-        key: key.as_bytes().to_vec(),
+        key,
         value,
         lease: lease_id(typed(words, "lease"))?,
         prev_kv: words.get_flag("prev-kv"),
@@ -308,7 +317,7 @@ pub(super) fn lease_id(text: &str) -> CommandResult<i64> {
 pub(super) fn delete(words: &ArgMatches) -> CommandResult<pb::DeleteRangeRequest> {
     let needs = "del command needs one argument as key and an optional argument as range_end";
     let (key, range_end) = key_and_end(words, needs)?;
-    if words.get_flag("range") && words.get_one::<String>("range-end").is_none() {
+    if words.get_flag("range") && bytes(words, "range-end").is_none() {
         return Err(CommandError::arguments("`--range` needs a key and a range_end"));
     }
     Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: words.get_flag("prev-kv") })

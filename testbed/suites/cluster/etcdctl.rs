@@ -1,5 +1,7 @@
 //! Our `etcdctl` over the v3 API, against real members.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use testbed::etcd::{ANSWER, Member, START};
@@ -42,6 +44,12 @@ fn etcdctl_changes_keys_and_leases_over_sockets() {
     assert_eq!(output_of(&one, &["put", "leased", "1", "--lease", id]), "OK\n");
     assert_eq!(output_of(&one, &["lease", "revoke", id]), format!("lease {id} revoked\n"));
     assert_eq!(output_of(&one, &["get", "leased"]), "");
+    let no_text = OsStr::from_bytes(b"\xff");
+    etcdctl(&one, &["put"]).args([no_text, no_text]).run(ANSWER).unwrap();
+    assert_eq!(
+        etcdctl(&one, &["get", "--hex"]).arg(no_text).run(ANSWER).unwrap(),
+        "\\xff\n\\xff\n"
+    );
     assert_eq!(output_of(&one, &["compaction", "3"]), "compacted revision 3\n");
     let compacted = "Error: etcdserver: mvcc: required revision has been compacted\n";
     assert_eq!(refused(&one, &["get", "a", "--rev", "2"]), (Some(1), compacted.to_owned()));
