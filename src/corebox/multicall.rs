@@ -9,7 +9,6 @@ use std::process::ExitCode;
 use crate::reset;
 use base::cli::BINARY;
 use base::cli::applet::Applet;
-use base::cli::go_flags;
 use base::cli::output::Output;
 use base::exit::{Exit, with_hint};
 use etcd::cli::certs;
@@ -59,7 +58,7 @@ fn pick<'a>(applets: &'a [Applet], args: &'a [OsString]) -> Pick<'a> {
 
 fn run(applet: &Applet, args: &[OsString]) -> Exit {
     let command = (applet.command)();
-    let args = go_flags::rewrite(&command, args);
+    let args = (applet.rewrite)(&command, args);
     let ran = command.try_get_matches_from(args).and_then(|matches| (applet.run)(&matches));
     ran.unwrap_or_else(|error| print_clap_error(&error, applet.usage_error))
 }

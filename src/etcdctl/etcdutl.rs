@@ -3,6 +3,7 @@
 use clap::{Arg, ArgMatches, Command};
 
 use crate::snapshot_file;
+use crate::verbs_first;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::Exit;
@@ -13,6 +14,7 @@ pub const APPLET: Applet = Applet {
     name: "etcdutl",
     about: "Describe and restore snapshots of the store",
     command,
+    rewrite: verbs_first::rewrite,
     run: |matches| Ok(run(matches)),
     usage_error: Exit::Failure,
     ..Applet::PLAIN

@@ -10,7 +10,7 @@
 use clap::{ArgMatches, Command};
 
 use base::cli::applet::Applet;
-use base::cli::environment;
+use base::cli::{environment, go_flags};
 use base::exit::Exit;
 
 mod args;
@@ -23,6 +23,7 @@ pub mod s3;
 mod test_store;
 mod v2;
 mod v3;
+mod verbs_first;
 
 use v3::snapshot_file;
 
@@ -34,12 +35,16 @@ pub const APPLET: Applet = Applet {
     name: "etcdctl",
     about: "Read, write and watch the store's keys",
     command,
+    rewrite: |command, args| match Api::of_environment() {
+        Api::V2 => go_flags::rewrite(command, args),
+        Api::V3 => verbs_first::rewrite(command, args),
+    },
     run: |matches| Ok(run(matches)),
     usage_error: BAD_ARGUMENTS,
     ..Applet::PLAIN
 };
 
-/// API that `get`, `watch` and `member` use.
+/// API that the verbs of both use, such as `get`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Api {
     V2,

@@ -1,7 +1,10 @@
 //! Applets: the programs inside the binary.
 
+use std::ffi::OsString;
+
 use clap::{ArgMatches, Command};
 
+use crate::cli::go_flags;
 use crate::exit::Exit;
 
 /// One program inside the binary.
@@ -15,6 +18,8 @@ pub struct Applet {
     pub about: &'static str,
     /// Its command line, the source of the help, the man page and the completions.
     pub command: fn() -> Command,
+    /// Translation of the arguments from the syntax of the original into that of `command`.
+    pub rewrite: fn(&Command, &[OsString]) -> Vec<OsString>,
     /// Its entry point. The caller prints an error as that of an invalid command line.
     pub run: fn(&ArgMatches) -> Result<Exit, clap::Error>,
     /// Exit code for an invalid command line.
@@ -29,6 +34,7 @@ impl Applet {
         aliases: &[],
         about: "",
         command: || Command::new(""),
+        rewrite: go_flags::rewrite,
         run: |_| Ok(Exit::Usage),
         usage_error: Exit::Usage,
     };

@@ -38,6 +38,7 @@ pub const APPLET: Applet = Applet {
     command,
     run: |matches| Ok(run_applet(matches)),
     usage_error: Exit::Failure,
+    ..Applet::PLAIN
 };
 
 fn command() -> Command {
