@@ -1,47 +1,46 @@
-//! `snapshot archive` and `snapshot fetch`: snapshots in a folder or an S3-like store, under names with
-//! their time.
+//! `snapshot archive`, `list` and `fetch`: snapshots in a [`Place`], under names with their time.
 //!
 //! A snapshot is complete and checked before an older one is removed.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{ArgMatches, Command};
-use rusty_s3::Credentials;
 
 use crate::args::{value, verb};
-use crate::s3::{Bucket, S3Error, S3Settings};
 use crate::v3::keys::word;
-use crate::v3::snapshot::SnapshotFile;
+use crate::v3::place::{Place, on_disk};
+use crate::v3::show::SnapshotNames;
+use crate::v3::signals::Signals;
 use crate::v3::snapshot_file::FILE;
 use crate::v3::{CommandError, CommandResult, Session};
 use base::cli::environment::variable;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::disk::{Disk as _, Files};
-use base::exit::chain;
-use base::http::client::HttpClient;
-use base::net::{Net, TokioNet};
 
 /// Name of the argument for the folder or bucket.
 const PLACE: &str = "place";
-/// Begin of an address in an S3-like store.
-const SCHEME: &str = "s3://";
-/// Region, if the environment names none.
-const REGION: &str = "us-east-1";
 /// Folder for a snapshot on its way into a bucket, if the environment names none.
 const TEMPORARY: &str = "/var/tmp";
+/// Largest difference between the clocks of two machines that are both right.
+const CLOCK_SKEW_MAX: Duration = Duration::from_mins(15);
 
 /// Describes the verbs.
-pub(super) fn verbs() -> [Command; 2] {
+pub(super) fn verbs() -> [Command; 3] {
     let place = || word(PLACE, "PLACE", "A folder, or `s3://BUCKET/FOLDER`");
     let keep = value("keep", "NUMBER", "Remove all but the newest snapshots there");
     let archive = verb("archive", "Add a snapshot to a folder or bucket, and remove old ones")
         .arg(place())
         .arg(keep.value_parser(clap::value_parser!(u32).range(1..)));
-    let fetch = verb("fetch", "Copy the newest snapshot of a folder or bucket to a file")
+    let list = verb("list", "List the snapshots of a folder or bucket, the oldest first");
+    let fetch = verb("fetch", "Copy a snapshot of a folder or bucket to a file")
+        .override_usage(
+            "etcdctl snapshot fetch PLACE FILE\n       etcdctl snapshot fetch PLACE NAME [FILE]",
+        )
         .arg(place())
-        .arg(word(FILE, "FILE", "The file"));
-    [archive, fetch]
+        .arg(word("name", "NAME", "The snapshot [default: the newest that is not damaged]"))
+        .arg(word(FILE, "FILE", "The file [default: NAME]"));
+    [archive, list.arg(place()), fetch]
 }
 
 /// Returns the name of a snapshot of this time.
@@ -57,106 +56,33 @@ fn is_snapshot(name: &str) -> bool {
     name.len() == pattern.len() && name.chars().zip(pattern.chars()).all(alike)
 }
 
-/// Place for snapshots.
-#[derive(Debug)]
-enum Archive {
-    Folder(PathBuf),
-    /// A bucket, and the beginning of its objects' names.
-    Bucket(Box<Bucket>, String),
+/// Returns the names of the snapshots, the oldest first.
+async fn snapshots(place: &Place) -> CommandResult<Vec<String>> {
+    let mut names = place.names().await?;
+    names.retain(|name| is_snapshot(name));
+    names.sort();
+    Ok(names)
 }
 
-fn failed(error: &S3Error) -> CommandError {
-    CommandError::error(chain(error))
+/// Returns the number of sorted names that are not dated ahead of this machine's clock.
+fn count_until_now(names: &[String]) -> usize {
+    let latest = name_at(SystemClock.now().plus(CLOCK_SKEW_MAX));
+    names.partition_point(|name| *name <= latest)
 }
 
-fn on_disk(path: &Path) -> impl Fn(std::io::Error) -> CommandError {
-    move |error| CommandError::error(format_args!("cannot use `{}`: {error}", path.display()))
+/// Returns the sorted names to remove; `None` if `new` is missing. Later names than `new` are neither
+/// counted nor removed: one of two clocks is wrong, and it may be this one.
+fn surplus<'a>(names: &'a [String], new: &str, keep: usize) -> Option<&'a [String]> {
+    let older = names.iter().position(|name| name == new)?;
+    Some(&names[..older.saturating_sub(keep.saturating_sub(1))])
 }
 
-impl Archive {
-    /// Reads the place, and the settings of a bucket from the variables that other clients use too.
-    fn parse(
-        place: &str,
-        variable: impl Fn(&str) -> Option<String>,
-        net: impl FnOnce() -> Arc<dyn Net>,
-    ) -> CommandResult<Self> {
-        let Some(address) = place.strip_prefix(SCHEME) else {
-            return Ok(Self::Folder(place.into()));
-        };
-        let (bucket, folder) = address.split_once('/').unwrap_or((address, ""));
-        let folder = folder.trim_matches('/');
-        let prefix = if folder.is_empty() { String::new() } else { format!("{folder}/") };
-        let [key, secret] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(&variable);
-        let Some((key, secret)) = key.zip(secret) else {
-            let hint = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-            return Err(CommandError::arguments("a bucket needs a key").with_hint(hint));
-        };
-        let credentials = match variable("AWS_SESSION_TOKEN") {
-            Some(token) => Credentials::new_with_token(key, secret, token),
-            None => Credentials::new(key, secret),
-        };
-        let first = |names: [&str; 2]| names.into_iter().find_map(&variable);
-        let settings = S3Settings {
-            endpoint: first(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]),
-            region: first(["AWS_REGION", "AWS_DEFAULT_REGION"]).unwrap_or_else(|| REGION.into()),
-            credentials,
-        };
-        let bucket = Bucket::new(HttpClient::new(net()), bucket, settings);
-        Ok(Self::Bucket(Box::new(bucket.map_err(|error| failed(&error))?), prefix))
-    }
-
-    /// Returns the names of the snapshots, the oldest first.
-    async fn names(&self) -> CommandResult<Vec<String>> {
-        let mut names: Vec<String> = match self {
-            Self::Folder(folder) => {
-                let paths = Files.list(folder).map_err(on_disk(folder))?;
-                let name = |path: &PathBuf| Some(path.file_name()?.to_str()?.to_owned());
-                paths.iter().filter_map(name).collect()
-            }
-            Self::Bucket(bucket, prefix) => {
-                let names = bucket.list(prefix).await.map_err(|error| failed(&error))?;
-                let below = |name: &String| Some(name.strip_prefix(&**prefix)?.to_owned());
-                names.iter().filter_map(below).collect()
-            }
-        };
-        names.retain(|name| is_snapshot(name));
-        names.sort();
-        Ok(names)
-    }
-
-    async fn remove(&self, name: &str) -> CommandResult<()> {
-        match self {
-            Self::Folder(folder) => Files.remove(&folder.join(name)).map_err(on_disk(folder)),
-            Self::Bucket(bucket, prefix) => {
-                let removed = bucket.remove(&format!("{prefix}{name}")).await;
-                removed.map_err(|error| failed(&error))
-            }
-        }
-    }
-
-    /// Copies a snapshot to a file, and checks it.
-    async fn read(&self, name: &str, file: &Path) -> CommandResult<()> {
-        let mut copy = SnapshotFile::create(file)?;
-        let mut refused = None;
-        match self {
-            Self::Folder(folder) => {
-                let map = Files.map(&folder.join(name)).map_err(on_disk(folder))?;
-                map.chunks(1 << 20).try_for_each(|part| copy.add(part))?;
-            }
-            Self::Bucket(bucket, prefix) => {
-                let add = |part: &[u8]| {
-                    copy.add(part).map_err(|error| {
-                        let text = error.text.clone();
-                        refused = Some(error);
-                        std::io::Error::other(text)
-                    })
-                };
-                let read = bucket.get(&format!("{prefix}{name}"), add).await;
-                read.map_err(|error| refused.take().unwrap_or_else(|| failed(&error)))?;
-            }
-        }
-        copy.finish()
-    }
+/// Returns the place of a verb, and its text.
+fn place_of<'a>(words: &'a ArgMatches, verb: &str) -> CommandResult<(Place, &'a str)> {
+    let Some(text) = words.get_one::<String>(PLACE) else {
+        return Err(CommandError::arguments(format_args!("snapshot {verb} expects a place")));
+    };
+    Ok((Place::parse(text, variable)?, text.trim_end_matches('/')))
 }
 
 /// A file that is removed in the end.
@@ -171,54 +97,94 @@ impl Drop for Temporary {
 
 impl Session {
     pub(super) async fn archive_snapshot(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(place) = words.get_one::<String>(PLACE) else {
-            return Err(CommandError::arguments("snapshot archive expects one argument"));
-        };
-        let archive = Archive::parse(place, variable, || Arc::new(TokioNet::default()))?;
+        let (place, text) = place_of(words, "archive")?;
+        let mut signals = Signals::new()?;
         let name = name_at(SystemClock.now());
-        match &archive {
-            Archive::Folder(folder) => {
+        match &place {
+            Place::Folder(folder) => {
                 Files.create_folder(folder).map_err(on_disk(folder))?;
-                self.save(&folder.join(&name)).await?;
+                signals.interrupt(self.save(&folder.join(&name))).await?;
             }
-            Archive::Bucket(bucket, prefix) => {
+            Place::Bucket(bucket, prefix) => {
                 let folder = variable("TMPDIR").unwrap_or_else(|| TEMPORARY.to_owned());
                 let unique = format!("{name}.{}", std::process::id());
                 let file = Temporary(Path::new(&folder).join(unique));
-                self.save(&file.0).await?;
+                signals.interrupt(self.save(&file.0)).await?;
                 let map = Files.map(&file.0).map_err(on_disk(&file.0))?;
-                let read = |at: u64, length: usize| {
-                    let at = usize::try_from(at).map_err(std::io::Error::other)?;
-                    Ok(map[at..at + length].to_vec())
-                };
-                let object = format!("{prefix}{name}");
-                let stored = bucket.put(&object, map.len() as u64, read).await;
-                stored.map_err(|error| failed(&error))?;
+                bucket.put(&format!("{prefix}{name}"), &map, signals.next()).await?;
             }
         }
-        self.output.line(format_args!("Snapshot saved at {}/{name}", place.trim_end_matches('/')));
+        self.output.line(format_args!("Snapshot saved at {text}/{name}"));
         let Some(keep) = words.get_one::<u32>("keep") else { return Ok(()) };
-        let names = archive.names().await?;
-        let old = names.len().saturating_sub(usize::try_from(*keep).unwrap_or(usize::MAX));
-        for name in &names[..old] {
-            archive.remove(name).await?;
+        let keep = usize::try_from(*keep).unwrap_or(usize::MAX);
+        signals.interrupt(self.remove_old(&place, &name, keep)).await
+    }
+
+    async fn remove_old(&mut self, place: &Place, new: &str, keep: usize) -> CommandResult<()> {
+        let names = snapshots(place).await?;
+        let Some(old) = surplus(&names, new, keep) else {
+            let text = format!("the place does not list {new}, so no snapshot is removed");
+            return Err(CommandError::error(text));
+        };
+        for name in old {
+            place.remove(name).await?;
             self.output.line(format_args!("Removed {name}"));
+        }
+        for name in &names[count_until_now(&names)..] {
+            self.output.complain(format_args!("Warning: {name} is dated ahead, and stays"));
         }
         Ok(())
     }
 
+    pub(super) async fn list_snapshots(&mut self, words: &ArgMatches) -> CommandResult<()> {
+        let (place, _) = place_of(words, "list")?;
+        self.show(&SnapshotNames(snapshots(&place).await?))
+    }
+
     pub(super) async fn fetch_snapshot(&mut self, words: &ArgMatches) -> CommandResult<()> {
+        let (place, text) = place_of(words, "fetch")?;
         let word = |name| words.get_one::<String>(name);
-        let Some((place, file)) = word(PLACE).zip(word(FILE)) else {
-            return Err(CommandError::arguments("snapshot fetch expects a place and a file"));
+        let (name, file) = match (word("name"), word(FILE)) {
+            (Some(name), file) if is_snapshot(name) => {
+                let file = file.unwrap_or(name);
+                place.read(name, Path::new(file)).await?.finish()?;
+                (name.clone(), file)
+            }
+            (Some(file), None) => (self.fetch_newest(&place, text, Path::new(file)).await?, file),
+            (Some(name), Some(_)) => {
+                return Err(CommandError::arguments(format_args!("`{name}` names no snapshot"))
+                    .with_hint("`etcdctl snapshot list` shows the names"));
+            }
+            (None, _) => {
+                return Err(CommandError::arguments("snapshot fetch expects a place and a file"));
+            }
         };
-        let archive = Archive::parse(place, variable, || Arc::new(TokioNet::default()))?;
-        let Some(newest) = archive.names().await?.pop() else {
-            return Err(CommandError::error(format_args!("`{place}` has no snapshots")));
-        };
-        archive.read(&newest, Path::new(file)).await?;
-        self.output.line(format_args!("{newest} copied to {file}"));
+        self.output.line(format_args!("{name} copied to {file}"));
         Ok(())
+    }
+
+    /// Copies the newest whole snapshot, and returns its name. One that cannot be read is an error,
+    /// because it may be whole.
+    async fn fetch_newest(
+        &mut self,
+        place: &Place,
+        text: &str,
+        file: &Path,
+    ) -> CommandResult<String> {
+        let names = snapshots(place).await?;
+        let (past, ahead) = names.split_at(count_until_now(&names));
+        for name in ahead {
+            self.output.complain(format_args!("Warning: {name} is dated ahead, and is tried last"));
+        }
+        for name in past.iter().rev().chain(ahead.iter().rev()) {
+            let copy = place.read(name, file).await?;
+            if copy.is_whole() {
+                return copy.finish().map(|()| name.clone());
+            }
+            self.output.complain(format_args!("Warning: {name} is damaged, and is passed over"));
+        }
+        let what = if names.is_empty() { "no snapshots" } else { "only damaged snapshots" };
+        Err(CommandError::error(format_args!("`{text}` has {what}")))
     }
 }
 
@@ -242,11 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn bucket_needs_a_key() {
-        let net = || panic!("nothing is sent");
-        let refused = Archive::parse("s3://b/a", |_| None, net).unwrap_err();
-        assert!(refused.hint.unwrap().contains("AWS_ACCESS_KEY_ID"));
-        let folder = Archive::parse("/backups", |_| None, net).unwrap();
-        assert!(matches!(folder, Archive::Folder(path) if path == Path::new("/backups")));
+    fn new_snapshot_and_later_ones_stay() {
+        let names = ["1", "2", "3", "8", "9"].map(String::from);
+        assert_eq!(surplus(&names, "3", 1).unwrap(), ["1", "2"]);
+        assert_eq!(surplus(&names, "3", 2).unwrap(), ["1"]);
+        assert!(surplus(&names, "3", 4).unwrap().is_empty());
+        assert_eq!(surplus(&names, "4", 1), None);
     }
 }

@@ -5,12 +5,13 @@ use std::process::ExitStatus;
 
 use clap::{Arg, ArgMatches, Command};
 use tokio::process::Child;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 use crate::args::{flag, verb};
 use crate::program;
 use crate::reader;
 use crate::v3::keys::{number, word};
+use crate::v3::signals::Signals;
 use crate::v3::{CommandError, CommandResult};
 use rpc::v3::Session as Lease;
 use rpc::wire::v3::etcdserverpb as pb;
@@ -42,11 +43,6 @@ pub(super) fn verbs() -> [Command; 2] {
             flag("listen", "Print each leader, and do not campaign").short('l'),
         ]),
     ]
-}
-
-/// Returns `true` for verbs that end in their own way after a signal.
-pub(super) fn handles_signals(matches: &ArgMatches) -> bool {
-    matches!(matches.subcommand_name(), Some("lock" | "elect"))
 }
 
 impl super::Session {
@@ -202,27 +198,5 @@ fn forward(kind: SignalKind, child: &Child) {
     if let (Some(pid), true) = (pid, kind == SignalKind::terminate()) {
         // It may have ended since.
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).ok();
-    }
-}
-
-/// Signals that end this process.
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn new() -> CommandResult<Self> {
-        let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
-        let listen = |kind| signal(kind).map_err(CommandError::io);
-        Ok(Self { terminate: listen(terminate)?, interrupt: listen(interrupt)? })
-    }
-
-    async fn next(&mut self) -> SignalKind {
-        tokio::select! {
-            biased;
-            _ = self.terminate.recv() => SignalKind::terminate(),
-            _ = self.interrupt.recv() => SignalKind::interrupt(),
-        }
     }
 }

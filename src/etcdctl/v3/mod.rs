@@ -34,10 +34,12 @@ mod lock;
 mod members;
 mod mirror;
 mod perf;
+mod place;
 #[cfg(test)]
 mod replay;
 mod settings;
 mod show;
+mod signals;
 mod snapshot;
 pub(crate) mod snapshot_file;
 mod txn;
@@ -218,7 +220,7 @@ pub(super) fn run(matches: &ArgMatches) -> Exit {
         let mut session = Session { client, settings, input, output };
         let exit = tokio::select! {
             biased;
-            _ = tokio::signal::ctrl_c(), if !lock::handles_signals(matches) => Exit::Code(5),
+            _ = tokio::signal::ctrl_c(), if !signals::are_handled(matches) => Exit::Code(5),
             exit = session.run(matches) => exit,
         };
         drop(session);

@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use crate::args::verb;
 use crate::v3::keys::word;
 use crate::v3::settings::Endpoint;
+use crate::v3::signals::Signals;
 use crate::v3::{CommandError, CommandResult, Session, archive, go_text, snapshot_file, words};
 use base::disk::{Disk as _, DiskFile, Files};
 use base::sha256::Sha256;
@@ -36,13 +37,20 @@ pub(super) fn verb_snapshot() -> Command {
 impl Session {
     pub(super) async fn snapshot(&mut self, words: &ArgMatches) -> CommandResult<()> {
         match words.subcommand() {
-            Some(("save", words)) => self.save_snapshot(words).await,
+            Some(("save", words)) => Signals::new()?.interrupt(self.save_snapshot(words)).await,
             Some(("archive", words)) => self.archive_snapshot(words).await,
-            Some(("fetch", words)) => self.fetch_snapshot(words).await,
+            Some(("fetch", words)) => Signals::new()?.interrupt(self.fetch_snapshot(words)).await,
+            Some(("list", words)) => self.list_snapshots(words).await,
             Some((verb @ ("status" | "restore"), words)) => {
                 self.output
                     .complain(format_args!("Deprecated: Use `etcdutl snapshot {verb}` instead.\n"));
-                snapshot_file::run(verb, words, self.settings.show, &mut self.output)
+                snapshot_file::run(verb, words, self.settings.show, &mut self.output)?;
+                if verb == "restore" {
+                    // Scripts for etcd 3.4 wait for these words of its log.
+                    let name = words.get_one::<String>("name").map_or("default", String::as_str);
+                    self.output.complain(format_args!("added member {name} to a new cluster"));
+                }
+                Ok(())
             }
             other => {
                 Err(words::unknown(&format!("snapshot {}", other.map_or("", |(verb, _)| verb))))
@@ -132,10 +140,14 @@ impl SnapshotFile {
         Ok(())
     }
 
+    /// Returns `true` if the bytes end with their hash.
+    pub(super) fn is_whole(&self) -> bool {
+        self.end == self.hash.clone().finalize()[..]
+    }
+
     /// Checks the hash, and gives the file its name after it is synced.
-    pub(super) fn finish(mut self) -> CommandResult<()> {
-        let hash = std::mem::take(&mut self.hash).finalize();
-        if self.end != hash[..] {
+    pub(super) fn finish(self) -> CommandResult<()> {
+        if !self.is_whole() {
             let text = "the snapshot is incomplete: its end is not the sha256 of the bytes before";
             return Err(CommandError::interrupted(text));
         }

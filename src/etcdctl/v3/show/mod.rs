@@ -22,6 +22,7 @@ mod table;
 pub(super) use of_cluster::{Hashes, Health, Healths, Moved, Statuses};
 pub(super) use of_leases::{Revoked, TimeToLive};
 pub(super) use of_members::MemberChange;
+pub(super) use of_snapshot::SnapshotNames;
 pub(super) use of_users::{Done, RoleShown, UserDetails, UserShown};
 
 /// The head and the rows of a table.

@@ -1,9 +1,34 @@
-//! The description of a snapshot.
+//! The description of a snapshot, and a list of snapshots.
 
 use crate::v3::go_text;
-use crate::v3::show::json::Object;
+use crate::v3::show::json::{self, Object};
 use crate::v3::show::{Cells, Fields, Printable, Simple};
 use store::snapshot::Summary;
+
+/// Names of the snapshots in a folder or bucket.
+pub(in crate::v3) struct SnapshotNames(pub(in crate::v3) Vec<String>);
+
+impl Printable for SnapshotNames {
+    fn simple(&self, to: &mut Simple) {
+        for name in &self.0 {
+            to.line(name);
+        }
+    }
+
+    fn fields(&self, to: &mut Fields) {
+        for name in &self.0 {
+            to.text("Name", name);
+        }
+    }
+
+    fn json(&self) -> String {
+        json::list(&self.0, |name| json::text(name))
+    }
+
+    fn table(&self) -> Option<Cells> {
+        Some((&["name"], self.0.iter().map(|name| vec![name.clone()]).collect()))
+    }
+}
 
 fn row(summary: &Summary) -> Vec<String> {
     vec![
