@@ -15,10 +15,12 @@ use base::exit::Exit;
 
 mod args;
 pub mod etcdutl;
+mod open_keys;
 pub mod password;
 mod program;
 mod reader;
 pub mod s3;
+mod target;
 #[cfg(test)]
 mod test_store;
 mod v2;
@@ -86,7 +88,7 @@ fn with_v2(command: Command) -> Command {
                 .map(|flag| flag.help_heading("Options of verbs of the v2 API")),
         )
         .subcommands(v2::words::verbs().into_iter().filter(only_v2).map(marked))
-        .after_help("With ETCDCTL_API=2, `get`, `watch` and `member` are those of the v2 API.")
+        .after_help("With ETCDCTL_API=2, `get`, `watch`, `member`, `auth`, `user` and `role` are those of the v2 API.")
 }
 
 fn command() -> Command {

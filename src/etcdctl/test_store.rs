@@ -76,6 +76,7 @@ pub(super) fn endpoint() -> Url {
 fn flag(name: &str) -> Option<String> {
     let value = match name {
         "data-dir" => "/data",
+        "bcrypt-cost" => "4",
         "listen-peer-urls" | "initial-advertise-peer-urls" => "http://10.0.0.1:2380",
         "listen-client-urls" | "advertise-client-urls" => ENDPOINT,
         "initial-cluster" => "default=http://10.0.0.1:2380",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::Method;
+use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -67,6 +67,8 @@ pub enum ChangeError {
     /// The store refused the change.
     #[error("{message}")]
     Refused {
+        /// Status of the response.
+        status: StatusCode,
         /// Text of the store.
         message: String,
     },
@@ -75,7 +77,7 @@ pub enum ChangeError {
     NoAnswer(#[from] NoAnswer),
 }
 
-/// Request that changes the members.
+/// Request that is sent at most once, such as a change of the members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     method: Method,
@@ -84,6 +86,11 @@ pub struct Change {
 }
 
 impl Change {
+    /// Creates a request for an encoded path, with a body of JSON or none.
+    pub fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
+        Self { method, path: path.into(), body }
+    }
+
     /// Adds a member with these peer URLs.
     pub fn add(peer_urls: &[String]) -> Self {
         let body = Some(peers(peer_urls));
@@ -237,7 +244,7 @@ fn refused(endpoint: &Url, response: &Response) -> ChangeError {
     }
     let message = serde_json::from_slice(&response.body).map(|Refusal { message }| message);
     let message = message.unwrap_or_else(|_| format!("{endpoint} answered {}", response.status));
-    ChangeError::Refused { message }
+    ChangeError::Refused { status: response.status, message }
 }
 
 fn parse<T: for<'de> Deserialize<'de>>(endpoint: &Url, response: &Response) -> Result<T, String> {
@@ -291,7 +298,7 @@ mod tests {
         assert_eq!(client.add(&endpoints, &peers).await.unwrap().id, "a1");
         let update = client.change(&endpoints, &Change::update("77", &peers)).await;
         let message = "No such member: 77".to_owned();
-        assert_eq!(update, Err(ChangeError::Refused { message }));
+        assert_eq!(update, Err(ChangeError::Refused { status: StatusCode::NOT_FOUND, message }));
         // The server may have made the change, so the next endpoint is not tried.
         let remove = client.change(&endpoints, &Change::remove("a1")).await;
         assert!(matches!(remove, Err(ChangeError::NoAnswer(_))), "{remove:?}");

@@ -1,6 +1,5 @@
-//! Endpoints of the store, from a flag, the environment or the default.
+//! Lists of endpoints of the store, as people write them.
 
-use crate::cli::environment;
 use crate::url::{Url, UrlError};
 
 /// Default endpoints: the client ports of 2015 on this machine.
@@ -13,11 +12,6 @@ pub fn parse(list: &str) -> Result<Vec<Url>, UrlError> {
 
 fn one(text: &str) -> Result<Url, UrlError> {
     if text.contains("://") { text.parse() } else { format!("http://{text}").parse() }
-}
-
-/// Returns the value of the first of these variables that is set.
-pub fn from_environment(names: &[&str]) -> Option<String> {
-    names.iter().find_map(|name| environment::variable(name))
 }
 
 #[cfg(test)]

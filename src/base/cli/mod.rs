@@ -10,6 +10,7 @@ pub mod daemon;
 pub mod endpoints;
 pub mod environment;
 pub mod go_flags;
+pub mod local_store;
 pub mod output;
 pub mod runtime;
 

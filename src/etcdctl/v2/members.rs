@@ -84,7 +84,7 @@ impl Session {
         }
     }
 
-    async fn find_members(&mut self) -> CommandResult<()> {
+    pub(super) async fn find_members(&mut self) -> CommandResult<()> {
         if self.settings.endpoint_source == EndpointSource::Published {
             self.sync().await
         } else {
@@ -99,7 +99,7 @@ impl Session {
     }
 
     /// Waits for the answer to a change within the total deadline.
-    async fn changed<T>(
+    pub(super) async fn changed<T>(
         &mut self,
         change: impl Future<Output = Result<T, ChangeError>>,
     ) -> CommandResult<T> {
@@ -110,12 +110,12 @@ impl Session {
         let answer = tokio::time::timeout(self.settings.total, change).await;
         match answer.unwrap_or_else(|_| Err(late().into())) {
             Ok(done) => Ok(done),
-            Err(ChangeError::Refused { message }) => Err(self.refuse(message)),
+            Err(ChangeError::Refused { message, .. }) => Err(self.refuse(message)),
             Err(ChangeError::NoAnswer(failed)) => Err(self.refuse_unreachable(&failed)),
         }
     }
 
-    fn refuse(&mut self, text: impl std::fmt::Display) -> Exit {
+    pub(super) fn refuse(&mut self, text: impl std::fmt::Display) -> Exit {
         self.output.complain(text);
         REFUSED
     }

@@ -6,16 +6,17 @@
 //! Exit codes are those of the original: 0 success, 1 usage, 2 no connection, 4 refused by the store,
 //! 5 unhealthy cluster.
 //!
-//! **Not supported yet:** TLS, users and roles, imports.
+//! **Not supported yet:** imports.
 
 use std::io::{self, Read as _};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ArgMatches;
 
+use crate::Api;
 use crate::BAD_ARGUMENTS;
 use crate::password;
+use crate::target::Target;
 use crate::v2::render::Format;
 use crate::v2::session::Session;
 use crate::v2::words::Operation;
@@ -24,9 +25,7 @@ use base::cli::output::Output;
 use base::cli::{endpoints, runtime};
 use base::exit::{Exit, Hint, with_hint};
 use base::http::client::HttpClient;
-use base::missing::{Feature, Unsupported};
-use base::net::TokioNet;
-use base::net::tls::{TlsFiles, Trust};
+use base::net::tls::Trust;
 use base::url::{Url, UrlError};
 
 mod cluster;
@@ -36,6 +35,7 @@ mod render;
 #[cfg(test)]
 mod replay;
 mod session;
+mod users;
 pub(super) mod words;
 
 /// Exit code if no endpoint answers.
@@ -69,16 +69,15 @@ enum EndpointSource {
 }
 
 impl Settings {
-    fn read(matches: &ArgMatches, from_environment: Option<String>) -> Result<Self, UrlError> {
-        let given = matches.get_one::<String>("endpoints").cloned().or(from_environment);
-        let endpoints = endpoints::parse(given.as_deref().unwrap_or(endpoints::DEFAULT))?;
+    fn read(matches: &ArgMatches, listed: Option<&str>) -> Result<Self, UrlError> {
+        let endpoints = endpoints::parse(listed.unwrap_or(endpoints::DEFAULT))?;
         let time = |name, otherwise: u64| {
             matches.get_one(name).copied().unwrap_or(Duration::from_secs(otherwise))
         };
         Ok(Self {
             endpoints,
             format: matches.get_one("output").copied().unwrap_or(Format::Simple),
-            deadline: time("timeout", 1),
+            deadline: time("timeout", 2),
             total: time("total-timeout", 5),
             endpoint_source: if matches.get_flag("no-sync") {
                 EndpointSource::Given
@@ -92,67 +91,63 @@ impl Settings {
 
 /// Runs a command.
 pub(super) fn run(matches: &ArgMatches) -> Exit {
-    let mut output = Output::of_process();
-    match understand(matches)
-        .and_then(|(settings, operation)| Ok((http(matches)?, settings, operation)))
-    {
-        Ok((http, settings, operation)) => runtime::on_this_thread(async {
-            let mut session = Session::new(http, settings, output);
-            tokio::select! {
-                biased;
-                // Ctrl-C is the usual end of a watch, and not a failure.
-                _ = tokio::signal::ctrl_c() => Exit::Ok,
-                exit = session.run(operation) => exit,
-            }
-        }),
+    let (mut session, operation) = match understand(matches) {
+        Ok(understood) => understood,
         Err(why) => {
-            output.complain(why);
-            BAD_ARGUMENTS
+            Output::of_process().complain(why);
+            return BAD_ARGUMENTS;
         }
-    }
-}
-
-/// Returns a client with the certificate and the user from the command line.
-fn http(matches: &ArgMatches) -> Result<HttpClient, String> {
-    let text = |name: &str| {
-        let given = matches.get_one::<String>(name).cloned();
-        let name = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
-        given.or_else(|| environment::variable(&name)).filter(|text| !text.is_empty())
     };
-    let tls = TlsFiles {
-        authorities: text("ca-file"),
-        certificate: text("cert-file"),
-        key: text("key-file"),
-    };
-    let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);
-    let http = HttpClient::new(net.map_err(|error| format!("Error:  {error}"))?);
-    let Some(user) = text("username") else { return Ok(http) };
-    if let Some((name, password)) = user.split_once(':') {
-        return Ok(http.with_user(name, password));
-    }
-    let password = password::read("Password: ").map_err(|error| format!("Error:  {error}"))?;
-    Ok(http.with_user(&user, &password))
+    let is_endless = matches!(
+        operation,
+        Operation::Watch { .. }
+            | Operation::ExecWatch { .. }
+            | Operation::ClusterHealth { forever: true }
+    );
+    runtime::on_this_thread(async {
+        tokio::select! {
+            biased;
+            // Ctrl-C is the usual end of a watch, and not a failure.
+            _ = tokio::signal::ctrl_c(), if is_endless => Exit::Ok,
+            exit = session.run(operation) => exit,
+        }
+    })
 }
 
 /// Reads the command line, or returns the message that refuses it.
-fn understand(matches: &ArgMatches) -> Result<(Settings, Operation), String> {
-    if environment::variable("ETCDCTL_DISCOVERY_SRV").is_some() {
-        let refusal = Unsupported::new("ETCDCTL_DISCOVERY_SRV", Feature::Discovery);
-        return Err(message(&refusal));
-    }
+fn understand(matches: &ArgMatches) -> Result<(Session, Operation), String> {
     let operation = words::operation(matches, all_of_stdin).map_err(|why| {
         // The original has no prefix before these.
-        if let words::Refusal::Arguments { needs } = why { needs.to_owned() } else { message(&why) }
+        if let words::Refusal::Arguments { needs } = why { needs } else { message(&why) }
     })?;
-    let names = ["ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"];
-    let from_environment = endpoints::from_environment(&names);
-    let settings = Settings::read(matches, from_environment).map_err(|why| message(&why))?;
-    Ok((settings, operation))
+    let mut output = Output::of_process();
+    let mut target = Target::read(matches, environment::variable, Api::V2).map_err(prefixed)?;
+    if !matches!(operation, Operation::Backup { .. }) {
+        target = target.complete(&mut output).map_err(prefixed)?;
+    }
+    let settings = Settings::read(matches, target.endpoints.as_deref());
+    let settings = settings.map_err(|why| message(&why))?;
+    let http = HttpClient::new(target.net(Trust::Known).map_err(prefixed)?);
+    let mut session = Session::new(http, settings, output);
+    let user = matches.get_one::<String>("username").cloned();
+    let user = user.or_else(|| environment::variable("ETCDCTL_USERNAME"));
+    if let Some(user) = user.filter(|user| !user.is_empty()) {
+        session.http = match user.split_once(':') {
+            Some((name, password)) => session.http.with_user(name, password),
+            None => session.http.with_user(&user, &password::read("Password: ").map_err(prefixed)?),
+        };
+    }
+    Ok((session, operation))
 }
 
-/// Returns the lines for an error, with the prefix and the two blanks of the original.
+/// Returns an error with the prefix and the two blanks of the original.
+fn prefixed(error: impl std::fmt::Display) -> String {
+    format!("Error:  {error}")
+}
+
+/// Returns the lines for an error and its hint.
 fn message(error: &impl Hint) -> String {
-    with_hint(format!("Error:  {error}"), error.hint().as_deref())
+    with_hint(prefixed(error), error.hint().as_deref())
 }
 
 fn all_of_stdin() -> io::Result<String> {

@@ -29,14 +29,17 @@ pub(super) type CommandResult<T> = Result<T, Exit>;
 /// One run.
 #[derive(Debug)]
 pub(super) struct Session {
+    /// Client with the user of the command.
     pub(super) http: HttpClient,
+    /// Client without a user.
+    pub(super) nobody: HttpClient,
     pub(super) settings: Settings,
     pub(super) output: Output,
 }
 
 impl Session {
-    pub(super) const fn new(http: HttpClient, settings: Settings, output: Output) -> Self {
-        Self { http, settings, output }
+    pub(super) fn new(http: HttpClient, settings: Settings, output: Output) -> Self {
+        Self { nobody: http.clone(), http, settings, output }
     }
 
     /// Runs the operation and returns the exit code.
@@ -49,6 +52,7 @@ impl Session {
             Operation::MemberAdd { name, peer_url } => self.member_add(&name, peer_url).await,
             Operation::MemberRemove { id } => self.member_remove(&id).await,
             Operation::MemberUpdate { id, peer_urls } => self.member_update(&id, &peer_urls).await,
+            Operation::Users(request) => self.users(&request).await,
             Operation::Backup { data_dir, backup_dir } => self.backup(&data_dir, &backup_dir),
             Operation::ClusterHealth { forever } => self.cluster_health(forever).await,
         };
@@ -270,8 +274,7 @@ mod tests {
     async fn run_on(net: MemoryNet, line: &str) -> (u8, Kept) {
         let matches = words::command().try_get_matches_from(line.split(' ')).unwrap();
         let operation = words::operation(&matches, || Ok(String::new())).unwrap();
-        let endpoint = Some("http://10.0.0.1:2379".to_owned());
-        let settings = Settings::read(&matches, endpoint).unwrap();
+        let settings = Settings::read(&matches, Some("http://10.0.0.1:2379")).unwrap();
         let (output, kept) = Output::kept();
         let mut session = Session::new(HttpClient::new(Arc::new(net)), settings, output);
         let exit = session.run(operation).await;

@@ -1,4 +1,4 @@
-//! The command line of the v2 API, and its translation into operations. Pure.
+//! The command line of the v2 API, and its translation into operations.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,8 +7,11 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use http::Method;
 
+use crate::Api;
 use crate::args::{flag, root, value, verb};
+use crate::target;
 use crate::v2::render::{AnswerKind, Format};
+use crate::v2::users::{self, UsersRequest};
 use base::cli::go_flags::duration;
 use base::exit::Hint;
 use base::missing::{Feature, Unsupported};
@@ -34,15 +37,6 @@ pub(crate) const ONLY_HERE: &[&str] = &[
     "update",
     "updatedir",
 ];
-/// Verbs of the v2 API that are not supported yet.
-const UNSUPPORTED: &[(&str, Feature)] = &[
-    ("auth", Feature::EtcdctlCommands),
-    ("import", Feature::EtcdctlCommands),
-    ("role", Feature::EtcdctlCommands),
-    ("user", Feature::EtcdctlCommands),
-];
-/// Flags that are not supported yet.
-const UNSUPPORTED_FLAGS: &[(&str, Feature)] = &[("discovery-srv", Feature::Discovery)];
 /// Verbs that only the v3 API has.
 const OF_V3: &[&str] = &[
     "alarm",
@@ -105,6 +99,8 @@ pub(super) enum Operation {
         /// New URLs for the other members.
         peer_urls: Vec<String>,
     },
+    /// Read or change users and roles.
+    Users(UsersRequest),
     /// Copy the data of a member.
     Backup {
         /// Its data directory.
@@ -151,12 +147,18 @@ pub(super) enum Refusal {
     /// No value, neither as an argument nor on standard input.
     #[error("value required")]
     NoValue,
-    /// A verb that changes members lacks arguments.
+    /// A verb for members or users lacks arguments.
     #[error("{needs}")]
     Arguments {
         /// The arguments that it needs.
-        needs: &'static str,
+        needs: String,
     },
+}
+
+impl Refusal {
+    pub(super) fn arguments(needs: impl Into<String>) -> Self {
+        Self::Arguments { needs: needs.into() }
+    }
 }
 
 impl Hint for Refusal {
@@ -203,7 +205,7 @@ pub(crate) fn command() -> Command {
             .short('C')
             .global(true),
         )
-        .arg(unsupported("discovery-srv").short('D'))
+        .args(target::discovery_flags(Api::V2))
         .args(flags_only_here())
         .subcommands(verbs())
 }
@@ -220,7 +222,7 @@ pub(crate) fn flags_only_here() -> [Arg; 8] {
             .value_parser(Format::parse)
             .default_value("simple")
             .global(true),
-        time("timeout", "1s", "Give each endpoint this long"),
+        time("timeout", "2s", "Give each endpoint this long"),
         time("total-timeout", "5s", "Give all of it this long; watches have no end"),
         value("username", "NAME[:PASSWORD]", "User to log in as; asks for a missing password")
             .short('u')
@@ -232,8 +234,17 @@ pub(crate) fn flags_only_here() -> [Arg; 8] {
     ]
 }
 
-fn unsupported(name: &'static str) -> Arg {
-    Arg::new(name).long(name).global(true).hide(true)
+/// Creates a flag without a value that its first letter names too.
+fn lettered(name: &'static str, help: &'static str) -> Arg {
+    flag(name, help).short(name.chars().next())
+}
+
+/// Creates a verb with subcommands.
+pub(super) fn group(name: &'static str, about: &'static str) -> Command {
+    verb(name, about)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .allow_external_subcommands(true)
 }
 
 /// Returns every verb.
@@ -242,11 +253,12 @@ pub(crate) fn verbs() -> Vec<Command> {
     verbs.extend(writing_verbs());
     verbs.extend(watching_verbs());
     verbs.extend(cluster_verbs());
+    verbs.extend(users::verbs());
     verbs
 }
 
 fn reading_verbs() -> [Command; 2] {
-    let quorum = || flag("quorum", "Read nothing older than the last acknowledged write");
+    let quorum = || lettered("quorum", "Read nothing older than the last acknowledged write");
     let slashes = Arg::new("p").short('p').help("Append `/` to directories");
     let slashes = slashes.action(ArgAction::SetTrue);
     [
@@ -257,7 +269,7 @@ fn reading_verbs() -> [Command; 2] {
         ]),
         verb("ls", "List a directory")
             .arg(key().required(false).default_value("/"))
-            .args([flag("sort", "Sort by key"), flag("recursive", "List everything below too")])
+            .args([flag("sort", "Sort by key"), lettered("recursive", "List everything below too")])
             .args([slashes, quorum()]),
     ]
 }
@@ -282,7 +294,7 @@ fn writing_verbs() -> [Command; 8] {
         verb("updatedir", "Give a directory a new time to live").args([key(), ttl()]),
         verb("rm", "Remove a key or a directory")
             .args([key(), flag("dir", "Remove an empty directory too")])
-            .arg(flag("recursive", "Remove a directory with everything in it"))
+            .arg(lettered("recursive", "Remove a directory with everything in it"))
             .args(compare("with-value", "with-index")),
         verb("rmdir", "Remove an empty directory").arg(key()),
     ]
@@ -291,7 +303,7 @@ fn writing_verbs() -> [Command; 8] {
 fn watching_verbs() -> [Command; 2] {
     let about_it = || {
         [
-            flag("recursive", "Watch everything below too"),
+            lettered("recursive", "Watch everything below too"),
             number("after-index", "Begin after this index; from now on if 0"),
         ]
     };
@@ -299,7 +311,7 @@ fn watching_verbs() -> [Command; 2] {
         verb("watch", "Print a key's next change")
             .arg(key())
             .args(about_it())
-            .arg(flag("forever", "Go on with the changes after it")),
+            .arg(lettered("forever", "Go on with the changes after it")),
         verb("exec-watch", "Run a program at every change of a key")
             .arg(key())
             .args(about_it())
@@ -316,7 +328,7 @@ fn watching_verbs() -> [Command; 2] {
 }
 
 /// Creates an optional argument. [`operation`] refuses its absence with the text of the original.
-fn word(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
+pub(super) fn word(name: &'static str, value_name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).value_name(value_name).help(help)
 }
 
@@ -326,29 +338,26 @@ fn member_id() -> Arg {
 
 fn cluster_verbs() -> [Command; 3] {
     [
-        verb("member", "List and change the members")
-            .subcommand_required(true)
-            .arg_required_else_help(true)
-            .allow_external_subcommands(true)
-            .subcommands([
-                verb("list", "List the members"),
-                verb("add", "Add a member").args([
-                    word("name", "NAME", "Name of the new member"),
-                    word("peer-url", "PEER_URL", "URL at which other members reach it"),
-                ]),
-                verb("remove", "Remove a member").arg(member_id()),
-                verb("update", "Replace the peer URLs of a member").args([
-                    member_id(),
-                    word("peer-urls", "PEER_URLS", "Its new peer URLs, separated by commas"),
-                ]),
+        group("member", "List and change the members").subcommands([
+            verb("list", "List the members"),
+            verb("add", "Add a member").args([
+                word("name", "NAME", "Name of the new member"),
+                word("peer-url", "PEER_URL", "URL at which other members reach it"),
             ]),
+            verb("remove", "Remove a member").arg(member_id()),
+            verb("update", "Replace the peer URLs of a member").args([
+                member_id(),
+                word("peer-urls", "PEER_URLS", "Its new peer URLs, separated by commas"),
+            ]),
+        ]),
         verb("backup", "Copy the data of a member on this machine").args([
             value("data-dir", "DIR", "The data directory of the member").required(true),
             value("backup-dir", "DIR", "The directory for the copy, missing or empty")
                 .required(true),
+            flag("with-v3", "Has no effect: the copy always has the v3 keys"),
         ]),
         verb("cluster-health", "Ask every member how it fares")
-            .arg(flag("forever", "Ask again every ten seconds")),
+            .arg(lettered("forever", "Ask again every ten seconds")),
     ]
 }
 
@@ -357,11 +366,6 @@ pub(super) fn operation(
     matches: &ArgMatches,
     stdin: impl FnOnce() -> io::Result<String>,
 ) -> Result<Operation, Refusal> {
-    for (flag, feature) in UNSUPPORTED_FLAGS {
-        if matches.get_one::<String>(flag).is_some() {
-            return Err(Unsupported::new(format!("--{flag}"), *feature).into());
-        }
-    }
     let Some((verb, words)) = matches.subcommand() else {
         return Err(Refusal::Unknown { verb: String::new() });
     };
@@ -390,6 +394,7 @@ pub(super) fn operation(
             Operation::ExecWatch { what: watched(words), program: program.cloned().collect() }
         }
         "member" => member(words)?,
+        "auth" | "user" | "role" => Operation::Users(users::request(verb, words)?),
         "backup" => {
             let folder = |name| text(words, name).unwrap_or_default().into();
             Operation::Backup { data_dir: folder("data-dir"), backup_dir: folder("backup-dir") }
@@ -399,7 +404,7 @@ pub(super) fn operation(
     })
 }
 
-fn text(words: &ArgMatches, name: &str) -> Option<String> {
+pub(super) fn text(words: &ArgMatches, name: &str) -> Option<String> {
     words.get_one::<String>(name).cloned()
 }
 
@@ -474,7 +479,7 @@ fn watched(words: &ArgMatches) -> WatchTarget {
 }
 
 fn member(words: &ArgMatches) -> Result<Operation, Refusal> {
-    let needs = |needs| Refusal::Arguments { needs };
+    let needs = Refusal::arguments;
     match words.subcommand() {
         Some(("list", _)) => Ok(Operation::MemberList),
         Some(("add", words)) => match (text(words, "name"), text(words, "peer-url")) {
@@ -504,8 +509,8 @@ fn member(words: &ArgMatches) -> Result<Operation, Refusal> {
 
 fn absent(verb: &str) -> Refusal {
     let name = verb.to_owned();
-    if let Some((_, feature)) = UNSUPPORTED.iter().find(|(known, _)| *known == verb) {
-        Unsupported::new(format!("etcdctl {verb}"), *feature).into()
+    if verb == "import" {
+        Unsupported::new("etcdctl import", Feature::EtcdctlCommands).into()
     } else if OF_V3.contains(&verb) {
         Refusal::OnlyV3 { verb: name }
     } else {
@@ -571,6 +576,23 @@ mod tests {
     }
 
     #[test]
+    fn short_flags_mean_the_long_ones() {
+        for (short, long) in [
+            ("ls -r -q /a", "ls --recursive --quorum /a"),
+            ("get -q /a", "get --quorum /a"),
+            ("rm -r /a", "rm --recursive /a"),
+            ("watch -r -f /a", "watch --recursive --forever /a"),
+            ("exec-watch -r /a -- ls -r", "exec-watch --recursive /a -- ls -r"),
+            ("cluster-health -f", "cluster-health --forever"),
+            ("role grant --rw --path /a b", "role grant --readwrite --path /a b"),
+        ] {
+            let [short, long] =
+                [short, long].map(|line| typed(&format!("etcdctl {line}")).unwrap());
+            assert_eq!(short, long);
+        }
+    }
+
+    #[test]
     fn a_program_to_run_keeps_its_own_flags() {
         let what = WatchTarget { key: "/a".into(), recursive: true, from: 8 };
         let program = ["sh", "-c", "env"].map(String::from).to_vec();
@@ -611,8 +633,6 @@ mod tests {
             operation(&matches, || Ok(String::new())).unwrap_err().to_string()
         };
         assert_eq!(refused("etcdctl import --snap x"), "`etcdctl import` is not supported yet");
-        let srv = refused("etcdctl --discovery-srv x ls");
-        assert_eq!(srv, "`--discovery-srv` is not supported yet");
         assert_eq!(refused("etcdctl put a b"), "`put` is a command of the v3 API");
         assert_eq!(refused("etcdctl frobnicate"), "no command `frobnicate`");
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use tokio::time::Instant;
 
-use crate::args::{flag, value, verb};
+use crate::args::{boolean, flag, is_true, value, verb};
 use crate::v3::keys::{number, word};
 use crate::v3::settings::{Endpoint, login};
 use crate::v3::{CommandError, CommandResult, Session};
@@ -35,11 +35,7 @@ pub(super) fn verb_make_mirror() -> Command {
         value("max-txn-ops", "NUMBER", "Write at most so many keys in one transaction")
             .value_parser(clap::value_parser!(u16).range(1..))
             .default_value("128"),
-        value("dest-insecure-transport", "BOOL", "Connect without TLS")
-            .num_args(0..=1)
-            .require_equals(true)
-            .default_missing_value("true")
-            .hide(true),
+        boolean("dest-insecure-transport", "Connect without TLS").hide(true),
         value("dest-cert", "FILE", "Certificate for the destination"),
         value("dest-key", "FILE", "Private key of `--dest-cert`"),
         value("dest-cacert", "FILE", "Authorities of the destination"),
@@ -80,8 +76,8 @@ impl Session {
             certificate: text("dest-cert"),
             key: text("dest-key"),
         };
-        let encrypts =
-            tls.are_given() || text("dest-insecure-transport").as_deref() == Some("false");
+        let plain = is_true("dest-insecure-transport", text("dest-insecure-transport").as_deref());
+        let encrypts = plain.map_err(CommandError::arguments)? == Some(false) || tls.are_given();
         let endpoint = Endpoint::parse(endpoint, if encrypts { "https" } else { "http" })?;
         let login = login(text("dest-user"), text("dest-password"), None)?;
         let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);

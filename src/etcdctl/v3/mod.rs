@@ -9,7 +9,6 @@
 //!
 //! A verb that is not supported yet is refused by name.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ArgMatches;
@@ -20,8 +19,8 @@ use crate::v3::show::Printable;
 use base::cli::output::Output;
 use base::cli::runtime;
 use base::exit::{Exit, Hint as _, with_hint};
+use base::http::client::HttpClient;
 use base::missing::Unsupported;
-use base::net::TokioNet;
 use base::tasks::Tasks;
 use rpc::v3::{Client, ClientError};
 
@@ -135,6 +134,8 @@ type Lines = tokio::io::Lines<Input>;
 /// One run.
 struct Session {
     client: Client,
+    /// Client for questions about the v2 API, without a user.
+    http: HttpClient,
     settings: Settings,
     input: Input,
     output: Output,
@@ -203,21 +204,16 @@ impl Session {
 /// Runs a command.
 pub(super) fn run(matches: &ArgMatches) -> Exit {
     let mut output = Output::of_process();
-    let settings = match Settings::read(matches) {
-        Ok(settings) => settings,
-        Err(failed) => {
-            return failed.print(&mut output);
-        }
-    };
-    let net = match settings.tls.clone().secure(Arc::new(TokioNet::default()), settings.trust) {
-        Ok(net) => net,
-        Err(error) => return CommandError::arguments(error).print(&mut output),
+    let (settings, net) = match Settings::read(matches, &mut output) {
+        Ok(read) => read,
+        Err(failed) => return failed.print(&mut output),
     };
     runtime::on_this_thread(async {
         let tasks = Tasks::default();
+        let http = HttpClient::new(net.clone());
         let client = Client::new(net, tasks.clone(), settings.client.clone());
         let input = Box::new(BufReader::new(tokio::io::stdin()));
-        let mut session = Session { client, settings, input, output };
+        let mut session = Session { client, http, settings, input, output };
         let exit = tokio::select! {
             biased;
             _ = tokio::signal::ctrl_c(), if !signals::are_handled(matches) => Exit::Code(5),

@@ -14,6 +14,8 @@ use std::time::Duration;
 use clap::ArgMatches;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 
+use crate::Api;
+use crate::target::Target;
 use crate::test_store::{ENDPOINT, Store, similar};
 use crate::v3::settings::Settings;
 use crate::v3::{CommandResult, Input, Session, go_text, words};
@@ -173,11 +175,12 @@ impl Terminal {
     fn session(&self, matches: &ArgMatches, input: Input) -> CommandResult<(Session, Kept)> {
         let endpoint = ENDPOINT.trim_start_matches("http://");
         let environment = |name: &str| (name == "ETCDCTL_ENDPOINTS").then(|| endpoint.to_owned());
-        let settings = Settings::read_with(matches, environment)?;
+        let target = Target::read(matches, environment, Api::V3).unwrap();
+        let settings = Settings::of(matches, environment, &target)?;
         let net = Arc::new(self.store.net.clone());
         let client = Client::new(net, self.store.tasks.child(), settings.client.clone());
         let (output, kept) = Output::kept();
-        Ok((Session { client, settings, input, output }, kept))
+        Ok((Session { client, http: self.store.http(), settings, input, output }, kept))
     }
 
     fn without_ids(&self, mut seen: String) -> String {

@@ -1,17 +1,22 @@
 //! Settings for every verb: from flags, `ETCDCTL_…` in the environment, or the defaults of the original.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ArgMatches;
 
+use crate::Api;
+use crate::args::{is_true, variable_of};
 use crate::password;
+use crate::target::Target;
 use crate::v3::show::{Format, OutputOptions};
-use crate::v3::{CommandError, CommandResult, words};
+use crate::v3::{CommandError, CommandResult};
+use base::cli::output::Output;
 use base::cli::{endpoints, environment, go_flags};
 use base::exit::Hint as _;
 use base::http::client::Login;
-use base::missing::Unsupported;
-use base::net::tls::{TlsFiles, Trust};
+use base::net::Net;
+use base::net::tls::Trust;
 use base::url::Url;
 use rpc::v3::{PING_INTERVAL_MIN, Settings as ClientSettings};
 
@@ -51,8 +56,6 @@ pub(super) struct Settings {
     pub(super) endpoints: Vec<Endpoint>,
     /// Scheme of endpoints without one.
     pub(super) scheme: &'static str,
-    /// Files for TLS.
-    pub(super) tls: TlsFiles,
     /// Accepted members.
     pub(super) trust: Trust,
     /// Format of the output.
@@ -64,22 +67,35 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Reads the settings from flags and the environment.
-    pub(super) fn read(matches: &ArgMatches) -> CommandResult<Self> {
-        Self::read_with(matches, environment::variable)
+    /// Reads the settings from flags and the environment, and returns them with the network to the store.
+    pub(super) fn read(
+        matches: &ArgMatches,
+        output: &mut Output,
+    ) -> CommandResult<(Self, Arc<dyn Net>)> {
+        let target = Target::read(matches, environment::variable, Api::V3);
+        let mut target = target.map_err(CommandError::arguments)?;
+        if asks_the_store(matches) {
+            target = target.complete(output).map_err(CommandError::error)?;
+        }
+        let settings = Self::of(matches, environment::variable, &target)?;
+        let net = target.net(settings.trust).map_err(CommandError::arguments)?;
+        Ok((settings, net))
     }
 
-    /// Reads the settings from flags and `variable`.
-    pub(super) fn read_with(
+    /// Reads the settings for a store from flags and `variable`.
+    pub(super) fn of(
         matches: &ArgMatches,
         variable: impl Fn(&str) -> Option<String>,
+        target: &Target,
     ) -> CommandResult<Self> {
         let text = |name: &str| {
             let typed = matches.get_one::<String>(name).cloned();
             typed.or_else(|| variable(&variable_of(name)))
         };
         let on = |name: &str| {
-            matches.get_flag(name) || variable(&variable_of(name)).as_deref() == Some("true")
+            let set = is_true(name, variable(&variable_of(name)).as_deref());
+            set.map(|set| matches.get_flag(name) || set == Some(true))
+                .map_err(CommandError::arguments)
         };
         let time = |name: &str, usual: Duration| match text(name) {
             None => Ok(usual),
@@ -92,16 +108,12 @@ impl Settings {
                 CommandError::arguments(format_args!("--{name}: `{text}` is not a number of bytes"))
             }),
         };
-        let mut unsupported = words::UNSUPPORTED_FLAGS.iter();
-        if let Some((name, feature)) = unsupported.find(|(name, _)| text(name).is_some()) {
-            return Err(Unsupported::new(format!("--{name}"), *feature).into());
-        }
-        let tls =
-            TlsFiles { authorities: text("cacert"), certificate: text("cert"), key: text("key") };
-        let encrypts = tls.are_given() || text("insecure-transport").as_deref() == Some("false");
+        let plain = is_true("insecure-transport", text("insecure-transport").as_deref());
+        let encrypts =
+            plain.map_err(CommandError::arguments)? == Some(false) || target.tls.are_given();
         let scheme = if encrypts { "https" } else { "http" };
-        let trust = if on("insecure-skip-tls-verify") { Trust::Anybody } else { Trust::Known };
-        let listed = text("endpoints").unwrap_or_else(|| DEFAULT.to_owned());
+        let trust = if on("insecure-skip-tls-verify")? { Trust::Anybody } else { Trust::Known };
+        let listed = target.endpoints.as_deref().unwrap_or(DEFAULT);
         let listed = listed.split(',').map(str::trim).filter(|name| !name.is_empty());
         let format = text("write-out").map_or(Ok(Format::Simple), |text| Format::parse(&text))?;
         let endpoints: Vec<_> =
@@ -120,8 +132,16 @@ impl Settings {
             login: login(text("user"), text("password"), text("auth-jwt-token"))?,
             ..usual
         };
-        let show = OutputOptions { format, hex: on("hex"), value_only: false };
-        Ok(Self { endpoints, scheme, tls, trust, show, debug: on("debug"), client })
+        let show = OutputOptions { format, hex: on("hex")?, value_only: false };
+        Ok(Self { endpoints, scheme, trust, show, debug: on("debug")?, client })
+    }
+}
+
+/// Returns `false` for verbs that must work without a store and its certificates.
+fn asks_the_store(matches: &ArgMatches) -> bool {
+    match matches.subcommand() {
+        Some(("snapshot", words)) => matches!(words.subcommand_name(), Some("save" | "archive")),
+        verb => !matches!(verb, Some(("version", _))),
     }
 }
 
@@ -164,14 +184,10 @@ fn ping_limit(asked: Duration) -> Duration {
     if asked.is_zero() { Duration::from_secs(20) } else { asked }
 }
 
-/// Returns the environment variable of a flag.
-fn variable_of(flag: &str) -> String {
-    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::v3::words;
 
     fn read(line: &str, environment: &[(&str, &str)]) -> CommandResult<Settings> {
         let matches = words::command().try_get_matches_from(line.split(' ')).unwrap();
@@ -179,7 +195,7 @@ mod tests {
             let found = environment.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| (*value).to_owned())
         };
-        Settings::read_with(&matches, variable)
+        Settings::of(&matches, variable, &Target::read(&matches, variable, Api::V3).unwrap())
     }
 
     #[test]
@@ -205,7 +221,7 @@ mod tests {
         assert_eq!(url("etcdctl --endpoints a:1 version"), "http://a:1");
         assert_eq!(url("etcdctl --endpoints a:1 --cacert x version"), "https://a:1");
         assert_eq!(
-            url("etcdctl --endpoints a:1 --insecure-transport=false version"),
+            url("etcdctl --endpoints a:1 --insecure-transport=False version"),
             "https://a:1"
         );
         assert_eq!(url("etcdctl --endpoints http://a:1 --cacert x version"), "http://a:1");
@@ -236,9 +252,8 @@ mod tests {
     #[test]
     fn settings_that_cannot_be_used_are_refused() {
         let refused = |line: &str, env: &[(&str, &str)]| read(line, env).unwrap_err().text;
-        let missing = "is not supported yet";
-        let srv = refused("etcdctl --discovery-srv x version", &[]);
-        assert_eq!(srv, format!("`--discovery-srv` {missing}"));
+        let unclear = refused("etcdctl version", &[("ETCDCTL_INSECURE_TRANSPORT", "no")]);
+        assert_eq!(unclear, "--insecure-transport: `no` is neither `true` nor `false`");
         let empty = refused("etcdctl --endpoints , version", &[]);
         assert_eq!(empty, "`--endpoints` names no endpoint");
         assert_eq!(

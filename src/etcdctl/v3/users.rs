@@ -2,11 +2,13 @@
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::args::{flag, value, verb};
+use crate::args::{boolean, flag, is_true, value, verb};
+use crate::open_keys::OpenKeys;
 use crate::password;
 use crate::v3::keys::{prefix_range, word};
 use crate::v3::show::{Done, RoleShown, UserDetails, UserShown};
 use crate::v3::{CommandError, CommandResult, Session, words};
+use rpc::members_http::MembersClient;
 use rpc::v3::{ClientError, Services};
 use rpc::wire::v3::authpb;
 use rpc::wire::v3::authpb::permission::Type;
@@ -20,14 +22,10 @@ pub(super) fn verbs() -> [Command; 3] {
     let user = || word("name", "USER", "Name of the user");
     let role = || word("role", "ROLE", "Name of the role");
     let interactive = || {
-        value(
+        boolean(
             "interactive",
-            "BOOL",
             "Ask for the password twice; `false` reads it from standard input once",
         )
-        .num_args(0..=1)
-        .require_equals(true)
-        .default_missing_value("true")
         .default_value("true")
     };
     let key = || Arg::new("first").value_name("KEY").help("First key");
@@ -74,6 +72,18 @@ pub(super) fn verbs() -> [Command; 3] {
     ]
 }
 
+/// Returns the verb after `group`, with its words. An unknown verb is refused before its arguments.
+fn known_verb<'a>(group: &str, words: &'a ArgMatches) -> CommandResult<(&'a str, &'a ArgMatches)> {
+    let Some((verb, words)) = words.subcommand() else { return Err(words::unknown(group)) };
+    let has_it =
+        |known: &Command| known.get_name() == group && known.find_subcommand(verb).is_some();
+    if verbs().iter().any(has_it) {
+        Ok((verb, words))
+    } else {
+        Err(words::unknown(&format!("{group} {verb}")))
+    }
+}
+
 /// Returns an argument that a verb needs.
 fn needed(words: &ArgMatches, name: &str, usage: &str) -> CommandResult<String> {
     let found = words.get_one::<String>(name).cloned();
@@ -93,7 +103,9 @@ impl Session {
         match words.subcommand_name() {
             Some("enable") => {
                 let enabled = self.enable_auth().await?;
-                self.show(&Done::new("Authentication Enabled", enabled.header))
+                self.show(&Done::new("Authentication Enabled", enabled.header))?;
+                self.warn_of_v2_keys().await;
+                Ok(())
             }
             Some("disable") => {
                 let disabled = self
@@ -112,6 +124,19 @@ impl Session {
                 self.show(&status)
             }
             other => Err(words::unknown(&format!("auth {}", other.unwrap_or_default()))),
+        }
+    }
+
+    async fn warn_of_v2_keys(&mut self) {
+        let settings = &self.settings.client;
+        let client = |http| MembersClient::new(http, settings.command);
+        let open = OpenKeys {
+            client: client(self.http.clone().with_login(settings.login.as_ref())),
+            nobody: client(self.http.clone()),
+            endpoints: &settings.endpoints,
+        };
+        if let Some(warning) = open.of_v2().await {
+            self.output.complain(warning);
         }
     }
 
@@ -137,7 +162,7 @@ impl Session {
     }
 
     pub(super) async fn user(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some((verb, words)) = words.subcommand() else { return Err(words::unknown("user")) };
+        let (verb, words) = known_verb("user", words)?;
         if verb == "list" {
             let request = pb::AuthUserListRequest {};
             let listed = self
@@ -158,7 +183,7 @@ impl Session {
                 self.show(&Done::new(format!("User {name} deleted"), deleted.header))
             }
             "passwd" => {
-                let password = new_password(&name, asks_twice(words))?;
+                let password = new_password(&name, asks_twice(words)?)?;
                 let request = pb::AuthUserChangePasswordRequest {
                     name,
                     password,
@@ -212,7 +237,7 @@ impl Session {
         let password = match typed {
             _ if no_password => String::new(),
             Some(password) => password,
-            None => new_password(name, asks_twice(words))?,
+            None => new_password(name, asks_twice(words)?)?,
         };
         let request = pb::AuthUserAddRequest {
             name: name.to_owned(),
@@ -245,7 +270,7 @@ impl Session {
     }
 
     pub(super) async fn role(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some((verb, words)) = words.subcommand() else { return Err(words::unknown("role")) };
+        let (verb, words) = known_verb("role", words)?;
         if verb == "list" {
             let request = pb::AuthRoleListRequest {};
             let listed = self
@@ -319,8 +344,9 @@ impl Session {
     }
 }
 
-fn asks_twice(words: &ArgMatches) -> bool {
-    words.get_one::<String>("interactive").is_none_or(|value| value != "false")
+fn asks_twice(words: &ArgMatches) -> CommandResult<bool> {
+    let asks = is_true("interactive", words.get_one::<String>("interactive").map(String::as_str));
+    Ok(asks.map_err(CommandError::arguments)? != Some(false))
 }
 
 /// Reads the new password of a user.

@@ -2,7 +2,9 @@
 
 use clap::{Arg, Command};
 
-use crate::args::{flag, root, value, verb};
+use crate::Api;
+use crate::args::{boolean, flag, root, value, verb};
+use crate::target;
 use crate::v3::{
     CommandError, cluster, keys, lease, lock, members, mirror, perf, snapshot, txn, users, watch,
 };
@@ -10,9 +12,6 @@ use base::missing::{Feature, Unsupported};
 
 /// Version in the answer to `--version`.
 pub(super) const VERSION: &str = "version: 3.5.30\nAPI version: 3.5";
-
-/// Flags that are not supported yet.
-pub(super) const UNSUPPORTED_FLAGS: &[(&str, Feature)] = &[("discovery-srv", Feature::Discovery)];
 
 /// Verbs that are not supported yet.
 const UNSUPPORTED: &[(&str, Feature)] = &[
@@ -40,7 +39,6 @@ pub(crate) fn command() -> Command {
 }
 
 fn flags() -> Vec<Arg> {
-    let unsupported = |name: &'static str| Arg::new(name).long(name).hide(true);
     let time = |name, help| value(name, "TIME", help);
     let mut flags = vec![
         value(
@@ -76,18 +74,10 @@ fn flags() -> Vec<Arg> {
         value("user", "NAME[:PASSWORD]", "User to log in as; asks for a missing password"),
         value("password", "PASSWORD", "Password of the user"),
         value("auth-jwt-token", "TOKEN", "Signed token, instead of a user and password"),
-        value("insecure-transport", "BOOL", "`false` uses TLS for endpoints without a scheme")
-            .num_args(0..=1)
-            .require_equals(true)
-            .default_missing_value("true"),
+        boolean("insecure-transport", "`false` uses TLS for endpoints without a scheme"),
         flag("insecure-skip-tls-verify", "Accept any certificate of a member"),
-        flag("insecure-discovery", "Accept records without TLS").hide(true),
-        unsupported("discovery-srv-name"),
     ];
-    flags.extend(UNSUPPORTED_FLAGS.iter().map(|(name, _)| match *name {
-        "discovery-srv" => unsupported("discovery-srv").short('d').short_alias('D'),
-        name => unsupported(name),
-    }));
+    flags.extend(target::discovery_flags(Api::V3));
     let of_every_verb = |flag: Arg| flag.global(true).help_heading("Options of every verb");
     flags.into_iter().map(of_every_verb).collect()
 }

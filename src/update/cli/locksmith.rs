@@ -9,6 +9,7 @@ use crate::engine::config::Config;
 use crate::locksmith::logind::LoginClient;
 use crate::locksmith::machine::{Identity, LocalMachine, MachineError};
 use base::cli::endpoints;
+use base::cli::local_store::LocalStore;
 use base::disk::Files;
 use base::host::{Host, Linux};
 use base::http::client::HttpClient;
@@ -87,17 +88,21 @@ impl LockFlags {
             certificate: value(&self.etcd_certfile, "ETCD_CERTFILE"),
             key: value(&self.etcd_keyfile, "ETCD_KEYFILE"),
         };
-        let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);
         let failed =
             |error: &dyn std::fmt::Display| format!("Error initializing etcd client: {error}");
+        let names = ["ENDPOINT", "ETCD_CAFILE", "ETCD_CERTFILE", "ETCD_KEYFILE"];
+        let local = LocalStore::read(names.map(|name| format!("{prefix}_{name}")));
+        let list = Some(self.endpoint.join(",")).filter(|list| !list.is_empty());
+        let list = value(&list, "ENDPOINT").or_else(|| local.endpoints.clone());
+        let endpoints = endpoints::parse(list.as_deref().unwrap_or(endpoints::DEFAULT));
+        let endpoints = endpoints.map_err(|error| failed(&error))?;
+        let tls = local.complete(tls, &endpoints);
+        let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);
         let mut http = HttpClient::new(net.map_err(|error| failed(&error))?);
         if let Some(user) = value(&self.etcd_username, "ETCD_USERNAME") {
             let password = value(&self.etcd_password, "ETCD_PASSWORD").unwrap_or_default();
             http = http.with_user(&user, &password);
         }
-        let list = Some(self.endpoint.join(",")).filter(|list| !list.is_empty());
-        let list = value(&list, "ENDPOINT").unwrap_or_else(|| endpoints::DEFAULT.to_owned());
-        let endpoints = endpoints::parse(&list).map_err(|error| failed(&error))?;
         let keys = Arc::new(KeysClient::new(http, endpoints));
         Ok(LockPlace { keys, group: value(&self.group, "GROUP").unwrap_or_default() })
     }
