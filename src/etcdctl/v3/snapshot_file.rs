@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{ArgMatches, Command};
 
 use crate::args::{flag, value, verb};
 use crate::v3::keys::word;
@@ -12,7 +12,6 @@ use crate::v3::{CommandError, CommandResult};
 use base::cli::output::Output;
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint, chain};
-use base::missing::{Feature, Unsupported};
 use etcd::daemon::config::Config;
 use etcd::daemon::restore::{RestoreOptions, restore};
 use store::snapshot::{HashCheck, Summary, checked_meanwhile};
@@ -21,8 +20,9 @@ use store::snapshot::{HashCheck, Summary, checked_meanwhile};
 pub(super) const FILE: &str = "file";
 
 /// Flags of `etcd` that a restoration has too.
-const MEMBER_FLAGS: [(&str, &str, &str); 5] = [
+const MEMBER_FLAGS: [(&str, &str, &str); 6] = [
     ("data-dir", "DIR", "The data directory to create [default: NAME.etcd]"),
+    ("wal-dir", "DIR", "The folder for the log, if it has a disk of its own"),
     ("name", "NAME", "The member's name [default: default]"),
     (
         "initial-cluster",
@@ -52,7 +52,6 @@ pub(crate) fn verbs() -> [Command; 2] {
             flag("skip-hash-check", "Accept a file without a hash, such as a copy of `snap/db`"),
             bump.value_parser(clap::value_parser!(u64)),
             flag("mark-compacted", "Drop the history before; `--bump-revision` needs it"),
-            Arg::new("wal-dir").long("wal-dir").hide(true),
         ]);
     let status = verb("status", "Print the hash, revision, number of keys and size of a snapshot");
     [status.arg(word(FILE, "FILE", "The file")), restore]
@@ -90,9 +89,6 @@ pub(super) fn run(
 }
 
 fn restore_file(file: &Path, words: &ArgMatches) -> CommandResult<()> {
-    if words.get_one::<String>("wal-dir").is_some_and(|folder| !folder.is_empty()) {
-        return Err(Unsupported::new("--wal-dir", Feature::EtcdSettings).into());
-    }
     let bump_revision = words.get_one::<u64>("bump-revision").copied().unwrap_or_default();
     if words.get_flag("mark-compacted") != (bump_revision > 0) {
         let text = "--mark-compacted required if --bump-revision > 0, disallowed otherwise";

@@ -154,7 +154,10 @@ fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
             Program::new(testbed::binary()).args(["etcdutl", "snapshot", "restore", &snapshot]);
         let restore = restore.args(["--name", &member.name, "--initial-cluster", &listed]);
         let peer = format!("--initial-advertise-peer-urls=http://{}", member.peer);
-        restore.arg(peer).arg("--data-dir").arg(&member.data).run(START).unwrap();
+        let wal = member.data.with_extension("wal");
+        let restore = restore.arg(peer).arg("--wal-dir").arg(&wal);
+        restore.arg("--data-dir").arg(&member.data).run(START).unwrap();
+        assert_eq!(std::fs::read_link(member.data.join("member/wal")).unwrap(), wal);
     }
     super::start_all(&mut members[..2]);
     let (_, refusal) = members[2].refused().unwrap();
