@@ -215,7 +215,7 @@ impl AuthV2 {
                 return Err(refused(Forbidden, text));
             }
             AuthV2Change::DeleteUser(name) => {
-                let missing = || refused(NotFound, format!("User {name} does not exist."));
+                let missing = || refused(NotFound, format!("User {name} does not exist"));
                 self.users.remove(name).map(drop).ok_or_else(missing)?;
             }
             AuthV2Change::AddRole(name, _)
@@ -242,7 +242,7 @@ impl AuthV2 {
                 *role = role.changed(grant, revoke)?;
             }
             AuthV2Change::DeleteRole(name) => {
-                let missing = || refused(NotFound, format!("Role {name} does not exist."));
+                let missing = || refused(NotFound, format!("Role {name} doesn't exist."));
                 self.roles.remove(name).map(drop).ok_or_else(missing)?;
             }
         }
