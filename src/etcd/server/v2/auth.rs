@@ -79,13 +79,14 @@ struct UserRequest {
 #[derive(Serialize)]
 struct UserShown<R> {
     user: String,
-    roles: Vec<R>,
+    /// `None` for a user that was just created without any, as in etcd.
+    roles: Option<Vec<R>>,
 }
 
 fn user_with_roles(auth: &AuthV2, name: &str) -> Option<UserShown<Role>> {
     let roles = auth.user(name)?.roles;
     let roles = roles.iter().filter_map(|role| Role::of(auth, role)).collect();
-    Some(UserShown { user: name.to_owned(), roles })
+    Some(UserShown { user: name.to_owned(), roles: Some(roles) })
 }
 
 fn shown(status: StatusCode, value: &impl Serialize) -> Response {
@@ -109,10 +110,13 @@ impl Service {
     /// Returns the roles of a caller. `None` if its password is wrong.
     async fn roles(&self, claim: Claim) -> Option<BTreeSet<String>> {
         let user = |name: &str| self.member.read(|machine| machine.auth_v2.user(name));
+        let guest = || BTreeSet::from([GUEST.to_owned()]);
         let (name, password) = match claim {
-            Claim::Nobody => return Some(BTreeSet::from([GUEST.to_owned()])),
+            Claim::Nobody => return Some(guest()),
             Claim::Invalid => return None,
-            Claim::Certificate(name) => return user(&name).map(|user| user.roles),
+            Claim::Certificate(name) => {
+                return Some(user(&name).map_or_else(guest, |user| user.roles));
+            }
             Claim::Password(name, password) => (name, password),
         };
         let user = user(&name);
@@ -236,7 +240,8 @@ impl Service {
         };
         self.change_auth(change).await?;
         let user = self.member.read(|machine| machine.auth_v2.user(&name)).unwrap_or_default();
-        Ok(shown(status, &UserShown { user: name, roles: user.roles.into_iter().collect() }))
+        let roles = Some(Vec::from_iter(user.roles)).filter(|roles| !creates || !roles.is_empty());
+        Ok(shown(status, &UserShown { user: name, roles }))
     }
 
     async fn role(&self, name: &str, request: Request<Body>) -> Response {
@@ -265,20 +270,17 @@ impl Service {
             return Err(invalid("Role JSON name does not match the name in the URL"));
         }
         let name = name.to_owned();
-        let (status, change) = match (asked.grant, asked.revoke) {
-            (None, None) => {
-                let patterns = asked.permissions.patterns();
-                (StatusCode::CREATED, AuthV2Change::AddRole(name.clone(), patterns))
-            }
-            (grant, revoke) => {
-                let patterns = |of: Option<Permissions>| of.unwrap_or_default().patterns();
-                let (grant, revoke) = (patterns(grant), patterns(revoke));
-                (StatusCode::OK, AuthV2Change::ChangeRole { name: name.clone(), grant, revoke })
-            }
-        };
-        self.change_auth(change).await?;
+        let patterns = |of: Option<Permissions>| of.unwrap_or_default().patterns();
+        if asked.grant.is_none() && asked.revoke.is_none() {
+            // As in etcd, the response repeats the request, with `null` for a list that it lacks.
+            let created = shown(StatusCode::CREATED, &asked);
+            self.change_auth(AuthV2Change::AddRole(name, asked.permissions.patterns())).await?;
+            return Ok(created);
+        }
+        let (grant, revoke) = (patterns(asked.grant), patterns(asked.revoke));
+        self.change_auth(AuthV2Change::ChangeRole { name: name.clone(), grant, revoke }).await?;
         let role = self.member.read(|machine| Role::of(&machine.auth_v2, &name));
-        Ok(shown(status, &role.unwrap_or_default()))
+        Ok(shown(StatusCode::OK, &role.unwrap_or_default()))
     }
 
     async fn change_auth(&self, change: AuthV2Change) -> Result<(), Response> {

@@ -242,6 +242,22 @@ fn member_lets_in_only_those_of_the_table() {
 }
 
 #[test]
+fn certificate_without_a_v2_user_is_a_guest() {
+    let site = Site::start("guest");
+    let answer = etcd_v3::run(async {
+        let stranger = Proof::Certificate("stranger");
+        let stranger = Caller::new(site.member.client, &site.certificates, stranger).await;
+        create_users(&stranger).await;
+        stranger.ask("PUT", "/v2/auth/enable", "").await;
+        [
+            stranger.ask("GET", "/v2/keys/k", "").await,
+            stranger.ask("GET", "/v2/auth/users", "").await,
+        ]
+    });
+    assert_eq!(answer.unwrap().map(|answer| is_refusal(&answer)), [false, true]);
+}
+
+#[test]
 fn proxies_give_no_client_more_rights() {
     let site = Site::start("doors-of-proxies");
     let (_gateway, at) = site.forwarder("gateway", &[]);
