@@ -64,6 +64,8 @@ pub struct PeerState {
     pub unreadable: u64,
     /// Term and index of the last entry that each member acknowledged to this one.
     acknowledged: BTreeMap<u64, (u64, u64)>,
+    /// Last logged reason, for each member that accepts no connection.
+    unreachable: BTreeMap<u64, String>,
 }
 
 /// Range of entries in an append.
@@ -179,7 +181,9 @@ impl PeerClient {
         // A cancelled call drops the connection, since its answer may still arrive there.
         let mut io = match self.io.take().filter(|(_, used)| used.elapsed() < REUSE_MAX) {
             Some((io, _)) => io,
-            None => with_timeout(self.connect(), SILENCE_MAX).await?,
+            None => with_timeout(self.connect(), SILENCE_MAX)
+                .await
+                .inspect_err(|error| self.report(error))?,
         };
         if request.version() > RELEASED && !self.supports(request) {
             self.io = Some((io, Instant::now()));
@@ -201,6 +205,18 @@ impl PeerClient {
     /// reported.
     pub fn target(&self) -> u64 {
         self.target
+    }
+
+    /// Logs why the member accepts no connection, once for each reason.
+    fn report(&self, failure: &io::Error) {
+        let (mut peers, why) = (self.transport.peers(), failure.to_string());
+        // With several URLs the reasons would alternate.
+        let is_first_url = (self.next_url - 1).is_multiple_of(self.peer.peer_urls.len().max(1));
+        if is_first_url && peers.unreachable.insert(self.target, why.clone()).as_ref() != Some(&why)
+        {
+            drop(peers);
+            tracing::warn!(member = %self.peer, why, "cannot connect to a member");
+        }
     }
 
     fn supports(&self, request: &Request) -> bool {
@@ -235,6 +251,7 @@ impl PeerClient {
         let mut peers = transport.peers();
         let rejection = match welcome {
             Welcome::Ok => {
+                peers.unreachable.remove(&self.target);
                 peers.versions.insert(
                     self.target,
                     reported.map_or(Versions::RELEASED, |reported| reported.versions),

@@ -205,3 +205,14 @@ fn v3_keys_keep_the_contract_without_directories() {
         without_directories(&keys, "/contract").await;
     });
 }
+
+#[test]
+fn member_logs_once_why_it_cannot_reach_another() {
+    let test_env = super::test_env("unreachable");
+    let mut members = test_env.cluster(&["a", "b", "absent"]).unwrap();
+    super::start_all(&mut members[..2]);
+    let log = members[0].log().unwrap();
+    let about_absent = log.lines().filter(|line| line.contains("member=absent="));
+    let [line] = about_absent.collect::<Vec<_>>()[..] else { panic!("{log}") };
+    assert!(line.contains("cannot connect to a member") && line.contains("refused"), "{line}");
+}

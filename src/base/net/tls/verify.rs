@@ -56,7 +56,9 @@ impl ClientCertVerifier for KnownClients {
             ServerName::try_from(host.as_str()).is_ok_and(|host| is_for(end_entity, &host))
         };
         if !hosts.is_empty() && !hosts.iter().any(has) {
-            return Err(because("it has none of the allowed host names"));
+            return Err(because(
+                "it has none of the allowed host names (client certificate authentication failed)",
+            ));
         }
         Ok(ClientCertVerified::assertion())
     }
