@@ -134,8 +134,6 @@ pub struct Config {
     pub heartbeat_ms: u64,
     /// Election timeout in milliseconds.
     pub election_ms: u64,
-    /// Largest number of concurrent requests on an HTTP/2 connection of a client.
-    pub streams_max: u32,
     /// Limits of v3 requests.
     pub limits: Limits,
     /// Limit for the size of the v3 keys in bytes; `None` for no limit.
@@ -246,7 +244,6 @@ impl Config {
             limits: limits(value)?,
             listen_metrics: parsed("listen-metrics-urls", &value("listen-metrics-urls"))?,
             access,
-            streams_max: streams_max(&value("max-concurrent-streams"))?,
             heartbeat_ms,
             election_ms,
             quota_bytes: quota("quota-backend-bytes", &value("quota-backend-bytes"))?,
@@ -400,6 +397,7 @@ fn limits(value: impl Fn(&'static str) -> String) -> Result<Limits, ConfigError>
             bytes,
         )?,
         txn_ops_max: count("max-txn-ops", default.txn_ops_max, usize::MAX, "a number above 0")?,
+        streams_max: streams_max(&value("max-concurrent-streams"))?,
         progress_interval: progress.max(PROGRESS_INTERVAL_MIN),
     })
 }
@@ -563,8 +561,12 @@ mod tests {
             ("experimental-watch-progress-notify-interval", "5s"),
         ]);
         let progress_interval = Duration::from_secs(5);
-        let expected =
-            Limits { request_bytes_max: 32 << 20, txn_ops_max: 10_000, progress_interval };
+        let expected = Limits {
+            request_bytes_max: 32 << 20,
+            txn_ops_max: 10_000,
+            progress_interval,
+            ..Limits::default()
+        };
         assert_eq!(set, Ok(expected));
         for flag in [("max-request-bytes", "33554433"), ("max-txn-ops", "0")] {
             assert!(limits(&[flag]).is_err(), "{flag:?}");
@@ -600,7 +602,10 @@ mod tests {
     #[test]
     fn streams_have_a_limit_of_their_own() {
         for (value, expected) in [("7", 7), ("0", 16_384), ("4294967295", 16_384)] {
-            assert_eq!(read(&[("max-concurrent-streams", value)]).unwrap().streams_max, expected);
+            assert_eq!(
+                read(&[("max-concurrent-streams", value)]).unwrap().limits.streams_max,
+                expected
+            );
         }
         read(&[("max-concurrent-streams", "many")]).unwrap_err();
     }

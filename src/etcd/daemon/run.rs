@@ -308,7 +308,7 @@ async fn run_member(
         passwords: v2::V2Passwords::new(passwords),
     };
     let connection_limit =
-        ConnectionLimit::new(context.connections_max).with_streams(config.streams_max);
+        ConnectionLimit::new(context.connections_max).with_streams(config.limits.streams_max);
     for incoming in listeners.metrics {
         let router = metrics_router(service.clone());
         listen::serve_limited(incoming, router, &connection_limit, &servers);

@@ -95,7 +95,7 @@ pub(super) const FLAGS: &[Flag] = &[
     used(
         "max-concurrent-streams",
         "16384",
-        "How many requests a connection of gRPC may have at a time; 16384 at most",
+        "How many requests a connection of gRPC, or the JSON API, may have at a time; 16384 at most",
     ),
     used("enable-v2", "true", "Serve the v2 API, which fleet, flannel and locksmith use"),
     used("v2-deprecation", "not-yet", "Any later stage than `not-yet` turns the v2 API off"),

@@ -16,6 +16,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::Response;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, header};
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::codegen::StdError;
 
@@ -41,6 +42,8 @@ pub struct ClientPort {
     http_api: Arc<HttpApi>,
     router: Router,
     protocols: Protocols,
+    /// Free places for calls of the JSON gateway.
+    json_calls: Arc<Semaphore>,
 }
 
 /// Protocols that a port serves.
@@ -59,6 +62,7 @@ impl ClientPort {
     pub fn new(v3: Arc<v3::Service>, v2: v2::Service, access: Access) -> Self {
         let http_api = HttpApi { v2, access };
         Self {
+            json_calls: Arc::new(Semaphore::new(v3.limits.streams_max as usize)),
             grpc: GrpcRouter::new(v3),
             http_api: Arc::new(http_api.clone()),
             router: http_api.router(),
@@ -112,8 +116,8 @@ where
             if !access.allows_host(&request) {
                 return refuse(text_error(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED));
             }
-            let grpc = self.grpc.clone();
-            return Box::pin(async move { Ok(gateway::respond(grpc, request).await) });
+            let (grpc, places) = (self.grpc.clone(), self.json_calls.clone());
+            return Box::pin(async move { Ok(gateway::respond(grpc, places, request).await) });
         }
         let mut router = self.router.clone();
         Box::pin(async move { router.call(request).await })

@@ -146,6 +146,24 @@ fn http_and_grpc_can_have_ports_of_their_own() {
 }
 
 #[test]
+fn json_call_waits_while_the_limit_of_streams_is_reached() {
+    let test_env = super::test_env("json-streams");
+    let set = |member: Member| member.flag("max-concurrent-streams", "1");
+    let member = super::started_with(&test_env, &["one"], set).remove(0);
+    let create = Some(("application/json", r#"{"create_request":{"key":"aw=="}}"#));
+    let request = Request { method: "POST", path: "/v3/watch", body: create };
+    let mut watch = http::PartialResponse::ask(member.client, &request, ANSWER).unwrap();
+    wait::until("the watch", ANSWER, || {
+        let body = watch.received().map_err(|error| error.to_string())?.body;
+        if body.contains("created") { Ok(()) } else { Err(body) }
+    })
+    .unwrap();
+    http::ask_local(member.client, &PUT, ANSWER / 20).unwrap_err();
+    drop(watch);
+    assert_eq!(member.ask(&PUT).unwrap().status, 200);
+}
+
+#[test]
 fn longest_request_reaches_all_members_and_their_disks() {
     const BYTES: usize = 32 << 20;
     let test_env = super::test_env("long-requests");

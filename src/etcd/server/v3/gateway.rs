@@ -10,6 +10,7 @@
 //! Source: <https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/>.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -17,9 +18,11 @@ use axum::response::Response;
 use bytes::{Buf as _, BytesMut};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Method as Verb, Request, StatusCode, header};
+use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use serde::Serialize;
 use serde_json::json;
+use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
 use crate::server::response::{json_response, to_json};
@@ -33,6 +36,8 @@ use rpc::wire::v3::json::{self, Method};
 
 /// Time limit for a client to send the body of a request with a single message.
 const BODY_DEADLINE: Duration = Duration::from_mins(1);
+/// Time limit for a call to get its place, while `--max-concurrent-streams` others are open.
+const PLACE_DEADLINE: Duration = Duration::from_secs(10);
 /// Prefix of headers for the gRPC method.
 const METADATA: &str = "grpc-metadata-";
 
@@ -108,8 +113,29 @@ fn method(path: &str) -> Option<&'static Method> {
     json::method(method)
 }
 
+/// Responds to a request as soon as one of the `places` is free. A stream keeps its place until it ends.
+pub(crate) async fn respond(
+    grpc: GrpcRouter,
+    places: Arc<Semaphore>,
+    request: Request<Body>,
+) -> Response {
+    let Ok(Ok(place)) = tokio::time::timeout(PLACE_DEADLINE, places.acquire_owned()).await else {
+        return error_response(&Status::resource_exhausted("etcdserver: too many requests"));
+    };
+    let response = call(grpc, request).await;
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let _kept = &place;
+            frame
+        }))
+    })
+}
+
 /// Responds to a request with a call of `grpc`.
-pub(crate) async fn respond(grpc: GrpcRouter, request: Request<Body>) -> Response {
+async fn call(grpc: GrpcRouter, request: Request<Body>) -> Response {
     let Some(method) = method(request.uri().path()) else {
         return error_response(&Status::not_found("Not Found"));
     };

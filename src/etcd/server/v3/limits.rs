@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
+use base::limits::{GRPC_OVERHEAD_BYTES_MAX, HTTP2_STREAMS_MAX, REQUEST_BYTES_MAX, TXN_OPS_MAX};
 
 /// Limits and intervals of the v3 API. The defaults are those of etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,6 +11,8 @@ pub struct Limits {
     pub request_bytes_max: usize,
     /// Largest number of operations in each list of a transaction.
     pub txn_ops_max: usize,
+    /// Largest number of concurrent requests on an HTTP/2 connection, and in the JSON gateway.
+    pub streams_max: u32,
     /// Time between two progress notifications to an idle watch that requested them.
     pub progress_interval: Duration,
 }
@@ -20,6 +22,7 @@ impl Default for Limits {
         Self {
             request_bytes_max: REQUEST_BYTES_MAX,
             txn_ops_max: TXN_OPS_MAX,
+            streams_max: HTTP2_STREAMS_MAX,
             progress_interval: Duration::from_mins(10),
         }
     }
