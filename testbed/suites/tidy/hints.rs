@@ -11,7 +11,7 @@ use crate::sources;
 
 /// Programs of other projects that hints may name.
 const FOREIGN: &[&str] =
-    &["curl", "journalctl", "ssh", "ssh-add", "systemctl", "systemd-machine-id-setup"];
+    &["curl", "journalctl", "mkdir", "ssh", "ssh-add", "systemctl", "systemd-machine-id-setup"];
 
 #[test]
 fn hints_name_existing_commands_and_flags() {
