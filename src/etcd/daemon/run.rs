@@ -188,6 +188,51 @@ impl ClientListeners {
         }
         Ok(Self { clients, metrics: bind(net, &config.listen_metrics, tls.as_ref()).await? })
     }
+
+    /// Serves both APIs of a member, until the `servers` stop.
+    fn serve(
+        self,
+        config: &Config,
+        context: &Context,
+        member: &Member,
+        users: v3::Users,
+        servers: &Tasks,
+    ) {
+        let service = v2::Service {
+            member: member.clone(),
+            clock: member.clock(),
+            deadline: config.request_deadline(),
+            stop: servers.stopping(),
+            passwords: users.v2_passwords.clone(),
+        };
+        let connection_limit =
+            ConnectionLimit::new(context.connections_max).with_streams(config.limits.streams_max);
+        for incoming in self.metrics {
+            let router = metrics_router(service.clone());
+            listen::serve_limited(incoming, router, &connection_limit, servers);
+        }
+        let grpc = Arc::new(v3::Service::new(v3::Shared {
+            member: member.clone(),
+            random: context.seams.random.clone(),
+            deadline: config.request_deadline(),
+            election: Duration::from_millis(config.election_ms),
+            stop: servers.stopping(),
+            deletions: Deletions::new(servers.clone()),
+            readers: Arc::default(),
+            users,
+            limits: config.limits,
+        }));
+        grpc.readers.watch(servers);
+        let port = ClientPort::new(grpc, service, config.access.clone());
+        for (incoming, protocols) in self.clients {
+            listen::serve_http1_and_http2(
+                incoming,
+                port.serving(protocols),
+                &connection_limit,
+                servers,
+            );
+        }
+    }
 }
 
 /// Describes the certificate that a port makes for itself, if it is to.
@@ -278,8 +323,7 @@ async fn run_member(
     let options = member_options(&config, &context, &identity, &data);
     warn_about_quota(config.quota_bytes);
     let seams = Seams { net: members, ..context.seams.clone() };
-    let passwords = config.users.passwords();
-    let users = config.users.load(passwords.clone(), context.seams.clock.clone())?;
+    let users = config.users.load(config.users.passwords(), context.seams.clock.clone())?;
     let member = Member::start(options, seams).await?;
     tracing::info!(
         member = format_args!("{:x}", member.id()),
@@ -300,40 +344,7 @@ async fn run_member(
     check_regularly(&config, &member, &http, &tasks);
     publish(&config, &member, &tasks, ready);
     let servers = tasks.child();
-    let service = v2::Service {
-        member: member.clone(),
-        clock: member.clock(),
-        deadline: config.request_deadline(),
-        stop: servers.stopping(),
-        passwords: v2::V2Passwords::new(passwords),
-    };
-    let connection_limit =
-        ConnectionLimit::new(context.connections_max).with_streams(config.limits.streams_max);
-    for incoming in listeners.metrics {
-        let router = metrics_router(service.clone());
-        listen::serve_limited(incoming, router, &connection_limit, &servers);
-    }
-    let grpc = Arc::new(v3::Service::new(v3::Shared {
-        member: member.clone(),
-        random: context.seams.random.clone(),
-        deadline: config.request_deadline(),
-        election: Duration::from_millis(config.election_ms),
-        stop: servers.stopping(),
-        deletions: Deletions::new(servers.clone()),
-        readers: Arc::default(),
-        users,
-        limits: config.limits,
-    }));
-    grpc.readers.watch(&servers);
-    let port = ClientPort::new(grpc, service, config.access.clone());
-    for (incoming, protocols) in listeners.clients {
-        listen::serve_http1_and_http2(
-            incoming,
-            port.serving(protocols),
-            &connection_limit,
-            &servers,
-        );
-    }
+    listeners.serve(&config, &context, &member, users, &servers);
     let ended = supervise(&member, &context, stop).await;
     // Open requests are finished first, while the member can still answer them.
     let drained = servers.drain(STOP_GRACE / 2).await;

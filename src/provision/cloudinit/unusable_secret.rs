@@ -39,8 +39,8 @@ pub(super) fn block_services(mut steps: Vec<Step>, why: String) -> Vec<Step> {
         of(unit, UnitStep::Write { path, content })
     });
     // With certificates of an earlier run they go on: a slip in a new config stops no cluster.
-    let stops = SERVICES.map(|unit| of(unit, UnitStep::StopWithout(MEMBER_CERTIFICATE.into())));
-    let blocking = drop_ins.into_iter().chain([of("systemd", UnitStep::Reload)]).chain(stops);
+    let halts = SERVICES.map(|unit| of(unit, UnitStep::StopWithout(MEMBER_CERTIFICATE.into())));
+    let blocking = drop_ins.into_iter().chain([of("systemd", UnitStep::Reload)]).chain(halts);
     steps.splice(at..at, blocking.chain([Step::Refuse(why)]));
     steps
 }

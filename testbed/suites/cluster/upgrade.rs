@@ -23,7 +23,7 @@ fn released(commit: &str) -> PathBuf {
 fn update_in_order(name: &str, order: [usize; 3]) {
     let clusters = [[OLDER; 3], [NEWER; 3], [OLDER, OLDER, NEWER], [OLDER, NEWER, NEWER]];
     for (number, commits) in clusters.into_iter().enumerate() {
-        println!("members of {commits:?}");
+        testbed::progress::say(&format!("members of {commits:?}"));
         update(&format!("{name}{number}"), commits, order);
     }
 }

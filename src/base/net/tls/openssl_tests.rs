@@ -51,7 +51,9 @@ async fn connect(server: End<'_>, client: End<'_>, list: Option<&str>) -> Result
         };
         outcomes.push(match both_ends(&server.unwrap(), client).await {
             (Ok(name), Ok(())) => Ok(name.unwrap()),
-            (served, called) => Err(format!("{} | {}", served.unwrap_err(), called.unwrap_err())),
+            (accepted, called) => {
+                Err(format!("{} | {}", accepted.unwrap_err(), called.unwrap_err()))
+            }
         });
     }
     assert_eq!(outcomes[0].is_ok(), outcomes[1].is_ok(), "{outcomes:?}");

@@ -32,8 +32,8 @@ pub struct Users {
     ttl: Duration,
     /// Check of passwords.
     pub(super) passwords: Passwords,
-    /// Check of the password of the v2 API's root.
-    pub(super) v2_passwords: V2Passwords,
+    /// Check of the passwords that come with each request.
+    pub(crate) v2_passwords: V2Passwords,
 }
 
 impl Default for Users {

@@ -143,7 +143,7 @@ impl Caller {
                 request = request.with(header::AUTHORIZATION, token.clone());
             }
             (Proof::Password(name), _) if !path.starts_with("/v3") => {
-                http = http.with_user(name, "pw")
+                http = http.with_user(name, "pw");
             }
             _ => {}
         }
