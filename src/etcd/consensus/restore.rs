@@ -7,6 +7,7 @@ use openraft::type_config::alias::CommittedLeaderIdOf;
 use crate::consensus::identity::Cluster;
 use crate::consensus::state_machine::Position;
 use crate::consensus::types::{LogId, Membership, TypeConfig};
+use crate::consensus::versions;
 use base::disk::Disk;
 use store::checkpoint::{self, CheckpointError, CheckpointImporter};
 use store::snapshot::{SavedStore, SnapshotError};
@@ -41,10 +42,11 @@ pub fn restore(
     disk: &dyn Disk,
     folder: &Path,
     cluster: &Cluster,
-    saved: SavedStore<'_>,
+    mut saved: SavedStore<'_>,
 ) -> Result<u32, RestoreError> {
     let folder = folder.join("checkpoint");
     let mut importer = CheckpointImporter::new(disk, &folder)?;
+    versions::allow_restored_users(&mut saved.machine);
     let (machine, keys) = (&saved.machine, &saved.keys);
     let leases: Vec<_> = keys.leases.iter().map(|lease| lease.id).collect();
     let head = (machine, machine.auth.revision(), keys.revision, keys.compact_revision, leases);

@@ -3,7 +3,7 @@
 //! A call ends at its deadline, or when the other end is silent for too long. After a failed call,
 //! or after `REUSE_MAX` without use, a connection is not used again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -64,6 +64,8 @@ pub struct PeerState {
     pub unreadable: u64,
     /// Term and index of the last entry that each member acknowledged to this one.
     acknowledged: BTreeMap<u64, (u64, u64)>,
+    /// Members that belong to another cluster.
+    strangers: BTreeSet<u64>,
     /// Last logged reason, for each member that accepts no connection.
     unreachable: BTreeMap<u64, String>,
 }
@@ -252,6 +254,7 @@ impl PeerClient {
         let rejection = match welcome {
             Welcome::Ok => {
                 peers.unreachable.remove(&self.target);
+                peers.strangers.remove(&self.target);
                 peers.versions.insert(
                     self.target,
                     reported.map_or(Versions::RELEASED, |reported| reported.versions),
@@ -265,6 +268,13 @@ impl PeerClient {
         };
         let Some(rejection) = rejection else { return Ok(io) };
         let error = io::Error::new(io::ErrorKind::InvalidData, rejection.clone());
+        if matches!(rejection, Rejection::OtherCluster { .. }) {
+            peers.strangers.insert(self.target);
+            // While the others can be a majority, the stranger is the one with the wrong data.
+            if 2 * peers.strangers.len() < peers.members.len() {
+                return Err(error);
+            }
+        }
         peers.rejection = Some(rejection);
         transport.rejected.notify_one();
         Err(error)

@@ -98,6 +98,15 @@ pub fn of_cluster(machine: &Machine) -> u32 {
     machine.published.get(&CLUSTER_KEY).and_then(written).unwrap_or(RELEASED)
 }
 
+/// Gives a restored state with users the version that they need. No older member can read that state,
+/// so the cluster need not wait for all members before it lets users log in.
+pub(super) fn allow_restored_users(machine: &mut Machine) {
+    if !machine.auth.is_unused() || !machine.auth_v2.is_unused() {
+        let (name, client_urls) = (CLUSTER_NAME.to_owned(), vec![USERS.to_string()]);
+        machine.published.insert(CLUSTER_KEY, MemberAttributes { name, client_urls });
+    }
+}
+
 /// Returns the command for a change that the cluster makes by itself, in a form that all members
 /// read.
 pub fn by_cluster(machine: &Machine, change: Change) -> Command {

@@ -2,6 +2,7 @@
 
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::process::Program;
+use testbed::wait;
 
 /// Debian's client of etcd 3.4: other programs of that name may come first in `PATH`.
 const STOCK_ETCDCTL: &str = "/usr/bin/etcdctl";
@@ -144,8 +145,13 @@ fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
     let test_env = super::test_env("restored-in-part");
     let mut members = super::started_quick(&test_env, &["a", "b", "c"]);
     etcdctl(&members[0], &["put", "k", "saved"]);
-    let snapshot = save(&test_env, &members[0]);
-    etcdctl(&members[2], &["put", "k", "later"]);
+    etcdctl(&members[0], &["user", "add", "root:pw"]);
+    etcdctl(&members[0], &["auth", "enable"]);
+    let as_root =
+        |member: &Member, words: &[&str]| etcdctl(member, &[&["--user=root:pw"], words].concat());
+    let snapshot = test_env.dir.join("saved.db").display().to_string();
+    as_root(&members[0], &["snapshot", "save", &snapshot]);
+    as_root(&members[2], &["put", "k", "later"]);
     members.iter_mut().for_each(Member::kill);
     let listed = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
     for member in &members[..2] {
@@ -159,10 +165,20 @@ fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
         restore.arg("--data-dir").arg(&member.data).run(START).unwrap();
         assert_eq!(std::fs::read_link(member.data.join("member/wal")).unwrap(), wal);
     }
-    super::start_all(&mut members[..2]);
-    let (_, refusal) = members[2].refused().unwrap();
+    // The member with the old data stops none of the others, even if it is there first.
+    members[2].start().unwrap();
+    members[0].start().unwrap();
+    wait::until("the refusal", START, || {
+        let log = members[0].log().unwrap();
+        if log.contains("belongs to cluster") { Ok(()) } else { Err(log) }
+    })
+    .unwrap();
+    members[1].start_healthy().unwrap();
+    assert_eq!(as_root(&members[0], &["get", "k"]), "k\nsaved\n");
+    members[2].ended(START).unwrap();
+    let refusal = members[2].exit_messages().unwrap().join("\n");
     assert!(refusal.contains("restored from another snapshot"), "{refusal}");
     std::fs::remove_dir_all(&members[2].data).unwrap();
     members[2].start_healthy().unwrap();
-    assert_eq!(etcdctl(&members[2], &["get", "k"]), "k\nsaved\n");
+    assert_eq!(as_root(&members[2], &["get", "k"]), "k\nsaved\n");
 }
