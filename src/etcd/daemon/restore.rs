@@ -35,6 +35,12 @@ pub enum RestoreError {
         /// Cause.
         source: io::Error,
     },
+    /// etcd runs on the data directory that is to be converted.
+    #[error("etcd still runs on `{}`", path.display())]
+    InUse {
+        /// Data directory.
+        path: PathBuf,
+    },
     /// The snapshot cannot be used.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
@@ -56,6 +62,7 @@ impl Hint for RestoreError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Read { .. } => None,
+            Self::InUse { .. } => Some("stop all of its members first".to_owned()),
             Self::Snapshot(error) | Self::Storage(StorageError::Snapshot(error)) => error.hint(),
             Self::Cluster(error) => error.hint(),
             Self::Storage(StorageError::Checkpoint(error)) => error.hint(),
@@ -75,7 +82,16 @@ pub fn restore(
     config: &Config,
     options: RestoreOptions,
 ) -> Result<(), RestoreError> {
-    let new = if stock_data::is_database_of(&config.data_dir, snapshot) {
+    let is_in_place = stock_data::is_database_of(&config.data_dir, snapshot);
+    // etcd holds this lock while it runs. Its further writes would be lost.
+    let _lock = is_in_place.then(|| disk.lock(snapshot)).transpose().map_err(|source| {
+        if source.kind() == io::ErrorKind::WouldBlock {
+            RestoreError::InUse { path: config.data_dir.clone() }
+        } else {
+            RestoreError::Read { path: snapshot.to_owned(), source }
+        }
+    })?;
+    let new = if is_in_place {
         NewDataDir::in_place_of_etcd(&**disk, &config.data_dir)?
     } else {
         NewDataDir::new(&**disk, &config.data_dir)?

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::daemon::config::{Config, InitialMembers};
 use base::disk::{self, Disk};
 use base::exit::Hint;
+use store::snapshot::{SnapshotMember, saved_members};
 
 /// Database of the v3 keys, in the data directory.
 const DATABASE: &str = "member/snap/db";
@@ -31,7 +32,7 @@ impl Hint for StockDataError {
     fn hint(&self) -> Option<String> {
         Some(match &self.command {
             Some(command) => format!(
-                "stop all members of etcd, then move the v3 keys and users over with `{command}`; v2 keys are not moved"
+                "stop all members of etcd, check that the command names all of them, and move the v3 keys and users over with `{command}`; v2 keys are not moved"
             ),
             None => "these are v2 keys: start with another `etcd --data-dir`, and copy them from the running etcd".to_owned(),
         })
@@ -59,7 +60,11 @@ pub fn refuse(disk: &dyn Disk, config: &Config) -> Result<(), StockDataError> {
         tracing::warn!("the data directory also has files of etcd, whose keys are not served");
         return Ok(());
     }
-    let command = has(DATABASE).then(|| restore_command(config));
+    let command = has(DATABASE).then(|| {
+        let file = disk.map(&config.data_dir.join(DATABASE));
+        let members = file.ok().and_then(|file| saved_members(&file).ok());
+        restore_command(config, &members.unwrap_or_default())
+    });
     Err(StockDataError { path: config.data_dir.clone(), command })
 }
 
@@ -69,13 +74,27 @@ pub(super) fn is_database_of(data_dir: &Path, file: &Path) -> bool {
     real(&data_dir.join(DATABASE)).is_some_and(|database| Some(database) == real(file))
 }
 
-fn restore_command(config: &Config) -> String {
+/// Returns the command that converts the data. The members are those in the database: the flags of a
+/// member that has data often list only those before it, or none.
+fn restore_command(config: &Config, saved: &[SnapshotMember]) -> String {
     let data_dir = config.data_dir.to_string_lossy();
     let database = config.data_dir.join(DATABASE);
+    let name_of = |member: &SnapshotMember| match member.name.as_str() {
+        "" => format!("{:x}", member.id),
+        name => name.to_owned(),
+    };
+    let own = saved.iter().find(|member| member.peer_urls == config.advertise_peer);
+    let own = own.or_else(|| saved.iter().find(|member| member.name == config.name));
+    let name = own.map_or_else(|| config.name.clone(), name_of);
+    let peer_urls = own.map_or(&config.advertise_peer, |own| &own.peer_urls);
+    let listed = saved.iter().flat_map(|member| {
+        member.peer_urls.iter().map(move |url| format!("{}={url}", name_of(member)))
+    });
     let members = match &config.initial_members {
-        InitialMembers::Static { cluster, .. } => cluster.as_str(),
+        _ if own.is_some() => listed.collect::<Vec<_>>().join(","),
+        InitialMembers::Static { cluster, .. } => cluster.clone(),
         InitialMembers::Discovery { .. } | InitialMembers::Srv { .. } => {
-            "NAME=PEER-URL,OF=EACH-MEMBER"
+            "NAME=PEER-URL,OF=EACH-MEMBER".to_owned()
         }
     };
     let words = [
@@ -87,11 +106,11 @@ fn restore_command(config: &Config) -> String {
         "--data-dir",
         &data_dir,
         "--name",
-        &config.name,
+        &name,
         "--initial-advertise-peer-urls",
-        &config.advertise_peer.join(","),
+        &peer_urls.join(","),
         "--initial-cluster",
-        members,
+        &members,
         "--initial-cluster-token",
         config.initial_members.token(),
     ];
@@ -133,6 +152,19 @@ mod tests {
         for files in [&[format!("member/{log}").as_str()][..], &[log], &["conf", "log"]] {
             assert!(refusal(files).unwrap().contains("v2 keys"), "{files:?}");
         }
+    }
+
+    #[test]
+    fn command_lists_the_members_of_the_database() {
+        let member = |id, name: &str| {
+            let peer_urls = vec![format!("http://10.0.0.{id}:2380")];
+            SnapshotMember { id, name: name.to_owned(), peer_urls, ..SnapshotMember::default() }
+        };
+        let config = Config::read(|flag| (flag == "name").then(|| "b".to_owned())).unwrap();
+        let command = restore_command(&config, &[member(1, "a"), member(2, "b"), member(3, "")]);
+        let expected = " --name b --initial-advertise-peer-urls http://10.0.0.2:2380 --initial-cluster \
+                        a=http://10.0.0.1:2380,b=http://10.0.0.2:2380,3=http://10.0.0.3:2380 ";
+        assert!(command.contains(expected), "{command}");
     }
 
     #[test]

@@ -12,8 +12,8 @@ use crate::mvcc::parts::StoreHeader;
 use crate::mvcc::revision::{FIRST, NEVER_COMPACTED, Revision};
 use crate::mvcc::{KeyValue, Version};
 use crate::snapshot::{
-    FINISHED_COMPACTION, KEY, LEASE, LeaseRecord, META, SCHEDULED_COMPACTION, SnapshotError,
-    TOMBSTONE, auth, extra,
+    FINISHED_COMPACTION, KEY, LEASE, LeaseRecord, MEMBERS, META, SCHEDULED_COMPACTION,
+    SnapshotError, SnapshotMember, TOMBSTONE, auth, extra,
 };
 use rpc::wire::v3::mvccpb;
 
@@ -82,6 +82,20 @@ impl<'a> SavedStore<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the members of the cluster that has written a database.
+pub fn saved_members(database: &[u8]) -> Result<Vec<SnapshotMember>, SnapshotError> {
+    let Some(bucket) = Database::open(database)?.root().bucket(MEMBERS)? else {
+        return Ok(Vec::new());
+    };
+    let wrong =
+        || SnapshotError::Entry { bucket: "members", what: "an entry is no member".to_owned() };
+    let member = |entry| {
+        let (_, Value::Bytes(json)) = entry else { return Err(wrong()) };
+        serde_json::from_slice(json).map_err(|_| wrong())
+    };
+    bucket.entries().map(|entry| member(entry?)).collect()
 }
 
 fn damaged(what: impl Into<String>) -> SnapshotError {

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::ControlFlow;
 
 use prost::Message as _;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::bbolt::{BucketWriter, DatabaseWriter};
 use crate::keys_v3::{Alarm, RaisedAlarm};
@@ -18,7 +18,8 @@ use crate::snapshot::{
 use rpc::wire::v3::etcdserverpb as pb;
 
 /// A member in a snapshot, with the names that etcd gives its fields.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SnapshotMember {
     /// Id.
     pub id: u64,

@@ -127,6 +127,10 @@ fn data_of_stock_etcd_moves_over_by_the_printed_command() {
     stock.start_healthy().unwrap();
     write(&stock, "stock");
     let before = content(&stock);
+    let early = Program::new(testbed::binary()).args(["etcdutl", "snapshot", "restore"]);
+    let early = early.arg(stock.data.join("member/snap/db")).arg("--skip-hash-check");
+    let early = early.arg("--data-dir").arg(&stock.data).finish(START).unwrap();
+    assert!(early.stderr.contains("etcd still runs on"), "{}", early.stderr);
     stock.terminate().unwrap();
     stock.ended(START).unwrap();
     let mut own = stock.by_corebox(None);
