@@ -6,6 +6,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use crate::consensus::Peer;
+use base::exit::chain;
 use base::http::client::{HttpClient, Request};
 use base::url::Url;
 use rpc::members_http::Member;
@@ -45,24 +46,32 @@ impl RunningCluster {
 /// Queries all of `peer_urls` at the same time, and returns the successful answers.
 pub async fn query_all(http: &HttpClient, peer_urls: &[String]) -> Vec<RunningCluster> {
     let queries: FuturesUnordered<_> = peer_urls.iter().map(|url| query(http, url)).collect();
-    queries.filter_map(std::future::ready).collect().await
+    queries.filter_map(|answer| std::future::ready(answer.ok())).collect().await
 }
 
-/// Queries `peer_urls` in order, and returns the first successful answer.
-pub async fn query_first(http: &HttpClient, peer_urls: &[String]) -> Option<RunningCluster> {
+/// Queries `peer_urls` in order, and returns the first successful answer, or the last failure.
+pub async fn query_first(
+    http: &HttpClient,
+    peer_urls: &[String],
+) -> Result<RunningCluster, String> {
+    let mut failure = "no peer URL is known".to_owned();
     for url in peer_urls {
-        if let Some(running) = query(http, url).await {
-            return Some(running);
+        match query(http, url).await {
+            Ok(running) => return Ok(running),
+            Err(why) => failure = why,
         }
     }
-    None
+    Err(failure)
 }
 
-async fn query(http: &HttpClient, peer_url: &str) -> Option<RunningCluster> {
-    let url: Url = peer_url.parse().ok()?;
+async fn query(http: &HttpClient, peer_url: &str) -> Result<RunningCluster, String> {
+    let url: Url = peer_url.parse().map_err(|error| chain(&error))?;
     let request = Request::get(url.below("/members")).within(REQUEST_DEADLINE);
-    let response = http.call(&url.origin, request).await.ok()?;
-    let cluster = response.headers.get("x-etcd-cluster-id")?.to_str().ok()?;
-    let cluster = u64::from_str_radix(cluster, 16).ok()?;
-    Some(RunningCluster { cluster, members: serde_json::from_slice(&response.body).ok()? })
+    let response = http.call(&url.origin, request).await.map_err(|error| chain(&error))?;
+    let read = || {
+        let cluster = response.headers.get("x-etcd-cluster-id")?.to_str().ok()?;
+        let cluster = u64::from_str_radix(cluster, 16).ok()?;
+        Some(RunningCluster { cluster, members: serde_json::from_slice(&response.body).ok()? })
+    };
+    read().ok_or_else(|| format!("{peer_url} answers with no list of members"))
 }

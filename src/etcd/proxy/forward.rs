@@ -65,9 +65,6 @@ impl Forwarder {
     }
 
     async fn answer(&self, from: Option<IpAddr>, request: Request<Body>) -> Response {
-        if let Some(refusal) = self.refusal(&request) {
-            return refusal;
-        }
         let method = request.method().clone();
         if self.mode == Mode::ReadOnly && method != Method::GET || method == Method::CONNECT {
             return empty(StatusCode::NOT_IMPLEMENTED);
@@ -223,7 +220,15 @@ impl tower_service::Service<Request<hyper::body::Incoming>> for ProxyService {
         if port == Port::Metrics && !is_for_monitors(request.uri().path()) {
             return Box::pin(std::future::ready(Ok(not_found())));
         }
-        Box::pin(async move { Ok(forward.answer(from, request.map(Body::new)).await) })
+        if let Some(refusal) = forward.refusal(&request).filter(|_| port == Port::Clients) {
+            return Box::pin(std::future::ready(Ok(refusal)));
+        }
+        let origin = forward.access.origin(&request);
+        Box::pin(async move {
+            let mut response = forward.answer(from, request.map(Body::new)).await;
+            headers::limit_origin(response.headers_mut(), origin);
+            Ok(response)
+        })
     }
 }
 

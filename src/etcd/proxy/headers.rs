@@ -54,6 +54,18 @@ pub fn forwarded(mut headers: HeaderMap, from: Option<IpAddr>) -> HeaderMap {
     headers
 }
 
+/// Lets no other page read a member's response than that of `origin`, which the proxy allows.
+pub fn limit_origin(headers: &mut HeaderMap, origin: Option<HeaderValue>) {
+    let name = header::ACCESS_CONTROL_ALLOW_ORIGIN;
+    match origin {
+        None => drop(headers.remove(name)),
+        Some(origin) if headers.get(&name).is_some_and(|allowed| allowed == "*") => {
+            headers.insert(name, origin);
+        }
+        Some(_) => {}
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -80,6 +92,20 @@ mod tests {
         ]);
         remove_hop_by_hop(&mut passed);
         assert_eq!(passed, headers(&[("x-etcd-index", "7")]));
+    }
+
+    #[test]
+    fn page_needs_the_consent_of_member_and_proxy() {
+        const NAME: &str = "access-control-allow-origin";
+        for (member, proxy, expected) in [
+            (&[(NAME, "*")][..], Some("http://a"), &[(NAME, "http://a")][..]),
+            (&[(NAME, "*")], None, &[]),
+            (&[], Some("*"), &[]),
+        ] {
+            let mut response = headers(member);
+            limit_origin(&mut response, proxy.map(HeaderValue::from_static));
+            assert_eq!(response, headers(expected));
+        }
     }
 
     #[test]

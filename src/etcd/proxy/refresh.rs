@@ -43,13 +43,13 @@ impl Refresh {
             let running = existing_cluster::query_first(&self.http, &self.peer_urls);
             let Some(running) = stop.run_until_cancelled(running).await else { return };
             match &running {
-                Some(running) => self.update(running),
-                None if answered => {
-                    tracing::warn!(peer_urls = self.peer_urls.join(","), "no member answers");
+                Ok(running) => self.update(running),
+                Err(why) if answered => {
+                    tracing::warn!(peer_urls = self.peer_urls.join(","), why, "no member answers");
                 }
-                None => {}
+                Err(_) => {}
             }
-            answered = running.is_some();
+            answered = running.is_ok();
             self.forward.http.close_stale();
             let is_empty = self.forward.endpoints().is_empty();
             if !is_empty {

@@ -18,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use tokio_util::sync::CancellationToken;
 
 use crate::proxy::forward::{Forwarder, Http2Refusal};
+use crate::proxy::headers;
 use crate::server::claims;
 use crate::server::client_port::is_grpc;
 use crate::server::response::not_found;
@@ -76,6 +77,7 @@ impl Relay {
         if let Some(refusal) = self.forwarder.refusal(&request).filter(|_| !is_grpc) {
             return refusal;
         }
+        let origin = self.forwarder.access.origin(&request);
         let uri = Uri::builder()
             .scheme(self.origin.http_scheme())
             .authority(self.origin.host_header())
@@ -84,7 +86,10 @@ impl Relay {
         *request.uri_mut() = uri;
         claims::mark_proxied(request.headers_mut());
         match self.requests.send_request(request).await {
-            Ok(response) => response.map(Body::new),
+            Ok(mut response) => {
+                headers::limit_origin(response.headers_mut(), origin);
+                response.map(Body::new)
+            }
             Err(error) => {
                 tracing::debug!(%error, "forwarded request failed");
                 Http2Refusal::Unavailable.answer(is_grpc)

@@ -28,7 +28,7 @@ pub struct Access {
 impl Access {
     /// Returns `true` if any request can be refused.
     pub fn restricts(&self) -> bool {
-        self.is_v2_off || self.is_gateway_off || !is_open(&self.hosts)
+        self.is_v2_off || self.is_gateway_off || !is_open(&self.hosts) || !is_open(&self.origins)
     }
 
     /// Returns `true` if a path belongs to an API that is off.
