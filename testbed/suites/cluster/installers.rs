@@ -215,6 +215,40 @@ fn idle_watch_gets_its_progress_at_the_set_interval() {
 }
 
 #[test]
+fn watch_with_a_signed_token_outlives_other_changes_of_roles() {
+    let test_env = super::test_env("jwt-watch");
+    let key = test_env.dir.join("key");
+    fs::write(&key, "0123456789abcdef0123456789abcdef").unwrap();
+    let token = format!("jwt,priv-key={},sign-method=HS256", key.display());
+    let set = |member: Member| member.flag("auth-token", &token).flag("bcrypt-cost", "4");
+    let member = super::started_with(&test_env, &["one"], set).remove(0);
+    let etcdctl = |words: &str| {
+        let program = Program::new(testbed::binary()).args(["etcdctl", "--user=root:pw"]);
+        program
+            .env("ETCDCTL_API", "3")
+            .arg(format!("--endpoints={}", member.client))
+            .args(words.split(' '))
+    };
+    for words in ["user add root:pw", "auth enable", "put k first"] {
+        etcdctl(words).run(ANSWER).unwrap();
+    }
+    let log = test_env.dir.join("watch.log");
+    let _watch = etcdctl("watch k --rev=1").start(Lifetime::Owned, &log).unwrap();
+    let sees = |value: &str| {
+        wait::until(value, ANSWER, || {
+            let seen = fs::read_to_string(&log).unwrap_or_default();
+            if seen.contains(value) { Ok(()) } else { Err(seen) }
+        })
+        .unwrap();
+    };
+    sees("first");
+    for words in ["role add other", "put k second"] {
+        etcdctl(words).run(ANSWER).unwrap();
+    }
+    sees("second");
+}
+
+#[test]
 fn log_of_the_store_and_of_the_process_go_to_their_places() {
     let test_env = super::test_env("log-places");
     let (wal, file) = (test_env.dir.join("fast"), test_env.dir.join("etcd.log"));

@@ -93,6 +93,15 @@ impl Service {
         Some(Self { identity, shared: self.shared.clone(), claim: Claim::Nobody })
     }
 
+    /// Returns the service for a caller whose proof holds after changes of users and roles.
+    pub(super) fn lasting(&self) -> Self {
+        let mut service = self.clone();
+        if let Identity::User { renews, .. } = &mut service.identity {
+            *renews = true;
+        }
+        service
+    }
+
     /// Checks the caller with `permit`, and returns the keys of the same moment.
     pub(super) fn permitted_snapshot(
         &self,

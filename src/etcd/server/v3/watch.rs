@@ -182,7 +182,8 @@ impl WatchStream {
         if std::mem::replace(&mut self.auth_revision, auth_revision) == auth_revision {
             return;
         }
-        let service = self.service.clone();
+        // A signed token ends with each change of users. Its open watches need only the permission.
+        let service = self.service.lasting();
         let ended = self.watches.end_unless(revision, |range| {
             service.permit_watch(range).map_err(|status| cancel_reason(&status))
         });
