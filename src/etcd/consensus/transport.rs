@@ -212,6 +212,14 @@ impl PeerClient {
     /// Logs why the member accepts no connection, once for each reason.
     fn report(&self, failure: &io::Error) {
         let (mut peers, why) = (self.transport.peers(), failure.to_string());
+        // The member ends with this reason.
+        if peers
+            .rejection
+            .as_ref()
+            .is_some_and(|rejection| !matches!(rejection, Rejection::OtherCluster { .. }))
+        {
+            return;
+        }
         // With several URLs the reasons would alternate.
         let is_first_url = (self.next_url - 1).is_multiple_of(self.peer.peer_urls.len().max(1));
         if is_first_url && peers.unreachable.insert(self.target, why.clone()).as_ref() != Some(&why)
