@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::consensus::frames::{
     MAGIC, SILENCE_MAX, receive, receive_welcome, send, send_counted, with_timeout,
 };
-use crate::consensus::identity::Peer;
+use crate::consensus::identity::{MEMBERS_MAX, Peer};
 use crate::consensus::messages::{Hello, Reply, Request, Welcome};
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::types::TypeConfig;
@@ -66,8 +66,20 @@ pub struct PeerState {
     acknowledged: BTreeMap<u64, (u64, u64)>,
     /// Members that belong to another cluster.
     strangers: BTreeSet<u64>,
+    /// Latest callers from other clusters. They call many times a second.
+    refused: BTreeSet<u64>,
     /// Last logged reason, for each member that accepts no connection.
     unreachable: BTreeMap<u64, String>,
+}
+
+impl PeerState {
+    /// Records a caller from another cluster. Returns `true` if it has not called lately.
+    pub(super) fn is_new_caller(&mut self, from: u64) -> bool {
+        if self.refused.len() > 2 * MEMBERS_MAX {
+            self.refused.clear();
+        }
+        self.refused.insert(from)
+    }
 }
 
 /// Range of entries in an append.

@@ -506,7 +506,8 @@ async fn supervise(
         if let Some(why) = status.failed {
             return Err(RunError::Failed { why });
         }
-        had_leader |= status.leader.is_some();
+        // The status also names the leader of the stored vote.
+        had_leader |= member.has_leader();
         match member.rejection() {
             // A member that had a leader is configured well: another program may use a peer's
             // address now.

@@ -58,11 +58,13 @@ impl Member {
         let hello = receive_hello(io).await?;
         let own = self.inner.transport.cluster;
         if hello.cluster != own {
-            tracing::warn!(
-                from = format_args!("{:x}", hello.from),
-                cluster = format_args!("{:x}", hello.cluster),
-                "refused a member of another cluster"
-            );
+            if self.inner.transport.peers().is_new_caller(hello.from) {
+                tracing::warn!(
+                    from = format_args!("{:x}", hello.from),
+                    cluster = format_args!("{:x}", hello.cluster),
+                    "refused a member of another cluster"
+                );
+            }
             return self.welcome(io, Welcome::OtherCluster(own)).await;
         }
         if self.inner.membership.has_removed(hello.from) {
