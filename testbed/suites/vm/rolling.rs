@@ -55,10 +55,12 @@ fn begin(steps: &Steps) -> (Cluster, Server, BTreeMap<u8, String>) {
 /// Waits until a machine runs this version, with a complete boot.
 pub(super) fn runs(cluster: &Cluster, number: u8, wanted: &str) {
     let ssh = cluster.machine(number).ssh();
-    wait::until(&format!("node{number} to run {wanted}"), ROLLOUT, || {
-        ssh.disconnect();
+    ssh.disconnect();
+    wait::until_slowly(&format!("node{number} to run {wanted}"), ROLLOUT, || {
         let now = ". /usr/lib/os-release; echo $VERSION; systemctl is-active boot-complete.target";
-        let found = ssh.run(now).map_err(|error| chain(&error))?;
+        // A login costs seconds, so the connection stays until the machine restarts.
+        let found =
+            ssh.run(now).inspect_err(|_| ssh.disconnect()).map_err(|error| chain(&error))?;
         if found.split_whitespace().eq([wanted, "active"]) { Ok(()) } else { Err(found) }
     })
     .unwrap();
