@@ -13,6 +13,7 @@ use base::net::tls::ClientCertificate;
 use base::net::{
     Accepted, Address, Call, Caller, CertificateSlot, Incoming, Io, Net, literal_address,
 };
+use store::auth::ROOT;
 use turmoil::net::{TcpListener, TcpStream};
 
 /// Network of the simulated host that calls it.
@@ -21,9 +22,10 @@ pub struct TurmoilNet;
 
 struct Listener(TcpListener);
 
-/// Returns the name in the certificate of a client. Its address proves it here.
+/// Returns the name in the certificate of a client. Its address proves it here. Only root may change
+/// the members of a cluster with users.
 pub fn name(client: IpAddr) -> String {
-    format!("client-{client}")
+    if crate::run::is_operator(client) { ROOT.to_owned() } else { format!("client-{client}") }
 }
 
 impl Incoming for Listener {

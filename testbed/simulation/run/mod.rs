@@ -265,6 +265,11 @@ fn ip(number: u64) -> IpAddr {
     Ipv4Addr::new(192, 168, 0, u8::try_from(number).unwrap_or(u8::MAX)).into()
 }
 
+/// Returns `true` for the address of a client that replaces a member.
+pub(crate) fn is_operator(address: IpAddr) -> bool {
+    (ip(losses::OPERATORS)..ip(FIRST_DAEMON)).contains(&address)
+}
+
 thread_local! {
     /// First panic of this run. The simulator reports only that there was one.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
