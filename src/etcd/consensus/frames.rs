@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::consensus::messages::{Hello, MemberVersions, Welcome};
+use crate::consensus::messages::{Hello, MemberVersions, Reply, Welcome};
 use base::limits::PEER_FRAME_BYTES_MAX;
 use base::net::Io;
 
@@ -97,6 +97,23 @@ pub async fn receive_welcome(io: &mut dyn Io) -> io::Result<(Welcome, Option<Mem
     Ok((welcome, reported.transpose().map_err(io::Error::other)?))
 }
 
+/// Writes a reply. With `cannot_call` it tells the leader that this member cannot connect to it; released
+/// versions ignore that.
+pub async fn send_reply(io: &mut dyn Io, reply: &Reply, cannot_call: bool) -> io::Result<()> {
+    if cannot_call { send(io, &(reply, true)).await } else { send(io, reply).await }
+}
+
+/// Reads the reply that follows any number of `Working`, and `cannot_call` of [`send_reply`].
+pub async fn receive_reply(io: &mut dyn Io) -> io::Result<(Reply, bool)> {
+    loop {
+        let body = receive_body(io, SILENCE_MAX, PEER_FRAME_BYTES_MAX).await?;
+        let (reply, rest) = postcard::take_from_bytes(&body).map_err(io::Error::other)?;
+        if !matches!(reply, Reply::Working) {
+            return Ok((reply, rest.first() == Some(&1)));
+        }
+    }
+}
+
 async fn receive_body(io: &mut dyn Io, idle: Duration, bytes_max: usize) -> io::Result<Vec<u8>> {
     let length = with_timeout(io.read_u32_le(), idle).await? as usize;
     if length > bytes_max {
@@ -129,6 +146,17 @@ mod tests {
         here.write_u32_le(21).await.unwrap();
         let refused = receive_hello(&mut there).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn released_members_ignore_a_complaint_in_a_reply() {
+        let (mut here, mut there) = tokio::io::duplex(1 << 10);
+        for cannot_call in [true, true, false] {
+            send_reply(&mut here, &Reply::NotLeader, cannot_call).await.unwrap();
+        }
+        assert!(matches!(receive(&mut there, IDLE_MAX).await.unwrap(), Reply::NotLeader));
+        assert!(matches!(receive_reply(&mut there).await.unwrap(), (Reply::NotLeader, true)));
+        assert!(matches!(receive_reply(&mut there).await.unwrap(), (Reply::NotLeader, false)));
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,12 +13,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::consensus::leader_calls::LeaderCalls;
 use crate::consensus::leader_watch::LeaderWatch;
 use crate::consensus::messages::{LeaseRequest, Reply, Request};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::reader::Reader;
 use crate::consensus::state_machine::StateMachine;
-use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::versions::by_cluster;
 use store::keys_v3::Change;
 
@@ -45,8 +45,8 @@ pub struct LeaseContext {
     pub proposer: Proposer,
     /// Reader, which confirms leadership.
     pub reader: Reader,
-    /// Connections to other members.
-    pub transport: Arc<Transport>,
+    /// Connections to the leader.
+    pub leader_calls: Arc<LeaderCalls>,
     /// Extra time for all leases after an election: the election timeout.
     pub grace: Duration,
 }
@@ -162,9 +162,8 @@ impl LeaseContext {
     }
 
     async fn request_from_leader(&self, request: LeaseRequest) -> Option<Option<i64>> {
-        let (id, leader) = self.leader_watch.other_leader()?;
-        let mut client = PeerClient::new(self.transport.clone(), id, leader);
-        match client.call(&Request::Lease(request), REQUEST_TIMEOUT).await {
+        let leader = self.leader_watch.other_leader()?;
+        match self.leader_calls.call(leader, &Request::Lease(request), REQUEST_TIMEOUT).await {
             Ok(Reply::Lease(answer)) => Some(answer),
             _ => None,
         }

@@ -14,10 +14,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::identity::Peer;
+use crate::consensus::leader_calls::{LeaderCallError, LeaderCalls};
 use crate::consensus::leader_watch::LeaderWatch;
 use crate::consensus::messages::{Applied, Reply, Request};
 use crate::consensus::state_machine::Progress;
-use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::Raft;
 use base::clock::Clock;
 use base::limits::{BATCH_BYTES_MAX, PROPOSALS_MAX};
@@ -81,8 +81,8 @@ pub struct Proposer {
 pub struct ProposerContext {
     /// openraft.
     pub raft: Raft,
-    /// Connections to other members.
-    pub transport: Arc<Transport>,
+    /// Connections to the leader.
+    pub leader_calls: Arc<LeaderCalls>,
     /// Clock for the time of a batch.
     pub clock: Arc<dyn Clock>,
     /// Progress of the state machine.
@@ -237,7 +237,7 @@ impl ProposerContext {
     /// Forwards the batch to the leader. Returns `false` if it was certainly not written.
     async fn forward(
         &self,
-        (id, leader): (u64, Peer),
+        leader: (u64, Peer),
         batch: &mut Vec<Proposal>,
         deadline: Instant,
     ) -> bool {
@@ -246,9 +246,8 @@ impl ProposerContext {
         if commands.is_empty() {
             return true;
         }
-        let mut client = PeerClient::new(self.transport.clone(), id, leader);
         let left = deadline.saturating_duration_since(Instant::now());
-        match client.call(&Request::Propose(commands), left).await {
+        match self.leader_calls.call(leader, &Request::Propose(commands), left).await {
             Ok(Reply::Proposed(applied)) => {
                 let mut progress = self.progress.clone();
                 let here = progress.wait_for(|progress| progress.applied >= applied.index);
@@ -258,9 +257,8 @@ impl ProposerContext {
                     Err(_) => fail(std::mem::take(batch), "this member is behind the others"),
                 }
             }
-            Ok(Reply::NotLeader) => return false,
+            Ok(Reply::NotLeader) | Err(LeaderCallError::NotSent) => return false,
             Ok(other) => fail(std::mem::take(batch), &format!("unexpected reply {other:?}")),
-            Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => return false,
             Err(error) => fail(std::mem::take(batch), &error.to_string()),
         }
         true

@@ -17,11 +17,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::identity::Peer;
+use crate::consensus::leader_calls::LeaderCalls;
 use crate::consensus::leader_watch::LeaderWatch;
 use crate::consensus::messages::{Reply, Request};
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::state_machine::Progress;
-use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::Raft;
 use base::limits::PROPOSALS_MAX;
 use base::tasks::Tasks;
@@ -48,8 +48,8 @@ pub struct Reader {
 pub struct ReaderContext {
     /// openraft.
     pub raft: Raft,
-    /// Connections to other members.
-    pub transport: Arc<Transport>,
+    /// Connections to the leader.
+    pub leader_calls: Arc<LeaderCalls>,
     /// Progress of the state machine.
     pub progress: watch::Receiver<Progress>,
     /// Leader and term.
@@ -159,9 +159,7 @@ impl ReaderContext {
             Ok(index) => return Some(index),
             Err(leader) => leader?,
         };
-        let (id, leader) = leader;
-        let mut client = PeerClient::new(self.transport.clone(), id, leader);
-        match client.call(&Request::ReadIndex, ROUND_TIMEOUT).await {
+        match self.leader_calls.call(leader, &Request::ReadIndex, ROUND_TIMEOUT).await {
             Ok(Reply::ReadIndex(index)) => Some(index),
             _ => None,
         }

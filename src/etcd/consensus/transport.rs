@@ -6,20 +6,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncWriteExt as _, BufReader, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::consensus::frames::{
-    MAGIC, SILENCE_MAX, receive, receive_welcome, send, send_counted, with_timeout,
+    MAGIC, SILENCE_MAX, receive_reply, receive_welcome, send, send_counted, with_timeout,
 };
 use crate::consensus::identity::{MEMBERS_MAX, Peer};
 use crate::consensus::messages::{Hello, Reply, Request, Welcome};
 use crate::consensus::metrics::MemberMetrics;
+use crate::consensus::one_way::OneWay;
 use crate::consensus::types::TypeConfig;
 use crate::consensus::versions::{RELEASED, VersionError, Versions};
 use base::http::dial;
@@ -70,6 +73,8 @@ pub struct PeerState {
     refused: BTreeSet<u64>,
     /// Last logged reason, for each member that accepts no connection.
     unreachable: BTreeMap<u64, String>,
+    /// Connections between leader and followers that open in one direction only.
+    pub(super) one_way: OneWay,
 }
 
 impl PeerState {
@@ -118,9 +123,23 @@ pub struct Transport {
     pub peers: Mutex<PeerState>,
     /// Signals a new [`PeerState::rejection`].
     pub rejected: Notify,
+    /// Signals that a follower cannot call this member.
+    pub(super) complaint: Notify,
 }
 
 impl Transport {
+    /// Creates the state of a member that has not called yet.
+    pub fn new(
+        me: u64,
+        cluster: u64,
+        versions: Versions,
+        net: Arc<dyn Net>,
+        metrics: Arc<MemberMetrics>,
+    ) -> Self {
+        let (peers, rejected, complaint) = Default::default();
+        Self { me, cluster, versions, net, metrics, peers, rejected, complaint }
+    }
+
     /// Locks the information about the other members. The guard must not be held across an
     /// `.await`.
     pub fn peers(&self) -> MutexGuard<'_, PeerState> {
@@ -193,12 +212,7 @@ impl PeerClient {
     /// `Unsupported`.
     pub async fn call_without_timeout(&mut self, request: &Request) -> io::Result<Reply> {
         // A cancelled call drops the connection, since its answer may still arrive there.
-        let mut io = match self.io.take().filter(|(_, used)| used.elapsed() < REUSE_MAX) {
-            Some((io, _)) => io,
-            None => with_timeout(self.connect(), SILENCE_MAX)
-                .await
-                .inspect_err(|error| self.report(error))?,
-        };
+        let mut io = self.take_connection().await?;
         if request.version() > RELEASED && !self.supports(request) {
             self.io = Some((io, Instant::now()));
             return Err(io::ErrorKind::Unsupported.into());
@@ -207,12 +221,32 @@ impl PeerClient {
         if request.carries_entries() {
             self.transport.metrics.sent(bytes);
         }
-        let mut reply = receive(&mut *io, SILENCE_MAX).await?;
-        while matches!(reply, Reply::Working) {
-            reply = receive(&mut *io, SILENCE_MAX).await?;
+        let (reply, cannot_call) = receive_reply(&mut *io).await?;
+        if let Request::Append(append) = request {
+            let term = append.vote.leader_id.term;
+            self.transport.peers().one_way.reply_received(self.target, term, cannot_call);
+            if cannot_call {
+                self.transport.complaint.notify_one();
+            }
         }
         self.io = Some((io, Instant::now()));
         Ok(reply)
+    }
+
+    /// Connects, unless the last connection can be used again.
+    pub async fn open(&mut self) -> io::Result<()> {
+        self.io = Some((self.take_connection().await?, Instant::now()));
+        Ok(())
+    }
+
+    async fn take_connection(&mut self) -> io::Result<Box<dyn Io>> {
+        if let Some((mut io, used)) = self.io.take()
+            && used.elapsed() < REUSE_MAX
+            && is_open(&mut *io)
+        {
+            return Ok(io);
+        }
+        with_timeout(self.connect(), SILENCE_MAX).await.inspect_err(|error| self.report(error))
     }
 
     /// Returns the id of the other member. After a connection it is the id that the member
@@ -263,9 +297,10 @@ impl PeerClient {
             let why = format!("`{url}` is not a peer URL");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         };
+        transport.peers().one_way.connecting(self.target, Instant::now());
         let io = dial::connect(&*transport.net, &origin, Alpn::Unnamed, None).await?;
-        let mut io: Box<dyn Io> =
-            Box::new(Metered::new(io, transport.metrics.peer_traffic(self.target)));
+        let io = Metered::new(io, transport.metrics.peer_traffic(self.target));
+        let mut io: Box<dyn Io> = Box::new(BufReader::new(io));
         io.write_all(MAGIC).await?;
         send(&mut *io, &Hello { cluster: transport.cluster, from: transport.me }).await?;
         let (welcome, reported) = receive_welcome(&mut *io).await?;
@@ -273,6 +308,7 @@ impl PeerClient {
         let mut peers = transport.peers();
         let rejection = match welcome {
             Welcome::Ok => {
+                peers.one_way.connected(self.target);
                 peers.unreachable.remove(&self.target);
                 peers.strangers.remove(&self.target);
                 peers.versions.insert(
@@ -301,12 +337,18 @@ impl PeerClient {
     }
 }
 
+/// Returns `true` unless the other end has closed an idle connection. It sends nothing else unasked.
+fn is_open(io: &mut dyn Io) -> bool {
+    let mut context = Context::from_waker(Waker::noop());
+    Pin::new(io).poll_read(&mut context, &mut ReadBuf::new(&mut [0])).is_pending()
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::consensus::frames::{IDLE_MAX, receive_hello};
+    use crate::consensus::frames::{IDLE_MAX, receive, receive_hello};
     use base::clock::Timestamp;
-    use base::net::{Address, MemoryNet};
+    use base::net::{Address, Incoming, MemoryNet};
     use std::net::SocketAddr;
     use tokio::io::AsyncReadExt as _;
 
@@ -315,18 +357,20 @@ pub(super) mod tests {
 
     /// Returns the transport of one member, and another member at port 2380.
     pub(crate) fn transport_and_peer(net: MemoryNet) -> (Arc<Transport>, Peer) {
-        let transport = Transport {
-            me: 1,
-            cluster: 2,
-            net: Arc::new(net),
-            versions: Versions::OWN,
-            metrics: Arc::new(MemberMetrics::new(Timestamp::EPOCH)),
-            peers: Mutex::default(),
-            rejected: Notify::new(),
-        };
+        let metrics = Arc::new(MemberMetrics::new(Timestamp::EPOCH));
+        let transport = Transport::new(1, 2, Versions::OWN, Arc::new(net), metrics);
         let peer =
             Peer { name: "m".to_owned(), peer_urls: vec!["http://127.0.0.1:2380".to_owned()] };
         (Arc::new(transport), peer)
+    }
+
+    /// Accepts a connection and welcomes its caller.
+    pub(crate) async fn accept_caller(incoming: &mut dyn Incoming) -> Box<dyn Io> {
+        let (mut io, _) = incoming.accept().await.unwrap();
+        io.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
+        receive_hello(&mut *io).await.unwrap();
+        send(&mut *io, &Welcome::Ok).await.unwrap();
+        io
     }
 
     /// Calls a member that sends `Working` a number of times, and then answers or stays silent.
@@ -335,11 +379,7 @@ pub(super) mod tests {
         let at = SocketAddr::from(([127, 0, 0, 1], 2380));
         let mut incoming = net.bind(&Address::Tcp(at)).await.unwrap();
         let member = async move {
-            let (mut io, _) = incoming.accept().await.unwrap();
-            let mut magic = [0; 4];
-            io.read_exact(&mut magic).await.unwrap();
-            receive_hello(&mut *io).await.unwrap();
-            send(&mut *io, &Welcome::Ok).await.unwrap();
+            let mut io = accept_caller(&mut *incoming).await;
             let request: Request = receive(&mut *io, IDLE_MAX).await.unwrap();
             assert!(matches!(request, Request::ReadIndex));
             for _ in 0..signs {

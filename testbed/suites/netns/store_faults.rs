@@ -30,6 +30,7 @@ fn acknowledged_writes_survive_partitions_and_bad_disks() {
         steps.step("the leader is cut off", || store.partition(&[Lost::Incoming, Lost::Outgoing]));
         steps.step("the leader receives nothing", || store.partition(&[Lost::Incoming]));
         steps.step("the leader sends nothing", || store.partition(&[Lost::Outgoing]));
+        steps.step("nobody can connect to the leader", || store.one_way());
         steps.step("its disk is slow", || store.slow_disk());
         steps.step("its syncs fail", || store.broken_disk(SYNCS, "EIO", "Input/output error"));
         steps.step("its disk is full", || store.broken_disk("pwrite64", "ENOSPC", "No space left"));
@@ -104,6 +105,27 @@ impl<'a> Store<'a> {
         .unwrap();
         self.writes_continue();
         assert_ne!(alone.get("/health").unwrap().status, 200, "a minority is not healthy");
+        nft("delete table ip cut");
+    }
+
+    /// Closes the peer port of the leader. Its own connections still work, so it keeps its quorum.
+    fn one_way(&mut self) {
+        let leader = self.leader();
+        let nft = |rules: &str| {
+            Program::new("nft").arg(rules).inside(&self.namespaces[leader]).run(SOON).unwrap();
+        };
+        nft("add table ip cut; add chain ip cut input { type filter hook input priority 0; }");
+        nft("add rule ip cut input tcp dport 2380 reject with tcp reset");
+        let others = [1, 2].map(|step| &self.members[(leader + step) % 3]);
+        wait::until("writes through both followers", SOON, || {
+            let written = std::thread::scope(|threads| {
+                others
+                    .map(|other| threads.spawn(|| other.set("/one-way", "1").is_ok()))
+                    .map(|set| set.join().unwrap())
+            });
+            if written == [true; 2] { Ok(()) } else { Err(format!("{written:?}")) }
+        })
+        .unwrap();
         nft("delete table ip cut");
     }
 

@@ -1,5 +1,5 @@
-//! Background tasks of a member: follow the leader, expire keys, free memory, make checkpoints, and
-//! stop after a log error.
+//! Background tasks of a member: follow the leader, step aside for another one, expire keys, free memory,
+//! make checkpoints, and stop after a log error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +45,23 @@ impl Member {
             self.inner.raft.runtime_config().tick(leader_watch.single_member_term().is_none());
             if stop.run_until_cancelled(leader_watch.changed()).await != Some(true) {
                 return;
+            }
+        }
+    }
+
+    /// Transfers the leadership whenever most voters cannot call this member.
+    pub(super) async fn step_aside(self) {
+        let inner = &self.inner;
+        loop {
+            inner.transport.complaint.notified().await;
+            let Some(term) = inner.leader_watch.leading_term() else { continue };
+            let voters: Vec<_> =
+                inner.state_machine.state().position.membership.voter_ids().collect();
+            if inner.transport.peers().one_way.is_cut_off(term, &voters) {
+                tracing::warn!(
+                    "most members cannot connect to this leader: check its firewall, its peer URLs and the certificates"
+                );
+                inner.hand_over().await;
             }
         }
     }

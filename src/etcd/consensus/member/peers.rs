@@ -3,10 +3,11 @@
 use std::io;
 
 use openraft::errors::RaftError;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, BufReader};
+use tokio::time::Instant;
 
 use crate::consensus::frames::{
-    IDLE_MAX, MAGIC, WORKING_INTERVAL, receive_counted, receive_hello, send,
+    IDLE_MAX, MAGIC, WORKING_INTERVAL, receive_counted, receive_hello, send, send_reply,
 };
 use crate::consensus::member::{FORWARD_TIMEOUT, Member};
 use crate::consensus::messages::{MemberVersions, Reply, Request, Welcome};
@@ -70,7 +71,7 @@ impl Member {
         if self.inner.membership.has_removed(hello.from) {
             return self.welcome(io, Welcome::Removed).await;
         }
-        let io = &mut Metered::new(io, self.inner.metrics.peer_traffic(hello.from));
+        let io = &mut BufReader::new(Metered::new(io, self.inner.metrics.peer_traffic(hello.from)));
         self.welcome(io, Welcome::Ok).await?;
         loop {
             let (request, bytes): (Request, usize) = receive_counted(io, IDLE_MAX).await?;
@@ -84,6 +85,7 @@ impl Member {
                 // The caller gets `Welcome::Removed` when it connects again.
                 return Ok(());
             }
+            let cannot_call = self.cannot_call_leader(hello.from, &request);
             let mut reply = Box::pin(self.answer(hello.from, request));
             let reply = loop {
                 tokio::select! {
@@ -92,8 +94,15 @@ impl Member {
                     () = tokio::time::sleep(WORKING_INTERVAL) => send(io, &Reply::Working).await?,
                 }
             };
-            send(io, &reply).await?;
+            send_reply(io, &reply, cannot_call).await?;
         }
+    }
+
+    /// Returns `true` for an append of a leader to which this member cannot connect.
+    fn cannot_call_leader(&self, from: u64, request: &Request) -> bool {
+        let Request::Append(append) = request else { return false };
+        let term = append.vote.leader_id.term;
+        self.inner.transport.peers().one_way.append_received(from, term, Instant::now())
     }
 
     /// Answers a `Hello`, in the format of this member's version.
@@ -137,7 +146,7 @@ impl Member {
         let raft = &self.inner.raft;
         let result = match request {
             Request::Append(request) => {
-                self.inner.transport.peers().last_append = Some(tokio::time::Instant::now());
+                self.inner.transport.peers().last_append = Some(Instant::now());
                 raft.append_entries(request).await.map(Reply::Append).map_err(error_text)
             }
             Request::Vote(request) => raft.vote(request).await.map(Reply::Vote).map_err(error_text),

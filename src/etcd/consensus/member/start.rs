@@ -4,9 +4,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::Notify;
-
 use crate::consensus::clock::ClusterClock;
+use crate::consensus::leader_calls::LeaderCalls;
 use crate::consensus::leader_watch::LeaderWatch;
 use crate::consensus::link::TimeLimits;
 use crate::consensus::log_store::{LogOptions, LogStore};
@@ -65,9 +64,10 @@ impl Member {
             lead_alone(&raft, log.last_index().filter(|_| summary.voters_committed)).await?;
         }
         let leader_watch = LeaderWatch::new(options.id, &raft);
+        let leader_calls = Arc::new(LeaderCalls::new(transport.clone()));
         let context = proposer::ProposerContext {
             raft: raft.clone(),
-            transport: transport.clone(),
+            leader_calls: leader_calls.clone(),
             clock: state_machine.clock(),
             progress: state_machine.progress(),
             leader_watch: leader_watch.clone(),
@@ -75,7 +75,7 @@ impl Member {
         let proposer = Proposer::start(context, &tasks);
         let context = reader::ReaderContext {
             raft: raft.clone(),
-            transport: transport.clone(),
+            leader_calls: leader_calls.clone(),
             progress: state_machine.progress(),
             leader_watch: leader_watch.clone(),
             confirmed_term: AtomicU64::new(0),
@@ -88,7 +88,7 @@ impl Member {
             state_machine: state_machine.clone(),
             proposer: proposer.clone(),
             reader: reader.clone(),
-            transport: transport.clone(),
+            leader_calls,
             grace: election,
         });
         tasks.spawn("leases", |stop| leases.clone().run(stop));
@@ -153,6 +153,7 @@ impl Member {
         let leadership = self.clone();
         tasks
             .spawn("leadership", |stop| async move { leadership.follow_leader(clock, stop).await });
+        tasks.spawn_until_stopped("step-aside", self.clone().step_aside());
         let expiry = self.clone();
         tasks.spawn("expiry", |stop| async move { expiry.expire(stop).await });
         let sweeping = self.clone();
@@ -163,15 +164,8 @@ impl Member {
 }
 
 fn transport(options: &Options, seams: &Seams, metrics: &Arc<MemberMetrics>) -> Arc<Transport> {
-    Arc::new(Transport {
-        me: options.id,
-        cluster: options.cluster.id,
-        versions: options.versions,
-        net: seams.net.clone(),
-        metrics: metrics.clone(),
-        peers: Mutex::default(),
-        rejected: Notify::new(),
-    })
+    let (net, metrics) = (seams.net.clone(), metrics.clone());
+    Arc::new(Transport::new(options.id, options.cluster.id, options.versions, net, metrics))
 }
 
 /// Opens the newest checkpoint and the log.
