@@ -45,6 +45,8 @@ fn refused(kind: RefusalKind, text: impl Into<String>) -> AuthV2Error {
 pub struct KeyAccess<'a> {
     /// The key.
     pub key: &'a str,
+    /// `true` if the request has a slash after the key. Then `/a/*` covers the key `/a` too.
+    pub names_folder: bool,
     /// `true` to write, `false` to read.
     pub writes: bool,
     /// `true` for everything below the key too.
@@ -71,10 +73,12 @@ impl Patterns {
     }
 
     /// Returns `true` if a pattern matches the key, or everything below it too.
-    fn allow(&self, KeyAccess { key, writes, recursive }: KeyAccess<'_>) -> bool {
+    fn allow(&self, KeyAccess { key, names_folder, writes, recursive }: KeyAccess<'_>) -> bool {
         let patterns = if writes { &self.write } else { &self.read };
         patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => key.starts_with(prefix),
+            Some(prefix) => {
+                key.starts_with(prefix) || names_folder && prefix.strip_suffix('/') == Some(key)
+            }
             None => !recursive && key == pattern,
         })
     }
@@ -316,9 +320,14 @@ mod tests {
             ("/b", false, true, false),
             ("/b/c", false, false, false),
             ("/a", false, false, false),
+            ("/a/", false, true, true),
+            ("/ab/", false, false, false),
+            ("/b/", false, false, true),
             ("/a", true, true, true),
         ] {
-            assert_eq!(role.allow(KeyAccess { key, writes, recursive }), allowed, "{key}");
+            let (names_folder, key) = (key.ends_with('/'), key.trim_end_matches('/'));
+            let access = KeyAccess { key, names_folder, writes, recursive };
+            assert_eq!(role.allow(access), allowed, "{access:?}");
         }
     }
 
@@ -329,7 +338,8 @@ mod tests {
         auth.apply(&AuthV2Change::AddUser(ROOT.to_owned(), UserV2::default())).unwrap();
         auth.apply(&AuthV2Change::Enable(true)).unwrap();
         let guest = set(&[GUEST]);
-        let access = |writes, recursive| KeyAccess { key: "/a", writes, recursive };
+        let access =
+            |writes, recursive| KeyAccess { key: "/a", names_folder: false, writes, recursive };
         assert!(auth.allows(&guest, access(true, true)));
         let revoke = Patterns { write: set(&["/*"]), ..Patterns::default() };
         let (name, grant) = (GUEST.to_owned(), Patterns::default());

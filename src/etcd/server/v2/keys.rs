@@ -72,6 +72,7 @@ impl Service {
         let query = request.uri().query().unwrap_or_default();
         let access = KeyAccess {
             key,
+            names_folder: request.uri().path().ends_with('/'),
             writes: !matches!(method, params::Method::Get | params::Method::Head),
             recursive: form_urlencoded::parse(query.as_bytes())
                 .any(|(name, value)| name == "recursive" && value != "false"),
