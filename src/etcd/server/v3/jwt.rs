@@ -127,7 +127,8 @@ impl JwtKeys {
     /// Returns the user of a valid token.
     pub(super) fn verify(&self, token: &str) -> Option<Caller> {
         let claims = self.keys.verify(token)?;
-        let is_valid = claims.exp > self.clock.now().as_secs() && !claims.username.is_empty();
+        // `exp` is rounded down, so the token lasts to the end of that second.
+        let is_valid = claims.exp >= self.clock.now().as_secs() && !claims.username.is_empty();
         is_valid.then_some(Caller { user: claims.username, revision: claims.revision })
     }
 }
@@ -248,6 +249,8 @@ mod tests {
         assert_eq!(keys(b"secret").verify(&token), Some(caller));
         assert_eq!(keys(b"other").verify(&token), None);
         clock.advance(TTL);
+        assert!(keys(b"secret").verify(&token).is_some());
+        clock.advance(Duration::from_secs(1));
         assert_eq!(keys(b"secret").verify(&token), None);
     }
 
