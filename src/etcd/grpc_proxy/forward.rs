@@ -11,7 +11,7 @@ impl Proxy {
     /// Returns the response of a member.
     pub(super) async fn forward(&self, request: Request<Incoming>) -> Response {
         let request = request.map(tonic::body::Body::new);
-        let response = self.client.write(|services| async move {
+        let response = self.client.call_once(|services| async move {
             services.forward(request).await.map(tonic::Response::new)
         });
         match response.await {

@@ -75,7 +75,8 @@ impl Kv for Proxy {
         self.namespace.add(&mut put.key)?;
         let key = put.key.clone();
         let request = identity.request(put);
-        let done = self.client.write(|mut services| async move { services.kv.put(request).await });
+        let done =
+            self.client.call_once(|mut services| async move { services.kv.put(request).await });
         let done = done.await;
         // A write that failed may have been applied.
         self.cache().written(&key, b"");
@@ -94,7 +95,7 @@ impl Kv for Proxy {
         let request = identity.request(delete);
         let done = self
             .client
-            .write(|mut services| async move { services.kv.delete_range(request).await });
+            .call_once(|mut services| async move { services.kv.delete_range(request).await });
         let done = done.await;
         self.cache().written(&key, &range_end);
         let mut response = done.map_err(|error| self.failed(error))?;
@@ -110,7 +111,8 @@ impl Kv for Proxy {
         self.namespace.add_to_txn(&mut txn)?;
         let written = written(&txn);
         let request = identity.request(txn);
-        let done = self.client.write(|mut services| async move { services.kv.txn(request).await });
+        let done =
+            self.client.call_once(|mut services| async move { services.kv.txn(request).await });
         let done = done.await;
         drop_written(&mut self.cache(), &written);
         let mut response = done.map_err(|error| self.failed(error))?;
@@ -125,7 +127,7 @@ impl Kv for Proxy {
         let (identity, compaction) = Identity::split(request);
         let request = identity.request(compaction);
         let done =
-            self.client.write(|mut services| async move { services.kv.compact(request).await });
+            self.client.call_once(|mut services| async move { services.kv.compact(request).await });
         let done = done.await;
         // Old revisions are gone.
         self.cache().clear();

@@ -21,7 +21,7 @@ impl Lease for Proxy {
         let request = identity.request(grant);
         let granted = self
             .client
-            .write(|mut services| async move { services.lease.lease_grant(request).await });
+            .call_once(|mut services| async move { services.lease.lease_grant(request).await });
         granted.await.map(Response::new).map_err(|error| self.failed(error))
     }
 
@@ -33,7 +33,7 @@ impl Lease for Proxy {
         let request = identity.request(revoke);
         let revoked = self
             .client
-            .write(|mut services| async move { services.lease.lease_revoke(request).await });
+            .call_once(|mut services| async move { services.lease.lease_revoke(request).await });
         let revoked = revoked.await;
         // The keys of the lease are gone.
         self.cache().clear();

@@ -23,7 +23,7 @@ impl Lock for Proxy {
         self.namespace.add_to_name(&mut lock.name);
         let request = identity.request(lock);
         let locked =
-            self.client.write(|services| async move { services.lock().lock(request).await });
+            self.client.call_once(|services| async move { services.lock().lock(request).await });
         let mut response = locked.await.map_err(|error| self.failed(error))?;
         self.namespace.remove(&mut response.key);
         Ok(Response::new(response))
@@ -37,7 +37,7 @@ impl Lock for Proxy {
         self.namespace.add(&mut unlock.key)?;
         let request = identity.request(unlock);
         let unlocked =
-            self.client.write(|services| async move { services.lock().unlock(request).await });
+            self.client.call_once(|services| async move { services.lock().unlock(request).await });
         unlocked.await.map(Response::new).map_err(|error| self.failed(error))
     }
 }
@@ -53,7 +53,7 @@ impl Election for Proxy {
         let request = identity.request(campaign);
         let won = self
             .client
-            .write(|services| async move { services.election().campaign(request).await });
+            .call_once(|services| async move { services.election().campaign(request).await });
         let mut response = won.await.map_err(|error| self.failed(error))?;
         if let Some(leader) = &mut response.leader {
             self.namespace.remove(&mut leader.name);
@@ -71,7 +71,7 @@ impl Election for Proxy {
         let request = identity.request(proclaim);
         let done = self
             .client
-            .write(|services| async move { services.election().proclaim(request).await });
+            .call_once(|services| async move { services.election().proclaim(request).await });
         done.await.map(Response::new).map_err(|error| self.failed(error))
     }
 
@@ -99,8 +99,9 @@ impl Election for Proxy {
         let (identity, mut question) = Identity::split(request);
         self.namespace.add_to_name(&mut question.name);
         let request = identity.request(question);
-        let observed =
-            self.client.write(|services| async move { services.election().observe(request).await });
+        let observed = self
+            .client
+            .call_once(|services| async move { services.election().observe(request).await });
         let leaders = observed.await.map_err(|error| self.failed(error))?;
         let namespace = self.namespace.clone();
         let leaders = leaders.map(move |leader| {
@@ -119,8 +120,9 @@ impl Election for Proxy {
         let (identity, mut resign) = Identity::split(request);
         self.add_to_leader(&mut resign.leader)?;
         let request = identity.request(resign);
-        let done =
-            self.client.write(|services| async move { services.election().resign(request).await });
+        let done = self
+            .client
+            .call_once(|services| async move { services.election().resign(request).await });
         done.await.map(Response::new).map_err(|error| self.failed(error))
     }
 }

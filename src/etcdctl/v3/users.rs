@@ -92,7 +92,7 @@ fn needed(words: &ArgMatches, name: &str, usage: &str) -> CommandResult<String> 
 
 impl Session {
     /// Sends a change or a question about users.
-    async fn ask<T, W>(&self, call: impl FnOnce(Services) -> W) -> Result<T, ClientError>
+    async fn ask<T, W>(&self, call: impl FnOnce(Services) -> W + Clone) -> Result<T, ClientError>
     where
         W: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {

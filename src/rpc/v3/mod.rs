@@ -153,6 +153,12 @@ fn message_of(status: &Status) -> String {
     format!("rpc error: code = {code} desc = {text}")
 }
 
+fn has_login_ended(error: &ClientError) -> bool {
+    let ClientError::Refused { status } = error else { return false };
+    status.code() == Code::Unauthenticated
+        || status.message() == "etcdserver: revision of auth store is old"
+}
+
 fn is_from_store(text: &str) -> bool {
     text.starts_with("etcdserver: ") || text.starts_with("corebox: ")
 }
@@ -229,10 +235,8 @@ impl Client {
 
     /// Returns `true` if a call failed because a login has ended. The next call logs in again.
     fn must_log_in(&self, error: &ClientError) -> bool {
-        let ClientError::Refused { status } = error else { return false };
-        let ended = status.code() == Code::Unauthenticated
-            || status.message() == "etcdserver: revision of auth store is old";
-        let ended = ended && matches!(self.settings.login, Some(Login::Password { .. }));
+        let ended =
+            has_login_ended(error) && matches!(self.settings.login, Some(Login::Password { .. }));
         if ended {
             self.state().services = None;
         }
@@ -280,8 +284,24 @@ impl Client {
 
     /// Sends a write to the first endpoint that accepts a connection.
     ///
-    /// If the login has ended, the store has not applied the write, and the next one succeeds.
-    pub async fn write<T, W>(&self, call: impl FnOnce(Services) -> W) -> Result<T, ClientError>
+    /// If the login has ended, the store has not applied the write, so it is sent again after a new one.
+    pub async fn write<T, W>(
+        &self,
+        call: impl FnOnce(Services) -> W + Clone,
+    ) -> Result<T, ClientError>
+    where
+        W: Future<Output = Result<Response<T>, Status>>,
+    {
+        let again =
+            matches!(self.settings.login, Some(Login::Password { .. })).then(|| call.clone());
+        match (self.call_once(call).await, again) {
+            (Err(error), Some(again)) if has_login_ended(&error) => self.call_once(again).await,
+            (result, _) => result,
+        }
+    }
+
+    /// Like [`Self::write`], for a call that cannot be repeated, such as a stream.
+    pub async fn call_once<T, W>(&self, call: impl FnOnce(Services) -> W) -> Result<T, ClientError>
     where
         W: Future<Output = Result<Response<T>, Status>>,
     {
@@ -325,7 +345,8 @@ impl Client {
         // Without this header, a member without a quorum would keep the stream open and send
         // nothing.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = self.write(|mut services| async move { services.watch.watch(request).await });
+        let answers =
+            self.call_once(|mut services| async move { services.watch.watch(request).await });
         Ok((requests, answers.await?))
     }
 
@@ -345,8 +366,8 @@ impl Client {
         let (headers, extensions, first) = first.into_parts();
         let (requests, stream) = stream_of(vec![first]);
         let stream = Request::from_parts(headers, extensions, stream);
-        let answers =
-            self.write(|mut services| async move { services.lease.lease_keep_alive(stream).await });
+        let answers = self
+            .call_once(|mut services| async move { services.lease.lease_keep_alive(stream).await });
         Ok((requests, answers.await?))
     }
 
@@ -456,6 +477,7 @@ fn stream_of<T>(first: Vec<T>) -> (mpsc::Sender<T>, impl futures_util::Stream<It
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use hyper::body::Incoming;
     use hyper::server;
@@ -534,6 +556,24 @@ mod tests {
             services.kv.put(pb::PutRequest::default()).await
         };
         client.write(put).await.unwrap_err().to_string()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_is_sent_again_after_a_new_login() {
+        static CALLS: AtomicUsize = AtomicUsize::new(0);
+        let answer = || async {
+            match CALLS.fetch_add(1, Ordering::Relaxed) {
+                1 => Status::invalid_argument("etcdserver: revision of auth store is old"),
+                3 => Status::not_found("etcdserver: second write"),
+                // A login succeeds with this answer.
+                _ => Status::failed_precondition("etcdserver: authentication is not enabled"),
+            }
+        };
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        serving(&net, FIRST, &tasks, answer).await;
+        let mut client = client(&net, &[FIRST]);
+        client.settings.login = Some(Login::Password { user: "u".into(), password: "p".into() });
+        assert_eq!(write(&client).await, "etcdserver: second write");
     }
 
     #[tokio::test(start_paused = true)]
