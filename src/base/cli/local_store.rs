@@ -8,8 +8,9 @@ use futures_util::future::select_ok;
 use tokio::time::Instant;
 
 use crate::cli::{endpoints, environment, runtime};
+use crate::http::dial;
 use crate::net::tls::{ClientTls, TlsFiles, Trust};
-use crate::net::{Address, Alpn, Net as _, TokioNet, dial, within};
+use crate::net::{Alpn, TokioNet, within};
 use crate::url::{Origin, Url};
 
 /// File with the defaults, as variables. A cloud-config with `tls-secret` makes it.
@@ -74,11 +75,6 @@ impl LocalStore {
 /// Returns `true` if `tls` accepts the server. It is an error if the server does not answer.
 async fn is_trusted(tls: &ClientTls, origin: &Origin) -> std::io::Result<bool> {
     let (net, until) = (TokioNet::default(), Some(Instant::now() + PROOF_DEADLINE));
-    let io = match origin {
-        Origin::Tcp { host, port, .. } => dial(&net, host, *port, until).await?,
-        Origin::Unix { path, .. } => {
-            within(until, net.connect(&Address::Unix(path.clone()))).await??
-        }
-    };
+    let io = dial::connect(&net, &origin.without_tls(), Alpn::Unnamed, until).await?;
     Ok(within(until, tls.secure(io, origin.server_name(), Alpn::Unnamed)).await?.is_ok())
 }
