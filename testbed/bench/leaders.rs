@@ -55,7 +55,7 @@ pub(crate) struct Options {
 /// Measures the program under test and the newest available etcd, and prints a table.
 pub(super) fn run(options: &Options) -> Result<(), LabError> {
     stay_on_few_cores()?;
-    let systems = servers::systems()?;
+    let systems = servers::systems(&[])?;
     let peer = systems.iter().rfind(|system| matches!(system, System::Peer { .. }));
     let runtime = runtime()?;
     let mut table = Table::new();

@@ -16,8 +16,9 @@ use crate::http::listen::connections_within;
 use crate::journal::{self, Format};
 use crate::limits::CONNECTIONS_MAX;
 
-/// Worker threads of a daemon. With one, 64 clients put 35,000 keys a second instead of 39,500, and a
-/// lone put is no faster. More would only take the node's cores from its units.
+/// Worker threads of a daemon. A single thread would make a lone put up to a quarter faster, but the gets of
+/// 64 clients a quarter slower, and a long request would delay the heartbeats. More would only take the
+/// node's cores from its units.
 const WORKERS: usize = 2;
 
 /// Runs `work` to its end on a new runtime. SIGTERM and SIGINT cancel its token.

@@ -19,6 +19,7 @@ mod watch;
 mod watch_codec;
 pub(super) mod work;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -41,6 +42,9 @@ pub(crate) struct Options {
     /// Rows to measure, by default all
     #[arg(long, num_args = 1.., value_name = "NAME", value_parser = rows::named)]
     rows: Vec<Row>,
+    /// Programs of etcd to compare with, instead of 3.4.23 and 3.5.1
+    #[arg(long, num_args = 1.., value_name = "PROGRAM")]
+    etcd: Vec<PathBuf>,
     /// Number of rounds; each round measures all systems, and figures are medians. Rows that take
     /// minutes run once
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=99))]
@@ -72,7 +76,7 @@ impl Options {
 /// Runs the benchmark, and prints a table. Returns an error at the end if a measurement failed.
 pub(super) fn run(options: &Options) -> Result<(), LabError> {
     stay_on_few_cores()?;
-    let systems = servers::systems()?;
+    let systems = servers::systems(&options.etcd)?;
     let rows: &[Row] = if options.rows.is_empty() { ROWS } else { &options.rows };
     let mut bench = Bench {
         samples: Samples::new(&systems),

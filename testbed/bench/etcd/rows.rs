@@ -90,6 +90,8 @@ const NEW: Op = Op::Put { keys: u64::MAX };
 pub(super) enum Work {
     /// Clients in a closed loop.
     Load { op: Op, clients: usize, members: usize },
+    /// One client of a follower, in a cluster of three.
+    Forwarded(Op),
     /// A thousand watchers that receive every put of one client.
     Watch,
     /// Puts of a million keys: measures memory, then a restart.
@@ -178,6 +180,24 @@ pub(super) const ROWS: &[Row] = &[
             "put-1-three",
             "put, 1 client, three members",
             Work::Load { op: NEW, clients: 1, members: 3 },
+            &[bar(Metric::Median, 1.0, 0.7)],
+        )
+    },
+    Row {
+        shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
+        ..row(
+            "put-1-follower",
+            "put, 1 client of a follower",
+            Work::Forwarded(NEW),
+            &[bar(Metric::Median, 1.0, 0.7)],
+        )
+    },
+    Row {
+        shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
+        ..row(
+            "get-1-follower",
+            "linearizable get, 1 client of a follower",
+            Work::Forwarded(Op::Get),
             &[bar(Metric::Median, 1.0, 0.7)],
         )
     },

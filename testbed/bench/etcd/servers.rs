@@ -60,12 +60,13 @@ pub(crate) fn peers() -> Result<PathBuf, LabError> {
     std::env::var_os("COREBOX_PEERS").map(PathBuf::from).ok_or_else(missing)
 }
 
-/// Returns the program under test, the peers that `cargo xtask bench` has unpacked, and the limit.
-pub(crate) fn systems() -> Result<Vec<System>, LabError> {
+/// Returns the program under test, the peers, and the limit. The peers are the `named` programs, or else
+/// those that `cargo xtask bench` has unpacked.
+pub(crate) fn systems(named: &[PathBuf]) -> Result<Vec<System>, LabError> {
     let folder = peers()?;
+    let unpacked = ["debian", "pypi"].map(|peer| folder.join(peer).join("etcd"));
     let mut systems = vec![System::Ours];
-    for peer in ["debian", "pypi"] {
-        let program = folder.join(peer).join("etcd");
+    for program in if named.is_empty() { &unpacked } else { named }.iter().cloned() {
         let output = Program::new(&program).arg("--version").run(END)?;
         let version = version(&output).ok_or_else(|| LabError::Response {
             target: format!("`{} --version`", program.display()),
@@ -89,7 +90,7 @@ pub(crate) struct Servers {
     /// Members. Empty for the limit.
     pub(crate) members: Vec<Member>,
     limit: Option<RunningProgram>,
-    /// Address for requests: the leader's.
+    /// Address for requests: the leader's, unless a follower was chosen.
     pub(crate) address: SocketAddrV4,
     /// Time from the first start until all members were healthy.
     pub(super) first_start: Duration,
@@ -157,6 +158,12 @@ impl Servers {
             member.ended(END)?;
         }
         Ok(())
+    }
+
+    /// Sends the requests to a follower from now on.
+    pub(super) fn use_follower(&mut self) {
+        let mut addresses = self.members.iter().map(|member| member.client);
+        self.address = addresses.find(|address| *address != self.address).unwrap_or(self.address);
     }
 
     /// Returns the address of the leader.

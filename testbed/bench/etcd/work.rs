@@ -36,10 +36,18 @@ pub(super) type Sample = Vec<(Metric, f64)>;
 
 /// Runs the workload of a row once.
 pub(super) fn measure(row: &Row, system: &System, scale: &Scale) -> Result<Sample, LabError> {
-    let members = if let Work::Load { members, .. } = row.work { members } else { 1 };
+    let members = match row.work {
+        Work::Load { members, .. } => members,
+        Work::Forwarded(_) => 3,
+        Work::Watch | Work::Fill | Work::Start | Work::Idle | Work::Compact => 1,
+    };
     let mut servers = Servers::start(system, members)?;
     match row.work {
         Work::Load { op, clients, .. } => run(drive(&servers, op, clients, scale.time))?,
+        Work::Forwarded(op) => {
+            servers.use_follower();
+            run(drive(&servers, op, 1, scale.time))?
+        }
         Work::Watch => run(watch(&servers, scale.time))?,
         Work::Fill => fill(&mut servers, scale.million),
         Work::Start => Ok(vec![(Metric::Healthy, milliseconds(servers.first_start))]),
