@@ -162,6 +162,22 @@ pub trait Keys: fmt::Debug + Send + Sync {
         self.get(path, Read::ALL)
     }
 
+    /// Proves that the endpoint in use has a quorum, or turns to another one. Returns the index of the
+    /// store, if the endpoint tells it.
+    fn confirm<'a>(&'a self, path: &'a str) -> Call<'a, Option<u64>> {
+        Box::pin(async move {
+            // A key that does not exist, since the answer for a folder has all of its keys.
+            let key = format!("{}/_quorum", path.trim_end_matches('/'));
+            match self.get(&key, Read::QUORUM).await {
+                Ok(found) => Ok(Some(found.index)),
+                Err(KeysFailure::Refused(error)) if !error.is(Code::LeaderElect) => {
+                    Ok(Some(error.index).filter(|_| !error.is(Code::Unauthorized)))
+                }
+                Err(failure) => Err(failure),
+            }
+        })
+    }
+
     /// Sets a key with a TTL. If it has this value already, watchers may not be notified.
     fn renew<'a>(&'a self, path: &'a str, value: &'a str, ttl: Duration) -> Call<'a, KeysResponse> {
         self.put(path, Write::set(value).with_ttl(ttl))

@@ -14,6 +14,7 @@ use std::time::Duration;
 use form_urlencoded::Serializer;
 use http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::sync::Notify;
 
 use crate::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
 use crate::wire::keys_v2::{BATCH, Code, Event, KeysError, RENEW};
@@ -161,12 +162,20 @@ pub struct KeysClient {
     deadline: Duration,
     /// Position of the endpoint to try first.
     last_good: AtomicUsize,
+    /// Signals that an endpoint has failed a request. Watches leave it too.
+    moved: Notify,
 }
 
 impl KeysClient {
     /// Creates a client for a store with these endpoints.
     pub const fn new(http: HttpClient, endpoints: Vec<Url>) -> Self {
-        Self { http, endpoints, deadline: DEADLINE, last_good: AtomicUsize::new(0) }
+        Self {
+            http,
+            endpoints,
+            deadline: DEADLINE,
+            last_good: AtomicUsize::new(0),
+            moved: Notify::const_new(),
+        }
     }
 
     /// Sets the time limit for a request to one endpoint.
@@ -199,7 +208,10 @@ impl KeysClient {
                 Verdict::Break(answer) => {
                     // A member without a quorum would leave every further write unanswered too.
                     let is_silent = matches!(answer, Err(KeysFailure::Unknown { .. }));
-                    self.last_good.store(number + usize::from(is_silent), Ordering::Relaxed);
+                    let next = (number + usize::from(is_silent)) % self.endpoints.len();
+                    if self.last_good.swap(next, Ordering::Relaxed) != next {
+                        self.moved.notify_waiters();
+                    }
                     return answer;
                 }
                 Verdict::Continue(failure) => last = Some(failure),
@@ -222,8 +234,12 @@ impl KeysClient {
         mut from: u64,
     ) -> Result<Vec<Event>, KeysFailure> {
         loop {
-            let polled =
-                tokio::time::timeout(POLL_DEADLINE, self.poll(request(from), &mut from)).await;
+            let poll = tokio::time::timeout(POLL_DEADLINE, self.poll(request(from), &mut from));
+            let polled = tokio::select! {
+                biased;
+                polled = poll => polled,
+                () = self.moved.notified() => continue,
+            };
             match polled {
                 // There was no event, or the server is dead. The next poll fails if the server is
                 // dead.
@@ -376,7 +392,7 @@ impl Keys for KeysClient {
     fn list<'a>(&'a self, path: &'a str) -> Call<'a, KeysResponse> {
         Box::pin(async move {
             // The short read finds an endpoint that is worth a long wait.
-            self.get(path, Read::QUORUM).await?;
+            self.confirm(path).await?;
             let deadline = self.deadline.max(LIST_DEADLINE);
             self.send_within(&KeysRequest::read(path, Read::ALL), deadline).await
         })

@@ -8,6 +8,9 @@
 //! If the mirror falls behind the history of the store, or loses its connection, the reader gets a
 //! new list of the keys instead of the missed changes.
 //!
+//! A member without a quorum keeps a watch open and silent. So the mirror checks the store while no event
+//! comes, which makes the client turn to another member.
+//!
 //! **Not here:** the meaning of changes, events of directories, hidden keys.
 
 use std::collections::BTreeMap;
@@ -16,8 +19,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::keys::{Keys, KeysFailure, Read};
-use crate::wire::keys_v2::{Action, Code, Event, Node};
+use crate::keys::{Keys, KeysFailure};
+use crate::wire::keys_v2::{Action, Code, Event, KeysError, Node};
 use base::backoff::Backoff;
 use base::tasks::Tasks;
 
@@ -28,6 +31,9 @@ const CHANGES_MAX: usize = 16_384;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// Longest delay between two attempts.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Time without events after which the store is checked.
+const SILENCE: Duration = Duration::from_secs(10);
 
 /// Value of a key, and the index of its last change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,24 +78,14 @@ pub enum Change {
 
 /// Mirrors all keys at and below `path` until the tasks stop or the receiver is dropped.
 pub fn follow(keys: Arc<dyn Keys>, path: &str, tasks: &Tasks) -> mpsc::Receiver<Change> {
-    start(keys, path, None, tasks)
+    follow_closely(keys, path, SILENCE, tasks)
 }
 
-/// Like [`follow`], but only from members with a quorum. A member without one keeps a watch open and
-/// silent, so the mirror checks the store after each `silence`.
-pub fn follow_quorum(
+/// Like [`follow`], with another time without events after which the store is checked.
+pub fn follow_closely(
     keys: Arc<dyn Keys>,
     path: &str,
     silence: Duration,
-    tasks: &Tasks,
-) -> mpsc::Receiver<Change> {
-    start(keys, path, Some(silence), tasks)
-}
-
-fn start(
-    keys: Arc<dyn Keys>,
-    path: &str,
-    silence: Option<Duration>,
     tasks: &Tasks,
 ) -> mpsc::Receiver<Change> {
     let (changes, reader) = mpsc::channel(CHANGES_MAX);
@@ -120,8 +116,8 @@ struct Mirror {
     path: String,
     changes: mpsc::Sender<Change>,
     backoff: Backoff,
-    /// Time without events after which the quorum is checked; `None` if it does not matter.
-    silence: Option<Duration>,
+    /// Time without events after which the quorum is checked.
+    silence: Duration,
     /// `true` if [`Change::Lost`] was sent and the store is still unavailable.
     is_lost: bool,
 }
@@ -142,13 +138,8 @@ impl Mirror {
 
     /// Reads all keys. Retries until the store is available.
     async fn list(&mut self) -> Result<Snapshot, Closed> {
-        let read = Read { recursive: true, sorted: true, quorum: false };
         loop {
-            let answered = match self.silence {
-                Some(_) => self.keys.list(&self.path).await,
-                None => self.keys.get(&self.path, read).await,
-            };
-            let listed = match answered {
+            let listed = match self.keys.list(&self.path).await {
                 Ok(answer) => snapshot(answer.index, answer.event.node.as_ref()),
                 Err(KeysFailure::Refused(error)) if error.is(Code::KeyNotFound) => {
                     snapshot(error.index, None)
@@ -188,23 +179,32 @@ impl Mirror {
         }
     }
 
-    /// Waits for the events after an index. Returns none after a successful check of the quorum.
+    /// Waits for the events after an index. The watch stays open during the checks: a new one would have
+    /// to search the history, which other keys may have used up.
     async fn events(&self, after: u64, has_failed: bool) -> Result<Vec<Event>, KeysFailure> {
-        let watch = self.keys.watch_batch(&self.path, after);
-        let Some(silence) = self.silence else { return watch.await };
         if has_failed {
-            self.check_quorum().await?;
+            self.check(after).await?;
         }
-        match tokio::time::timeout(silence, watch).await {
-            Ok(events) => events,
-            Err(_) => self.check_quorum().await.map(|()| Vec::new()),
+        let checks = async {
+            loop {
+                tokio::time::sleep(self.silence).await;
+                self.check(after).await?;
+            }
+        };
+        tokio::select! {
+            biased;
+            events = self.keys.watch_batch(&self.path, after) => events,
+            failed = checks => failed,
         }
     }
 
-    async fn check_quorum(&self) -> Result<(), KeysFailure> {
-        match self.keys.get(&self.path, Read::QUORUM).await {
-            Err(failure) if !failure.is(Code::KeyNotFound) => Err(failure),
-            _ => Ok(()),
+    /// Checks the quorum. A store that is behind `seen` was restored or set up anew, and needs a new list.
+    async fn check(&self, seen: u64) -> Result<(), KeysFailure> {
+        match self.keys.confirm(&self.path).await? {
+            Some(index) if index < seen => {
+                Err(KeysError::new(Code::EventIndexCleared, &self.path, index).into())
+            }
+            Some(_) | None => Ok(()),
         }
     }
 

@@ -83,7 +83,7 @@ impl ClusterView {
             agent_ttl,
         });
         let (changes, fed) =
-            (mirror::follow_quorum(keys, paths.root(), SILENCE, tasks), view.clone());
+            (mirror::follow_closely(keys, paths.root(), SILENCE, tasks), view.clone());
         tasks.spawn("feed", |stop| async move { feed(&fed, changes, stop).await });
         view
     }
