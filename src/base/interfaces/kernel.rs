@@ -5,12 +5,12 @@
 use std::io;
 
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
-use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{LinkFlags, LinkHeader, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 
-use crate::interfaces::kernel_socket::KernelSocket;
+use crate::interfaces::kernel_socket::{KernelSocket, RawMessage, attribute, text_attribute};
 use crate::interfaces::{Call, Interfaces, Link, LinkAddress, is_global};
 
 /// Interfaces of the calling thread's network namespace.
@@ -20,7 +20,8 @@ pub struct KernelInterfaces;
 impl Interfaces for KernelInterfaces {
     fn links(&self) -> Call<'_, Vec<Link>> {
         kernel(|socket| {
-            let mut links: Vec<_> = list_links(socket)?.iter().filter_map(link_of).collect();
+            let messages = socket.list_raw(RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
+            let mut links: Vec<_> = messages.iter().filter_map(link_of).collect();
             links.sort_by_key(|link| link.index);
             Ok(links)
         })
@@ -56,15 +57,6 @@ pub fn kernel<'a, T>(call: impl FnOnce(&KernelSocket) -> io::Result<T> + Send + 
     Box::pin(async move { call(&KernelSocket::open(NETLINK_ROUTE)?) })
 }
 
-fn list_links(socket: &KernelSocket) -> io::Result<Vec<LinkMessage>> {
-    let links = socket.list(RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
-    let link = |message| match message {
-        RouteNetlinkMessage::NewLink(link) => Some(link),
-        _ => None,
-    };
-    Ok(links.into_iter().filter_map(link).collect())
-}
-
 /// Returns the routes of all tables.
 pub fn list_routes(socket: &KernelSocket, family: AddressFamily) -> io::Result<Vec<RouteMessage>> {
     let mut question = RouteMessage::default();
@@ -78,24 +70,23 @@ pub fn list_routes(socket: &KernelSocket, family: AddressFamily) -> io::Result<V
 }
 
 /// Converts a link. The kernel sets a kind for every virtual interface.
-fn link_of(message: &LinkMessage) -> Option<Link> {
-    let flags = message.header.flags;
-    let is_virtual = message.attributes.iter().any(|attribute| {
-        matches!(attribute, LinkAttribute::LinkInfo(info)
-            if info.iter().any(|info| matches!(info, LinkInfo::Kind(_))))
-    });
-    let name = message.attributes.iter().find_map(|attribute| {
-        if let LinkAttribute::IfName(name) = attribute { Some(name.clone()) } else { None }
-    });
-    let mtu = message.attributes.iter().find_map(|attribute| {
-        if let LinkAttribute::Mtu(mtu) = attribute { Some(*mtu) } else { None }
-    });
+fn link_of(RawMessage(message): &RawMessage) -> Option<Link> {
+    // Size of `ifinfomsg`, and kinds of attributes (`linux/if_link.h`).
+    const HEADER_BYTES: usize = 16;
+    const NAME: u16 = 3;
+    const MTU: u16 = 4;
+    const INFO: u16 = 18;
+    const INFO_KIND: u16 = 1;
+    let LinkHeader { index, flags, .. } = LinkHeader::parse(message).ok()?;
+    let attributes = message.get(HEADER_BYTES..)?;
+    let kind = attribute(attributes, INFO).and_then(|info| attribute(info, INFO_KIND));
+    let mtu = attribute(attributes, MTU).and_then(|mtu| mtu.try_into().ok());
     Some(Link {
-        index: message.header.index,
-        name: name?,
-        physical: !is_virtual && !flags.contains(LinkFlags::Loopback),
+        index,
+        name: text_attribute(attributes, NAME)?,
+        physical: kind.is_none() && !flags.contains(LinkFlags::Loopback),
         up: flags.contains(LinkFlags::Up),
-        mtu: mtu.unwrap_or(0),
+        mtu: mtu.map_or(0, u32::from_ne_bytes),
     })
 }
 

@@ -4,11 +4,12 @@
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel has many other messages")]
 
+use std::convert::Infallible;
 use std::io;
 
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable, NlasIterator,
 };
 use rtnetlink::sys::{Socket, SocketAddr};
 
@@ -18,6 +19,35 @@ const BATCH_MAX: usize = 90;
 
 /// Size of the header of a message in bytes.
 const HEADER_BYTES: usize = 16;
+
+/// Number of attempts to list a table that changes meanwhile.
+const LIST_ATTEMPTS_MAX: usize = 20;
+
+/// Message without its netlink header, not parsed. The parsers refuse a whole message for one attribute
+/// that they do not understand, such as a name that is not UTF-8.
+#[derive(Debug)]
+pub struct RawMessage(pub Vec<u8>);
+
+impl NetlinkDeserializable for RawMessage {
+    type Error = Infallible;
+
+    fn deserialize(_header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
+        Ok(Self(payload.to_vec()))
+    }
+}
+
+/// Returns the value of the first attribute of a kind.
+pub fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    let found = NlasIterator::new(attributes).flatten().find(|found| found.kind() == kind)?;
+    let length = usize::from(found.length());
+    found.into_inner().get(4..length)
+}
+
+/// Returns the text of an attribute. Bytes that are not UTF-8 are replaced.
+pub fn text_attribute(attributes: &[u8], kind: u16) -> Option<String> {
+    let value = attribute(attributes, kind)?;
+    Some(String::from_utf8_lossy(value.strip_suffix(&[0]).unwrap_or(value)).into_owned())
+}
 
 /// Socket to one part of the kernel, in the network namespace of the calling thread.
 #[derive(Debug)]
@@ -88,10 +118,10 @@ impl KernelSocket {
                 Err(error) => return Err(error),
             };
             let mut refused = Ok(());
-            for_each::<T>(&datagram, |number, payload| {
+            for_each::<T>(&datagram, |header, payload| {
                 let NetlinkPayload::Error(error) = payload else { return };
                 let result = if error.code.is_some() { Err(error.to_io()) } else { Ok(()) };
-                match results.get_mut(number) {
+                match results.get_mut(header.sequence_number as usize) {
                     Some(place) => *place = result,
                     None => refused = result,
                 }
@@ -108,6 +138,11 @@ impl KernelSocket {
         self.read(request, NLM_F_DUMP)
     }
 
+    /// Like [`Self::list`], without parsing the entries.
+    pub fn list_raw(&self, request: impl NetlinkSerializable) -> io::Result<Vec<RawMessage>> {
+        self.read(request, NLM_F_DUMP)
+    }
+
     /// Returns the answer to a question.
     pub fn ask<T>(&self, request: T) -> io::Result<Option<T>>
     where
@@ -116,26 +151,45 @@ impl KernelSocket {
         self.read(request, NLM_F_ACK).map(|found| found.into_iter().next())
     }
 
-    fn read<T>(&self, request: T, flags: u16) -> io::Result<Vec<T>>
-    where
-        T: NetlinkSerializable + NetlinkDeserializable,
-    {
+    /// Sends a request until its answer is consistent. A list may lack entries if its table has changed.
+    fn read<T: NetlinkDeserializable>(
+        &self,
+        request: impl NetlinkSerializable,
+        flags: u16,
+    ) -> io::Result<Vec<T>> {
         let mut datagram = Vec::new();
         push(&mut datagram, request, flags, 0);
-        self.0.send(&datagram, 0)?;
-        let mut found = Vec::new();
-        let mut end = None;
-        loop {
-            for_each::<T>(&self.0.recv_from_full()?.0, |_, payload| match payload {
+        for _ in 0..LIST_ATTEMPTS_MAX {
+            self.0.send(&datagram, 0)?;
+            if let Some(found) = answer(|| Ok(self.0.recv_from_full()?.0))? {
+                return Ok(found);
+            }
+        }
+        Err(io::Error::new(io::ErrorKind::Interrupted, "the table changed during each reading"))
+    }
+}
+
+/// Reads datagrams up to the end of an answer. Returns `None` for a list that a change has interrupted.
+fn answer<T: NetlinkDeserializable>(
+    mut receive: impl FnMut() -> io::Result<Vec<u8>>,
+) -> io::Result<Option<Vec<T>>> {
+    let (mut found, mut end, mut is_interrupted) = (Vec::new(), None, false);
+    loop {
+        for_each::<T>(&receive()?, |header, payload| {
+            is_interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
+            match payload {
                 NetlinkPayload::InnerMessage(message) => found.push(message),
+                NetlinkPayload::Done(done) if done.code < 0 => {
+                    end = Some(Err(io::Error::from_raw_os_error(-done.code)));
+                }
                 NetlinkPayload::Done(_) => end = Some(Ok(())),
                 NetlinkPayload::Error(error) if error.code.is_none() => end = Some(Ok(())),
                 NetlinkPayload::Error(error) => end = Some(Err(error.to_io())),
                 _ => {}
-            })?;
-            if let Some(end) = end {
-                return end.map(|()| found);
             }
+        })?;
+        if let Some(end) = end {
+            return end.map(|()| (!is_interrupted).then_some(found));
         }
     }
 }
@@ -152,16 +206,40 @@ fn push<T: NetlinkSerializable>(datagram: &mut Vec<u8>, message: T, flags: u16, 
     message.serialize(&mut datagram[at..]);
 }
 
-/// Calls `each` for every message of a datagram, with the number of its request.
+/// Calls `each` for every message of a datagram.
 fn for_each<T: NetlinkDeserializable>(
     mut datagram: &[u8],
-    mut each: impl FnMut(usize, NetlinkPayload<T>),
+    mut each: impl FnMut(&NetlinkHeader, NetlinkPayload<T>),
 ) -> io::Result<()> {
     while datagram.len() >= HEADER_BYTES {
         let bytes = NetlinkBuffer::new(datagram).length() as usize;
         let message = NetlinkMessage::<T>::deserialize(datagram).map_err(io::Error::other)?;
-        each(message.header.sequence_number as usize, message.payload);
+        each(&message.header, message.payload);
         datagram = datagram.get(bytes.next_multiple_of(4)..).unwrap_or_default();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use rtnetlink::packet_core::NLMSG_DONE;
+
+    use super::*;
+
+    fn message(kind: u16, flags: u16, payload: i32) -> Vec<u8> {
+        let head = [&20_u32.to_ne_bytes()[..], &kind.to_ne_bytes(), &flags.to_ne_bytes(), &[0; 8]];
+        [&head.concat()[..], &payload.to_ne_bytes()].concat()
+    }
+
+    #[test]
+    fn interrupted_or_failed_list_is_no_result() {
+        let count = |flags, code| {
+            let mut datagrams = vec![message(NLMSG_DONE, 0, code), message(16, flags, 0)];
+            let found = answer::<RawMessage>(|| Ok(datagrams.pop().unwrap()));
+            found.map(|found| found.map(|found| found.len())).map_err(|error| error.raw_os_error())
+        };
+        assert_eq!(count(0, 0), Ok(Some(1)));
+        assert_eq!(count(NLM_F_DUMP_INTR, 0), Ok(None));
+        assert_eq!(count(0, -12), Err(Some(12)));
+    }
 }
