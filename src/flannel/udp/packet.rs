@@ -137,9 +137,18 @@ pub(super) fn cut(
     checksums: Checksums,
     mut each: impl FnMut(Checksums, &[u8], &[u8]),
 ) {
-    let needs_sum = offload.flags & PARTIAL != 0;
-    let Some(shape) = Shape::of(packet).filter(|_| needs_sum) else {
+    if offload.flags & PARTIAL == 0 {
         return each(Checksums::Complete, packet, &[]);
+    }
+    let start = usize::from(offload.csum_start);
+    let place = start + usize::from(offload.csum_offset);
+    let is_transport = |shape: &Shape| (shape.network, shape.checksum()) == (start, place);
+    let Some(shape) = Shape::of(packet).filter(is_transport) else {
+        // The checksum is that of a packet inside, as in a tunnel of a container. Such a packet is never long.
+        let Some((front, rest)) = packet.split_at_checked(place + 2) else { return };
+        let total = !fold(sum(&packet[start..]));
+        let total = if total == 0 { u16::MAX } else { total };
+        return each(Checksums::Complete, &[&front[..place], &total.to_be_bytes()].concat(), rest);
     };
     let original = Headers::of(packet, shape);
     let payload = &packet[shape.headers..];
@@ -317,17 +326,23 @@ mod tests {
         packet
     }
 
-    fn long(size: u16, gso_type: u8) -> VirtioNetHdr {
-        VirtioNetHdr { flags: PARTIAL, gso_type, gso_size: size, ..VirtioNetHdr::default() }
+    fn long(protocol: u8, gso_size: u16, gso_type: u8) -> VirtioNetHdr {
+        let csum_offset = if protocol == TCP { 16 } else { 6 };
+        VirtioNetHdr { flags: PARTIAL, gso_type, hdr_len: 0, gso_size, csum_start: 20, csum_offset }
     }
 
     fn segments(protocol: u8, payload: usize, checksums: Checksums) -> Vec<Vec<u8>> {
         let gso = if protocol == TCP { LONG_TCP } else { LONG_UDP };
         let mut segments = Vec::new();
-        cut(&packet(protocol, payload), long(1000, gso), checksums, |found, headers, payload| {
-            assert_eq!(found, checksums);
-            segments.push([headers, payload].concat());
-        });
+        cut(
+            &packet(protocol, payload),
+            long(protocol, 1000, gso),
+            checksums,
+            |found, headers, payload| {
+                assert_eq!(found, checksums);
+                segments.push([headers, payload].concat());
+            },
+        );
         segments
     }
 
@@ -371,12 +386,31 @@ mod tests {
     fn single_packet_gets_its_checksum() {
         for (protocol, payload) in [(TCP, 0), (TCP, 7), (UDP, 0), (UDP, 1001)] {
             let packet = packet(protocol, payload);
-            let offload = long(0, SINGLE);
+            let offload = long(protocol, 0, SINGLE);
             cut(&packet, offload, Checksums::Complete, |_, headers, payload| {
                 let made = [headers, payload].concat();
                 assert!(is_correct(&made, Shape::of(&made).unwrap()), "{protocol} {payload:?}");
             });
         }
+    }
+
+    #[test]
+    fn packet_inside_a_tunnel_gets_its_checksum() {
+        let mut inner = packet(TCP, 101);
+        let shape = Shape::of(&inner).unwrap();
+        let mut headers = Headers::of(&inner, shape);
+        headers.set_payload_bytes(101);
+        inner[..40].copy_from_slice(headers.as_slice());
+        // The headers of UDP, VXLAN and Ethernet.
+        let outer = packet(UDP, 22);
+        let offload = VirtioNetHdr { csum_start: 70, ..long(TCP, 0, SINGLE) };
+        let mut made = Vec::new();
+        cut(&[&outer[..], &inner].concat(), offload, Checksums::Partial, |form, front, rest| {
+            assert_eq!(form, Checksums::Complete);
+            made = [front, rest].concat();
+        });
+        assert_eq!(made[..50], outer);
+        assert!(is_correct(&made[50..], shape));
     }
 
     #[test]

@@ -45,6 +45,8 @@ const END: Duration = Duration::from_mins(3);
 const HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
 /// Number of packets that wait for a session with a node.
 const WAITING_MAX: usize = 64;
+/// Number of sessions with one node. Both may begin one at once, while the last two still have packets.
+const SESSIONS_MAX: usize = 4;
 
 /// Kinds of frames.
 const HELLO: u8 = 1;
@@ -290,9 +292,28 @@ impl State {
         let noise = noise.into_stateless_transport_mode().ok()?;
         let (sent, received) = (AtomicU64::new(0), Mutex::default());
         let session = Arc::new(Session { noise, peer, remote, sent, received, begun: now });
-        self.sessions.retain(|_, session| now < session.begun + END);
+        self.make_room(&peer, now);
         self.sessions.insert(number, session.clone());
         Some(session)
+    }
+
+    /// Forgets what has ended, and the oldest session of a node that has too many. Anybody can repeat a
+    /// handshake, so the session in use stays.
+    fn make_room(&mut self, peer: &PublicKey, now: Instant) {
+        self.sessions.retain(|_, session| now < session.begun + END);
+        self.partners.retain(|_, partner| {
+            let begun = partner.current.as_ref().map(|session| session.begun);
+            begun.max(partner.tried).is_some_and(|last| now < last + END)
+        });
+        let current = self.partners.get(peer).and_then(|partner| partner.current.as_ref());
+        let is_in_use = |session| current.is_some_and(|current| Arc::ptr_eq(current, session));
+        let own = || self.sessions.iter().filter(|(_, session)| session.peer == *peer);
+        let unused = own().filter(|(_, session)| !is_in_use(session));
+        if own().count() >= SESSIONS_MAX
+            && let Some((&oldest, _)) = unused.min_by_key(|(_, session)| session.begun)
+        {
+            self.sessions.remove(&oldest);
+        }
     }
 
     fn use_for_sending(&mut self, session: Arc<Session>) -> Vec<Vec<u8>> {
@@ -405,7 +426,12 @@ mod tests {
         let answer = second.sessions.read_handshake(&hello, |_| true, now).unwrap();
         let reply = first.sessions.read_handshake(&answer.frames[0], |_| true, now).unwrap();
         deliver(&second, &reply.frames[0]).unwrap();
-        second.sessions.read_handshake(&hello, |_| true, now + HANDSHAKE_PAUSE).unwrap();
+        for _ in 0..3 * SESSIONS_MAX {
+            second.sessions.read_handshake(&hello, |_| true, now + HANDSHAKE_PAUSE).unwrap();
+        }
+        assert_eq!(lock(&second.sessions.state).sessions.len(), SESSIONS_MAX);
+        let frame = first.sessions.to(&second.keys, now).0.unwrap().frame(b"y");
+        assert_eq!(deliver(&second, &frame).unwrap(), b"y");
         let (session, _) = second.sessions.to(&first.keys, now);
         let frame = session.unwrap().frame(b"x");
         assert_eq!(deliver(&first, &frame).unwrap(), b"x");

@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 
 use quinn_udp::UdpSocketState;
 use rustix::event::{EventfdFlags, eventfd};
+use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 
 use crate::udp::device::Device;
 use crate::udp::sessions::Sessions;
@@ -36,6 +37,8 @@ impl UdpTunnels for TunUdpTunnels {
         Box::pin(async move {
             let socket = UdpSocket::bind(settings.local)?;
             let state = UdpSocketState::new((&socket).into())?;
+            // `quinn-udp` forbids fragments, which a path with a smaller MTU needs.
+            set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::DONT)?;
             state.set_send_buffer_size((&socket).into(), SOCKET_BYTES)?;
             state.set_recv_buffer_size((&socket).into(), SOCKET_BYTES)?;
             let tunnel = Arc::new(Tunnel {

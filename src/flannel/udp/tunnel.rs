@@ -123,6 +123,11 @@ impl Tunnel {
                     }
                     return;
                 }
+                // The kernel makes fragments of single datagrams only.
+                Err(_) if datagrams.len() > datagram_bytes => {
+                    let single = |datagram| self.transmit(node, datagram, datagram_bytes);
+                    return datagrams.chunks(datagram_bytes).for_each(single);
+                }
                 Err(why) => {
                     tracing::trace!(%node, %why, "packets were lost");
                     return self.peers.lose(Lost::NotSent);
