@@ -1,6 +1,7 @@
 //! `mk-docker-opts`: options of a Docker daemon from flannel's `subnet.env`.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args as _, Command, FromArgMatches as _, Parser};
@@ -95,8 +96,16 @@ fn write(cli: &Cli) -> Result<(), Failure> {
     };
     let before = environment::variable(&cli.key).unwrap_or_default();
     let text = docker_opts::format(&options, form, &cli.key, &before);
-    durable_file::replace(&cli.to, text.as_bytes(), Attributes::default())?;
-    Ok(())
+    let attributes = match std::fs::symlink_metadata(&cli.to) {
+        Ok(old) if old.is_file() => Attributes::mode(old.mode() & 0o777),
+        // A link or a device, such as `/dev/stdout`, stays what it is.
+        Ok(_) => {
+            let failed = |source| WriteError { path: cli.to.clone(), source }.into();
+            return std::fs::write(&cli.to, text).map_err(failed);
+        }
+        Err(_) => Attributes::default(),
+    };
+    Ok(durable_file::replace(&cli.to, text.as_bytes(), attributes)?)
 }
 
 /// Reads the file. As in the original, a missing one is empty.
@@ -104,5 +113,21 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => read.map_err(|source| Failure::Read { path: path.to_owned(), source }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_are_written_through_a_link() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, link, file] = ["from", "link", "file"].map(|name| folder.path().join(name));
+        std::fs::write(&from, "FLANNEL_MTU=1450\n").unwrap();
+        std::os::unix::fs::symlink("file", &link).unwrap();
+        write(&Cli { from, to: link.clone(), ..Cli::parse_from([NAME]) }).unwrap();
+        assert!(link.is_symlink());
+        assert!(std::fs::read_to_string(file).unwrap().contains("--mtu=1450"));
     }
 }
