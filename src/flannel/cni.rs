@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::wire::SubnetEnv;
-use crate::wire::cni::{CniConfig, CniConfigError};
+use crate::wire::cni::{CniConfig, CniConfigError, Code};
 use crate::wire::subnet_env::BadSubnetEnv;
 use base::durable_file::{self, Attributes, WriteError};
 use base::host::{Host, Program};
@@ -20,9 +20,9 @@ const DATA_DIR: &str = "/var/lib/cni/flannel";
 /// Call of a container runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CniCall {
-    /// `ADD`, `DEL` or `CHECK`.
+    /// `ADD`, `DEL`, `CHECK`, `STATUS` or `GC`.
     pub command: String,
-    /// Id of the container.
+    /// Id of the container. The last two commands name none.
     pub container: String,
     /// Folders with the plugins (`CNI_PATH`).
     pub folders: Vec<PathBuf>,
@@ -40,6 +40,9 @@ pub enum CniError {
     /// The id cannot be the name of a file.
     #[error("`{0}` is not the id of a container")]
     Container(String),
+    /// The container was not added.
+    #[error("the container `{0}` is unknown")]
+    Unknown(String),
     /// flannel has not written its file.
     #[error("cannot read `{}`; `flanneld` writes it", path.display())]
     NoSubnet {
@@ -80,6 +83,22 @@ pub enum CniError {
     },
 }
 
+impl CniError {
+    /// Returns the code for the runtime that has called with `command`.
+    pub fn code(&self, command: &str) -> Code {
+        match self {
+            Self::Config(CniConfigError::Json(_)) => Code::Decoding,
+            Self::Config(_) => Code::Configuration,
+            _ if command == "STATUS" => Code::NotAvailable,
+            Self::Command(_) | Self::Container(_) => Code::Environment,
+            Self::Unknown(_) => Code::UnknownContainer,
+            Self::NoSubnet { .. } | Self::Subnet { .. } => Code::TryAgain,
+            Self::Write(_) | Self::Kept { .. } => Code::Io,
+            Self::NoPlugin(_) | Self::Plugin { .. } => Code::Delegate,
+        }
+    }
+}
+
 /// Result of the delegate: its output, and `true` if it succeeded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CniAnswer {
@@ -95,43 +114,75 @@ pub async fn call(host: &dyn Host, call: &CniCall, input: &[u8]) -> Result<CniAn
     let or =
         |text: &str, default: &str| PathBuf::from(if text.is_empty() { default } else { text });
     let data = or(config.text("dataDir"), DATA_DIR);
-    let is_name = |id: &str| !id.is_empty() && !id.contains(['/', '\0']) && !id.starts_with('.');
-    if !is_name(&call.container) {
-        return Err(CniError::Container(call.container.clone()));
-    }
-    let kept = data.join(&call.container);
+    let current = || -> Result<Value, CniError> {
+        Ok(config.delegate(&subnet_env(&or(config.text("subnetFile"), SUBNET_FILE))?)?)
+    };
+    let kept = || {
+        let id = &call.container;
+        let is_name = !id.is_empty() && !id.contains(['/', '\0']) && !id.starts_with('.');
+        is_name.then(|| data.join(id)).ok_or_else(|| CniError::Container(id.clone()))
+    };
+    let done = CniAnswer { output: Vec::new(), success: true };
     match call.command.as_str() {
         "ADD" => {
-            let env = subnet_env(&or(config.text("subnetFile"), SUBNET_FILE))?;
-            let delegate = config.delegate(&env)?;
+            let (kept, delegate) = (kept()?, current()?);
             let text = delegate.to_string();
             durable_file::replace(&kept, text.as_bytes(), Attributes::mode(0o600))?;
             run(host, call, &delegate).await
         }
-        "CHECK" => {
-            let Some(mut delegate) = read(&kept)? else {
-                let source = io::ErrorKind::NotFound.into();
-                return Err(CniError::Kept { path: kept, source });
-            };
-            if let Ok(Value::Object(mut given)) = serde_json::from_slice(input) {
-                delegate["prevResult"] = given.remove("prevResult").unwrap_or_default();
-            }
-            run(host, call, &delegate).await
-        }
+        "CHECK" => match read(&kept()?)? {
+            Kept::Missing => Err(CniError::Unknown(call.container.clone())),
+            Kept::Damaged => run(host, call, &current()?).await,
+            Kept::Whole(delegate) => run(host, call, &config.for_this_call(delegate)).await,
+        },
         "DEL" => {
-            // A runtime may repeat the call.
-            let Some(delegate) = read(&kept)? else {
-                return Ok(CniAnswer { output: Vec::new(), success: true });
+            let kept = kept()?;
+            let delegate = match read(&kept)? {
+                // A runtime may repeat the call.
+                Kept::Missing => return Ok(done),
+                // The runtime would repeat a failed call for ever.
+                Kept::Damaged => current().ok(),
+                Kept::Whole(delegate) => Some(config.for_this_call(delegate)),
             };
-            let answer = run(host, call, &delegate).await?;
+            let answer = match delegate {
+                Some(delegate) => run(host, call, &delegate).await?,
+                None => done,
+            };
             if answer.success {
-                std::fs::remove_file(&kept)
-                    .map_err(|source| CniError::Kept { path: kept, source })?;
+                remove(kept)?;
             }
             Ok(answer)
         }
+        "STATUS" => run(host, call, &current()?).await,
+        "GC" => {
+            forget_others(&data, &config)?;
+            run(host, call, &current()?).await
+        }
         other => Err(CniError::Command(other.to_owned())),
     }
+}
+
+/// Removes the configurations of this network whose containers the runtime does not list.
+fn forget_others(data: &Path, config: &CniConfig) -> Result<(), CniError> {
+    let failed = |source| CniError::Kept { path: data.to_owned(), source };
+    let files = match std::fs::read_dir(data) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        files => files.map_err(failed)?,
+    };
+    for file in files {
+        let file = file.map_err(failed)?;
+        if !config.keeps(&file.file_name().to_string_lossy())
+            && let Ok(Kept::Whole(kept)) = read(&file.path())
+            && kept.get("name").is_some_and(|name| name == config.text("name"))
+        {
+            remove(file.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn remove(path: PathBuf) -> Result<(), CniError> {
+    std::fs::remove_file(&path).map_err(|source| CniError::Kept { path, source })
 }
 
 fn subnet_env(path: &Path) -> Result<SubnetEnv, CniError> {
@@ -140,14 +191,19 @@ fn subnet_env(path: &Path) -> Result<SubnetEnv, CniError> {
     SubnetEnv::parse(&text).map_err(|source| CniError::Subnet { path: path.to_owned(), source })
 }
 
-/// Returns the kept configuration of a container.
-fn read(path: &Path) -> Result<Option<Value>, CniError> {
+/// Kept configuration of a container.
+enum Kept {
+    Missing,
+    /// Empty or cut off, as other plugins leave it after a loss of power or on a full disk.
+    Damaged,
+    Whole(Map<String, Value>),
+}
+
+fn read(path: &Path) -> Result<Kept, CniError> {
     match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Kept::Missing),
         Err(source) => Err(CniError::Kept { path: path.to_owned(), source }),
-        Ok(text) => serde_json::from_slice(&text)
-            .map(Some)
-            .map_err(|error| CniConfigError::Json(error.to_string()).into()),
+        Ok(text) => Ok(serde_json::from_slice(&text).map_or(Kept::Damaged, Kept::Whole)),
     }
 }
 
@@ -192,7 +248,8 @@ mod tests {
         async fn call(&self, command: &str, container: &str) -> Result<String, String> {
             let place = self.folder.path().display();
             let input = format!(
-                r#"{{"name":"pods","subnetFile":"{place}/subnet.env","dataDir":"{place}/data"}}"#
+                r#"{{"name":"pods","subnetFile":"{place}/subnet.env","dataDir":"{place}/data",
+                    "cni.dev/valid-attachments":[{{"containerID":"c1","ifname":"eth0"}}]}}"#
             );
             let call = CniCall {
                 command: command.to_owned(),
@@ -200,7 +257,8 @@ mod tests {
                 folders: vec!["/nonexistent".into(), self.folder.path().into()],
             };
             let answer = super::call(&Linux::default(), &call, input.as_bytes()).await;
-            let answer = answer.map_err(|error| error.to_string())?;
+            let answer =
+                answer.map_err(|error| format!("{}: {error}", error.code(command) as u8))?;
             assert!(answer.success);
             Ok(String::from_utf8(answer.output).unwrap())
         }
@@ -212,11 +270,43 @@ mod tests {
         let added = node.call("ADD", "c1").await.unwrap();
         assert!(added.contains("10.42.7.0/24"), "{added}");
         std::fs::remove_file(node.folder.path().join("subnet.env")).unwrap();
-        assert!(node.call("CHECK", "c1").await.unwrap().contains("prevResult"));
+        assert_eq!(node.call("CHECK", "c1").await.unwrap(), added);
         assert_eq!(node.call("DEL", "c1").await.unwrap(), added);
         assert_eq!(node.call("DEL", "c1").await.unwrap(), "", "it may be repeated");
-        node.call("CHECK", "c1").await.unwrap_err();
-        assert!(node.call("ADD", "c2").await.unwrap_err().contains("`flanneld` writes it"));
+        assert_eq!(node.call("CHECK", "c1").await.unwrap_err(), "3: the container `c1` is unknown");
+        for (command, code) in [("ADD", "11: "), ("STATUS", "50: ")] {
+            let refused = node.call(command, "c2").await.unwrap_err();
+            assert!(
+                refused.starts_with(code) && refused.contains("`flanneld` writes it"),
+                "{refused}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn container_with_a_damaged_configuration_is_removed() {
+        let node = Node::new();
+        let added = node.call("ADD", "c1").await.unwrap();
+        let kept = node.folder.path().join("data/c1");
+        std::fs::write(&kept, &added[..9]).unwrap();
+        assert_eq!(node.call("DEL", "c1").await.unwrap(), added, "the delegate frees the address");
+        std::fs::write(&kept, "").unwrap();
+        std::fs::remove_file(node.folder.path().join("subnet.env")).unwrap();
+        assert_eq!(node.call("DEL", "c1").await.unwrap(), "");
+        assert!(!kept.exists());
+    }
+
+    #[tokio::test]
+    async fn collection_forgets_only_unlisted_containers_of_its_network() {
+        let node = Node::new();
+        assert!(node.call("STATUS", "").await.unwrap().contains("bridge"));
+        for container in ["c1", "c2"] {
+            node.call("ADD", container).await.unwrap();
+        }
+        let kept = |name| node.folder.path().join("data").join(name);
+        std::fs::write(kept("c3"), r#"{"name":"other"}"#).unwrap();
+        assert!(node.call("GC", "").await.unwrap().contains("valid-attachments"));
+        assert_eq!(["c1", "c2", "c3"].map(|name| kept(name).exists()), [true, false, true]);
     }
 
     #[tokio::test]
@@ -225,9 +315,9 @@ mod tests {
         for id in ["", "../x", ".x"] {
             assert_eq!(
                 node.call("ADD", id).await.unwrap_err(),
-                format!("`{id}` is not the id of a container")
+                format!("4: `{id}` is not the id of a container")
             );
         }
-        assert_eq!(node.call("MOVE", "c1").await.unwrap_err(), "unknown CNI command `MOVE`");
+        assert_eq!(node.call("MOVE", "c1").await.unwrap_err(), "4: unknown CNI command `MOVE`");
     }
 }

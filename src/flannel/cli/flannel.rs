@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, Command};
 
 use crate::cni::{CniCall, call};
-use crate::wire::cni::{CniConfig, failure, versions};
+use crate::wire::cni::{CniConfig, Code, failure, versions};
 use crate::wire::status::{NodeStatus, Path, PeerStatus};
 use base::cli::applet::Applet;
 use base::cli::output::{Format, Listing, Output, format_argument};
@@ -133,7 +133,7 @@ fn run(matches: &ArgMatches) -> Exit {
     let mut input = Vec::new();
     let limit = REQUEST_BYTES_MAX as u64;
     if let Err(error) = std::io::stdin().take(limit).read_to_end(&mut input) {
-        output.line(failure("", &format!("cannot read the configuration: {error}")));
+        output.line(failure("", Code::Io, &format!("cannot read the configuration: {error}")));
         return Exit::Failure;
     }
     let variable = |name| environment::variable(name).unwrap_or_default();
@@ -148,7 +148,7 @@ fn run(matches: &ArgMatches) -> Exit {
             let config = CniConfig::parse(&input);
             let version =
                 config.as_ref().map(|config| config.text("cniVersion")).unwrap_or_default();
-            output.line(failure(version, &chain(&error)));
+            output.line(failure(version, error.code(&cni.command), &chain(&error)));
             Exit::Failure
         }
     }

@@ -5,7 +5,34 @@ use serde_json::{Map, Value, json};
 use crate::wire::SubnetEnv;
 
 /// Versions of the CNI specification that the plugin supports.
-pub const VERSIONS: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0"];
+pub const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+
+/// Names of the list of containers that `GC` keeps. The text of version 1.1.0 has the second one.
+const ATTACHMENTS: [&str; 2] = ["cni.dev/valid-attachments", "cni.dev/attachments"];
+/// Fields that the runtime sets for one call. They are meant for the delegate.
+const OF_THE_CALL: [&str; 5] =
+    ["runtimeConfig", "args", "prevResult", ATTACHMENTS[0], ATTACHMENTS[1]];
+
+/// Error codes of the specification, and the first one that belongs to the plugins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Code {
+    /// The container is unknown.
+    UnknownContainer = 3,
+    /// An environment variable is invalid.
+    Environment = 4,
+    /// Input or output has failed.
+    Io = 5,
+    /// A content cannot be decoded.
+    Decoding = 6,
+    /// The configuration is invalid.
+    Configuration = 7,
+    /// The runtime should try again later.
+    TryAgain = 11,
+    /// The plugin cannot add containers now.
+    NotAvailable = 50,
+    /// The delegate is missing or does not run.
+    Delegate = 100,
+}
 
 /// Configuration in the format of the container runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +87,20 @@ impl CniConfig {
             delegate.entry("isGateway").or_insert(json!(true));
         }
         delegate.insert("ipam".to_owned(), self.ipam(env)?);
-        Ok(Value::Object(delegate))
+        Ok(self.for_this_call(delegate))
+    }
+
+    /// Adds the fields of this call to a configuration of the delegate.
+    pub fn for_this_call(&self, mut delegate: Map<String, Value>) -> Value {
+        let given = OF_THE_CALL.iter().filter_map(|key| self.0.get_key_value(*key));
+        delegate.extend(given.map(|(key, value)| (key.clone(), value.clone())));
+        Value::Object(delegate)
+    }
+
+    /// Returns `true` if a call of `GC` keeps this container.
+    pub fn keeps(&self, container: &str) -> bool {
+        let lists = ATTACHMENTS.iter().filter_map(|key| self.0.get(*key)?.as_array());
+        lists.flatten().any(|attachment| attachment["containerID"] == container)
     }
 
     /// Returns the address management: the node's subnets, and routes to the whole network.
@@ -95,9 +135,8 @@ impl CniConfig {
 }
 
 /// Returns the answer to a failed call.
-pub fn failure(version: &str, message: &str) -> Value {
-    // Codes from 100 on belong to the plugins.
-    json!({ "cniVersion": version, "code": 100, "msg": message })
+pub fn failure(version: &str, code: Code, message: &str) -> Value {
+    json!({ "cniVersion": version, "code": code as u8, "msg": message })
 }
 
 /// Returns the answer to `VERSION`.
@@ -143,6 +182,13 @@ mod tests {
         assert_eq!((&found["hairpinMode"], &found["isGateway"]), (&json!(true), &Value::Null));
         assert_eq!(found["ipam"]["dataDir"], "/x");
         assert_eq!(found["ipam"]["routes"].as_array().unwrap().len(), 2);
+    }
+
+    #[test]
+    fn wishes_of_the_runtime_reach_the_delegate() {
+        let found =
+            delegate(r#"{"name":"pods","runtimeConfig":{"ips":["10.42.7.9/24"]}}"#).unwrap();
+        assert_eq!(found["runtimeConfig"], json!({ "ips": ["10.42.7.9/24"] }));
     }
 
     #[test]
