@@ -10,6 +10,7 @@ use std::time::Duration;
 use base::host::MemoryHost;
 use base::http::client::HttpClient;
 use base::random::Random;
+use flannel::daemon::firewall::FirewallSettings;
 use flannel::daemon::underlay::Choice;
 use flannel::daemon::{Config, Context, run};
 use flannel::echo::MemoryEcho;
@@ -103,7 +104,9 @@ impl Daemons {
             public_ipv6: None,
             subnet_file: self.folder.path().join(format!("{number}.env")),
             wireguard_key: self.folder.path().join(format!("{number}.key")),
-            masquerade: false,
+            firewall: FirewallSettings::default(),
+            initial_network: None,
+            applies_changes: false,
             lease_ttl: TTL,
             renew_margin: MARGIN,
         };

@@ -9,7 +9,7 @@ use clap::{Arg, ArgMatches, Command};
 
 use crate::cni::{CniCall, call};
 use crate::wire::cni::{CniConfig, Code, failure, versions};
-use crate::wire::status::{NodeStatus, Path, PeerStatus};
+use crate::wire::status::{CONTROL_SOCKET, NodeStatus, Path, PeerStatus, STATUS_SOCKET};
 use base::cli::applet::Applet;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::{environment, runtime};
@@ -18,7 +18,7 @@ use base::host::Linux;
 use base::http::client::{HttpClient, Request};
 use base::limits::REQUEST_BYTES_MAX;
 use base::net::TokioNet;
-use base::url::Url;
+use base::url::Origin;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet =
@@ -29,8 +29,15 @@ const ABOUT: &str = "Show the container network; connect containers to it, as a 
 
 /// Time limit for the daemon to answer.
 const DEADLINE: Duration = Duration::from_secs(10);
+/// Time limit for the daemon to change its network. Commands of the backend `extension` may be slow.
+const APPLY_DEADLINE: Duration = Duration::from_mins(1);
 
 fn command() -> Command {
+    let subnet_file = Arg::new("subnet-file")
+        .long("subnet-file")
+        .value_name("FILE")
+        .default_value("/run/flannel/subnet.env")
+        .help("The file that `flanneld` writes");
     Command::new(NAME)
         .about(ABOUT)
         .long_about(
@@ -43,59 +50,86 @@ fn command() -> Command {
         .subcommand(
             Command::new("status")
                 .about("Show the subnet of this machine, and whether the others can be reached")
-                .arg(
-                    Arg::new("subnet-file")
-                        .long("subnet-file")
-                        .value_name("FILE")
-                        .default_value("/run/flannel/subnet.env")
-                        .help("The file that `flanneld` writes"),
-                )
+                .arg(subnet_file.clone())
                 .arg(format_argument()),
         )
+        .subcommand(
+            Command::new("apply")
+                .about("Make this machine use a changed configuration of the network")
+                .arg(subnet_file),
+        )
+}
+
+/// Sends a request to a socket of the daemon. Returns `true` for a success, and the body of the response.
+fn ask(matches: &ArgMatches, socket: &str, request: Request) -> Result<(bool, String), String> {
+    let file = matches.get_one::<String>("subnet-file").cloned().unwrap_or_default();
+    let origin = Origin::unix(PathBuf::from(file).with_extension(socket));
+    runtime::on_this_thread(async {
+        let http = HttpClient::new(Arc::new(TokioNet::default()));
+        let answer = http.call(&origin, request).await.map_err(|error| chain(&error))?;
+        Ok((answer.status.is_success(), String::from_utf8_lossy(&answer.body).into_owned()))
+    })
+}
+
+fn unanswered(why: &str) -> Exit {
+    let mut output = Output::of_process();
+    output.complain(format_args!("{NAME}: cannot ask flanneld: {}", why.trim_end()));
+    output.complain("hint: run `systemctl status flanneld`");
+    Exit::Failure
+}
+
+/// Lets the daemon apply the configuration in the store.
+fn apply(matches: &ArgMatches) -> Exit {
+    let request = Request::new(http::Method::POST, "/apply").within(APPLY_DEADLINE);
+    match ask(matches, CONTROL_SOCKET, request) {
+        Ok((true, result)) => {
+            Output::of_process().line(result);
+            Exit::Ok
+        }
+        Ok((false, why)) => {
+            Output::of_process().complain(format_args!("{NAME}: {why}"));
+            Exit::Failure
+        }
+        Err(why) => unanswered(&why),
+    }
 }
 
 /// Shows the state that the daemon tells.
 fn status(matches: &ArgMatches) -> Exit {
-    let mut output = Output::of_process();
-    let text = |name: &str| matches.get_one::<String>(name).cloned().unwrap_or_default();
-    let socket = PathBuf::from(text("subnet-file")).with_extension("sock");
-    let format = matches.get_one::<Format>("output").copied().unwrap_or_default();
-    let asked = async {
-        let server = format!("unix://{}", socket.display()).parse::<Url>();
-        let server = server.map_err(|error| error.to_string())?;
-        let http = HttpClient::new(Arc::new(TokioNet::default()));
-        let request = Request::get("/status").within(DEADLINE);
-        let answer = http.call(&server.origin, request).await.map_err(|error| chain(&error))?;
-        if answer.status != http::StatusCode::OK {
-            return Err(String::from_utf8_lossy(&answer.body).into_owned());
+    let asked = ask(matches, STATUS_SOCKET, Request::get("/status").within(DEADLINE));
+    let parsed = asked.and_then(|(is_ok, body)| {
+        if is_ok {
+            serde_json::from_str(&body).map_err(|error| error.to_string())
+        } else {
+            Err(body)
         }
-        serde_json::from_slice::<NodeStatus>(&answer.body).map_err(|error| error.to_string())
+    });
+    let status: NodeStatus = match parsed {
+        Ok(status) => status,
+        Err(why) => return unanswered(&why),
     };
-    match runtime::on_this_thread(asked) {
-        Ok(status) => {
-            if format != Format::Table {
-                let rows = std::slice::from_ref(&status);
-                output.listing(format, &Listing { headers: &[], rows, cells: |_| Vec::new() });
-                return Exit::Ok;
-            }
-            output.line(format_args!(
-                "{} of {} by {} over {}, MTU {}\n",
-                status.subnets.replace('-', "/"),
-                status.networks.join(" and "),
-                status.backend,
-                status.interface,
-                status.mtu
-            ));
-            let headers = &["SUBNET", "MACHINE", "PACKETS", "ANSWERS IN", "LAST SEEN"];
-            output.listing(format, &Listing { headers, rows: &status.peers, cells });
-            Exit::Ok
-        }
-        Err(why) => {
-            output.complain(format_args!("{NAME}: cannot ask flanneld: {}", why.trim_end()));
-            output.complain("hint: run `systemctl status flanneld`");
-            Exit::Failure
-        }
+    let mut output = Output::of_process();
+    let format = matches.get_one::<Format>("output").copied().unwrap_or_default();
+    if format != Format::Table {
+        let rows = std::slice::from_ref(&status);
+        output.listing(format, &Listing { headers: &[], rows, cells: |_| Vec::new() });
+        return Exit::Ok;
     }
+    output.line(format_args!(
+        "{} of {} by {} over {}, MTU {}",
+        status.subnets.replace('-', "/"),
+        status.networks.join(" and "),
+        status.backend,
+        status.interface,
+        status.mtu
+    ));
+    for warning in &status.warnings {
+        output.line(format_args!("warning: {warning}"));
+    }
+    output.line("");
+    let headers = &["SUBNET", "MACHINE", "PACKETS", "ANSWERS IN", "LAST SEEN"];
+    output.listing(format, &Listing { headers, rows: &status.peers, cells });
+    Exit::Ok
 }
 
 fn cells(peer: &PeerStatus) -> Vec<String> {
@@ -116,8 +150,10 @@ fn cells(peer: &PeerStatus) -> Vec<String> {
 }
 
 fn run(matches: &ArgMatches) -> Exit {
-    if let Some(matches) = matches.subcommand_matches("status") {
-        return status(matches);
+    match matches.subcommand() {
+        Some(("status", matches)) => return status(matches),
+        Some(("apply", matches)) => return apply(matches),
+        _ => {}
     }
     let mut output = Output::of_process();
     let Some(command) = environment::variable("CNI_COMMAND") else {

@@ -9,18 +9,19 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use regex::Regex;
 use tokio_util::sync::CancellationToken;
 
+use crate::daemon::firewall::FirewallSettings;
 use crate::daemon::registry::LEASE_TTL;
 use crate::daemon::remote::RemoteKeys;
 use crate::daemon::server::{self, Server};
 use crate::daemon::underlay::Choice;
 use crate::daemon::{Config, Context, Networks, serve, serve_networks};
 use crate::echo::Icmp;
-use crate::netlink::Rtnetlink;
+use crate::netlink::{Ports, Rtnetlink};
 use crate::udp::TunUdpTunnels;
-use crate::wire::Dialect;
+use crate::wire::{Dialect, NetworkConfig};
 use base::cli::applet::Applet;
 use base::cli::output::Output;
-use base::cli::{daemon, endpoints, environment};
+use base::cli::{daemon, endpoints, environment, go_flags};
 use base::clock::SystemClock;
 use base::exit::Exit;
 use base::host::{Host as _, Linux, process};
@@ -74,6 +75,19 @@ const VALUES: &[(&str, &str, &str, &str)] = &[
         "v2",
         "Keys that hold the network: `v2` as flannel 0.7, or `v3` as its successors",
     ),
+    (
+        "network",
+        "NETWORK",
+        "",
+        "Configuration for a store that has none: its JSON, or only a network such as 10.42.0.0/16",
+    ),
+    (
+        "iptables-forward-rules",
+        "BOOL",
+        "true",
+        "Let the network's packets pass a firewall that drops forwarded ones",
+    ),
+    ("iptables-resync", "SECONDS", "5", "Time after which removed rules of the firewall are back"),
     ("listen", "ADDRESS", "", "Only serve the network to nodes that cannot reach the store"),
     ("remote", "ADDRESS", "", "Use the `flanneld --listen` at this address instead of the store"),
     ("networks", "NAMES", "", "Join several networks below --etcd-prefix, separated by commas"),
@@ -110,15 +124,8 @@ const VALUES: &[(&str, &str, &str, &str)] = &[
 ];
 
 /// Flags of flannel without an effect here. Logs go to standard error.
-const IGNORED: &[&str] = &[
-    "alsologtostderr",
-    "iptables-forward-rules",
-    "ip-masq-fully-random-disable",
-    "logtostderr",
-    "set-node-network-unavailable",
-];
-const IGNORED_VALUES: &[&str] =
-    &["iptables-resync", "log_backtrace_at", "log_dir", "stderrthreshold", "vmodule"];
+const IGNORED: &[&str] = &["alsologtostderr", "logtostderr", "set-node-network-unavailable"];
+const IGNORED_VALUES: &[&str] = &["log_backtrace_at", "log_dir", "stderrthreshold", "vmodule"];
 
 /// Flags of flannel that are refused, by the reason.
 const REFUSED: &[(&str, &[&str])] = &[(
@@ -155,6 +162,14 @@ fn command() -> Command {
         .disable_version_flag(true)
         .args(VALUES.iter().map(value))
         .arg(switch("ip-masq", "Masquerade packets that leave the network"))
+        .arg(switch(
+            "ip-masq-fully-random-disable",
+            "Keep the source ports of masqueraded connections if possible",
+        ))
+        .arg(switch(
+            "apply-changes",
+            "Apply a changed configuration at once, without `flannel apply`",
+        ))
         .arg(switch("watch-networks", "Join all networks below --etcd-prefix, also new ones"))
         .arg(switch("kube-subnet-mgr", "Not supported").hide(true))
         .args(IGNORED.iter().map(|name| switch(name, "Has no effect").hide(true)))
@@ -208,11 +223,42 @@ impl Settings<'_> {
             return Ok(true);
         }
         let variable = variable_of(name);
-        match environment::variable(&variable).as_deref() {
-            None | Some("false" | "0" | "f" | "F" | "FALSE" | "False") => Ok(false),
-            Some("true" | "1" | "t" | "T" | "TRUE" | "True") => Ok(true),
-            Some(other) => Err(format!("`{variable}={other}` is not `true` or `false`")),
+        let Some(text) = environment::variable(&variable) else { return Ok(false) };
+        go_flags::boolean(&text)
+            .ok_or_else(|| format!("`{variable}={text}` is not `true` or `false`"))
+    }
+
+    fn firewall(&self) -> Result<FirewallSettings, String> {
+        let (text, default) = (self.one("iptables-forward-rules"), FirewallSettings::default());
+        let forwards = if text.is_empty() { Some(true) } else { go_flags::boolean(&text) };
+        let forwards = forwards
+            .ok_or_else(|| format!("`--iptables-forward-rules={text}` is not `true` or `false`"))?;
+        let seconds = self.parsed::<u32>("iptables-resync", "a number of seconds")?;
+        let keeps_ports = self.switch("ip-masq-fully-random-disable")?;
+        Ok(FirewallSettings {
+            masquerade: self.switch("ip-masq")?,
+            ports: if keeps_ports { Ports::Kept } else { Ports::Random },
+            forwards,
+            period: seconds
+                .map_or(default.period, |seconds| Duration::from_secs(seconds.max(1).into())),
+        })
+    }
+
+    /// Returns the JSON of `--network`.
+    fn initial_network(&self) -> Result<Option<String>, String> {
+        let text = match self.one("network").trim() {
+            "" => return Ok(None),
+            json if json.starts_with('{') => json.to_owned(),
+            network => serde_json::json!({ "Network": network }).to_string(),
+        };
+        if let Some(other) = ["remote", "listen"].iter().find(|other| !self.one(other).is_empty()) {
+            return Err(format!("`--network` cannot be used with `--{other}`"));
         }
+        if self.networks()?.is_some() {
+            return Err("`--network` describes one network only".to_owned());
+        }
+        NetworkConfig::parse(&text).map_err(|error| format!("`--network` is invalid: {error}"))?;
+        Ok(Some(text))
     }
 
     /// Returns an error for a flag that would change the result, but cannot be used here.
@@ -301,6 +347,9 @@ impl Settings<'_> {
                 "`--subnet-lease-renew-margin={margin}` is not between 1 and {RENEW_MARGIN_MAX}"
             ));
         }
+        let public_ip: Option<Ipv4Addr> = self.parsed("public-ip", "an IPv4 address")?;
+        let public_ipv6 = self.parsed("public-ipv6", "an IPv6 address")?;
+        let published = public_ip.map(IpAddr::V4).into_iter().chain(public_ipv6.map(IpAddr::V6));
         Ok(Config {
             prefix: self.one("etcd-prefix"),
             dialect: match &*self.one("etcd-api") {
@@ -316,11 +365,14 @@ impl Settings<'_> {
                 interfaces: self.all("iface"),
                 patterns: patterns.collect::<Result<_, _>>()?,
                 reaches: self.parsed::<IpAddr>("iface-can-reach", "an address")?,
+                published: published.collect(),
             },
-            public_ip: self.parsed("public-ip", "an IPv4 address")?,
-            public_ipv6: self.parsed("public-ipv6", "an IPv6 address")?,
+            public_ip,
+            public_ipv6,
             subnet_file: self.one("subnet-file").into(),
-            masquerade: self.switch("ip-masq")?,
+            firewall: self.firewall()?,
+            initial_network: self.initial_network()?,
+            applies_changes: self.switch("apply-changes")?,
             lease_ttl: LEASE_TTL,
             renew_margin: Duration::from_mins(margin),
         })
@@ -490,7 +542,32 @@ mod tests {
         assert_eq!(config.prefix, "/coreos.com/network");
         assert_eq!(config.subnet_file.to_str(), Some("/run/flannel/subnet.env"));
         assert_eq!(config.renew_margin, Duration::from_hours(1));
-        assert!(!config.masquerade && config.choice.interfaces.is_empty());
+        assert_eq!(config.firewall, FirewallSettings::default());
+        assert!(!config.applies_changes && config.choice.interfaces.is_empty());
+    }
+
+    #[test]
+    fn flags_of_the_firewall_have_their_effect() {
+        let flags = [
+            "--iptables-forward-rules=False",
+            "--iptables-resync=9",
+            "--ip-masq",
+            "--ip-masq-fully-random-disable",
+        ];
+        let period = Duration::from_secs(9);
+        let expected =
+            FirewallSettings { masquerade: true, ports: Ports::Kept, forwards: false, period };
+        assert_eq!(config(&flags).unwrap().firewall, expected);
+    }
+
+    #[test]
+    fn network_is_json_or_an_address() {
+        let json = r#"{"Network":"10.42.0.0/16"}"#;
+        for given in [json, "10.42.0.0/16"] {
+            assert_eq!(config(&["--network", given]).unwrap().initial_network.unwrap(), json);
+        }
+        assert!(config(&["--network=10.42"]).unwrap_err().starts_with("`--network` is invalid"));
+        config(&["--network", json, "--watch-networks"]).unwrap_err();
     }
 
     #[test]
@@ -499,7 +576,6 @@ mod tests {
             let matches = command().try_get_matches_from([NAME, flag]).unwrap();
             Settings(&matches).check()
         };
-        check("--iptables-resync=5").unwrap();
         check("--logtostderr").unwrap();
         let refused = check("--kubeconfig-file=a").unwrap_err();
         assert_eq!(refused, "`--kubeconfig-file`: Kubernetes is not supported");

@@ -136,11 +136,7 @@ fn next_step(
         return Ok(Step::Remove(subnets));
     }
     let taken = || leases.keys().flat_map(Subnets::iter);
-    let is_free = |subnets: &Subnets| {
-        subnets
-            .iter()
-            .all(|subnet| !taken().any(|taken| taken.contains(&subnet) || subnet.contains(&taken)))
-    };
+    let is_free = |subnets: &Subnets| !leases.keys().any(|taken| taken.overlaps(subnets));
     if let Some(previous) =
         node.previous.filter(|previous| config.allows(previous) && is_free(previous))
     {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::daemon::firewall::FirewallSettings;
 use crate::daemon::underlay::Choice;
 use crate::echo::Echo;
 use crate::netlink::Netlink;
@@ -33,8 +34,12 @@ pub struct Config {
     pub subnet_file: PathBuf,
     /// File with the private key of this node, for the backend `wireguard`.
     pub wireguard_key: PathBuf,
-    /// `true` to masquerade packets that leave the network.
-    pub masquerade: bool,
+    /// Rules for the packets of the network.
+    pub firewall: FirewallSettings,
+    /// Configuration for a store that has none, as JSON.
+    pub initial_network: Option<String>,
+    /// `true` to apply a changed configuration without a command.
+    pub applies_changes: bool,
     /// Time to live of the lease.
     pub lease_ttl: Duration,
     /// Time before its expiry at which the lease is renewed.

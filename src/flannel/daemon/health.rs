@@ -1,4 +1,4 @@
-//! Health, metrics and state of the daemon over HTTP.
+//! Health, metrics, state and commands of the daemon over HTTP.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::wire::status::{NodeStatus, Path};
@@ -14,9 +14,30 @@ use base::metrics::{Kind, Page};
 
 /// Time limit for the daemon to answer. It is busy while it joins.
 const DEADLINE: Duration = Duration::from_secs(5);
+const JOINING: &str = "flanneld has no subnet yet";
 
-/// Question for the state of the node. The answer is `None` while it joins.
-pub type Question = oneshot::Sender<Option<NodeStatus>>;
+/// Request to the daemon.
+#[derive(Debug)]
+pub enum Question {
+    /// Asks for the state of the node. The answer is `None` while it joins.
+    Status(oneshot::Sender<Option<NodeStatus>>),
+    /// Makes the node use the configuration in the store.
+    Apply(ApplyResponder),
+}
+
+/// Receiver of the result of [`Question::Apply`]: a sentence about the success or the failure.
+pub type ApplyResponder = oneshot::Sender<Result<String, String>>;
+
+/// Returns the route `/apply`. The caller sets the time limit.
+pub fn control_router(questions: mpsc::Sender<Question>) -> Router {
+    let apply = |State(questions): State<mpsc::Sender<Question>>| async move {
+        let (responder, answer) = oneshot::channel();
+        questions.send(Question::Apply(responder)).await.ok();
+        let result = answer.await.unwrap_or_else(|_| Err(JOINING.to_owned()));
+        result.map_err(|why| (StatusCode::CONFLICT, why))
+    };
+    Router::new().route("/apply", post(apply)).with_state(questions)
+}
 
 /// Returns the routes `/healthz`, `/readyz`, `/metrics` and `/status`.
 pub fn router(questions: mpsc::Sender<Question>) -> Router {
@@ -31,12 +52,11 @@ pub fn router(questions: mpsc::Sender<Question>) -> Router {
 async fn ask(questions: &mpsc::Sender<Question>) -> Result<NodeStatus, Response> {
     let (question, answer) = oneshot::channel();
     let asked = async {
-        questions.send(question).await.ok()?;
+        questions.send(Question::Status(question)).await.ok()?;
         answer.await.ok()?
     };
     let answer = tokio::time::timeout(DEADLINE, asked).await;
-    let joining =
-        || (StatusCode::SERVICE_UNAVAILABLE, "flanneld has no subnet yet").into_response();
+    let joining = || (StatusCode::SERVICE_UNAVAILABLE, JOINING).into_response();
     answer.ok().flatten().ok_or_else(joining)
 }
 
@@ -63,6 +83,8 @@ fn page(status: &NodeStatus) -> String {
     let label = |subnets: &str| format!("subnet=\"{subnets}\"");
     page.one(Kind::Gauge, "flannel_peers", "Other nodes in the network.", status.peers.len());
     page.one(Kind::Gauge, "flannel_mtu_bytes", "MTU for containers.", status.mtu);
+    let about = "1 if a changed configuration waits for `flannel apply`, else 0.";
+    page.one(Kind::Gauge, "flannel_change_waits", about, u8::from(status.change_waits));
     page.family(
         Kind::Gauge,
         "flannel_peer_open",

@@ -3,7 +3,7 @@
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::netlink::firewall::Family;
-use crate::netlink::{Condition, NatTable, Rule, Verdict};
+use crate::netlink::{Condition, NatTable, Ports, Rule, Verdict};
 
 /// Mark of packets about which kube-proxy has decided.
 const DECIDED: u32 = 0x4000;
@@ -11,7 +11,7 @@ const DECIDED: u32 = 0x4000;
 /// Returns the table of a network. `own` is the subnet of this node.
 ///
 /// The rules and their order are those of flannel, see `testbed/golden/flannel-0.20.txt`.
-pub fn table(network: IpNet, own: IpNet) -> NatTable {
+pub fn table(network: IpNet, own: IpNet, ports: Ports) -> NatTable {
     let rule =
         |conditions: &[Condition], verdict| Rule { conditions: conditions.to_vec(), verdict };
     let rules = vec![
@@ -20,12 +20,12 @@ pub fn table(network: IpNet, own: IpNet) -> NatTable {
         rule(&[Condition::From(network), Condition::To(network)], Verdict::Return),
         rule(
             &[Condition::From(network), Condition::NotTo(multicast(network))],
-            Verdict::Masquerade,
+            Verdict::Masquerade(ports),
         ),
         // A container of this node sees the address of an outside client. For one of another node, the
         // answer has to come back through this one.
         rule(&[Condition::NotFrom(network), Condition::To(own)], Verdict::Return),
-        rule(&[Condition::NotFrom(network), Condition::To(network)], Verdict::Masquerade),
+        rule(&[Condition::NotFrom(network), Condition::To(network)], Verdict::Masquerade(ports)),
     ];
     NatTable { rules, ..no_table(network) }
 }
@@ -55,14 +55,14 @@ mod tests {
     fn masquerades(table: &NatTable, from: &str, to: &str) -> bool {
         let [from, to] = [from, to].map(|ip| ip.parse::<IpAddr>().unwrap());
         let holds = |condition: &Condition| match condition {
-            Condition::Marked(_) => false,
+            Condition::Of(_) | Condition::Marked(_) => false,
             Condition::From(network) => network.contains(&from),
             Condition::NotFrom(network) => !network.contains(&from),
             Condition::To(network) => network.contains(&to),
             Condition::NotTo(network) => !network.contains(&to),
         };
         let rule = table.rules.iter().find(|rule| rule.conditions.iter().all(holds));
-        rule.is_some_and(|rule| rule.verdict == Verdict::Masquerade)
+        rule.is_some_and(|rule| rule.verdict == Verdict::Masquerade(Ports::Random))
     }
 
     #[test]
@@ -78,7 +78,7 @@ mod tests {
                 "ff02::5",
             ),
         ] {
-            let table = table(network.parse().unwrap(), own.parse().unwrap());
+            let table = table(network.parse().unwrap(), own.parse().unwrap(), Ports::Random);
             for (from, to, expected) in [
                 (here, outside, true),
                 (here, there, false),

@@ -3,7 +3,7 @@
 //! ```text
 //!  store ─▶ registry ─▶ acquire: this node's subnet ─▶ subnet.env ─▶ container engine
 //!              └─▶ leases of the others ─▶ plane: the wanted devices and entries
-//!                                            └─▶ node ─▶ netlink ◀─ repairs ─ run
+//!                                            └─▶ node ─▶ netlink ◀─ repairs ─ session ◀─ run
 //!              flannel status, Prometheus ◀─ health ◀─ reach: which packets arrive
 //! ```
 //! The nodes know each other only through the store. The kernel forwards the packets, also while the
@@ -14,16 +14,20 @@
 pub mod acquire;
 pub mod config;
 pub mod extension;
+pub mod firewall;
 pub mod health;
 pub mod masquerade;
 mod networks;
 pub mod node;
+mod own_lease;
+mod peer_leases;
 pub mod plane;
 pub mod reach;
 pub mod registry;
 pub mod remote;
 pub mod run;
 pub mod server;
+mod session;
 #[cfg(test)]
 mod tests;
 pub mod underlay;

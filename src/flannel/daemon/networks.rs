@@ -11,8 +11,10 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemon::config::{Config, Context};
+use crate::daemon::registry::Registry;
 use crate::daemon::{health, run};
 use crate::wire::SubnetEnv;
+use crate::wire::status::{CONTROL_SOCKET, STATUS_SOCKET};
 use base::http::listen;
 use base::limits::STOP_GRACE;
 use base::net::{Address, Net};
@@ -35,32 +37,39 @@ pub struct Networks {
     pub folder: PathBuf,
 }
 
-/// Joins a network until `stop`. Answers questions on a socket beside the subnet file, and at `health`.
+/// Joins a network until `stop`. Answers questions on a socket beside the subnet file, and at `health`. A
+/// second socket takes the commands of root.
 pub async fn serve(
     config: &Config,
     context: &Context,
     net: &dyn Net,
     health: Option<SocketAddr>,
-    ready: impl Fn(&SubnetEnv),
+    ready: impl Fn(&SubnetEnv) + Sync,
     stop: CancellationToken,
 ) {
     let (sender, questions) = mpsc::channel(QUESTIONS_MAX);
     let tasks = Tasks::default();
-    let router = health::router(sender);
-    let socket = config.subnet_file.with_extension("sock");
-    let folder = socket.parent().map(std::fs::create_dir_all);
+    let (open, control) = (health::router(sender.clone()), health::control_router(sender));
+    let folder = config.subnet_file.parent().map(std::fs::create_dir_all);
     if let Some(Err(why)) = folder {
         tracing::warn!(%why, "cannot create the folder of the subnet file");
     }
-    let addresses = std::iter::once(Address::Unix(socket.clone()));
-    for address in addresses.chain(health.map(Address::Tcp)) {
-        match net.bind(&address).await {
+    let socket = |extension| Address::Unix(config.subnet_file.with_extension(extension));
+    let sockets =
+        [(socket(STATUS_SOCKET), &open, 0o666), (socket(CONTROL_SOCKET), &control, 0o600)];
+    for (address, router, mode) in sockets.into_iter().chain(health.map(|at| (at.into(), &open, 0)))
+    {
+        let bound = net.bind(&address).await.and_then(|incoming| match &address {
+            Address::Unix(path) => {
+                std::fs::set_permissions(path, Permissions::from_mode(mode)).map(|()| incoming)
+            }
+            Address::Tcp(_) => Ok(incoming),
+        });
+        match bound {
             Ok(incoming) => listen::serve(incoming, router.clone(), &tasks),
             Err(why) => tracing::warn!(%address, %why, "cannot answer questions about the network"),
         }
     }
-    // Everybody may ask, and nobody can change anything.
-    std::fs::set_permissions(&socket, Permissions::from_mode(0o666)).ok();
     run(config, context, ready, questions, stop).await;
     if let Err(late) = tasks.drain(STOP_GRACE).await {
         tracing::warn!("{late}");
@@ -96,7 +105,8 @@ pub async fn serve_networks(
     if !networks.follow {
         running.extend(networks.names.iter().map(|name| (name.clone(), start(name))));
     }
-    let folder = format!("/{}", config.prefix.trim_matches('/'));
+    let folder =
+        Registry::new(context.keys.clone(), &config.prefix, config.dialect).prefix().to_owned();
     let mut changes =
         networks.follow.then(|| mirror::follow(context.keys.clone(), &folder, &tasks));
     let mut found = BTreeSet::new();

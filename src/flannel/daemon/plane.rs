@@ -16,7 +16,6 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use crate::daemon::underlay::Underlay;
 use crate::netlink::{Entry, Key, Mac, Partner, Secret, Tunnel, TunnelKind, TunnelState};
 use crate::udp::{Accepts, sessions};
 use crate::wire::{Attributes, Backend, Dialect, Subnets};
@@ -47,8 +46,8 @@ pub struct Segment {
     pub tunnel: Option<Tunnel>,
 }
 
-/// Returns the MTU for containers.
-pub fn mtu(backend: &Backend, underlay: &Underlay, families_v6: bool) -> u32 {
+/// Returns the MTU for containers, given that of the path between the nodes.
+pub fn mtu(backend: &Backend, path_mtu: u32, families_v6: bool) -> u32 {
     let overhead = match backend {
         Backend::Alloc | Backend::HostGw | Backend::Extension(_) => 0,
         Backend::Udp(udp) if udp.encrypt => UDP_BYTES + SEALED_BYTES,
@@ -58,7 +57,7 @@ pub fn mtu(backend: &Backend, underlay: &Underlay, families_v6: bool) -> u32 {
         Backend::Vxlan(_) if families_v6 => VXLAN_IPV6_BYTES,
         Backend::Vxlan(_) => VXLAN_BYTES,
     };
-    underlay.mtu.saturating_sub(overhead)
+    path_mtu.saturating_sub(overhead)
 }
 
 /// Properties that only the tunnel of this node has.

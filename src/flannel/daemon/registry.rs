@@ -62,8 +62,40 @@ pub struct Registry {
 impl Registry {
     /// Creates a client for the keys below `prefix`.
     pub fn new(keys: Arc<dyn Keys>, prefix: &str, dialect: Dialect) -> Self {
-        let prefix = format!("/{}", prefix.trim_matches('/'));
+        let slash = if dialect == Dialect::V2 || prefix.starts_with('/') { "/" } else { "" };
+        let prefix = format!("{slash}{}", prefix.trim_matches('/'));
         Self { keys, prefix, dialect, ttl: LEASE_TTL }
+    }
+
+    /// Finds the configuration, and writes `initial` if there is none.
+    ///
+    /// Among the v3 keys, `a/config` is not `/a/config`. Released versions used only the second one, so
+    /// it counts if the first one does not exist.
+    pub async fn find_config(
+        &mut self,
+        initial: Option<&str>,
+    ) -> Result<NetworkConfig, RegistryError> {
+        let missing = match self.config().await {
+            Err(missing @ RegistryError::NoConfig(_)) => missing,
+            found => return found,
+        };
+        if !self.prefix.starts_with('/') {
+            let rooted = Self { prefix: format!("/{}", self.prefix), ..self.clone() };
+            match rooted.config().await {
+                Err(RegistryError::NoConfig(_)) => {}
+                found => return found.inspect(|_| *self = rooted),
+            }
+        }
+        let write = Write { expect: Expect::Absent, ..Write::set(initial.ok_or(missing)?) };
+        match self.keys.put(&self.config_path(), write).await {
+            Err(failure) if !failure.is(Code::NodeExist) => Err(failure.into()),
+            _ => self.config().await,
+        }
+    }
+
+    /// Returns the folder of the network.
+    pub fn prefix(&self) -> &str {
+        &self.prefix
     }
 
     /// Sets the time to live of new leases.

@@ -116,6 +116,11 @@ impl Keys for RemoteKeys {
         })
     }
 
+    fn confirm<'a>(&'a self, _path: &'a str) -> Call<'a, Option<u64>> {
+        // The server chooses the member, and its answers are too long for a regular check.
+        Box::pin(async { Ok(None) })
+    }
+
     fn put<'a>(&'a self, path: &'a str, write: Write) -> Call<'a, KeysResponse> {
         Box::pin(async move {
             let refused = |code| KeysFailure::from(KeysError::new(code, path, 0));

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use crate::daemon::firewall::FirewallSettings;
+use crate::daemon::health::Question;
 use crate::daemon::registry::{LEASE_TTL, Leases, Registry};
 use crate::daemon::remote::RemoteKeys;
 use crate::daemon::server::{Server, router};
@@ -16,6 +18,7 @@ use crate::echo::MemoryEcho;
 use crate::netlink::{Entry, MemoryNetlink, Netlink as _};
 use crate::udp::MemoryUdpTunnels;
 use crate::wire::Dialect;
+use crate::wire::status::NodeStatus;
 use base::clock::{Timestamp, TokioClock};
 use base::host::MemoryHost;
 use base::http::client::HttpClient;
@@ -23,7 +26,7 @@ use base::http::listen;
 use base::net::{Address, MemoryNet, Net as _};
 use base::random::Random;
 use base::tasks::Tasks;
-use rpc::keys::{Delete, Expect, Keys, Write};
+use rpc::keys::{Delete, Expect, Keys, Read, Write};
 use store::memory_keys::MemoryKeys;
 
 const PREFIX: &str = "/coreos.com/network";
@@ -37,12 +40,39 @@ struct Cluster {
     folder: tempfile::TempDir,
     tasks: Tasks,
     nodes: BTreeMap<u8, Node>,
+    /// Changes the settings of the next daemons.
+    adjust: fn(&mut Config, &mut Context),
 }
 
 struct Node {
     netlink: MemoryNetlink,
     udp: MemoryUdpTunnels,
+    questions: mpsc::Sender<Question>,
     stop: CancellationToken,
+}
+
+impl Node {
+    async fn status(&self) -> NodeStatus {
+        settle().await;
+        let (question, answer) = oneshot::channel();
+        self.questions.send(Question::Status(question)).await.unwrap();
+        answer.await.unwrap().unwrap()
+    }
+
+    async fn apply(&self) -> Result<String, String> {
+        let (question, answer) = oneshot::channel();
+        self.questions.send(Question::Apply(question)).await.unwrap();
+        answer.await.unwrap()
+    }
+}
+
+/// Lets a simulated minute pass.
+async fn settle() {
+    tokio::time::sleep(Duration::from_mins(1)).await;
+}
+
+fn network(network: &str, backend: &str) -> String {
+    format!(r#"{{"Network":"{network}.0.0/16","Backend":{backend}}}"#)
 }
 
 impl Cluster {
@@ -51,7 +81,20 @@ impl Cluster {
         let keys = Arc::new(MemoryKeys::new(Arc::new(clock)));
         keys.put(&format!("{PREFIX}/config"), Write::set(config)).await.unwrap();
         let folder = tempfile::tempdir().unwrap();
-        Self { keys, folder, tasks: Tasks::default(), nodes: BTreeMap::new() }
+        Self { keys, folder, tasks: Tasks::default(), nodes: BTreeMap::new(), adjust: |_, _| {} }
+    }
+
+    /// Starts two machines on 10.42.0.0/16, and waits until they are connected.
+    async fn pair(backend: &str) -> Self {
+        let mut cluster = Self::new(&network("10.42", backend)).await;
+        cluster.start(1, 1);
+        cluster.start(2, 2);
+        cluster.is_connected(2).await;
+        cluster
+    }
+
+    async fn configure(&self, config: &str) {
+        self.keys.put(&format!("{PREFIX}/config"), Write::set(config)).await.unwrap();
     }
 
     /// Starts the daemon of a machine with the address 192.0.2.`ip`.
@@ -67,7 +110,7 @@ impl Cluster {
         netlink.interfaces.set_default_route(Some(eth0));
         netlink.interfaces.add_virtual("flannel0");
         let (udp, stop) = (MemoryUdpTunnels::default(), CancellationToken::new());
-        let config = Config {
+        let mut config = Config {
             prefix: PREFIX.to_owned(),
             dialect: Dialect::V2,
             udp_device: "flannel0".to_owned(),
@@ -76,11 +119,13 @@ impl Cluster {
             public_ipv6: None,
             subnet_file: self.folder.path().join(format!("{number}.env")),
             wireguard_key: self.folder.path().join(format!("{number}.key")),
-            masquerade: true,
+            firewall: FirewallSettings { masquerade: true, ..FirewallSettings::default() },
+            initial_network: None,
+            applies_changes: false,
             lease_ttl: LEASE_TTL,
             renew_margin: MARGIN,
         };
-        let context = Context {
+        let mut context = Context {
             keys,
             netlink: Arc::new(netlink.clone()),
             host: Arc::new(MemoryHost::default()),
@@ -89,11 +134,12 @@ impl Cluster {
             random: Arc::new(Random::seeded(number.into())),
             echo: Arc::new(MemoryEcho::default()),
         };
-        let stopped = stop.clone();
+        (self.adjust)(&mut config, &mut context);
+        let (stopped, (questions, asked)) = (stop.clone(), mpsc::channel(1));
         self.tasks.spawn("flanneld", |_| async move {
-            run(&config, &context, |_| {}, mpsc::channel(1).1, stopped).await;
+            run(&config, &context, |_| {}, asked, stopped).await;
         });
-        self.nodes.insert(number, Node { netlink, udp, stop });
+        self.nodes.insert(number, Node { netlink, udp, questions, stop });
     }
 
     async fn leases(&self) -> Leases {
@@ -148,11 +194,7 @@ async fn daemons_that_start_together_get_different_subnets() {
 
 #[tokio::test(start_paused = true)]
 async fn subnet_survives_revocations_outages_and_restarts() {
-    let mut cluster =
-        Cluster::new(r#"{"Network":"10.42.0.0/16","Backend":{"Type":"vxlan"}}"#).await;
-    cluster.start(1, 1);
-    cluster.start(2, 2);
-    cluster.is_connected(2).await;
+    let mut cluster = Cluster::pair(r#"{"Type":"vxlan"}"#).await;
     let subnets = [cluster.subnet_of(1).await, cluster.subnet_of(2).await];
 
     tokio::time::sleep(Duration::from_mins(20)).await;
@@ -178,11 +220,7 @@ async fn subnet_survives_revocations_outages_and_restarts() {
 
 #[tokio::test(start_paused = true)]
 async fn machine_keeps_its_subnet_from_another_with_its_address() {
-    let mut cluster =
-        Cluster::new(r#"{"Network":"10.42.0.0/16","Backend":{"Type":"host-gw"}}"#).await;
-    cluster.start(1, 1);
-    cluster.start(2, 2);
-    cluster.is_connected(2).await;
+    let mut cluster = Cluster::pair(r#"{"Type":"host-gw"}"#).await;
     let subnet = cluster.subnet_of(1).await;
     cluster.start(3, 1);
     tokio::time::sleep(Duration::from_mins(5)).await;
@@ -208,28 +246,126 @@ async fn udp_daemon_knows_the_nodes_of_all_subnets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_configuration_is_followed_unless_it_is_invalid() {
-    let mut cluster =
-        Cluster::new(r#"{"Network":"10.42.0.0/16","Backend":{"Type":"host-gw"}}"#).await;
-    cluster.start(1, 1);
-    cluster.start(2, 2);
-    cluster.is_connected(2).await;
-    let subnet = cluster.subnet_of(1).await;
-    let path = format!("{PREFIX}/config");
-    let backends = async || {
-        tokio::time::sleep(Duration::from_mins(1)).await;
-        let leases = cluster.leases().await.into_values();
-        leases.map(|lease| lease.attributes.backend_type).collect::<BTreeSet<_>>()
+async fn changed_configuration_waits_for_a_command() {
+    let cluster = Cluster::pair(r#"{"Type":"vxlan"}"#).await;
+    let (first, subnet) = (&cluster.nodes[&1], cluster.subnet_of(1).await);
+    cluster.configure(&network("10.24", r#"{"Type":"vxlan"}"#)).await;
+    // Not even a new start of the session takes it.
+    first.netlink.interfaces.remove_address([192, 0, 2, 1].into());
+    first.netlink.add_address(2, [192, 0, 2, 9].into());
+    let status = first.status().await;
+    assert_eq!((status.change_waits, &status.subnets), (true, &subnet));
+
+    cluster.configure(&network("10.42", r#"{"Type":"WireGuard","MTU":1400}"#)).await;
+    for node in cluster.nodes.values() {
+        assert!(node.apply().await.unwrap().ends_with("by wireguard now, with MTU 1320"));
+    }
+    let status = first.status().await;
+    assert_eq!((status.change_waits, status.subnets, status.warnings), (false, subnet, vec![]));
+    assert_eq!(first.netlink.partners()[0].node.to_string(), "192.0.2.2:51820");
+    assert_eq!(first.netlink.hardware_address("flannel.1").await.unwrap(), None);
+    assert_eq!(first.apply().await.unwrap(), "the configuration has not changed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unusable_configuration_costs_neither_subnet_nor_tunnel() {
+    let cluster = Cluster::pair(r#"{"Type":"vxlan"}"#).await;
+    let (first, subnet) = (&cluster.nodes[&1], cluster.subnet_of(1).await);
+    let taken = cluster.subnet_of(2).await.replace("-24", "");
+    let full =
+        format!(r#"{{"Network":"10.42.0.0/16","SubnetMin":"{taken}","SubnetMax":"{taken}"}}"#);
+    for (config, why) in [
+        ("nonsense".to_owned(), "not valid JSON"),
+        (network("192.0", r#"{"Type":"ipip"}"#), "include 192.0.2.1"),
+        (network("10.42", r#"{"Type":"vxlan","MTU":9000}"#), "has only 1500"),
+        (network("10.42", r#"{"Type":"vxlan","MTU":100}"#), "an MTU of 50"),
+        (full, "no subnet of 10.42.0.0/16 is free"),
+    ] {
+        cluster.configure(&config).await;
+        let refused = first.apply().await.unwrap_err();
+        assert!(refused.contains(why), "{refused}");
+        let status = first.status().await;
+        assert_eq!(
+            (&status.subnets, &*status.backend, status.warnings.len()),
+            (&subnet, "vxlan", 1)
+        );
+        cluster.is_connected(2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn daemon_writes_a_missing_configuration_and_may_follow_changes() {
+    let mut cluster = Cluster::new("").await;
+    cluster.keys.delete(&format!("{PREFIX}/config"), DELETE).await.unwrap();
+    cluster.adjust = |config, _| {
+        config.initial_network = Some(network("10.42", r#"{"Type":"host-gw"}"#));
+        config.applies_changes = true;
     };
-    cluster.keys.put(&path, Write::set("nonsense")).await.unwrap();
-    assert_eq!(backends().await, ["host-gw".to_owned()].into());
-    let wireguard = r#"{"Network":"10.42.0.0/16","Backend":{"Type":"wireguard"}}"#;
-    cluster.keys.put(&path, Write::set(wireguard)).await.unwrap();
-    assert_eq!(backends().await, ["wireguard".to_owned()].into());
-    cluster.is_connected(2).await;
-    assert_eq!(cluster.subnet_of(1).await, subnet);
-    let partners = cluster.nodes[&1].netlink.partners();
-    assert_eq!(partners[0].node.to_string(), "192.0.2.2:51820");
+    cluster.start(1, 1);
+    assert_eq!(cluster.nodes[&1].status().await.networks, ["10.42.0.0/16"]);
+    cluster.configure(&network("10.24", r#"{"Type":"host-gw"}"#)).await;
+    cluster.start(2, 2);
+    for node in cluster.nodes.values() {
+        assert_eq!(node.status().await.networks, ["10.24.0.0/16"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tunnel_and_routes_outlast_the_keys() {
+    let cluster = Cluster::pair(r#"{"Type":"udp"}"#).await;
+    let (first, subnet) = (&cluster.nodes[&1], cluster.subnet_of(1).await);
+    // As flannel, this one does not write its lease again.
+    cluster.nodes[&2].stop.cancel();
+    cluster.keys.delete("/coreos.com", Delete { recursive: true, ..DELETE }).await.unwrap();
+    assert_eq!(first.status().await.peers.len(), 1);
+    assert_eq!((cluster.subnet_of(1).await, first.udp.started().len()), (subnet, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn clones_have_different_tunnels_and_write_seldom() {
+    let mut cluster = Cluster::new(&network("10.42", r#"{"Type":"vxlan"}"#)).await;
+    cluster.adjust = |config, context| {
+        context.machine_id = Some("clone".to_owned());
+        let last = if config.subnet_file.ends_with("1.env") { 1 } else { 2 };
+        config.public_ip = Some([203, 0, 113, last].into());
+    };
+    let mut macs = BTreeSet::new();
+    for (number, ip) in [(1, 1), (2, 1), (3, 3)] {
+        cluster.start(number, ip);
+        settle().await;
+        macs.insert(cluster.nodes[&number].netlink.hardware_address("flannel.1").await.unwrap());
+    }
+    assert_eq!(macs.len(), 3);
+    // The last two have one public address.
+    let index = async || cluster.keys.get(PREFIX, Read::QUORUM).await.unwrap().index;
+    let before = index().await;
+    let warnings = cluster.nodes[&2].status().await.warnings;
+    assert!(index().await - before <= 4, "from {before} to {}", index().await);
+    assert!(warnings[0].starts_with("another machine keeps writing"), "{warnings:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_without_the_machine_id_is_not_written_again() {
+    let cluster = Cluster::pair(r#"{"Type":"host-gw"}"#).await;
+    let path = format!("{PREFIX}/subnets/{}", cluster.subnet_of(1).await);
+    let lease = Write::set(r#"{"PublicIP":"192.0.2.1","BackendType":"host-gw"}"#);
+    let written = cluster.keys.put(&path, lease).await.unwrap().index;
+    settle().await;
+    assert_eq!(cluster.keys.get(&path, Read::QUORUM).await.unwrap().index, written);
+}
+
+#[tokio::test(start_paused = true)]
+async fn chain_that_drops_is_opened_or_named() {
+    let mut cluster = Cluster::pair(r#"{"Type":"host-gw"}"#).await;
+    cluster.adjust = |config, _| config.firewall.forwards = false;
+    cluster.start(3, 3);
+    for (number, rules, warnings) in [(1, 2, 0), (1, 2, 0), (3, 0, 1)] {
+        let node = &cluster.nodes[&number];
+        node.netlink.drop_forwarded_packets();
+        assert_eq!(node.status().await.warnings.len(), warnings);
+        let chains = node.netlink.forward_chains("10.42.0.0/16".parse().unwrap()).await.unwrap();
+        assert_eq!(chains[0].own_rules.len(), rules);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,6 +18,8 @@ pub struct Choice {
     pub patterns: Vec<Regex>,
     /// Address that the interface must reach.
     pub reaches: Option<IpAddr>,
+    /// Published addresses. They name the interface that has one of them, if there is one.
+    pub published: Vec<IpAddr>,
 }
 
 /// Interface that carries the packets between the nodes.
@@ -78,26 +80,72 @@ pub struct Families {
 }
 
 /// Finds the interface.
+///
+/// The node stays with the one that it had `before` while that has its addresses. So neither a floating
+/// address nor the default route of a VPN moves it.
 pub async fn find(
     netlink: &dyn Netlink,
     choice: &Choice,
     families: Families,
+    before: Option<&Underlay>,
 ) -> Result<Underlay, UnderlayError> {
     let links = netlink.links().await?;
     let addresses = netlink.addresses().await?;
-    if let Some(link) = named(&links, &addresses, choice) {
-        return underlay(link, &addresses, families);
-    }
-    let index = match choice.reaches {
-        Some(ip) => netlink.path_to(ip).await?.map(|path| path.device),
-        None if choice.interfaces.is_empty() && choice.patterns.is_empty() => {
-            netlink.default_route().await?
-        }
-        None => return Err(UnderlayError::Unknown(described(choice))),
+    let (index, mut preferred) = match before.and_then(|before| before.kept(&addresses)) {
+        Some(kept) => kept,
+        None => chosen(netlink, &links, &addresses, choice).await?,
     };
-    let link = links.iter().find(|link| Some(link.index) == index);
-    let link = link.ok_or(UnderlayError::NoDefaultRoute)?;
-    underlay(link, &addresses, families)
+    preferred.extend(&choice.published);
+    let link = links.iter().find(|link| link.index == index);
+    underlay(link.ok_or(UnderlayError::NoDefaultRoute)?, &addresses, &preferred, families)
+}
+
+/// Index of an interface, and its addresses that were named.
+type Named = (u32, Vec<IpAddr>);
+
+impl Underlay {
+    /// Returns the addresses.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
+        self.v4.map(IpAddr::V4).into_iter().chain(self.v6.map(IpAddr::V6))
+    }
+
+    /// Returns the interface with those of its global addresses that it still has, if there are any.
+    fn kept(&self, addresses: &[LinkAddress]) -> Option<Named> {
+        let has = |ip: &IpAddr| {
+            addresses.iter().any(|at| at.link == self.device && at.ip == *ip && at.global)
+        };
+        let kept: Vec<_> = self.addresses().filter(has).collect();
+        (!kept.is_empty()).then_some((self.device, kept))
+    }
+}
+
+async fn chosen(
+    netlink: &dyn Netlink,
+    links: &[Link],
+    addresses: &[LinkAddress],
+    choice: &Choice,
+) -> Result<Named, UnderlayError> {
+    if let Some(named) = named(links, addresses, choice) {
+        return Ok(named);
+    }
+    let is_published = |at: &&LinkAddress| choice.published.contains(&at.ip);
+    // A floating address on `lo` is reached through another interface.
+    let is_loopback = |at: &&LinkAddress| {
+        addresses.iter().any(|other| other.link == at.link && other.ip.is_loopback())
+    };
+    let found = match choice.reaches {
+        Some(ip) => {
+            netlink.path_to(ip).await?.map(|path| (path.device, Vec::from_iter(path.source)))
+        }
+        None if !choice.interfaces.is_empty() || !choice.patterns.is_empty() => {
+            return Err(UnderlayError::Unknown(described(choice)));
+        }
+        None => match addresses.iter().filter(is_published).find(|at| !is_loopback(at)) {
+            Some(at) => Some((at.link, Vec::new())),
+            None => netlink.default_route().await?.map(|index| (index, Vec::new())),
+        },
+    };
+    found.ok_or(UnderlayError::NoDefaultRoute)
 }
 
 fn described(choice: &Choice) -> String {
@@ -105,35 +153,36 @@ fn described(choice: &Choice) -> String {
     choice.interfaces.iter().map(String::as_str).chain(patterns).collect::<Vec<_>>().join("`, `")
 }
 
-fn named<'a>(links: &'a [Link], addresses: &[LinkAddress], choice: &Choice) -> Option<&'a Link> {
-    let with = |index: u32| links.iter().find(|link| link.index == index);
-    let by_name_or_ip =
-        choice.interfaces.iter().find_map(|wanted| match wanted.parse::<IpAddr>() {
-            Ok(ip) => {
-                addresses.iter().find(|address| address.ip == ip).and_then(|at| with(at.link))
-            }
-            Err(_) => links.iter().find(|link| link.name == *wanted),
-        });
-    by_name_or_ip.or_else(|| {
-        choice.patterns.iter().find_map(|pattern| {
-            let by_ip = addresses.iter().find(|address| pattern.is_match(&address.ip.to_string()));
-            let by_ip = by_ip.and_then(|address| with(address.link));
-            by_ip.or_else(|| links.iter().find(|link| pattern.is_match(&link.name)))
-        })
+fn named(links: &[Link], addresses: &[LinkAddress], choice: &Choice) -> Option<Named> {
+    let first = |matches: &dyn Fn(&str) -> bool| {
+        let by_ip = addresses.iter().find(|at| matches(&at.ip.to_string()));
+        let by_name = || links.iter().find(|link| matches(&link.name));
+        by_ip.map(|at| (at.link, vec![at.ip])).or_else(|| Some((by_name()?.index, Vec::new())))
+    };
+    let exactly = choice.interfaces.iter().find_map(|wanted| {
+        let wanted = wanted.parse::<IpAddr>().map_or_else(|_| wanted.clone(), |ip| ip.to_string());
+        first(&|text| text == wanted)
+    });
+    exactly.or_else(|| {
+        choice.patterns.iter().find_map(|pattern| first(&|text| pattern.is_match(text)))
     })
 }
 
-/// Returns the interface with its first global addresses, else with others.
+/// Returns the interface with its `preferred` addresses, else with its first global ones, else with others.
 fn underlay(
     link: &Link,
     addresses: &[LinkAddress],
+    preferred: &[IpAddr],
     families: Families,
 ) -> Result<Underlay, UnderlayError> {
-    let of_link = || addresses.iter().filter(|address| address.link == link.index);
     let best = |is_v4: bool| {
-        let family = || of_link().filter(|address| address.ip.is_ipv4() == is_v4);
-        let found = family().find(|address| address.global).or_else(|| family().next());
-        found.map(|address| address.ip).filter(|ip| !ip.is_loopback())
+        let family =
+            addresses.iter().filter(|at| at.link == link.index && at.ip.is_ipv4() == is_v4);
+        let rank = |at: &&LinkAddress| {
+            let place = preferred.iter().position(|ip| *ip == at.ip);
+            (place.unwrap_or(usize::MAX), !at.global)
+        };
+        family.min_by_key(rank).map(|at| at.ip).filter(|ip| !ip.is_loopback())
     };
     let missing = |family| UnderlayError::NoAddress { name: link.name.clone(), family };
     let v4 = match best(true) {
@@ -175,7 +224,7 @@ mod tests {
     }
 
     async fn check(netlink: &MemoryNetlink, choice: &Choice, expected: &str) {
-        let found = match find(netlink, choice, V4).await {
+        let found = match find(netlink, choice, V4, None).await {
             Ok(found) => format!("{} {}", found.name, found.v4.unwrap()),
             Err(error) => error.to_string(),
         };
@@ -203,12 +252,45 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn named_address_is_used_even_if_it_is_not_the_first() {
+        let netlink = machine();
+        let second = "198.51.100.1".parse().unwrap();
+        netlink.add_address(2, second);
+        netlink.interfaces.set_default_route(Some(3));
+        for choice in [
+            Choice { interfaces: vec![format!("{second}")], ..Choice::default() },
+            Choice { patterns: vec![Regex::new("^198").unwrap()], ..Choice::default() },
+            Choice { reaches: "198.51.100.7".parse().ok(), ..Choice::default() },
+            Choice { published: vec![second], ..Choice::default() },
+        ] {
+            check(&netlink, &choice, "eth0 198.51.100.1").await;
+        }
+        let translated = Choice { published: vec![[203, 0, 113, 1].into()], ..Choice::default() };
+        check(&netlink, &translated, "eth1 10.0.0.1").await;
+    }
+
+    #[tokio::test]
+    async fn node_stays_until_it_loses_its_address() {
+        let (netlink, choice) = (machine(), Choice::default());
+        netlink.interfaces.set_default_route(Some(2));
+        let before = find(&netlink, &choice, V4, None).await.unwrap();
+        let (own, floating) = ([192, 0, 2, 1].into(), [192, 0, 2, 99].into());
+        netlink.interfaces.remove_address(own);
+        netlink.add_address(2, floating);
+        netlink.add_address(2, own);
+        netlink.interfaces.set_default_route(Some(3));
+        assert_eq!(find(&netlink, &choice, V4, Some(&before)).await.unwrap(), before);
+        netlink.interfaces.remove_address(own);
+        assert_eq!(find(&netlink, &choice, V4, Some(&before)).await.unwrap().name, "eth1");
+    }
+
+    #[tokio::test]
     async fn default_route_decides_without_a_choice() {
         let netlink = machine();
         check(&netlink, &Choice::default(), "there is no default route").await;
         netlink.interfaces.set_default_route(Some(3));
         check(&netlink, &Choice::default(), "eth1 10.0.0.1").await;
         let both = Families { v4: true, v6: true };
-        assert!(find(&netlink, &Choice::default(), both).await.unwrap().v6.is_some());
+        assert!(find(&netlink, &Choice::default(), both, None).await.unwrap().v6.is_some());
     }
 }

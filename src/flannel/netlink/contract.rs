@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use ipnet::IpNet;
 
-use crate::netlink::firewall::{Condition, Family, NatTable, Rule, Verdict};
+use crate::netlink::firewall::{Condition, Family, NatTable, Ports, Rule, Verdict};
 use crate::netlink::{Change, Entry, Netlink, Tunnel, TunnelKind};
 
 /// Time limit for a change to arrive.
@@ -27,6 +27,8 @@ pub async fn changes(netlink: &dyn Netlink, underlay: u32) {
     let mut tunnel = Tunnel { name: "contract".to_owned(), kind: kind(7), mtu: 1450, mac };
     let made = netlink.ensure_tunnel(&tunnel).await.unwrap();
     assert_eq!(made.mac, mac);
+    assert_eq!(netlink.hardware_address("contract").await.unwrap(), mac);
+    assert_eq!(netlink.hardware_address("missing").await.unwrap(), None);
     assert_eq!(netlink.ensure_tunnel(&tunnel).await.unwrap(), made, "it exists already");
     tunnel.mtu = 1400;
     assert_eq!(netlink.ensure_tunnel(&tunnel).await.unwrap(), made, "the MTU can be changed");
@@ -71,7 +73,7 @@ pub async fn nat(netlink: &dyn Netlink) {
             Rule { conditions: vec![Condition::Marked(0x4000)], verdict: Verdict::Return },
             Rule {
                 conditions: vec![Condition::From(network), Condition::NotTo(network)],
-                verdict: Verdict::Masquerade,
+                verdict: Verdict::Masquerade(Ports::Random),
             },
         ];
         let mut table = NatTable { name: "contract".to_owned(), family, rules };
@@ -84,6 +86,25 @@ pub async fn nat(netlink: &dyn Netlink) {
         for _ in 0..2 {
             netlink.replace_nat(&table).await.unwrap();
             assert_eq!(netlink.nat_rules(&table).await.unwrap(), 0);
+        }
+    }
+}
+
+/// Adds and removes rules of two networks. The only chain for forwarded packets is `FORWARD`, which drops.
+pub async fn forwarding(netlink: &dyn Netlink) {
+    let networks: [IpNet; 2] = ["10.42.0.0/16", "10.42.0.0/1"].map(|text| text.parse().unwrap());
+    let chain = async |network| {
+        let [chain] = netlink.forward_chains(network).await.unwrap().try_into().unwrap();
+        assert_eq!((&*chain.table, &*chain.name, chain.drops), ("filter", "FORWARD", true));
+        chain
+    };
+    for (changed, counts) in [(0, [2, 0]), (1, [2, 1]), (0, [1, 1]), (1, [1, 0]), (0, [0, 0])] {
+        let network = networks[changed];
+        let rule = Rule { conditions: vec![Condition::To(network)], verdict: Verdict::Accept };
+        let rules = vec![rule; counts[changed]];
+        netlink.replace_forward_rules(&chain(network).await, network, &rules).await.unwrap();
+        for (network, count) in networks.into_iter().zip(counts) {
+            assert_eq!(chain(network).await.own_rules.len(), count, "{network}");
         }
     }
 }

@@ -12,21 +12,24 @@ use netlink_packet_netfilter::nftables::{
 };
 use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
-use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+use rtnetlink::packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
 use rustix::io::Errno;
 
 use base::interfaces::kernel_socket::KernelSocket;
 
 /// Number of nftables among the parts of netfilter. A transaction begins with it.
 const NFTABLES: u16 = 10;
-/// Policy that lets packets pass.
-const POLICY_ACCEPT: u32 = 1;
 /// Priority of source translation among the chains of a hook.
 const SOURCE_NAT: u32 = 100;
 /// Name of the only chain.
 const CHAIN: &str = "postrouting";
 /// Base of payload offsets: the network header.
 const NETWORK_HEADER: u32 = 1;
+/// Attribute of the expression `masq`, and its flag `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
+const MASQUERADE_FLAGS: u16 = 1;
+const FULLY_RANDOM: u32 = 1 << 4;
+/// Verdict `NF_ACCEPT`, which is also the policy that lets packets pass.
+pub(super) const ACCEPT: u32 = 1;
 
 /// Address family of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +70,8 @@ pub struct Rule {
 /// Condition of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
+    /// The packet has this address family.
+    Of(Family),
     /// The packet has this bit of the mark.
     Marked(u32),
     /// Its source is in the network.
@@ -85,7 +90,19 @@ pub enum Verdict {
     /// The addresses stay as they are.
     Return,
     /// The packet gets the address of the interface by which it leaves.
-    Masquerade,
+    Masquerade(Ports),
+    /// The packet passes this chain.
+    Accept,
+}
+
+/// Source ports of masqueraded connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ports {
+    /// Chosen by chance. Otherwise two containers that connect at once may get the same one, and one of
+    /// them loses its first packet.
+    Random,
+    /// Those of the container, if they are free.
+    Kept,
 }
 
 type Expression = ListAttribute<ExpressionAttribute>;
@@ -113,6 +130,14 @@ pub(super) fn replace(socket: &KernelSocket, table: &NatTable) -> io::Result<()>
         };
         messages.push((message(NfTablesMessage::NewRule(rule)), NLM_F_CREATE | NLM_F_APPEND));
     }
+    transact(socket, messages)
+}
+
+/// Sends messages with these flags, which take effect together or not at all.
+pub(super) fn transact(
+    socket: &KernelSocket,
+    messages: Vec<(NetfilterMessage, u16)>,
+) -> io::Result<()> {
     let control = |message| {
         let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
         NetfilterMessage::new(header, message)
@@ -128,7 +153,7 @@ pub(super) fn replace(socket: &KernelSocket, table: &NatTable) -> io::Result<()>
 pub(super) fn count(socket: &KernelSocket, table: &NatTable) -> io::Result<usize> {
     let question = RuleMessage { attributes: vec![RuleAttribute::Table(table.name.clone())] };
     let question = NfTablesMessage::GetRule(question);
-    match socket.list(NetfilterMessage::new(header(table.family), question)) {
+    match socket.list_raw(NetfilterMessage::new(header(table.family), question)) {
         Ok(rules) => Ok(rules.len()),
         Err(error) if Errno::from_io_error(&error) == Some(Errno::NOENT) => Ok(0),
         Err(error) => Err(error),
@@ -136,11 +161,16 @@ pub(super) fn count(socket: &KernelSocket, table: &NatTable) -> io::Result<usize
 }
 
 fn header(family: Family) -> NetfilterHeader {
-    let family = match family {
-        Family::V4 => NetfilterProtoFamily::IPv4,
-        Family::V6 => NetfilterProtoFamily::IPv6,
-    };
-    NetfilterHeader::new(family, 0, 0)
+    NetfilterHeader::new(family.into(), 0, 0)
+}
+
+impl From<Family> for NetfilterProtoFamily {
+    fn from(family: Family) -> Self {
+        match family {
+            Family::V4 => Self::IPv4,
+            Family::V6 => Self::IPv6,
+        }
+    }
 }
 
 fn chain(table: &str) -> ChainMessage {
@@ -153,36 +183,41 @@ fn chain(table: &str) -> ChainMessage {
                 Hook::Number(HookNumber::Inet(InetHookNumber::PostRouting)),
                 Hook::Priority(SOURCE_NAT),
             ]),
-            ChainAttribute::Policy(POLICY_ACCEPT),
+            ChainAttribute::Policy(ACCEPT),
         ],
     }
 }
 
-fn expressions(rule: &Rule) -> Vec<Expression> {
+pub(super) fn expressions(rule: &Rule) -> Vec<Expression> {
+    let verdict = |verdict| {
+        let data = Immediate::Data(DataAttribute::Verdict(vec![VerdictAttribute::Code(verdict)]));
+        Expressions::Immediate(vec![Immediate::DestinationRegister(Register::Verdict), data]).into()
+    };
     let mut expressions: Vec<_> = rule.conditions.iter().flat_map(condition).collect();
     expressions.push(match rule.verdict {
-        Verdict::Return => {
-            let verdict = vec![VerdictAttribute::Code(KernelVerdict::Return)];
-            let data = Immediate::Data(DataAttribute::Verdict(verdict));
-            let register = Immediate::DestinationRegister(Register::Verdict);
-            Expressions::Immediate(vec![register, data]).into()
-        }
-        Verdict::Masquerade => {
-            Expressions::Other { expression_type: "masq".to_owned(), attributes: Vec::new() }.into()
+        Verdict::Return => verdict(KernelVerdict::Return),
+        Verdict::Accept => verdict(KernelVerdict::Other(ACCEPT)),
+        Verdict::Masquerade(ports) => {
+            let random = DefaultNla::new(MASQUERADE_FLAGS, FULLY_RANDOM.to_be_bytes().into());
+            let attributes = if ports == Ports::Random { vec![random] } else { Vec::new() };
+            Expressions::Other { expression_type: "masq".to_owned(), attributes }.into()
         }
     });
     expressions
 }
 
-fn condition(condition: &Condition) -> [Expression; 3] {
+fn condition(condition: &Condition) -> Vec<Expression> {
+    let load = |key| {
+        Expressions::Meta(vec![Meta::DestinationRegister(Register::Reg1), Meta::Key(key)]).into()
+    };
     let (network, is_source, operator) = match condition {
+        Condition::Of(family) => {
+            let family = u8::from(NetfilterProtoFamily::from(*family));
+            return vec![load(MetaKey::Nfproto), compared(Operator::Equal, vec![family])];
+        }
         Condition::Marked(bit) => {
-            let load = Expressions::Meta(vec![
-                Meta::DestinationRegister(Register::Reg1),
-                Meta::Key(MetaKey::Mark),
-            ]);
             let bit = bit.to_ne_bytes().to_vec();
-            return [load.into(), masked(bit.clone()), compared(Operator::Equal, bit)];
+            return vec![load(MetaKey::Mark), masked(bit.clone()), compared(Operator::Equal, bit)];
         }
         Condition::From(network) => (network, true, Operator::Equal),
         Condition::NotFrom(network) => (network, true, Operator::NotEqual),
@@ -197,7 +232,11 @@ fn condition(condition: &Condition) -> [Expression; 3] {
         Payload::Offset(if is_source { source } else { source + bytes }),
         Payload::Len(bytes),
     ]);
-    [load.into(), masked(octets(network.netmask())), compared(operator, octets(network.network()))]
+    vec![
+        load.into(),
+        masked(octets(network.netmask())),
+        compared(operator, octets(network.network())),
+    ]
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {

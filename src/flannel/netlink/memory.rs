@@ -6,13 +6,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use ipnet::IpNet;
 use rustix::io::Errno;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::netlink::{
-    Change, Entry, Family, Key, Mac, NatTable, Netlink, Partner, Path, Tunnel, TunnelKind,
-    TunnelState,
+    Change, Entry, Family, ForwardChain, Key, Mac, NatTable, Netlink, Partner, Path, Rule, Tunnel,
+    TunnelKind, TunnelState,
 };
 use base::interfaces::{Call, Interfaces, Link, LinkAddress, MemoryInterfaces};
 
@@ -26,6 +27,8 @@ struct Tables {
     entries: BTreeSet<Entry>,
     partners: BTreeMap<u32, BTreeSet<Partner>>,
     nat: Vec<NatTable>,
+    /// Number of our rules for each network, if the chain `FORWARD` drops packets.
+    forward_rules: Option<BTreeMap<IpNet, usize>>,
 }
 
 /// Network tables in memory. Clones share them.
@@ -52,6 +55,11 @@ impl MemoryNetlink {
     pub fn add_address(&self, link: u32, ip: IpAddr) {
         self.interfaces.add_address(link, ip);
         self.tell(Change::Link);
+    }
+
+    /// Makes the chain `FORWARD` an empty one that drops all packets.
+    pub fn drop_forwarded_packets(&self) {
+        self.tables().forward_rules = Some(BTreeMap::new());
     }
 
     /// Returns the partners of all WireGuard devices.
@@ -159,6 +167,17 @@ impl Netlink for MemoryNetlink {
         })
     }
 
+    fn hardware_address<'a>(&'a self, name: &'a str) -> Call<'a, Option<Mac>> {
+        Box::pin(async move {
+            let tables = self.tables();
+            Ok(tables
+                .tunnels
+                .iter()
+                .find(|(_, found)| found.name == name)
+                .and_then(|(_, found)| found.mac))
+        })
+    }
+
     fn remove_device<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
         Box::pin(async move {
             let index =
@@ -228,6 +247,31 @@ impl Netlink for MemoryNetlink {
         })
     }
 
+    fn forward_chains(&self, network: IpNet) -> Call<'_, Vec<ForwardChain>> {
+        Box::pin(async move {
+            let chain = |rules: &BTreeMap<IpNet, usize>| ForwardChain {
+                family: Some(Family::of(network.addr())),
+                table: "filter".to_owned(),
+                name: "FORWARD".to_owned(),
+                drops: true,
+                own_rules: (0..).take(rules.get(&network).copied().unwrap_or(0)).collect(),
+            };
+            Ok(self.tables().forward_rules.iter().map(chain).collect())
+        })
+    }
+
+    fn replace_forward_rules<'a>(
+        &'a self,
+        _chain: &'a ForwardChain,
+        network: IpNet,
+        rules: &'a [Rule],
+    ) -> Call<'a, ()> {
+        Box::pin(async move {
+            self.tables().forward_rules.as_mut().ok_or(Errno::NOENT)?.insert(network, rules.len());
+            Ok(())
+        })
+    }
+
     fn changes(&self) -> io::Result<BoxStream<'static, Change>> {
         let next = |mut changes: broadcast::Receiver<Change>| async move {
             match changes.recv().await {
@@ -264,5 +308,7 @@ mod tests {
         base::interfaces::contract(&netlink).await;
         contract::changes(&netlink, eth0).await;
         contract::nat(&netlink).await;
+        netlink.drop_forwarded_packets();
+        contract::forwarding(&netlink).await;
     }
 }

@@ -12,11 +12,13 @@ use std::io;
 use std::net::IpAddr;
 
 use futures_util::stream::BoxStream;
+use ipnet::IpNet;
 
 use base::interfaces::{Call, Interfaces};
 
 pub mod contract;
 pub mod firewall;
+pub mod forward_chains;
 pub mod memory;
 mod messages;
 pub mod offload;
@@ -25,7 +27,8 @@ pub mod rtnetlink;
 mod tunnel;
 mod wireguard;
 
-pub use firewall::{Condition, Family, NatTable, Rule, Verdict};
+pub use firewall::{Condition, Family, NatTable, Ports, Rule, Verdict};
+pub use forward_chains::ForwardChain;
 pub use memory::MemoryNetlink;
 pub use overlay::{Change, Entry, Key, Mac, Partner, Secret, Tunnel, TunnelKind, TunnelState};
 pub use rtnetlink::Rtnetlink;
@@ -40,6 +43,9 @@ pub trait Netlink: Interfaces {
 
     /// Creates a tunnel device and turns it on. One with the same name is changed or replaced.
     fn ensure_tunnel<'a>(&'a self, tunnel: &'a Tunnel) -> Call<'a, TunnelState>;
+
+    /// Returns the hardware address of a device, if there is one with this name.
+    fn hardware_address<'a>(&'a self, name: &'a str) -> Call<'a, Option<Mac>>;
 
     /// Removes a device, if there is one with this name.
     fn remove_device<'a>(&'a self, name: &'a str) -> Call<'a, ()>;
@@ -66,6 +72,17 @@ pub trait Netlink: Interfaces {
 
     /// Returns the number of rules in a table with this name and family; zero if there is none.
     fn nat_rules<'a>(&'a self, table: &'a NatTable) -> Call<'a, usize>;
+
+    /// Returns the chains of all programs that see the forwarded packets of a network.
+    fn forward_chains(&self, network: IpNet) -> Call<'_, Vec<ForwardChain>>;
+
+    /// Replaces our rules for a network in a chain. The new ones come last.
+    fn replace_forward_rules<'a>(
+        &'a self,
+        chain: &'a ForwardChain,
+        network: IpNet,
+        rules: &'a [Rule],
+    ) -> Call<'a, ()>;
 
     /// Returns the changes from now on. The stream ends if the kernel's messages can no longer be read.
     fn changes(&self) -> io::Result<BoxStream<'static, Change>>;

@@ -10,6 +10,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NetlinkPayload};
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
@@ -21,10 +22,11 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 use rustix::io::Errno;
 
-use crate::netlink::firewall::{self, Family, NatTable};
+use crate::netlink::firewall::{self, Family, NatTable, Rule};
+use crate::netlink::forward_chains::{self, ForwardChain};
 use crate::netlink::tunnel::{self, Difference};
 use crate::netlink::{
-    Change, Entry, Netlink, Partner, Path, Tunnel, TunnelKind, TunnelState, messages, offload,
+    Change, Entry, Mac, Netlink, Partner, Path, Tunnel, TunnelKind, TunnelState, messages, offload,
     wireguard,
 };
 use base::interfaces::kernel::{kernel, list_routes};
@@ -119,6 +121,10 @@ impl Netlink for Rtnetlink {
         })
     }
 
+    fn hardware_address<'a>(&'a self, name: &'a str) -> Call<'a, Option<Mac>> {
+        kernel(|socket| Ok(find_link(socket, name)?.and_then(|found| tunnel::state(&found).mac)))
+    }
+
     fn remove_device<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
         kernel(|socket| match find_link(socket, name)? {
             Some(found) => delete_link(socket, found.header.index),
@@ -184,17 +190,28 @@ impl Netlink for Rtnetlink {
     }
 
     fn replace_nat<'a>(&'a self, table: &'a NatTable) -> Call<'a, ()> {
-        Box::pin(async {
-            let socket = KernelSocket::open(NETLINK_NETFILTER)?;
-            let replaced = firewall::replace(&socket, table);
-            // The kernel waits at the end of the socket until no packet uses the old table.
-            tasks::thread("firewall", move || drop(socket))?;
-            replaced
-        })
+        Box::pin(async { change_firewall(|socket| firewall::replace(socket, table)) })
     }
 
     fn nat_rules<'a>(&'a self, table: &'a NatTable) -> Call<'a, usize> {
         Box::pin(async { firewall::count(&KernelSocket::open(NETLINK_NETFILTER)?, table) })
+    }
+
+    fn forward_chains(&self, network: IpNet) -> Call<'_, Vec<ForwardChain>> {
+        Box::pin(
+            async move { forward_chains::list(&KernelSocket::open(NETLINK_NETFILTER)?, network) },
+        )
+    }
+
+    fn replace_forward_rules<'a>(
+        &'a self,
+        chain: &'a ForwardChain,
+        network: IpNet,
+        rules: &'a [Rule],
+    ) -> Call<'a, ()> {
+        Box::pin(async move {
+            change_firewall(|socket| forward_chains::replace(socket, chain, network, rules))
+        })
     }
 
     fn changes(&self) -> io::Result<BoxStream<'static, Change>> {
@@ -217,6 +234,14 @@ impl Netlink for Rtnetlink {
         });
         Ok(changes.fuse().boxed())
     }
+}
+
+fn change_firewall(change: impl FnOnce(&KernelSocket) -> io::Result<()>) -> io::Result<()> {
+    let socket = KernelSocket::open(NETLINK_NETFILTER)?;
+    let changed = change(&socket);
+    // The kernel waits at the end of the socket until no packet uses the old rules.
+    tasks::thread("firewall", move || drop(socket))?;
+    changed
 }
 
 fn find_link(socket: &KernelSocket, name: &str) -> io::Result<Option<LinkMessage>> {

@@ -155,7 +155,7 @@ impl Backend {
         };
         let command = |key| fields.text(key).map(|text| text.unwrap_or_default().to_owned());
         let name = fields.text("Type")?.ok_or_else(|| fields.missing("Type"))?;
-        Ok(match name {
+        Ok(match name.to_ascii_lowercase().as_str() {
             "alloc" => Self::Alloc,
             "host-gw" => Self::HostGw,
             "udp" => Self::Udp(Udp {

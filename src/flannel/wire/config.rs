@@ -22,7 +22,7 @@ pub struct NetworkConfig {
     pub v6: Option<SubnetRange>,
     /// Data plane.
     pub backend: Backend,
-    /// MTU for containers; `None` if it follows from the interface.
+    /// MTU of the path between the nodes; `None` for that of the interface.
     pub mtu: Option<u32>,
 }
 

@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// Extension of the socket for questions, which lies beside the subnet file.
+pub const STATUS_SOCKET: &str = "sock";
+/// Extension of the socket for commands.
+pub const CONTROL_SOCKET: &str = "control";
+
 /// State of a node in the network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
@@ -23,6 +28,12 @@ pub struct NodeStatus {
     pub lost: BTreeMap<String, u64>,
     /// The other nodes.
     pub peers: Vec<PeerStatus>,
+    /// `true` if the store has a valid configuration that this node does not use yet.
+    #[serde(default)]
+    pub change_waits: bool,
+    /// Conditions that need the administrator, as sentences.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// Counters of a device since its creation.

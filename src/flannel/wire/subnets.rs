@@ -26,6 +26,12 @@ impl Subnets {
         self.v4.map(IpNet::V4).into_iter().chain(self.v6.map(IpNet::V6))
     }
 
+    /// Returns `true` if an address is in both.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.iter()
+            .any(|one| other.iter().any(|other| one.contains(&other) || other.contains(&one)))
+    }
+
     /// Returns the subnet of the same family as `like`.
     pub fn of_family(&self, like: IpAddr) -> Option<IpNet> {
         self.iter().find(|subnet| subnet.addr().is_ipv4() == like.is_ipv4())

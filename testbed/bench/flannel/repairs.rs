@@ -13,7 +13,7 @@ use base::http::client::HttpClient;
 use base::interfaces::Interfaces as _;
 use base::net::TokioNet;
 use flannel::daemon::masquerade;
-use flannel::netlink::{Entry, Netlink as _, Rtnetlink};
+use flannel::netlink::{Entry, Netlink as _, Ports, Rtnetlink};
 use futures_util::StreamExt as _;
 use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
@@ -180,7 +180,7 @@ async fn repaired_device() -> io::Result<Vec<Duration>> {
 
 async fn replaced_tables() -> io::Result<Vec<Duration>> {
     let parse = |text: &str| text.parse().map_err(io::Error::other);
-    let table = masquerade::table(parse("10.99.0.0/16")?, parse("10.99.7.0/24")?);
+    let table = masquerade::table(parse("10.99.0.0/16")?, parse("10.99.7.0/24")?, Ports::Random);
     let mut times = Vec::new();
     for _ in 0..20 {
         // The kernel still removes the last table.

@@ -6,7 +6,10 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -156,6 +159,31 @@ impl Nodes {
     fn containers_are_connected(&self) {
         self.reaches(&self.address(2));
     }
+
+    /// Sends many segments of TCP from the first container to an address of the second one.
+    fn transfers(&self, address: &str) {
+        let listener = net::enter(&self.container(2), || TcpListener::bind((address, 0))).unwrap();
+        let server = listener.local_addr().unwrap();
+        let client = net::enter(&self.container(1), || TcpStream::connect_timeout(&server, SOON));
+        let (mut client, (mut accepted, _)) = (client.unwrap(), listener.accept().unwrap());
+        client.set_write_timeout(Some(SOON)).unwrap();
+        accepted.set_read_timeout(Some(SOON)).unwrap();
+        std::thread::scope(|threads| {
+            threads.spawn(move || client.write_all(&vec![7; 200_000]).unwrap());
+            assert_eq!(accepted.read_to_end(&mut Vec::new()).unwrap(), 200_000);
+        });
+    }
+
+    /// Runs a command line on a node.
+    fn on_node(&self, number: u8, line: &str) -> String {
+        Program::line(line).inside(&self.namespace(number)).run(SOON).unwrap()
+    }
+
+    /// Runs a verb of `flannel` for a node.
+    fn flannel(&self, number: u8, verb: &str) -> Result<String, String> {
+        let flannel = Program::new(testbed::binary()).args(["flannel", verb, "--subnet-file"]);
+        flannel.arg(self.subnet_file(number)).run(SOON).map_err(|error| error.to_string())
+    }
 }
 
 /// Calls the CNI plugin on a node for the container with the same number.
@@ -228,7 +256,8 @@ fn udp_repairs_itself() {
 
 #[test]
 fn nodes_with_v3_keys_connect_encrypted_and_tell_it() {
-    let flags = &["-etcd-api", "v3"];
+    // The key exists only with a slash in front, where released versions have put it.
+    let flags = &["-etcd-api", "v3", "-etcd-prefix", "coreos.com/network"];
     let nodes = Nodes::joined(r#"{"Type":"udp","Encrypt":true}"#, flags);
     for number in [1, 2] {
         nodes.add_container(number);
@@ -238,13 +267,95 @@ fn nodes_with_v3_keys_connect_encrypted_and_tell_it() {
     assert_eq!(leases.matches(r#""BackendData":{"PublicKey":""#).count(), 2, "{leases}");
     let peer = nodes.variable(2, "FLANNEL_SUBNET").replace(".1/24", ".0/24");
     let status = || {
-        let flannel = Program::new(testbed::binary()).args(["flannel", "status", "--subnet-file"]);
-        let status =
-            flannel.arg(nodes.subnet_file(1)).run(SOON).map_err(|error| error.to_string())?;
+        let status = nodes.flannel(1, "status")?;
         let line = status.lines().find(|line| line.contains(&peer)).unwrap_or_default();
         if line.contains(" arrive ") { Ok(()) } else { Err(status) }
     };
     wait::until("packets of the full MTU to arrive", SOON, status).unwrap();
+}
+
+#[test]
+fn v3_prefix_is_used_as_it_is_given() {
+    let flags = &["-etcd-api", "v3", "-etcd-prefix", "pods", "-network", "10.7.0.0/16"];
+    let nodes = Nodes::joined(r#"{"Type":"udp"}"#, flags);
+    assert_eq!(nodes.variable(1, "FLANNEL_NETWORK"), "10.7.0.0/16");
+    assert!(nodes.etcdctl_v3(&["get", "pods/config"]).unwrap().contains("10.7.0.0/16"));
+}
+
+#[test]
+fn udp_carries_tcp_over_a_narrow_path_and_in_a_tunnel() {
+    let nodes = Nodes::start(r#"{"Type":"udp"}"#);
+    nodes.containers_are_connected();
+    for number in [1, 2] {
+        let (pod, other) = (nodes.container(number), nodes.address(3 - number));
+        for line in [
+            format!("link add inner up type vxlan id 7 remote {other} dev pod0 dstport 4789"),
+            format!("addr add 172.31.0.{number}/24 dev inner"),
+        ] {
+            Program::line(&format!("ip -n {pod} {line}")).run(SOON).unwrap();
+        }
+    }
+    nodes.transfers("172.31.0.2");
+    // The second node drops longer packets, as a VPN does, and a route of the first node says so.
+    nodes.on_node(2, "nft add table ip narrow");
+    nodes.on_node(2, "nft add chain ip narrow in { type filter hook prerouting priority -500 ; }");
+    nodes.on_node(2, "nft add rule ip narrow in iifname host0 ip length > 1400 drop");
+    nodes.node_ip(1, &format!("route add {} dev host0 mtu 1400", Net::address(2)));
+    nodes.transfers(&nodes.address(2));
+}
+
+#[test]
+fn containers_pass_firewalls_that_drop() {
+    let nodes = Nodes::joined(r#"{"Type":"vxlan","MTU":1500}"#, &["-iptables-resync", "1"]);
+    assert_eq!(nodes.variable(1, "FLANNEL_MTU"), "1450");
+    nodes.on_node(1, "iptables-nft -P FORWARD DROP");
+    nodes.on_node(1, "nft add table inet own");
+    nodes.on_node(
+        1,
+        "nft add chain inet own pass { type filter hook forward priority 0 ; policy drop ; }",
+    );
+    nodes.on_node(2, "iptables-legacy -P FORWARD DROP");
+    for number in [1, 2] {
+        nodes.add_container(number);
+    }
+    nodes.containers_are_connected();
+    nodes.on_node(1, "iptables-nft -F FORWARD");
+    nodes.containers_are_connected();
+    for (number, program) in [(1, "iptables-nft"), (2, "iptables-legacy")] {
+        let rules = nodes.on_node(number, &format!("{program} -S FORWARD"));
+        assert_eq!(
+            rules.matches(r#""flanneld forward 10.42.0.0/16" -j ACCEPT"#).count(),
+            2,
+            "{rules}"
+        );
+    }
+    assert_eq!(nodes.on_node(1, "nft list ruleset").matches("masquerade fully-random").count(), 2);
+}
+
+#[test]
+fn existing_tunnel_keeps_its_address_and_a_change_waits() {
+    let mut nodes = Nodes::start(r#"{"Type":"vxlan"}"#);
+    let mac = "5e:00:53:aa:bb:01";
+    nodes.daemons.remove(&1).unwrap().kill();
+    nodes.node_ip(1, &format!("link set flannel.1 address {mac}"));
+    let alias = Program::line("ip link set pod0 alias").arg(OsStr::from_bytes(b"B\xfcro"));
+    alias.inside(&nodes.namespace(1)).run(SOON).unwrap();
+    nodes.start_daemon(1);
+    nodes.containers_are_connected();
+    assert!(nodes.node_ip(1, "link show flannel.1").contains(mac));
+
+    nodes
+        .etcdctl(&["set", CONFIG, r#"{"Network":"10.24.0.0/16","Backend":{"Type":"host-gw"}}"#])
+        .unwrap();
+    wait::until("the change to wait", SOON, || {
+        let status = nodes.flannel(1, "status")?;
+        if status.contains("warning: a changed configuration waits") { Ok(()) } else { Err(status) }
+    })
+    .unwrap();
+    nodes.containers_are_connected();
+    assert!(nodes.flannel(1, "apply").unwrap().starts_with("this machine has 10.24."));
+    let left = nodes.node_ip(1, "-brief link") + &nodes.on_node(1, "nft list ruleset");
+    assert!(!left.contains("flannel.1") && !left.contains("10.42."), "{left}");
 }
 
 #[test]
@@ -332,6 +443,7 @@ fn kernel_keeps_the_netlink_contract() {
     for step in ["addr add 192.0.2.1/24 dev host0", "link set host0 up"] {
         Program::line(&format!("ip -n {node} {step}")).run(SOON).unwrap();
     }
+    Program::line("iptables-nft -P FORWARD DROP").inside(&node).run(SOON).unwrap();
     net::enter(&node, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -340,6 +452,7 @@ fn kernel_keeps_the_netlink_contract() {
             base::interfaces::contract(&Rtnetlink).await;
             contract::changes(&Rtnetlink, host0).await;
             contract::nat(&Rtnetlink).await;
+            contract::forwarding(&Rtnetlink).await;
             offload::contract("host0");
             Ok(())
         })

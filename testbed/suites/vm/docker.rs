@@ -62,10 +62,9 @@ pub(super) fn change_backends(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u
     for backend in ["wireguard", "ipip"] {
         steps.step(&format!("the network changes to {backend}, and connects them again"), || {
             configure(cluster, backend);
-            let joined =
-                format!("journalctl -b -u flanneld | grep 'joined the network.*{backend}'");
             on_each(cluster, |ssh| {
-                wait::until("flanneld", CHANGE, || ssh.root(&joined)).unwrap();
+                let applied = ssh.root("systemctl reload flanneld && flannel status").unwrap();
+                assert!(applied.contains(&format!(" by {backend} ")), "{applied}");
             });
             pages_are_served(cluster, ids);
         });

@@ -68,7 +68,10 @@ impl Need {
             Self::Dist => &[("zstd", "/usr/bin/zstd"), ("qemu-utils", "/usr/bin/qemu-img")],
             Self::Etcdctl => &[("etcd-client", "/usr/bin/etcdctl")],
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],
-            Self::Plugins => &[("containernetworking-plugins", "/usr/lib/cni/bridge")],
+            Self::Plugins => &[
+                ("containernetworking-plugins", "/usr/lib/cni/bridge"),
+                ("iptables", "/usr/sbin/iptables-nft"),
+            ],
             Self::Faults => &[("nftables", "/usr/sbin/nft"), ("strace", "/usr/bin/strace")],
             Self::Clients => &[
                 // Serves the SRV records of a cluster.

@@ -52,6 +52,7 @@ impl Node {
             device: device.map(|name| traffic(host, name)),
             lost: carried.map(lost).unwrap_or_default(),
             peers: self.peers.iter().map(peer).collect(),
+            ..NodeStatus::default()
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::daemon::plane::{self, Identity, Own, Segment};
 use crate::daemon::registry::{Registry, RegistryError};
 use crate::daemon::underlay::{self, Families, Underlay, UnderlayError};
 use crate::daemon::wireguard_key;
-use crate::netlink::{Family, Mac};
+use crate::netlink::{Family, Mac, Tunnel};
 use crate::udp::{Keys, Peers, UdpTunnelSettings};
 use crate::wire::backend::Udp;
 use crate::wire::{Attributes, Backend, NetworkConfig, Subnets};
@@ -55,6 +55,24 @@ pub enum JoinError {
         /// Published address.
         public: IpAddr,
     },
+    /// The tunnel cannot have the configured MTU.
+    #[error("`Backend.MTU` is {wanted}, but `{interface}` has only {available}")]
+    LargeMtu {
+        /// Configured MTU.
+        wanted: u32,
+        /// The interface.
+        interface: String,
+        /// Its MTU.
+        available: u32,
+    },
+    /// The tunnel leaves too few bytes of a packet.
+    #[error("containers would have an MTU of {found}, and need {needed}")]
+    SmallMtu {
+        /// MTU for containers.
+        found: u32,
+        /// Smallest MTU of their protocols.
+        needed: u32,
+    },
     /// There are no random numbers for a key.
     #[error("cannot create a key for encryption")]
     Key(#[from] snow::Error),
@@ -75,7 +93,7 @@ impl Hint for JoinError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Registry(RegistryError::NoConfig(path)) => Some(format!(
-                "create it with `etcdctl set {path} '{{\"Network\":\"10.42.0.0/16\"}}'`"
+                "create it with `etcdctl set {path} '{{\"Network\":\"10.42.0.0/16\"}}'`, or with `flanneld --network`"
             )),
             Self::Underlay(error) => error.hint(),
             Self::Acquire(AcquireError::SameAddress { .. }) => Some(
@@ -86,6 +104,8 @@ impl Hint for JoinError {
             | Self::Acquire(_)
             | Self::Overlap { .. }
             | Self::Translated { .. }
+            | Self::LargeMtu { .. }
+            | Self::SmallMtu { .. }
             | Self::Key(_)
             | Self::PrivateKey(_)
             | Self::Tunnel { .. } => None,
@@ -93,36 +113,67 @@ impl Hint for JoinError {
     }
 }
 
-/// Knowledge from before, for the choice of the subnet.
+/// Knowledge from before, which a node keeps when it joins again.
 #[derive(Debug, Clone, Default)]
 pub struct Memory {
     /// Subnets that the node had.
     pub previous: Option<Subnets>,
     /// Ids of other machines that use the same public address.
     pub rivals: BTreeSet<String>,
+    /// Configuration that the node had.
+    pub network: Option<NetworkConfig>,
+    /// Interface that it had.
+    pub underlay: Option<Underlay>,
 }
 
-/// Reads the configuration, creates the tunnels and acquires the subnets.
+/// Place of this node in a network, before anything is changed.
+#[derive(Debug)]
+pub struct Plan {
+    network: NetworkConfig,
+    underlay: Underlay,
+    attributes: Attributes,
+    /// MTU for containers.
+    mtu: u32,
+}
+
+impl Plan {
+    /// Checks that this node can use a configuration.
+    pub async fn new(
+        config: &Config,
+        context: &Context,
+        network: NetworkConfig,
+        memory: &Memory,
+    ) -> Result<Self, JoinError> {
+        let families = Families { v4: network.v4.is_some(), v6: network.v6.is_some() };
+        let before = memory.underlay.as_ref();
+        let underlay = underlay::find(&*context.netlink, &config.choice, families, before).await?;
+        let attributes = Attributes {
+            public_ip: config.public_ip.or(underlay.v4).filter(|_| families.v4),
+            public_ipv6: config.public_ipv6.or(underlay.v6).filter(|_| families.v6),
+            backend_type: network.backend.lease_type().to_owned(),
+            machine_id: context.machine_id.clone(),
+            ..Attributes::default()
+        };
+        check(&network, &underlay, &attributes)?;
+        let mtu = container_mtu(&network, &underlay)?;
+        Ok(Self { network, underlay, attributes, mtu })
+    }
+
+    /// Returns the configuration.
+    pub const fn network(&self) -> &NetworkConfig {
+        &self.network
+    }
+}
+
+/// Creates the tunnels and acquires the subnets.
 pub async fn join(
     config: &Config,
     context: &Context,
     registry: &Registry,
+    Plan { network, underlay, mut attributes, mtu }: Plan,
     memory: &Memory,
     tasks: &Tasks,
 ) -> Result<Node, JoinError> {
-    let network = registry.config().await?;
-    let families = Families { v4: network.v4.is_some(), v6: network.v6.is_some() };
-    let underlay = underlay::find(&*context.netlink, &config.choice, families).await?;
-    let mut attributes = Attributes {
-        public_ip: config.public_ip.or(underlay.v4).filter(|_| families.v4),
-        public_ipv6: config.public_ipv6.or(underlay.v6).filter(|_| families.v6),
-        backend_type: network.backend.lease_type().to_owned(),
-        machine_id: context.machine_id.clone(),
-        ..Attributes::default()
-    };
-    check(&network, &underlay, &attributes)?;
-    let mtu = plane::mtu(&network.backend, &underlay, families.v6);
-    let mtu = network.mtu.unwrap_or(mtu);
     let keys = match &network.backend {
         Backend::Udp(udp) if udp.encrypt => Some(Arc::new(Keys::generate()?)),
         Backend::Alloc
@@ -143,8 +194,14 @@ pub async fn join(
         let is_v4 = network_of_family.addr().is_ipv4();
         let local = if is_v4 { underlay.v4.map(IpAddr::V4) } else { underlay.v6.map(IpAddr::V6) };
         let Some(local) = local else { continue };
-        let own = Own { mac: tunnel_mac(context, local), private: private.clone() };
-        let tunnel = plane::tunnel(&network.backend, underlay.device, local, mtu, &own);
+        let public = attributes.address_of_family(local).unwrap_or(local);
+        let own = Own { mac: tunnel_mac(context, local, public), private: private.clone() };
+        let mut tunnel = plane::tunnel(&network.backend, underlay.device, local, mtu, &own);
+        if let Some(Tunnel { name, mac: Some(mac), .. }) = &mut tunnel {
+            // Peers know the address of an existing device, and flannel 0.7 forgets it only after a minute.
+            let existing = context.netlink.hardware_address(name).await;
+            *mac = existing.ok().flatten().unwrap_or(*mac);
+        }
         let segment =
             Segment { network: network_of_family, local, underlay: underlay.device, tunnel };
         // A tunnel that the kernel refuses must not cost a subnet.
@@ -232,7 +289,7 @@ fn check(
     attributes: &Attributes,
 ) -> Result<(), JoinError> {
     let interface = underlay.name.clone();
-    for ip in underlay.v4.map(IpAddr::V4).into_iter().chain(underlay.v6.map(IpAddr::V6)) {
+    for ip in underlay.addresses() {
         if let Some(range) = network.ranges().find(|range| range.covers(ip)) {
             return Err(JoinError::Overlap { network: range.network, ip, interface });
         }
@@ -244,11 +301,26 @@ fn check(
     Ok(())
 }
 
-/// Returns the hardware address of a tunnel. It stays the same, so that the peers need no new entry after a
-/// restart. The local address is part of it, because copied disk images share their machine id.
-fn tunnel_mac(context: &Context, local: IpAddr) -> Mac {
+/// Returns the MTU for containers.
+fn container_mtu(network: &NetworkConfig, underlay: &Underlay) -> Result<u32, JoinError> {
+    let (wanted, available) = (network.mtu.unwrap_or(underlay.mtu), underlay.mtu);
+    // The other tunnels send fragments.
+    if wanted > available && matches!(network.backend, Backend::Vxlan(_) | Backend::Ipip(_)) {
+        return Err(JoinError::LargeMtu { wanted, interface: underlay.name.clone(), available });
+    }
+    let found = plane::mtu(&network.backend, wanted, network.v6.is_some());
+    // RFC 8200 and RFC 791.
+    let needed = if network.v6.is_some() { 1280 } else { 68 };
+    if found < needed { Err(JoinError::SmallMtu { found, needed }) } else { Ok(found) }
+}
+
+/// Returns the hardware address of a new tunnel. It stays the same, so that the peers need no new entry
+/// after a restart. Both addresses are part of it: copied disk images share their machine id, and behind a
+/// NAT also their local address.
+fn tunnel_mac(context: &Context, local: IpAddr, public: IpAddr) -> Mac {
     let identity = context.machine_id.clone().unwrap_or_else(|| context.random.hex(16));
-    let sum = Sha256::default().with(identity).with(local.to_string()).finalize();
+    let translated = if public == local { String::new() } else { public.to_string() };
+    let sum = Sha256::default().with(identity).with(local.to_string()).with(translated).finalize();
     let mut mac = Mac::default();
     mac.copy_from_slice(&sum[..6]);
     // Locally administered, and for one receiver.

@@ -7,7 +7,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use crate::daemon::acquire::Acquired;
 use crate::daemon::config::Config;
 use crate::daemon::extension::Extension;
-use crate::daemon::masquerade;
 use crate::daemon::plane::{self, Segment};
 use crate::daemon::underlay::{self, Families, Underlay};
 use crate::netlink::{Entry, Netlink, Partner, TunnelState};
@@ -18,16 +17,7 @@ use crate::wire::{Attributes, Backend, NetworkConfig, SubnetEnv, Subnets};
 mod describe;
 mod join;
 
-pub use join::{JoinError, Memory, join};
-
-/// Rules to write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Rules {
-    /// All of them.
-    All,
-    /// Those of tables that are incomplete.
-    Missing,
-}
+pub use join::{JoinError, Memory, Plan, join};
 
 /// Tunnel whose packets the daemon carries.
 #[derive(Debug)]
@@ -96,7 +86,7 @@ impl Node {
             return false;
         }
         let families = Families { v4: self.network.v4.is_some(), v6: self.network.v6.is_some() };
-        let found = underlay::find(netlink, &config.choice, families).await;
+        let found = underlay::find(netlink, &config.choice, families, Some(&self.underlay)).await;
         // A node without its address keeps its place until it has a new one.
         found.map_or(true, |found| found == self.underlay)
     }
@@ -117,13 +107,27 @@ impl Node {
         &self.network
     }
 
-    /// Removes the tunnels, because another configuration needs others.
-    pub async fn remove_tunnels(&self, netlink: &dyn Netlink) {
-        for tunnel in self.segments.iter().filter_map(|segment| segment.tunnel.as_ref()) {
-            if let Err(why) = netlink.remove_device(&tunnel.name).await {
-                tracing::warn!(%why, device = tunnel.name, "cannot remove a tunnel");
+    /// Returns the interface between the nodes.
+    pub const fn underlay(&self) -> &Underlay {
+        &self.underlay
+    }
+
+    /// Removes the tunnels and routes that the `next` configuration does not need.
+    pub async fn leave_for(&self, next: &Self, netlink: &dyn Netlink) {
+        for name in self.tunnels().filter(|name| !next.tunnels().any(|kept| kept == *name)) {
+            if let Err(why) = netlink.remove_device(name).await {
+                tracing::warn!(%why, device = name, "cannot remove a tunnel");
             }
         }
+        let is_left = |entry: &&Entry| matches!(entry, Entry::Route { to, .. } if !next.network.networks().any(|kept| kept.contains(to)));
+        let left = self.applied.iter().flatten().filter(is_left).copied().collect();
+        if let Err(why) = netlink.remove(&left).await {
+            tracing::warn!(%why, "cannot remove the routes of the former network");
+        }
+    }
+
+    fn tunnels(&self) -> impl Iterator<Item = &str> {
+        self.segments.iter().filter_map(|segment| Some(segment.tunnel.as_ref()?.name.as_str()))
     }
 
     /// Ends the session. The kernel keeps its entries.
@@ -236,27 +240,6 @@ impl Node {
             is_reached.then_some((subnets.v4?, node, accepts))
         }));
         device_of(netlink, device).await
-    }
-
-    /// Writes the rules for packets to the outside, or removes them.
-    pub async fn masquerade(&self, netlink: &dyn Netlink, masquerades: bool, rules: Rules) {
-        for network in self.network.networks() {
-            let own = self.acquired.subnets.of_family(network.addr());
-            let table = match own.filter(|_| masquerades) {
-                Some(own) => masquerade::table(network, own),
-                None => masquerade::no_table(network),
-            };
-            let replaced = async {
-                if rules == Rules::Missing && netlink.nat_rules(&table).await? == table.rules.len()
-                {
-                    return Ok(());
-                }
-                netlink.replace_nat(&table).await
-            };
-            if let Err(why) = replaced.await {
-                tracing::warn!(%why, table = table.name, "cannot write the rules for address translation");
-            }
-        }
     }
 
     /// Returns the addresses of the peers on the same link, if the backend needs no tunnel for them.

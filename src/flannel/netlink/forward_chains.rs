@@ -1,0 +1,125 @@
+//! Chains of other programs that filter forwarded packets, and our rules in them.
+//!
+//! A packet has to pass every chain of a hook. So a rule in a table of our own cannot save a packet that
+//! the chain of Docker or ufw drops. Our rules have a comment, by which they are found again.
+
+use std::io;
+
+use ipnet::IpNet;
+use netlink_packet_netfilter::nftables::{
+    ChainMessage, NfTablesMessage, RuleAttribute, RuleMessage,
+};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+
+use crate::netlink::firewall::{self, ACCEPT, Condition, Family, Rule};
+use base::interfaces::kernel_socket::{KernelSocket, RawMessage, attribute, text_attribute};
+
+/// Size of the header of netfilter in bytes.
+const HEADER_BYTES: usize = 4;
+/// Kinds of attributes (`linux/netfilter/nf_tables.h`).
+const CHAIN_TABLE: u16 = 1;
+const CHAIN_NAME: u16 = 3;
+const CHAIN_HOOK: u16 = 4;
+const CHAIN_POLICY: u16 = 5;
+const HOOK_NUMBER: u16 = 1;
+const RULE_HANDLE: u16 = 3;
+/// Number of the hook for forwarded packets.
+const FORWARD: u32 = 2;
+
+/// Chain that sees the forwarded packets of a network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForwardChain {
+    /// Address family of its table; `None` for both.
+    pub family: Option<Family>,
+    /// Name of the table.
+    pub table: String,
+    /// Name of the chain.
+    pub name: String,
+    /// `true` if it drops the packets that no rule accepts.
+    pub drops: bool,
+    /// Handles of our rules for the network.
+    pub own_rules: Vec<u64>,
+}
+
+impl ForwardChain {
+    fn message(
+        &self,
+        kind: fn(RuleMessage) -> NfTablesMessage,
+        more: Vec<RuleAttribute>,
+    ) -> NetfilterMessage {
+        let place =
+            [RuleAttribute::Table(self.table.clone()), RuleAttribute::Chain(self.name.clone())];
+        let attributes = place.into_iter().chain(more).collect();
+        NetfilterMessage::new(header(self.family), kind(RuleMessage { attributes }))
+    }
+}
+
+/// Returns the comment of our rules for a network.
+pub fn comment(network: IpNet) -> String {
+    format!("flanneld forward {network}")
+}
+
+/// Returns the chains. The messages are read raw, since they have whatever other programs put there.
+pub(super) fn list(socket: &KernelSocket, network: IpNet) -> io::Result<Vec<ForwardChain>> {
+    let mut chains = Vec::new();
+    for family in [Some(Family::of(network.addr())), None] {
+        let question = NfTablesMessage::GetChain(ChainMessage { attributes: Vec::new() });
+        let messages = socket.list_raw(NetfilterMessage::new(header(family), question))?;
+        chains.extend(messages.iter().filter_map(|message| chain_of(message, family)));
+    }
+    // After `iptables-restore`, the comment is an expression of the rule.
+    let mark = comment(network) + "\0";
+    let is_ours = |rule: &&RawMessage| rule.0.windows(mark.len()).any(|at| at == mark.as_bytes());
+    for chain in &mut chains {
+        let rules = socket.list_raw(chain.message(NfTablesMessage::GetRule, Vec::new()))?;
+        chain.own_rules = rules.iter().filter(is_ours).filter_map(handle_of).collect();
+    }
+    Ok(chains)
+}
+
+/// Replaces our rules in one transaction.
+pub(super) fn replace(
+    socket: &KernelSocket,
+    chain: &ForwardChain,
+    network: IpNet,
+    rules: &[Rule],
+) -> io::Result<()> {
+    let removals = chain.own_rules.iter().map(|handle| {
+        (chain.message(NfTablesMessage::DeleteRule, vec![RuleAttribute::Handle(*handle)]), 0)
+    });
+    // The form in which `nft` and `iptables` keep a comment: kind 0, length, text.
+    let text = comment(network) + "\0";
+    let note = [&[0, u8::try_from(text.len()).unwrap_or(u8::MAX)], text.as_bytes()].concat();
+    let additions = rules.iter().cloned().map(|mut rule| {
+        if chain.family.is_none() {
+            rule.conditions.insert(0, Condition::Of(Family::of(network.addr())));
+        }
+        let parts = vec![
+            RuleAttribute::Expressions(firewall::expressions(&rule)),
+            RuleAttribute::UserData(note.clone()),
+        ];
+        (chain.message(NfTablesMessage::NewRule, parts), NLM_F_CREATE | NLM_F_APPEND)
+    });
+    firewall::transact(socket, removals.chain(additions).collect())
+}
+
+fn header(family: Option<Family>) -> NetfilterHeader {
+    NetfilterHeader::new(family.map_or(NetfilterProtoFamily::Inet, Into::into), 0, 0)
+}
+
+fn chain_of(RawMessage(message): &RawMessage, family: Option<Family>) -> Option<ForwardChain> {
+    let attributes = message.get(HEADER_BYTES..)?;
+    let hook = attribute(attribute(attributes, CHAIN_HOOK)?, HOOK_NUMBER)?;
+    (hook == FORWARD.to_be_bytes()).then_some(ForwardChain {
+        family,
+        table: text_attribute(attributes, CHAIN_TABLE)?,
+        name: text_attribute(attributes, CHAIN_NAME)?,
+        drops: attribute(attributes, CHAIN_POLICY)? != ACCEPT.to_be_bytes(),
+        own_rules: Vec::new(),
+    })
+}
+
+fn handle_of(RawMessage(message): &RawMessage) -> Option<u64> {
+    attribute(message.get(HEADER_BYTES..)?, RULE_HANDLE)?.try_into().map(u64::from_be_bytes).ok()
+}
