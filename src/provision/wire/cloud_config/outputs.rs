@@ -23,8 +23,15 @@ fn escaped(value: &str) -> String {
 
 /// Returns the content of `/run/flannel/options.env`, or `None` without settings.
 pub fn flannel_options(settings: &[Setting]) -> Option<String> {
-    let lines: Vec<_> =
-        settings.iter().map(|setting| format!("{}={}", setting.variable, setting.value)).collect();
+    let line = |Setting { variable, value }: &Setting| {
+        // A value of several lines, such as the JSON of `network`, needs quotes (`systemd.exec(5)`).
+        if value.contains('\n') {
+            format!("{variable}=\"{}\"", value.replace('\\', r"\\").replace('"', "\\\""))
+        } else {
+            format!("{variable}={value}")
+        }
+    };
+    let lines: Vec<_> = settings.iter().map(line).collect();
     (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
@@ -165,6 +172,14 @@ mod tests {
             "FLANNELD_ETCD_PREFIX=/coreos.com/network\nFLANNELD_IFACE=eth1"
         );
         assert_eq!(flannel_options(&[]), None);
+    }
+
+    #[test]
+    fn flannel_option_of_several_lines_is_quoted() {
+        let coreos =
+            config("coreos:\n  flannel:\n    network: |\n      {\"a\":\n      1}\n").coreos;
+        let expected = "FLANNELD_NETWORK=\"{\\\"a\\\":\n1}\n\"";
+        assert_eq!(flannel_options(&coreos.flannel).unwrap(), expected);
     }
 
     #[test]

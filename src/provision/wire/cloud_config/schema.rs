@@ -258,6 +258,7 @@ pub const FLANNEL: &[Field] = &[
     Field::new("subnet_file", Type::Text),
     Field::new("interface", Type::Text).variable("FLANNELD_IFACE"),
     Field::new("public_ip", Type::Text),
+    Field::new("network", Type::Text),
 ];
 
 /// `coreos.locksmith`, in the order of the generated drop-in.
@@ -345,7 +346,7 @@ mod tests {
     #[test]
     fn every_section_has_all_its_keys() {
         let counts = [ETCD, ETCD2, FLEET, FLANNEL, LOCKSMITH].map(<[Field]>::len);
-        assert_eq!(counts, [49, 41, 22, 11, 10]);
+        assert_eq!(counts, [49, 41, 22, 12, 10]);
     }
 
     #[test]
