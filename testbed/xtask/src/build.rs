@@ -10,9 +10,9 @@ use crate::run::{Failure, Invocation, root, say};
 /// Output folder of cargo for the target in `.cargo/config.toml`.
 const TARGET: &str = "target/x86_64-unknown-linux-gnu";
 
-/// Flags of the linker for the released program: it merges equal functions, and packs the relocations,
-/// which needs glibc 2.36 at build time.
-const SMALL: &str = "-C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
+/// Flags for the released program. All crates are optimized as one, which takes minutes on one core. The
+/// linker merges equal functions, and packs the relocations, which needs glibc 2.36 at build time.
+const SMALL: &str = "-C lto=fat -C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
 
 /// Private key that signs updates of images that are built here.
 const UPDATE_KEY: &str = "target/update-key.pem";
