@@ -145,6 +145,8 @@ fn stopping_leader_hands_over_at_once() {
     assert_eq!(status.code(), Some(0));
     assert!(took < Duration::from_secs(2), "the next write took {took:?}");
     assert_ne!(leader(&members, Some(leads)), leads);
+    let log = members[leads].log().unwrap();
+    assert!(log.contains("leadership transferred"), "{log}");
     assert_eq!(members[leads].exit_messages().unwrap(), Vec::<String>::new());
 }
 

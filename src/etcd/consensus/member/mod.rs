@@ -418,10 +418,12 @@ impl Member {
 
     /// Transfers leadership if this member leads, finishes running requests, and stops.
     pub async fn stop(&self, grace: Duration) -> Result<(), DrainTimeout> {
-        let Some(tasks) = self.tasks().take() else { return Ok(()) };
+        let Some(tasks) = self.tasks().clone() else { return Ok(()) };
         let inner = self.inner.clone();
         let hand_over = async move {
+            // The next leader has to connect to this member, which needs the tasks.
             inner.hand_over().await;
+            self.tasks().take();
             // An error has no effect on a member that stops anyway.
             drop(inner.raft.shutdown().await);
             // Neither has a failed sync.
