@@ -18,6 +18,17 @@ pub fn etc_hosts(text: &str) -> bool {
     text == "localhost"
 }
 
+/// Network of flannel: a JSON object, or an address with the length of its prefix. `flanneld` checks the
+/// fields of the object.
+pub fn network(text: &str) -> bool {
+    let is_network = |(ip, length): (&str, &str)| {
+        ip.parse::<std::net::Ipv4Addr>().is_ok()
+            && length.parse::<u8>().is_ok_and(|length| length <= 32)
+    };
+    text.trim().split_once('/').is_some_and(is_network)
+        || serde_json::from_str::<serde_json::Value>(text).is_ok_and(|value| value.is_object())
+}
+
 /// Commands for a unit.
 const COMMANDS: [&str; 7] = [
     "start",

@@ -258,7 +258,7 @@ pub const FLANNEL: &[Field] = &[
     Field::new("subnet_file", Type::Text),
     Field::new("interface", Type::Text).variable("FLANNELD_IFACE"),
     Field::new("public_ip", Type::Text),
-    Field::new("network", Type::Text),
+    Field::new("network", Type::Text).accepts(patterns::network),
 ];
 
 /// `coreos.locksmith`, in the order of the generated drop-in.

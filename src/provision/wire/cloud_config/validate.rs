@@ -117,6 +117,15 @@ mod tests {
     }
 
     #[test]
+    fn network_of_flannel_is_json_or_an_address() {
+        for (value, count) in [("10.42.0.0/16", 0), ("'{}'", 0), ("10.42.0.0/33", 1), ("'{bad'", 1)]
+        {
+            let found = findings(&format!("coreos:\n  flannel:\n    network: {value}"));
+            assert_eq!(found.len(), count, "{found:?}");
+        }
+    }
+
+    #[test]
     fn deprecated_keys_are_reported_with_a_reason() {
         let found = findings("coreos:\n  etcd:\n    proxy: hi");
         assert_eq!(found.len(), 2);
