@@ -12,7 +12,7 @@ use base::http::client::HttpClient;
 use base::random::Random;
 use flannel::daemon::firewall::FirewallSettings;
 use flannel::daemon::underlay::Choice;
-use flannel::daemon::{Config, Context, run};
+use flannel::daemon::{Config, Context, JoinedNetworks, run};
 use flannel::echo::MemoryEcho;
 use flannel::netlink::{Entry, MemoryNetlink, Netlink as _};
 use flannel::udp::MemoryUdpTunnels;
@@ -116,6 +116,7 @@ impl Daemons {
             host: Arc::new(MemoryHost::default()),
             udp: Arc::new(MemoryUdpTunnels::default()),
             echo: Arc::new(MemoryEcho::default()),
+            networks: JoinedNetworks::default(),
             machine_id: Some(format!("machine-{number}")),
             random: Arc::new(Random::seeded(client.random.next_u64())),
         };

@@ -14,7 +14,7 @@ use crate::daemon::registry::LEASE_TTL;
 use crate::daemon::remote::RemoteKeys;
 use crate::daemon::server::{self, Server};
 use crate::daemon::underlay::Choice;
-use crate::daemon::{Config, Context, Networks, serve, serve_networks};
+use crate::daemon::{Config, Context, JoinedNetworks, Networks, serve, serve_networks};
 use crate::echo::Icmp;
 use crate::netlink::{Ports, Rtnetlink};
 use crate::udp::TunUdpTunnels;
@@ -477,6 +477,7 @@ fn run(matches: &ArgMatches) -> Exit {
             host: Arc::new(Linux::default()),
             udp: Arc::new(TunUdpTunnels),
             echo: Arc::new(Icmp),
+            networks: JoinedNetworks::default(),
             machine_id: machine_id.ok(),
             random: Arc::new(Random::from_system()),
         };

@@ -87,7 +87,7 @@ pub async fn acquire(
         let leases = registry.leases().await?;
         let (subnets, lease) = match next_step(config, &leases, node, random)? {
             Step::Remove(subnets) => {
-                tracing::warn!(%subnets, "the lease does not fit the configuration; removing it");
+                tracing::warn!(%subnets, "removing an outdated lease of this machine");
                 registry.remove(&subnets, &leases[&subnets]).await?;
                 continue;
             }
@@ -113,6 +113,15 @@ fn next_step(
     random: &Random,
 ) -> Result<Step, AcquireError> {
     let own = leases.iter().filter(|(subnets, lease)| is_own(subnets, &lease.attributes, node));
+    let mut own: Vec<_> = own.collect();
+    // A lease that only has the tunnel of this node comes last.
+    own.sort_by_key(|(subnets, lease)| !is_by_address(subnets, &lease.attributes, node));
+    let has_tunnel =
+        |(_, lease): &&(_, &Lease)| has_own_tunnel(&lease.attributes, node) && lease.ttl.is_some();
+    if let Some((twin, _)) = own.iter().skip(1).find(has_tunnel) {
+        // Peers would send the packets for its hardware address to both addresses in turn.
+        return Ok(Step::Remove(**twin));
+    }
     let mut outdated = None;
     for (subnets, lease) in own {
         if let Some(id) =
@@ -161,6 +170,21 @@ fn next_step(
 ///
 /// The machine id alone does not suffice, because copied disk images share theirs.
 fn is_own(subnets: &Subnets, lease: &Attributes, node: Node<'_>) -> bool {
+    is_by_address(subnets, lease, node) || has_own_tunnel(lease, node)
+}
+
+/// Returns `true` for a lease that this machine wrote with the hardware address that its tunnel has now.
+fn has_own_tunnel(lease: &Attributes, node: Node<'_>) -> bool {
+    let (me, mac) =
+        (node.attributes, |of: &Attributes| of.backend_data.as_ref()?.get("VtepMAC").cloned());
+    me.machine_id.is_some()
+        && me.machine_id == lease.machine_id
+        && mac(me).is_some()
+        && mac(me) == mac(lease)
+}
+
+/// Returns `true` for a lease with the public address of this node, or with its id and its last subnet.
+fn is_by_address(subnets: &Subnets, lease: &Attributes, node: Node<'_>) -> bool {
     let me = node.attributes;
     let same_address = (me.public_ip.is_some() && me.public_ip == lease.public_ip)
         || (me.public_ip.is_none()
@@ -199,6 +223,10 @@ mod tests {
         }
     }
 
+    fn tunnel() -> serde_json::Value {
+        serde_json::json!({ "VtepMAC": "02:00:00:00:00:01" })
+    }
+
     fn subnets(key: &str) -> Subnets {
         key.parse().unwrap()
     }
@@ -215,7 +243,7 @@ mod tests {
         }
 
         fn step(&self) -> Result<Step, AcquireError> {
-            let attributes = node("192.0.2.1", "me");
+            let attributes = Attributes { backend_data: Some(tunnel()), ..node("192.0.2.1", "me") };
             let node =
                 Node { attributes: &attributes, previous: self.previous, rivals: &self.rivals };
             let config = NetworkConfig::parse(CONFIG).unwrap();
@@ -241,6 +269,21 @@ mod tests {
         case.check(Step::Create(subnets("10.42.9.0-24")));
         case.previous = Some(subnets("10.42.8.0-24"));
         case.check(Step::Renew(subnets("10.42.8.0-24")));
+    }
+
+    #[test]
+    fn no_second_lease_has_the_tunnel_of_the_node() {
+        let former = ("10.42.8.0-24", "192.0.2.7", "me");
+        for (leases, step) in [
+            (&[former][..], Step::Renew(subnets(former.0))),
+            (&[former, ("10.42.9.0-24", "192.0.2.1", "me")], Step::Remove(subnets(former.0))),
+        ] {
+            let mut case = Case::new(leases);
+            case.leases
+                .values_mut()
+                .for_each(|lease| lease.attributes.backend_data = Some(tunnel()));
+            case.check(step);
+        }
     }
 
     #[test]

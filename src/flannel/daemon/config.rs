@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::firewall::FirewallSettings;
+use crate::daemon::joined_networks::JoinedNetworks;
 use crate::daemon::underlay::Choice;
 use crate::echo::Echo;
 use crate::netlink::Netlink;
@@ -59,6 +60,8 @@ pub struct Context {
     pub echo: Arc<dyn Echo>,
     /// Tunnels in user space.
     pub udp: Arc<dyn UdpTunnels>,
+    /// Networks of this daemon.
+    pub networks: JoinedNetworks,
     /// Id of this machine. Without one, another machine with the same address is not recognized.
     pub machine_id: Option<String>,
     /// Random numbers.

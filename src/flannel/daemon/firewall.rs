@@ -141,28 +141,23 @@ async fn open_legacy_chain(
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed?,
     };
-    let drops = listed.lines().any(|line| line == "-P FORWARD DROP");
+    // The first line has the policy, so the others have the numbers of their rules.
+    let drops_all = |line: &str| {
+        ["-A FORWARD -j DROP", "-A FORWARD -j REJECT"].iter().any(|all| line.starts_with(all))
+    };
+    let last = listed.lines().position(drops_all);
+    let drops = last.is_some() || listed.starts_with("-P FORWARD DROP");
+    let last = last.unwrap_or_else(|| listed.lines().count()).to_string();
     let (comment, network) = (forward_chains::comment(network), network.to_string());
     for side in ["-s", "-d"] {
         let start = format!("-A FORWARD {side} {network} -m comment --comment \"{comment}\"");
         let change = match (listed.lines().any(|line| line.starts_with(&start)), forwards) {
-            (false, true) if drops => "-A",
-            (true, false) => "-D",
+            (false, true) if drops => &["-I", "FORWARD", &last][..],
+            (true, false) => &["-D", "FORWARD"],
             _ => continue,
         };
-        let rule = [
-            change,
-            "FORWARD",
-            side,
-            &network,
-            "-m",
-            "comment",
-            "--comment",
-            &comment,
-            "-j",
-            "ACCEPT",
-        ];
-        iptables(host, &program, &rule).await?;
+        let rule = [side, &network, "-m", "comment", "--comment", &comment, "-j", "ACCEPT"];
+        iptables(host, &program, &[change, &rule].concat()).await?;
     }
     Ok(Vec::from_iter((drops && !forwards).then(|| format!("FORWARD of {program}"))))
 }

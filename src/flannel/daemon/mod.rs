@@ -16,6 +16,7 @@ pub mod config;
 pub mod extension;
 pub mod firewall;
 pub mod health;
+mod joined_networks;
 pub mod masquerade;
 mod networks;
 pub mod node;
@@ -34,5 +35,6 @@ pub mod underlay;
 mod wireguard_key;
 
 pub use config::{Config, Context};
+pub use joined_networks::{Collision, JoinedNetworks};
 pub use networks::{Networks, serve, serve_networks};
 pub use run::run;

@@ -71,6 +71,7 @@ pub async fn serve(
         }
     }
     run(config, context, ready, questions, stop).await;
+    context.networks.release(&config.prefix);
     if let Err(late) = tasks.drain(STOP_GRACE).await {
         tracing::warn!("{late}");
     }

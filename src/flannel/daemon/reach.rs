@@ -65,7 +65,8 @@ impl Reachability {
         let Some(round) = &mut self.round else { return };
         let (asked, answers) = round.await;
         self.round = None;
-        let pause = if answers.len() < asked.len() {
+        let open = answers.values().filter(|(path, _)| *path == Path::Open);
+        let pause = if open.count() < asked.len() {
             // The other node may have joined a moment ago.
             self.retries.next_wait()
         } else {

@@ -67,14 +67,11 @@ impl Registry {
         Self { keys, prefix, dialect, ttl: LEASE_TTL }
     }
 
-    /// Finds the configuration, and writes `initial` if there is none.
+    /// Finds the configuration.
     ///
     /// Among the v3 keys, `a/config` is not `/a/config`. Released versions used only the second one, so
     /// it counts if the first one does not exist.
-    pub async fn find_config(
-        &mut self,
-        initial: Option<&str>,
-    ) -> Result<NetworkConfig, RegistryError> {
+    pub async fn find_config(&mut self) -> Result<NetworkConfig, RegistryError> {
         let missing = match self.config().await {
             Err(missing @ RegistryError::NoConfig(_)) => missing,
             found => return found,
@@ -86,7 +83,12 @@ impl Registry {
                 found => return found.inspect(|_| *self = rooted),
             }
         }
-        let write = Write { expect: Expect::Absent, ..Write::set(initial.ok_or(missing)?) };
+        Err(missing)
+    }
+
+    /// Writes a configuration, unless another node was faster. Returns that of the store.
+    pub async fn create_config(&self, text: &str) -> Result<NetworkConfig, RegistryError> {
+        let write = Write { expect: Expect::Absent, ..Write::set(text) };
         match self.keys.put(&self.config_path(), write).await {
             Err(failure) if !failure.is(Code::NodeExist) => Err(failure.into()),
             _ => self.config().await,

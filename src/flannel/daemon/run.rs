@@ -12,9 +12,9 @@ use crate::daemon::config::{Config, Context};
 use crate::daemon::firewall;
 use crate::daemon::health::Question;
 use crate::daemon::node::{JoinError, Memory, Node, Plan, join};
-use crate::daemon::registry::Registry;
+use crate::daemon::registry::{Registry, RegistryError};
 use crate::daemon::session::{End, Session, stays};
-use crate::wire::SubnetEnv;
+use crate::wire::{NetworkConfig, SubnetEnv};
 use base::exit::{Hint as _, chain};
 use base::limits::STOP_GRACE;
 use base::tasks::Tasks;
@@ -74,10 +74,13 @@ pub async fn run(
                 let why = stays(&format!("cannot apply the configuration: {}", chain(&error)));
                 tracing::error!("{why}");
                 // Nobody may wait any more.
-                drop(responder.take().map(|responder| responder.send(Err(why))));
-                refused = wanted;
+                drop(responder.take().map(|responder| responder.send(Err(why.clone()))));
+                refused = wanted.zip(Some(why));
             }
             Err(error) => {
+                if memory.network.is_none() {
+                    context.networks.release(&config.prefix);
+                }
                 log_once(&error, &mut last_failure);
                 tokio::select! {
                     biased;
@@ -103,11 +106,29 @@ async fn attempt(
         (Some(plan), _) => plan,
         (None, Some(network)) => Plan::new(config, context, network, memory).await?,
         (None, None) => {
-            let network = registry.find_config(config.initial_network.as_deref()).await?;
+            let network = first_network(config, context, registry, memory).await?;
             Plan::new(config, context, network, memory).await?
         }
     };
     join(config, context, registry, plan, memory, tasks).await
+}
+
+/// Reads the configuration. A store without one gets that of `--network`, if this node can use it.
+async fn first_network(
+    config: &Config,
+    context: &Context,
+    registry: &mut Registry,
+    memory: &Memory,
+) -> Result<NetworkConfig, JoinError> {
+    let initial = config.initial_network.as_deref();
+    let initial = initial.and_then(|text| Some((text, NetworkConfig::parse(text).ok()?)));
+    match (registry.find_config().await, initial) {
+        (Err(RegistryError::NoConfig(_)), Some((text, network))) => {
+            Plan::new(config, context, network, memory).await?;
+            Ok(registry.create_config(text).await?)
+        }
+        (found, _) => Ok(found?),
+    }
 }
 
 /// Removes what only the configuration before needed.

@@ -68,8 +68,8 @@ pub(super) struct Session<'a> {
     leases: mpsc::Receiver<mirror::Change>,
     network: mpsc::Receiver<mirror::Change>,
     stored: Stored,
-    /// Configuration that the node has tried without success.
-    pub(super) refused: Option<NetworkConfig>,
+    /// Configuration that the node has tried without success, and the reason.
+    pub(super) refused: Option<(NetworkConfig, String)>,
     reachability: Reachability,
     kernel: BoxStream<'static, Change>,
     /// Time of the last full comparison, and of the next one.
@@ -232,10 +232,11 @@ impl<'a> Session<'a> {
             Some(Err(error)) => unusable(&format!("the changed configuration is invalid: {error}")),
             Some(Ok(new)) if new == *self.node.network() => Stored::Same,
             Some(Ok(new)) => {
-                let applies = self.config.applies_changes && self.refused.as_ref() != Some(&new);
+                let refused = self.refused.clone().filter(|(refused, _)| *refused == new);
+                let applies = self.config.applies_changes && refused.is_none();
                 match Plan::new(self.config, self.context, new, memory).await {
                     Ok(plan) if applies => return Some(End::Change(Box::new(plan), None)),
-                    Ok(_) => Stored::Changed,
+                    Ok(_) => refused.map_or(Stored::Changed, |(_, why)| Stored::Unusable(why)),
                     Err(error) => unusable(&format!(
                         "this machine cannot use the changed configuration: {}",
                         chain(&error)

@@ -13,7 +13,7 @@ use crate::daemon::registry::{LEASE_TTL, Leases, Registry};
 use crate::daemon::remote::RemoteKeys;
 use crate::daemon::server::{Server, router};
 use crate::daemon::underlay::Choice;
-use crate::daemon::{Config, Context, run};
+use crate::daemon::{Config, Context, JoinedNetworks, run};
 use crate::echo::MemoryEcho;
 use crate::netlink::{Entry, MemoryNetlink, Netlink as _};
 use crate::udp::MemoryUdpTunnels;
@@ -130,6 +130,7 @@ impl Cluster {
             netlink: Arc::new(netlink.clone()),
             host: Arc::new(MemoryHost::default()),
             udp: Arc::new(udp.clone()),
+            networks: JoinedNetworks::default(),
             machine_id: Some(format!("machine-{number}")),
             random: Arc::new(Random::seeded(number.into())),
             echo: Arc::new(MemoryEcho::default()),
@@ -297,6 +298,12 @@ async fn unusable_configuration_costs_neither_subnet_nor_tunnel() {
 async fn daemon_writes_a_missing_configuration_and_may_follow_changes() {
     let mut cluster = Cluster::new("").await;
     cluster.keys.delete(&format!("{PREFIX}/config"), DELETE).await.unwrap();
+    cluster.adjust =
+        |config, _| config.initial_network = Some(network("192.0", r#"{"Type":"udp"}"#));
+    cluster.start(9, 9);
+    settle().await;
+    // This machine cannot use its network, so it writes none.
+    cluster.nodes.remove(&9).unwrap().stop.cancel();
     cluster.adjust = |config, _| {
         config.initial_network = Some(network("10.42", r#"{"Type":"host-gw"}"#));
         config.applies_changes = true;

@@ -10,7 +10,7 @@ use netlink_packet_netfilter::nftables::{
     ChainMessage, NfTablesMessage, RuleAttribute, RuleMessage,
 };
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
-use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NlasIterator};
 
 use crate::netlink::firewall::{self, ACCEPT, Condition, Family, Rule};
 use base::interfaces::kernel_socket::{KernelSocket, RawMessage, attribute, text_attribute};
@@ -24,6 +24,15 @@ const CHAIN_HOOK: u16 = 4;
 const CHAIN_POLICY: u16 = 5;
 const HOOK_NUMBER: u16 = 1;
 const RULE_HANDLE: u16 = 3;
+const RULE_EXPRESSIONS: u16 = 4;
+const EXPRESSION_NAME: u16 = 1;
+const EXPRESSION_DATA: u16 = 2;
+/// Name of a match or target of iptables, within the data of its expression.
+const EXTENSION_NAME: u16 = 1;
+/// Nested attributes that lead from the data of `immediate` to its verdict.
+const VERDICT_CODE: [u16; 3] = [2, 2, 1];
+/// Verdict `NF_DROP`.
+const DROP: u32 = 0;
 /// Number of the hook for forwarded packets.
 const FORWARD: u32 = 2;
 
@@ -38,6 +47,8 @@ pub struct ForwardChain {
     pub name: String,
     /// `true` if it drops the packets that no rule accepts.
     pub drops: bool,
+    /// Handle of the first rule that drops or rejects every packet. Our rules go before it.
+    pub last_rule: Option<u64>,
     /// Handles of our rules for the network.
     pub own_rules: Vec<u64>,
 }
@@ -74,6 +85,9 @@ pub(super) fn list(socket: &KernelSocket, network: IpNet) -> io::Result<Vec<Forw
     for chain in &mut chains {
         let rules = socket.list_raw(chain.message(NfTablesMessage::GetRule, Vec::new()))?;
         chain.own_rules = rules.iter().filter(is_ours).filter_map(handle_of).collect();
+        chain.last_rule =
+            rules.iter().find(|rule| drops_all(rule) == Some(true)).and_then(handle_of);
+        chain.drops |= chain.last_rule.is_some();
     }
     Ok(chains)
 }
@@ -95,11 +109,13 @@ pub(super) fn replace(
         if chain.family.is_none() {
             rule.conditions.insert(0, Condition::Of(Family::of(network.addr())));
         }
-        let parts = vec![
+        let mut parts = vec![
             RuleAttribute::Expressions(firewall::expressions(&rule)),
             RuleAttribute::UserData(note.clone()),
         ];
-        (chain.message(NfTablesMessage::NewRule, parts), NLM_F_CREATE | NLM_F_APPEND)
+        parts.extend(chain.last_rule.map(RuleAttribute::Position));
+        let place = if chain.last_rule.is_some() { 0 } else { NLM_F_APPEND };
+        (chain.message(NfTablesMessage::NewRule, parts), NLM_F_CREATE | place)
     });
     firewall::transact(socket, removals.chain(additions).collect())
 }
@@ -116,8 +132,31 @@ fn chain_of(RawMessage(message): &RawMessage, family: Option<Family>) -> Option<
         table: text_attribute(attributes, CHAIN_TABLE)?,
         name: text_attribute(attributes, CHAIN_NAME)?,
         drops: attribute(attributes, CHAIN_POLICY)? != ACCEPT.to_be_bytes(),
+        last_rule: None,
         own_rules: Vec::new(),
     })
+}
+
+/// Returns `true` for a rule without a condition that drops or rejects.
+fn drops_all(RawMessage(message): &RawMessage) -> Option<bool> {
+    let expressions = attribute(message.get(HEADER_BYTES..)?, RULE_EXPRESSIONS)?;
+    for expression in NlasIterator::new(expressions).flatten() {
+        let data = attribute(expression.value(), EXPRESSION_DATA).unwrap_or_default();
+        let is_extension =
+            |name| text_attribute(data, EXTENSION_NAME).is_some_and(|found| found == name);
+        match &*text_attribute(expression.value(), EXPRESSION_NAME)? {
+            "counter" | "log" => {}
+            "match" if is_extension("comment") => {}
+            "immediate" => {
+                return Some(
+                    VERDICT_CODE.into_iter().try_fold(data, attribute)? == DROP.to_be_bytes(),
+                );
+            }
+            "target" => return Some(is_extension("REJECT")),
+            other => return Some(other == "reject"),
+        }
+    }
+    None
 }
 
 fn handle_of(RawMessage(message): &RawMessage) -> Option<u64> {

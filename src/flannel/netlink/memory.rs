@@ -254,6 +254,7 @@ impl Netlink for MemoryNetlink {
                 table: "filter".to_owned(),
                 name: "FORWARD".to_owned(),
                 drops: true,
+                last_rule: None,
                 own_rules: (0..).take(rules.get(&network).copied().unwrap_or(0)).collect(),
             };
             Ok(self.tables().forward_rules.iter().map(chain).collect())

@@ -76,7 +76,8 @@ pub trait Netlink: Interfaces {
     /// Returns the chains of all programs that see the forwarded packets of a network.
     fn forward_chains(&self, network: IpNet) -> Call<'_, Vec<ForwardChain>>;
 
-    /// Replaces our rules for a network in a chain. The new ones come last.
+    /// Replaces our rules for a network in a chain. The new ones come last, but before a rule that
+    /// drops everything.
     fn replace_forward_rules<'a>(
         &'a self,
         chain: &'a ForwardChain,

@@ -322,6 +322,11 @@ fn containers_pass_firewalls_that_drop() {
     nodes.on_node(1, "iptables-nft -F FORWARD");
     nodes.containers_are_connected();
     for (number, program) in [(1, "iptables-nft"), (2, "iptables-legacy")] {
+        // As on Red Hat's systems. One change, so that the daemon sees no empty chain.
+        let rules = "*filter\n:FORWARD ACCEPT\n-A FORWARD -j REJECT\nCOMMIT\n";
+        let restore = Program::new(format!("{program}-restore")).arg("-w").input(rules);
+        restore.inside(&nodes.namespace(number)).run(SOON).unwrap();
+        nodes.containers_are_connected();
         let rules = nodes.on_node(number, &format!("{program} -S FORWARD"));
         assert_eq!(
             rules.matches(r#""flanneld forward 10.42.0.0/16" -j ACCEPT"#).count(),

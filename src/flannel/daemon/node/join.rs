@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use crate::daemon::acquire::{self, AcquireError, acquire};
 use crate::daemon::config::{Config, Context};
 use crate::daemon::extension::Extension;
+use crate::daemon::joined_networks::Collision;
 use crate::daemon::node::{Carried, Node, create_tunnel};
 use crate::daemon::plane::{self, Identity, Own, Segment};
 use crate::daemon::registry::{Registry, RegistryError};
@@ -55,6 +56,9 @@ pub enum JoinError {
         /// Published address.
         public: IpAddr,
     },
+    /// Another network of this node is in the way.
+    #[error(transparent)]
+    Collision(#[from] Collision),
     /// The tunnel cannot have the configured MTU.
     #[error("`Backend.MTU` is {wanted}, but `{interface}` has only {available}")]
     LargeMtu {
@@ -104,6 +108,7 @@ impl Hint for JoinError {
             | Self::Acquire(_)
             | Self::Overlap { .. }
             | Self::Translated { .. }
+            | Self::Collision(_)
             | Self::LargeMtu { .. }
             | Self::SmallMtu { .. }
             | Self::Key(_)
@@ -155,6 +160,7 @@ impl Plan {
             ..Attributes::default()
         };
         check(&network, &underlay, &attributes)?;
+        context.networks.check(&config.prefix, &network)?;
         let mtu = container_mtu(&network, &underlay)?;
         Ok(Self { network, underlay, attributes, mtu })
     }
@@ -174,6 +180,9 @@ pub async fn join(
     memory: &Memory,
     tasks: &Tasks,
 ) -> Result<Node, JoinError> {
+    context.networks.claim(&config.prefix, &network)?;
+    let has_moved =
+        memory.underlay.as_ref().is_some_and(|before| !before.addresses().eq(underlay.addresses()));
     let keys = match &network.backend {
         Backend::Udp(udp) if udp.encrypt => Some(Arc::new(Keys::generate()?)),
         Backend::Alloc
@@ -197,7 +206,9 @@ pub async fn join(
         let public = attributes.address_of_family(local).unwrap_or(local);
         let own = Own { mac: tunnel_mac(context, local, public), private: private.clone() };
         let mut tunnel = plane::tunnel(&network.backend, underlay.device, local, mtu, &own);
-        if let Some(Tunnel { name, mac: Some(mac), .. }) = &mut tunnel {
+        if let Some(Tunnel { name, mac: Some(mac), .. }) = &mut tunnel
+            && !has_moved
+        {
             // Peers know the address of an existing device, and flannel 0.7 forgets it only after a minute.
             let existing = context.netlink.hardware_address(name).await;
             *mac = existing.ok().flatten().unwrap_or(*mac);
