@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_util::StreamExt as _;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, broadcast, oneshot};
-use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath, Variant, message};
+use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath, Variant, as_variant, message};
 
 use crate::limits;
 use crate::systemd::{
-    CHANGES_MAX, Call, Change, Changes, Lasting, Systemd, SystemdError, Transient, UnitName,
-    UnitState, Verb, stream_of,
+    CHANGES_MAX, Call, Change, Changes, Ending, FailedCommand, Failure, Lasting, Systemd,
+    SystemdError, Transient, UnitName, UnitState, Verb, stream_of,
 };
 use crate::tasks::Tasks;
 
@@ -45,6 +45,17 @@ const CALLS_MAX: usize = 64;
 /// object path, and the id, type and path of the job.
 type UnitRow =
     (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
+
+/// Command of a service: program, arguments, whether a failure is ignored, four times, process id,
+/// `si_code` and status.
+pub(crate) type CommandRow = (String, Vec<String>, bool, u64, u64, u64, u64, u32, i32, i32);
+
+/// Options with the commands whose failure fails a service, in the order in which they run.
+const COMMANDS: [&str; 5] =
+    ["ExecStartPre", "ExecStart", "ExecStartPost", "ExecStop", "ExecStopPost"];
+
+/// `si_code` of a process that has exited. Greater ones mean a signal, and 0 that it has not ended.
+pub(crate) const EXITED: i32 = 1;
 
 /// Opens a connection.
 pub type Dial =
@@ -198,6 +209,45 @@ impl Bus {
         let _turn = self.calls.acquire().await;
         self.connection.call_method(Some(SERVICE), ROOT, Some(MANAGER), method, body).await
     }
+
+    /// Reads a property that belongs to the type of a unit.
+    async fn property<A>(&self, unit: &UnitName, name: &str) -> zbus::Result<A>
+    where
+        A: DeserializeOwned + zbus::Type,
+    {
+        let mut kind = unit.as_str().rsplit('.').next().unwrap_or_default().to_owned();
+        kind[..1].make_ascii_uppercase();
+        let (path, body) = (path_of(unit.as_str()), (format!("{SERVICE}.{kind}"), name));
+        let _turn = self.calls.acquire().await;
+        let call = self.connection.call_method(Some(SERVICE), path, Some(PROPERTIES), "Get", &body);
+        let answer = call.await?.body();
+        let value: as_variant::Deserialize<'_, A> = answer.deserialize()?;
+        Ok(value.0)
+    }
+
+    async fn failure(&self, unit: &UnitName) -> zbus::Result<Option<Failure>> {
+        let result: String = self.property(unit, "Result").await?;
+        if result == "success" {
+            return Ok(None);
+        }
+        let mut command = None;
+        if unit.as_str().ends_with(".service") {
+            for option in COMMANDS {
+                let rows: Vec<CommandRow> = self.property(unit, option).await?;
+                command = rows.into_iter().find_map(|row| failed_command(option, row));
+                if command.is_some() {
+                    break;
+                }
+            }
+        }
+        Ok(Some(Failure { result, command }))
+    }
+}
+
+fn failed_command(option: &'static str, row: CommandRow) -> Option<FailedCommand> {
+    let (program, _, is_ignored, .., code, status) = row;
+    let ending = if code == EXITED { Ending::Status(status) } else { Ending::Signal(status) };
+    (!is_ignored && code != 0 && status != 0).then_some(FailedCommand { option, program, ending })
 }
 
 /// A call whose job is not known yet. Results of jobs that end meanwhile are kept for it.
@@ -316,6 +366,18 @@ fn handle(signal: &zbus::Message, shared: &Mutex<SignalState>) -> zbus::Result<(
     Ok(())
 }
 
+/// Returns the object path of a unit.
+pub(crate) fn path_of(unit: &str) -> String {
+    let escaped = unit.bytes().map(|byte| {
+        if byte.is_ascii_alphanumeric() {
+            char::from(byte).to_string()
+        } else {
+            format!("_{byte:02x}")
+        }
+    });
+    format!("{ROOT}/unit/{}", escaped.collect::<String>())
+}
+
 /// Returns the unit name for an object path. Other characters than letters and digits are escaped
 /// as `_` and two hexadecimal digits.
 fn unit_at(path: &str) -> String {
@@ -347,7 +409,9 @@ fn to_error(method: &str, units: &[UnitName], error: zbus::Error) -> SystemdErro
     } else {
         error.to_string()
     };
-    let about = units.iter().find(|unit| message.contains(unit.as_str())).or(units.first());
+    // The missing or masked unit may also be a dependency, which only the message names.
+    let words = || message.split([' ', '/', '`']).map(|word| word.trim_end_matches(['.', ':']));
+    let meant = units.iter().find(|unit| words().any(|word| word == unit.as_str()));
     let what = match units {
         [] => method.to_owned(),
         units => {
@@ -355,14 +419,11 @@ fn to_error(method: &str, units: &[UnitName], error: zbus::Error) -> SystemdErro
             format!("{method} of `{}`", names.join("`, `"))
         }
     };
-    match (&error, about) {
-        // The missing unit may also be a dependency, which only the message names.
-        (_, Some(unit))
-            if is_systemd_error(&error, "NoSuchUnit") && message.contains(unit.as_str()) =>
-        {
+    match (&error, meant.or(units.first())) {
+        (_, Some(unit)) if meant.is_some() && is_systemd_error(&error, "NoSuchUnit") => {
             SystemdError::NotFound { unit: unit.clone() }
         }
-        (_, Some(unit)) if is_systemd_error(&error, "UnitMasked") => {
+        (_, Some(unit)) if meant.is_some() && is_systemd_error(&error, "UnitMasked") => {
             SystemdError::Masked { unit: unit.clone() }
         }
         (zbus::Error::FDO(fdo), Some(unit)) if is_file_missing(fdo) => {
@@ -513,6 +574,13 @@ impl Systemd for DbusSystemd {
             let mut of =
                 |unit: &UnitName| found.remove(unit.as_str()).unwrap_or_else(UnitState::not_found);
             Ok(units.iter().map(|unit| (unit.clone(), of(unit))).collect())
+        })
+    }
+
+    fn failure<'a>(&'a self, unit: &'a UnitName) -> Call<'a, Option<Failure>> {
+        Box::pin(async move {
+            let failure = async { self.bus().await?.failure(unit).await };
+            failure.await.map_err(|error| to_error("Get", std::slice::from_ref(unit), error))
         })
     }
 

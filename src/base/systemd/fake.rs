@@ -17,9 +17,10 @@ use zbus::connection::Builder;
 use zbus::object_server::SignalEmitter;
 use zbus::{Connection, DBusError, Guid, OwnedObjectPath, Variant};
 
-use crate::systemd::dbus::{PROPERTIES, ROOT, UNIT};
+use crate::systemd::dbus::{CommandRow, EXITED, PROPERTIES, ROOT, UNIT, path_of};
 use crate::systemd::{
-    Change, Lasting, MemorySystemd, Systemd as _, SystemdError, UnitName, UnitState, Verb,
+    BAD, Change, Failure, Lasting, MemorySystemd, Systemd as _, SystemdError, UnitName, UnitState,
+    Verb,
 };
 use crate::tasks::Tasks;
 
@@ -79,7 +80,7 @@ fn lasting(runtime: bool) -> Lasting {
 }
 
 fn listed((name, state): (String, UnitState)) -> UnitRow {
-    let path = OwnedObjectPath::try_from(path(&name)).expect("an escaped name is a path");
+    let path = OwnedObjectPath::try_from(path_of(&name)).expect("an escaped name is a path");
     let no_job = OwnedObjectPath::try_from("/").expect("this is a path");
     let UnitState { load, active, sub } = state;
     (name, String::new(), load, active, sub, String::new(), path, 0, String::new(), no_job)
@@ -268,6 +269,38 @@ impl Manager {
     async fn reloading(emitter: &SignalEmitter<'_>, active: bool) -> zbus::Result<()>;
 }
 
+/// Properties of the unit [`BAD`].
+struct BadService(MemorySystemd);
+
+impl BadService {
+    async fn failure(&self) -> Option<Failure> {
+        self.0.failure(&UnitName::parse(BAD).ok()?).await.ok()?
+    }
+}
+
+fn exited(program: String, is_ignored: bool) -> CommandRow {
+    (program, Vec::new(), is_ignored, 0, 0, 0, 0, 100, EXITED, 1)
+}
+
+#[zbus::interface(name = "org.freedesktop.systemd1.Service")]
+impl BadService {
+    #[zbus(property)]
+    async fn result(&self) -> String {
+        self.failure().await.map_or_else(|| "success".to_owned(), |failure| failure.result)
+    }
+
+    #[zbus(property)]
+    fn exec_start_pre(&self) -> Vec<CommandRow> {
+        vec![exited("/ignored".to_owned(), true)]
+    }
+
+    #[zbus(property)]
+    async fn exec_start(&self) -> Vec<CommandRow> {
+        let command = self.failure().await.and_then(|failure| failure.command);
+        command.map(|command| exited(command.program, false)).into_iter().collect()
+    }
+}
+
 impl FakeSystemd {
     /// Connects a client to a fake with the units of `systemd`.
     pub(crate) async fn connect(
@@ -285,6 +318,7 @@ impl FakeSystemd {
         };
         let here =
             Builder::unix_stream(here).server(Guid::generate()).p2p().serve_at(ROOT, manager);
+        let here = here.serve_at(path_of(BAD), BadService(systemd.clone()));
         let there = Builder::unix_stream(there).p2p();
         let (here, there) = tokio::try_join!(here.build(), there.build())?;
         let changes =
@@ -318,7 +352,7 @@ async fn forward(connection: &Connection, mut changes: crate::systemd::Changes) 
             Change::Unit(unit) => {
                 let values = BTreeMap::from([("ActiveState", Variant::from("changed"))]);
                 let body = (UNIT, values, Vec::<&str>::new());
-                let (to, path) = (None::<&str>, path(&unit));
+                let (to, path) = (None::<&str>, path_of(&unit));
                 connection.emit_signal(to, path, PROPERTIES, "PropertiesChanged", &body).await
             }
             Change::Overrun => match SignalEmitter::new(connection, ROOT) {
@@ -330,16 +364,4 @@ async fn forward(connection: &Connection, mut changes: crate::systemd::Changes) 
             return;
         }
     }
-}
-
-/// Returns the object path of a unit.
-fn path(unit: &str) -> String {
-    let escaped = unit.bytes().map(|byte| {
-        if byte.is_ascii_alphanumeric() {
-            char::from(byte).to_string()
-        } else {
-            format!("_{byte:02x}")
-        }
-    });
-    format!("{ROOT}/unit/{}", escaped.collect::<String>())
 }

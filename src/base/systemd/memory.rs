@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
 
 use crate::systemd::{
-    CHANGES_MAX, Call, Change, Changes, Lasting, Systemd, SystemdError, Transient, UnitName,
-    UnitState, Verb, stream_of,
+    CHANGES_MAX, Call, Change, Changes, Ending, FailedCommand, Failure, Lasting, Systemd,
+    SystemdError, Transient, UnitName, UnitState, Verb, stream_of,
 };
 use crate::tasks::Tasks;
 
@@ -496,6 +496,22 @@ impl Systemd for MemorySystemd {
                 known.map_or_else(UnitState::not_found, |known| known.state.clone())
             };
             Ok(units.iter().map(|unit| (unit.clone(), of(unit))).collect())
+        })
+    }
+
+    fn failure<'a>(&'a self, unit: &'a UnitName) -> Call<'a, Option<Failure>> {
+        Box::pin(async move {
+            let graph = self.graph();
+            let Some(known) = graph.units.get(unit).filter(|known| known.is("failed")) else {
+                return Ok(None);
+            };
+            let text = known.text().unwrap_or_default();
+            let line = text.lines().find_map(|line| line.strip_prefix("ExecStart="));
+            let command = line.and_then(|line| line.split(' ').next()).map(|program| {
+                let program = program.to_owned();
+                FailedCommand { option: "ExecStart", program, ending: Ending::Status(1) }
+            });
+            Ok(Some(Failure { result: "exit-code".to_owned(), command }))
         })
     }
 

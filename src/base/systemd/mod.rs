@@ -24,11 +24,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
 pub mod dbus;
+mod failure;
 #[cfg(test)]
 mod fake;
 pub mod memory;
 
 pub use dbus::DbusSystemd;
+pub use failure::{Ending, FailedCommand, Failure};
 pub use memory::MemorySystemd;
 
 /// Future returned by the trait. It is boxed, so that the trait is object-safe.
@@ -257,6 +259,9 @@ pub trait Systemd: fmt::Debug + Send + Sync {
     /// Returns the states of units by name. Missing units and templates are `not-found`.
     fn states<'a>(&'a self, units: &'a [UnitName]) -> Call<'a, BTreeMap<UnitName, UnitState>>;
 
+    /// Returns why a unit in memory has failed, or `None` if its last run has not.
+    fn failure<'a>(&'a self, unit: &'a UnitName) -> Call<'a, Option<Failure>>;
+
     /// Returns the state of a unit file: `enabled`, `enabled-runtime`, `disabled`, `static`, …, or
     /// `not-found`.
     fn file_state<'a>(&'a self, unit: &'a UnitName) -> Call<'a, String>;
@@ -340,7 +345,10 @@ async fn contract_of_jobs(
     let failed = systemd.run(Verb::Start, bad).await.expect_err("a bad unit does not start");
     assert!(matches!(&failed, SystemdError::Job { result, .. } if result == "failed"), "{failed}");
     assert_eq!(active(systemd, bad).await, "failed");
+    let failure = systemd.failure(bad).await.expect("systemd knows why").expect("it has failed");
+    assert_eq!(failure.to_string(), "`ExecStart=/bin/false` ended with status 1");
     systemd.reset_failed(bad).await.expect("a failure can be forgotten");
+    assert_eq!(systemd.failure(bad).await.expect("systemd answers"), None);
     assert_eq!(active(systemd, bad).await, "inactive");
     systemd.reset_failed(missing).await.expect("nothing to forget is fine");
 
