@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
 use crate::daemon::plan::{self, DesiredUnits, LoadedUnit, UnitTask};
+use crate::daemon::reasons;
 use crate::daemon::unit_jobs::{
     AgentContext, Reload, UnitError, job, load, to_systemd_name, unload,
 };
@@ -45,7 +46,13 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 const PURGE_MAX: Duration = Duration::from_secs(75);
 
 /// Units on this machine, by name.
-pub type LoadedUnits = Arc<BTreeMap<String, LoadedUnit>>;
+#[derive(Debug, Clone, Default)]
+pub struct LoadedUnits {
+    /// All of them.
+    pub units: Arc<BTreeMap<String, LoadedUnit>>,
+    /// Reasons of the starts that systemd refused or gave up.
+    pub start_errors: Arc<BTreeMap<String, String>>,
+}
 
 /// Kind of unit job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,6 +91,7 @@ pub struct Agent {
     retry_at: BTreeMap<String, Instant>,
     /// Units that systemd refused to start, such as for a missing dependency. They count as launched.
     refused: BTreeMap<String, Refused>,
+    start_errors: BTreeMap<String, String>,
     reload_due: bool,
     folder_check_due: bool,
     finished: (mpsc::Sender<FinishedJob>, mpsc::Receiver<FinishedJob>),
@@ -105,6 +113,7 @@ impl Agent {
             stopping: BTreeSet::new(),
             retry_at: BTreeMap::new(),
             refused: BTreeMap::new(),
+            start_errors: BTreeMap::new(),
             reload_due: false,
             folder_check_due: false,
             finished: mpsc::channel(FINISHED_MAX),
@@ -203,6 +212,7 @@ impl Agent {
 
     fn retry_refused_units(&mut self) {
         self.refused.retain(|unit, _| self.loaded.get(unit).is_some_and(|it| it.launched));
+        self.start_errors.retain(|unit, _| self.loaded.get(unit).is_some_and(|it| it.launched));
         let now = Instant::now();
         let due = self.refused.iter_mut().filter_map(|(unit, refused)| {
             refused.next.take_if(|next| *next <= now).map(|_| unit.clone())
@@ -221,9 +231,17 @@ impl Agent {
             UnitTask::Start(unit) => {
                 let wanted = desired.units.get(&unit).map(|wanted| wanted.unit.hash);
                 if self.loaded.get(&unit).map(|loaded| loaded.hash) == wanted {
+                    self.forget_failure(&unit).await;
                     self.start_job(unit, JobKind::Start);
                 }
             }
+        }
+    }
+
+    /// Resets an earlier failure, which clients would take for one of the next start.
+    async fn forget_failure(&self, unit: &str) {
+        if let Ok(name) = base::systemd::UnitName::parse(unit) {
+            self.context.systemd.reset_failed(&name).await.ok();
         }
     }
 
@@ -241,6 +259,11 @@ impl Agent {
                 tracing::info!(unit = %name, hash = %unit.hash.short(), "unit loaded");
                 self.loaded.insert(name, LoadedUnit { hash: unit.hash, launched: false });
                 self.reload_due |= loaded == Reload::Needed;
+                // This may be the unit that others require.
+                for (unit, refused) in &mut self.refused {
+                    refused.next = refused.next.map(|_| Instant::now());
+                    self.start_errors.remove(unit);
+                }
             }
             Err(error) => {
                 tracing::error!(unit = %name, why = %chain(&error), "unit not loaded");
@@ -285,6 +308,10 @@ impl Agent {
             self.stopping.remove(&unit);
         }
         let refused = self.refused.remove(&unit);
+        match result.as_ref().err().filter(|_| kind == JobKind::Start).and_then(reasons::of_start) {
+            Some(reason) => self.start_errors.insert(unit.clone(), reason),
+            None => self.start_errors.remove(&unit),
+        };
         match (kind, result) {
             (JobKind::Unload, Ok(())) => {
                 tracing::info!(%unit, "unit unloaded");
@@ -364,14 +391,16 @@ impl Agent {
         }
         self.adopted = true;
         // The publisher waits for this first message, even if there are no units.
-        self.loaded_units.send_replace(Arc::new(self.loaded.clone()));
+        self.loaded_units.send_modify(|sent| sent.units = Arc::new(self.loaded.clone()));
     }
 
     fn send_loaded_units(&self) {
         self.loaded_units.send_if_modified(|published| {
-            let changed = **published != self.loaded;
+            let changed =
+                *published.units != self.loaded || *published.start_errors != self.start_errors;
             if changed {
-                *published = Arc::new(self.loaded.clone());
+                published.units = Arc::new(self.loaded.clone());
+                published.start_errors = Arc::new(self.start_errors.clone());
             }
             changed
         });

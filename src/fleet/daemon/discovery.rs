@@ -69,7 +69,7 @@ fn schemas() -> Map<String, Value> {
     });
     let unit_state = json!({
         "name": text, "hash": text, "machineID": text, "systemdLoadState": text,
-        "systemdActiveState": text, "systemdSubState": text,
+        "systemdActiveState": text, "systemdSubState": text, "reason": text,
     });
     [
         ("Machine", json!({"id": text, "primaryIP": text, "metadata": pairs})),

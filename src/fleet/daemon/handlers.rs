@@ -384,6 +384,7 @@ fn state_entity(name: &str, state: &StateObject) -> api::UnitState {
         systemd_load_state: state.load_state.clone(),
         systemd_active_state: state.active_state.clone(),
         systemd_sub_state: state.sub_state.clone(),
+        reason: state.reason.clone(),
     }
 }
 

@@ -33,6 +33,7 @@ pub mod placements;
 pub mod plan;
 pub mod presence;
 pub mod publisher;
+pub mod reasons;
 pub mod rebalance;
 pub mod registry;
 pub mod routes;

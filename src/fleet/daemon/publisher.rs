@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::daemon::agent::LoadedUnits;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::plan::LoadedUnit;
+use crate::daemon::reasons::Reasons;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, pause_after_round};
 use crate::wire::registry::{MachineObject, StateObject};
@@ -71,6 +72,9 @@ pub struct Publisher {
     loaded_units: watch::Receiver<LoadedUnits>,
     published: BTreeMap<String, Published>,
     dirty: BTreeSet<String>,
+    /// The agent's errors at the last round.
+    start_errors: Arc<BTreeMap<String, String>>,
+    reasons: Reasons,
 }
 
 impl Publisher {
@@ -91,6 +95,8 @@ impl Publisher {
             loaded_units,
             published: BTreeMap::new(),
             dirty: BTreeSet::new(),
+            start_errors: Arc::default(),
+            reasons: Reasons::default(),
         }
     }
 
@@ -143,11 +149,16 @@ impl Publisher {
     }
 
     fn mark_all_dirty(&mut self) {
-        self.dirty.extend(self.loaded_units.borrow().keys().cloned());
+        self.dirty.extend(self.loaded_units.borrow().units.keys().cloned());
     }
 
     async fn publish(&mut self) -> Result<(), PublishError> {
-        let loaded_units = self.loaded_units.borrow_and_update().clone();
+        let LoadedUnits { units: loaded_units, start_errors } =
+            self.loaded_units.borrow_and_update().clone();
+        if start_errors != self.start_errors {
+            self.dirty.extend(start_errors.keys().chain(self.start_errors.keys()).cloned());
+            self.start_errors = start_errors;
+        }
         let now = Instant::now();
         let (gone, ttl) = self.view.read(|cluster| {
             let stored = cluster.states().by_machine().get(&self.machine).into_iter().flatten();
@@ -165,14 +176,19 @@ impl Publisher {
         let states =
             self.states(&outdated).await.map_err(|source| PublishError::States { source })?;
         self.dirty.clear();
-        let gone = gone.into_iter().map(|unit| StateUpdate { unit, loaded: None, before: None });
-        let changed = states.iter().filter_map(|(unit, state)| {
-            let loaded = *loaded_units.get(unit.as_str())?;
+        let mut updates = Vec::new();
+        for unit in gone {
+            self.reasons.forget(&unit);
+            updates.push(StateUpdate { unit, loaded: None, before: None });
+        }
+        for (unit, state) in &states {
+            let Some(&loaded) = loaded_units.get(unit.as_str()) else { continue };
+            let start_error = self.start_errors.get(unit.as_str());
+            let reason = self.reasons.find(&*self.systemd, (unit, state), start_error).await;
             let before = self.published.get(unit.as_str()).cloned();
-            let loaded = Some((loaded, self.state_object(&loaded, state)));
-            Some(StateUpdate { unit: unit.to_string(), loaded, before })
-        });
-        let updates = gone.chain(changed).collect();
+            let loaded = Some((loaded, self.state_object(&loaded, state, reason)));
+            updates.push(StateUpdate { unit: unit.to_string(), loaded, before });
+        }
         self.write(updates, now + renewal_interval(ttl), ttl).await
     }
 
@@ -188,13 +204,14 @@ impl Publisher {
         self.systemd.states(&names).await
     }
 
-    fn state_object(&self, loaded: &LoadedUnit, state: &UnitState) -> StateObject {
+    fn state_object(&self, loaded: &LoadedUnit, state: &UnitState, reason: String) -> StateObject {
         StateObject {
             load_state: state.load.clone(),
             active_state: state.active.clone(),
             sub_state: state.sub.clone(),
             machine_state: MachineObject { id: self.machine.clone(), ..MachineObject::default() },
             unit_hash: loaded.hash.to_string(),
+            reason,
         }
     }
 

@@ -275,6 +275,7 @@ impl Daemon {
         let units: serde_json::Map<String, serde_json::Value> = self
             .loaded_units
             .borrow()
+            .units
             .iter()
             .map(|(unit, loaded)| {
                 let state = if loaded.launched { "launched" } else { "loaded" };

@@ -77,6 +77,9 @@ pub struct UnitState {
     /// `running`, `dead`, …
     #[serde(skip_serializing_if = "String::is_empty")]
     pub systemd_sub_state: String,
+    /// Why the unit does not run, if its machine knows. Not in fleet 1.0.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reason: String,
 }
 
 /// A machine of the cluster.

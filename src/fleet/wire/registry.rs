@@ -265,6 +265,9 @@ pub struct StateObject {
     pub machine_state: MachineObject,
     /// Hash of the unit file on that machine: 40 hexadecimal digits.
     pub unit_hash: String,
+    /// Why the unit does not run. fleet 1.0 does not write it, and ignores it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reason: String,
 }
 
 /// Value of `lease/engine-leader`.

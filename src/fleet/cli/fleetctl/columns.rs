@@ -235,6 +235,7 @@ mod tests {
             systemd_load_state: "loaded".into(),
             systemd_active_state: "active".into(),
             systemd_sub_state: "running".into(),
+            reason: String::new(),
         };
         assert_eq!(
             cells(UNITS, &state, Ids::Short),

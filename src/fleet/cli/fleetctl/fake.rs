@@ -160,6 +160,7 @@ impl State {
             systemd_load_state: "loaded".into(),
             systemd_active_state: active.into(),
             systemd_sub_state: sub.into(),
+            reason: if active == "failed" { "no program" } else { "" }.into(),
         }
     }
 

@@ -141,6 +141,21 @@ async fn failing_units_are_reported_with_their_machine() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn start_without_a_limit_ends_with_the_reason_of_a_failure() {
+    let fleet = Fleet::start().await;
+    fleet.add("a.service", TEXT, Inactive);
+    fleet.add("b.service", TEXT, Inactive);
+    fleet.fail_on_start("a.service");
+    let start = run_on(&fleet.net, "start a b");
+    let ran = tokio::time::timeout(Duration::from_secs(10), start).await.unwrap();
+    assert_eq!(ran.exit, 1);
+    let report = "Unit a.service on aaaaaaaa.../10.0.0.1 is loaded failed failed\n\
+                  Unit a.service does not run: no program\n\
+                  Error waiting for units: unit a.service failed to start\n";
+    assert_eq!(ran.err, report);
+}
+
+#[tokio::test(start_paused = true)]
 async fn stored_units_are_replaced_only_on_request() {
     let (fleet, folder) = (Fleet::start().await, tempfile::tempdir().unwrap());
     fleet.add("a.service", TEXT, Launched);

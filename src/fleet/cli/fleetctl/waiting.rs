@@ -1,5 +1,6 @@
 //! Waits until units reach their state, and reports obstacles.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -16,6 +17,9 @@ use base::exit::{Exit, report};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before obstacles are printed. The engine usually needs less to start a unit.
 const OBSTACLES_DELAY: Duration = Duration::from_secs(2);
+/// Time for which all awaited units must be down before a wait without a limit ends. A state may still be
+/// that of an earlier start.
+const DOWN_MIN: Duration = Duration::from_secs(3);
 
 /// State to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,19 +30,38 @@ pub(super) enum Goal {
     Gone,
 }
 
+/// Progress of one unit towards the goal.
+#[derive(Debug)]
+enum Progress {
+    Reached,
+    /// It is on its way. The state is that on its machine, if it is launched there.
+    Waiting(Option<UnitState>),
+}
+
+/// Returns the state of a launched unit on its machine.
+fn launched_state<'a>(unit: &Unit, states: &'a [UnitState]) -> Option<&'a UnitState> {
+    let hash = columns::file(unit).hash().to_string();
+    let is_its = |state: &&UnitState| {
+        state.machine_id == unit.machine_id && (state.hash.is_empty() || state.hash == hash)
+    };
+    states.iter().find(is_its).filter(|_| unit.current_state == Some(JobState::Launched))
+}
+
+/// Returns `true` if the start has failed, and systemd will not repeat it.
+fn is_down(state: &UnitState) -> bool {
+    let active = state.systemd_active_state.as_str();
+    active == "failed" || (active == "inactive" && !state.reason.is_empty())
+}
+
 /// Returns `true` if a unit has reached the wanted state.
 pub(super) fn reached(wanted: JobState, unit: &Unit, states: &[UnitState]) -> bool {
     if unit.current_state.unwrap_or_default() != wanted {
         return false;
     }
-    let hash = columns::file(unit).hash().to_string();
     let runs = |state: &UnitState| {
-        state.machine_id == unit.machine_id
-            && state.systemd_load_state == "loaded"
-            && state.systemd_active_state == "active"
-            && (state.hash.is_empty() || state.hash == hash)
+        state.systemd_load_state == "loaded" && state.systemd_active_state == "active"
     };
-    wanted != JobState::Launched || states.iter().any(runs)
+    wanted != JobState::Launched || launched_state(unit, states).is_some_and(runs)
 }
 
 /// Describes for each machine why it does not run the unit.
@@ -67,8 +90,8 @@ pub(super) fn state_line(unit: &Unit, machine: &str, states: &[UnitState]) -> St
 }
 
 impl Session {
-    /// Waits until the goal is reached, or the time limit is over. With [`WaitLimit::None`] it only
-    /// prints that `action` was triggered.
+    /// Waits until the goal is reached, or the time limit is over. Without a limit, it also ends when the
+    /// remaining units have failed. With [`WaitLimit::None`] it only prints that `action` was triggered.
     pub(super) async fn wait_for(
         &mut self,
         mut names: Vec<String>,
@@ -88,29 +111,27 @@ impl Session {
         };
         let report_at = Instant::now() + OBSTACLES_DELAY;
         let mut obstacles_printed = false;
-        let mut last_error = String::new();
+        let (mut last_error, mut told) = (String::new(), BTreeSet::new());
+        let mut down_since = None;
         loop {
-            let mut left = Vec::new();
-            for name in names {
-                match self.has_reached(&name, goal).await {
-                    Ok(true) => {}
-                    Ok(false) => left.push(name),
-                    Err(error) => {
-                        self.complain_once(
-                            &mut last_error,
-                            report(&format!("Error retrieving Unit({name})"), &error),
-                        );
-                        left.push(name);
-                    }
-                }
-            }
-            names = left;
+            let states = self.drop_reached(&mut names, goal, &mut last_error).await;
             if names.is_empty() {
                 return Ok(());
             }
             if !obstacles_printed && Instant::now() >= report_at {
                 obstacles_printed = true;
                 self.print_obstacles(&names, goal).await;
+            }
+            for state in states.iter().filter(|it| obstacles_printed && !it.reason.is_empty()) {
+                let line = format!("Unit {} does not run: {}", state.name, state.reason);
+                if told.insert(line.clone()) {
+                    self.output.complain(line);
+                }
+            }
+            let are_down = states.len() == names.len() && states.iter().all(is_down);
+            down_since = are_down.then(|| down_since.unwrap_or_else(Instant::now));
+            if deadline.is_none() && down_since.is_some_and(|since| since.elapsed() >= DOWN_MIN) {
+                return self.report_failed(&names);
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return self.give_up(&names, goal);
@@ -119,12 +140,34 @@ impl Session {
         }
     }
 
+    /// Removes the units that have reached the goal. Returns the states of the launched ones that remain.
+    async fn drop_reached(
+        &mut self,
+        names: &mut Vec<String>,
+        goal: Goal,
+        last_error: &mut String,
+    ) -> Vec<UnitState> {
+        let mut states = Vec::new();
+        for name in std::mem::take(names) {
+            match self.progress(&name, goal).await {
+                Ok(Progress::Reached) => continue,
+                Ok(Progress::Waiting(state)) => states.extend(state),
+                Err(error) => {
+                    let error = report(&format!("Error retrieving Unit({name})"), &error);
+                    self.complain_once(last_error, error);
+                }
+            }
+            names.push(name);
+        }
+        states
+    }
+
     /// Checks a unit, and reports it if it has reached the goal.
-    async fn has_reached(&mut self, name: &str, goal: Goal) -> Result<bool, FleetError> {
+    async fn progress(&mut self, name: &str, goal: Goal) -> Result<Progress, FleetError> {
         let unit = self.client.unit(name).await?;
         let (wanted, unit) = match (goal, unit) {
-            (Goal::Gone, unit) => return Ok(unit.is_none()),
-            (Goal::State(_), None) => return Ok(false),
+            (Goal::Gone, None) => return Ok(Progress::Reached),
+            (Goal::Gone, Some(_)) | (Goal::State(_), None) => return Ok(Progress::Waiting(None)),
             (Goal::State(wanted), Some(unit)) => (wanted, unit),
         };
         let states = match wanted {
@@ -132,14 +175,14 @@ impl Session {
             JobState::Inactive | JobState::Loaded => Vec::new(),
         };
         if !reached(wanted, &unit, &states) {
-            return Ok(false);
+            return Ok(Progress::Waiting(launched_state(&unit, &states).cloned()));
         }
         let place = match self.machine_label(&unit.machine_id).await {
             Some(machine) => format!(" on {machine}"),
             None => String::new(),
         };
         self.output.line(format_args!("Unit {name} {wanted}{place}"));
-        Ok(true)
+        Ok(Progress::Reached)
     }
 
     async fn print_obstacles(&mut self, names: &[String], goal: Goal) {
@@ -178,6 +221,14 @@ impl Session {
         }
     }
 
+    fn report_failed(&mut self, names: &[String]) -> CommandResult {
+        for name in names {
+            self.output
+                .complain(format_args!("Error waiting for units: unit {name} failed to start"));
+        }
+        Err(Exit::Failure)
+    }
+
     fn give_up(&mut self, names: &[String], goal: Goal) -> CommandResult {
         let goal = match goal {
             Goal::State(state) => format!("to report state {state}"),
@@ -209,6 +260,7 @@ mod tests {
             systemd_load_state: load.into(),
             systemd_active_state: active.into(),
             systemd_sub_state: "x".into(),
+            reason: String::new(),
         }
     }
 

@@ -83,6 +83,9 @@ fn explain<'a>(
             (None, None) => continue,
         };
         lines.push(format!("  {}: {reason}", label(machine)));
+        if let Some(state) = state.filter(|it| !it.reason.is_empty()) {
+            lines.push(format!("    {}", state.reason));
+        }
     }
     let summary = match desired {
         _ if unit.options.is_empty() => {
@@ -133,6 +136,7 @@ mod tests {
             systemd_load_state: "loaded".into(),
             systemd_active_state: active.into(),
             systemd_sub_state: "x".into(),
+            reason: if id == "b" { "no program" } else { "" }.into(),
             ..UnitState::default()
         });
         let (lines, troubled) = explain(&unit, &machines, &verdicts, &states);
@@ -140,6 +144,7 @@ mod tests {
             "Unit g.service does not run on all of its machines",
             "  a...: it is here: loaded active x",
             "  b...: it is here: loaded failed x",
+            "    no program",
             "  c...: it belongs here, but is not loaded",
             "  d...: no disk",
         ];

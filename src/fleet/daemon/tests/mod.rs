@@ -371,6 +371,9 @@ async fn failed_or_slow_start_blocks_no_other_unit() {
     cluster.wait("the other runs", || node.running() == ["web-good.service"]).await;
     tokio::time::sleep(SOON).await;
     assert_eq!(node.calls("start web-bad").len(), 1, "a failed unit is left to systemd");
+    let page: StatePage = node.get("/fleet/v1/state").await;
+    let reasons: Vec<_> = page.states.iter().map(|state| &state.reason[..]).collect();
+    assert_eq!(reasons, ["`ExecStart=/bad` ended with status 1", ""]);
     node.systemd.set_job_time(Duration::from_hours(1));
     node.start("web-slow.service", "[Service]\nExecStart=/slow\n").await;
     cluster.wait("it starts", || node.calls("start web-slow").len() == 1).await;
@@ -392,6 +395,7 @@ async fn unit_that_systemd_refuses_to_start_stays_listed() {
         let page: StatePage = node.get("/fleet/v1/state").await;
         let states: Vec<_> = page.states.iter().map(|state| &state.systemd_sub_state[..]).collect();
         assert_eq!(states, ["dead"]);
+        assert!(page.states[0].reason.starts_with("Operation refused"), "{page:?}");
     }
 }
 
