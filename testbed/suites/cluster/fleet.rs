@@ -75,7 +75,7 @@ impl Machine {
     fn check_started_once(&self) {
         let about = |call: &String| call.contains(UNIT) && !call.starts_with("link");
         let calls: Vec<_> = self.systemd.log().into_iter().filter(about).collect();
-        assert_eq!(calls, [format!("start {UNIT}")]);
+        assert_eq!(calls, [format!("reset-failed {UNIT}"), format!("start {UNIT}")]);
     }
 }
 
