@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::wire::subnets::overlap;
 use crate::wire::{Backend, NetworkConfig};
 
 /// Another network of this node has the same addresses or the same tunnel.
@@ -47,9 +48,7 @@ fn check(
     wanted: &NetworkConfig,
 ) -> Result<(), Collision> {
     for (other, has) in joined.iter().filter(|(other, _)| *other != folder) {
-        let overlaps = has
-            .networks()
-            .any(|one| wanted.networks().any(|two| one.contains(&two) || two.contains(&one)));
+        let overlaps = has.networks().any(|one| wanted.networks().any(|two| overlap(one, two)));
         let what = match (&has.backend, &wanted.backend) {
             _ if overlaps => "some of these addresses",
             (Backend::Vxlan(one), Backend::Vxlan(two)) if one.vni == two.vni => "this `VNI`",

@@ -109,7 +109,7 @@ type Expression = ListAttribute<ExpressionAttribute>;
 
 /// Replaces a table in one transaction.
 pub(super) fn replace(socket: &KernelSocket, table: &NatTable) -> io::Result<()> {
-    let message = |message| NetfilterMessage::new(header(table.family), message);
+    let message = |message| NetfilterMessage::new(header(Some(table.family)), message);
     let name = || TableMessage { attributes: vec![TableAttribute::Name(table.name.clone())] };
     // A missing table cannot be deleted, so it is created first.
     let mut messages = vec![
@@ -153,15 +153,16 @@ pub(super) fn transact(
 pub(super) fn count(socket: &KernelSocket, table: &NatTable) -> io::Result<usize> {
     let question = RuleMessage { attributes: vec![RuleAttribute::Table(table.name.clone())] };
     let question = NfTablesMessage::GetRule(question);
-    match socket.list_raw(NetfilterMessage::new(header(table.family), question)) {
+    match socket.list_raw(NetfilterMessage::new(header(Some(table.family)), question)) {
         Ok(rules) => Ok(rules.len()),
         Err(error) if Errno::from_io_error(&error) == Some(Errno::NOENT) => Ok(0),
         Err(error) => Err(error),
     }
 }
 
-fn header(family: Family) -> NetfilterHeader {
-    NetfilterHeader::new(family.into(), 0, 0)
+/// Returns the header for a table of one family, or of both.
+pub(super) fn header(family: Option<Family>) -> NetfilterHeader {
+    NetfilterHeader::new(family.map_or(NetfilterProtoFamily::Inet, Into::into), 0, 0)
 }
 
 impl From<Family> for NetfilterProtoFamily {

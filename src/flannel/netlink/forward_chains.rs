@@ -6,13 +6,13 @@
 use std::io;
 
 use ipnet::IpNet;
+use netlink_packet_netfilter::NetfilterMessage;
 use netlink_packet_netfilter::nftables::{
     ChainMessage, NfTablesMessage, RuleAttribute, RuleMessage,
 };
-use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NlasIterator};
 
-use crate::netlink::firewall::{self, ACCEPT, Condition, Family, Rule};
+use crate::netlink::firewall::{self, ACCEPT, Condition, Family, Rule, header};
 use base::interfaces::kernel_socket::{KernelSocket, RawMessage, attribute, text_attribute};
 
 /// Size of the header of netfilter in bytes.
@@ -118,10 +118,6 @@ pub(super) fn replace(
         (chain.message(NfTablesMessage::NewRule, parts), NLM_F_CREATE | place)
     });
     firewall::transact(socket, removals.chain(additions).collect())
-}
-
-fn header(family: Option<Family>) -> NetfilterHeader {
-    NetfilterHeader::new(family.map_or(NetfilterProtoFamily::Inet, Into::into), 0, 0)
 }
 
 fn chain_of(RawMessage(message): &RawMessage, family: Option<Family>) -> Option<ForwardChain> {

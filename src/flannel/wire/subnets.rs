@@ -28,14 +28,18 @@ impl Subnets {
 
     /// Returns `true` if an address is in both.
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.iter()
-            .any(|one| other.iter().any(|other| one.contains(&other) || other.contains(&one)))
+        self.iter().any(|one| other.iter().any(|other| overlap(one, other)))
     }
 
     /// Returns the subnet of the same family as `like`.
     pub fn of_family(&self, like: IpAddr) -> Option<IpNet> {
         self.iter().find(|subnet| subnet.addr().is_ipv4() == like.is_ipv4())
     }
+}
+
+/// Returns `true` if an address is in both networks.
+pub fn overlap(one: IpNet, other: IpNet) -> bool {
+    one.contains(&other) || other.contains(&one)
 }
 
 impl From<IpNet> for Subnets {
