@@ -1,10 +1,13 @@
 //! Client of logind, over the system bus.
 
-use zbus::Connection;
+use zbus::{Connection, OwnedObjectPath, OwnedVariant};
 
 const SERVICE: &str = "org.freedesktop.login1";
 const PATH: &str = "/org/freedesktop/login1";
 const MANAGER: &str = "org.freedesktop.login1.Manager";
+const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
+/// Property with the terminal of a session.
+const TERMINAL: (&str, &str) = ("org.freedesktop.login1.Session", "TTY");
 
 /// Program that delays or forbids operations.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +43,23 @@ impl LoginClient {
     pub async fn reboot(&self) -> zbus::Result<()> {
         // `false`: nobody is asked for a password.
         self.0.call_method(Some(SERVICE), PATH, Some(MANAGER), "Reboot", &false).await.map(drop)
+    }
+
+    /// Returns the terminals of the sessions, such as `tty1`.
+    pub async fn terminals(&self) -> zbus::Result<Vec<String>> {
+        type Row = (String, u32, String, String, OwnedObjectPath);
+        let answer = self.0.call_method(Some(SERVICE), PATH, Some(MANAGER), "ListSessions", &());
+        let rows: Vec<Row> = answer.await?.body().deserialize()?;
+        let mut terminals = Vec::new();
+        for (.., session) in rows {
+            let get =
+                self.0.call_method(Some(SERVICE), &session, Some(PROPERTIES), "Get", &TERMINAL);
+            // The session may have ended.
+            let Ok(answer) = get.await else { continue };
+            let name: OwnedVariant = answer.body().deserialize()?;
+            terminals.extend(Some(String::try_from(name)?).filter(|name| !name.is_empty()));
+        }
+        Ok(terminals)
     }
 
     /// Returns the programs that delay or forbid operations now.

@@ -19,7 +19,6 @@ use crate::locksmith::hooks;
 use crate::locksmith::logind::{Inhibitor, LoginClient};
 use crate::wire::locksmith::Holder;
 use crate::wire::update_bus::NEED_REBOOT;
-use crate::wire::utmp;
 use base::clock::Timestamp;
 use base::disk::Disk;
 use base::host::{Host, Program};
@@ -38,8 +37,8 @@ const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FAILURE_DEADLINE: Duration = Duration::from_secs(30);
 /// File that exists once systemd-timesyncd has set the clock.
 const SYNCHRONIZED: &str = "/run/systemd/timesync/synchronized";
-/// List of the sessions on terminals.
-const UTMP: &str = "/run/utmp";
+/// Folder with the terminals of remote sessions.
+const PSEUDO_TERMINALS: &str = "/dev/pts";
 
 /// Future of a call.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, MachineError>> + Send + 'a>>;
@@ -273,20 +272,31 @@ impl Machine for LocalMachine {
 
     fn tell_people<'a>(&'a self, message: &'a str) -> Call<'a, usize> {
         Box::pin(async move {
-            let terminals = utmp::terminals(&self.host.read(Path::new(UTMP)).unwrap_or_default());
-            if terminals.is_empty() {
+            // `wall` finds no ssh session, since there is no utmp and logind does not know their terminals.
+            let mut terminals = self.disk.list(Path::new(PSEUDO_TERMINALS)).unwrap_or_default();
+            terminals.retain(|path| !path.ends_with("ptmx"));
+            match self.login.terminals().await {
+                Ok(names) => {
+                    terminals.extend(names.iter().map(|name| Path::new("/dev").join(name)));
+                }
+                Err(error) => tracing::warn!(%error, "cannot list the sessions"),
+            }
+            terminals.sort();
+            terminals.dedup();
+            let count = terminals.len();
+            if count == 0 {
                 return Ok(0);
             }
             let wall = Program {
-                path: "wall".into(),
-                arguments: vec![message.into()],
-                input: Vec::new(),
+                path: "tee".into(),
+                arguments: terminals.into_iter().map(Into::into).collect(),
+                input: format!("\r\n{message}\r\n").into_bytes(),
                 deadline: WALL_DEADLINE,
             };
             if let Err(error) = self.host.run(&wall).await {
                 tracing::warn!(%error, "cannot write to the terminals");
             }
-            Ok(terminals.len())
+            Ok(count)
         })
     }
 

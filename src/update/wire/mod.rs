@@ -10,4 +10,3 @@ pub mod payload;
 pub mod reboot_windows;
 pub mod rollout;
 pub mod update_bus;
-pub mod utmp;
