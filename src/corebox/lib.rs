@@ -17,6 +17,7 @@ use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::{Exit, report};
 use etcd::cli::certs;
+use provision::cli::extensions;
 
 mod install;
 mod manual;
@@ -56,13 +57,14 @@ pub fn command(applets: &[Applet]) -> Command {
     let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
     Command::new(BINARY)
         .about("A cluster's operating system in one binary")
-        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox certs [NAME=HOST]…\n       corebox reset [--keep PATH]…\n       corebox OPTION")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox reset [--keep PATH]…\n       corebox OPTION")
         .version(env!("CARGO_PKG_VERSION"))
         .arg(list.action(ArgAction::SetTrue))
         .arg(folder("install", "Link every applet into this folder"))
         .arg(folder("manual", "Write the man pages of all applets into this folder"))
         .arg(folder("completions", "Write completions for bash, zsh and fish into this folder"))
         .subcommand(certs::command())
+        .subcommand(extensions::command())
         .subcommand(reset::command())
         .after_help(format!("Applets:\n{}", list_of(applets)))
 }
@@ -75,6 +77,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
     };
     match matches.subcommand() {
         Some((certs::NAME, matches)) => return certs::run(matches, output),
+        Some((extensions::NAME, matches)) => return extensions::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some(_) | None => {}
     }

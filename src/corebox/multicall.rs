@@ -12,6 +12,7 @@ use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::{Exit, with_hint};
 use etcd::cli::certs;
+use provision::cli::extensions;
 
 /// Runs the program that the arguments name.
 pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -50,7 +51,11 @@ fn pick<'a>(applets: &'a [Applet], args: &'a [OsString]) -> Pick<'a> {
     }
     match args.get(1) {
         None => Pick::Corebox,
-        Some(word) if word == certs::NAME || word == reset::NAME => Pick::Corebox,
+        Some(word)
+            if [certs::NAME, extensions::NAME, reset::NAME].iter().any(|name| word == name) =>
+        {
+            Pick::Corebox
+        }
         Some(flag) if flag.as_encoded_bytes().starts_with(b"-") => Pick::Corebox,
         Some(name) => find(name, &args[1..]),
     }

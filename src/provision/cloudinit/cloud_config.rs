@@ -7,13 +7,14 @@ use super::cluster_tls;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::unusable_secret::{block_services, without_services};
 use crate::wire::cloud_config::config::{
-    CloudConfig, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
+    CloudConfig, CoreOs, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
 };
 use crate::wire::cloud_config::hostname::to_valid_hostname;
 use crate::wire::cloud_config::metadata::Metadata;
 use crate::wire::cloud_config::outputs;
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::cloud_config::tls_secret::{CONSEQUENCE, TlsSecret};
+use crate::wire::extension::{self, NO_DOCKER};
 use crate::wire::network::{Network, NetworkFile};
 use base::systemd::Lasting;
 
@@ -187,7 +188,21 @@ fn files(config: &CloudConfig) -> Vec<Step> {
     }
     let flannel = outputs::flannel_options(&coreos.flannel);
     steps.extend(flannel.map(|text| ours("/run/flannel/options.env", text)));
+    steps.extend(extension_files(coreos).into_iter().map(Step::WriteFile));
     steps
+}
+
+/// Returns the files that `corebox extensions` follows. Only root may read them, since a URL may have secrets.
+fn extension_files(coreos: &CoreOs) -> Vec<WriteFile> {
+    let off = (coreos.docker == Some(false)).then(|| (NO_DOCKER.to_owned(), String::new()));
+    let file = |(path, text): (String, String)| WriteFile {
+        path,
+        content: text.into_bytes(),
+        owner: String::new(),
+        mode: 0o600,
+        line: 0,
+    };
+    coreos.extensions.iter().map(extension::Extension::file).chain(off).map(file).collect()
 }
 
 fn environment(input: PlanInput<'_>) -> Option<Step> {
@@ -202,12 +217,26 @@ fn units(config: &CloudConfig) -> Vec<Step> {
     all.extend(service_units(config));
     all.extend(update_units(&config.coreos.update));
     all.retain(|unit| !unit.name.is_empty());
-    let mut steps: Vec<_> = all.iter().flat_map(file_steps).collect();
+    // A unit that the config only enables may come with an extension.
+    let is_late = |step: &Step| {
+        matches!(step, Step::Unit { unit, step: UnitStep::Enable(_) }
+            if !config.coreos.extensions.is_empty()
+                && all.iter().all(|own| own.name != *unit || own.content.is_empty()))
+    };
+    let (late, mut steps): (Vec<_>, Vec<_>) = all.iter().flat_map(file_steps).partition(is_late);
     steps.push(unit_step("systemd", UnitStep::Reload));
     let network = all.iter().filter(|unit| is_network(&unit.name) && has_files(unit));
     let reads: Vec<_> = network.map(|unit| unit_of(unit).to_owned()).collect();
     if !reads.is_empty() {
         steps.push(unit_step(NETWORKD, UnitStep::RestartIfChanged { reads }));
+    }
+    let reads: Vec<_> = extension_files(&config.coreos).into_iter().map(|file| file.path).collect();
+    if !reads.is_empty() {
+        steps.push(unit_step(extension::UNIT, UnitStep::RestartIfChanged { reads }));
+    }
+    if !late.is_empty() {
+        steps.extend(late);
+        steps.push(unit_step("systemd", UnitStep::Reload));
     }
     let commands = all.iter().filter(|unit| !is_network(&unit.name) && !unit.command.is_empty());
     steps.extend(

@@ -13,6 +13,11 @@ use super::machine_state::MachineState;
 use super::provisioned::{Created, ResourceId, digest, digest_of_keys};
 use super::resource::{Change, Resource};
 use super::users::{LOCKED, is_locked};
+use crate::wire::extension;
+
+/// Folders, each with the unit that must restart to miss a file there.
+const READERS: [(&str, &str); 2] =
+    [("systemd/network", "systemd-networkd.service"), (extension::LIST, extension::UNIT)];
 
 /// Changes that remove resources.
 #[derive(Debug, Default, PartialEq)]
@@ -82,9 +87,11 @@ pub(super) async fn removals(
     }
     let enablements = first.iter().take_while(|change| path_of(change).is_none()).count();
     first.splice(enablements..enablements, jobs);
-    if files.iter().any(|path| path.parent().is_some_and(|it| it.ends_with("systemd/network"))) {
-        let (unit, command) = ("systemd-networkd.service".to_owned(), "restart".to_owned());
-        first.push(Change::Job { unit, command, active: "active".to_owned() });
+    for (folder, unit) in READERS {
+        if files.iter().any(|path| path.parent().is_some_and(|it| it.ends_with(folder))) {
+            let (unit, command) = (unit.to_owned(), "restart".to_owned());
+            first.push(Change::Job { unit, command, active: "active".to_owned() });
+        }
     }
     Removals { first, last, forgotten }
 }

@@ -19,8 +19,8 @@ const DROP_IN: &str = "10-tls-secret.conf";
 
 /// Returns the config without the settings of the services.
 pub(super) fn without_services(config: &CloudConfig) -> CloudConfig {
-    let CoreOs { oem, tls_secret, update, units, .. } = config.coreos.clone();
-    let coreos = CoreOs { oem, tls_secret, update, units, ..CoreOs::default() };
+    let CoreOs { docker, extensions, oem, tls_secret, update, units, .. } = config.coreos.clone();
+    let coreos = CoreOs { docker, extensions, oem, tls_secret, update, units, ..CoreOs::default() };
     CloudConfig { coreos, ..config.clone() }
 }
 

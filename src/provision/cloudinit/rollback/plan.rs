@@ -14,6 +14,7 @@ use crate::cloudinit::redact::redacted_lines;
 use crate::cloudinit::resource::{Change, Resource};
 use crate::cloudinit::steps::{Step, UnitStep};
 use crate::cloudinit::users::LOCKED;
+use crate::wire::extension;
 use base::exit::chain;
 
 const NETWORKD: &str = "systemd-networkd.service";
@@ -65,6 +66,8 @@ impl RollbackPlan {
                     hash: Some(LOCKED.to_owned()),
                 }),
                 Change::Job { unit, command, active } => {
+                    // A stop would leave the extensions merged.
+                    let active = if unit == extension::UNIT { "active" } else { active };
                     let command = opposite(command, active).map(str::to_owned);
                     let is_new = undo.jobs.iter().all(|job| job.unit != *unit);
                     let job = command.map(|command| Job { unit: unit.clone(), command });
@@ -97,7 +100,8 @@ impl RollbackPlan {
             self.states.iter().any(nothing)
         };
         self.jobs.retain(|job| {
-            job.unit == NETWORKD || (job.command == "stop" && was_not_there(&job.unit))
+            [NETWORKD, extension::UNIT].contains(&&*job.unit)
+                || (job.command == "stop" && was_not_there(&job.unit))
         });
         for state in &self.states {
             let Resource::Enabled { unit, enabled: false, .. } = state else { continue };

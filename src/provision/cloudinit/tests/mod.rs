@@ -20,6 +20,7 @@ use base::tasks::Tasks;
 
 mod clouds;
 mod dry_run;
+mod extensions;
 mod first_run;
 mod golden;
 mod prune;

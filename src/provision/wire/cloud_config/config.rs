@@ -9,6 +9,7 @@ use super::scalar;
 use super::schema::{self, Field, Type};
 use super::tls_secret::TlsSecret;
 use super::yaml::{self, Node, Value, YamlError};
+use crate::wire::extension::{BadExtension, Extension};
 
 /// Cloud-config. Missing texts are empty.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -30,6 +31,10 @@ pub struct CloudConfig {
 /// The section `coreos`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CoreOs {
+    /// `false` turns off the Docker of the image.
+    pub docker: Option<bool>,
+    /// System extensions to fetch and merge.
+    pub extensions: Vec<Extension>,
     /// Settings of etcd 0.4.
     pub etcd: Vec<Setting>,
     /// Settings of etcd2.
@@ -188,7 +193,7 @@ pub struct Decoded {
     pub config: CloudConfig,
     /// Syntax tree that it was decoded from.
     pub fitted: Fitted,
-    /// Findings for files that were dropped, because their content cannot be decoded.
+    /// Findings for files and extensions that were dropped, because they cannot be decoded.
     pub undecodable: Vec<Finding>,
     /// Finding about `tls-secret`.
     pub secret: Option<Finding>,
@@ -215,9 +220,10 @@ impl CloudConfig {
         let mut undecodable = Vec::new();
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
+        let section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
         let config = Self {
             ssh_authorized_keys: texts(tree, "ssh_authorized_keys"),
-            coreos: CoreOs { tls_secret, ..tree.get("coreos").map(coreos).unwrap_or_default() },
+            coreos: CoreOs { tls_secret, ..section.unwrap_or_default() },
             write_files: files
                 .filter_map(|file| write_file(file).map_err(|found| undecodable.push(found)).ok())
                 .collect(),
@@ -242,6 +248,8 @@ impl CloudConfig {
         }
         let (coreos, other) = (&mut self.coreos, part.coreos);
         coreos.units.extend(other.units);
+        coreos.extensions.extend(other.extensions);
+        coreos.docker = other.docker.or(coreos.docker);
         for (settings, others) in [
             (&mut coreos.etcd, other.etcd),
             (&mut coreos.etcd2, other.etcd2),
@@ -293,13 +301,16 @@ fn elements<'a>(node: &'a Node, key: &str) -> &'a [Node] {
     node.get(key).map_or(&[], Node::elements)
 }
 
-fn coreos(node: &Node) -> CoreOs {
+fn coreos(node: &Node, findings: &mut Vec<Finding>) -> CoreOs {
     let of = |key: &str, fields, prefix| {
         node.get(key).map(|node| settings(node, fields, prefix)).unwrap_or_default()
     };
     let mut update = of("update", schema::UPDATE, "");
     update.sort_by(|a, b| a.variable.cmp(&b.variable));
+    let docker = text(node, "docker");
     CoreOs {
+        docker: scalar::as_bool(&docker).filter(|_| !docker.is_empty()),
+        extensions: extensions(elements(node, "extensions"), findings),
         etcd: of("etcd", schema::ETCD, "ETCD_"),
         etcd2: of("etcd2", schema::ETCD2, "ETCD_"),
         flannel: of("flannel", schema::FLANNEL, "FLANNELD_"),
@@ -332,6 +343,29 @@ fn setting(node: &Node, kind: Type) -> Option<String> {
         }
     };
     (value != "0").then_some(value)
+}
+
+fn extensions(nodes: &[Node], findings: &mut Vec<Finding>) -> Vec<Extension> {
+    let mut extensions: Vec<Extension> = Vec::new();
+    for node in nodes {
+        let mut refuse = |key, message: String| {
+            let line = node.entry(key).map_or(node.line, |entry| entry.line);
+            findings.push(Finding::error(line, message));
+        };
+        match Extension::new(&text(node, "name"), &text(node, "url"), &text(node, "sha256")) {
+            Ok(Extension { name, .. }) if extensions.iter().any(|first| first.name == name) => {
+                refuse(
+                    "name",
+                    format!("the extension `{name}` is here again; the first one counts"),
+                );
+            }
+            Ok(extension) => extensions.push(extension),
+            Err(bad @ BadExtension::Name) => refuse("name", bad.to_string()),
+            Err(bad @ BadExtension::Url) => refuse("url", bad.to_string()),
+            Err(bad @ BadExtension::Sha256) => refuse("sha256", bad.to_string()),
+        }
+    }
+    extensions
 }
 
 fn oem(node: &Node) -> Oem {

@@ -131,8 +131,8 @@ fn window_length(text: &str) -> bool {
     true
 }
 
-/// HTTP URL of a discovery service.
-pub fn discovery_url(text: &str) -> bool {
+/// HTTP URL.
+pub fn web_url(text: &str) -> bool {
     let host = ["http://", "https://"].iter().find_map(|scheme| text.strip_prefix(scheme));
     host.is_some_and(|rest| {
         let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -202,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn discovery_url_is_http() {
+    fn web_url_is_http() {
         let token = "https://discovery.etcd.io/00000000000000000000000000000000";
-        check(discovery_url, &[token, "http://custom.domain/mytoken"], &["disco", "http://", ""]);
+        check(web_url, &[token, "http://custom.domain/mytoken"], &["disco", "http://", ""]);
     }
 }

@@ -107,8 +107,10 @@ pub const CLOUD_CONFIG: &[Field] = &[
 
 /// `coreos`.
 pub const COREOS: &[Field] = &[
+    Field::new("docker", Type::Flag),
     Field::new("etcd", Type::Struct(ETCD)).deprecated(NO_ETCD),
     Field::new("etcd2", Type::Struct(ETCD2)),
+    Field::new("extensions", Type::Structs(EXTENSIONS)),
     Field::new("flannel", Type::Struct(FLANNEL)),
     Field::new("fleet", Type::Struct(FLEET)),
     Field::new("locksmith", Type::Struct(LOCKSMITH)),
@@ -304,6 +306,13 @@ pub const UNITS: &[Field] = &[
     Field::new("content", Type::Text),
     Field::new("command", Type::Text).accepts(patterns::command),
     Field::new("drop_ins", Type::Structs(DROP_INS)),
+];
+
+/// Element of `coreos.extensions`.
+pub const EXTENSIONS: &[Field] = &[
+    Field::new("name", Type::Text),
+    Field::new("url", Type::Text),
+    Field::new("sha256", Type::Text),
 ];
 
 /// Element of a unit's `drop_ins`.

@@ -68,7 +68,7 @@ pub fn read(text: &str) -> Result<(CloudConfig, Vec<Finding>), YamlError> {
 fn discovery(tree: &Node) -> Option<Finding> {
     let entry = tree.get("coreos")?.get("etcd")?.entry("discovery")?;
     let url = entry.node.text()?;
-    (!url.is_empty() && !patterns::discovery_url(&url))
+    (!url.is_empty() && !patterns::web_url(&url))
         .then(|| Finding::warning(entry.line, "discovery URL is not valid"))
 }
 
