@@ -9,7 +9,7 @@ use tracing::info;
 use crate::engine::config::{Config, NoKeys, trusted_keys};
 use crate::engine::daemon::{EngineError, Order, Seams, slots};
 use crate::engine::download::{Download, WebSource};
-use crate::engine::extensions::{ExtensionError, Extensions};
+use crate::engine::extensions::{ExtensionError, Extensions, remove_docker};
 use crate::engine::install::{InstallError, install};
 use crate::engine::omaha::{CheckError, UpdateServer, event};
 use crate::engine::policy::{self, Facts, Ignored};
@@ -199,9 +199,16 @@ impl Attempt<'_> {
         self.set(Operation::Downloading);
         let (seams, status) = (self.seams.clone(), self.status.clone());
         let version = offer.as_ref().map(|offer| offer.version.clone());
+        let folder = self.extensions.to_owned();
+        let kept = [Some(self.config.version.clone()), version.clone()];
         let write = move || {
             let slots = slots(&seams)?;
+            let other = slots.status()?.into_iter().find(|slot| !slot.running);
+            let dropped = other.and_then(|slot| slot.kernel).map(|kernel| kernel.version);
             let (running, slot) = (slots.running()?, slots.clear()?);
+            if let Some(dropped) = dropped.as_ref().filter(|_| !kept.contains(&dropped)) {
+                remove_docker(&folder, dropped);
+            }
             let mut progress =
                 |part| status.send_modify(|status: &mut Status| status.progress = part);
             let offer = offer.as_ref();

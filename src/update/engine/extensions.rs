@@ -1,4 +1,4 @@
-//! System extensions of this machine, such as Docker. Each fits one version of the system.
+//! System extensions of this machine that each fit one version of the system: `NAME-VERSION.raw`.
 //!
 //! An update first fetches those for the new version, so that their programs are there after the restart.
 //! systemd ignores the ones for other versions, which wait for a return to the old system.
@@ -146,6 +146,13 @@ impl Extensions<'_> {
                 }
             }
         }
+    }
+}
+
+/// Removes the Docker of a version that has left its slot. Later versions have theirs in `/usr`.
+pub(super) fn remove_docker(folder: &Path, version: &str) {
+    if fs::remove_file(folder.join(format!("docker-{version}{IMAGE}"))).is_ok() {
+        info!(version, "removed the Docker of a former system");
     }
 }
 

@@ -20,7 +20,7 @@ use base::sha256::Sha256;
 /// Number of older versions with a patch. Machines with others fetch whole chunks.
 const PATCHES_MAX: usize = 2;
 
-/// System extensions that a build may have beside its image.
+/// System extensions that a build may have beside its image. Machines without Docker in `/usr` ask for this one.
 const EXTENSIONS: &[&str] = &["docker"];
 
 /// Error while a version is published.
