@@ -1,24 +1,27 @@
-//! System extension with Docker, which `systemd-sysext` merges into `/usr`.
+//! System extension with Docker and containerd. It is a compressed file inside `/usr`, which `systemd-sysext`
+//! merges.
 //!
 //! ```text
-//! tree of the image ─ apt-get: the packages that are missing in it ─ usr/ ─ docker-VERSION.raw
+//! tree of the image ─ apt-get: the packages that are missing in it ─ usr/ ─ docker.raw
 //! ```
-//! An extension fits one version of the image only, because it uses the libraries of this `/usr`.
+//! The file names no version of the system, so an update that leaves Docker as it is reuses all its blocks.
 
 use std::path::{Path, PathBuf};
+
+use base::hex::hex;
+use base::sha256::Sha256;
 
 use crate::files::{self, FileError};
 use crate::filesystems::{self, FilesystemError};
 use crate::initrd::lines;
-use crate::progress::Progress;
+use crate::lock::Locked;
 use crate::tools::{self, ToolError};
-use crate::tree::{self, TreeError};
 
-const PACKAGES: &str = include_str!("../extensions/docker/packages.list");
-const DROPPED: &str = include_str!("../extensions/docker/drop.list");
+pub(crate) const PACKAGES: &str = include_str!("../extensions/docker/packages.list");
+pub(crate) const DROPPED: &str = include_str!("../extensions/docker/drop.list");
 
-/// Name of the extension.
-const NAME: &str = "docker";
+/// Path by which systemd recognizes the extension.
+const RELEASE: &str = "usr/lib/extension-release.d/extension-release.docker";
 
 /// Names of `iptables`, which are links. Debian's package creates them when it is installed.
 const IPTABLES: &[&str] = &[
@@ -33,9 +36,6 @@ const IPTABLES: &[&str] = &[
 /// Error while an extension is built.
 #[derive(Debug, thiserror::Error)]
 pub enum ExtensionError {
-    /// The tree of the image is missing.
-    #[error(transparent)]
-    Tree(#[from] TreeError),
     /// A file operation failed.
     #[error("cannot assemble the extension")]
     File(#[from] FileError),
@@ -47,50 +47,57 @@ pub enum ExtensionError {
     Filesystem(#[from] FilesystemError),
 }
 
-/// Builds the extension for an image with this version in `out`, replaces older ones, and returns its path.
-pub fn build(
-    tree_cache: &Path,
-    version: &str,
+/// Builds the extension for a tree from the package sources in a file. Returns its packages.
+pub(crate) fn build(
+    tree: &Path,
+    sources: &Path,
     out: &Path,
-    progress: &Progress,
-) -> Result<PathBuf, ExtensionError> {
-    let tree = tree::get(tree_cache, progress)?;
-    let scratch = out.join("extension");
-    files::remove(&scratch)?;
+) -> Result<Vec<(String, Locked)>, ExtensionError> {
+    let scratch = out.with_extension("scratch");
     let root = scratch.join("root");
     files::folder(&root)?;
+    let packages = fetch(tree, sources, &scratch.join("apt"))?;
+    unpack(&packages, &root)?;
+    files::write(&root.join(RELEASE), "ID=_any\n")?;
+    filesystems::compressed(&root, out)?;
+    let locked = packages.iter().map(|package| describe(package)).collect();
+    files::remove(&scratch)?;
+    locked
+}
+
+/// Writes an extension without programs to `docker-VERSION.raw` in `out`, and removes older ones.
+///
+/// Versions without Docker in `/usr` keep it in such a file. They refuse an update whose server has none.
+pub(crate) fn placeholder(version: &str, scratch: &Path, out: &Path) -> Result<(), ExtensionError> {
     for name in files::names(out)?.iter().filter(|name| name.starts_with("docker-")) {
         files::remove(&out.join(name))?;
     }
-    let packages = progress.step("docker: missing packages fetched by apt-get", || {
-        fetch(&tree.root, &scratch.join("apt"))
-    })?;
-    let image = out.join(format!("{NAME}-{version}.raw"));
-    progress.step("docker: unpacked, and made a file system by mkfs.erofs", || {
-        unpack(&packages, &root)?;
-        let release = format!("usr/lib/extension-release.d/extension-release.{NAME}-{version}");
-        files::write(&root.join(release), format!("ID=corebox\nVERSION_ID={version}\n"))?;
-        filesystems::compressed(&root, &image)?;
-        files::remove(&scratch)?;
-        Ok::<_, ExtensionError>(())
-    })?;
-    progress.say(&format!("{} is ready", image.display()));
-    Ok(image)
+    let root = scratch.join("placeholder");
+    let release = format!("ID=corebox\nVERSION_ID={version}\n");
+    files::write(&root.join(format!("{RELEASE}-{version}")), release)?;
+    Ok(filesystems::compressed(&root, &out.join(format!("docker-{version}.raw")))?)
+}
+
+fn describe(package: &Path) -> Result<(String, Locked), ExtensionError> {
+    let field = |name: &str| {
+        let value = tools::run("dpkg-deb", [Path::new("--field"), package, Path::new(name)]);
+        value.map(|value| value.trim().to_owned())
+    };
+    let sha256 = hex(&Sha256::digest(files::read(package)?));
+    Ok((field("Package")?, Locked { version: field("Version")?, sha256 }))
 }
 
 /// Fetches the packages that the tree lacks, and returns their paths.
-fn fetch(tree: &Path, apt: &Path) -> Result<Vec<PathBuf>, ExtensionError> {
+fn fetch(tree: &Path, sources: &Path, apt: &Path) -> Result<Vec<PathBuf>, ExtensionError> {
     for folder in ["lists/partial", "cache/archives/partial"] {
         files::folder(&apt.join(folder))?;
     }
-    let sources = apt.join("sources.list");
-    files::write(&sources, tree::sources()?)?;
     let path = |path: &Path| path.display().to_string();
     let options = [
         format!("Dir::State::status={}", path(&tree.join("var/lib/dpkg/status"))),
         format!("Dir::State::lists={}", path(&apt.join("lists"))),
         format!("Dir::Cache={}", path(&apt.join("cache"))),
-        format!("Dir::Etc::sourcelist={}", path(&sources)),
+        format!("Dir::Etc::sourcelist={}", path(sources)),
         "Dir::Etc::sourceparts=-".to_owned(),
         "APT::Sandbox::User=root".to_owned(),
         "APT::Install-Recommends=false".to_owned(),
@@ -115,15 +122,6 @@ fn fetch(tree: &Path, apt: &Path) -> Result<Vec<PathBuf>, ExtensionError> {
 fn unpack(packages: &[PathBuf], root: &Path) -> Result<(), ExtensionError> {
     for package in packages {
         tools::run("dpkg-deb", [Path::new("-x"), package, root])?;
-    }
-    // Some packages still have files in the folders that are links today.
-    for folder in ["bin", "sbin", "lib"] {
-        let old = root.join(folder);
-        if old.is_dir() {
-            let new = root.join("usr").join(folder);
-            files::folder(&new)?;
-            tools::run("cp", [Path::new("-a"), &old.join("."), &new])?;
-        }
     }
     for name in files::names(root)?.iter().filter(|name| *name != "usr") {
         files::remove(&root.join(name))?;

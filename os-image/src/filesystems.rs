@@ -1,4 +1,4 @@
-//! File systems of the image: erofs for `/usr`, ext4 for ROOT and OEM.
+//! File systems of the image: erofs for `/usr`, squashfs for extensions, ext4 for ROOT and OEM.
 
 use std::path::Path;
 
@@ -27,11 +27,13 @@ pub fn erofs(folder: &Path, out: &Path) -> Result<(), FilesystemError> {
     Ok(())
 }
 
-/// Creates a compressed read-only file system of `folder`, for files that are downloaded as a whole.
+/// Creates a compressed read-only file system of `folder`. It is squashfs, because the `mkfs.erofs` of
+/// Debian 12 has only LZ4, which needs half as much room again.
 pub fn compressed(folder: &Path, out: &Path) -> Result<(), FilesystemError> {
     files::remove(out)?;
     let paths = [out, folder].map(|path| path.display().to_string());
-    tools::run("mkfs.erofs", ["--quiet", "-T0", "-zlz4hc,9", &paths[0], &paths[1]])?;
+    let options = "-quiet -no-progress -comp zstd -Xcompression-level 9".split(' ');
+    tools::run("mksquashfs", [paths[1].as_str(), &paths[0]].into_iter().chain(options))?;
     Ok(())
 }
 

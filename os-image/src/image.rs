@@ -17,11 +17,15 @@ use crate::manifest::{self, Hashed, Manifest};
 use crate::progress::Progress;
 use crate::tree::{self, Tree};
 use crate::{
-    SOURCES, esp, filesystems, initrd, program, table, tools, uki, update_key, usr, verity,
+    SOURCES, esp, extension, filesystems, initrd, program, table, tools, uki, update_key, usr,
+    verity,
 };
 
 /// Generation of the system: the number of installations on the disk.
 const GENERATION: u32 = 1;
+
+/// Limit of `/usr`. The slots of released disks have 512 MiB, and later versions need room to grow.
+const USR_BYTES_MAX: u64 = 420 << 20;
 
 /// Variant of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -127,6 +131,9 @@ pub enum BuildError {
     /// `/usr` cannot be assembled.
     #[error(transparent)]
     Usr(#[from] usr::UsrError),
+    /// The placeholder for Docker cannot be created.
+    #[error(transparent)]
+    Extension(#[from] extension::ExtensionError),
     /// A file system cannot be created.
     #[error(transparent)]
     Filesystem(#[from] filesystems::FilesystemError),
@@ -157,6 +164,9 @@ pub enum BuildError {
         /// Size of the partition.
         room: u64,
     },
+    /// `/usr` exceeds its limit.
+    #[error("/usr takes {} MiB, and must stay below {} MiB: add to drop.list", .0 >> 20, USR_BYTES_MAX >> 20)]
+    UsrTooLarge(u64),
     /// The packages do not contain exactly one kernel.
     #[error("the packages hold {0} kernels, not one")]
     Kernels(usize),
@@ -216,6 +226,7 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     let cmdline = format!("usrhash={hash} panic=1 quiet{}", request.flavour.kernel_options());
     build.uki(&tree, &kernel, &cmdline)?;
     build.disk(&tree, &hash)?;
+    extension::placeholder(&request.version, &build.scratch, &request.out)?;
     build.manifest(&hash, cmdline, &tree.lock)?;
     files::remove(&build.scratch)?;
     Ok(())
@@ -272,6 +283,7 @@ impl Build<'_> {
         ];
         let parts = usr::Parts {
             tree: &tree.root,
+            docker: &tree.docker,
             overlays: &overlays,
             corebox: &self.request.corebox,
             files: &files,
@@ -282,7 +294,10 @@ impl Build<'_> {
         self.progress.step("/usr: file system made by mkfs.erofs", || {
             filesystems::erofs(&root.join("usr"), &image)
         })?;
-        self.check_size("USR-A", &image)?;
+        let bytes = manifest::describe(&image, Hashed::No)?.bytes;
+        if bytes >= USR_BYTES_MAX {
+            return Err(BuildError::UsrTooLarge(bytes));
+        }
         let hash = self.progress.step("/usr: hash tree made by veritysetup", || {
             files::remove(&hashes)?;
             verity::format(&image, &hashes).map_err(BuildError::from)
@@ -310,7 +325,7 @@ impl Build<'_> {
             let init = self.scratch.join("init");
             files::copy(&self.request.init, &init, 0o755)?;
             tools::run("objcopy", ["--strip-all", &init.display().to_string()])?;
-            let archive = initrd::make(&files::read(&init)?, modules)?;
+            let archive = initrd::make(&files::read(&init)?, modules, &self.scratch)?;
             files::write(&initrd, archive).map_err(BuildError::from)
         })?;
         files::write(&self.out("cmdline"), cmdline)?;

@@ -1,5 +1,5 @@
-//! Initrd with `corebox-init` and its modules. It is uncompressed, so that an update can reuse
-//! unchanged blocks.
+//! Initrd with `corebox-init` and its modules. Neither it nor they are compressed, so that an update can
+//! reuse unchanged blocks, and a boot unpacks nothing.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -8,6 +8,7 @@ use std::path::Path;
 use crate::cpio::Archive;
 use crate::files::{self, FileError};
 use crate::modules::{Modules, ModulesError};
+use crate::tools::{self, ToolError};
 
 const WANTED: &str = include_str!("../modules.list");
 
@@ -20,6 +21,9 @@ pub enum InitrdError {
     /// A module is missing.
     #[error("cannot choose the modules of the initrd")]
     Modules(#[from] ModulesError),
+    /// `xz` failed.
+    #[error("cannot unpack the modules of the initrd")]
+    Tool(#[from] ToolError),
 }
 
 /// Modules of the initrd, and the lists for `corebox-init`.
@@ -33,8 +37,8 @@ struct Plan<'a> {
     devices: String,
 }
 
-/// Creates the initrd. `folder` contains the modules of the kernel.
-pub fn make(init: &[u8], folder: &Path) -> Result<Vec<u8>, InitrdError> {
+/// Creates the initrd. `folder` contains the modules of the kernel. `scratch` is for temporary files.
+pub fn make(init: &[u8], folder: &Path, scratch: &Path) -> Result<Vec<u8>, InitrdError> {
     let modules = Modules::read(folder)?;
     let plan = plan(&lines(WANTED), &modules)?;
     let mut archive = Archive::default();
@@ -44,7 +48,10 @@ pub fn make(init: &[u8], folder: &Path) -> Result<Vec<u8>, InitrdError> {
     archive.console("dev/console");
     archive.program("init", init);
     for path in &plan.modules {
-        archive.file(&format!("modules/{}", file(path)), &files::read(&folder.join(path))?);
+        let packed = scratch.join(format!("{}.xz", file(path)));
+        files::copy(&folder.join(path), &packed, 0o644)?;
+        tools::run("xz", [Path::new("--decompress"), &packed])?;
+        archive.file(&format!("modules/{}", file(path)), &files::read(&scratch.join(file(path)))?);
     }
     archive.file("modules/always", plan.always.as_bytes());
     archive.file("modules/devices", plan.devices.as_bytes());
@@ -77,8 +84,9 @@ fn plan<'a>(wanted: &[&str], modules: &'a Modules) -> Result<Plan<'a>, ModulesEr
     Ok(plan)
 }
 
+/// Returns the name of a module's file in the initrd.
 fn file(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
+    path.rsplit('/').next().unwrap_or(path).trim_end_matches(".xz")
 }
 
 #[cfg(test)]
@@ -89,8 +97,8 @@ mod tests {
         k/dm-verity.ko: k/dm-bufio.ko k/dm-mod.ko\n\
         k/dm-bufio.ko: k/dm-mod.ko\n\
         k/dm-mod.ko:\n\
-        k/ahci.ko: k/libata.ko\n\
-        k/libata.ko:\n";
+        k/ahci.ko.xz: k/libata.ko.xz\n\
+        k/libata.ko.xz:\n";
     const ALIASES: &str = "alias pci:a* ahci\nalias pci:b* ahci\nalias devname:dm dm_mod\n";
 
     #[test]

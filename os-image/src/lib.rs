@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! packages ─ tree ─┐
+//! Docker ──────────┤
 //! rootfs/ ─────────┼─ /usr ─ erofs ─ verity ─ root hash ─┐
 //! corebox ─────────┘                                     ├─ UKI ─ ESP ─┐
 //! corebox-init ─ initrd ─────────────────────────────────┘             ├─ GPT ─ corebox.img
@@ -11,7 +12,6 @@
 //! The build needs no loop devices. The same packages and sources give the same bytes, except for
 //! the journals of ROOT and OEM. `docs/formats/image.md` describes the partitions.
 //!
-//! [`extension`] makes the system extension with Docker.
 //! [`debian`] makes a Debian package of the program alone.
 //!
 //! **Not here:** building the programs (`xtask`), update payloads, signing.
@@ -22,6 +22,7 @@ pub mod esp;
 pub mod extension;
 pub mod files;
 pub mod filesystems;
+mod ids;
 pub mod image;
 pub mod initrd;
 pub mod layout;

@@ -51,6 +51,11 @@ impl Lock {
         Ok(Self(packages))
     }
 
+    /// Adds packages.
+    pub fn extend(&mut self, packages: Vec<(String, Locked)>) {
+        self.0.extend(packages);
+    }
+
     /// Returns the version of each package.
     pub fn versions(&self) -> BTreeMap<String, String> {
         self.0.iter().map(|(name, locked)| (name.clone(), locked.version.clone())).collect()

@@ -137,7 +137,7 @@ pub fn keep(list: &[&str], root: &Path, version: &str) -> Result<(), ModulesErro
 /// Returns the name of a module for its path. The kernel treats `-` as `_`.
 fn name(path: &str) -> String {
     let file = path.rsplit('/').next().unwrap_or(path);
-    file.strip_suffix(".ko").unwrap_or(file).replace('-', "_")
+    file.split_once(".ko").map_or(file, |(name, _)| name).replace('-', "_")
 }
 
 /// Returns `true` if an alias is a device pattern, such as `pci:v00001AF4d*`. Programs and the
@@ -154,7 +154,7 @@ mod tests {
         kernel/md/dm-verity.ko: kernel/md/dm-bufio.ko kernel/md/dm-mod.ko\n\
         kernel/md/dm-bufio.ko: kernel/md/dm-mod.ko\n\
         kernel/md/dm-mod.ko:\n\
-        kernel/net/e1000.ko:\n\
+        kernel/net/e1000.ko.xz:\n\
         kernel/sound/snd.ko:\n";
     const ALIASES: &str = "# Aliases\n\
         alias devname:mapper/control dm_mod\n\
@@ -186,7 +186,7 @@ mod tests {
     fn list_selects_folders_and_dependencies() {
         let modules = modules();
         let selected = modules.selected(&["dm_bufio", "net/", "ext4"]).unwrap();
-        let expected = ["kernel/md/dm-bufio.ko", "kernel/md/dm-mod.ko", "kernel/net/e1000.ko"];
+        let expected = ["kernel/md/dm-bufio.ko", "kernel/md/dm-mod.ko", "kernel/net/e1000.ko.xz"];
         assert_eq!(selected, BTreeSet::from(expected));
         for missing in ["ahci", "drivers/ata/"] {
             let refused = modules.selected(&[missing]).unwrap_err().to_string();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use base::cli::BINARY;
 use base::cli::applet::Applet;
 use corebox::APPLETS;
 
@@ -12,7 +13,7 @@ const UNITS: &str = "rootfs/usr/lib/systemd/system";
 
 /// Debian programs that the units may call.
 const DEBIAN_PROGRAMS: &[&str] =
-    &["containerd", "dockerd", "fsck.fat", "ssh-keygen", "systemctl", "udevadm"];
+    &["containerd", "dockerd", "fsck.fat", "ssh-keygen", "systemctl", "systemd-sysext", "udevadm"];
 
 fn units() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(UNITS)
@@ -45,7 +46,8 @@ fn words<'a>(text: &'a str, key: &str) -> Vec<&'a str> {
 
 #[test]
 fn no_unit_waits_for_user_config() {
-    for (name, text) in texts() {
+    // This one only asks for a start after the cloud-config, which has no reason to start it.
+    for (name, text) in texts().into_iter().filter(|(name, _)| name != "docker-resume.service") {
         let waits = ["After", "Requires", "Requisite", "BindsTo"]
             .iter()
             .any(|key| words(&text, key).contains(&"user-config.target"));
@@ -64,9 +66,11 @@ fn programs_of_units_are_in_the_image() {
         // A leading `-` makes systemd ignore a failure.
         for program in programs.map(|word| word.trim_start_matches('-')) {
             let folders = ["/usr/bin/", "/usr/sbin/"];
-            let known = match folders.iter().find_map(|folder| program.strip_prefix(folder)) {
+            let in_path = folders.iter().find_map(|folder| program.strip_prefix(folder));
+            let known = match in_path.or((!program.contains('/')).then_some(program)) {
                 Some(program) => {
                     APPLETS.iter().flat_map(Applet::names).any(|name| name == program)
+                        || program == BINARY
                         || DEBIAN_PROGRAMS.contains(&program)
                 }
                 None if program.starts_with("/usr/lib/systemd/") => true,

@@ -19,11 +19,13 @@ pub const TOOLS: &[(&str, &str)] = &[
     ("mke2fs", "e2fsprogs"),
     ("mkfs.erofs", "erofs-utils"),
     ("mkfs.vfat", "dosfstools"),
+    ("mksquashfs", "squashfs-tools"),
     ("mmd", "mtools"),
     ("mmdebstrap", "mmdebstrap"),
     ("objcopy", "binutils"),
     ("systemd-sysusers", "systemd"),
     ("veritysetup", "cryptsetup-bin"),
+    ("xz", "xz-utils"),
 ];
 
 /// Program folders that may be missing in `PATH`.

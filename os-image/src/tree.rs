@@ -1,8 +1,10 @@
-//! Tree of the unpacked Debian packages, cached for later builds.
+//! Tree of the unpacked Debian packages and the extension with Docker, cached for later builds.
 
 use std::path::{Path, PathBuf};
 
+use crate::extension::{self, ExtensionError};
 use crate::files::{self, FileError};
+use crate::ids;
 use crate::initrd::lines;
 use crate::lock::{self, Lock};
 use crate::progress::Progress;
@@ -12,11 +14,17 @@ use base::sha256::Sha256;
 
 const PACKAGES: &str = include_str!("../packages.list");
 
-/// Debian 12.
-const RELEASE: &str = "bookworm";
+/// Debian 13.
+const RELEASE: &str = "trixie";
+
+/// Releases that a build machine may run. Its mirrors serve [`RELEASE`] too.
+const HOST_RELEASES: [&str; 2] = ["bookworm", RELEASE];
 
 /// File that marks a complete tree. It is written last, and contains the lock.
 const FINISHED: &str = "finished";
+
+/// File with the extension.
+const DOCKER: &str = "docker.raw";
 
 /// Paths that are not unpacked, because the image does not need them.
 const EXCLUDED: &[&str] = &[
@@ -31,8 +39,8 @@ const EXCLUDED: &[&str] = &[
 /// Error while the tree is created.
 #[derive(Debug, thiserror::Error)]
 pub enum TreeError {
-    /// The host has no Debian sources of the release.
-    #[error("no source of {RELEASE} in /etc/apt/sources.list or /etc/apt/sources.list.d: add one")]
+    /// The host has no Debian sources.
+    #[error("no source of Debian 12 or 13 in /etc/apt/sources.list or sources.list.d: add one")]
     NoSource,
     /// A file operation failed.
     #[error("cannot keep the tree of packages")]
@@ -43,6 +51,9 @@ pub enum TreeError {
     /// The list of unpacked packages cannot be read.
     #[error("cannot list the unpacked packages")]
     Lock(#[from] lock::LockError),
+    /// The extension with Docker cannot be created.
+    #[error(transparent)]
+    Extension(#[from] ExtensionError),
 }
 
 /// Unpacked tree.
@@ -50,7 +61,9 @@ pub enum TreeError {
 pub struct Tree {
     /// Root folder.
     pub root: PathBuf,
-    /// Unpacked packages.
+    /// Extension with Docker.
+    pub docker: PathBuf,
+    /// Packages of both.
     pub lock: Lock,
 }
 
@@ -75,7 +88,7 @@ pub fn cached(cache: &Path, progress: &Progress) -> Result<Option<Tree>, TreeErr
 pub fn fetch(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
     let sources = sources()?;
     let folder = cache.join(key(&sources));
-    progress.step("packages: fetched and unpacked by mmdebstrap", || {
+    progress.step("packages: fetched, unpacked by mmdebstrap, Docker compressed", || {
         files::remove(&folder)?;
         files::folder(&folder)?;
         unpack(&sources, &folder)?;
@@ -85,15 +98,14 @@ pub fn fetch(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
 
 fn open(folder: &Path) -> Result<Tree, TreeError> {
     let lock = Lock::parse(&files::read_text(&folder.join(FINISHED))?)?;
-    Ok(Tree { root: folder.join("tree"), lock })
+    Ok(Tree { root: folder.join("tree"), docker: folder.join(DOCKER), lock })
 }
 
 /// Returns the cache key of a tree: a hash over everything that determines its content.
 fn key(sources: &str) -> String {
     let mut sum = Sha256::default();
-    for part in
-        [RELEASE, sources].into_iter().chain(lines(PACKAGES)).chain(EXCLUDED.iter().copied())
-    {
+    let lists = [sources, PACKAGES, ids::PINNED, extension::PACKAGES, extension::DROPPED];
+    for part in lists.into_iter().flat_map(lines).chain(EXCLUDED.iter().copied()) {
         sum.update(part);
         sum.update([0]);
     }
@@ -108,6 +120,11 @@ fn unpack(sources: &str, folder: &Path) -> Result<(), TreeError> {
     // Saves apt's indexes for the lock, because mmdebstrap removes them at the end.
     let keep_indexes =
         format!("--customize-hook=cp -r \"$1/var/lib/apt/lists\" '{}'", indexes.display());
+    // The packages find their users, and choose no ids of their own.
+    let users = folder.join("users.conf");
+    files::write(&users, ids::PINNED)?;
+    let add_users =
+        format!("--essential-hook=systemd-sysusers --root=\"$1\" - <'{}'", users.display());
     let options = [
         "--mode=root",
         "--variant=essential",
@@ -118,15 +135,16 @@ fn unpack(sources: &str, folder: &Path) -> Result<(), TreeError> {
     let excluded = EXCLUDED.iter().map(|path| format!("--dpkgopt=path-exclude={path}"));
     let places = [RELEASE.to_owned(), tree.display().to_string(), list.display().to_string()];
     let arguments = options.map(str::to_owned).into_iter().chain(excluded);
-    tools::run("mmdebstrap", arguments.chain([include, keep_indexes]).chain(places))?;
-    let lock = lock::read(&tree.join("var/lib/dpkg/status"), &indexes)?;
+    tools::run("mmdebstrap", arguments.chain([include, add_users, keep_indexes]).chain(places))?;
+    let mut lock = lock::read(&tree.join("var/lib/dpkg/status"), &indexes)?;
     files::remove(&indexes)?;
+    lock.extend(extension::build(&tree, &list, &folder.join(DOCKER))?);
     files::write(&folder.join(FINISHED), lock.to_string())?;
     Ok(())
 }
 
-/// Returns the package sources of the build machine for this release, one per line.
-pub(crate) fn sources() -> Result<String, TreeError> {
+/// Returns the sources of the release on the mirrors of the build machine, one per line.
+fn sources() -> Result<String, TreeError> {
     let apt = Path::new("/etc/apt");
     let folder = apt.join("sources.list.d");
     let mut found = Vec::new();
@@ -141,25 +159,29 @@ pub(crate) fn sources() -> Result<String, TreeError> {
             _ => {}
         }
     }
+    found.sort();
+    found.dedup();
     if found.is_empty() { Err(TreeError::NoSource) } else { Ok(found.join("\n") + "\n") }
 }
 
-/// Returns `true` if a suite belongs to the release. Backports do not, since they would mix two
-/// releases.
-fn of_release(suite: &str) -> bool {
-    suite == RELEASE
-        || [format!("{RELEASE}-updates"), format!("{RELEASE}-security")].contains(&suite.to_owned())
+/// Returns the suite of the release that corresponds to a suite of the build machine. Backports have none,
+/// since they would mix two releases.
+fn of_release(suite: &str) -> Option<String> {
+    let part = HOST_RELEASES.iter().find_map(|release| suite.strip_prefix(release))?;
+    ["", "-updates", "-security"].contains(&part).then(|| format!("{RELEASE}{part}"))
 }
 
-/// Returns the lines for this release in a file with apt's one-line format.
+/// Returns the lines for this release from a file with apt's one-line format.
 fn of_lines(text: &str) -> Vec<String> {
-    let ours = |line: &&str| {
-        let mut words = line.split_ascii_whitespace().skip_while(|word| !word.contains("://"));
-        line.starts_with("deb ")
-            && words.nth(1).is_some_and(of_release)
-            && words.any(|component| component == "main")
+    let convert = |line: &str| {
+        let words: Vec<_> = line.split_ascii_whitespace().collect();
+        let (mirror, rest) =
+            words.split_at(words.iter().position(|word| word.contains("://"))? + 1);
+        let suite = of_release(rest.first()?)?;
+        (mirror[0] == "deb" && rest.contains(&"main"))
+            .then(|| format!("{} {suite} main", mirror.join(" ")))
     };
-    text.lines().map(str::trim).filter(ours).map(str::to_owned).collect()
+    text.lines().filter_map(convert).collect()
 }
 
 /// Converts the paragraphs for this release in a deb822 file to lines.
@@ -181,7 +203,7 @@ fn of_paragraphs(text: &str) -> Vec<String> {
         let key = field(paragraph, "Signed-By").filter(|key| key.starts_with('/'));
         let options = key.map(|key| format!("[signed-by={key}] ")).unwrap_or_default();
         for address in get("URIs").split_ascii_whitespace() {
-            for suite in get("Suites").split_ascii_whitespace().filter(|suite| of_release(suite)) {
+            for suite in get("Suites").split_ascii_whitespace().filter_map(of_release) {
                 found.push(format!("deb {options}{address} {suite} main"));
             }
         }
@@ -194,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_sources_of_the_release_are_used() {
+    fn mirrors_of_the_host_serve_the_release() {
         let text = "# deb http://a bookworm main\n\
                     deb [arch=amd64] http://a bookworm main contrib\n\
                     deb http://a bookworm-backports main\n\
@@ -203,10 +225,7 @@ mod tests {
                     deb-src http://a bookworm main\n";
         assert_eq!(
             of_lines(text),
-            [
-                "deb [arch=amd64] http://a bookworm main contrib",
-                "deb http://a bookworm-security main"
-            ]
+            ["deb [arch=amd64] http://a trixie main", "deb http://a trixie-security main"]
         );
     }
 
@@ -219,8 +238,8 @@ mod tests {
         assert_eq!(
             of_paragraphs(text),
             [
-                "deb [signed-by=/k.gpg] http://a bookworm main",
-                "deb [signed-by=/k.gpg] http://a bookworm-updates main"
+                "deb [signed-by=/k.gpg] http://a trixie main",
+                "deb [signed-by=/k.gpg] http://a trixie-updates main"
             ]
         );
     }

@@ -1,4 +1,4 @@
-//! Content of `/usr`: Debian packages without the paths in `drop.list`, `rootfs/` and `corebox`.
+//! Content of `/usr`: Debian packages without the paths in `drop.list`, `rootfs/`, Docker and `corebox`.
 //!
 //! Debian's `/etc` becomes `/usr/share/corebox/etc`, the lower layer of the overlay.
 
@@ -9,6 +9,7 @@ use base::cli::applet::Applet;
 use corebox::APPLETS;
 
 use crate::files::{self, FileError};
+use crate::ids;
 use crate::initrd::lines;
 use crate::modules::{self, ModulesError};
 use crate::tools::{self, ToolError};
@@ -18,6 +19,9 @@ const KEPT_MODULES: &str = include_str!("../usr-modules.list");
 
 /// Lower layer of `/etc` in `/usr`.
 const ETC: &str = "usr/share/corebox/etc";
+
+/// Place of the extension with Docker.
+const DOCKER: &str = "usr/share/corebox/extensions/docker.raw";
 
 /// Debian units that run before `sysinit.target` and would delay all others. A unit that needs DNS
 /// or the time is ordered after them explicitly.
@@ -35,6 +39,9 @@ pub enum UsrError {
     /// A kernel module is missing.
     #[error("cannot choose the modules of /usr")]
     Modules(#[from] ModulesError),
+    /// An id could change with the next version.
+    #[error("the id of {0} is not the one in ids.list: add a new name there")]
+    Id(String),
 }
 
 /// Sources of `/usr`.
@@ -42,6 +49,8 @@ pub enum UsrError {
 pub struct Parts<'a> {
     /// Tree of the Debian packages.
     pub tree: &'a Path,
+    /// Extension with Docker.
+    pub docker: &'a Path,
     /// Folders with the structure of the disk. Later ones override earlier ones.
     pub overlays: &'a [PathBuf],
     /// Path of the `corebox` program.
@@ -73,6 +82,7 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
         files::overlay(overlay, root)?;
     }
     add_program(parts.corebox, &root.join("usr/bin"))?;
+    files::copy(parts.docker, &root.join(DOCKER), 0o644)?;
     add_static_nodes(&root.join("usr/lib"))?;
     for unit in DELAYING_UNITS {
         let path = root.join("usr/lib/systemd/system").join(unit);
@@ -151,7 +161,9 @@ fn add_users(root: &Path) -> Result<(), UsrError> {
         files::remove(&root.join(ETC).join(left))?;
     }
     made?;
-    Ok(())
+    let table = |name| files::read_text(&root.join(ETC).join(name));
+    ids::unpinned(&table("passwd")?, &table("group")?)
+        .map_or(Ok(()), |name| Err(UsrError::Id(name)))
 }
 
 /// Returns the paths below `root` that match a pattern. `*` and `?` do not match `/`.

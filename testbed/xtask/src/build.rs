@@ -15,7 +15,7 @@ const TARGET: &str = "target/x86_64-unknown-linux-gnu";
 const SMALL: &str = "-C lto=fat -C link-arg=-Wl,--icf=all,-z,pack-relative-relocs";
 
 /// Private key that signs updates of images that are built here.
-const UPDATE_KEY: &str = "target/update-key.pem";
+pub(crate) const UPDATE_KEY: &str = "target/update-key.pem";
 
 /// Version of [`next_image`], later than all others.
 const NEXT_VERSION: &str = "999.0.0";
@@ -112,12 +112,6 @@ pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
     step.args(["--os-version", NEXT_VERSION]).run()
 }
 
-/// Builds the system extension with Docker for the image in `folder`.
-pub(crate) fn extension(folder: &Path) -> Result<(), Failure> {
-    let step = Invocation::program(Build::Dev.program("os-image")).args(["extension"]);
-    step.args(["--out".into(), folder.to_owned()]).args(["--tree-cache".into(), trees()]).run()
-}
-
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {
@@ -131,16 +125,14 @@ pub(crate) fn package() -> Result<(), Failure> {
     package_of(Build::Dev, &image_folder()).run()
 }
 
-/// Builds the files for distribution: the tested program, its Debian package, the image and the extension with
-/// Docker. The image has the Debian packages that the archive serves now or, if `locked`, those of
-/// `packages.lock`.
+/// Builds the files for distribution: the tested program, its Debian package and the image. The image has
+/// the Debian packages that the archive serves now or, if `locked`, those of `packages.lock`.
 pub(crate) fn dist(locked: bool) -> Result<(), Failure> {
     let out = root().join("target/dist");
     released()?;
     programs(&["os-image"])?;
     let packages = if locked { "locked" } else { "served" };
     image_of(Build::Release, "production", &out).args(["--packages", packages]).run()?;
-    extension(&out)?;
     package_of(Build::Release, &out).run()?;
     compress(&out)?;
     let program = out.join("corebox");

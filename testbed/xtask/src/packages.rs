@@ -50,6 +50,8 @@ impl Need {
                 ("qemu-system-x86", "/usr/bin/qemu-system-x86_64"),
                 ("qemu-utils", "/usr/bin/qemu-img"),
                 ("ovmf", "/usr/share/OVMF/OVMF_CODE_4M.fd"),
+                // Fills the registry.
+                ("curl", "/usr/bin/curl"),
             ],
             Self::Nodes => &[
                 ("systemd-container", "/usr/bin/systemd-nspawn"),
@@ -64,6 +66,8 @@ impl Need {
                 ("e2fsprogs", "/usr/sbin/mke2fs"),
                 ("binutils", "/usr/bin/objcopy"),
                 ("kmod", "/usr/sbin/depmod"),
+                ("squashfs-tools", "/usr/bin/mksquashfs"),
+                ("xz-utils", "/usr/bin/xz"),
             ],
             Self::Dist => &[("zstd", "/usr/bin/zstd"), ("qemu-utils", "/usr/bin/qemu-img")],
             Self::Etcdctl => &[("etcd-client", "/usr/bin/etcdctl")],
