@@ -12,7 +12,8 @@ use crate::lab::Lab;
 use crate::machine::{self, Machine};
 use crate::net::Net;
 use crate::nodes::Node;
-use crate::process::Lifetime;
+use crate::process::{Lifetime, RunningProgram};
+use crate::registry;
 use crate::store::Store;
 use crate::tls::Credentials;
 use crate::view::ClusterView;
@@ -36,6 +37,7 @@ pub struct Cluster {
     /// Declared first, so that the machines stop before the lab is removed.
     machines: Vec<Box<dyn Machine>>,
     discovery: Option<Discovery>,
+    registry: Option<RunningProgram>,
     /// Certificate for the store, if the machines have `tls-secret`.
     pub credentials: Option<Credentials>,
     kind: Kind,
@@ -46,20 +48,39 @@ impl Cluster {
     /// Creates a lab without machines.
     pub fn empty(kind: Kind, lifetime: Lifetime) -> Result<Self, LabError> {
         let lab = Lab::start(lifetime)?;
-        Ok(Self { machines: Vec::new(), discovery: None, credentials: None, kind, lab })
+        Ok(Self {
+            machines: Vec::new(),
+            discovery: None,
+            registry: None,
+            credentials: None,
+            kind,
+            lab,
+        })
     }
 
     /// Creates a lab with `size` nodes that bootstrap a store through the discovery service. On
     /// return they are powered on, but not ready.
     pub fn found(kind: Kind, size: u8, lifetime: Lifetime) -> Result<Self, LabError> {
         let mut cluster = Self::empty(kind, lifetime)?;
-        let url = cluster.discovery_url(usize::from(size))?;
-        let user_data = inputs::cluster(&url);
-        for number in 1..=size {
-            let processors = if size == 1 { 2 } else { 1 };
-            cluster.add_with(number, &user_data, processors)?;
-        }
+        cluster.add_founders(size)?;
         Ok(cluster)
+    }
+
+    /// Adds the nodes of [`Self::found`]. They use the registry if it runs.
+    pub fn add_founders(&mut self, size: u8) -> Result<(), LabError> {
+        let mut user_data = inputs::cluster(&self.discovery_url(usize::from(size))?);
+        if self.registry.is_some() {
+            user_data += "write_files:\n  - path: /etc/docker/daemon.json\n    content: |\n      ";
+            user_data += &registry::daemon_json();
+        }
+        let processors = if size == 1 { 2 } else { 1 };
+        (1..=size).try_for_each(|number| self.add_with(number, &user_data, processors))
+    }
+
+    /// Starts the container registry of the lab.
+    pub fn start_registry(&mut self) -> Result<(), LabError> {
+        self.registry = Some(registry::start(&self.lab)?);
+        Ok(())
     }
 
     /// Returns the URL of a new cluster on the lab's discovery service.
@@ -203,7 +224,7 @@ impl Cluster {
     pub fn keep_logs(&mut self) -> std::path::PathBuf {
         let failures = self.lab.failures();
         self.machines.iter_mut().for_each(|one| machine::collect(one.as_mut(), &failures));
-        for log in ["discovery.log", "dnsmasq.log"] {
+        for log in ["discovery.log", "dnsmasq.log", "registry.log"] {
             std::fs::copy(self.lab.dir().join(log), failures.join(log)).ok();
         }
         failures

@@ -30,6 +30,10 @@ pub const MISTAKES: &str = include_str!("../inputs/mistakes.yml");
 /// Template unit whose instances conflict: each needs its own machine.
 pub const EXAMPLE: (&str, &str) = ("example@.service", include_str!("../inputs/example@.service"));
 
+/// The same as [`EXAMPLE`] in a container.
+pub const EXAMPLE_DOCKER: (&str, &str) =
+    ("example-docker@.service", include_str!("../inputs/example-docker@.service"));
+
 /// Unit that runs on every store node.
 pub const EXAMPLE_GLOBAL: (&str, &str) =
     ("example-global.service", include_str!("../inputs/example-global.service"));

@@ -1,13 +1,15 @@
 //! `up`: starts a cluster, with the example units.
 
 use std::fs;
+use std::net::SocketAddrV4;
 use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::{LabError, chain};
-use testbed::examples;
+use testbed::examples::{self, Examples};
+use testbed::http;
 use testbed::lab::{self, Lab};
 use testbed::local::LocalLayout;
 use testbed::process::Lifetime;
@@ -21,7 +23,9 @@ use crate::show;
 /// busy computer.
 const BOOT: Duration = Duration::from_mins(15);
 /// Time limit from `fleetctl start` to running units everywhere.
-const UNITS: Duration = Duration::from_mins(5);
+const UNITS: Duration = Duration::from_mins(10);
+/// Time limit for one request for an example page.
+const PAGE: Duration = Duration::from_secs(10);
 /// Time limit for a request to a running cluster, with its retries.
 const REQUEST: Duration = Duration::from_mins(5);
 /// File in a lab's folder that describes a running lab.
@@ -170,16 +174,25 @@ fn retry(what: &str, mut requests: impl FnMut() -> Result<(), LabError>) -> Resu
 pub(crate) fn machines(size: u8, kind: Kind) -> Result<(), LabError> {
     refuse_second_lab()?;
     let steps = Steps::default();
+    // A container node cannot mount the extension with Docker.
+    let examples = if kind == Kind::Vms { examples::DOCKER } else { examples::PLAIN };
     let cluster = steps.step("network, discovery, machines powered on", || {
-        Cluster::found(kind, size, Lifetime::Detached)
+        let mut cluster = Cluster::empty(kind, Lifetime::Detached)?;
+        if kind == Kind::Vms {
+            cluster.start_registry()?;
+        }
+        cluster.add_founders(size).map(|()| cluster)
     })?;
-    start(&mut Machines { cluster, size }, &steps)
+    start(&mut Machines { cluster, size, examples, pages: Vec::new() }, &steps)
 }
 
 /// Machines on a network of their own.
 struct Machines {
     cluster: Cluster,
     size: u8,
+    examples: Examples,
+    /// Servers that have answered with the example page.
+    pages: Vec<SocketAddrV4>,
 }
 
 impl Start for Machines {
@@ -208,20 +221,35 @@ impl Start for Machines {
 
     fn submit_examples(&mut self) -> Result<(), LabError> {
         let ssh = self.cluster.machine(1).ssh();
-        for (name, text) in examples::FILES {
+        for (name, text) in self.examples.files {
             ssh.put(&format!("/tmp/{name}"), text.as_bytes())?;
             ssh.run(&format!("fleetctl submit /tmp/{name}"))?;
         }
-        let names = examples::names(self.size).join(" ");
+        let names = self.examples.names(self.size).join(" ");
         ssh.run(&format!("fleetctl start --no-block {names}")).map(drop)
     }
 
     fn wait_for_examples(&mut self) -> Result<(), LabError> {
-        examples::run_everywhere(self.cluster.view(), 1, self.size, UNITS)
+        self.examples.run_everywhere(self.cluster.view(), 1, self.size, UNITS)?;
+        let answers = |server: &SocketAddrV4| {
+            http::get(self.cluster.net(), *server, "/", PAGE).is_ok_and(|page| page.status == 200)
+        };
+        self.pages = wait::until("the example pages", UNITS, || {
+            let servers = self.cluster.machines().iter().map(|machine| machine.port(80));
+            let pages: Vec<_> = servers.filter(answers).collect();
+            let is_all = pages.len() == self.examples.instances(self.size).len();
+            if is_all { Ok(pages) } else { Err(format!("{} answer", pages.len())) }
+        })?;
+        Ok(())
     }
 
     fn show(&mut self) -> Result<(), LabError> {
-        show::status()
+        show::status()?;
+        let lab = self.cluster.lab().id();
+        for server in &self.pages {
+            say(&format!("a page answers: ip netns exec {lab} curl http://{}/", server.ip()));
+        }
+        Ok(())
     }
 }
 

@@ -74,20 +74,20 @@ impl Start for Local {
 
     fn submit_examples(&mut self) -> Result<(), LabError> {
         let fleetctl = || self.layout.fleetctl(1);
-        for (name, text) in examples::FILES {
+        for (name, text) in examples::PLAIN.files {
             let path = self.layout.dir().join(name);
             fs::write(&path, text).map_err(LabError::file("write", &path))?;
             fleetctl().arg("submit").arg(&path).run(COMMAND)?;
         }
         fleetctl()
             .args(["start", "--no-block"])
-            .args(examples::names(self.size))
+            .args(examples::PLAIN.names(self.size))
             .run(COMMAND)
             .map(drop)
     }
 
     fn wait_for_examples(&mut self) -> Result<(), LabError> {
-        examples::run_everywhere(ClusterView::Local(&self.layout), 1, self.size, STEP)
+        examples::PLAIN.run_everywhere(ClusterView::Local(&self.layout), 1, self.size, STEP)
     }
 
     fn show(&mut self) -> Result<(), LabError> {

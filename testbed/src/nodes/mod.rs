@@ -12,7 +12,7 @@
 
 pub(crate) mod cgroup;
 pub mod debian;
-mod usr;
+pub(crate) mod usr;
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, symlink};

@@ -20,7 +20,7 @@ const OWNER_OPTIONS: [&str; 2] = ["--no-preserve-owner", "--preserve-perms"];
 const OWNER: &str = "root-";
 
 /// Returns the folder with the content of the image's `/usr`.
-pub(super) fn unpacked() -> Result<PathBuf, LabError> {
+pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
     let image = crate::vm::image_folder()?;
     let root = crate::lab::root();
     let ready = root.join(format!("{CACHE}{OWNER}{}", root_hash(&image)?));

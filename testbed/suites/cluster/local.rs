@@ -36,17 +36,18 @@ fn wait_until_moved(nodes: &Nodes, unit: &str, through: u8, away: Option<&str>) 
 #[test]
 fn three_nodes_in_one_process_run_the_example_units() {
     let nodes = three();
-    for file in examples::FILES {
+    for file in examples::PLAIN.files {
         submit(&nodes, file);
     }
-    let start = nodes.layout().fleetctl(2).arg("start").args(examples::names(3));
+    let start = nodes.layout().fleetctl(2).arg("start").args(examples::PLAIN.names(3));
     let output = start.run(LIMIT).unwrap();
     assert!(output.contains("launched"), "{output}");
-    examples::run_everywhere(nodes.view(), 3, 3, LIMIT).unwrap();
+    examples::PLAIN.run_everywhere(nodes.view(), 3, 3, LIMIT).unwrap();
     let status = nodes.view().status(&[1, 2, 3]).unwrap();
     assert_eq!((status.members.len(), status.machines.len()), (3, 3));
     assert!(status.members.contains(&status.leader));
-    let mut hosts: Vec<_> = examples::instances(3)
+    let mut hosts: Vec<_> = examples::PLAIN
+        .instances(3)
         .iter()
         .flat_map(|unit| fleet::runs_on(&status.states, unit))
         .map(str::to_owned)

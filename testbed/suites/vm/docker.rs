@@ -5,45 +5,43 @@ use std::collections::BTreeMap;
 use testbed::cluster::Cluster;
 use testbed::error::chain;
 use testbed::fleet;
-use testbed::net::Net;
-use testbed::process::{Program, RunningProgram};
 use testbed::progress::Steps;
+use testbed::registry;
 use testbed::ssh::Ssh;
-use testbed::vm::image_folder;
 use testbed::wait;
 
-use super::{BOOT, CHANGE, start, submit};
-
-/// Port of the server with the extension.
-const PORT: u16 = 8001;
-const PAGE: &str = "a page from a container";
+use super::{BOOT, CHANGE, PAGE, start, submit};
 
 /// Template unit that runs a container. Its instances conflict.
 const UNIT: (&str, &str) = (
     "pod@.service",
     "[Unit]\nDescription=A container, instance %i\nAfter=docker.service\nRequires=docker.service\n\n\
      [Service]\nExecStartPre=-/usr/bin/docker rm -f pod-%i\n\
-     ExecStart=/usr/bin/docker run --rm --name pod-%i busybox httpd -f -p 80 -h /www\n\
-     ExecStop=/usr/bin/docker stop -t 1 pod-%i\nRestart=always\n\n\
+     ExecStart=/usr/bin/docker run --rm --name pod-%i coreos/example\n\
+     ExecStop=/usr/bin/docker stop pod-%i\nRestart=always\n\n\
      [X-Fleet]\nConflicts=pod@*.service\n",
 );
 
 /// Starts flannel on machines whose cloud-config does not.
 pub(super) fn start_network(cluster: &Cluster) {
-    configure(cluster, "vxlan");
+    configure(cluster, "vxlan", 1500);
     on_each(cluster, |ssh| {
         // A reload takes an emulated machine half a minute.
         ssh.root("systemctl enable --no-reload flanneld && systemctl start flanneld").unwrap();
     });
 }
 
-/// Installs Docker on all machines, and starts two instances of a unit with a container.
-pub(super) fn start_containers(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u8, String>) {
-    let server = steps.step("the extension with Docker is served", || serve(cluster));
-    steps.step("each machine merges the extension, and starts Docker", || {
-        on_each(cluster, install);
+/// Starts the registry, and two instances of a unit with a container. This is the first use of Docker.
+pub(super) fn start_containers(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, String>) {
+    steps.step("the machines get a registry as their mirror", || {
+        cluster.start_registry().unwrap();
+        let mirror = registry::daemon_json();
+        on_each(cluster, |ssh| {
+            ssh.run("! pgrep 'dockerd|containerd'").unwrap();
+            ssh.root(&format!("mkdir /etc/docker && echo '{mirror}' > /etc/docker/daemon.json"))
+                .unwrap();
+        });
     });
-    drop(server);
     steps.step("two instances of a unit with a container run on two machines", || {
         submit(cluster, UNIT);
         start(cluster, &["pod@1", "pod@2"]);
@@ -52,16 +50,29 @@ pub(super) fn start_containers(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<
             places[0] != places[1] && places.iter().all(|id| ids.values().any(|own| own == id))
         );
     });
-    steps.step("a container reaches those of other machines by their addresses", || {
-        pages_are_served(cluster, ids);
+}
+
+/// Restarts Docker and then flanneld on the machine of one container, and in the other order on the second one.
+/// flanneld comes back with another MTU.
+pub(super) fn restart_daemons(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
+    configure(cluster, "vxlan", 1400);
+    std::thread::scope(|threads| {
+        for (ssh, order) in
+            hosts(cluster, ids).into_iter().zip(["docker flanneld", "flanneld docker"])
+        {
+            let restart =
+                format!("for unit in {order}; do sudo systemctl restart $unit || exit; done");
+            threads.spawn(move || ssh.run_within(&restart, BOOT).unwrap());
+        }
     });
+    pages_are_served(cluster, ids);
 }
 
 /// Changes the network to the backends for which the build machine has no kernel.
 pub(super) fn change_backends(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u8, String>) {
     for backend in ["wireguard", "ipip"] {
         steps.step(&format!("the network changes to {backend}, and connects them again"), || {
-            configure(cluster, backend);
+            configure(cluster, backend, 1500);
             on_each(cluster, |ssh| {
                 let applied = ssh.root("systemctl reload flanneld && flannel status").unwrap();
                 assert!(applied.contains(&format!(" by {backend} ")), "{applied}");
@@ -71,8 +82,9 @@ pub(super) fn change_backends(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u
     }
 }
 
-fn configure(cluster: &Cluster, backend: &str) {
-    let config = format!(r#"{{"Network":"10.42.0.0/16","Backend":{{"Type":"{backend}"}}}}"#);
+fn configure(cluster: &Cluster, backend: &str, mtu: u16) {
+    let config =
+        format!(r#"{{"Network":"10.42.0.0/16","Backend":{{"Type":"{backend}","MTU":{mtu}}}}}"#);
     let set = format!("etcdctl set /coreos.com/network/config '{config}'");
     cluster.machine(1).ssh().run(&set).unwrap();
 }
@@ -98,81 +110,53 @@ pub(super) fn places(cluster: &Cluster) -> [String; 2] {
         .unwrap()
 }
 
-fn serve(cluster: &Cluster) -> RunningProgram {
-    let data = cluster.lab().folder("extensions").unwrap();
-    let packages = data.join("packages");
-    std::fs::create_dir_all(&packages).unwrap();
-    for entry in std::fs::read_dir(image_folder().unwrap()).unwrap() {
-        let path = entry.unwrap().path().canonicalize().unwrap();
-        let name = path.file_name().unwrap().to_str().unwrap();
-        if name.starts_with("docker-") {
-            std::os::unix::fs::symlink(&path, packages.join(name)).unwrap();
-        }
-    }
-    Program::new(testbed::binary())
-        .args(["omahad", "--addr", &format!("0.0.0.0:{PORT}"), "--data-dir"])
-        .arg(data)
-        .inside(cluster.lab().id())
-        .start(cluster.lab().lifetime(), &cluster.lab().dir().join("extensions.log"))
-        .unwrap()
+/// Returns the machines of both instances.
+fn hosts<'a>(cluster: &'a Cluster, ids: &BTreeMap<u8, String>) -> [&'a Ssh; 2] {
+    places(cluster).map(|id| {
+        let (number, _) = ids.iter().find(|(_, own)| **own == id).unwrap();
+        cluster.machine(*number).ssh()
+    })
 }
 
-fn install(ssh: &Ssh) {
-    wait::until("flanneld", BOOT, || ssh.run("systemctl is-active flanneld")).unwrap();
+/// Waits until a container has the subnet and the MTU of its machine, and returns its address. It does not
+/// start Docker.
+pub(super) fn address(ssh: &Ssh, container: &str) -> String {
     let script = format!(
-        "set -e
-        . /usr/lib/os-release
-        mkdir -p /var/lib/extensions
-        curl -sSf -o /var/lib/extensions/docker-$VERSION.raw http://{}:{PORT}/packages/docker-$VERSION.raw
-        systemctl restart systemd-sysext
-        systemctl start docker",
-        Net::host()
+        r#"set -e; . /run/flannel/subnet.env; systemctl --quiet is-active docker
+        pid=$(curl -sf --unix-socket /run/docker.sock http://docker/containers/{container}/json | grep -o '"Pid":[0-9]*')
+        shown=$(nsenter --net --target ${{pid#*:}} ip address show eth0); echo "$shown" >&2
+        echo "$shown" | grep -q "mtu $FLANNEL_MTU "
+        echo "$shown" | grep -o "inet ${{FLANNEL_SUBNET%.*}}\.[0-9]*" "#
     );
-    ssh.run_within(&format!("sudo sh -c '{script}'"), BOOT).unwrap();
-    // The image of the containers is made of the machine's own busybox.
-    let import = format!(
-        "mkdir -p box/bin box/www && cp /usr/bin/busybox box/bin && ln -sf busybox box/bin/httpd && \
-         ln -sf busybox box/bin/wget && echo '{PAGE}' > box/www/index.html && \
-         tar -C box -c . | docker import - busybox"
-    );
-    ssh.run_within(&import, BOOT).unwrap();
+    let what = format!("{container} to follow flannel");
+    let found =
+        wait::until_slowly(&what, BOOT, || ssh.root(&script).map_err(|error| chain(&error)));
+    found.unwrap().trim().replace("inet ", "")
 }
 
 /// Each container fetches the page of the other one.
-fn pages_are_served(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
-    let [one, two] = places(cluster).map(|id| {
-        let (number, _) = ids.iter().find(|(_, own)| **own == id).unwrap();
-        cluster.machine(*number).ssh()
-    });
-    for (client, pod, server, other) in [(one, 1, two, 2), (two, 2, one, 1)] {
-        let inspect = format!("docker inspect -f '{{{{.NetworkSettings.IPAddress}}}}' pod-{other}");
-        let fetch = wait::until("the address of a container", BOOT, || {
-            let address = server.run(&inspect).map_err(|error| chain(&error))?;
-            let fetch = format!("docker exec pod-{pod} wget -q -O - http://{}/", address.trim());
-            if address.starts_with("10.42.") { Ok(fetch) } else { Err(address) }
-        });
-        let fetch = fetch.unwrap();
-        wait::until("the page of a container", CHANGE, || {
+pub(super) fn pages_are_served(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
+    let [one, two] = hosts(cluster, ids);
+    for (client, pod, server, other) in [(one, 1, two, "pod-2"), (two, 2, one, "pod-1")] {
+        wait::until("the page of a container", BOOT, || {
+            let address = address(server, other);
+            let fetch = format!("docker exec pod-{pod} wget -q -O - http://{address}/");
             let page = client.run_within(&fetch, CHANGE).map_err(|error| chain(&error))?;
-            if page.trim() == PAGE { Ok(()) } else { Err(page) }
+            if page.contains(PAGE) { Ok(()) } else { Err(page) }
         })
         .unwrap();
     }
 }
 
-/// Removes the containers and Docker from all machines.
+/// Removes the units with containers.
 pub(super) fn remove(cluster: &Cluster) {
-    cluster.machine(1).ssh().run("fleetctl destroy pod@1 pod@2 pod@").unwrap();
-    on_each(cluster, |ssh| {
-        let remove = "systemctl stop docker.socket docker; \
-                      systemctl stop systemd-sysext; rm -r /var/lib/extensions";
-        ssh.run_within(&format!("sudo sh -c '{remove}'"), BOOT).unwrap();
-    });
+    cluster.machine(1).ssh().run_within("fleetctl destroy pod@1 pod@2 pod@", BOOT).unwrap();
 }
 
-/// Stops flannel on all machines.
+/// Stops flannel and Docker on all machines.
 pub(super) fn stop_network(cluster: &Cluster) {
     on_each(cluster, |ssh| {
-        ssh.root("systemctl disable --now flanneld").unwrap();
+        let stop = "sudo systemctl disable --now flanneld && sudo systemctl mask --now docker docker.socket";
+        ssh.run_within(stop, BOOT).unwrap();
     });
 }

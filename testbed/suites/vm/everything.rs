@@ -3,7 +3,7 @@
 //! | machine | its cloud-config is on | also shows |
 //! |---|---|---|
 //! | 1 | a CD-ROM | most of the schema; the leader's loss of power |
-//! | 2 | its installed disk | the page about its installation; an update, and one that fails |
+//! | 2 | its installed disk | the page about its installation; an extension; an update, and one that fails |
 //! | 3 | the metadata service of EC2 | mistakes in user-data |
 //!
 //! A new feature joins this cluster instead of booting a machine of its own.
@@ -16,11 +16,13 @@ use testbed::fleet;
 use testbed::inputs;
 use testbed::process::Lifetime;
 use testbed::progress::Steps;
+use testbed::registry::IMAGE;
 use testbed::ssh::Ssh;
 use testbed::tls::Credentials;
 use testbed::vm::{Drive, Spec, Vm};
 use testbed::wait;
 
+use super::extensions::{self, Tool};
 use super::load::{start_service, under_load};
 use super::rolling::{lock_is, runs};
 use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
@@ -50,10 +52,17 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
     let server = steps.step("two versions are published", || Server::start(&cluster));
     let ids = boot(&steps, &mut cluster);
     steps.step("a service with two instances runs", || start_service(&cluster));
-    docker::start_containers(&steps, &cluster, &ids);
+    docker::start_containers(&steps, &mut cluster, &ids);
+    steps.step("a container reaches those of other machines by their addresses", || {
+        docker::pages_are_served(&cluster, &ids);
+    });
+    steps.step("also after restarts of Docker and flanneld, in either order", || {
+        docker::restart_daemons(&cluster, &ids);
+    });
     leader_loses_power(&steps, &mut cluster, &ids);
-    // The sandbox of the engine does not let it fetch the extension for the new version.
-    steps.step("Docker is removed", || docker::remove(&cluster));
+    steps.step("the units with containers, which cost the next steps much time, end", || {
+        docker::remove(&cluster);
+    });
     update(&steps, &cluster, &server, &ids[&FROM_DISK]);
     steps.step("the cluster is whole", || assert_eq!(ready(&cluster, &THREE), ids));
     steps.step("one shuts down when its button is pressed", || {
@@ -81,7 +90,10 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
         server_url()
     );
     let check = HEALTH_CHECK.replace("CHECK_TIMEOUT=5", "CHECK_TIMEOUT=60");
-    let installed = with_common(&(member.clone() + NETWORK + &update + &check));
+    let tool = Tool::build(cluster);
+    let installed = [&member, NETWORK, extensions::UNIT, &update, &tool.section(), &check].concat();
+    let installed = with_common(&installed);
+    tool.serve(cluster);
     for spec in [
         Spec {
             drive: Drive::Cdrom,
@@ -102,6 +114,7 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
     });
     full::check(steps, cluster.machine(FROM_CDROM).ssh(), &discovery);
     operator::check(steps, cluster.machine(FROM_DISK).ssh());
+    cluster.machine(FROM_DISK).ssh().run("systemctl is-active tool.service").unwrap();
     clouds::check(steps, cluster.machine(FROM_CLOUD), &mistakes);
     ids
 }
@@ -113,6 +126,10 @@ fn settled(ssh: &Ssh) {
 
 /// Makes the first machine the leader, cuts its power, and turns it on again.
 fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, String>) {
+    steps.step("the first machine runs a container with a restart policy", || {
+        let run = format!("docker run -d --name steady --restart always {IMAGE} && sync");
+        cluster.machine(FROM_CDROM).ssh().run_within(&run, BOOT).unwrap();
+    });
     steps.step("the leader loses power", || {
         let members =
             wait::until("the members", CHANGE, || cluster.store(FROM_CDROM).members()).unwrap();
@@ -160,6 +177,9 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     steps.step("its second boot changes nothing", || {
         full::second_boot_changes_nothing(cluster.machine(FROM_CDROM).ssh());
     });
+    steps.step("its container comes back", || {
+        docker::address(cluster.machine(FROM_CDROM).ssh(), "steady");
+    });
 }
 
 /// Updates the second machine, which has this id. Then it tries a version that fails its health check.
@@ -179,6 +199,7 @@ fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
         seen.check();
         assert_eq!(seen.holders, ["lab", id]);
         updates::is_updated(ssh, &server.versions);
+        ssh.run("systemctl is-active tool.timer").unwrap();
     });
     // locksmithd must not restart the machine before its defect is in place.
     hold_lock(cluster, "lock");

@@ -85,7 +85,11 @@ impl Server {
 
     /// Offers the next version.
     pub(super) fn offer(&self) {
-        omahad(&self.data).args(["offer", &self.versions[1]]).run(CHANGE).unwrap();
+        self.offer_version(&self.versions[1]);
+    }
+
+    pub(super) fn offer_version(&self, version: &str) {
+        omahad(&self.data).args(["offer", version]).run(CHANGE).unwrap();
     }
 
     /// Waits until a machine has reported a failure with this reason.
@@ -153,7 +157,7 @@ fn begin(steps: &Steps) -> (Cluster, Server) {
 }
 
 /// Returns to the version in the other slot.
-fn roll_back(ssh: &Ssh) {
+pub(super) fn roll_back(ssh: &Ssh) {
     ssh.root("update_engine_client rollback").unwrap();
     restart(ssh);
 }

@@ -33,6 +33,7 @@ pub(crate) const VERBS: &[Verb] = &[
   --local        nodes inside one process, on loopback: no image, no root, a simulated systemd
   NODE           put the plug of one node of a running local cluster back
 
+Virtual machines run the example in Docker, from a registry of the lab.
 Machines need root, for a network namespace of their own; nothing leaves it. What stays is in
 target/lab. Afterwards: `cargo xtask status`, `cargo xtask ssh node1`, `cargo xtask down`.",
     },

@@ -1,17 +1,17 @@
-//! Builds the released programs from the history of this repository. During an update, members of
-//! those versions and of the current one have to form one cluster.
+//! Builds the released versions from the history of this repository. Their members have to form one
+//! cluster with current ones, and their machines have to update.
 
 use std::path::PathBuf;
 
+use crate::build::UPDATE_KEY;
 use crate::run::{Failure, Invocation, root, say};
 
 /// Released commits, from the oldest: version 0.1.0.
 const COMMITS: [&str; 2] = ["c0911ce", "149ad78"];
 
-/// Script that builds one program. Its dependencies have other versions and features than today's, so
-/// they are compiled for it alone. Its tree has the crates that it patches.
-const BUILD: &str = r#"
-target=x86_64-unknown-linux-gnu
+/// Script that unpacks a commit and prepares its build. Its dependencies have other versions and features than
+/// today's, so they are compiled for it alone. Its tree has the crates that it patches.
+const UNPACK: &str = r#"
 rm -rf "$2" && mkdir -p "$2/source"
 git archive "$1" | tar -x -C "$2/source"
 # Cargo also reads the settings of the folders above it, which are ours.
@@ -19,9 +19,33 @@ rm -r "$2/source/.cargo"
 # Without the profiles, the last part of the manifest, nothing is optimized.
 sed -i '/^\[profile/,$d' "$2/source/Cargo.toml"
 cd "$2/source"
-export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false
-CARGO_TARGET_DIR="$2/target" "$3" build --quiet --locked --bin corebox
-mv "$2/target/$target/debug/corebox" "$2/corebox.new"
+export CARGO_PROFILE_DEV_DEBUG=false CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_TARGET_DIR="$2/target"
+built="$2/target/x86_64-unknown-linux-gnu/debug"
+"#;
+
+/// Script that builds the program.
+const PROGRAM: &str = r#"
+"$3" build --quiet --locked --bin corebox
+"#;
+
+/// Script that builds the program, the image and the extension with Docker.
+const IMAGE: &str = r#"
+# An emulated machine hashes and unpacks a whole update.
+for crate in sha2 zstd-sys libmimalloc-sys; do
+    printf '[profile.dev.package.%s]\nopt-level = 2\n' $crate >> Cargo.toml
+done
+"$3" build --quiet --locked --workspace --bin corebox --bin corebox-init --bin os-image
+strip "$built/corebox"
+# Its version counts the commits.
+version=$("$built/os-image" --version | cut -d ' ' -f 2).$(git rev-list --count "$1")
+"$built/os-image" build --flavour lab --corebox "$built/corebox" --init "$built/corebox-init" \
+    --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version" --update-key "$4"
+"$built/os-image" extension --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version"
+"#;
+
+/// Script that ends a build. The program comes last, because it marks a complete folder.
+const FINISH: &str = r#"
+mv "$built/corebox" "$2/corebox.new"
 rm -rf "$2/source" "$2/target"
 mv "$2/corebox.new" "$2/corebox"
 "#;
@@ -32,15 +56,22 @@ pub(crate) fn folder() -> PathBuf {
 }
 
 /// Builds the programs that are missing.
-pub(crate) fn build() -> Result<(), Failure> {
-    COMMITS.into_iter().try_for_each(build_one)
+pub(crate) fn programs() -> Result<(), Failure> {
+    let mut missing = COMMITS.iter().filter(|commit| !has(commit, "corebox"));
+    missing.try_for_each(|commit| build(commit, PROGRAM))
 }
 
-fn build_one(commit: &str) -> Result<(), Failure> {
-    let folder = folder().join(commit);
-    if folder.join("corebox").exists() {
-        return Ok(());
-    }
+/// Builds `COMMIT/image` of the first release that can update itself, if it is missing.
+pub(crate) fn image() -> Result<(), Failure> {
+    let [_, commit] = COMMITS;
+    if has(commit, "corebox") && has(commit, "image") { Ok(()) } else { build(commit, IMAGE) }
+}
+
+fn has(commit: &str, name: &str) -> bool {
+    folder().join(commit).join(name).exists()
+}
+
+fn build(commit: &str, script: &str) -> Result<(), Failure> {
     let has_commit =
         || Invocation::line("git cat-file -e").args([format!("{commit}^{{commit}}")]).silently();
     // A shallow clone can fetch the missing history.
@@ -49,14 +80,14 @@ fn build_one(commit: &str) -> Result<(), Failure> {
     }
     if !has_commit() {
         return Err(Failure::First(format!(
-            "members of the released version cannot be tried: this checkout has no commit {commit}; \
+            "the released version cannot be tried: this checkout has no commit {commit}; \
              fetch the whole history with `git fetch --unshallow`"
         )));
     }
-    say(&format!("building the released program from commit {commit}"));
+    say(&format!("building the release from commit {commit}"));
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     Invocation::line("sh -euc")
-        .args([BUILD, "sh", commit])
-        .args([folder.into_os_string(), cargo])
+        .args([&[UNPACK, script, FINISH].concat(), "sh", commit])
+        .args([folder().join(commit).into_os_string(), cargo, root().join(UPDATE_KEY).into()])
         .run()
 }

@@ -309,8 +309,12 @@ fn machines(cases: &[&str]) -> Result<(), Failure> {
 fn soak(cases: &[&str]) -> Result<(), Failure> {
     let what = "--test cluster --test sim --test vm --filterset test(soak_)";
     let list = Invocation::cargo(&format!("nextest list --profile ci --workspace {what}"));
-    if list.args(cases).text()?.contains("members_are_updated") {
-        released::build()?;
+    let selected = list.args(cases).text()?;
+    if selected.contains("released_disk") {
+        released::image()?;
+    }
+    if selected.contains("members_are_updated") {
+        released::programs()?;
     }
     images()?;
     nextest(what, cases)
@@ -318,9 +322,9 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
 
 /// Builds the files that virtual machines boot and fetch.
 fn images() -> Result<(), Failure> {
+    peers::registry()?;
     build::image(Build::Dev)?;
-    build::next_image(Build::Dev)?;
-    build::extension(&build::image_folder())
+    build::next_image(Build::Dev)
 }
 
 fn nextest(what: &str, cases: &[&str]) -> Result<(), Failure> {

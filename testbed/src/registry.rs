@@ -1,0 +1,110 @@
+//! Container registry of a lab: Debian's `docker-registry`, which the machines use as a mirror of Docker Hub.
+//!
+//! Its only image is [`IMAGE`]: the system's busybox, which serves the example page on port 80.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base::hex::hex;
+use base::sha256::Sha256;
+use serde_json::{Value, json};
+
+use crate::error::{LabError, chain};
+use crate::lab::Lab;
+use crate::net::Net;
+use crate::process::{Program, RunningProgram};
+use crate::wait;
+
+/// Name of the image.
+pub const IMAGE: &str = "coreos/example";
+
+const PORT: u16 = 5000;
+/// Time limit for the start and for a request, on a loaded machine.
+const STEP: Duration = Duration::from_mins(1);
+/// Prefix of the media types.
+const OCI: &str = "application/vnd.oci.image";
+
+/// Returns the `daemon.json` of a machine that uses the registry.
+#[must_use]
+pub fn daemon_json() -> String {
+    json!({ "registry-mirrors": [url()] }).to_string()
+}
+
+fn url() -> String {
+    format!("http://{}:{PORT}", Net::host())
+}
+
+/// Starts the registry, and pushes the image.
+pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
+    let dir = lab.folder("registry")?;
+    let config = json!({
+        "version": "0.1",
+        "http": { "addr": format!("{}:{PORT}", Net::host()) },
+        "storage": { "filesystem": { "rootdirectory": dir.join("data") } },
+    });
+    let peers = std::env::var_os("COREBOX_PEERS").map(PathBuf::from).unwrap_or_default();
+    let mut running = Program::new(peers.join("registry/docker-registry"))
+        .arg("serve")
+        .arg(write(&dir, "config.yml", &config)?)
+        .inside(lab.id())
+        .start(lab.lifetime(), &lab.dir().join("registry.log"))?;
+    wait::until("the registry", STEP, || {
+        let answer =
+            running.check().and_then(|()| curl(lab).arg(format!("{}/v2/", url())).run(STEP));
+        answer.map_err(|error| chain(&error))
+    })?;
+    push_image(lab, &dir)?;
+    Ok(running)
+}
+
+fn push_image(lab: &Lab, dir: &Path) -> Result<(), LabError> {
+    let layer = dir.join("layer.tar");
+    let pack = r#"mkdir -p box/bin && cp "$0/bin/busybox" box/bin && cp -r "$0/share/corebox/example" box/www &&
+                  for name in cat httpd sh wget; do ln -s busybox box/bin/$name; done && tar -C box -cf layer.tar ."#;
+    let usr = crate::nodes::usr::unpacked()?;
+    Program::line("sh -c").arg(format!("cd \"$1\" && {pack}")).args([&usr, dir]).run(STEP)?;
+    let layer = push_blob(lab, &layer, "layer.v1.tar")?;
+    let config = json!({
+        "architecture": "amd64",
+        "os": "linux",
+        "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
+        "config": {
+            "Cmd": ["httpd", "-f", "-p", "80", "-h", "/www"],
+            "ExposedPorts": { "80/tcp": {} },
+            // As process 1, httpd does not end on SIGTERM.
+            "StopSignal": "SIGKILL",
+        },
+    });
+    let config = push_blob(lab, &write(dir, "config.json", &config)?, "config.v1+json")?;
+    let kind = format!("{OCI}.manifest.v1+json");
+    let manifest =
+        json!({ "schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer] });
+    let put = curl(lab).args(["--header", &format!("Content-Type: {kind}"), "--upload-file"]);
+    let put = put.arg(write(dir, "manifest.json", &manifest)?);
+    put.arg(format!("{}/v2/{IMAGE}/manifests/latest", url())).run(STEP).map(drop)
+}
+
+/// Uploads a file, and returns its descriptor.
+fn push_blob(lab: &Lab, path: &Path, kind: &str) -> Result<Value, LabError> {
+    let bytes = fs::read(path).map_err(LabError::file("read", path))?;
+    let digest = format!("sha256:{}", hex(&Sha256::digest(&bytes)));
+    let begin = curl(lab).args(["--request", "POST", "--write-out", "%header{location}"]);
+    let location = begin.arg(format!("{}/v2/{IMAGE}/blobs/uploads/", url())).run(STEP)?;
+    curl(lab)
+        .arg("--upload-file")
+        .arg(path)
+        .arg(format!("{location}&digest={digest}"))
+        .run(STEP)?;
+    Ok(json!({ "mediaType": format!("{OCI}.{kind}"), "digest": digest, "size": bytes.len() }))
+}
+
+fn curl(lab: &Lab) -> Program {
+    Program::line("curl --fail --silent --show-error --noproxy *").inside(lab.id())
+}
+
+fn write(dir: &Path, name: &str, value: &Value) -> Result<PathBuf, LabError> {
+    let path = dir.join(name);
+    fs::write(&path, value.to_string()).map_err(LabError::file("write", &path))?;
+    Ok(path)
+}

@@ -1,0 +1,109 @@
+//! A disk of the last release updates to this version, and back.
+
+use std::fs;
+use std::path::PathBuf;
+
+use testbed::cluster::{Cluster, Kind};
+use testbed::error::chain;
+use testbed::inputs;
+use testbed::process::Lifetime;
+use testbed::progress::Steps;
+use testbed::registry::{self, IMAGE};
+use testbed::ssh::Ssh;
+use testbed::vm::{Spec, Vm};
+use testbed::wait;
+
+use super::updates::{self, Server, UPDATE, server_url};
+use super::{BOOT, ETCDCTL, PAGE, pages_are_served, ready, start, submit};
+use crate::manual;
+
+/// Prints what an update must keep. New groups may come.
+const STATE: &str = "cat /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub /home/ada/note; \
+    ls /sys/class/net | grep ^en; getent passwd | cut -d : -f 1,3,4 | sort; \
+    getent group | grep -v ^clock: | cut -d : -f 1,3 | sort; \
+    stat -c \"%U %G\" /home/ada/note /var/lib/etcd2 /var/log/journal";
+
+#[test]
+fn soak_released_disk_updates_and_rolls_back() {
+    let steps = Steps::default();
+    let folder = PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap()).join("149ad78/image");
+    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
+    let server = steps.step("two versions are published", || Server::start(&cluster));
+    cluster.start_registry().unwrap();
+    let config = format!(
+        "{}  update: {{group: lab, server: '{}', reboot-strategy: 'off'}}\nusers: [{{name: ada}}]\n",
+        inputs::cluster(&cluster.discovery_url(1).unwrap()),
+        server_url()
+    );
+    let disk = Some(folder.join("corebox.img"));
+    let spec = Spec { disk, processors: 2, ..Spec::new(1, &config) };
+    cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
+    let ssh = cluster.machine(1).ssh();
+    let ids = steps.step("the release boots", || ready(&cluster, &[1]));
+    let (old, [new, next]) = (updates::version(ssh), &server.versions);
+    let docker = format!("docker-{old}.raw");
+    steps.step("it gets keys, a unit, files and a container", || {
+        ssh.put(&docker, &fs::read(folder.join(&docker)).unwrap()).unwrap();
+        fill(&cluster, ssh, &docker);
+    });
+    let state = ssh.root(STATE).unwrap();
+    let is_whole = |version: &str, docker: &str, extensions: &str| {
+        assert_eq!(updates::version(ssh), version);
+        assert_eq!(ready(&cluster, &[1]), ids);
+        assert_eq!(ssh.root(STATE).unwrap(), state);
+        let keys =
+            format!("{ETCDCTL} get /two && ETCDCTL_API=3 etcdctl get three --print-value-only");
+        assert_eq!(ssh.run(&keys).unwrap(), "2\n3\n");
+        pages_are_served(&cluster, &[1]);
+        container_serves(ssh, docker);
+        assert_eq!(ssh.run("ls /var/lib/extensions").unwrap().trim(), extensions);
+        assert_eq!(ssh.run("systemctl --failed --no-legend").unwrap(), "");
+    };
+    steps.step("it updates as the manual describes", || {
+        manual::run(ssh, "upgrade.md", "machine", BOOT);
+        server.offer_version(new);
+        updates::install(ssh, new);
+        updates::restart(ssh);
+        is_whole(new, "26.", &docker);
+    });
+    steps.step("it rolls back", || {
+        updates::roll_back(ssh);
+        // The release does not start Docker by itself.
+        ssh.run_within("docker ps", BOOT).unwrap();
+        is_whole(&old, "20.", &docker);
+    });
+    steps.step("the next update removes the Docker of the release", || {
+        updates::roll_back(ssh);
+        server.offer();
+        ssh.run_within("sudo update_engine_client -update", UPDATE).unwrap();
+        updates::restart(ssh);
+        is_whole(next, "26.", "");
+    });
+}
+
+/// Stores data of each kind. `docker` is the file with the extension.
+fn fill(cluster: &Cluster, ssh: &Ssh, docker: &str) {
+    let script = format!(
+        "set -e; mkdir -p /var/lib/extensions /etc/docker; mv ~core/{docker} /var/lib/extensions
+        echo '{}' > /etc/docker/daemon.json
+        systemctl restart systemd-sysext docker.socket
+        docker run -d --name kept --restart always -v data:/data {IMAGE}
+        docker exec kept sh -c 'cat /www/index.html > /data/page'
+        echo kept > /home/ada/note; chown ada /home/ada/note
+        {ETCDCTL} set /two 2; ETCDCTL_API=3 etcdctl put three 3",
+        registry::daemon_json()
+    );
+    ssh.run_within(&format!("sudo sh -c {}", testbed::ssh::quoted(&script)), BOOT).unwrap();
+    submit(cluster, inputs::EXAMPLE);
+    start(cluster, &["example@1.service"]);
+}
+
+/// Checks that the container has come back with its volume, under a Docker whose version begins like this.
+fn container_serves(ssh: &Ssh, docker: &str) {
+    let ask = "systemctl is-active docker && docker exec kept cat /data/page && \
+               docker version -f '{{.Server.Version}}'";
+    let found =
+        wait::until_slowly("the container", BOOT, || ssh.run(ask).map_err(|error| chain(&error)));
+    let found = found.unwrap();
+    assert!(found.contains(PAGE) && found.lines().last().unwrap().starts_with(docker), "{found}");
+}
