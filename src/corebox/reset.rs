@@ -55,9 +55,18 @@ fn act(kept: &[PathBuf], cancel: bool) -> Result<&'static str, String> {
         return Ok("nothing is deleted");
     }
     let text = request(kept)?;
+    all_exist(kept)?;
     durable_file::replace(Path::new(REQUEST), text.as_bytes(), Attributes::mode(0o600))
         .map_err(|error| chain(&error))?;
     Ok("the next boot deletes everything else; `corebox reset --cancel` prevents it")
+}
+
+/// Refuses a path that does not exist. After a typing slip the reset would delete what was meant.
+fn all_exist(kept: &[PathBuf]) -> Result<(), String> {
+    kept.iter().try_for_each(|path| {
+        let found = path.symlink_metadata().map(drop);
+        found.map_err(|error| format!("cannot keep `{}`: {error}", path.display()))
+    })
 }
 
 /// Returns the content of the request.
@@ -84,6 +93,13 @@ fn is_normal(component: std::path::Component<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_path_is_refused() {
+        all_exist(&["/".into()]).unwrap();
+        let refused = all_exist(&["/".into(), "/no/such".into()]).unwrap_err();
+        assert!(refused.starts_with("cannot keep `/no/such`: "), "{refused}");
+    }
 
     #[test]
     fn kept_paths_are_absolute() {
