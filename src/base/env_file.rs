@@ -52,23 +52,48 @@ pub fn merge(
     Ok(changed.then_some(merged))
 }
 
-/// Parses a file as systemd's `EnvironmentFile=` does for plain values.
+/// Parses a file as systemd's `EnvironmentFile=` does for plain values, and as people write it.
 ///
-/// Comments are skipped, one pair of quotes around a value is removed, and the last line of a name
-/// wins.
+/// A byte-order mark, blanks around `=`, `export` and comments are skipped. One pair of quotes around a value is
+/// removed, and the last line of a name wins.
 pub fn parse(text: &[u8]) -> BTreeMap<String, String> {
-    let pair = |line| {
-        let line = std::str::from_utf8(line).ok()?.trim();
-        let (name, value) = line.split_once('=')?;
-        check(name, "").ok()?;
-        Some((name.to_owned(), unquoted(value.trim()).to_owned()))
-    };
-    lines(text).filter_map(pair).collect()
+    let pairs = meaningful(text).filter_map(|(_, line)| pair(line));
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-fn unquoted(value: &str) -> &str {
-    let within = |quote| value.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote));
-    within('"').or_else(|| within('\'')).unwrap_or(value)
+/// Returns the number of the first line that [`parse`] does not understand.
+pub fn first_bad_line(text: &[u8]) -> Option<usize> {
+    meaningful(text).find(|(_, line)| pair(line).is_none()).map(|(number, _)| number)
+}
+
+/// Returns the lines that are neither empty nor comments, with their numbers.
+fn meaningful(text: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+    let numbered = (1..).zip(lines(text).map(<[u8]>::trim_ascii));
+    numbered.filter(|(_, line)| !matches!(line.first(), None | Some(b'#' | b';')))
+}
+
+fn pair(line: &[u8]) -> Option<(&str, &str)> {
+    let (name, text) = std::str::from_utf8(line).ok()?.split_once('=')?;
+    let name = name.strip_prefix("export ").unwrap_or(name).trim();
+    check(name, "").ok()?;
+    Some((name, value(text)))
+}
+
+/// Returns the value in the text after `=`: without blanks, quotes, and a comment that begins with a blank and `#`.
+pub fn value(text: &str) -> &str {
+    let is_comment =
+        |rest: &str| rest.starts_with(char::is_whitespace) && rest.trim_start().starts_with('#');
+    let trimmed = text.trim();
+    let quoted = |quote: char| {
+        let inner = trimmed.strip_prefix(quote)?;
+        let mut ends = inner.match_indices(quote).map(|(at, _)| at);
+        ends.find(|at| at + 1 == inner.len() || is_comment(&inner[at + 1..])).map(|at| &inner[..at])
+    };
+    quoted('"').or_else(|| quoted('\'')).unwrap_or_else(|| {
+        let mut blanks = text.match_indices([' ', '\t']).map(|(at, _)| at);
+        text[..blanks.find(|at| is_comment(&text[*at..])).unwrap_or(text.len())].trim()
+    })
 }
 
 /// Splits a text into lines without their line ends.
@@ -105,6 +130,29 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn ordinary_spellings_give_the_same_value() {
+        let marked = "\u{feff}A=b#1\r\n";
+        for text in [
+            marked,
+            " A = b#1 ",
+            "export A=b#1",
+            "A=b#1  # c",
+            "A='b#1'\t# it's c",
+            "A=\"b#1\" # \"c\"",
+        ] {
+            assert_eq!(
+                parse(text.as_bytes()),
+                [("A".to_owned(), "b#1".to_owned())].into(),
+                "{text}"
+            );
+            assert_eq!(first_bad_line(text.as_bytes()), None, "{text}");
+        }
+        assert_eq!([" # c", "#1", "'a # b'"].map(value), ["", "#1", "a # b"]);
+        assert_eq!(first_bad_line(b"# c\n\nGROUP: beta\n"), Some(3));
+        assert_eq!(first_bad_line(b"\xff\xfeA\0=\0b\0"), Some(1));
+    }
 
     fn values(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()

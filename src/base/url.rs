@@ -46,6 +46,12 @@ impl Origin {
         }
     }
 
+    /// Returns `true` if it is on this machine by its name alone.
+    pub fn is_loopback(&self) -> bool {
+        let Self::Tcp { host, .. } = self else { return true };
+        host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
+    }
+
     /// Returns the same address without TLS.
     #[must_use]
     pub fn without_tls(&self) -> Self {

@@ -13,6 +13,8 @@ use crate::net::tls::{ClientTls, TlsFiles, Trust};
 use crate::net::{Alpn, TokioNet, within};
 use crate::url::{Origin, Url};
 
+/// Folder of the certificates that a cloud-config with `tls-secret` makes at each boot.
+pub const TLS_FOLDER: &str = "/run/corebox/tls";
 /// File with the defaults, as variables. A cloud-config with `tls-secret` makes it.
 const DEFAULTS: &str = "/run/corebox/client.env";
 /// Time limit for an endpoint to prove that it belongs to the machine's cluster.

@@ -1,4 +1,4 @@
-//! Gives the certificate of a client to the handler of its requests.
+//! Gives the certificate and the address of a client to the handler of its requests.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -8,7 +8,7 @@ use http::Request;
 use hyper::body::Incoming;
 use tower_service::Service;
 
-use crate::http::listen::Handler;
+use crate::http::listen::{CallerIp, Handler};
 use crate::net::CertificateSlot;
 
 /// Handler of a connection. Its requests have a [`CertificateSlot`] among their extensions, if the
@@ -17,6 +17,8 @@ use crate::net::CertificateSlot;
 pub(super) struct Certified<H> {
     pub(super) handler: H,
     pub(super) certificate: CertificateSlot,
+    /// Address of the client, if the handler may want it.
+    pub(super) ip: Option<CallerIp>,
 }
 
 impl<H: Handler> Service<Request<Incoming>> for Certified<H> {
@@ -31,6 +33,9 @@ impl<H: Handler> Service<Request<Incoming>> for Certified<H> {
     fn call(&mut self, mut request: Request<Incoming>) -> H::Future {
         if self.certificate.get().is_some() {
             request.extensions_mut().insert(self.certificate.clone());
+        }
+        if let Some(ip) = self.ip {
+            request.extensions_mut().insert(ip);
         }
         self.handler.call(request)
     }

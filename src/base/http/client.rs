@@ -10,7 +10,7 @@
 //! A failed call closes its connection. If an idle connection did not accept a request, it is sent
 //! on a new one. If the request may have arrived, it is sent again only if it is a read.
 //!
-//! **Not here:** redirects, proxies, a choice between several endpoints.
+//! **Not here:** redirects, a choice between several endpoints.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, PROXY_AUTHORIZATION};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -32,6 +32,7 @@ use hyper_util::rt::TokioIo;
 use tokio::time::Instant;
 
 use crate::http::dial;
+use crate::http::proxy::{Proxies, Proxy};
 use crate::limits::{CONNECT_DEADLINE, RESPONSE_BYTES_MAX};
 use crate::net::{Alpn, Io, Net, within};
 use crate::url::Origin;
@@ -92,11 +93,21 @@ impl Request {
         self
     }
 
-    fn to_hyper(&self, origin: &Origin) -> Result<http::Request<Full<Bytes>>, http::Error> {
+    fn to_hyper(
+        &self,
+        origin: &Origin,
+        proxy: Option<&Proxy>,
+    ) -> Result<http::Request<Full<Bytes>>, http::Error> {
         let builder = http::Request::builder()
             .method(self.method.clone())
-            .uri(&self.target)
             .header(http::header::HOST, origin.host_header());
+        let mut builder = match proxy {
+            None => builder.uri(&self.target),
+            Some(_) => builder.uri(format!("http://{}{}", origin.host_header(), self.target)),
+        };
+        if let Some(user) = proxy.and_then(|proxy| proxy.authorization.clone()) {
+            builder = builder.header(PROXY_AUTHORIZATION, user);
+        }
         let builder = self
             .headers
             .iter()
@@ -184,6 +195,7 @@ pub struct HttpClient {
     idle_max: usize,
     /// Header for servers that ask who calls.
     authorization: Option<HeaderValue>,
+    proxies: Option<Arc<Proxies>>,
     idle: Arc<Mutex<BTreeMap<Origin, Vec<IdleConnection>>>>,
 }
 
@@ -191,7 +203,20 @@ impl HttpClient {
     /// Creates a client that connects through `net`.
     pub fn new(net: Arc<dyn Net>) -> Self {
         let (connect_deadline, idle_max) = (CONNECT_DEADLINE, IDLE_CONNECTIONS_MAX);
-        Self { net, connect_deadline, idle_max, authorization: None, idle: Arc::default() }
+        Self {
+            net,
+            connect_deadline,
+            idle_max,
+            authorization: None,
+            proxies: None,
+            idle: Arc::default(),
+        }
+    }
+
+    /// Uses proxies. They are for servers outside of the cluster.
+    #[must_use]
+    pub fn with_proxies(self, proxies: Proxies) -> Self {
+        Self { proxies: Some(Arc::new(proxies)), ..self }
     }
 
     /// Sends the proof of a user with each request, if there is one.
@@ -296,7 +321,8 @@ impl HttpClient {
         request: &Request,
         until: Option<Instant>,
     ) -> Result<StreamingResponse, SendError> {
-        let mut request = request.to_hyper(origin).map_err(SendError::Malformed)?;
+        let mut request =
+            request.to_hyper(origin, connection.proxy.as_ref()).map_err(SendError::Malformed)?;
         if let Some(authorization) = &self.authorization {
             let headers = request.headers_mut();
             headers.entry(AUTHORIZATION).or_insert_with(|| authorization.clone());
@@ -330,9 +356,29 @@ impl HttpClient {
         let latest = Instant::now() + self.connect_deadline;
         let until = until.map_or(latest, |until| until.min(latest));
         let failed = |source| HttpError::Connect { origin: origin.clone(), source };
-        let io =
-            dial::connect(&*self.net, origin, Alpn::Unnamed, Some(until)).await.map_err(failed)?;
-        within(Some(until), handshake(io)).await.and_then(|connection| connection).map_err(failed)
+        let proxy = self.proxies.as_ref().map_or(Ok(None), |proxies| proxies.route(origin));
+        let proxy = proxy.map_err(failed)?;
+        let io = match &proxy {
+            None => dial::connect(&*self.net, origin, Alpn::Unnamed, Some(until)).await,
+            Some(proxy) => {
+                within(Some(until), Box::pin(self.connect_through(proxy, origin))).await.flatten()
+            }
+        };
+        let proxy = proxy.filter(|_| !origin.is_encrypted());
+        within(Some(until), handshake(io.map_err(failed)?, proxy)).await.flatten().map_err(failed)
+    }
+
+    async fn connect_through(&self, proxy: &Proxy, origin: &Origin) -> io::Result<Box<dyn Io>> {
+        let named = |error: io::Error| {
+            io::Error::new(error.kind(), format!("proxy {}: {error}", proxy.origin))
+        };
+        let mut io =
+            dial::connect(&*self.net, &proxy.origin, Alpn::Unnamed, None).await.map_err(named)?;
+        if !origin.is_encrypted() {
+            return Ok(io);
+        }
+        proxy.tunnel(&mut *io, origin).await.map_err(named)?;
+        self.net.secure(io, origin.server_name(), Alpn::Unnamed).await
     }
 
     /// Takes an idle connection that is still open.
@@ -453,6 +499,8 @@ struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     /// Future that performs the I/O; `None` once the connection has ended.
     driver: Option<Driver>,
+    /// Proxy that reads the requests.
+    proxy: Option<Proxy>,
 }
 
 impl Connection {
@@ -475,10 +523,10 @@ impl fmt::Debug for IdleConnection {
 }
 
 /// Starts HTTP/1.1 on a new connection.
-async fn handshake(io: Box<dyn Io>) -> io::Result<Connection> {
+async fn handshake(io: Box<dyn Io>, proxy: Option<Proxy>) -> io::Result<Connection> {
     let (sender, driver) = http1::handshake(TokioIo::new(io)).await.map_err(io::Error::other)?;
-    let mut connection = Connection { sender, driver: Some(Box::pin(driver)) };
-    let Connection { sender, driver } = &mut connection;
+    let mut connection = Connection { sender, driver: Some(Box::pin(driver)), proxy };
+    let Connection { sender, driver, .. } = &mut connection;
     drive(driver, sender.ready()).await.map_err(io::Error::other)?;
     Ok(connection)
 }

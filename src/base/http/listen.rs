@@ -87,6 +87,10 @@ pub fn connections_within(descriptors: Option<u64>) -> usize {
     usize::try_from(left).unwrap_or(CONNECTIONS_MAX).min(CONNECTIONS_MAX)
 }
 
+/// Address of a client, among the extensions of a request that [`serve`] has received.
+#[derive(Debug, Clone, Copy)]
+pub struct CallerIp(pub std::net::IpAddr);
+
 /// Serves `router` on `incoming` until the tasks stop. Pending responses are still sent.
 pub fn serve(incoming: Box<dyn Incoming>, router: Router, tasks: &Tasks) {
     serve_limited(incoming, router, &ConnectionLimit::default(), tasks);
@@ -100,7 +104,11 @@ pub fn serve_limited(
     tasks: &Tasks,
 ) {
     accept(incoming, limit, tasks, move |(io, caller), stop| {
-        let handler = Certified { handler: router.clone(), certificate: caller.certificate };
+        let handler = Certified {
+            handler: router.clone(),
+            ip: caller.ip().map(CallerIp),
+            certificate: caller.certificate,
+        };
         async move { http1_connection(io, handler, stop).await }
     });
 }
@@ -143,7 +151,8 @@ pub fn serve_http1_and_http2(
 ) {
     let streams = limit.streams;
     accept(incoming, limit, tasks, move |(io, caller), stop| {
-        let handler = Certified { handler: handler.clone(), certificate: caller.certificate };
+        let handler =
+            Certified { handler: handler.clone(), ip: None, certificate: caller.certificate };
         async move {
             // Boxed, so that the task stays small until the protocol is known: a silent connection
             // takes 3 KiB instead of 10.

@@ -21,6 +21,7 @@ pub mod dial;
 pub mod guard;
 pub mod listen;
 pub mod protocol;
+pub mod proxy;
 pub mod scripted;
 pub mod streams;
 pub mod web;

@@ -11,6 +11,7 @@ use crate::v3::{CommandError, CommandResult};
 use base::disk::{Disk as _, Files};
 use base::exit::chain;
 use base::http::client::HttpClient;
+use base::http::proxy::Proxies;
 use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
 
@@ -77,7 +78,14 @@ impl Place {
         let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);
         let net =
             net.map_err(|why| CommandError::arguments(format_args!("AWS_CA_BUNDLE: {why}")))?;
-        Ok(Self::Bucket(Box::new(Bucket::new(HttpClient::new(net), bucket, settings)?), prefix))
+        Ok(Self::Bucket(
+            Box::new(Bucket::new(
+                HttpClient::new(net).with_proxies(Proxies::of_process()),
+                bucket,
+                settings,
+            )?),
+            prefix,
+        ))
     }
 
     /// Returns the names of the files.

@@ -219,7 +219,7 @@ impl Warnings {
 }
 
 fn setting_of_line(file: &str, line: usize, text: &str) -> Result<Option<Setting>, ConfigError> {
-    let trimmed = text.trim();
+    let trimmed = text.trim_start_matches('\u{feff}').trim();
     if trimmed.is_empty() || trimmed.starts_with(['#', ';']) {
         return Ok(None);
     }
@@ -230,7 +230,9 @@ fn setting_of_line(file: &str, line: usize, text: &str) -> Result<Option<Setting
     })?;
     let (key, place) = (key.trim(), format!("{file} line {line}"));
     match KEYS.iter().find(|known| **known == key) {
-        Some(key) => Ok(Some(Setting { place, key, value: unquoted(value).to_owned() })),
+        Some(key) => {
+            Ok(Some(Setting { place, key, value: base::env_file::value(value).to_owned() }))
+        }
         None => Err(ConfigError::UnknownKey { place, key: key.to_owned() }),
     }
 }
@@ -403,7 +405,7 @@ mod tests {
     #[test]
     fn file_of_the_original_is_read() {
         let (config, warnings) = from_file(
-            "# comment\nverbosity=2\netcd_servers=[\"http://a:4001\", \"http://b:4001\"]\n\
+            "\u{feff}# comment\nverbosity=2 # more\netcd_servers=[\"http://a:4001\", \"http://b:4001\"]\n\
              metadata=\"region=us-west,az=1\"\npublic_ip=\"\"\nagent_ttl=\"1m30s\"\n\
              engine_reconcile_interval=2.5\nverify_units=true\nenable_grpc=true\n",
         )

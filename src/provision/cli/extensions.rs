@@ -12,6 +12,7 @@ use base::cli::output::Output;
 use base::cli::runtime::on_this_thread;
 use base::exit::{Exit, chain};
 use base::host::Linux;
+use base::http::proxy::Proxies;
 use base::http::web::WebClient;
 use base::journal;
 use base::net::TokioNet;
@@ -50,7 +51,8 @@ pub fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
         return store.link().map_or_else(|error| fail(chain(&error)), |_| Exit::Ok);
     }
     let agent = concat!("corebox/", env!("CARGO_PKG_VERSION"));
-    let web = WebClient::new(Arc::new(TokioNet::default()), agent);
+    let web =
+        WebClient::new(Arc::new(TokioNet::default()), agent).with_proxies(Proxies::of_process());
     let extensions = Extensions { store, host: Arc::new(Linux::default()), web };
     match on_this_thread(extensions.apply()) {
         Ok(failures) if failures.is_empty() => Exit::Ok,

@@ -6,7 +6,7 @@
 //!  member.pem, member-key.pem   of the store
 //!  client.pem, client-key.pem   of the agents, and of people in the group `sudo`
 //! ```
-//! `/run/corebox/client.env` tells them to `etcdctl` and `locksmithctl`.
+//! `/run/corebox/client.env` tells them to `etcdctl`, `locksmithctl` and `omahad`.
 //!
 //! `http://` in the settings of the store and of its clients becomes `https://`.
 
@@ -15,18 +15,17 @@ use std::io;
 use super::advertised;
 use crate::wire::cloud_config::config::{CloudConfig, CoreOs, FILE_MODE, Setting, WriteFile};
 use crate::wire::cloud_config::substitute::Addresses;
+use base::cli::local_store::TLS_FOLDER as FOLDER;
 use base::http::guard::TLS_SECRET_MARK;
 use base::net::tls::{Secret, Subject};
 
-/// Folder of the certificates. They are made at each boot.
-const FOLDER: &str = "/run/corebox/tls";
 /// Certificate of the store.
 pub(super) const MEMBER_CERTIFICATE: &str = "/run/corebox/tls/member.pem";
 /// Address of the store on this machine.
 const STORE: &str = "https://127.0.0.1:2379";
 
-/// Variables of `etcdctl`, for both versions of the API, and of `locksmithctl`.
-const CLIENTS: [(&str, &str); 9] = [
+/// Variables of `etcdctl`, for both versions of the API, of `locksmithctl` and of `omahad`.
+const CLIENTS: [(&str, &str); 12] = [
     ("ETCDCTL_CACERT", "ca.pem"),
     ("ETCDCTL_CERT", "client.pem"),
     ("ETCDCTL_KEY", "client-key.pem"),
@@ -36,6 +35,9 @@ const CLIENTS: [(&str, &str); 9] = [
     ("LOCKSMITHCTL_ETCD_CAFILE", "ca.pem"),
     ("LOCKSMITHCTL_ETCD_CERTFILE", "client.pem"),
     ("LOCKSMITHCTL_ETCD_KEYFILE", "client-key.pem"),
+    ("OMAHAD_ETCD_CAFILE", "ca.pem"),
+    ("OMAHAD_ETCD_CERTFILE", "client.pem"),
+    ("OMAHAD_ETCD_KEYFILE", "client-key.pem"),
 ];
 
 /// Settings of the store with addresses, and their values if the cloud-config has none.
@@ -136,7 +138,9 @@ fn files(secret: &str, hosts: Vec<String>) -> io::Result<Vec<WriteFile>> {
     let client = Subject { name: "root".to_owned(), hosts: Vec::new() };
     let client = secret.issue(&authority, &client)?;
     let clients = CLIENTS.map(|(variable, file)| format!("{variable}={FOLDER}/{file}\n")).concat();
-    let clients = format!("ETCDCTL_ENDPOINTS={STORE}\nLOCKSMITHCTL_ENDPOINT={STORE}\n{clients}");
+    let clients = format!(
+        "ETCDCTL_ENDPOINTS={STORE}\nLOCKSMITHCTL_ENDPOINT={STORE}\nOMAHAD_ENDPOINTS={STORE}\n{clients}"
+    );
     let tls =
         |name: &str, content, owner, mode| file(&format!("{FOLDER}/{name}"), content, owner, mode);
     Ok(vec![

@@ -5,7 +5,8 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use http::header::{CONTENT_LENGTH, LOCATION};
+use http::StatusCode;
+use http::header::CONTENT_LENGTH;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
@@ -14,8 +15,7 @@ use crate::wire::extension::Extension;
 use base::backoff::Backoff;
 use base::exit::chain;
 use base::hex::hex;
-use base::http::client::StreamingResponse;
-use base::http::web::{RefusedRedirect, WebClient, WebError, WebRequest, redacted, redirect};
+use base::http::web::{WebClient, WebError, WebRequest, redacted};
 use base::sha256::Sha256;
 
 /// Time limit for the headers, and for each further piece of the body.
@@ -35,9 +35,6 @@ pub enum DownloadError {
     /// The server does not answer.
     #[error(transparent)]
     Web(#[from] WebError),
-    /// A redirect is not followed.
-    #[error(transparent)]
-    Redirect(#[from] RefusedRedirect),
     /// The server does not give the file.
     #[error("`{url}` answers with status {status}")]
     Status {
@@ -59,10 +56,7 @@ pub enum DownloadError {
 
 impl DownloadError {
     const fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Self::Web(WebError::NoAnswer { .. }) | Self::Status { status: 429 | 500.., .. }
-        )
+        matches!(self, Self::Web(WebError::NoAnswer { .. }) | Self::Status { status: 500.., .. })
     }
 }
 
@@ -91,7 +85,11 @@ pub(super) async fn download(
 }
 
 async fn attempt(web: &WebClient, extension: &Extension, path: &Path) -> Result<(), DownloadError> {
-    let (url, mut response) = open(web, &extension.url).await?;
+    let url = &extension.url;
+    let mut response = web.follow(&WebRequest::get(url), SILENCE_MAX).await?;
+    if response.status != StatusCode::OK {
+        return Err(DownloadError::Status { url: redacted(url), status: response.status.as_u16() });
+    }
     let not_written = failed("write", path);
     let mut file = File::create(path).map_err(&not_written)?;
     let disk = rustix::fs::fstatvfs(&file).map_err(|errno| not_written(errno.into()))?;
@@ -100,11 +98,11 @@ async fn attempt(web: &WebClient, extension: &Extension, path: &Path) -> Result<
         response.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let (mut sum, mut bytes) = (Sha256::default(), 0);
     let silent =
-        || WebError::NoAnswer { url: redacted(&url), source: io::ErrorKind::TimedOut.into() };
+        || WebError::NoAnswer { url: redacted(url), source: io::ErrorKind::TimedOut.into() };
     while let Some(chunk) = timeout(SILENCE_MAX, response.chunk())
         .await
         .map_err(|_| silent())?
-        .map_err(|error| WebError::of(&url, error))?
+        .map_err(|error| WebError::of(url, error))?
     {
         bytes += chunk.len() as u64;
         if bytes.max(announced.unwrap_or(0)) > room_bytes {
@@ -118,19 +116,4 @@ async fn attempt(web: &WebClient, extension: &Extension, path: &Path) -> Result<
         return Err(DownloadError::Digest(digest));
     }
     Ok(file.sync_all().map_err(not_written)?)
-}
-
-/// Follows redirects. Returns the last URL, and the response with the file.
-async fn open(web: &WebClient, url: &str) -> Result<(String, StreamingResponse), DownloadError> {
-    let (mut url, mut redirects) = (url.to_owned(), 0);
-    loop {
-        let response = web.open(&WebRequest::get(&url), SILENCE_MAX).await?;
-        let location = response.headers.get(LOCATION).and_then(|value| value.to_str().ok());
-        redirects += 1;
-        url = match (response.status.as_u16(), location) {
-            (200, _) => return Ok((url, response)),
-            (301..=303 | 307 | 308, Some(location)) => redirect(&url, location, redirects)?.url,
-            (status, _) => return Err(DownloadError::Status { url: redacted(&url), status }),
-        };
-    }
 }

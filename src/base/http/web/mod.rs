@@ -1,6 +1,6 @@
 //! HTTP client for the URLs of people: `http://` and `https://`, with a user if needed.
 //!
-//! **Not here:** retries, because each caller has its own rules.
+//! **Not here:** retries after a failure, because each caller has its own rules.
 
 mod redirect;
 
@@ -13,13 +13,22 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
+use http::header::{
+    AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, RETRY_AFTER, USER_AGENT,
+};
 use http::{HeaderMap, Method, StatusCode};
 use percent_encoding::percent_decode_str;
 
 use crate::http::client::{HttpClient, HttpError, Request, StreamingResponse};
+use crate::http::proxy::Proxies;
 use crate::net::Net;
+use crate::net::tls::{ClientTls, SecureNet};
 use crate::url::{Origin, Url, UrlError};
+
+/// Most waits for a server that answers with status 429, and the usual and the longest one.
+const WAITS_MAX: u32 = 3;
+const USUAL_WAIT: Duration = Duration::from_secs(2);
+const LONGEST_WAIT: Duration = Duration::from_mins(1);
 
 /// Request to a URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +80,9 @@ pub enum WebError {
         /// Cause.
         source: io::Error,
     },
+    /// A redirect is not followed.
+    #[error(transparent)]
+    Redirect(#[from] RefusedRedirect),
 }
 
 impl WebError {
@@ -92,6 +104,7 @@ pub struct WebClient {
     net: Arc<dyn Net>,
     /// User agent. Some servers, such as GitHub, refuse requests without one.
     name: &'static str,
+    proxies: Proxies,
     /// Client of the last server, with its open connection.
     last: Mutex<Option<(String, HttpClient)>>,
 }
@@ -99,7 +112,62 @@ pub struct WebClient {
 impl WebClient {
     /// Returns a client that connects through `net` and calls itself `name`.
     pub fn new(net: Arc<dyn Net>, name: &'static str) -> Self {
-        Self { net, name, last: Mutex::default() }
+        Self { net, name, proxies: Proxies::default(), last: Mutex::default() }
+    }
+
+    /// Uses proxies.
+    #[must_use]
+    pub fn with_proxies(self, proxies: Proxies) -> Self {
+        Self { proxies, ..self }
+    }
+
+    /// Returns a client like this one that trusts and shows other certificates.
+    #[must_use]
+    pub fn with_tls(&self, tls: ClientTls) -> Self {
+        let net = Arc::new(SecureNet::new(self.net.clone(), tls));
+        Self::new(net, self.name).with_proxies(self.proxies.clone())
+    }
+
+    /// Like [`Self::open`], but follows redirects, and waits if the server asks for it. `deadline` is for each
+    /// request. Another server gets no `Authorization`.
+    pub async fn follow(
+        &self,
+        request: &WebRequest,
+        deadline: Duration,
+    ) -> Result<StreamingResponse, WebError> {
+        let (mut request, mut redirects, mut waits) = (request.clone(), 0, 0);
+        loop {
+            let response = self.open(&request, deadline).await?;
+            let header = |name| response.headers.get(name).and_then(|value| value.to_str().ok());
+            let wait = header(RETRY_AFTER).and_then(|seconds| seconds.parse().ok());
+            let wait = wait.map_or(USUAL_WAIT, Duration::from_secs);
+            match (response.status.as_u16(), header(LOCATION)) {
+                (301..=303 | 307 | 308, Some(location)) => {
+                    redirects += 1;
+                    let target = redirect(&request.url, location, redirects)?;
+                    request
+                        .headers
+                        .retain(|(name, _)| !target.other_server || name != AUTHORIZATION);
+                    request.url = target.url;
+                }
+                (429, _) if waits < WAITS_MAX && wait <= LONGEST_WAIT => {
+                    waits += 1;
+                    tokio::time::sleep(wait).await;
+                }
+                _ => return Ok(response),
+            }
+        }
+    }
+
+    /// Like [`Self::follow`], and reads the response. A longer body than `bytes_max` is an error.
+    pub async fn fetch(
+        &self,
+        request: &WebRequest,
+        deadline: Duration,
+        bytes_max: usize,
+    ) -> Result<WebResponse, WebError> {
+        let response = self.follow(request, deadline).await?;
+        in_time(request, deadline, whole(request, response, bytes_max)).await
     }
 
     /// Sends a request, and returns after the response headers. `deadline` limits the time until then.
@@ -143,17 +211,8 @@ impl WebClient {
         deadline: Duration,
         bytes_max: usize,
     ) -> Result<WebResponse, WebError> {
-        let call = async {
-            let mut response = self.open(request, deadline).await?;
-            let body = response.rest(bytes_max).await;
-            let body = body.map_err(|error| WebError::of(&request.url, error))?;
-            Ok(WebResponse { status: response.status, headers: response.headers.clone(), body })
-        };
-        let late = |_| WebError::NoAnswer {
-            url: redacted(&request.url),
-            source: io::ErrorKind::TimedOut.into(),
-        };
-        tokio::time::timeout(deadline, call).await.map_err(late)?
+        let call = async { whole(request, self.open(request, deadline).await?, bytes_max).await };
+        in_time(request, deadline, call).await
     }
 
     /// Returns a client for the server of `url`, and the parsed URL. `url` must not have a user.
@@ -164,14 +223,35 @@ impl WebClient {
         if let Some((_, client)) = last.as_ref().filter(|(last, _)| last == server) {
             return Ok((client.clone(), parsed));
         }
-        let client = HttpClient::new(self.net.clone());
+        let client = HttpClient::new(self.net.clone()).with_proxies(self.proxies.clone());
         *last = Some((server.to_owned(), client.clone()));
         Ok((client, parsed))
     }
 }
 
+async fn whole(
+    request: &WebRequest,
+    mut response: StreamingResponse,
+    bytes_max: usize,
+) -> Result<WebResponse, WebError> {
+    let body = response.rest(bytes_max).await.map_err(|error| WebError::of(&request.url, error))?;
+    Ok(WebResponse { status: response.status, headers: response.headers, body })
+}
+
+async fn in_time<T>(
+    request: &WebRequest,
+    deadline: Duration,
+    call: impl Future<Output = Result<T, WebError>>,
+) -> Result<T, WebError> {
+    let late = |_| WebError::NoAnswer {
+        url: redacted(&request.url),
+        source: io::ErrorKind::TimedOut.into(),
+    };
+    tokio::time::timeout(deadline, call).await.map_err(late)?
+}
+
 /// Moves `user:password@` from a URL into an `Authorization` header.
-fn without_user(url: &str) -> (String, Option<HeaderValue>) {
+pub(super) fn without_user(url: &str) -> (String, Option<HeaderValue>) {
     let host = url.find("://").map_or(0, |at| at + 3);
     let end = url[host..].find(['/', '?']).map_or(url.len(), |at| host + at);
     let Some(at) = url[host..end].rfind('@') else { return (url.to_owned(), None) };
@@ -195,8 +275,10 @@ mod tests {
 
     use super::*;
     use crate::exit::chain;
-    use crate::net::tls::{Authorities, ClientTls, ClientTlsOptions, SecureNet, provider};
+    use crate::http::scripted::{Reply, ScriptedServer, origin};
+    use crate::net::tls::{Authorities, ClientTlsOptions, provider};
     use crate::net::{Address, MemoryNet};
+    use crate::tasks::Tasks;
 
     const SOON: Duration = Duration::from_secs(10);
 
@@ -236,6 +318,39 @@ mod tests {
         let request = WebRequest::get(url);
         let (response, ()) = tokio::join!(web.call(&request, SOON, 1000), serve);
         response.map(|response| (response.status.as_u16(), response.body))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn redirects_and_waits_keep_the_request() {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let replies = vec![
+            Reply::status(429, "Retry-After: 30\r\n", ""),
+            Reply::status(308, "Location: http://10.0.0.2/b\r\n", ""),
+        ];
+        let first = ScriptedServer::start(&net, &origin(), &tasks, replies).await;
+        let other = ScriptedServer::start(
+            &net,
+            &Origin::tcp("10.0.0.2", 80),
+            &tasks,
+            vec![Reply::ok("done")],
+        )
+        .await;
+        let request = WebRequest {
+            method: Method::POST,
+            headers: vec![(AUTHORIZATION, "secret".to_owned())],
+            body: Some(("text/plain", "question".into())),
+            ..WebRequest::get("http://10.0.0.1:2379/a")
+        };
+        let begun = tokio::time::Instant::now();
+        let response =
+            WebClient::new(Arc::new(net), "test").fetch(&request, SOON, 10).await.unwrap();
+        assert_eq!((&*response.body, begun.elapsed().as_secs()), (&b"done"[..], 30));
+        assert!(first.requests()[1].contains("secret"));
+        let last = other.requests().remove(0);
+        assert!(
+            last.starts_with("POST /b") && last.ends_with("question") && !last.contains("secret"),
+            "{last}"
+        );
     }
 
     #[tokio::test]

@@ -43,6 +43,12 @@ impl Trusted {
         Ok(Self { authorities: roots.roots, ..Self::default() })
     }
 
+    /// Also trusts the authorities of this machine, if it has any.
+    pub(super) fn with_system(mut self) -> Self {
+        self.authorities.extend(Self::of_system().unwrap_or_default().authorities);
+        self
+    }
+
     /// Trusts the certificates of a file.
     pub(super) fn read(path: &Path) -> io::Result<Self> {
         Self::of(files::certificates(path)?)

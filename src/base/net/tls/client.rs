@@ -27,6 +27,8 @@ pub enum Authorities {
     System,
     /// Those of a file. A server may also use one of these certificates itself.
     File(PathBuf),
+    /// Those of this machine and of a file.
+    SystemAnd(PathBuf),
     /// These certificates.
     Known(Vec<CertificateDer<'static>>),
     /// Every server is trusted: the connection is encrypted, but may be to somebody else.
@@ -93,7 +95,7 @@ impl ClientTls {
 
     fn paths(&self) -> impl Iterator<Item = &Path> {
         let authorities = match &self.options.authorities {
-            Authorities::File(path) => Some(path.as_path()),
+            Authorities::File(path) | Authorities::SystemAnd(path) => Some(path.as_path()),
             Authorities::System | Authorities::Known(_) | Authorities::Anybody => None,
         };
         let identity = self.options.identity.iter();
@@ -105,6 +107,7 @@ impl ClientTls {
         let verifier = KnownServers(match &self.options.authorities {
             Authorities::System => Some(Trusted::of_system()?),
             Authorities::File(path) => Some(Trusted::read(path)?),
+            Authorities::SystemAnd(path) => Some(Trusted::read(path)?.with_system()),
             Authorities::Known(known) => Some(Trusted::of(known.clone())?),
             Authorities::Anybody => None,
         });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::header::{HeaderName, LOCATION};
 
 use super::{Call, Fetch, FetchError, FetchRequest, FetchResponse, REQUEST_DEADLINE};
+use base::http::proxy::Proxies;
 use base::http::web::{WebClient, WebError, WebRequest};
 use base::limits::CLOUD_CONFIG_BYTES_MAX;
 use base::net::Net;
@@ -17,9 +18,9 @@ const NAME: &str = concat!("coreos-cloudinit/", env!("CARGO_PKG_VERSION"));
 pub struct HttpFetch(WebClient);
 
 impl HttpFetch {
-    /// Returns a client that connects through `net`.
+    /// Returns a client that connects through `net`, and through the proxies of this process.
     pub fn new(net: Arc<dyn Net>) -> Self {
-        Self(WebClient::new(net, NAME))
+        Self(WebClient::new(net, NAME).with_proxies(Proxies::of_process()))
     }
 }
 
@@ -38,6 +39,7 @@ impl Fetch for HttpFetch {
             let response = response.await.map_err(|error| match error {
                 WebError::Address { url, why } => FetchError::Address { url, why },
                 WebError::NoAnswer { url, source } => FetchError::NoAnswer { url, source },
+                WebError::Redirect(refused) => refused.into(),
             })?;
             let location = response.headers.get(LOCATION).and_then(|value| value.to_str().ok());
             Ok(FetchResponse {

@@ -169,10 +169,10 @@ fn interpret(
     match (reply.status, reply.location) {
         (200..=299, _) => Ok(Verdict::Found(reply.body)),
         (301 | 302 | 303 | 307 | 308, Some(location)) => Ok(Verdict::Redirect(location)),
-        (400..=499, _) => Ok(Verdict::NotFound),
-        (status @ 500..=599, _) => {
+        (status @ (429 | 500..=599), _) => {
             Err(no_answer(io::Error::other(format!("it has status {status}"))))
         }
+        (400..=499, _) => Ok(Verdict::NotFound),
         (status, _) => Err(FetchError::Status { url: redacted(url), status }),
     }
 }
