@@ -397,7 +397,7 @@ impl Context {
             return None;
         }
         let mut versions_by_member = self.transport.peers().versions.clone();
-        versions_by_member.insert(self.transport.me, self.transport.versions);
+        versions_by_member.insert(self.transport.me, self.transport.offered(current));
         let command = versions::raise(current, members, &versions_by_member);
         if let Some(command) = command
             && let Err(error) = self.proposer.propose(vec![command], true, STEP_TIMEOUT).await

@@ -115,6 +115,8 @@ pub struct Transport {
     pub cluster: u64,
     /// Versions that this member supports.
     pub versions: Versions,
+    /// File that exists while the machine may still return to an older system.
+    pub trial_mark: Option<std::path::PathBuf>,
     /// Network.
     pub net: Arc<dyn Net>,
     /// Metrics of this member.
@@ -137,7 +139,15 @@ impl Transport {
         metrics: Arc<MemberMetrics>,
     ) -> Self {
         let (peers, rejected, complaint) = Default::default();
-        Self { me, cluster, versions, net, metrics, peers, rejected, complaint }
+        Self { me, cluster, versions, trial_mark: None, net, metrics, peers, rejected, complaint }
+    }
+
+    /// Returns the versions that this member offers to a cluster with the version `current`.
+    pub fn offered(&self, current: u32) -> Versions {
+        let Versions { oldest, newest } = self.versions;
+        let is_on_trial =
+            current < newest && self.trial_mark.as_ref().is_some_and(|mark| mark.exists());
+        Versions { oldest, newest: if is_on_trial { current.max(oldest) } else { newest } }
     }
 
     /// Locks the information about the other members. The guard must not be held across an

@@ -5,7 +5,8 @@
 //!  all members support a newer one ─▶ the leader raises it in the log ─▶ new entries and formats
 //! ```
 //! As with etcd's cluster version, members of two releases can form one cluster during an update.
-//! New features are used once all members support them. The cluster's version never falls.
+//! New features are used once all members support them. The cluster's version never falls, so a
+//! member whose system is on trial offers no newer one than the cluster has.
 //!
 //! The version is stored among the published names of the members, in a form that version 0.1.0
 //! stores without reading it.
@@ -25,6 +26,9 @@ pub const RELEASED: u32 = 1;
 
 /// Version from which on changes of the v3 keys have an author, and there are users and roles.
 pub const USERS: u32 = 3;
+
+/// File that exists while the system of this machine is on trial.
+pub const TRIAL_MARK: &str = "/run/corebox-on-trial";
 
 /// Key of the cluster's version among the published names. No member has this id.
 const CLUSTER_KEY: u64 = 0;

@@ -69,6 +69,8 @@ pub struct Options {
     pub strict_changes: bool,
     /// Supported versions of messages and log entries.
     pub versions: Versions,
+    /// File that exists while the machine may still return to an older system.
+    pub trial_mark: Option<PathBuf>,
     /// Planted mistake, if any.
     pub mistakes: Mistakes,
 }
@@ -91,6 +93,7 @@ impl Options {
             joins: false,
             strict_changes: true,
             versions: Versions::OWN,
+            trial_mark: None,
             mistakes: Mistakes::default(),
         }
     }

@@ -66,13 +66,13 @@ impl Member {
                     "refused a member of another cluster"
                 );
             }
-            return self.welcome(io, Welcome::OtherCluster(own)).await;
+            return self.welcome(io, Welcome::OtherCluster(own)).await.map(drop);
         }
         if self.inner.membership.has_removed(hello.from) {
-            return self.welcome(io, Welcome::Removed).await;
+            return self.welcome(io, Welcome::Removed).await.map(drop);
         }
         let io = &mut BufReader::new(Metered::new(io, self.inner.metrics.peer_traffic(hello.from)));
-        self.welcome(io, Welcome::Ok).await?;
+        let offered = self.welcome(io, Welcome::Ok).await?;
         loop {
             let (request, bytes): (Request, usize) = receive_counted(io, IDLE_MAX).await?;
             if request.version() > self.inner.transport.versions.newest {
@@ -86,6 +86,7 @@ impl Member {
                 return Ok(());
             }
             let cannot_call = self.cannot_call_leader(hello.from, &request);
+            let is_append = matches!(request, Request::Append(_));
             let mut reply = Box::pin(self.answer(hello.from, request));
             let reply = loop {
                 tokio::select! {
@@ -95,6 +96,14 @@ impl Member {
                 }
             };
             send_reply(io, &reply, cannot_call).await?;
+            let transport = &self.inner.transport;
+            if is_append
+                && offered != transport.versions
+                && offered != transport.offered(self.cluster_version())
+            {
+                // The trial is over. The leader hears of that when it connects again.
+                return Ok(());
+            }
         }
     }
 
@@ -105,14 +114,16 @@ impl Member {
         self.inner.transport.peers().one_way.append_received(from, term, Instant::now())
     }
 
-    /// Answers a `Hello`, in the format of this member's version.
-    async fn welcome(&self, io: &mut dyn Io, welcome: Welcome) -> io::Result<()> {
-        let versions = self.inner.transport.versions;
-        if versions == Versions::RELEASED {
-            return send(io, &welcome).await;
-        }
+    /// Answers a `Hello`, in the format of this member's version. Returns the versions that it has offered.
+    async fn welcome(&self, io: &mut dyn Io, welcome: Welcome) -> io::Result<Versions> {
         let (member, cluster_version) = (self.inner.id, self.cluster_version());
-        send(io, &(welcome, MemberVersions { member, versions, cluster_version })).await
+        let versions = self.inner.transport.offered(cluster_version);
+        if self.inner.transport.versions == Versions::RELEASED {
+            send(io, &welcome).await?;
+        } else {
+            send(io, &(welcome, MemberVersions { member, versions, cluster_version })).await?;
+        }
+        Ok(versions)
     }
 
     /// Handles a request if the recovery of this member admits it.

@@ -165,7 +165,8 @@ impl Member {
 
 fn transport(options: &Options, seams: &Seams, metrics: &Arc<MemberMetrics>) -> Arc<Transport> {
     let (net, metrics) = (seams.net.clone(), metrics.clone());
-    Arc::new(Transport::new(options.id, options.cluster.id, options.versions, net, metrics))
+    let transport = Transport::new(options.id, options.cluster.id, options.versions, net, metrics);
+    Arc::new(Transport { trial_mark: options.trial_mark.clone(), ..transport })
 }
 
 /// Opens the newest checkpoint and the log.

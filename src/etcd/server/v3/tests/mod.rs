@@ -75,8 +75,18 @@ impl TestCluster {
 
     /// Starts a member.
     pub(crate) async fn start(&self, name: &str) -> Service {
+        self.start_with(name, |_| {}).await
+    }
+
+    /// Starts a member with other settings.
+    pub(crate) async fn start_with(
+        &self,
+        name: &str,
+        change: impl FnOnce(&mut Options),
+    ) -> Service {
         let id = self.cluster.named(name).unwrap();
         let mut options = Options::new(id, self.cluster.clone(), "/data".into());
+        change(&mut options);
         options.writer = WriterKind::Task;
         let election = Duration::from_millis(options.election_ms);
         let random = Arc::new(Random::seeded(id));
@@ -101,5 +111,26 @@ impl TestCluster {
             users: Users::default(),
             limits: Limits::default(),
         })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_version_waits_for_a_member_on_trial() {
+    use crate::consensus::versions::{RELEASED, Versions};
+    // One of them leads.
+    for on_trial in ["a", "b", "c"] {
+        let (cluster, mark) =
+            (TestCluster::new(&["a", "b", "c"]), tempfile::NamedTempFile::new().unwrap());
+        let mut services = Vec::new();
+        for name in ["a", "b", "c"] {
+            let trial = |options: &mut Options| {
+                options.trial_mark = (name == on_trial).then(|| mark.path().to_owned());
+            };
+            services.push(cluster.start_with(name, trial).await);
+        }
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert_eq!(services[0].member.cluster_version(), RELEASED);
+        drop(mark);
+        assert!(services[0].member.reaches_version(Versions::OWN.newest).await);
     }
 }
