@@ -16,7 +16,8 @@ use crate::{SOURCES, program, usr};
 const CONTROL: &str = include_str!("../debian/control");
 
 /// Units of the image that also work on a plain Debian.
-const UNITS: &[&str] = &["etcd.service", "etcd2.service", "fleet.service", "fleet.socket"];
+const UNITS: &[&str] =
+    &["etcd.service", "etcd2.service", "fleet.service", "fleet.socket", "omahad.service"];
 
 /// Folder of units, in the image and in the package.
 const UNIT_FOLDER: &str = "usr/lib/systemd/system";

@@ -13,5 +13,6 @@ pub mod cli;
 pub mod engine;
 pub mod installer;
 pub mod locksmith;
+mod machine_tls;
 pub mod omahad;
 pub mod wire;

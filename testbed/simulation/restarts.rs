@@ -82,6 +82,7 @@ impl Restarts {
                 id: id.clone(),
                 boot_id: format!("{id}-{boot}"),
                 version: boot.to_string(),
+                ..Identity::default()
             };
             let daemon = Daemon {
                 config: Config::read(&MemoryHost::default(), |name| {

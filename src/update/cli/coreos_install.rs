@@ -3,21 +3,18 @@
 use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::{ArgGroup, CommandFactory as _, FromArgMatches as _, Parser};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::update_engine;
 use crate::engine::config::{NoKeys, trusted_keys};
 use crate::engine::daemon::Seams;
-use crate::engine::download::{Download, WebSource};
-use crate::engine::source::{FileSource, Source};
+use crate::engine::download::Download;
 use crate::installer::{
-    ConfigError, ImageError, RemoteError, Target, TargetError, add_cloud_config, fetch,
-    read_partitions, size_of, write,
+    ConfigError, Image, ImageError, OpenError, Target, TargetError, add_cloud_config,
+    read_partitions, write,
 };
-use crate::wire::payload::key::{BadKey, SIGNATURE_BYTES, TrustedKeys};
+use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::cli::applet::Applet;
 use base::cli::daemon;
 use base::cli::output::Output;
@@ -37,9 +34,6 @@ const NAME: &str = "coreos-install";
 
 /// File name of the image below a base URL.
 const IMAGE: &str = "corebox.img.zst";
-
-/// Ending of the file with the signature of an image.
-const SIGNATURE: &str = ".sig";
 
 /// Install the operating system on a disk
 ///
@@ -113,9 +107,7 @@ enum Failure {
     #[error("cannot read `{}`", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error(transparent)]
-    Remote(#[from] RemoteError),
-    #[error("the signature of the image is malformed")]
-    Signature,
+    Open(#[from] OpenError),
     #[error("the disk is not erased")]
     Declined,
 }
@@ -125,6 +117,9 @@ impl Hint for Failure {
         let hint = match self {
             Self::Target(TargetError::InUse { .. }) => "unmount it, or choose another disk",
             Self::Target(TargetError::NoDisk(_)) => "`lsblk` lists the disks",
+            Self::Target(TargetError::Sectors(_)) => {
+                "choose another disk, or give this one sectors of 512 bytes"
+            }
             Self::Keys(_) => "name the public key with `coreos-install --key`",
             Self::Declined => "answer `yes`, or use `coreos-install --yes`",
             Self::Target(_)
@@ -132,8 +127,7 @@ impl Hint for Failure {
             | Self::Config(_)
             | Self::Key { .. }
             | Self::Read { .. }
-            | Self::Remote(_)
-            | Self::Signature => return None,
+            | Self::Open(_) => return None,
         };
         Some(hint.to_owned())
     }
@@ -167,7 +161,7 @@ async fn install(
     let device_path = std::fs::canonicalize(&cli.device).unwrap_or_else(|_| cli.device.clone());
     let target = Target::examine(disk, host, &device_path)?;
     let config = cli.cloud_config.as_deref().map(read).transpose()?;
-    let (mut source, signature) = open(&cli, seams, stop).await?;
+    let Image { mut source, signature } = open(&cli, seams, stop).await?;
     let keys = match (&signature, &cli.key) {
         (None, _) => TrustedKeys::default(),
         (Some(_), None) => trusted_keys(host)?,
@@ -183,7 +177,13 @@ async fn install(
     output.complain("writing the image");
     let write = move || {
         let signature = signature.as_ref().map(|signature| (&keys, signature));
-        write(&mut *source, signature, &*device)
+        let mut output = Output::of_process();
+        let written = write(&mut *source, signature, &*device, &mut |percent| match percent {
+            100 => output.progress("reading it back"),
+            _ => output.progress(format_args!("{percent} %")),
+        });
+        output.progress("");
+        written
     };
     blocking(write).await?;
     read_partitions(host, &device_path).await?;
@@ -195,29 +195,13 @@ async fn install(
     Ok(())
 }
 
-type Opened = (Box<dyn Source>, Option<[u8; SIGNATURE_BYTES]>);
-
-/// Opens the image and reads its signature.
-async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Opened, Failure> {
+async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Image, OpenError> {
     if let Some(path) = &cli.file {
-        let file = seams.disk.view(path);
-        let file = file.map_err(|source| Failure::Read { path: path.clone(), source })?;
-        let beside = PathBuf::from(format!("{}{SIGNATURE}", path.display()));
-        let signature = if beside.exists() { Some(signature(&read(&beside)?)?) } else { None };
-        return Ok((Box::new(FileSource::new(file)), signature));
+        return Image::in_file(&*seams.disk, path);
     }
     let base = cli.base_url.as_deref().unwrap_or_default().trim_end_matches('/');
     let version = cli.version.as_ref().map(|version| format!("/{version}")).unwrap_or_default();
-    let url = format!("{base}{version}/{IMAGE}");
-    let signature = signature(&fetch(&seams.web, &format!("{url}{SIGNATURE}")).await?)?;
-    let size_bytes = size_of(&seams.web, &url).await?;
-    let download = Download { urls: vec![url], size_bytes, ..Download::default() };
-    Ok((Box::new(WebSource::new(seams.web.clone(), download, stop)), Some(signature)))
-}
-
-fn signature(text: &[u8]) -> Result<[u8; SIGNATURE_BYTES], Failure> {
-    let bytes = STANDARD.decode(text.trim_ascii()).map_err(|_| Failure::Signature)?;
-    bytes.try_into().map_err(|_| Failure::Signature)
+    Image::at_url(&seams.web, format!("{base}{version}/{IMAGE}"), &Download::default(), stop).await
 }
 
 fn show(target: &Target, output: &mut Output) {

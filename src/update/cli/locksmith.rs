@@ -3,25 +3,28 @@
 use std::sync::Arc;
 
 use clap::Args;
+use serde::{Deserialize, Serialize};
 
+use crate::cli::connection::{Connection, StoreFlags, fill};
 use crate::engine::client::UpdateClient;
-use crate::engine::config::Config;
+use crate::locksmith::RebootLock;
 use crate::locksmith::logind::LoginClient;
-use crate::locksmith::machine::{Identity, LocalMachine, MachineError};
-use base::cli::endpoints;
-use base::cli::local_store::LocalStore;
+use crate::locksmith::machine::{LocalMachine, MachineError};
+use crate::locksmith::members::Members;
+use base::cli::go_flags;
 use base::disk::Files;
-use base::host::{Host, Linux};
+use base::host::Linux;
 use base::http::client::HttpClient;
 use base::net::TokioNet;
-use base::net::tls::{TlsFiles, Trust};
+use base::random::Random;
 use base::systemd::DbusSystemd;
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
 use fleet::client::FleetClient;
 use fleet::wire::api::SOCKET;
-use rpc::keys::Keys;
-use rpc::keys_http::KeysClient;
+
+/// File with a [`ManualRestart`], until its lock is free again.
+pub(super) const MANUAL_RESTART: &str = "/var/lib/locksmith/manual-restart.json";
 
 /// Version of locksmith with the same keys and output.
 pub(super) const VERSION: &str = "0.6.2";
@@ -30,7 +33,7 @@ pub(super) const VERSION: &str = "0.6.2";
 const FLEET_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Flags for the lock in the store. Each can be a variable too: `LOCKSMITHCTL_GROUP`, `LOCKSMITHD_GROUP`.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args, Serialize, Deserialize)]
 pub(super) struct LockFlags {
     /// Endpoints of the store, separated by commas [default: http://127.0.0.1:2379,http://127.0.0.1:4001]
     #[arg(long, value_name = "URLS", global = true)]
@@ -44,32 +47,29 @@ pub(super) struct LockFlags {
     #[arg(long, global = true, hide = true)]
     debug: bool,
 
-    /// Authorities that the store's certificates come from
-    #[arg(long, value_name = "FILE", global = true)]
-    etcd_cafile: Option<String>,
+    #[command(flatten)]
+    store: StoreFlags,
 
-    /// Certificate to show to the store
-    #[arg(long, value_name = "FILE", global = true)]
-    etcd_certfile: Option<String>,
+    /// Restart even while a member of the store is unhealthy
+    #[arg(long, global = true)]
+    ignore_members: bool,
+}
 
-    /// Private key of the certificate
-    #[arg(long, value_name = "FILE", global = true)]
-    etcd_keyfile: Option<String>,
-
-    /// User of the store
-    #[arg(long, value_name = "NAME", global = true)]
-    etcd_username: Option<String>,
-
-    /// Password of the user
-    #[arg(long, value_name = "PASSWORD", global = true)]
-    etcd_password: Option<String>,
+/// Restart by `locksmithctl reboot`. The next boot gives its lock back, whatever the strategy is.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ManualRestart {
+    /// Id of the boot before it.
+    pub(super) boot_id: String,
+    pub(super) flags: LockFlags,
 }
 
 /// Store and group of a lock.
+#[derive(Debug)]
 pub(super) struct LockPlace {
-    /// Keys of the store.
-    pub(super) keys: Arc<dyn Keys>,
+    pub(super) store: Connection,
     pub(super) group: String,
+    /// The flags that name them, with the variables.
+    pub(super) flags: LockFlags,
 }
 
 impl LockFlags {
@@ -79,46 +79,40 @@ impl LockFlags {
         prefix: &str,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<LockPlace, String> {
-        let value = |given: &Option<String>, name: &str| {
-            let text = given.clone().or_else(|| variable(&format!("{prefix}_{name}")));
-            text.filter(|text| !text.is_empty())
-        };
-        let tls = TlsFiles {
-            authorities: value(&self.etcd_cafile, "ETCD_CAFILE"),
-            certificate: value(&self.etcd_certfile, "ETCD_CERTFILE"),
-            key: value(&self.etcd_keyfile, "ETCD_KEYFILE"),
-        };
-        let failed =
-            |error: &dyn std::fmt::Display| format!("Error initializing etcd client: {error}");
-        let names = ["ENDPOINT", "ETCD_CAFILE", "ETCD_CERTFILE", "ETCD_KEYFILE"];
-        let local = LocalStore::read(names.map(|name| format!("{prefix}_{name}")));
-        let list = Some(self.endpoint.join(",")).filter(|list| !list.is_empty());
-        let list = value(&list, "ENDPOINT").or_else(|| local.endpoints.clone());
-        let endpoints = endpoints::parse(list.as_deref().unwrap_or(endpoints::DEFAULT));
-        let endpoints = endpoints.map_err(|error| failed(&error))?;
-        let tls = local.complete(tls, &endpoints);
-        let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);
-        let mut http = HttpClient::new(net.map_err(|error| failed(&error))?);
-        if let Some(user) = value(&self.etcd_username, "ETCD_USERNAME") {
-            let password = value(&self.etcd_password, "ETCD_PASSWORD").unwrap_or_default();
-            http = http.with_user(&user, &password);
-        }
-        let keys = Arc::new(KeysClient::new(http, endpoints));
-        Ok(LockPlace { keys, group: value(&self.group, "GROUP").unwrap_or_default() })
+        let variable = |name: &str| variable(&format!("{prefix}_{name}"));
+        let mut flags = self.clone();
+        let mut list = Some(self.endpoint.join(",")).filter(|list| !list.is_empty());
+        fill(&mut list, variable("ENDPOINT"));
+        fill(&mut flags.group, variable("GROUP"));
+        flags.store.fill(variable);
+        let ignores =
+            variable("IGNORE_MEMBERS").map_or(Some(false), |text| go_flags::boolean(&text));
+        flags.ignore_members |= ignores
+            .ok_or_else(|| format!("`{prefix}_IGNORE_MEMBERS` is neither true nor false"))?;
+        let store = flags.store.connect(&format!("{prefix}_ENDPOINT"), list.as_deref());
+        let store = store.map_err(|error| format!("Error initializing etcd client: {error}"))?;
+        flags.endpoint = list.into_iter().collect();
+        Ok(LockPlace { store, group: flags.group.clone().unwrap_or_default(), flags })
     }
 }
 
-/// Reads the facts about this machine. Its id is empty if it has none.
-pub(super) fn identity(host: &dyn Host) -> Identity {
-    Identity {
-        id: host.machine_id().unwrap_or_default(),
-        boot_id: host.boot_id(),
-        version: Config::read(host).version,
+impl LockPlace {
+    pub(super) fn lock(&self) -> RebootLock {
+        RebootLock::new(self.store.keys(), &self.group, Random::from_system())
+    }
+
+    /// Returns `true` if somebody has named a store on another machine.
+    pub(super) fn is_remote(&self) -> bool {
+        !self.flags.endpoint.is_empty()
+            && self.store.endpoints.iter().any(|url| !url.origin.is_loopback())
     }
 }
 
 /// Connects to the services of this machine.
-pub(super) async fn local_machine(tasks: &Tasks) -> Result<LocalMachine, MachineError> {
+pub(super) async fn local_machine(
+    place: &LockPlace,
+    tasks: &Tasks,
+) -> Result<LocalMachine, MachineError> {
     let http = HttpClient::new(Arc::new(TokioNet::default()));
     let fleet = Url { origin: Origin::unix(SOCKET), target: "/".to_owned() };
     Ok(LocalMachine {
@@ -128,5 +122,8 @@ pub(super) async fn local_machine(tasks: &Tasks) -> Result<LocalMachine, Machine
         disk: Arc::new(Files),
         systemd: Arc::new(DbusSystemd::system(tasks)),
         fleet: FleetClient::new(http, fleet, FLEET_DEADLINE),
+        members: Some(place.store.clone())
+            .filter(|_| !place.flags.ignore_members)
+            .map(|Connection { http, endpoints }| Members { http, endpoints }),
     })
 }

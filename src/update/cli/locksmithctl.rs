@@ -5,7 +5,9 @@
 use clap::{ArgAction, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use serde::Serialize;
 
-use crate::cli::locksmith::{LockFlags, VERSION, identity, local_machine};
+use crate::cli::locksmith::{
+    LockFlags, LockPlace, MANUAL_RESTART, ManualRestart, VERSION, local_machine,
+};
 use crate::engine::client::UpdateClient;
 use crate::locksmith::machine::{Identity, Machine as _, MachineError};
 use crate::locksmith::{LockError, RebootLock};
@@ -14,9 +16,9 @@ use base::cli::applet::Applet;
 use base::cli::output::{Format, Listing, Output};
 use base::cli::{environment, runtime};
 use base::clock::{Clock as _, SystemClock, Timestamp};
+use base::durable_file::{self, Attributes};
 use base::exit::{Exit, Hint as _, chain, with_hint};
 use base::host::Linux;
-use base::random::Random;
 use base::tasks::Tasks;
 
 /// The entry in the table of applets.
@@ -78,7 +80,7 @@ enum Verb {
         #[arg(value_name = "SLOTS")]
         max: Vec<String>,
     },
-    /// Get a slot and restart this machine. Give the slot back afterwards, with `unlock`
+    /// Get a slot and restart this machine. A complete boot gives the slot back
     Reboot,
     /// Tell the programs on this machine that an update waits for the reboot, as a test
     SendNeedReboot,
@@ -101,7 +103,12 @@ fn holder(identity: &Identity, id: &str, now: Timestamp) -> Holder {
     if identity.id == id {
         return of_this;
     }
-    Holder { boot_id: String::new(), version_before: String::new(), ..of_this }
+    Holder {
+        boot_id: String::new(),
+        version_before: String::new(),
+        hardware: Vec::new(),
+        ..of_this
+    }
 }
 
 fn run(mut cli: Cli) -> Exit {
@@ -115,9 +122,15 @@ fn run(mut cli: Cli) -> Exit {
         return Exit::Ok;
     };
     let outcome = cli.lock.place("LOCKSMITHCTL", environment::variable).and_then(|place| {
-        let lock = RebootLock::new(place.keys, &place.group, Random::from_system());
-        let identity = identity(&Linux::default());
-        runtime::on_this_thread(act(verb, &lock, &identity, SystemClock.now(), &mut output))
+        let identity = Identity::read(&Linux::default());
+        runtime::on_this_thread(act(
+            verb,
+            &place,
+            &place.lock(),
+            &identity,
+            SystemClock.now(),
+            &mut output,
+        ))
     });
     match outcome {
         Ok(()) => Exit::Ok,
@@ -131,6 +144,7 @@ fn run(mut cli: Cli) -> Exit {
 /// Runs a command. The error is the message for the user.
 async fn act(
     verb: Verb,
+    place: &LockPlace,
     lock: &RebootLock,
     identity: &Identity,
     now: Timestamp,
@@ -174,7 +188,7 @@ async fn act(
             if !rustix::process::geteuid().is_root() {
                 return Err("Must be root to initiate reboot.".to_owned());
             }
-            reboot(lock, identity, now).await
+            reboot(place, identity, now).await
         }
         Verb::SendNeedReboot => {
             let sent = async { UpdateClient::connect().await?.announce_reboot().await };
@@ -184,9 +198,9 @@ async fn act(
 }
 
 /// Restarts this machine as the daemon does it.
-async fn reboot(lock: &RebootLock, identity: &Identity, now: Timestamp) -> Result<(), String> {
-    let tasks = Tasks::default();
-    let connected = local_machine(&tasks).await;
+async fn reboot(place: &LockPlace, identity: &Identity, now: Timestamp) -> Result<(), String> {
+    let (tasks, lock) = (Tasks::default(), place.lock());
+    let connected = local_machine(place, &tasks).await;
     let machine = connected.map_err(|error| {
         if let MachineError::Login(error) = &error {
             return format!("Error initializing login connection: {}", chain(error));
@@ -195,11 +209,18 @@ async fn reboot(lock: &RebootLock, identity: &Identity, now: Timestamp) -> Resul
     })?;
     let refused = |error: &MachineError| format!("Error rebooting: {}", chain(error));
     machine.check_inhibitors().await.map_err(|error| refused(&error))?;
+    let record = ManualRestart { boot_id: identity.boot_id.clone(), flags: place.flags.clone() };
+    let record = serde_json::to_vec(&record).map_err(|error| error.to_string())?;
+    // The flags may have a password.
+    let private = Attributes::mode(0o600);
+    durable_file::replace(MANUAL_RESTART.as_ref(), &record, private)
+        .map_err(|error| chain(&error))?;
     for id in or_this(identity, Vec::new())? {
         let holder = identity.holder(now, "locksmithctl reboot", "");
         lock.lock(&id, &holder).await.map_err(|error| failed("locking", &error))?;
     }
     let restarted = async {
+        machine.check_members().await?;
         machine.prepare().await?;
         machine.restart().await
     };
@@ -286,6 +307,7 @@ mod tests {
     use super::*;
     use base::cli::go_flags;
     use base::clock::ManualClock;
+    use base::random::Random;
     use rpc::keys::{Keys as _, Read, leaves};
     use store::memory_keys::MemoryKeys;
 
@@ -344,7 +366,7 @@ mod tests {
         let lock = RebootLock::new(keys.clone(), &place.group, Random::seeded(1));
         let machine = Identity { id: "MACHINE-ID".to_owned(), ..Identity::default() };
         let (mut output, kept) = Output::kept();
-        match act(cli.verb.unwrap(), &lock, &machine, NOW, &mut output).await {
+        match act(cli.verb.unwrap(), &place, &lock, &machine, NOW, &mut output).await {
             Ok(()) => format!("{}[0]", kept.out()),
             Err(message) => format!("{}2| {message}\n[1]", kept.out()),
         }

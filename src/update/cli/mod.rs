@@ -1,5 +1,6 @@
 //! Command lines of the update engine, `omahad`, locksmith and `coreos-install`. No decisions here.
 
+mod connection;
 pub mod coreos_install;
 mod locksmith;
 pub mod locksmithctl;

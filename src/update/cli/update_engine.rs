@@ -14,6 +14,7 @@ use base::clock::SystemClock;
 use base::disk::Files;
 use base::exit::{Exit, Hint, chain};
 use base::host::Linux;
+use base::http::proxy::Proxies;
 use base::http::web::WebClient;
 use base::limits::STOP_GRACE;
 use base::net::TokioNet;
@@ -90,7 +91,10 @@ pub(super) fn seams() -> Seams {
     Seams {
         disk: Arc::new(Files),
         host: Arc::new(Linux::default()),
-        web: Arc::new(WebClient::new(Arc::new(TokioNet::default()), USER_AGENT)),
+        web: Arc::new(
+            WebClient::new(Arc::new(TokioNet::default()), USER_AGENT)
+                .with_proxies(Proxies::of_process()),
+        ),
         clock: Arc::new(SystemClock),
         random: Arc::new(Random::from_system()),
     }

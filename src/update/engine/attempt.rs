@@ -1,6 +1,7 @@
 //! One attempt to update: check, download, verify, arm. The update server hears of each step.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -9,8 +10,8 @@ use tracing::info;
 use crate::engine::config::{Config, NoKeys, trusted_keys};
 use crate::engine::daemon::{EngineError, Order, Seams, slots};
 use crate::engine::download::{Download, WebSource};
-use crate::engine::extensions::{ExtensionError, Extensions, remove_docker};
-use crate::engine::install::{InstallError, install};
+use crate::engine::extensions::{ExtensionError, Extensions, Origin};
+use crate::engine::install::{InstallError, install, verify};
 use crate::engine::omaha::{CheckError, UpdateServer, event};
 use crate::engine::policy::{self, Facts, Ignored};
 use crate::engine::preferences::{Preference, Preferences};
@@ -22,6 +23,7 @@ use crate::wire::omaha::request::{EventResult, EventType, InstallSource};
 use crate::wire::payload::key::TrustedKeys;
 use base::clock::Timestamp;
 use base::durable_file::WriteError;
+use base::http::web::WebClient;
 use base::tasks::blocking;
 
 /// Version before the first update.
@@ -32,6 +34,8 @@ const NO_VERSION: &str = "0.0.0.0";
 pub(super) struct Attempt<'a> {
     pub(super) seams: &'a Seams,
     pub(super) config: &'a Config,
+    /// Client with the certificates of this machine.
+    pub(super) web: &'a Arc<WebClient>,
     pub(super) server: Option<&'a UpdateServer>,
     pub(super) preferences: &'a Preferences,
     pub(super) status: &'a watch::Sender<Status>,
@@ -117,7 +121,7 @@ impl AttemptError {
     }
 
     /// Returns `true` if the next attempt would probably fail, too.
-    const fn is_lasting(&self) -> bool {
+    pub(super) const fn is_lasting(&self) -> bool {
         matches!(self, Self::Install(error) if !matches!(error, InstallError::Transfer(_)))
     }
 }
@@ -134,7 +138,14 @@ impl Attempt<'_> {
         if let Some(path) = &self.order.file {
             let file = self.seams.disk.view(path);
             let file = file.map_err(|source| AttemptError::File { path: path.clone(), source })?;
-            let version = self.install(Box::new(FileSource::new(file)), None).await?;
+            let version = self
+                .install(
+                    Box::new(FileSource::new(file)),
+                    Origin::File(&*self.seams.disk, path),
+                    None,
+                    stop,
+                )
+                .await?;
             return Ok(Attempted { interval_seconds: 0, version: Some(version) });
         }
         let server = self.server.ok_or(AttemptError::NoServer)?;
@@ -142,8 +153,11 @@ impl Attempt<'_> {
         let previous = self.preferences.get(Preference::PreviousVersion);
         let previous = previous.unwrap_or_else(|| NO_VERSION.to_owned());
         let wanted = self.order.version.clone().or_else(|| self.pinned());
+        let is_news = !previous.is_empty();
         let answer = server.check(self.source, previous, &wanted.unwrap_or_default()).await?;
-        self.preferences.set(Preference::PreviousVersion, "")?;
+        if is_news {
+            self.preferences.set(Preference::PreviousVersion, "")?;
+        }
         let now = self.seams.clock.now();
         let seconds = i64::try_from(now.as_nanos() / 1_000_000_000).unwrap_or(i64::MAX);
         self.status.send_modify(|status| status.last_checked = seconds);
@@ -155,18 +169,18 @@ impl Attempt<'_> {
             Err(NoOffer::UpToDate) => return Ok(Attempted { interval_seconds, version: None }),
             Err(error) => return Err(CheckError::from(error).into()),
         };
-        policy::judge(&offer.version, &self.facts(&offer)?, now)?;
+        let is_ordered =
+            check.is_some_and(|check| check.is_ordered) && self.believes(&offer.version).await?;
+        policy::judge(&offer.version, &Facts { is_ordered, ..self.facts(&offer)? }, now)?;
         let download = Download {
             urls: offer.urls().collect(),
             size_bytes: offer.size_bytes.get(),
             failures_per_url_max: offer.failures_per_url_max,
             login: self.config.login.clone(),
         };
-        let extensions = Extensions { folder: self.extensions, running: &self.config.version };
-        let keys = self.trusted_keys()?;
-        extensions.bring(&offer.version, &download, &self.seams.web, &keys, stop).await?;
-        let source = WebSource::new(self.seams.web.clone(), download, stop.clone());
-        let installed = self.install(Box::new(source), Some(offer.clone())).await;
+        let source = Box::new(WebSource::new(self.web.clone(), download.clone(), stop.clone()));
+        let installed =
+            self.install(source, Origin::Web(self.web, &download), Some(offer.clone()), stop).await;
         match &installed {
             Ok(_) => self.preferences.set(Preference::PayloadAttempts, 0)?,
             Err(error) if error.is_lasting() && !offer.disable_payload_backoff => {
@@ -181,11 +195,26 @@ impl Attempt<'_> {
         Ok(Attempted { interval_seconds, version: Some(installed?) })
     }
 
-    /// Installs a payload, and lets the next boot try it. Returns its version.
+    /// Returns `true` if the server may order this older version. Without TLS anybody on the way could, so then it
+    /// must be the one that this machine ran before.
+    async fn believes(&self, version: &str) -> Result<bool, AttemptError> {
+        let seams = self.seams.clone();
+        let other = blocking(move || Ok::<_, EngineError>(slots(&seams)?.other()?)).await?;
+        let is_encrypted =
+            self.config.server.as_ref().is_some_and(|url| url.starts_with("https://"));
+        let before =
+            self.preferences.get(Preference::FormerVersion).or(other.map(|kernel| kernel.version));
+        Ok(is_encrypted || before.is_some_and(|before| before == version))
+    }
+
+    /// Installs a payload, and lets the next boot try it. Returns its version. The other slot keeps its system
+    /// until the signature is verified and the extensions are there.
     async fn install(
         &self,
         mut payload: Box<dyn Source>,
+        origin: Origin<'_>,
         offer: Option<Offer>,
+        stop: &CancellationToken,
     ) -> Result<String, AttemptError> {
         let keys = self.trusted_keys()?;
         self.status.send_modify(|status| {
@@ -197,18 +226,27 @@ impl Attempt<'_> {
         });
         self.report(EventType::DownloadStarted).await;
         self.set(Operation::Downloading);
-        let (seams, status) = (self.seams.clone(), self.status.clone());
-        let version = offer.as_ref().map(|offer| offer.version.clone());
-        let folder = self.extensions.to_owned();
-        let kept = [Some(self.config.version.clone()), version.clone()];
-        let write = move || {
+        let (seams, trusted, announced) = (self.seams.clone(), keys.clone(), offer.clone());
+        let check = move || {
             let slots = slots(&seams)?;
-            let other = slots.status()?.into_iter().find(|slot| !slot.running);
-            let dropped = other.and_then(|slot| slot.kernel).map(|kernel| kernel.version);
-            let (running, slot) = (slots.running()?, slots.clear()?);
-            if let Some(dropped) = dropped.as_ref().filter(|_| !kept.contains(&dropped)) {
-                remove_docker(&folder, dropped);
-            }
+            let manifest = verify(&mut *payload, &trusted, announced.as_ref())?;
+            manifest.iter().try_for_each(|manifest| slots.check_new(&manifest.usr.root_hash))?;
+            let version =
+                manifest.map(|manifest| manifest.version).or(announced.map(|offer| offer.version));
+            Ok::<_, AttemptError>((version, slots.other()?, slots, payload))
+        };
+        let (version, dropped, slots, mut payload) = blocking(check).await?;
+        let version =
+            version.filter(|version| !version.is_empty()).unwrap_or_else(|| "unknown".to_owned());
+        let extensions = Extensions { folder: self.extensions, running: &self.config.version };
+        extensions.bring(&version, origin, &keys, stop).await?;
+        let (running, slot) =
+            blocking(move || Ok::<_, SlotError>((slots.running()?, slots.clear()?))).await?;
+        if let Some(dropped) = dropped.filter(|dropped| dropped.version != version) {
+            extensions.remove(&dropped.version);
+        }
+        let status = self.status.clone();
+        let write = move || {
             let mut progress =
                 |part| status.send_modify(|status: &mut Status| status.progress = part);
             let offer = offer.as_ref();
@@ -219,8 +257,6 @@ impl Attempt<'_> {
         let (slot, written) = blocking(write).await?;
         self.report(EventType::DownloadFinished).await;
         self.set(Operation::Verifying);
-        let version = written.version.or(version).filter(|version| !version.is_empty());
-        let version = version.unwrap_or_else(|| "unknown".to_owned());
         let (root_hash, kernel_sha256) = (written.root_hash, written.kernel_sha256);
         let slot = blocking(move || slot.verify(&root_hash, &kernel_sha256)).await?;
         self.set(Operation::Finalizing);
@@ -251,6 +287,7 @@ impl Attempt<'_> {
             rejected: self.preferences.get(Preference::RejectedVersion),
             backoff_until: Timestamp::from_secs(self.preferences.number(Preference::BackoffExpiry)),
             requested: self.order.version.clone(),
+            is_ordered: false,
             on_demand: self.source == InstallSource::OnDemand,
         })
     }

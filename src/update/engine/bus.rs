@@ -38,8 +38,9 @@ fn row(status: &Status) -> StatusRow {
 
 #[zbus::interface(name = "com.coreos.update1.Manager")]
 impl Manager {
-    /// Starts an update check. While a reboot is due, or an update is in progress, nothing happens.
-    fn attempt_update(&self) {
+    /// Starts an update check, unless an update is in progress, or waits for the reboot and is still offered.
+    async fn attempt_update(&self) {
+        self.0.confirm(String::new()).await.ok();
         self.0.update(Order::default()).ok();
     }
 
@@ -72,6 +73,11 @@ impl Slots {
             pin,
         };
         self.0.update(order).map_err(|error| failed(&error))
+    }
+
+    /// Asks the server if the installed update is still offered, and cancels it if not.
+    async fn confirm(&self, waits_for: String) -> zbus::fdo::Result<()> {
+        self.0.confirm(waits_for).await.map_err(|error| failed(&error))
     }
 
     async fn roll_back(&self) -> zbus::fdo::Result<String> {

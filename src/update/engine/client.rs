@@ -74,6 +74,11 @@ impl UpdateClient {
         self.call(SLOTS, "Update", &(version, file, pin)).await
     }
 
+    /// Lets the engine ask if its installed update is still offered. The server hears why the restart waits.
+    pub async fn confirm(&self, waits_for: &str) -> Result<(), UpdateClientError> {
+        self.call(SLOTS, "Confirm", &(waits_for,)).await
+    }
+
     /// Lets the next boot start the other slot. Returns its version.
     pub async fn roll_back(&self) -> Result<String, UpdateClientError> {
         self.call(SLOTS, "RollBack", &()).await

@@ -9,6 +9,7 @@ use crate::wire::omaha::APP_ID;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::env_file;
 use base::host::Host;
+use base::net::tls::TlsFiles;
 
 /// Files with settings. The first one belongs to the machine, the others to the system.
 const FILES: [&str; 3] =
@@ -36,10 +37,12 @@ pub struct Config {
     pub server: Option<String>,
     /// Group of machines that receive the same version.
     pub group: String,
-    /// Name of the machine, chosen by its owner.
+    /// Name of the machine: the one that its owner chose, or the host name.
     pub alias: String,
     /// User and password for the download.
     pub login: Option<(String, String)>,
+    /// Certificates for the servers.
+    pub tls: TlsFiles,
     /// Version of the running system.
     pub version: String,
     /// Board.
@@ -53,16 +56,12 @@ pub struct Config {
 impl Config {
     /// Reads the files of a machine. Missing files are empty.
     pub fn read(host: &dyn Host) -> Self {
-        let files = |paths: &[&str]| -> Vec<BTreeMap<String, String>> {
-            let text = |path: &&str| host.read(Path::new(path)).unwrap_or_default();
-            paths.iter().map(|path| env_file::parse(&text(path))).collect()
+        let (settings, oem) = (settings(host), merged(host, &OEM_FILES));
+        let value = |file: &BTreeMap<String, String>, name: &str| {
+            file.get(name).cloned().unwrap_or_default()
         };
-        let value = |files: &[BTreeMap<String, String>], name: &str| {
-            let mut set = files.iter().filter_map(|file| file.get(name));
-            set.next().cloned().unwrap_or_default()
-        };
-        let (settings, oem) = (files(&FILES), files(&OEM_FILES));
         let setting = |name| value(&settings, name);
+        let path = |name| Some(setting(name)).filter(|path| !path.is_empty());
         let or = |text: String, default: &str| {
             if text.is_empty() { default.to_owned() } else { text }
         };
@@ -70,16 +69,47 @@ impl Config {
         Self {
             server: Some(setting("SERVER")).filter(|url| !url.is_empty() && url != DISABLED),
             group: or(setting("GROUP"), "stable"),
-            alias: setting("MACHINE_ALIAS"),
+            alias: or(
+                setting("MACHINE_ALIAS"),
+                host.hostname()
+                    .ok()
+                    .filter(|name| name != "localhost")
+                    .as_deref()
+                    .unwrap_or_default(),
+            ),
+            tls: TlsFiles {
+                authorities: path("CA_FILE"),
+                certificate: path("CERT_FILE"),
+                key: path("KEY_FILE"),
+            },
             login: (!user.is_empty()).then(|| (user, setting("DOWNLOAD_PASSWORD"))),
             version: or(
                 setting("COREOS_RELEASE_VERSION"),
-                &value(&files(&[OS_RELEASE]), "VERSION"),
+                &value(&merged(host, &[OS_RELEASE]), "VERSION"),
             ),
             board: or(setting("COREOS_RELEASE_BOARD"), "amd64-usr"),
             app_id: or(setting("COREOS_RELEASE_APPID"), APP_ID),
             oem: (value(&oem, "ID"), value(&oem, "VERSION_ID")),
         }
+    }
+}
+
+/// Returns all settings by their names, also those for other programs.
+pub fn settings(host: &dyn Host) -> BTreeMap<String, String> {
+    merged(host, &FILES)
+}
+
+fn merged(host: &dyn Host, paths: &[&str]) -> BTreeMap<String, String> {
+    let text = |path: &&str| host.read(Path::new(path)).unwrap_or_default();
+    paths.iter().rev().flat_map(|path| env_file::parse(&text(path))).collect()
+}
+
+/// Warns of a line in the machine's file that sets nothing.
+pub fn warn_of_bad_line(host: &dyn Host) {
+    if let Some(line) =
+        env_file::first_bad_line(&host.read(Path::new(FILES[0])).unwrap_or_default())
+    {
+        tracing::warn!("{} line {line} is ignored: it is not `NAME=VALUE`", FILES[0]);
     }
 }
 
@@ -114,7 +144,7 @@ mod tests {
     #[test]
     fn first_file_with_a_setting_counts() {
         let host = MemoryHost::default();
-        host.write(FILES[0], b"GROUP=beta\r\nREBOOT_STRATEGY=off\n");
+        host.write(FILES[0], "\u{feff}GROUP = beta  # ours\r\nREBOOT_STRATEGY=off\n".as_bytes());
         host.write(FILES[1], b"GROUP=stable\nSERVER='https://update.example/v1/update/'\n");
         host.write(FILES[2], b"COREOS_RELEASE_VERSION=0.2.0\nSERVER=http://other/\n");
         host.write(OEM_FILES[1], b"ID=qemu\nVERSION_ID=0.1\n");

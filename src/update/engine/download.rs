@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
-use http::header::{AUTHORIZATION, CONTENT_RANGE, LOCATION, RANGE};
+use http::header::{AUTHORIZATION, CONTENT_RANGE, RANGE};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ use crate::engine::source::{Source, TransferError};
 use base::backoff::Backoff;
 use base::exit::chain;
 use base::http::client::StreamingResponse;
-use base::http::web::{RefusedRedirect, WebClient, WebError, WebRequest, redacted, redirect};
+use base::http::web::{WebClient, WebError, WebRequest, redacted};
 
 /// Time limit for a connection and the response headers, as in CoreOS.
 const HEADERS_DEADLINE: Duration = Duration::from_secs(30);
@@ -84,8 +84,6 @@ enum Failure {
     NoRanges,
     #[error("the file has another size than the update server announced")]
     Size,
-    #[error(transparent)]
-    Redirect(#[from] RefusedRedirect),
     #[error("no data for {} s", STALL_DEADLINE.as_secs())]
     Stalled,
     #[error("the response ended too early")]
@@ -97,9 +95,11 @@ impl Failure {
     fn is_transient(&self) -> bool {
         match self {
             Self::Web(error) => matches!(error, WebError::NoAnswer { .. }),
-            Self::Status(status) => status.is_server_error(),
+            Self::Status(status) => {
+                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
+            }
             Self::Stalled | Self::Ended => true,
-            Self::NoRanges | Self::Size | Self::Redirect(_) => false,
+            Self::NoRanges | Self::Size => false,
         }
     }
 }
@@ -177,41 +177,33 @@ impl WebSource {
 
     async fn request(&self, from: u64, to: u64) -> Result<OpenResponse, Failure> {
         let range = format!("bytes={from}-{}", to - 1);
-        let mut request = WebRequest::get(&self.download.urls[0]);
+        let mut request =
+            login(WebRequest::get(&self.download.urls[0]), self.download.login.as_ref());
         request.headers.push((RANGE, range));
-        request.headers.extend(self.download.login.as_ref().map(|(user, password)| {
-            (AUTHORIZATION, format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))))
-        }));
-        let mut redirects = 0;
-        loop {
-            let response = self.web.open(&request, HEADERS_DEADLINE).await?;
-            let header = |name| response.headers.get(name).and_then(|value| value.to_str().ok());
-            let is_part = match response.status {
-                StatusCode::PARTIAL_CONTENT => {
-                    let part = format!("bytes {from}-{}/{}", to - 1, self.download.size_bytes);
-                    if header(CONTENT_RANGE) != Some(&part) {
-                        return Err(Failure::Size);
-                    }
-                    true
+        let response = self.web.follow(&request, HEADERS_DEADLINE).await?;
+        let is_part = match response.status {
+            StatusCode::PARTIAL_CONTENT => {
+                let part = format!("bytes {from}-{}/{}", to - 1, self.download.size_bytes);
+                if response.headers.get(CONTENT_RANGE).is_none_or(|found| *found != part) {
+                    return Err(Failure::Size);
                 }
-                StatusCode::OK if from == 0 => false,
-                StatusCode::OK => return Err(Failure::NoRanges),
-                StatusCode::RANGE_NOT_SATISFIABLE => return Err(Failure::Size),
-                status if status.is_redirection() => {
-                    redirects += 1;
-                    let location = header(LOCATION).ok_or(Failure::Status(status))?;
-                    let target = redirect(&request.url, location, redirects)?;
-                    if target.other_server {
-                        request.headers.truncate(1);
-                    }
-                    request.url = target.url;
-                    continue;
-                }
-                status => return Err(Failure::Status(status)),
-            };
-            return Ok(OpenResponse { response, at: from, chunk: Bytes::new(), is_part });
-        }
+                true
+            }
+            StatusCode::OK if from == 0 => false,
+            StatusCode::OK => return Err(Failure::NoRanges),
+            StatusCode::RANGE_NOT_SATISFIABLE => return Err(Failure::Size),
+            status => return Err(Failure::Status(status)),
+        };
+        Ok(OpenResponse { response, at: from, chunk: Bytes::new(), is_part })
     }
+}
+
+/// Adds a user and a password to a request.
+pub fn login(mut request: WebRequest, login: Option<&(String, String)>) -> WebRequest {
+    request.headers.extend(login.map(|(user, password)| {
+        (AUTHORIZATION, format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))))
+    }));
+    request
 }
 
 impl Source for WebSource {

@@ -8,24 +8,22 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::engine::download::{Download, WebSource};
-use crate::engine::source::{Source as _, TransferError};
-use crate::installer::{RemoteError, fetch, size_of};
-use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
+use crate::engine::download::Download;
+use crate::engine::source::{Source, TransferError};
+use crate::installer::{Image, OpenError};
+use crate::wire::payload::key::TrustedKeys;
+use base::disk::Disk;
 use base::durable_file::WriteError;
 use base::exit::Hint;
 use base::http::web::WebClient;
 use base::sha256::Sha256;
 use base::tasks::blocking;
 
-/// Ending of an extension, and of its signature.
+/// Ending of an extension.
 const IMAGE: &str = ".raw";
-const SIGNATURE: &str = ".sig";
 
 /// Size of one read or write, in bytes.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -33,17 +31,19 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// An extension is missing for the new version.
 #[derive(Debug, thiserror::Error)]
 pub enum ExtensionError {
-    /// The server has none.
-    #[error("the server has no extension `{name}` for version {version}")]
+    /// There is none beside the payload.
+    #[error("{place} has no extension `{name}` for version {version}")]
     Missing {
+        /// Server or folder.
+        place: String,
         /// Name of the extension.
         name: String,
         /// New version.
         version: String,
     },
-    /// The server does not answer as it should.
+    /// The extension cannot be opened.
     #[error(transparent)]
-    Remote(#[from] RemoteError),
+    Open(#[from] OpenError),
     /// The extension cannot be read.
     #[error(transparent)]
     Transfer(#[from] TransferError),
@@ -61,7 +61,42 @@ impl Hint for ExtensionError {
             Self::Missing { name, .. } => Some(format!(
                 "publish it, or remove /var/lib/extensions/{name}-*.raw to update without it"
             )),
-            Self::Remote(_) | Self::Transfer(_) | Self::Signature(_) | Self::Write(_) => None,
+            Self::Open(_) | Self::Transfer(_) | Self::Signature(_) | Self::Write(_) => None,
+        }
+    }
+}
+
+/// Place of a payload.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Origin<'a> {
+    Web(&'a Arc<WebClient>, &'a Download),
+    File(&'a dyn Disk, &'a Path),
+}
+
+impl Origin<'_> {
+    /// Opens a file beside the payload.
+    async fn open(self, file: &str, stop: &CancellationToken) -> Result<Image, OpenError> {
+        match self {
+            Self::File(disk, payload) => Image::in_file(disk, &payload.with_file_name(file)),
+            Self::Web(web, payload) => {
+                let base = payload.urls.first().and_then(|url| url.rsplit_once('/'));
+                Image::at_url(
+                    web,
+                    format!("{}/{file}", base.unwrap_or_default().0),
+                    payload,
+                    stop.clone(),
+                )
+                .await
+            }
+        }
+    }
+
+    fn place(self) -> String {
+        match self {
+            Self::File(_, payload) => {
+                format!("`{}`", payload.parent().unwrap_or(payload).display())
+            }
+            Self::Web(..) => "the server".to_owned(),
         }
     }
 }
@@ -80,8 +115,7 @@ impl Extensions<'_> {
     pub(super) async fn bring(
         &self,
         version: &str,
-        payload: &Download,
-        web: &Arc<WebClient>,
+        origin: Origin<'_>,
         keys: &TrustedKeys,
         stop: &CancellationToken,
     ) -> Result<(), ExtensionError> {
@@ -90,38 +124,30 @@ impl Extensions<'_> {
             if self.folder.join(&file).exists() {
                 continue;
             }
-            let base = payload.urls.first().and_then(|url| url.rsplit_once('/'));
-            let url = format!("{}/{file}", base.unwrap_or_default().0);
-            let signature = fetch(web, &format!("{url}{SIGNATURE}")).await;
-            let signature = signature.map_err(|error| {
-                if matches!(error, RemoteError::Status { status: 404, .. }) {
-                    ExtensionError::Missing { name: name.clone(), version: version.to_owned() }
-                } else {
-                    error.into()
+            let Image { mut source, signature } = match origin.open(&file, stop).await {
+                Err(error) if error.is_missing() => {
+                    return Err(ExtensionError::Missing {
+                        place: origin.place(),
+                        name,
+                        version: version.to_owned(),
+                    });
                 }
-            })?;
-            let signature = STANDARD.decode(signature.trim_ascii()).ok();
-            let signature =
-                signature.and_then(|bytes| <[u8; SIGNATURE_BYTES]>::try_from(bytes).ok());
-            let signature = signature.ok_or_else(|| ExtensionError::Signature(name.clone()))?;
-            let size_bytes = size_of(web, &url).await?;
-            let download = Download { urls: vec![url], size_bytes, ..payload.clone() };
-            let mut source = WebSource::new(web.clone(), download, stop.clone());
+                opened => opened?,
+            };
             let (path, keys) = (self.folder.join(&file), keys.clone());
             let write = move || {
-                source.read_in_order();
                 let new = path.with_file_name(format!(".{file}.new"));
-                let digest = copy(&mut source, size_bytes, &new)?;
-                if !keys.verify(&digest, &signature) {
-                    fs::remove_file(&new).ok();
-                    return Err(ExtensionError::Signature(name));
-                }
+                let verified = copy(&mut *source, &new).and_then(|digest| {
+                    let is_signed =
+                        signature.is_some_and(|signature| keys.verify(&digest, &signature));
+                    if is_signed { Ok(()) } else { Err(ExtensionError::Signature(name)) }
+                });
+                verified.inspect_err(|_| drop(fs::remove_file(&new)))?;
                 info!(file, "fetched the extension for the new version");
                 fs::rename(&new, &path).map_err(failed(&path))
             };
             blocking(write).await?;
         }
-        self.remove_others(version);
         Ok(())
     }
 
@@ -133,26 +159,17 @@ impl Extensions<'_> {
         names.filter_map(|name| name.strip_suffix(&end).map(str::to_owned)).collect()
     }
 
-    /// Removes the extensions of versions that no slot has any more.
-    fn remove_others(&self, new: &str) {
-        for name in self.names(self.running) {
-            let kept = [self.running, new].map(|version| format!("{name}-{version}{IMAGE}"));
-            for file in fs::read_dir(self.folder).into_iter().flatten().flatten() {
-                let found = file.file_name().to_string_lossy().into_owned();
-                let is_other = found.starts_with(&format!("{name}-")) && !kept.contains(&found);
-                if is_other && found.ends_with(IMAGE) {
-                    // It only takes space.
-                    fs::remove_file(file.path()).ok();
-                }
+    /// Removes the extensions of a version that has left its slot. The running system may have its Docker in `/usr`.
+    pub(super) fn remove(&self, version: &str) {
+        if version == self.running {
+            return;
+        }
+        for name in self.names(self.running).iter().map(String::as_str).chain(["docker"]) {
+            // It only takes space.
+            if fs::remove_file(self.folder.join(format!("{name}-{version}{IMAGE}"))).is_ok() {
+                info!(name, version, "removed the extension of a former system");
             }
         }
-    }
-}
-
-/// Removes the Docker of a version that has left its slot. Later versions have theirs in `/usr`.
-pub(super) fn remove_docker(folder: &Path, version: &str) {
-    if fs::remove_file(folder.join(format!("docker-{version}{IMAGE}"))).is_ok() {
-        info!(version, "removed the Docker of a former system");
     }
 }
 
@@ -162,7 +179,9 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> ExtensionError + use<> {
 }
 
 /// Copies an extension, and returns its SHA-256.
-fn copy(source: &mut WebSource, bytes: u64, to: &Path) -> Result<[u8; 32], ExtensionError> {
+fn copy(source: &mut dyn Source, to: &Path) -> Result<[u8; 32], ExtensionError> {
+    source.read_in_order();
+    let bytes = source.size_bytes()?;
     let mut file = File::create(to).map_err(failed(to))?;
     let mut sum = Sha256::default();
     let mut at = 0;

@@ -126,18 +126,30 @@ impl UpdateServer {
         self.send(source, app).await
     }
 
+    /// Asks again while an installed update waits for its restart, and tells the reason for the wait.
+    pub async fn confirm(
+        &self,
+        waits_for: &str,
+        target_version: String,
+    ) -> Result<Response, CheckError> {
+        let waits_for = waits_for.to_owned();
+        let app =
+            App { ping: true, update_check: true, target_version, waits_for, ..self.app.clone() };
+        self.send(InstallSource::Scheduler, app).await
+    }
+
     /// Tells the server that this machine is alive.
     pub async fn ping(&self) -> Result<(), CheckError> {
         let app = App { ping: true, ..self.app.clone() };
         self.send(InstallSource::Scheduler, app).await.map(drop)
     }
 
-    /// Reports an event. An update does not depend on the answer.
-    pub async fn report(&self, source: InstallSource, event: Event) {
+    /// Reports an event. Returns `false` if the server may accept it later.
+    pub async fn report(&self, source: InstallSource, event: Event) -> bool {
         let app = App { events: vec![event], ..self.app.clone() };
-        if let Err(error) = self.send(source, app).await {
-            debug!(%error, "the update server did not accept an event");
-        }
+        let Err(error) = self.send(source, app).await else { return true };
+        debug!(%error, "the update server did not accept an event");
+        matches!(error, CheckError::Status(400) | CheckError::Message(_))
     }
 
     async fn send(&self, install_source: InstallSource, app: App) -> Result<Response, CheckError> {
@@ -155,7 +167,7 @@ impl UpdateServer {
         let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         let mut tries = 1;
         loop {
-            match self.web.call(&request, DEADLINE, MESSAGE_BYTES_MAX).await {
+            match self.web.fetch(&request, DEADLINE, MESSAGE_BYTES_MAX).await {
                 Ok(response) if response.status.is_success() => {
                     return Ok(Response::parse(&response.body)?);
                 }

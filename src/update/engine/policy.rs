@@ -26,6 +26,8 @@ pub struct Facts {
     pub backoff_until: Timestamp,
     /// Version that somebody asked for by name.
     pub requested: Option<String>,
+    /// `true` if a person at the server has ordered the version, and this machine can believe that.
+    pub is_ordered: bool,
     /// `true` if somebody asked for an update now.
     pub on_demand: bool,
 }
@@ -79,7 +81,7 @@ pub fn judge(offered: &str, facts: &Facts, now: Timestamp) -> Result<(), Ignored
             return Ok(());
         }
     }
-    if is_older(offered, &facts.running) && facts.pinned.is_none() {
+    if is_older(offered, &facts.running) && facts.pinned.is_none() && !facts.is_ordered {
         let running = facts.running.clone();
         return Err(Ignored::Downgrade { offered: offered_text(), running });
     }
@@ -129,6 +131,7 @@ mod tests {
         check("2.0.0-dev.7", &facts(), Some(reason));
         check("2.0.0-dev.7", &Facts { on_demand: true, ..facts() }, Some(reason));
         check("10.0.0", &facts(), None);
+        check("1.0.0", &Facts { is_ordered: true, ..facts() }, None);
         let wanted = || Some("1.0.0".to_owned());
         check("1.0.0", &Facts { requested: wanted(), ..facts() }, None);
         check("1.0.0", &Facts { pinned: wanted(), ..facts() }, None);

@@ -15,12 +15,16 @@ pub enum Preference {
     AlephVersion,
     /// Version before the last update, until a server has received it. Then it is empty.
     PreviousVersion,
+    /// Version that ran before the present one. Only our engine has it.
+    FormerVersion,
     /// Version that the next boot tries. Only our engine has it.
     ExpectedVersion,
     /// Version that did not boot, or that somebody left by a rollback. Only our engine has it.
     RejectedVersion,
     /// Last version that did not boot, and the reason. Only our engine has it.
     Fallback,
+    /// Error code and reason of a failed version, until a server has received them. Only our engine has it.
+    Unreported,
     /// Version that this machine stays on. Only our engine has it.
     PinnedVersion,
     /// SHA-256 of the last payload that was offered.
@@ -36,9 +40,11 @@ impl Preference {
         match self {
             Self::AlephVersion => "aleph-version",
             Self::PreviousVersion => "previous-version",
+            Self::FormerVersion => "former-version",
             Self::ExpectedVersion => "expected-version",
             Self::RejectedVersion => "rejected-version",
             Self::Fallback => "fallback",
+            Self::Unreported => "unreported-failure",
             Self::PinnedVersion => "pinned-version",
             Self::ResponseHash => "update-check-response-hash",
             Self::PayloadAttempts => "payload-attempt-number",

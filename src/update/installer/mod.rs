@@ -7,11 +7,11 @@
 //! boots a part of an image.
 
 mod cloud_config;
-mod remote;
+mod image;
 mod target;
 mod writer;
 
 pub use cloud_config::{ConfigError, add_cloud_config, read_partitions};
-pub use remote::{RemoteError, fetch, size_of};
+pub use image::{Image, OpenError};
 pub use target::{Target, TargetError};
 pub use writer::{ImageError, write};

@@ -8,7 +8,7 @@ use base::disk::Disk;
 use base::host::Host;
 
 const BLOCK_DEVICES: &str = "/sys/block";
-/// Unit of sizes in sysfs, in bytes.
+/// Unit of sizes in sysfs and in the partition table of an image, in bytes.
 const SECTOR_BYTES: u64 = 512;
 
 /// Error for a device.
@@ -20,6 +20,9 @@ pub enum TargetError {
     /// The path is not a whole disk.
     #[error("`{}` is not a disk", .0.display())]
     NoDisk(PathBuf),
+    /// The firmware would not find the partition table.
+    #[error("the disk has sectors of {0} bytes, and the image needs {SECTOR_BYTES}")]
+    Sectors(u64),
     /// The disk is in use.
     #[error("`{}` is in use: {reason}", device.display())]
     InUse {
@@ -55,6 +58,11 @@ impl Target {
         };
         let sectors: u64 =
             text(folder.join("size")).and_then(|size| size.parse().ok()).ok_or_else(no_disk)?;
+        let sector_bytes =
+            text(folder.join("queue/logical_block_size")).and_then(|size| size.parse().ok());
+        if let Some(other) = sector_bytes.filter(|bytes| *bytes != SECTOR_BYTES) {
+            return Err(TargetError::Sectors(other));
+        }
         let target = Self {
             device: device.to_owned(),
             bytes: sectors * SECTOR_BYTES,
@@ -115,5 +123,10 @@ mod tests {
         host.write("/proc/mounts", b"");
         put("sdb/sdb1/holders/dm-0", "");
         assert_eq!(examine("/dev/sdb").unwrap_err(), "`/dev/sdb` is in use: dm-0 uses `/dev/sdb1`");
+        put("sdb/queue/logical_block_size", "4096\n");
+        assert_eq!(
+            examine("/dev/sdb").unwrap_err(),
+            "the disk has sectors of 4096 bytes, and the image needs 512"
+        );
     }
 }

@@ -23,6 +23,14 @@ pub enum ImageError {
     /// The image has no partition table.
     #[error("the file is not a disk image")]
     NoImage,
+    /// The image is shorter than its partition table says.
+    #[error("the image is cut off: it has {bytes} of {whole_bytes} bytes")]
+    Cut {
+        /// Its size.
+        bytes: u64,
+        /// Size by its table.
+        whole_bytes: u64,
+    },
     /// The image has another signature.
     #[error("the image is not signed with a trusted key")]
     Signature,
@@ -37,41 +45,49 @@ pub enum ImageError {
     Damaged(u64),
 }
 
-/// Writes an image. With a signature, it is verified before the disk can boot.
+/// Writes an image. With a signature, it is verified before the disk can boot. `progress` receives the written part
+/// in percent.
 pub fn write(
     source: &mut dyn Source,
     signature: Option<(&TrustedKeys, &[u8; SIGNATURE_BYTES])>,
     disk: &dyn DiskFile,
+    progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
     source.read_in_order();
     let room_bytes = disk.len().map_err(ImageError::Write)?;
+    let file_bytes =
+        source.size_bytes().map_err(|error| ImageError::Read(io::Error::other(error)))?;
     let mut reader =
         BufReader::with_capacity(PIECE_BYTES, SourceReader::new(source, signature.is_some()));
     let is_compressed = reader.fill_buf().map_err(ImageError::Read)?.starts_with(&ZSTD);
-    let mut sums = Vec::new();
-    let mut first = Vec::new();
+    let (mut sums, mut first) = (Vec::new(), Vec::new());
     let mut copy = |image: &mut dyn Read| {
+        first = piece(image)?;
+        let table = first.get(512..1024).and_then(gpt::header).ok_or(ImageError::NoImage)?;
+        // The copy of the table is in the last sector.
+        let whole_bytes = table.other_sector.saturating_add(1).saturating_mul(512);
+        let check = |bytes: u64| match bytes {
+            _ if bytes.max(whole_bytes) > room_bytes => Err(ImageError::TooLarge(room_bytes)),
+            _ if bytes < whole_bytes => Err(ImageError::Cut { bytes, whole_bytes }),
+            _ => Ok(()),
+        };
+        check(if is_compressed { whole_bytes } else { file_bytes })?;
+        sums.push((crc32c::crc32c(&first), first.len()));
+        let mut at = first.len() as u64;
         loop {
-            let at = (sums.len() * PIECE_BYTES) as u64;
-            let mut piece = Vec::with_capacity(PIECE_BYTES);
-            let read = image.take(PIECE_BYTES as u64).read_to_end(&mut piece);
-            if read.map_err(ImageError::Read)? == 0 {
-                return Ok(());
-            }
-            if at + piece.len() as u64 > room_bytes {
-                return Err(ImageError::TooLarge(room_bytes));
+            let piece = piece(image)?;
+            let end = at + piece.len() as u64;
+            if piece.is_empty() || end > room_bytes {
+                return check(end);
             }
             sums.push((crc32c::crc32c(&piece), piece.len()));
-            if at == 0 {
-                if piece.get(512..1024).and_then(gpt::header).is_none() {
-                    return Err(ImageError::NoImage);
-                }
-                first = piece;
-            } else if piece.iter().all(|byte| *byte == 0) {
+            if piece.iter().all(|byte| *byte == 0) {
                 disk.write_zeros(at, piece.len() as u64).map_err(ImageError::Write)?;
             } else {
                 disk.write_at(at, &piece).map_err(ImageError::Write)?;
             }
+            at = end;
+            progress((at * 100 / whole_bytes).min(100));
         }
     };
     if is_compressed {
@@ -98,6 +114,12 @@ pub fn write(
         }
     }
     Ok(())
+}
+
+fn piece(image: &mut dyn Read) -> Result<Vec<u8>, ImageError> {
+    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    image.take(PIECE_BYTES as u64).read_to_end(&mut piece).map_err(ImageError::Read)?;
+    Ok(piece)
 }
 
 /// Reads a source from its beginning to its end, and computes its SHA-256 if there is a signature.
@@ -171,7 +193,7 @@ mod tests {
         let mut source = FileSource::new(file(&disk, "image", image));
         let signature = pair(secret).0.sign(&Sha256::digest(image));
         let (_, keys) = pair(1);
-        let result = write(&mut source, Some((&keys, &signature)), &*target);
+        let result = write(&mut source, Some((&keys, &signature)), &*target, &mut |_| {});
         let mut bytes = vec![0; 3 << 20];
         target.read_at(0, &mut bytes).unwrap();
         assert!(result.is_ok() || bytes[..PIECE_BYTES] == vec![7; PIECE_BYTES], "it may boot");
@@ -192,6 +214,10 @@ mod tests {
         assert!(matches!(written(&image, 2), Err(ImageError::Signature)));
         assert!(matches!(written(&image[512..], 1), Err(ImageError::NoImage)));
         assert!(matches!(written(b"text", 1), Err(ImageError::NoImage)));
+        let cut = &image[..2 << 20];
+        for cut in [cut, &zstd::encode_all(cut, 3).unwrap()] {
+            assert!(matches!(written(cut, 1), Err(ImageError::Cut { .. })));
+        }
         let large = [&image[..], &vec![1; 2 << 20]].concat();
         assert!(matches!(written(&large, 1), Err(ImageError::TooLarge(_))));
         let compressed = zstd::encode_all(&image[..], 3).unwrap();

@@ -29,6 +29,12 @@ impl Strategy {
         }
     }
 
+    /// Returns the strategy of a machine that may have a lock on another one. A configured lock is always asked.
+    #[must_use]
+    pub fn with_lock(self, is_configured: bool) -> Self {
+        if self == Self::BestEffort && is_configured { Self::EtcdLock } else { self }
+    }
+
     fn parse(name: &str) -> Option<Self> {
         let all = [Self::Reboot, Self::EtcdLock, Self::BestEffort, Self::Off];
         all.into_iter().find(|strategy| strategy.name() == name)
@@ -109,6 +115,10 @@ mod tests {
         let config = read(&[]).unwrap();
         assert_eq!(config.strategy, Strategy::BestEffort);
         assert!(config.windows.is_always());
+        assert_eq!(
+            [config.strategy, Strategy::Off].map(|it| it.with_lock(true)),
+            [Strategy::EtcdLock, Strategy::Off]
+        );
     }
 
     #[test]

@@ -84,7 +84,7 @@ enum NotNow {
 enum AfterBoot {
     /// The restart went well, or nobody knows its purpose.
     GiveBack,
-    /// The restart has not happened yet.
+    /// The restart has not happened yet, or it is that of a clone.
     Keep,
     /// The machine has left its new version again.
     Report,
@@ -93,6 +93,7 @@ enum AfterBoot {
 /// Decides about the lock that the machine holds.
 fn after_boot(holder: Option<&Holder>, identity: &Identity) -> AfterBoot {
     match holder {
+        Some(holder) if holder.is_clone_of(&identity.hardware) => AfterBoot::Keep,
         Some(holder) if !holder.boot_id.is_empty() && holder.boot_id == identity.boot_id => {
             AfterBoot::Keep
         }
@@ -107,6 +108,12 @@ fn after_boot(holder: Option<&Holder>, identity: &Identity) -> AfterBoot {
     }
 }
 
+/// Decides about the lock that the machine holds for a restart that does not happen.
+fn after_cancel(holder: Option<&Holder>, identity: &Identity) -> AfterBoot {
+    let is_foreign = holder.is_some_and(|holder| holder.is_clone_of(&identity.hardware));
+    if is_foreign { AfterBoot::Keep } else { AfterBoot::GiveBack }
+}
+
 impl Daemon {
     /// Runs until the machine has restarted.
     pub async fn run(&self, coordinator: &mut Coordinator) -> Result<(), DaemonError> {
@@ -115,11 +122,7 @@ impl Daemon {
         let strategy = self.config.strategy.name();
         info!("locksmithd starting currentOperation={operation:?} strategy={strategy:?}");
         coordinator.set(State::Running);
-        let mut last_restart = pin!(async {
-            self.machine.booted().await?;
-            self.end_restart().await;
-            Ok::<_, MachineError>(())
-        });
+        let mut last_restart = pin!(self.end_restart());
         let mut has_ended = tokio::select! {
             biased;
             ended = &mut last_restart => ended.map(|()| true)?,
@@ -171,8 +174,15 @@ impl Daemon {
         }
     }
 
-    /// Gives back the lock from before the boot, however long the store is away.
-    async fn end_restart(&self) {
+    /// Gives back the lock from before the boot, once that is complete.
+    pub async fn end_restart(&self) -> Result<(), MachineError> {
+        self.machine.booted().await?;
+        self.release(after_boot).await;
+        Ok(())
+    }
+
+    /// Does with this machine's lock what `decide` says, however long the store is away.
+    async fn release(&self, decide: fn(Option<&Holder>, &Identity) -> AfterBoot) {
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         loop {
             let ended = async {
@@ -180,7 +190,7 @@ impl Daemon {
                     return Ok(());
                 }
                 let holder = self.turn.holder().await?;
-                match after_boot(holder.as_ref(), &self.identity) {
+                match decide(holder.as_ref(), &self.identity) {
                     AfterBoot::Keep => {}
                     AfterBoot::GiveBack => {
                         if self.turn.give_back().await? {
@@ -215,15 +225,27 @@ impl Daemon {
         update: &Update,
         coordinator: &mut Coordinator,
     ) -> Result<bool, DaemonError> {
-        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        // A free lock starts the waits for the machine anew.
+        let [mut for_lock, mut for_machine] =
+            [(); 2].map(|()| Backoff::new(FIRST_PAUSE, LONGEST_PAUSE));
+        let (mut waits_for, mut may_hold) = (String::new(), false);
         loop {
-            self.wait_for_window().await;
-            if !self.machine.needs_restart(update).await? {
+            if !self.wait_for_window(update).await?
+                || !self.machine.needs_restart(update, &waits_for).await?
+            {
+                if may_hold {
+                    self.release(after_cancel).await;
+                }
                 return Ok(false);
             }
-            let Err(why) = self.prepare(update).await else { break };
-            let pause = backoff.next_wait();
+            let Err(why) = self.prepare(update, &mut may_hold).await else { break };
+            let is_lock = matches!(why, NotNow::NoSlot { .. });
+            let pause = if is_lock { &mut for_lock } else { &mut for_machine }.next_wait();
             warn!("Failed to acquire lock: {}. Retrying in {pause:?}.", chain(&why));
+            waits_for = format!("{}{}", if is_lock { "lock: " } else { "" }, chain(&why));
+            if !self.machine.needs_restart(update, &waits_for).await? {
+                continue;
+            }
             match why {
                 NotNow::NoSlot { moment, .. } => tokio::select! {
                     biased;
@@ -234,32 +256,44 @@ impl Daemon {
                 NotNow::Turn(_) | NotNow::Machine(_) => sleep(pause).await,
             }
         }
-        coordinator.set(State::Rebooting);
-        if let Err(error) = self.machine.restart().await {
-            self.machine.stay().await?;
-            if let Err(why) = self.turn.give_back().await {
-                warn!("this machine keeps the lock: {}", chain(&why));
+        let restarted = async {
+            if !self.machine.needs_restart(update, "").await? {
+                return Ok(false);
             }
-            return Err(error.into());
+            coordinator.set(State::Rebooting);
+            self.machine.restart().await.map(|()| true)
+        };
+        let restarted = restarted.await;
+        if !matches!(restarted, Ok(true)) {
+            let (stayed, ()) =
+                tokio::join!(biased; self.machine.stay(), self.release(after_cancel));
+            stayed?;
         }
-        Ok(true)
+        Ok(restarted?)
     }
 
-    async fn wait_for_window(&self) {
+    /// Waits until the machine may restart. Returns `false` if the update was cancelled.
+    async fn wait_for_window(&self, update: &Update) -> Result<bool, MachineError> {
         loop {
             let now = self.clock.now();
             let Some(next) = self.config.windows.next(now).filter(|next| !next.contains(now))
             else {
-                return;
+                return Ok(true);
             };
+            let waits_for =
+                format!("window: it restarts at {}", self.config.windows.local(next.start));
+            if !self.machine.needs_restart(update, &waits_for).await? {
+                return Ok(false);
+            }
             let wait = next.start.since(now);
             info!("Waiting for {wait:?} to reboot.");
             sleep(wait.min(WINDOW_SLEEP_MAX)).await;
         }
     }
 
-    /// Gets the lock and prepares the machine. After an error the lock is free again.
-    async fn prepare(&self, update: &Update) -> Result<(), NotNow> {
+    /// Gets the lock and prepares the machine. Sets `may_hold` before it asks for the lock, since the answer may be
+    /// lost. After an error of the machine the lock is free again.
+    async fn prepare(&self, update: &Update, may_hold: &mut bool) -> Result<(), NotNow> {
         self.machine.check_inhibitors().await?;
         let needs_lock = self.needs_lock().await?;
         if needs_lock {
@@ -272,14 +306,24 @@ impl Daemon {
             };
             let holder = self.identity.holder(self.clock.now(), &reason, &update.version);
             let moment = self.turn.moment().await;
+            *may_hold = true;
             let taken = self.turn.take(&holder).await;
             taken.map_err(|error| NotNow::NoSlot { moment, why: chain(&error) })?;
         }
+        let check_members =
+            async || if needs_lock { self.machine.check_members().await } else { Ok(()) };
         let prepared = async {
+            check_members().await?;
             if self.machine.tell_people(NOTICE_TEXT).await? > 0 {
                 sleep(NOTICE).await;
             }
-            self.machine.prepare().await
+            self.machine.prepare().await?;
+            // Minutes may have passed.
+            let checked = check_members().await;
+            if checked.is_err() {
+                self.machine.stay().await?;
+            }
+            checked
         };
         if let Err(error) = prepared.await {
             if needs_lock {
@@ -320,6 +364,9 @@ mod tests {
         assert_eq!(decide("before", "0.9.0", "1.0.0"), AfterBoot::GiveBack);
         assert_eq!(decide("before", "1.0.0", ""), AfterBoot::GiveBack);
         assert_eq!(decide("", "", ""), AfterBoot::GiveBack);
+        let other = Holder { hardware: vec!["1".to_owned()], ..Holder::default() };
+        let clone = Identity { hardware: vec!["2".to_owned()], ..Identity::default() };
+        assert_eq!(after_boot(Some(&other), &clone), AfterBoot::Keep);
         assert_eq!(after_boot(None, &identity), AfterBoot::GiveBack);
     }
 }

@@ -13,16 +13,20 @@ use axum::routing::post;
 use http::{HeaderName, Method, StatusCode, header};
 
 use crate::locksmith::lock::{LockError, RebootLock};
+use crate::machine_tls;
 use crate::wire::fleet_lock::{
     Client, DEFAULT_GROUP, HEADER, MESSAGE_BYTES_MAX, PRE_REBOOT, Refusal, Request as Message,
     STEADY_STATE,
 };
-use crate::wire::locksmith::{self, Holder};
+use crate::wire::locksmith::Holder;
 use base::clock::Clock;
 use base::durable_file::{self, Attributes, WriteError};
 use base::exit::chain;
 use base::http::body;
+use base::http::guard::Guard;
 use base::http::web::{WebClient, WebError, WebRequest};
+use base::net::CertificateSlot;
+use base::net::tls::Right;
 use base::random::Random;
 use rpc::keys::Keys;
 
@@ -49,7 +53,7 @@ pub enum FleetLockError {
 /// Client of a server. It keeps the reason for the restart in a file, since the server does not.
 #[derive(Debug)]
 pub struct FleetLock {
-    web: WebClient,
+    web: Arc<WebClient>,
     url: String,
     client: Client,
     record: PathBuf,
@@ -57,7 +61,13 @@ pub struct FleetLock {
 
 impl FleetLock {
     /// Creates a client for the server at `url`. An empty group is the default one.
-    pub fn new(web: WebClient, url: &str, machine: &str, group: &str, record: PathBuf) -> Self {
+    pub fn new(
+        web: Arc<WebClient>,
+        url: &str,
+        machine: &str,
+        group: &str,
+        record: PathBuf,
+    ) -> Self {
         let group = if group.is_empty() { DEFAULT_GROUP } else { group }.to_owned();
         let client = Client { id: machine.to_owned(), group };
         Self { web, url: url.trim_end_matches('/').to_owned(), client, record }
@@ -98,7 +108,7 @@ impl FleetLock {
             headers: vec![(HeaderName::from_static(HEADER), "true".to_owned())],
             body: Some(("application/json", json(&message).into())),
         };
-        let response = self.web.call(&request, DEADLINE, MESSAGE_BYTES_MAX).await?;
+        let response = self.web.fetch(&request, DEADLINE, MESSAGE_BYTES_MAX).await?;
         if response.status == StatusCode::OK {
             return Ok(());
         }
@@ -116,6 +126,8 @@ pub struct Server {
     pub keys: Arc<dyn Keys>,
     /// Clock for the times of the holders.
     pub clock: Arc<dyn Clock>,
+    /// Decides which machines are served.
+    pub guard: Guard,
 }
 
 /// Returns the routes of the server.
@@ -129,6 +141,10 @@ pub fn router(server: Server) -> Router {
 /// Returns the machine of a request and the lock of its group.
 async fn parse(server: &Server, request: Request) -> Result<(Client, RebootLock), Response> {
     let refused = |why: &str| refusal(StatusCode::BAD_REQUEST, "bad_request", why);
+    if let Err(why) = server.guard.check(&request, Right::Write) {
+        return Err(refusal(why.status(), "forbidden", &why.to_string()));
+    }
+    let certificate = request.extensions().get::<CertificateSlot>().cloned();
     if request.headers().get(HEADER).is_none_or(|value| value != "true") {
         return Err(refused("the header `fleet-lock-protocol: true` is missing"));
     }
@@ -141,8 +157,20 @@ async fn parse(server: &Server, request: Request) -> Result<(Client, RebootLock)
     if !client.is_valid() {
         return Err(refused("a machine needs an id, and a group of letters, digits, `.` and `-`"));
     }
+    if let Some(why) = machine_tls::impostor(certificate.as_ref(), &client.id) {
+        return Err(refusal(StatusCode::FORBIDDEN, "forbidden", &why));
+    }
     let group = if client.group == DEFAULT_GROUP { "" } else { &client.group };
     let lock = RebootLock::new(server.keys.clone(), group, Random::from_system());
+    // A mistyped group would restart beside all others.
+    if !group.is_empty()
+        && !lock.exists().await.map_err(|error| answer(&client, "failed_lock", Err(error)))?
+    {
+        let why = format!(
+            "there is no group `{group}`; `locksmithctl --group {group} set-max 1` adds it"
+        );
+        return Err(refusal(StatusCode::BAD_REQUEST, "unknown_group", &why));
+    }
     Ok((client, lock))
 }
 
@@ -165,18 +193,16 @@ async fn steady_state(State(server): State<Arc<Server>>, request: Request) -> Re
         Ok(parsed) => parsed,
         Err(refusal) => return refusal,
     };
-    let unlocked = match lock.unlock(&client.id).await {
-        Err(LockError::Refused(locksmith::Refusal::NoHolder)) => Ok(()),
-        unlocked => unlocked,
-    };
-    answer(&client, "failed_unlock", unlocked)
+    answer(&client, "failed_unlock", lock.unlock(&client.id).await.or_else(LockError::unless_free))
 }
 
 fn answer(client: &Client, kind: &str, result: Result<(), LockError>) -> Response {
     let Err(error) = result else { return Body::empty().into_response() };
     tracing::info!(machine = client.id, group = client.group, "{kind}: {}", chain(&error));
     let status = match error {
-        LockError::Refused(_) | LockError::Stopped { .. } => StatusCode::CONFLICT,
+        LockError::Refused(_) | LockError::Stopped { .. } | LockError::Clone(_) => {
+            StatusCode::CONFLICT
+        }
         LockError::Store(_) | LockError::Invalid { .. } | LockError::Busy | LockError::Clock(_) => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
@@ -217,14 +243,18 @@ mod tests {
         let (net, tasks) = (MemoryNet::default(), Tasks::default());
         let address = Address::Tcp("10.0.0.1:3333".parse().unwrap());
         let incoming = net.bind(&address).await.unwrap();
-        listen::serve(incoming, router(Server { keys: keys.clone(), clock }), &tasks);
+        listen::serve(
+            incoming,
+            router(Server { keys: keys.clone(), clock, guard: Guard::Open }),
+            &tasks,
+        );
         Served { net, keys, folder: tempfile::tempdir().unwrap(), _tasks: tasks }
     }
 
     impl Served {
         fn client(&self, id: &str, group: &str) -> FleetLock {
             let web = WebClient::new(Arc::new(self.net.clone()), "test");
-            FleetLock::new(web, URL, id, group, self.folder.path().join(id))
+            FleetLock::new(Arc::new(web), URL, id, group, self.folder.path().join(id))
         }
 
         async fn post(&self, path: &str, headers: &[&'static str], body: &str) -> (u16, String) {
@@ -252,7 +282,11 @@ mod tests {
         assert_eq!(one.holder(), Some(holder));
         let refused = two.lock(&Holder::default()).await.unwrap_err().to_string();
         assert_eq!(refused, "the FleetLock server refuses: semaphore is at 0");
-        served.client("three", "web").lock(&Holder::default()).await.expect("another group");
+        let three = served.client("three", "web");
+        let refused = three.lock(&Holder::default()).await.unwrap_err().to_string();
+        assert!(refused.contains("there is no group `web`"), "{refused}");
+        RebootLock::new(served.keys.clone(), "web", Random::seeded(1)).set_max(1).await.unwrap();
+        three.lock(&Holder::default()).await.expect("another group");
         // Stock tools see the same slots.
         let lock = RebootLock::new(served.keys.clone(), "", Random::seeded(1));
         assert_eq!(lock.read().await.unwrap().holders(), ["one"]);

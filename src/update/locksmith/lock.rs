@@ -50,9 +50,19 @@ pub enum LockError {
         /// Reason.
         why: String,
     },
+    /// A clone of the machine holds a slot.
+    #[error("another machine with the id {0} has the lock")]
+    Clone(String),
     /// The clock of this machine is wrong, or that of the store.
     #[error("the clocks of this machine and of the store differ by {0:?}")]
     Clock(Duration),
+}
+
+impl LockError {
+    /// Returns the error of an unlock, unless the machine had no slot.
+    pub fn unless_free(self) -> Result<(), Self> {
+        if matches!(self, Self::Refused(Refusal::NoHolder)) { Ok(()) } else { Err(self) }
+    }
 }
 
 impl Hint for LockError {
@@ -128,20 +138,49 @@ impl RebootLock {
 
     /// Gives a slot to a machine. One that has a slot keeps it.
     ///
-    /// Nobody else gets one while a holder is overdue, or is back without its update.
+    /// Nobody else gets one while a holder is overdue, or is back without its update. Such a holder loses its slot
+    /// to a machine that restarts for another version.
     pub async fn lock(&self, id: &str, holder: &Holder) -> Result<(), LockError> {
-        let now = Timestamp::from_secs(holder.since);
+        let (now, path) = (Timestamp::from_secs(holder.since), self.holder_path(id));
+        let (text, index) =
+            if id.is_empty() { None } else { document::read(&*self.keys, &path).await? }
+                .unwrap_or_default();
         let is_new = !self.read().await?.holds(id);
         if is_new {
+            self.release_outdated(&holder.version_after).await?;
             self.check_holders(now).await?;
+        } else if serde_json::from_str(&text)
+            .is_ok_and(|other: Holder| other.is_clone_of(&holder.hardware))
+        {
+            return Err(LockError::Clone(id.to_owned()));
         }
         self.change(|semaphore| semaphore.lock(id)).await?;
+        // Of two clones that ask at once, one writes this.
+        match document::swap(&*self.keys, &path, holder, index).await {
+            Err(failure) if failure.is_conflict() => return Err(LockError::Busy),
+            swapped => swapped?,
+        };
         if is_new && let Err(error) = self.check_holders(now).await {
             // A holder has come back in the meantime.
             self.unlock(id).await?;
             return Err(error);
         }
-        self.describe(id, holder).await
+        Ok(())
+    }
+
+    /// Takes the slots of machines that have left another version than `wanted`.
+    async fn release_outdated(&self, wanted: &str) -> Result<(), LockError> {
+        for (id, holder) in self.holders().await? {
+            if !holder.problem.is_empty() && !wanted.is_empty() && holder.version_after != wanted {
+                self.unlock(&id).await.or_else(LockError::unless_free)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if somebody has used this lock.
+    pub async fn exists(&self) -> Result<bool, LockError> {
+        Ok(document::read(&*self.keys, &self.path()).await?.is_some())
     }
 
     /// Writes why a machine holds its slot.
@@ -321,6 +360,34 @@ mod tests {
         assert_eq!(lock.read().await.unwrap().holders(), ["a", "b"]);
         lock.unlock("a").await.unwrap();
         lock.lock("c", &holder(now)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_holder_gives_way_to_another_version() {
+        let lock = lock_in(&store(), 0);
+        let holder =
+            |version: &str| Holder { version_after: version.to_owned(), ..Holder::default() };
+        lock.lock("a", &holder("2.0.0")).await.unwrap();
+        lock.lock("b", &holder("2.0.1")).await.unwrap_err();
+        lock.describe("a", &Holder { problem: "is back".to_owned(), ..holder("2.0.0") })
+            .await
+            .unwrap();
+        lock.lock("b", &holder("2.0.0")).await.unwrap_err();
+        lock.lock("b", &holder("2.0.1")).await.unwrap();
+        assert_eq!(lock.read().await.unwrap().holders(), ["b"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clones_with_one_id_take_turns() {
+        let lock = lock_in(&store(), 0);
+        let [one, two] = ["1", "2"]
+            .map(|address| Holder { hardware: vec![address.to_owned()], ..Holder::default() });
+        lock.lock("a", &one).await.unwrap();
+        let refused = lock.lock("a", &two).await.unwrap_err();
+        assert_eq!(refused.to_string(), "another machine with the id a has the lock");
+        lock.lock("a", &one).await.unwrap();
+        lock.unlock("a").await.unwrap();
+        lock.lock("a", &two).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,8 +15,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::engine::client::{UpdateClient, UpdateClientError};
+use crate::engine::config::Config;
 use crate::locksmith::hooks;
 use crate::locksmith::logind::{Inhibitor, LoginClient};
+use crate::locksmith::members::Members;
 use crate::wire::locksmith::Holder;
 use crate::wire::update_bus::NEED_REBOOT;
 use base::clock::Timestamp;
@@ -81,6 +83,9 @@ pub enum MachineError {
         /// Its reason.
         why: String,
     },
+    /// The store might lose its quorum.
+    #[error("the members of the store do not allow a restart: {0}")]
+    Members(String),
     /// A hook refuses.
     #[error("`{}` does not allow a restart: {why}", path.display())]
     Hook {
@@ -102,8 +107,9 @@ pub trait Machine: fmt::Debug + Send + Sync {
     /// Waits until an update needs a restart.
     fn update(&self) -> Call<'_, Update>;
 
-    /// Returns `true` while this update still needs a restart.
-    fn needs_restart<'a>(&'a self, update: &'a Update) -> Call<'a, bool>;
+    /// Returns `true` while this update still needs a restart. The update server hears why the restart waits, and
+    /// may take the version back. It is always asked if `waits_for` is empty.
+    fn needs_restart<'a>(&'a self, update: &'a Update, waits_for: &'a str) -> Call<'a, bool>;
 
     /// Returns the reason for which the last new system was left again. Empty if nobody knows it.
     fn failure(&self) -> Call<'_, String>;
@@ -116,6 +122,9 @@ pub trait Machine: fmt::Debug + Send + Sync {
 
     /// Returns an error if a program forbids a restart now.
     fn check_inhibitors(&self) -> Call<'_, ()>;
+
+    /// Returns an error if this machine runs etcd, and a member is unhealthy or behind.
+    fn check_members(&self) -> Call<'_, ()>;
 
     /// Writes a message to all terminals with a user. Returns their number.
     fn tell_people<'a>(&'a self, message: &'a str) -> Call<'a, usize>;
@@ -139,9 +148,36 @@ pub struct Identity {
     pub boot_id: String,
     /// Version of the running system.
     pub version: String,
+    /// Addresses that are built into its network cards.
+    pub hardware: Vec<String>,
 }
 
 impl Identity {
+    /// Reads the facts. The id is empty if the machine has none.
+    pub fn read(host: &dyn Host) -> Self {
+        let text = |path: &str| {
+            String::from_utf8_lossy(&host.read(Path::new(path)).unwrap_or_default())
+                .trim()
+                .to_owned()
+        };
+        let address = |line: &str| {
+            let of_card = |file| {
+                text(&format!(
+                    "/sys/class/net/{}/{file}",
+                    line.split(':').next().unwrap_or_default().trim()
+                ))
+            };
+            (of_card("addr_assign_type") == "0" && of_card("type") == "1")
+                .then(|| of_card("address"))
+        };
+        Self {
+            id: host.machine_id().unwrap_or_default(),
+            boot_id: host.boot_id(),
+            version: Config::read(host).version,
+            hardware: text("/proc/net/dev").lines().filter_map(address).collect(),
+        }
+    }
+
     /// Describes a restart that begins now.
     pub fn holder(&self, now: Timestamp, reason: &str, version_after: &str) -> Holder {
         Holder {
@@ -152,6 +188,7 @@ impl Identity {
             version_before: self.version.clone(),
             version_after: version_after.to_owned(),
             problem: String::new(),
+            hardware: self.hardware.clone(),
         }
     }
 }
@@ -171,6 +208,8 @@ pub struct LocalMachine {
     pub login: LoginClient,
     /// Units of the cluster.
     pub fleet: FleetClient,
+    /// Members of the store. `None` if a restart does not wait for them.
+    pub members: Option<Members>,
 }
 
 impl LocalMachine {
@@ -232,9 +271,26 @@ impl Machine for LocalMachine {
         })
     }
 
-    fn needs_restart<'a>(&'a self, update: &'a Update) -> Call<'a, bool> {
+    fn needs_restart<'a>(&'a self, update: &'a Update, waits_for: &'a str) -> Call<'a, bool> {
+        Box::pin(async move {
+            if update.source == Source::Signal {
+                return Ok(true);
+            }
+            // The engine of CoreOS has no such method.
+            if let Err(why) = self.engine.confirm(waits_for).await {
+                tracing::warn!(%why, "the update is not confirmed");
+            }
+            let (_, _, operation, version, _) = self.engine.status().await?;
+            Ok(operation == NEED_REBOOT && version == update.version)
+        })
+    }
+
+    fn check_members(&self) -> Call<'_, ()> {
         Box::pin(async {
-            Ok(update.source == Source::Signal || self.engine.status().await?.2 == NEED_REBOOT)
+            match &self.members {
+                Some(members) if self.has_store().await? => members.check().await,
+                Some(_) | None => Ok(()),
+            }
         })
     }
 

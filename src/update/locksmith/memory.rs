@@ -22,6 +22,8 @@ pub struct MachineState {
     pub has_network_time: bool,
     /// Program that forbids a restart.
     pub inhibitor: Option<String>,
+    /// Member of the store that is unhealthy.
+    pub sick_member: Option<String>,
     /// Number of terminals with a user.
     pub people: usize,
     /// Hook that refuses a restart.
@@ -79,8 +81,14 @@ impl Machine for MemoryMachine {
         })
     }
 
-    fn needs_restart<'a>(&'a self, _update: &'a Update) -> Call<'a, bool> {
-        Box::pin(std::future::ready(Ok(self.state().update.is_some())))
+    fn needs_restart<'a>(&'a self, update: &'a Update, _waits_for: &'a str) -> Call<'a, bool> {
+        Box::pin(std::future::ready(Ok(self.state().update.as_ref() == Some(&update.version))))
+    }
+
+    fn check_members(&self) -> Call<'_, ()> {
+        Box::pin(std::future::ready(
+            self.state().sick_member.map_or(Ok(()), |name| Err(MachineError::Members(name))),
+        ))
     }
 
     fn failure(&self) -> Call<'_, String> {

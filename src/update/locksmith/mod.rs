@@ -1,9 +1,9 @@
 //! `locksmithd`: restarts this machine for an update, in turn with the others.
 //!
 //! ```text
-//!  update waits ─▶ windows ─▶ inhibitors ─▶ lock ─▶ people, hooks, units ─▶ restart
-//!                                            ▲                                │
-//!                    the others ◀─ unlock ◀──┴── the new version runs? ◀── complete boot
+//!  update waits ─▶ windows ─▶ inhibitors ─▶ lock ─▶ members, people, hooks, units ─▶ still offered? ─▶ restart
+//!                                            ▲                                                            │
+//!                    the others ◀─ unlock ◀──┴── the new version runs? ◀── complete boot ◀────────────────┘
 //!                                                  no: keep the lock, with the reason
 //! ```
 //! `daemon` has these steps, `machine` acts on this machine, and `turn` on the lock. The lock is in the store
@@ -16,6 +16,7 @@ pub mod fleet_lock;
 mod hooks;
 mod lock;
 pub mod machine;
+pub mod members;
 pub mod memory;
 pub mod turn;
 

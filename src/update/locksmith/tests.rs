@@ -69,6 +69,7 @@ impl Cluster {
                 id: id.to_owned(),
                 boot_id: format!("{id}-{boot}"),
                 version: version.to_owned(),
+                ..Identity::default()
             },
             turn: Turn::Store(self.lock(), id.to_owned()),
             clock: self.clock.clone(),
@@ -152,7 +153,7 @@ async fn machine_that_falls_back_stops_the_others() {
         };
         tokio::join!(back, other)
     };
-    timeout(LONG, both).await.unwrap_err();
+    Box::pin(timeout(LONG, both)).await.unwrap_err();
     assert_eq!(other.state().restarts, 0);
     let holder = cluster.lock().holders().await.unwrap().remove("a").unwrap();
     assert_eq!(holder.problem, "is back with 1.0.0 instead of 2.0.0: health check web failed");
@@ -186,7 +187,10 @@ async fn restart_waits_for_everybody() {
         here.change(|state| state.inhibitor = None);
         sleep(hour / 4).await;
         assert_eq!(here.state().restarts, 0, "a hook forbids it");
-        here.change(|state| state.hook = None);
+        here.change(|state| (state.hook, state.sick_member) = (None, Some("b".to_owned())));
+        sleep(hour / 4).await;
+        assert_eq!(here.state().restarts, 0, "the store would lose its quorum");
+        here.change(|state| state.sick_member = None);
         here.wait(|state| state.restarts == 1).await;
         cluster.time()
     };
@@ -217,6 +221,25 @@ async fn cancelled_update_needs_no_restart() {
     }
     assert_eq!(here.state().restarts, 0);
     assert!(cluster.holders().await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancel_gives_a_taken_lock_back() {
+    let cluster = Cluster::new();
+    let here = machine(Some("2.0.0"));
+    here.change(|state| state.people = 1);
+    let steps = async {
+        sleep(Duration::from_mins(1)).await;
+        assert_eq!(cluster.holders().await, ["a"]);
+        here.change(|state| state.update = None);
+        sleep(LONG).await;
+    };
+    tokio::select! {
+        biased;
+        ended = cluster.run(cluster.daemon("a", 1, "1.0.0", &here)) => panic!("{ended:?}"),
+        () = steps => {}
+    }
+    assert_eq!((here.state().restarts, cluster.holders().await), (0, Vec::new()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,12 @@
 //! Answers the parts of an Omaha request, as the server of go-omaha does, and records what it tells.
 
-use tracing::{debug, info, warn};
+use std::ops::RangeInclusive;
+
+use tracing::{info, warn};
 
 use crate::omahad::catalog::Published;
-use crate::omahad::machines::Stage;
-use crate::omahad::rollout::{Check, Outcome, Verdict};
+use crate::omahad::machines::{Draft, Machine, Stage};
+use crate::omahad::rollout::{self, Check, Outcome, Verdict};
 use crate::omahad::state::State;
 use crate::omahad::store::Package;
 use crate::wire::omaha::APP_ID;
@@ -18,13 +20,12 @@ const SERVER: &str = "omahad";
 /// Part of an error code that is not a flag.
 const CODE_MASK: i64 = (1 << 28) - 1;
 
-/// Error codes of a transfer or of a refusal, which say nothing about the version: 9 (transfer), 35 and 36
-/// (policy), 37 (no update), 40 (back-off) and HTTP status plus 2000.
-const HARMLESS_CODES: [i64; 5] = [9, 35, 36, 37, 40];
-const HTTP_CODES: std::ops::Range<i64> = 2000..3000;
-
-/// Version in an event that stands for an unknown one.
-const UNKNOWN_VERSION: &str = "0.0.0.0";
+/// Error codes that say something about the version: its installer failed, its payload is damaged, too large or
+/// not signed, or it did not boot. The others concern the machine, its disk or the network.
+const VERSION_CODES: [RangeInclusive<i64>; 6] =
+    [5..=6, 10..=13, 16..=18, 21..=29, 38..=38, 44..=44];
+/// Error codes of an update check that failed. 2000 plus an HTTP status is one, too.
+const CHECK_CODES: [RangeInclusive<i64>; 4] = [2..=2, 30..=34, 37..=37, 2000..=2999];
 
 /// Services for the answers.
 #[derive(Debug)]
@@ -37,6 +38,8 @@ pub(super) struct Answers<'a> {
     pub(super) codebase: String,
     /// Time between the checks of a machine, in seconds. Zero if the machine decides.
     pub(super) poll_interval_seconds: u32,
+    /// Address of the machine.
+    pub(super) address: &'a str,
     /// Current time.
     pub(super) now: Timestamp,
 }
@@ -44,24 +47,25 @@ pub(super) struct Answers<'a> {
 impl Answers<'_> {
     /// Returns the response to a request.
     pub(super) async fn answer(&self, request: &Request) -> Response {
-        let is_ordered = request.install_source == Some(InstallSource::OnDemand);
+        let is_on_demand = request.install_source == Some(InstallSource::OnDemand);
         let mut apps = Vec::with_capacity(request.apps.len());
         for app in &request.apps {
-            apps.push(self.answer_app(app, is_ordered).await);
+            apps.push(self.answer_app(app, is_on_demand).await);
         }
         Response { server: SERVER.to_owned(), elapsed_seconds: 0, apps }
     }
 
-    async fn answer_app(&self, app: &request::App, is_ordered: bool) -> App {
+    async fn answer_app(&self, app: &request::App, is_on_demand: bool) -> App {
+        let refused = |status| App { id: app.id.clone(), status, ..App::default() };
         if !app.id.eq_ignore_ascii_case(APP_ID) {
-            let status = Status::UNKNOWN_APPLICATION;
-            return App { id: app.id.clone(), status, ..App::default() };
+            return refused(Status::UNKNOWN_APPLICATION);
         }
-        for event in &app.events {
-            self.record(app, event).await;
+        // The machine repeats what could not be stored.
+        if self.record(app).await.is_none() {
+            return refused(Status::INTERNAL);
         }
         let update_check =
-            if app.update_check { Some(self.check(app, is_ordered).await) } else { None };
+            if app.update_check { Some(self.check(app, is_on_demand).await) } else { None };
         App {
             id: app.id.clone(),
             status: Status::OK,
@@ -71,104 +75,162 @@ impl Answers<'_> {
         }
     }
 
-    async fn check(&self, app: &request::App, is_ordered: bool) -> UpdateCheck {
-        let none = UpdateCheck {
-            status: Status::NO_UPDATE,
+    /// Answers an update check. "No update" makes a machine drop one that it has installed, so a server that
+    /// cannot tell answers with an error.
+    async fn check(&self, app: &request::App, is_on_demand: bool) -> UpdateCheck {
+        let without = |status| UpdateCheck {
+            status,
             poll_interval_seconds: self.poll_interval_seconds,
             ..UpdateCheck::default()
         };
-        let package = if app.target_version.is_empty() {
-            self.next_package(app, is_ordered).await
+        let verdict = if app.target_version.is_empty() {
+            self.decide(app, is_on_demand).await
         } else {
-            // A person has named the version on the machine.
-            let fits = |package: &&Package| package.version.starts_with(&app.target_version);
-            self.published.packages.iter().find(fits)
+            Some(self.named(app))
         };
-        let Some(package) = package.filter(|package| package.version != app.version) else {
-            return none;
+        let Some(verdict) = verdict else { return without(Status::INTERNAL) };
+        self.remember(app, &verdict);
+        let Some(version) = verdict.version() else { return without(Status::NO_UPDATE) };
+        let Some(package) = self.published.packages.iter().find(|it| it.version == version) else {
+            warn!(version, "this server has no payload of the version; publish it here, too");
+            return without(Status::INTERNAL);
         };
         UpdateCheck {
-            status: Status::OK,
             codebases: vec![self.codebase.clone()],
             manifest: Some(manifest(package)),
-            ..none
+            is_ordered: matches!(verdict, Verdict::Order(_)),
+            ..without(Status::OK)
         }
     }
 
-    /// Returns the version that the rules give to a machine now.
-    async fn next_package(&self, app: &request::App, is_ordered: bool) -> Option<&Package> {
+    /// Returns the version that a person has named on the machine. `1.2` stands for the latest `1.2.*`.
+    fn named(&self, app: &request::App) -> Verdict {
+        let versions = || self.published.packages.iter().map(|package| &package.version);
+        let prefix = format!("{}.", app.target_version.trim_end_matches('.'));
+        let exact = versions().find(|version| **version == app.target_version);
+        let found = exact.or_else(|| versions().find(|version| version.starts_with(&prefix)));
+        found
+            .filter(|version| **version != app.version)
+            .cloned()
+            .map_or(Verdict::Current, Verdict::Offer)
+    }
+
+    async fn decide(&self, app: &request::App, is_on_demand: bool) -> Option<Verdict> {
         let id = app.machine_id.as_str();
-        let granted = self.state.known().machines.get(id).map(|machine| {
-            let has_failed = machine.stage == Stage::Failed;
-            if has_failed { "".into() } else { machine.target.clone() }
-        });
-        let check =
-            Check { machine: id, version: &app.version, granted: granted.as_deref(), is_ordered };
-        let verdict = self.state.check(&app.track, check, self.published.offered.as_deref()).await;
-        let (stage, target) = match &verdict {
-            None | Some(Verdict::Current) => (Stage::Current, ""),
-            Some(Verdict::Wait(reason)) => {
-                debug!(machine = id, "no update, because {reason}");
-                (Stage::Waiting, "")
-            }
-            Some(Verdict::Offer(version)) => (Stage::Offered, version.as_str()),
-        };
-        self.state.known().machines.change(id, self.now, |draft| {
-            draft.machine.group = draft.text(&app.track);
-            draft.machine.version = draft.text(&app.version);
-            // A failure stays visible until the machine gets another version.
-            if draft.machine.stage != Stage::Failed
-                || (!target.is_empty() && *draft.machine.target != *target)
-            {
-                draft.machine.stage = stage;
-                draft.machine.target = draft.text(target);
-                draft.machine.reason = draft.text("");
-            }
-        });
-        let Some(Verdict::Offer(version)) = verdict else { return None };
-        let package = self.published.packages.iter().find(|package| package.version == version);
-        if package.is_none() {
-            warn!(version, "this server has no payload of the version; publish it here, too");
-        }
-        package
+        let decided =
+            self.state.decide(&app.track, self.published.offered.as_deref(), |known, rules| {
+                let machine =
+                    known.machines.get(id).filter(|machine| machine.stage != Stage::Failed);
+                let (granted, order) =
+                    (machine.map(|machine| &*machine.target), known.order(id, rules));
+                let check =
+                    Check { machine: id, version: &app.version, granted, order, is_on_demand };
+                rollout::decide(rules, check, self.now)
+            });
+        decided.await
     }
 
-    /// Records an event, and logs it.
-    async fn record(&self, app: &request::App, event: &Event) {
-        let (machine, version) = (app.machine_id.as_str(), app.version.as_str());
-        let previous = event.previous_version.as_deref();
-        if event.result == EventResult::Error {
-            let code = event.error_code.map_or(0, |code| code & CODE_MASK);
-            let reason = event.reason.clone().unwrap_or_else(|| format!("error code {code}"));
-            warn!(machine, version, code, reason, "an update failed");
-            let is_harmless = HARMLESS_CODES.contains(&code) || HTTP_CODES.contains(&code);
-            let known = self.state.known().machines.get(machine).cloned().unwrap_or_default();
-            // A machine that refuses a version which has failed there repeats no news.
-            if !(is_harmless && known.stage == Stage::Failed) {
-                self.set_stage(app, Stage::Failed, &reason);
-            }
-            if !is_harmless {
-                let outcome = Outcome::Failed(&reason);
-                self.state.learn(&app.track, machine, &known.target, outcome).await;
-            }
-        } else if previous.is_some_and(|old| !["", UNKNOWN_VERSION, version].contains(&old)) {
-            info!(machine, version, previous, "a machine runs another version");
-            self.set_stage(app, Stage::Current, "");
-            self.state.learn(&app.track, machine, version, Outcome::Runs).await;
-        } else if previous.is_none() {
-            info!(machine, version, event_type = event.kind.number(), "an update continues");
-            let is_installed = event.kind == EventType::UpdateComplete;
-            let stage = if is_installed { Stage::Installed } else { Stage::Installing };
-            self.set_stage(app, stage, "");
-        }
+    fn remember(&self, app: &request::App, verdict: &Verdict) {
+        let target = verdict.version().unwrap_or_default();
+        self.change(app, |draft| {
+            let is_same = *draft.machine.target == *target;
+            let (stage, reason) = match verdict {
+                // A failure stays visible until the machine gets another version.
+                _ if draft.machine.stage == Stage::Failed && (is_same || target.is_empty()) => {
+                    return;
+                }
+                Verdict::Current => (Stage::Current, String::new()),
+                Verdict::Wait(reason) => (Stage::Waiting, reason.to_string()),
+                _ if is_same && !app.waits_for.is_empty() => {
+                    (Stage::Installed, app.waits_for.clone())
+                }
+                Verdict::Offer(_) | Verdict::Order(_) => (Stage::Offered, String::new()),
+            };
+            draft.machine.target = draft.text(target);
+            draft.set(stage, &reason);
+        });
     }
 
-    fn set_stage(&self, app: &request::App, stage: Stage, reason: &str) {
+    /// Records the version and the events of a machine. Returns `None` if a rollout cannot be changed.
+    async fn record(&self, app: &request::App) -> Option<()> {
+        let (id, version) = (app.machine_id.as_str(), app.version.as_str());
+        let known = self.state.known().machines.get(id).cloned().unwrap_or_default();
+        // The version counts, since the event about it may be lost.
+        if *known.version != *version {
+            self.learn(app, &known, Outcome::Runs(version)).await?;
+        }
+        if *known.version != *version && !known.version.is_empty() {
+            info!(
+                machine = id,
+                version,
+                previous = &*known.version,
+                "a machine runs another version"
+            );
+            self.change(app, |draft| draft.set(Stage::Current, ""));
+        }
+        for event in &app.events {
+            if event.result == EventResult::Error {
+                self.record_failure(app, &known, event).await?;
+            } else if event.previous_version.is_none() {
+                info!(
+                    machine = id,
+                    version,
+                    event_type = event.kind.number(),
+                    "an update continues"
+                );
+                let is_installed = event.kind == EventType::UpdateComplete;
+                let stage = if is_installed { Stage::Installed } else { Stage::Installing };
+                self.change(app, |draft| draft.set(stage, ""));
+            }
+        }
+        if !app.update_check {
+            self.change(app, |_| {});
+        }
+        Some(())
+    }
+
+    async fn record_failure(
+        &self,
+        app: &request::App,
+        known: &Machine,
+        event: &Event,
+    ) -> Option<()> {
+        let code = event.error_code.map_or(0, |code| code & CODE_MASK);
+        let is_among =
+            |codes: &[RangeInclusive<i64>]| codes.iter().any(|codes| codes.contains(&code));
+        let reason = event.reason.clone().unwrap_or_else(|| format!("error code {code}"));
+        warn!(machine = app.machine_id, version = app.version, code, reason, "an update failed");
+        if is_among(&CHECK_CODES) {
+            return Some(());
+        }
+        let is_of_version = is_among(&VERSION_CODES);
+        self.learn(
+            app,
+            known,
+            if is_of_version { Outcome::Failed(&reason) } else { Outcome::Declined },
+        )
+        .await?;
+        // A machine that refuses a version which has failed there repeats no news.
+        if is_of_version || known.stage != Stage::Failed {
+            self.change(app, |draft| draft.set(Stage::Failed, &reason));
+        }
+        Some(())
+    }
+
+    async fn learn(&self, app: &request::App, known: &Machine, outcome: Outcome<'_>) -> Option<()> {
+        let learned =
+            self.state.decide(&app.track, self.published.offered.as_deref(), |_, rules| {
+                ((), rollout::learn(rules, (&app.machine_id, known), outcome))
+            });
+        learned.await
+    }
+
+    fn change(&self, app: &request::App, how: impl FnOnce(&mut Draft<'_>)) {
         self.state.known().machines.change(&app.machine_id, self.now, |draft| {
             draft.machine.group = draft.text(&app.track);
             draft.machine.version = draft.text(&app.version);
-            draft.machine.stage = stage;
-            draft.machine.reason = draft.text(reason);
+            draft.set_sender(&app.machine_alias, self.address);
+            how(draft);
         });
     }
 }

@@ -25,8 +25,10 @@ const TEXTS_MAX: usize = 1000;
 /// Seconds after which a silent machine is forgotten: 30 days.
 const SILENCE_MAX: u64 = 30 * 24 * 3600;
 
-/// Seconds for which a repeated check changes nothing.
-const SEEN_STEP: u64 = 3600;
+/// Seconds for which a repeated check changes nothing, for each machine of its table. So the writes of a large
+/// cluster stay few.
+const SEEN_STEP: u64 = 60;
+const SEEN_STEP_MAX: u64 = 3600;
 
 /// Progress of an update.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -75,6 +77,10 @@ impl Stage {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Machine {
+    /// Its host name or alias.
+    pub name: Box<str>,
+    /// Address from which it asks.
+    pub address: Box<str>,
     /// Its group.
     pub group: Arc<str>,
     /// Version that it runs.
@@ -83,9 +89,9 @@ pub struct Machine {
     pub target: Arc<str>,
     /// Progress.
     pub stage: Stage,
-    /// Time of the last change, in seconds since 1970.
+    /// Time of the last change or contact, in seconds since 1970.
     pub changed: u64,
-    /// Reason of a failure.
+    /// Reason of a failure or a wait.
     pub reason: Arc<str>,
 }
 
@@ -131,7 +137,8 @@ impl Machines {
         let mut draft = Draft { machine: before.clone(), texts: &mut self.texts };
         how(&mut draft);
         let mut machine = draft.machine;
-        if machine == before && now.as_secs().saturating_sub(before.changed) < SEEN_STEP {
+        let step = (SEEN_STEP * self.tables[at].len() as u64).min(SEEN_STEP_MAX);
+        if machine == before && now.as_secs().saturating_sub(before.changed) < step {
             return;
         }
         machine.changed = now.as_secs();
@@ -193,9 +200,23 @@ pub struct Draft<'a> {
 impl Draft<'_> {
     /// Returns a text for a field. Long ones are cut.
     pub fn text(&mut self, text: &str) -> Arc<str> {
-        let end = text.floor_char_boundary(TEXT_BYTES_MAX);
-        shared(self.texts, &text[..end])
+        shared(self.texts, &harmless(text))
     }
+
+    /// Sets the progress, and its reason.
+    pub fn set(&mut self, stage: Stage, reason: &str) {
+        (self.machine.stage, self.machine.reason) = (stage, self.text(reason));
+    }
+
+    /// Sets the name and the address.
+    pub fn set_sender(&mut self, name: &str, address: &str) {
+        (self.machine.name, self.machine.address) = (harmless(name).into(), address.into());
+    }
+}
+
+/// Cuts a text of a machine, and removes what would control the terminal of an operator.
+fn harmless(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace(char::is_control, " ")
 }
 
 fn json(table: &Table) -> String {
@@ -256,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn unchanged_machine_is_written_once_an_hour() {
+    fn unchanged_machine_is_written_from_time_to_time() {
         let mut machines = Machines::default();
         let after = |seconds| Timestamp::from_secs(NOW.as_secs() + seconds);
         set(&mut machines, "a", "1.0.0", NOW);

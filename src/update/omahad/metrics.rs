@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::omahad::state::Known;
+use crate::omahad::known::Known;
 use base::metrics::{Kind, Page};
 
 /// Writes all metrics. `checks` is the number of requests since the start.
-pub(super) fn write(known: &Known, checks: u64) -> String {
+pub(super) fn write(known: &Known, offered: Option<&str>, checks: u64) -> String {
     let mut machines = BTreeMap::<_, u64>::new();
     for (_, machine) in known.machines.iter() {
         let of = (&*machine.group, &*machine.version, machine.stage);
@@ -18,7 +18,7 @@ pub(super) fn write(known: &Known, checks: u64) -> String {
         (format!("group=\"{group}\",version=\"{version}\",stage=\"{stage}\""), count)
     });
     let halted = known.groups.keys().map(|group| {
-        let is_halted = known.rollout(group).is_some_and(|rollout| !rollout.halted.is_empty());
+        let is_halted = !known.rules(group, offered).rollout.halted.is_empty();
         (format!("group=\"{group}\""), u8::from(is_halted))
     });
     let mut page = Page::default();

@@ -7,12 +7,15 @@
 //!  package:  by ranges ◀─ Store
 //! ```
 //! Rules and machines are in the cluster's store, so several servers can work side by side. Each one needs the
-//! packages. Without a cluster the rules are in memory, and all machines receive the offered version.
+//! packages. Without a cluster the same documents are in the folder of the server.
 
 mod answer;
 mod catalog;
+pub mod documents;
+pub mod known;
 pub mod machines;
 mod metrics;
+pub mod overview;
 mod page;
 pub mod publish;
 mod ranges;

@@ -7,10 +7,11 @@ use serde::Deserialize;
 
 use crate::omahad::store::{Package, Store, StoreError};
 use crate::wire::hash_tree::{BadTree, HashTree, SALT, TreeBuilder};
-use crate::wire::payload::key::{BadKey, SigningKey, TrustedKeys};
+use crate::wire::kernel_name::is_version;
+use crate::wire::payload::key::SigningKey;
 use crate::wire::payload::manifest::{BadPayload, HEAD_BYTES, Head};
 use crate::wire::payload::pack::{Content, Packer, System};
-use crate::wire::payload::{CHUNK_BLOCKS, Image, unpack};
+use crate::wire::payload::{CHUNK_BLOCKS, Image, Manifest, unpack};
 use base::clock::Clock;
 use base::disk::{Disk, Map};
 use base::exit::Hint;
@@ -37,9 +38,12 @@ pub enum PublishError {
     /// The hash tree does not match the image.
     #[error("the hash tree of the image is wrong")]
     Tree(#[from] BadTree),
-    /// The private key cannot be used.
-    #[error("cannot use the private key")]
-    Key(#[from] BadKey),
+    /// The version has other contents already.
+    #[error("version {0} is published already, with another system")]
+    Taken(String),
+    /// No machine could use the version.
+    #[error("`{}` is not a version such as 1.2.3 or 1.2.3-rc.1", .0.escape_debug())]
+    Version(String),
     /// An older version cannot be read.
     #[error("cannot read the published version {version}")]
     Old {
@@ -68,7 +72,8 @@ impl Hint for PublishError {
                 Some("name the folder of a build, such as `target/dist`".to_owned())
             }
             Self::Store(error) => error.hint(),
-            Self::Tree(_) | Self::Key(_) | Self::Old { .. } | Self::Unpack { .. } => None,
+            Self::Taken(_) => Some("build it with a version of its own".to_owned()),
+            Self::Tree(_) | Self::Version(_) | Self::Old { .. } | Self::Unpack { .. } => None,
         }
     }
 }
@@ -121,12 +126,25 @@ pub fn publish(
     let root_hash = root_hash.ok_or_else(|| malformed(io::ErrorKind::InvalidData.into()))?;
     let usr_tree = HashTree::verify(&map("usr.verity")?, &root_hash)?;
     let new = Images { usr: map("usr.erofs")?, usr_tree, kernel: map("corebox.efi")? };
+    if !is_version(&build.version) {
+        return Err(PublishError::Version(build.version));
+    }
+    let (same, older): (Vec<_>, Vec<_>) =
+        store.packages()?.into_iter().partition(|it| it.version == build.version);
+    if let Some(package) = same.first() {
+        // Machines that run the first one would never get the second.
+        let (_, manifest) = open_package(store, disk, package)?;
+        if (manifest.usr.root_hash, manifest.kernel_sha256)
+            != (root_hash, Sha256::digest(&*new.kernel))
+        {
+            return Err(PublishError::Taken(build.version));
+        }
+    }
     let new = new.system();
     let failed = |source| PublishError::Read { path: folder.to_owned(), source };
     let mut packer = Packer::new(&build.version, &new, level).map_err(failed)?;
-    let older = store.packages()?.into_iter().filter(|package| package.version != build.version);
-    for package in older.take(PATCHES_MAX) {
-        let old = unpack_package(store, disk, &package, key)?;
+    for package in older.iter().take(PATCHES_MAX) {
+        let old = unpack_package(store, disk, package)?;
         packer.add_patch(&old.system()).map_err(failed)?;
     }
     for name in EXTENSIONS {
@@ -140,24 +158,35 @@ pub fn publish(
     Ok(store.add(&build.version, published, |out| packer.finish(key, out))?)
 }
 
-/// Unpacks the images of a published version.
+/// Returns the payload of a published version and its manifest. Another key may have signed it.
+fn open_package(
+    store: &Store,
+    disk: &dyn Disk,
+    package: &Package,
+) -> Result<(Map, Manifest), PublishError> {
+    let path = store.packages_folder().join(package.file_name());
+    let payload = disk.map(&path).map_err(|source| PublishError::Read { path, source })?;
+    let read = || {
+        let head = Head::parse(payload.first_chunk().ok_or(BadPayload::Magic)?)?;
+        Manifest::unverified(
+            payload.get(HEAD_BYTES..HEAD_BYTES + head.manifest_bytes).ok_or(BadPayload::Magic)?,
+        )
+    };
+    let manifest =
+        read().map_err(|source| PublishError::Old { version: package.version.clone(), source })?;
+    Ok((payload, manifest))
+}
+
+/// Unpacks the images of a published version. A patch names its base by a hash of these, so it cannot do harm.
 fn unpack_package(
     store: &Store,
     disk: &dyn Disk,
     package: &Package,
-    key: &SigningKey,
 ) -> Result<Images, PublishError> {
     let version = &package.version;
-    let path = store.packages_folder().join(package.file_name());
-    let payload = disk.map(&path).map_err(|source| PublishError::Read { path, source })?;
-    let bad = |source| PublishError::Old { version: version.clone(), source };
-    let short = || bad(BadPayload::Magic);
-    let keys = TrustedKeys::from_pem(key.public_pem().as_bytes())?;
-    let head = Head::parse(payload.first_chunk().ok_or_else(short)?).map_err(bad)?;
-    let manifest = payload.get(HEAD_BYTES..HEAD_BYTES + head.manifest_bytes).ok_or_else(short)?;
-    let manifest = head.manifest(manifest, &keys).map_err(bad)?;
-    let data = usize::try_from(manifest.data_at).ok().and_then(|at| payload.get(at..));
-    let data = data.ok_or_else(short)?;
+    let (payload, manifest) = open_package(store, disk, package)?;
+    let data =
+        usize::try_from(manifest.data_at).ok().and_then(|at| payload.get(at..)).unwrap_or_default();
     let image = |image: &Image| {
         unpack_image(image, data)
             .map_err(|source| PublishError::Unpack { version: version.clone(), source })

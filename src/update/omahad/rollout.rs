@@ -4,10 +4,30 @@ use std::fmt;
 
 use semver::Version;
 
+use crate::omahad::machines::Machine;
 use crate::wire::reboot_windows::Windows;
 use crate::wire::rollout::{Channel, Group, Rollout};
 use base::clock::Timestamp;
 use base::sha256::Sha256;
+
+/// Seconds after which another machine may prove a version. The first one may be gone, or never restart.
+const FIRST_SECONDS_MAX: u64 = 24 * 3600;
+
+/// Longest reason of a failure that is stored, in bytes.
+const REASON_BYTES_MAX: usize = 500;
+
+/// Rules for the machines of a group.
+#[derive(Debug, Clone)]
+pub struct Rules {
+    /// Their channel. Its version is empty if there is none.
+    pub channel: Channel,
+    /// Settings of the group.
+    pub group: Group,
+    /// Times at which updates begin. `None` for never.
+    pub windows: Option<Windows>,
+    /// State of the rollout of the channel's version.
+    pub rollout: Rollout,
+}
 
 /// Machine that asks for an update.
 #[derive(Debug, Clone, Copy)]
@@ -18,8 +38,10 @@ pub struct Check<'a> {
     pub version: &'a str,
     /// Version that it was offered before, unless that failed.
     pub granted: Option<&'a str>,
-    /// `true` if a person asks for the update.
-    pub is_ordered: bool,
+    /// Version that a person has ordered for it at the server.
+    pub order: Option<&'a str>,
+    /// `true` if a person on the machine asks for the update.
+    pub is_on_demand: bool,
 }
 
 /// Answer to a machine.
@@ -29,13 +51,27 @@ pub enum Verdict {
     Current,
     /// It receives this version.
     Offer(String),
+    /// It receives this version, even if it is older.
+    Order(String),
     /// It has to wait.
     Wait(Reason),
+}
+
+impl Verdict {
+    /// Returns the version that the machine receives.
+    pub fn version(&self) -> Option<&str> {
+        match self {
+            Self::Offer(version) | Self::Order(version) => Some(version),
+            Self::Current | Self::Wait(_) => None,
+        }
+    }
 }
 
 /// Reason to wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
+    /// The group has no channel, or its channel no version.
+    NoVersion,
     /// Somebody has paused the group.
     Paused,
     /// A machine has failed.
@@ -53,60 +89,61 @@ pub enum Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::NoVersion => "its group has no version",
             Self::Paused => "its group is paused",
-            Self::Halted => "its group was stopped after a failure",
-            Self::Percent => "it is not among the first machines",
-            Self::Window => "updates begin at another time",
-            Self::Rate => "enough machines update now",
-            Self::First => "another machine tries the version first",
+            Self::Halted => "safe mode: its group was stopped after a failure",
+            Self::Percent => "percentage: it is not among the first machines",
+            Self::Window => "window: updates begin at another time",
+            Self::Rate => "rate: enough machines update now",
+            Self::First => "safe mode: another machine tries the version first",
         })
     }
 }
 
 /// Decides about a machine. The new state of the rollout must be stored before the machine is answered.
-pub fn decide(
-    channel: &Channel,
-    (group, windows): (&Group, &Windows),
-    rollout: &Rollout,
-    check: Check<'_>,
-    now: Timestamp,
-) -> (Verdict, Option<Rollout>) {
-    let target = next_version(channel, check.version);
+pub fn decide(rules: &Rules, check: Check<'_>, now: Timestamp) -> (Verdict, Option<Rollout>) {
+    let Rules { channel, group, windows, rollout } = rules;
     let wait = |reason| (Verdict::Wait(reason), None);
+    let leaves =
+        group.leaves.iter().any(|bad| bad == check.version && is_older(&channel.version, bad));
+    let order = check.order.or(leaves.then_some(&channel.version));
+    let target = order.unwrap_or_else(|| next_version(channel, check.version));
     let offer = || Verdict::Offer(target.to_owned());
-    if target.is_empty() || target == check.version || is_older(target, check.version) {
+    if target.is_empty() {
+        return wait(Reason::NoVersion);
+    }
+    if target == check.version || (order.is_none() && is_older(target, check.version)) {
         return (Verdict::Current, None);
     }
-    let current = if rollout.version == channel.version {
-        rollout.clone()
-    } else {
-        Rollout { version: channel.version.clone(), ..Rollout::default() }
-    };
     if group.paused {
         return wait(Reason::Paused);
     }
-    if !current.halted.is_empty() {
+    if order.is_some() {
+        return (Verdict::Order(target.to_owned()), None);
+    }
+    if !rollout.halted.is_empty() {
         return wait(Reason::Halted);
     }
-    if check.is_ordered || check.granted == Some(target) {
+    if check.is_on_demand || check.granted == Some(target) {
         return (offer(), None);
     }
     if share(check.machine, &channel.version) >= group.percent {
         return wait(Reason::Percent);
     }
-    if windows.next(now).is_some_and(|window| !window.contains(now)) {
+    if windows.as_ref().is_none_or(|windows| windows.next(now).is_some_and(|it| !it.contains(now)))
+    {
         return wait(Reason::Window);
     }
-    let mut next = current;
-    if group.safe_mode && !next.is_proven {
-        if next.first.is_empty() {
-            check.machine.clone_into(&mut next.first);
-        } else if next.first != check.machine {
+    let seconds_since = |then| now.since(Timestamp::from_secs(then)).as_secs();
+    let mut next = rollout.clone();
+    if group.safe_mode && !next.is_proven && next.first != check.machine {
+        if !next.first.is_empty() && seconds_since(next.first_since) < FIRST_SECONDS_MAX {
             return wait(Reason::First);
         }
+        (next.first, next.first_since) = (check.machine.to_owned(), now.as_secs());
     }
     if let Some(rate) = group.rate {
-        if now.since(Timestamp::from_secs(next.period_start)).as_secs() >= rate.seconds {
+        if seconds_since(next.period_start) >= rate.seconds {
             (next.period_start, next.granted) = (now.as_secs(), 0);
         }
         if next.granted >= rate.updates {
@@ -114,37 +151,44 @@ pub fn decide(
         }
         next.granted += 1;
     }
-    let has_state = group.safe_mode || group.rate.is_some();
-    (offer(), (has_state && next != *rollout).then_some(next))
+    (offer(), (next != *rollout).then_some(next))
 }
 
 /// Result of an update on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome<'a> {
-    /// The machine runs the version.
-    Runs,
-    /// The machine could not install it, or has left it again.
+    /// The machine runs this version now.
+    Runs(&'a str),
+    /// The offered version is damaged or does not boot, for this reason.
     Failed(&'a str),
+    /// The machine cannot or will not install it, for a reason of its own.
+    Declined,
 }
 
-/// Returns the state of a rollout after a result, if that changes it.
+/// Returns the state of a rollout after a result, if that changes it. Only a machine that was offered the version
+/// counts.
 pub fn learn(
-    channel: &Channel,
-    group: &Group,
-    rollout: &Rollout,
-    (machine, version): (&str, &str),
+    rules: &Rules,
+    (id, machine): (&str, &Machine),
     outcome: Outcome<'_>,
 ) -> Option<Rollout> {
-    let is_step = channel.floors.iter().any(|floor| floor == version);
-    if !group.safe_mode || (rollout.version != version && !is_step) {
+    let Rules { channel, group, rollout, .. } = rules;
+    let is_first = !id.is_empty() && rollout.first == id;
+    let is_step = channel.floors.iter().any(|floor| **floor == *machine.target);
+    let was_offered = is_first || is_step || *machine.target == *rollout.version;
+    if !group.safe_mode || rollout.version.is_empty() || !was_offered {
         return None;
     }
-    let next = match outcome {
-        Outcome::Runs if is_step => return None,
-        Outcome::Runs => Rollout { is_proven: true, ..rollout.clone() },
-        Outcome::Failed(_) if !rollout.halted.is_empty() => return None,
-        Outcome::Failed(why) => Rollout { halted: format!("{machine}: {why}"), ..rollout.clone() },
-    };
+    let mut next = rollout.clone();
+    match outcome {
+        Outcome::Runs(version) if version == rollout.version => next.is_proven = true,
+        Outcome::Failed(why) if rollout.halted.is_empty() => {
+            let name = if machine.name.is_empty() { id } else { &machine.name };
+            next.halted = format!("{name}: {}", &why[..why.floor_char_boundary(REASON_BYTES_MAX)]);
+        }
+        Outcome::Declined if is_first => next.first.clear(),
+        Outcome::Runs(_) | Outcome::Failed(_) | Outcome::Declined => {}
+    }
     (next != *rollout).then_some(next)
 }
 
@@ -179,38 +223,52 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::from_secs(1_700_000_000);
 
-    fn channel() -> Channel {
-        Channel { version: "2.0.0".to_owned(), ..Channel::default() }
+    fn rules(group: Group) -> Rules {
+        let version = "2.0.0".to_owned();
+        Rules {
+            channel: Channel { version: version.clone(), ..Channel::default() },
+            group,
+            windows: Windows::parse("", "", TimeZone::UTC).ok(),
+            rollout: Rollout { version, ..Rollout::default() },
+        }
     }
 
-    fn always() -> Windows {
-        Windows::parse("", "", TimeZone::UTC).unwrap()
+    fn safe() -> Rules {
+        rules(Group { safe_mode: true, ..Group::default() })
     }
 
     fn check<'a>(machine: &'a str, version: &'a str) -> Check<'a> {
-        Check { machine, version, granted: None, is_ordered: false }
+        Check { machine, version, granted: None, order: None, is_on_demand: false }
     }
 
-    /// Lets 1000 machines ask, and returns those that receive the version.
-    fn ask(group: &Group, rollout: &mut Rollout, now: Timestamp) -> Vec<String> {
+    fn offer() -> Verdict {
+        Verdict::Offer("2.0.0".to_owned())
+    }
+
+    /// Lets 1000 machines ask, some seconds from now, and returns those that receive the version.
+    fn ask(rules: &mut Rules, seconds: u64) -> Vec<String> {
         let machines = (0..1000).map(|number| format!("m{number}"));
         let granted = machines.filter(|machine| {
-            let rules = (group, &always());
-            let (verdict, next) = decide(&channel(), rules, rollout, check(machine, "1.0.0"), now);
+            let now = Timestamp::from_secs(NOW.as_secs() + seconds);
+            let (verdict, next) = decide(rules, check(machine, "1.0.0"), now);
             if let Some(next) = next {
-                *rollout = next;
+                rules.rollout = next;
             }
-            verdict == Verdict::Offer("2.0.0".to_owned())
+            verdict == offer()
         });
         granted.collect()
     }
 
+    /// Returns the rules after the result of a machine that was offered `target`.
+    fn after(rules: &Rules, id: &str, target: &str, outcome: Outcome<'_>) -> Rules {
+        let machine = Machine { target: target.into(), ..Machine::default() };
+        let rollout = learn(rules, (id, &machine), outcome);
+        Rules { rollout: rollout.unwrap_or_else(|| rules.rollout.clone()), ..rules.clone() }
+    }
+
     #[test]
     fn percentage_grows_with_the_same_machines() {
-        let granted = |percent| {
-            let group = Group { percent, ..Group::default() };
-            ask(&group, &mut Rollout::default(), NOW)
-        };
+        let granted = |percent| ask(&mut rules(Group { percent, ..Group::default() }), 0);
         let (few, many) = (granted(5), granted(50));
         assert!((20..80).contains(&few.len()), "{}", few.len());
         assert!((450..550).contains(&many.len()), "{}", many.len());
@@ -220,73 +278,85 @@ mod tests {
 
     #[test]
     fn rate_limits_each_period() {
-        let rate = Some(Rate { updates: 10, seconds: 3600 });
-        let group = Group { rate, ..Group::default() };
-        let mut rollout = Rollout::default();
-        assert_eq!(ask(&group, &mut rollout, NOW).len(), 10);
-        assert_eq!(ask(&group, &mut rollout, Timestamp::from_secs(NOW.as_secs() + 3599)).len(), 0);
-        assert_eq!(ask(&group, &mut rollout, Timestamp::from_secs(NOW.as_secs() + 3600)).len(), 10);
+        let mut rules =
+            rules(Group { rate: Some(Rate { updates: 10, seconds: 3600 }), ..Group::default() });
+        assert_eq!([0, 3599, 3600].map(|seconds| ask(&mut rules, seconds).len()), [10, 0, 10]);
     }
 
     #[test]
     fn one_machine_proves_a_version_in_safe_mode() {
-        let group = Group { safe_mode: true, ..Group::default() };
-        let mut rollout = Rollout::default();
-        assert_eq!(ask(&group, &mut rollout, NOW), ["m0"]);
-        assert_eq!(ask(&group, &mut rollout, NOW), ["m0"], "it may ask again");
-        let mut failed =
-            learn(&channel(), &group, &rollout, ("m0", "2.0.0"), Outcome::Failed("no boot"))
-                .unwrap();
-        assert_eq!(failed.halted, "m0: no boot");
-        assert!(ask(&group, &mut failed, NOW).is_empty());
-        rollout = learn(&channel(), &group, &rollout, ("m0", "2.0.0"), Outcome::Runs).unwrap();
-        assert_eq!(ask(&group, &mut rollout, NOW).len(), 1000);
-        assert_eq!(
-            learn(&channel(), &group, &rollout, ("m0", "1.0.0"), Outcome::Failed("old")),
-            None
-        );
+        let mut rules = safe();
+        assert_eq!(ask(&mut rules, 0), ["m0"]);
+        assert_eq!(ask(&mut rules, 0), ["m0"], "it may ask again");
+        let mut failed = after(&rules, "m0", "2.0.0", Outcome::Failed("no boot"));
+        assert_eq!(failed.rollout.halted, "m0: no boot");
+        assert!(ask(&mut failed, 0).is_empty());
+        assert_eq!(ask(&mut after(&rules, "m0", "2.0.0", Outcome::Runs("2.0.0")), 0).len(), 1000);
     }
 
     #[test]
-    fn order_of_a_person_waits_only_for_a_stopped_group() {
-        let ordered = Check { is_ordered: true, ..check("m1", "1.0.0") };
-        let closed = Group { percent: 0, ..Group::default() };
-        let verdict = |group: &Group, rollout: &Rollout| {
-            decide(&channel(), (group, &always()), rollout, ordered, NOW).0
+    fn machine_that_was_not_offered_the_version_decides_nothing() {
+        for target in ["", "1.5.0"] {
+            for outcome in [Outcome::Runs("2.0.0"), Outcome::Failed("no boot")] {
+                assert_eq!(after(&safe(), "stranger", target, outcome).rollout, safe().rollout);
+            }
+        }
+    }
+
+    #[test]
+    fn first_machine_is_replaced_after_a_day_or_a_refusal() {
+        let mut rules = safe();
+        ask(&mut rules, 0);
+        assert_eq!(after(&rules, "m0", "2.0.0", Outcome::Declined).rollout.first, "");
+        assert_eq!(ask(&mut rules, FIRST_SECONDS_MAX - 1), ["m0"]);
+        assert_eq!(ask(&mut rules, FIRST_SECONDS_MAX), ["m0", "m1"]);
+    }
+
+    #[test]
+    fn person_on_a_machine_waits_only_for_a_stopped_group() {
+        let verdict = |rules: &Rules| {
+            decide(rules, Check { is_on_demand: true, ..check("m1", "1.0.0") }, NOW).0
         };
-        let offer = Verdict::Offer("2.0.0".to_owned());
-        assert_eq!(verdict(&closed, &Rollout::default()), offer);
-        let paused = Group { paused: true, ..Group::default() };
-        assert_eq!(verdict(&paused, &Rollout::default()), Verdict::Wait(Reason::Paused));
-        let halted = Rollout { version: "2.0.0".into(), halted: "m0".into(), ..Rollout::default() };
-        assert_eq!(verdict(&closed, &halted), Verdict::Wait(Reason::Halted));
-        let other = Rollout { version: "1.9.0".into(), ..halted };
-        assert_eq!(verdict(&closed, &other), offer, "a new version gets a new chance");
+        let mut rules = rules(Group { percent: 0, ..Group::default() });
+        assert_eq!(verdict(&rules), offer());
+        rules.rollout.halted = "m0".to_owned();
+        assert_eq!(verdict(&rules), Verdict::Wait(Reason::Halted));
+        rules.group.paused = true;
+        assert_eq!(verdict(&rules), Verdict::Wait(Reason::Paused));
+    }
+
+    #[test]
+    fn only_an_order_leads_to_an_older_version() {
+        let mut rules =
+            rules(Group { percent: 0, leaves: vec!["3.0.0".to_owned()], ..Group::default() });
+        let verdict = |rules: &Rules, version, order| {
+            decide(rules, Check { order, ..check("m1", version) }, NOW).0
+        };
+        assert_eq!(verdict(&rules, "3.0.0", None), Verdict::Order("2.0.0".to_owned()));
+        assert_eq!(verdict(&rules, "3.0.1", None), Verdict::Current);
+        assert_eq!(verdict(&rules, "2.0.0", Some("1.0.0")), Verdict::Order("1.0.0".to_owned()));
+        assert_eq!(verdict(&rules, "1.0.0", Some("1.0.0")), Verdict::Current);
+        rules.group.paused = true;
+        assert_eq!(verdict(&rules, "3.0.0", None), Verdict::Wait(Reason::Paused));
     }
 
     #[test]
     fn updates_begin_in_their_window() {
         // 2023-11-14 is a Tuesday; it is 22:13.
-        for (start, expected) in [
-            ("Tue 22:00", Verdict::Offer("2.0.0".to_owned())),
-            ("Wed 22:00", Verdict::Wait(Reason::Window)),
-        ] {
-            let windows = Windows::parse(start, "1h", TimeZone::UTC).unwrap();
-            let rules = (&Group::default(), &windows);
-            let (verdict, _) =
-                decide(&channel(), rules, &Rollout::default(), check("m1", "1.0.0"), NOW);
-            assert_eq!(verdict, expected);
+        for (start, expected) in
+            [("Tue 22:00", offer()), ("Wed 22:00", Verdict::Wait(Reason::Window))]
+        {
+            let windows = Windows::parse(start, "1h", TimeZone::UTC).ok();
+            let rules = Rules { windows, ..rules(Group::default()) };
+            assert_eq!(decide(&rules, check("m1", "1.0.0"), NOW).0, expected);
         }
     }
 
     #[test]
     fn old_machines_pass_through_the_floors() {
-        let floors = ["1.10.0", "1.5.0", "3.0.0"].map(str::to_owned).to_vec();
-        let channel = Channel { floors, ..channel() };
-        let verdict = |version| {
-            let rules = (&Group::default(), &always());
-            decide(&channel, rules, &Rollout::default(), check("m1", version), NOW).0
-        };
+        let mut rules = rules(Group::default());
+        rules.channel.floors = ["1.10.0", "1.5.0", "3.0.0"].map(str::to_owned).to_vec();
+        let verdict = |version| decide(&rules, check("m1", version), NOW).0;
         for (running, next) in [("1.0.0", "1.5.0"), ("1.5.0", "1.10.0"), ("1.10.0", "2.0.0")] {
             assert_eq!(verdict(running), Verdict::Offer(next.to_owned()));
         }

@@ -14,8 +14,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
+use crate::machine_tls;
 use crate::omahad::answer::Answers;
 use crate::omahad::catalog::Catalog;
+use crate::omahad::documents::Documents;
 use crate::omahad::state::State;
 use crate::omahad::store::Store;
 use crate::omahad::{metrics, page, ranges};
@@ -25,12 +27,14 @@ use base::clock::Clock;
 use base::disk::Disk;
 use base::exit::chain;
 use base::host::Host;
-use base::http::{body, listen};
+use base::http::body;
+use base::http::guard::{Guard, PortSettings};
+use base::http::listen::{self, CallerIp};
 use base::limits::STOP_GRACE;
 use base::metrics::Counter;
-use base::net::{Address, Net};
+use base::net::tls::Right;
+use base::net::{Address, CertificateSlot, Net};
 use base::tasks::{Tasks, blocking};
-use rpc::keys::Keys;
 
 /// Time limit for a machine to send its request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
@@ -40,6 +44,8 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
 pub struct Config {
     /// Address to listen on.
     pub listen: Address,
+    /// Certificate of the port, and the authorities of the machines.
+    pub port: PortSettings,
     /// Base URL of this server for machines. `None` for the one that they use for the check.
     pub public_url: Option<String>,
     /// Time between the checks of a machine, in seconds. Zero if the machine decides.
@@ -55,8 +61,8 @@ pub struct Context {
     pub host: Arc<dyn Host>,
     /// Clock.
     pub clock: Arc<dyn Clock>,
-    /// Store for rules and machines.
-    pub keys: Arc<dyn Keys>,
+    /// Place of the rules and machines.
+    pub documents: Documents,
 }
 
 #[derive(Debug)]
@@ -66,6 +72,7 @@ struct Server {
     config: Config,
     context: Context,
     state: Arc<State>,
+    guard: Guard,
     checks: Counter,
 }
 
@@ -80,13 +87,14 @@ pub async fn run(
     serving: impl FnOnce(&Address),
     stop: CancellationToken,
 ) -> io::Result<()> {
-    let incoming = net.bind(&config.listen).await?;
+    let (incoming, guard) = config.port.open(net.bind(&config.listen).await?)?;
     serving(&incoming.local());
     let tasks = Tasks::default();
-    let Context { host, clock, keys, .. } = context.clone();
-    let state = State::start(keys, host, clock, &tasks);
+    let Context { host, clock, documents, .. } = context.clone();
+    let state = State::start(documents, host, clock, &tasks);
     let catalog = Catalog::new(store.clone());
-    let server = Server { store, catalog, config, context, state, checks: Counter::default() };
+    let server =
+        Server { store, catalog, config, context, state, guard, checks: Counter::default() };
     let router = Router::new()
         .route("/", get(overview))
         .route("/metrics", get(show_metrics))
@@ -123,7 +131,9 @@ async fn overview(ExtractState(server): Shared) -> Response {
 }
 
 async fn show_metrics(ExtractState(server): Shared) -> Response {
-    let page = metrics::write(&server.state.known(), server.checks.get());
+    let published = server.catalog.get().await.unwrap_or_default();
+    let page =
+        metrics::write(&server.state.known(), published.offered.as_deref(), server.checks.get());
     respond(StatusCode::OK, base::metrics::CONTENT_TYPE, page)
 }
 
@@ -133,12 +143,25 @@ async fn update(ExtractState(server): Shared, request: Request) -> Response {
         return text(StatusCode::BAD_REQUEST, "Expected a POST");
     }
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    let own_url = format!("http://{}", host.unwrap_or_default());
+    let scheme = if server.config.port.identity.is_some() { "https" } else { "http" };
+    let own_url = format!("{scheme}://{}", host.unwrap_or_default());
+    if let Err(refusal) = server.guard.check(&request, Right::Write) {
+        return text(refusal.status(), &refusal.to_string());
+    }
+    let certificate = request.extensions().get::<CertificateSlot>().cloned();
+    let address = request.extensions().get::<CallerIp>().map(|ip| ip.0.to_canonical().to_string());
     let body = body::read_within(request.into_body(), MESSAGE_BYTES_MAX, REQUEST_DEADLINE).await;
     let parsed = body.ok().and_then(|body| request::Request::parse(&body).ok());
     let Some(request) = parsed else {
         return text(StatusCode::BAD_REQUEST, "Bad Omaha Request");
     };
+    if let Some(why) = request
+        .apps
+        .iter()
+        .find_map(|app| machine_tls::impostor(certificate.as_ref(), &app.machine_id))
+    {
+        return text(StatusCode::FORBIDDEN, &why);
+    }
     server.checks.add(1);
     let published = match server.catalog.get().await {
         Ok(published) => published,
@@ -154,6 +177,7 @@ async fn update(ExtractState(server): Shared, request: Request) -> Response {
         published: &published,
         codebase: format!("{url}/packages/"),
         poll_interval_seconds: server.config.poll_interval_seconds,
+        address: address.as_deref().unwrap_or_default(),
         now: server.context.clock.now(),
     };
     let answer = answers.answer(&request).await;

@@ -94,6 +94,11 @@ impl Store {
         Self(folder.into())
     }
 
+    /// Returns the folder.
+    pub fn folder(&self) -> &Path {
+        &self.0
+    }
+
     /// Returns the folder of the payloads.
     pub fn packages_folder(&self) -> PathBuf {
         self.0.join("packages")

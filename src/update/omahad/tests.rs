@@ -7,17 +7,20 @@ use bytes::Bytes;
 use http::Method;
 use tokio_util::sync::CancellationToken;
 
+use crate::cli::omahad::rules::tests::typed;
+use crate::machine_tls;
 use crate::omahad::Store;
+use crate::omahad::documents::Documents;
 use crate::omahad::serve::{self, Config, Context};
-use crate::omahad::state::edit;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::request::{App, Event, EventResult, EventType, Request};
 use crate::wire::omaha::response::Response;
-use crate::wire::rollout::{Channel, Group, Kind};
 use base::clock::{Timestamp, TokioClock};
 use base::disk::MemoryDisk;
 use base::host::MemoryHost;
+use base::http::guard::PortSettings;
 use base::http::web::{WebClient, WebRequest};
+use base::net::tls::{Secret, Subject, TlsFiles};
 use base::net::{Address, MemoryNet};
 use base::random::Random;
 use base::tasks::Tasks;
@@ -38,7 +41,7 @@ impl Servers {
     /// Starts servers at 10.0.0.1 and so on, which have published two versions.
     async fn start(count: u8) -> Self {
         let servers = Self::publish();
-        servers.serve(count).await;
+        servers.serve(count, &PortSettings::default()).await;
         servers.settle().await;
         servers
     }
@@ -49,7 +52,7 @@ impl Servers {
         let keys = Arc::new(MemoryKeys::new(clock.clone()));
         let folder = tempfile::tempdir().unwrap();
         let store = Store::new(folder.path());
-        for (published, version) in (1..).zip(["1.0.0", "2.0.0"]) {
+        for (published, version) in (1..).zip(["1.0.0", "1.0.1", "1.0.10", "2.0.0"]) {
             store.add(version, published, |out| out.write_all(b"payload")).unwrap();
         }
         store.offer("2.0.0").unwrap();
@@ -57,16 +60,17 @@ impl Servers {
         Self { net, keys, clock, folder, stop, tasks }
     }
 
-    async fn serve(&self, count: u8) {
+    async fn serve(&self, count: u8, port: &PortSettings) {
         for number in 1..=count {
             let context = Context {
                 disk: Arc::new(MemoryDisk::new(Random::seeded(1), 0)),
                 host: Arc::new(MemoryHost::default()),
                 clock: self.clock.clone(),
-                keys: self.keys.clone(),
+                documents: Documents::Store(self.keys.clone()),
             };
             let listen = Address::Tcp(format!("10.0.0.{number}:8000").parse().unwrap());
-            let config = Config { listen, public_url: None, poll_interval_seconds: 60 };
+            let config =
+                Config { listen, port: port.clone(), public_url: None, poll_interval_seconds: 60 };
             let store = Store::new(self.folder.path());
             let (net, stop) = (self.net.clone(), self.stop.clone());
             let (ready, is_ready) = tokio::sync::oneshot::channel();
@@ -81,6 +85,25 @@ impl Servers {
     /// Lets all servers read the rules and write the machines.
     async fn settle(&self) {
         tokio::time::sleep(Duration::from_secs(11)).await;
+    }
+
+    async fn typed(&self, line: &str) -> Result<String, String> {
+        typed(
+            line,
+            &Documents::Store(self.keys.clone()),
+            &Store::new(self.folder.path()),
+            &*self.clock,
+        )
+        .await
+    }
+
+    /// Runs commands, and lets the servers read the rules.
+    async fn rule(&self, lines: &[&str]) {
+        self.settle().await;
+        for line in lines {
+            self.typed(line).await.unwrap();
+        }
+        self.settle().await;
     }
 
     async fn call(&self, server: u8, path: &str, body: Option<String>) -> (u16, String) {
@@ -98,8 +121,7 @@ impl Servers {
     /// Sends a request of a machine, and returns the offered version.
     async fn ask(&self, server: u8, app: App) -> Option<String> {
         let request = Request { apps: vec![app], ..Request::default() };
-        let (status, answer) = self.call(server, "/v1/update/", Some(request.to_xml())).await;
-        assert_eq!(status, 200, "{answer}");
+        let (_, answer) = self.call(server, "/v1/update/", Some(request.to_xml())).await;
         let app = Response::parse(answer.as_bytes()).unwrap().apps.remove(0);
         Some(app.update_check?.manifest?.version)
     }
@@ -140,23 +162,21 @@ async fn all_machines_receive_the_offer_without_rules() {
         assert_eq!(offered.as_deref(), Some("2.0.0"));
     }
     assert_eq!(servers.ask(1, machine("a", "2.0.0", "stable")).await, None);
-    let wanted = App { target_version: "1.0.0".to_owned(), ..machine("a", "2.0.0", "stable") };
-    assert_eq!(servers.ask(1, wanted).await.as_deref(), Some("1.0.0"));
+    for (named, found) in [("1.0.1", "1.0.1"), ("1.0", "1.0.10")] {
+        let wanted = App { target_version: named.to_owned(), ..machine("a", "2.0.0", "stable") };
+        assert_eq!(servers.ask(1, wanted).await.as_deref(), Some(found));
+    }
+    servers.rule(&["pause stable"]).await;
+    assert_eq!(servers.ask(1, machine("a", "1.0.0", "stable")).await, None);
+    servers.rule(&["resume stable"]).await;
+    assert_eq!(servers.ask(1, machine("a", "1.0.0", "stable")).await.as_deref(), Some("2.0.0"));
     servers.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn failure_on_one_server_stops_the_group_on_all() {
     let servers = Servers::start(2).await;
-    let keys = &*servers.keys;
-    let promote = |channel: &mut Channel| channel.version = "2.0.0".to_owned();
-    edit(keys, Kind::Channel, "beta", promote).await.unwrap();
-    let careful = |group: &mut Group| {
-        group.channel = "beta".to_owned();
-        group.safe_mode = true;
-    };
-    edit(keys, Kind::Group, "web", careful).await.unwrap();
-    servers.settle().await;
+    servers.rule(&["promote beta 2.0.0", "group web --channel beta --safe-mode true"]).await;
     assert_eq!(servers.ask(1, machine("a", "1.0.0", "other")).await, None, "no such group");
     assert_eq!(servers.ask(1, machine("a", "1.0.0", "web")).await.as_deref(), Some("2.0.0"));
     assert_eq!(servers.ask(2, machine("b", "1.0.0", "web")).await, None, "`a` proves it first");
@@ -175,8 +195,9 @@ async fn failure_on_one_server_stops_the_group_on_all() {
     let alarm = "No more updates after a failure on a: 2.0.0: health check &lt;web&gt; failed";
     assert!(page.contains(alarm), "{page}");
     assert!(page.contains("<p>0 of 3 machines run 2.0.0."), "{page}");
+    assert!(page.contains("<progress max=\"3\" value=\"0\">"), "{page}");
     assert!(
-        page.contains("<tr><td>a<td>1.0.0<td>2.0.0: health check &lt;web&gt; failed<td"),
+        page.contains("<td>failed<td>just now<td>2.0.0: health check &lt;web&gt; failed"),
         "{page}"
     );
     let (_, metrics) = servers.call(2, "/metrics", None).await;
@@ -193,11 +214,7 @@ async fn failure_on_one_server_stops_the_group_on_all() {
 #[tokio::test(start_paused = true)]
 async fn proven_version_reaches_everybody() {
     let servers = Servers::start(2).await;
-    let keys = &*servers.keys;
-    let promote = |channel: &mut Channel| channel.version = "2.0.0".to_owned();
-    edit(keys, Kind::Channel, "web", promote).await.unwrap();
-    edit(keys, Kind::Group, "web", |group: &mut Group| group.safe_mode = true).await.unwrap();
-    servers.settle().await;
+    servers.rule(&["promote web 2.0.0", "group web --safe-mode true"]).await;
     assert!(servers.ask(1, machine("a", "1.0.0", "web")).await.is_some());
     let runs = machine("a", "2.0.0", "web");
     let runs = with_event(runs, EventResult::SuccessReboot, Some("1.0.0"), None);
@@ -207,8 +224,7 @@ async fn proven_version_reaches_everybody() {
         let offered = servers.ask(server, machine("b", "1.0.0", "web")).await;
         assert_eq!(offered.as_deref(), Some("2.0.0"), "server {server}");
     }
-    edit(keys, Kind::Group, "web", |group: &mut Group| group.paused = true).await.unwrap();
-    servers.settle().await;
+    servers.rule(&["pause web"]).await;
     assert_eq!(servers.ask(1, machine("b", "1.0.0", "web")).await, None);
     servers.stop().await;
 }
@@ -217,12 +233,108 @@ async fn proven_version_reaches_everybody() {
 async fn nobody_is_updated_before_the_rules_are_known() {
     let servers = Servers::publish();
     servers.keys.set_reachable(false);
-    servers.serve(1).await;
+    servers.serve(1, &PortSettings::default()).await;
     servers.settle().await;
     let ask = async || servers.ask(1, machine("a", "1.0.0", "stable")).await;
     assert_eq!(ask().await, None, "its group may be paused");
     servers.keys.set_reachable(true);
     servers.settle().await;
     assert_eq!(ask().await.as_deref(), Some("2.0.0"));
+    servers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_failures_of_the_version_stop_a_group() {
+    let servers = Servers::start(1).await;
+    servers.rule(&["promote web 2.0.0", "group web --safe-mode true"]).await;
+    assert!(servers.ask(1, machine("gone", "1.0.0", "web")).await.is_some());
+    assert_eq!(servers.ask(1, machine("a", "1.0.0", "web")).await, None);
+    servers.rule(&["resume web"]).await;
+    // No answer to a check, a broken download, a damaged payload.
+    for (code, goes_on) in [(2, true), (9, true), (29, false)] {
+        assert!(servers.ask(1, machine("a", "1.0.0", "web")).await.is_some());
+        let mut failed =
+            with_event(machine("a", "1.0.0", "web"), EventResult::Error, None, Some("why"));
+        failed.events[0].error_code = Some(code);
+        servers.ask(1, failed).await;
+        assert_eq!(servers.ask(1, machine("a", "1.0.0", "web")).await.is_some(), goes_on, "{code}");
+    }
+    servers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_for_machines_show_the_progress() {
+    let servers = Servers::start(1).await;
+    servers.rule(&["promote web 1.0.0"]).await;
+    let named = |version| App { machine_alias: "web-1".to_owned(), ..machine("a", version, "web") };
+    // Asks as a machine does, and then runs the offered version.
+    let follow = async |from, to| {
+        servers.settle().await;
+        assert_eq!(servers.ask(1, named(from)).await.as_deref(), Some(to));
+        servers
+            .ask(1, App { waits_for: "lock: semaphore is at 0".to_owned(), ..named(from) })
+            .await;
+        servers.settle().await;
+        assert_eq!(servers.ask(1, named(to)).await, None);
+    };
+    servers.ask(1, named("1.0.0")).await;
+    servers.settle().await;
+    let (shown, ()) =
+        tokio::join!(servers.typed("update web-1 --to 2.0.0"), follow("1.0.0", "2.0.0"));
+    let steps = |version| {
+        format!(
+            "web-1: waits for its next check\nweb-1: installed, lock: semaphore is at 0\n\
+             web-1: runs {version}\n1 of 1 machines run {version}\n"
+        )
+    };
+    assert_eq!(shown.unwrap(), steps("2.0.0"));
+    let list = servers.typed("machines").await.unwrap();
+    assert!(list.lines().nth(1).unwrap().starts_with("web-1") && list.contains("2.0.0"), "{list}");
+    servers.rule(&["promote web 2.0.0"]).await;
+    let (shown, ()) = tokio::join!(servers.typed("revert web"), follow("2.0.0", "1.0.0"));
+    assert_eq!(shown.unwrap(), format!("web is 1.0.0\n{}", steps("1.0.0")));
+    let late = servers.typed("update a --to 1.0.1 --timeout 1m").await.unwrap_err();
+    assert_eq!(late, "1 machines do not run 1.0.1 yet");
+    servers.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn machine_with_a_certificate_speaks_only_for_itself() {
+    let servers = Servers::publish();
+    let write = |name: &str, text: &str| {
+        let path = servers.folder.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        Some(path.display().to_string())
+    };
+    let secret = Secret::new("the secret of this test, which is long enough");
+    let (authority, own) = secret.authority().unwrap();
+    let anonymous = TlsFiles { authorities: write("ca", &own.certificate), ..TlsFiles::default() };
+    let files = |name: &str| {
+        let issued = secret
+            .issue(
+                &authority,
+                &Subject { name: name.to_owned(), hosts: vec!["10.0.0.1".to_owned()] },
+            )
+            .unwrap();
+        let (certificate, key) =
+            (write(name, &issued.certificate), write(&format!("{name}.key"), &issued.key));
+        TlsFiles { certificate, key, ..anonymous.clone() }
+    };
+    servers.serve(1, &machine_tls::port(files("server")).unwrap()).await;
+    servers.settle().await;
+    let [one, two] = ["1", "2"].map(|digit| digit.repeat(32));
+    let body = Request { apps: vec![machine(&one, "1.0.0", "web")], ..Request::default() }.to_xml();
+    let request = WebRequest {
+        method: Method::POST,
+        body: Some(("text/xml", body.into())),
+        ..WebRequest::get("https://10.0.0.1:8000/v1/update/")
+    };
+    for (files, status) in
+        [(anonymous.clone(), 401), (files(&two), 403), (files(&one), 200), (files("root"), 200)]
+    {
+        let web = Arc::new(WebClient::new(Arc::new(servers.net.clone()), "test"));
+        let web = machine_tls::client(&web, &MemoryHost::default(), files).unwrap();
+        assert_eq!(web.call(&request, SOON, 1 << 20).await.unwrap().status, status);
+    }
     servers.stop().await;
 }

@@ -12,6 +12,11 @@ const SUFFIX: &str = ".efi";
 /// Number of boots that a new system gets to prove that it works.
 pub const TRIES: u32 = 3;
 
+/// Returns `true` for a version that machines can compare and boot. A `+` would be taken for a counter.
+pub fn is_version(text: &str) -> bool {
+    semver::Version::parse(text).is_ok_and(|version| version.build.is_empty())
+}
+
 /// Name of a kernel image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelName {

@@ -162,6 +162,9 @@ pub struct Holder {
     /// Reason for which the machine keeps the slot although it is back.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub problem: String,
+    /// Hardware addresses of the machine. Clones with one id have different ones.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hardware: Vec<String>,
 }
 
 impl Holder {
@@ -171,6 +174,13 @@ impl Holder {
     /// Returns `true` if the machine should be back, but nobody has heard from it.
     pub fn is_stale(&self, now: Timestamp) -> bool {
         self.problem.is_empty() && now.since(Timestamp::from_secs(self.since)).as_secs() > self.ttl
+    }
+
+    /// Returns `true` if the holder is not the machine with these hardware addresses, although it has its id.
+    pub fn is_clone_of(&self, hardware: &[String]) -> bool {
+        !hardware.is_empty()
+            && !self.hardware.is_empty()
+            && hardware.iter().all(|own| !self.hardware.contains(own))
     }
 
     /// Returns the reason for which no other machine may restart, as the end of a sentence.

@@ -4,9 +4,11 @@
 //!   /coreos.com/omaha/channels/NAME   version of a channel
 //!   /coreos.com/omaha/groups/NAME     rules for a group of machines
 //!   /coreos.com/omaha/rollouts/NAME   state of the rollout to a group
+//!   /coreos.com/omaha/orders/all      versions for single machines
 //!   /coreos.com/omaha/machines/XX     256 tables of machines
 //! ```
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -28,18 +30,22 @@ pub enum Kind {
     Group,
     /// A [`Rollout`].
     Rollout,
+    /// The [`Orders`].
+    Orders,
     /// A table of machines.
     Machines,
 }
 
 impl Kind {
-    const ALL: [Self; 4] = [Self::Channel, Self::Group, Self::Rollout, Self::Machines];
+    const ALL: [Self; 5] =
+        [Self::Channel, Self::Group, Self::Rollout, Self::Orders, Self::Machines];
 
     const fn folder(self) -> &'static str {
         match self {
             Self::Channel => "channels",
             Self::Group => "groups",
             Self::Rollout => "rollouts",
+            Self::Orders => "orders",
             Self::Machines => "machines",
         }
     }
@@ -76,6 +82,47 @@ pub struct Channel {
     pub previous: String,
     /// Versions that older machines must run in between.
     pub floors: Vec<String>,
+    /// Versions that were taken back, the latest one last.
+    pub withdrawn: Vec<String>,
+    /// `true` from a rollback until the next version.
+    pub is_rolled_back: bool,
+}
+
+impl Channel {
+    /// Gives the channel a version.
+    pub fn promote(&mut self, version: &str) {
+        if self.version != version {
+            self.previous = std::mem::replace(&mut self.version, version.to_owned());
+            self.is_rolled_back = false;
+        }
+    }
+
+    /// Takes the version back, and returns to the one before, or to none. A repetition changes nothing.
+    pub fn roll_back(&mut self) {
+        if self.version.is_empty() || self.is_rolled_back {
+            return;
+        }
+        let bad = std::mem::replace(&mut self.version, std::mem::take(&mut self.previous));
+        self.floors.retain(|floor| *floor != bad);
+        self.withdrawn.push(bad);
+        self.is_rolled_back = true;
+    }
+}
+
+/// Name of the only document with [`Orders`].
+pub const ORDERS: &str = "all";
+
+/// Versions that a person has ordered, by machine id.
+pub type Orders = BTreeMap<String, Order>;
+
+/// Version for one machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Order {
+    /// The version.
+    pub version: String,
+    /// Version of the machine's channel at the time of the order.
+    pub channel_version: String,
 }
 
 /// Rules for a group of machines.
@@ -94,6 +141,9 @@ pub struct Group {
     pub safe_mode: bool,
     /// `true` while no machine receives an update.
     pub paused: bool,
+    /// Versions that its machines leave for the older one of the channel.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub leaves: Vec<String>,
 }
 
 impl Default for Group {
@@ -105,6 +155,7 @@ impl Default for Group {
             window: Default::default(),
             safe_mode: false,
             paused: false,
+            leaves: Vec::new(),
         }
     }
 }
@@ -143,6 +194,8 @@ pub struct Rollout {
     pub version: String,
     /// Machine that proves it in safe mode.
     pub first: String,
+    /// Time at which that machine was chosen, in seconds since 1970.
+    pub first_since: u64,
     /// `true` once this machine runs it.
     pub is_proven: bool,
     /// Reason for which the group receives nothing. Empty if it does.

@@ -1,6 +1,8 @@
 //! `omahad`: an update server.
 
-mod rules;
+mod place;
+mod progress;
+pub(crate) mod rules;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,7 +11,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::cli::omahad::rules::{RuleError, RuleVerb};
+use crate::cli::connection::{PortFlags, StoreFlags};
+use crate::cli::omahad::place::{ENDPOINTS, Place, PlaceError};
+use crate::cli::omahad::rules::{Commands, RuleError, RuleVerb};
+use crate::omahad::documents::Documents;
+use crate::omahad::known::Known;
 use crate::omahad::publish::{self, PublishError};
 use crate::omahad::serve::{self, Config, Context};
 use crate::omahad::{Store, StoreError};
@@ -20,13 +26,11 @@ use base::cli::{daemon, environment, runtime};
 use base::clock::SystemClock;
 use base::disk::Files;
 use base::durable_file::{self, Attributes};
-use base::exit::{Exit, Hint, report};
+use base::exit::{Exit, Hint, chain, report};
 use base::host::Linux;
 use base::net::{Address, TokioNet};
 use base::random::secret;
 use base::sha256::Sha256;
-use rpc::keys::Keys;
-use store::memory_keys::MemoryKeys;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {
@@ -39,21 +43,31 @@ pub const APPLET: Applet = Applet {
 
 const NAME: &str = "omahad";
 
+/// Default folders: that of `omahad.service`, and one in the working directory.
+const SERVICE_FOLDER: &str = "/var/lib/omahad";
+const OWN_FOLDER: &str = "omahad.data";
+
 /// Serve updates of the operating system
 ///
 /// Without a command it answers the machines whose `/etc/coreos/update.conf` has
 /// `SERVER=http://HOST:8000/v1/update/`.
 #[derive(Debug, Parser)]
 #[command(name = NAME)]
+#[command(
+    after_help = "Each flag can be given as an environment variable too: --public-url is OMAHAD_PUBLIC_URL."
+)]
 struct Cli {
-    /// Folder with the published versions
-    #[arg(long, value_name = "DIR", default_value = "omahad.data", global = true)]
-    data_dir: PathBuf,
+    /// Folder with the published versions [default: omahad.data, or /var/lib/omahad if only that exists]
+    #[arg(long, value_name = "DIR", global = true)]
+    data_dir: Option<PathBuf>,
 
-    /// Endpoints of the store with the rules and the machines. Several servers may share it [env:
-    /// `OMAHAD_ENDPOINTS`]
+    /// Endpoints of a store for the rules and the machines, which several servers may share [default: the folder
+    /// has them]
     #[arg(long, value_name = "URLS", global = true)]
     endpoints: Option<String>,
+
+    #[command(flatten)]
+    store: StoreFlags,
 
     #[command(flatten)]
     serve: Serve,
@@ -64,17 +78,20 @@ struct Cli {
 
 #[derive(Debug, Args)]
 struct Serve {
-    /// Address to listen on
-    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:8000")]
-    addr: String,
+    /// Address to listen on [default: 0.0.0.0:8000]
+    #[arg(long, value_name = "HOST:PORT")]
+    addr: Option<String>,
 
     /// URL of this server for machines [default: the one that they use]
     #[arg(long, value_name = "URL")]
     public_url: Option<String>,
 
     /// Seconds between the checks of a machine [default: the machine decides, about 45 minutes]
-    #[arg(long, value_name = "SECONDS", default_value_t = 0, hide_default_value = true)]
-    poll_interval: u32,
+    #[arg(long, value_name = "SECONDS")]
+    poll_interval: Option<u32>,
+
+    #[command(flatten)]
+    port: PortFlags,
 }
 
 #[derive(Debug, Subcommand)]
@@ -96,7 +113,7 @@ enum Verb {
     },
     #[command(flatten)]
     Rule(RuleVerb),
-    /// Offer a published version to all machines, as long as the store has no rules
+    /// Offer a published version to all machines, as long as there is no channel
     Offer {
         /// The version
         version: String,
@@ -133,8 +150,14 @@ enum Failure {
     Write(#[from] durable_file::WriteError),
     #[error(transparent)]
     Rule(#[from] RuleError),
+    #[error(transparent)]
+    Place(#[from] PlaceError),
+    #[error("the channels decide which version a machine receives")]
+    Channels,
+    #[error("{0}")]
+    Usage(String),
     #[error("cannot listen on {addr}")]
-    Listen { addr: String, source: std::io::Error },
+    Listen { addr: Address, source: std::io::Error },
 }
 
 impl Hint for Failure {
@@ -144,100 +167,139 @@ impl Hint for Failure {
             Self::Store(error) => error.hint(),
             Self::Rule(error) => error.hint(),
             Self::Read { .. } => Some("`omahad key` creates a private key".to_owned()),
-            Self::Listen { .. } => Some(
+            Self::Channels => Some("use `omahad promote`".to_owned()),
+            Self::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse => Some(
                 "stop the other program, or choose another address with `omahad --addr`".to_owned(),
             ),
-            Self::Key { .. } | Self::Write(_) => None,
+            Self::Key { .. }
+            | Self::Write(_)
+            | Self::Place(_)
+            | Self::Usage(_)
+            | Self::Listen { .. } => None,
         }
     }
 }
 
-fn run(cli: Cli) -> Exit {
-    let store = Store::new(cli.data_dir);
-    let endpoints = cli.endpoints.or_else(|| environment::variable("OMAHAD_ENDPOINTS"));
+fn variable(name: &str) -> Option<String> {
+    environment::variable(&format!("OMAHAD_{name}"))
+}
+
+fn run(mut cli: Cli) -> Exit {
+    let is_service = !Path::new(OWN_FOLDER).exists() && Path::new(SERVICE_FOLDER).exists();
+    let folder = cli.data_dir.or_else(|| variable("DATA_DIR").map(Into::into));
+    let store = Store::new(
+        folder.unwrap_or_else(|| if is_service { SERVICE_FOLDER } else { OWN_FOLDER }.into()),
+    );
+    cli.store.fill(variable);
+    let endpoints = cli.endpoints.or_else(|| environment::variable(ENDPOINTS));
+    let place = Place { folder: store.folder(), endpoints, flags: cli.store };
     let mut output = Output::of_process();
     let outcome = match cli.verb {
-        None => match keys(endpoints.as_deref()) {
-            Ok(keys) => return serve(store, keys, cli.serve),
-            Err(error) => Err(error),
-        },
-        Some(verb) => act(&store, endpoints.as_deref(), verb, &mut output),
+        None => cli
+            .serve
+            .config()
+            .and_then(|config| Ok(serve(&store, &place, place.for_server()?, config))),
+        Some(verb) => act(&store, &place, verb, &mut output).map(|()| Exit::Ok),
     };
-    match outcome {
-        Ok(()) => Exit::Ok,
-        Err(failure) => {
-            output.complain(report(NAME, &failure));
-            Exit::Failure
-        }
+    outcome.unwrap_or_else(|failure| {
+        output.complain(report(NAME, &failure));
+        if matches!(failure, Failure::Usage(_)) { Exit::Usage } else { Exit::Failure }
+    })
+}
+
+impl Serve {
+    fn config(self) -> Result<Config, Failure> {
+        let addr =
+            self.addr.or_else(|| variable("ADDR")).unwrap_or_else(|| "0.0.0.0:8000".to_owned());
+        let listen = addr.parse().map_err(|_| {
+            Failure::Usage(format!(
+                "`--addr={addr}` is not an address and a port, such as `0.0.0.0:8000`"
+            ))
+        })?;
+        let seconds = variable("POLL_INTERVAL").map_or(Ok(0), |text| text.parse());
+        let seconds = seconds.map_err(|_| {
+            Failure::Usage("`OMAHAD_POLL_INTERVAL` is not a number of seconds".to_owned())
+        })?;
+        Ok(Config {
+            listen: Address::Tcp(listen),
+            port: self
+                .port
+                .settings(variable)
+                .map_err(|error| Failure::Usage(error.to_string()))?,
+            public_url: self.public_url.or_else(|| variable("PUBLIC_URL")),
+            poll_interval_seconds: self.poll_interval.unwrap_or(seconds),
+        })
     }
 }
 
-/// Returns the store for the rules, which is in memory if there is no other.
-fn keys(endpoints: Option<&str>) -> Result<Arc<dyn Keys>, Failure> {
-    match endpoints {
-        None => Ok(Arc::new(MemoryKeys::new(Arc::new(SystemClock)))),
-        list => Ok(rules::connect(list)?),
-    }
-}
-
-fn serve(store: Store, keys: Arc<dyn Keys>, serve: Serve) -> Exit {
-    let Ok(listen) = serve.addr.parse() else {
-        Output::of_process().complain(format_args!(
-            "{NAME}: `--addr={}` is not an address and a port, such as `0.0.0.0:8000`",
-            serve.addr
-        ));
-        return Exit::Usage;
-    };
-    let config = Config {
-        listen: Address::Tcp(listen),
-        public_url: serve.public_url,
-        poll_interval_seconds: serve.poll_interval,
-    };
+fn serve(store: &Store, place: &Place<'_>, documents: Documents, config: Config) -> Exit {
     daemon::start_logging("info");
     daemon::run(|stop| async move {
+        let mut note = None;
         let serving = |address: &Address| {
-            tracing::info!(%address, "serving updates");
+            note = place
+                .note()
+                .inspect_err(|why| tracing::warn!(%why, "cannot write to the folder"))
+                .ok();
+            let rules =
+                place.endpoints.clone().unwrap_or_else(|| place.folder.display().to_string());
+            tracing::info!(%address, rules, "serving updates");
             daemon::notify_ready();
         };
         let context = Context {
             disk: Arc::new(Files),
             host: Arc::new(Linux::default()),
             clock: Arc::new(SystemClock),
-            keys,
+            documents,
         };
-        match serve::run(store, config, context, &TokioNet::default(), serving, stop).await {
+        let addr = config.listen.clone();
+        match serve::run(store.clone(), config, context, &TokioNet::default(), serving, stop).await
+        {
             Ok(()) => Exit::Ok,
             Err(source) => {
-                daemon::log_failure(NAME, &Failure::Listen { addr: serve.addr, source });
+                daemon::log_failure(NAME, &Failure::Listen { addr, source });
                 Exit::Failure
             }
         }
     })
 }
 
-fn act(
-    store: &Store,
-    endpoints: Option<&str>,
-    verb: Verb,
-    output: &mut Output,
-) -> Result<(), Failure> {
+/// Returns `true` if there are channels, so that no machine receives the offered version.
+fn has_channels(place: &Place<'_>, output: &mut Output) -> Result<bool, Failure> {
+    if !place.is_known() {
+        return Ok(false);
+    }
+    let known = runtime::on_this_thread(Known::read(&place.for_command()?, &Linux::default()));
+    let known = known.inspect_err(|why| {
+        output.complain(format_args!("warning: channels may decide instead: {}", chain(why)));
+    });
+    Ok(known.is_ok_and(|known| !known.channels.is_empty()))
+}
+
+fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Result<(), Failure> {
     match verb {
         Verb::Rule(verb) => {
-            let keys = rules::connect(endpoints)?;
-            runtime::on_this_thread(rules::act(verb, &*keys, store, output))?;
+            let (documents, host) = (&place.for_command()?, &Linux::default());
+            runtime::on_this_thread(
+                Commands { documents, store, host, clock: &SystemClock }.act(verb, output),
+            )?;
         }
         Verb::Publish { image, key, level, no_offer } => {
             let key = read_key(&key)?;
+            let offers = !no_offer && !has_channels(place, output)?;
             output.complain(format_args!("packing `{}`; this takes a while", image.display()));
             let package = publish::publish(store, &Files, &SystemClock, &image, &key, level)?;
-            if !no_offer {
+            if offers {
                 store.offer(&package.version)?;
             }
-            let offered = if no_offer { "published" } else { "published and offered" };
+            let offered = if offers { "published and offered" } else { "published" };
             let mebibytes = package.size_bytes >> 20;
             output.line(format_args!("{} {offered}, {mebibytes} MiB", package.version));
         }
         Verb::Offer { version } => {
+            if has_channels(place, output)? {
+                return Err(Failure::Channels);
+            }
             store.offer(&version)?;
             output.line(format_args!("{version} offered"));
         }

@@ -2,6 +2,9 @@
 //!
 //! One task does all of this, one update at a time. Others see its [`Status`].
 
+mod armed;
+mod handle;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +14,23 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use self::armed::Cause;
+pub use self::handle::EngineHandle;
 pub use crate::engine::attempt::AttemptError;
 use crate::engine::attempt::{self, Attempted};
-use crate::engine::config::Config;
+use crate::engine::config::{Config, warn_of_bad_line};
 use crate::engine::devices::{self, NoSlots};
 use crate::engine::omaha::{self, Identity, UpdateServer};
 use crate::engine::preferences::{self, Preference, Preferences};
 use crate::engine::schedule::{Checked, Schedule};
-use crate::engine::slots::{SlotError, SlotStatus, Slots};
+use crate::engine::slots::{SlotError, Slots};
 use crate::engine::status::{Operation, Status};
+use crate::machine_tls;
 use crate::wire::omaha::request::InstallSource;
 use crate::wire::payload::key::TrustedKeys;
 use base::clock::Clock;
 use base::disk::Disk;
-use base::durable_file::{self, Attributes, WriteError};
+use base::durable_file::WriteError;
 use base::exit::chain;
 use base::host::Host;
 use base::http::web::WebClient;
@@ -38,6 +44,12 @@ const ROLLBACK_DETECTED: u32 = 44;
 /// Longest wait for a complete boot. A system on trial restarts the machine earlier.
 const BOOT_DEADLINE: Duration = Duration::from_mins(15);
 const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time until the next attempt to report a failed version. Other machines may be about to install it.
+const REPORT_INTERVAL: Duration = Duration::from_mins(2);
+
+/// Number of requests that may wait for the engine.
+const COMMANDS_MAX: usize = 4;
 
 /// Reason if the new system left none.
 const NO_BOOT: &str = "the new system did not complete a boot";
@@ -96,6 +108,7 @@ pub struct Order {
 #[derive(Debug)]
 enum Command {
     Update(Order),
+    Confirm(String, oneshot::Sender<Result<(), EngineError>>),
     Reset(oneshot::Sender<Result<(), EngineError>>),
     RollBack(oneshot::Sender<Result<String, EngineError>>),
 }
@@ -121,21 +134,15 @@ pub enum EngineError {
     /// The kernel command line cannot be read.
     #[error("cannot read the kernel command line")]
     Cmdline(#[source] std::io::Error),
+    /// The certificates are not complete.
+    #[error("cannot use `CERT_FILE` and `KEY_FILE` of update.conf")]
+    Tls(#[source] std::io::Error),
     /// The slots cannot be changed.
     #[error(transparent)]
     Slot(#[from] SlotError),
     /// The state cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
-}
-
-/// Access to the engine. Clones reach the same engine.
-#[derive(Debug, Clone)]
-pub struct EngineHandle {
-    commands: mpsc::Sender<Command>,
-    status: watch::Sender<Status>,
-    seams: Seams,
-    preferences: Preferences,
 }
 
 /// The engine.
@@ -146,8 +153,10 @@ pub struct Engine {
     preferences: Preferences,
     status: watch::Sender<Status>,
     commands: mpsc::Receiver<Command>,
-    /// Version that fell back, and the reason, until the server knows.
-    fallen: Option<(String, String)>,
+    /// Reason why the restart for an installed update waits.
+    waits_for: String,
+    /// Time between two checks that the server has asked for, in seconds. Zero for none.
+    interval_seconds: u32,
 }
 
 /// Opens the slots of this machine. Blocks.
@@ -158,90 +167,27 @@ pub fn slots(seams: &Seams) -> Result<Slots, EngineError> {
     Ok(Slots::new(seams.disk.clone(), devices, root_hash))
 }
 
-impl EngineHandle {
-    /// Returns the status and its changes.
-    pub fn status(&self) -> watch::Receiver<Status> {
-        self.status.subscribe()
-    }
-
-    /// Starts an update, and does not wait for it. The status changes before this returns.
-    pub fn update(&self, order: Order) -> Result<(), EngineError> {
-        let begins = self.status.send_if_modified(|status| {
-            let is_idle = status.operation == Operation::Idle;
-            if is_idle {
-                status.operation = Operation::CheckingForUpdate;
-                status.failure.clear();
-            }
-            is_idle
-        });
-        if !begins {
-            let needs_reboot = self.status.borrow().operation == Operation::UpdatedNeedReboot;
-            return Err(if needs_reboot { EngineError::NeedReboot } else { EngineError::Busy });
-        }
-        let sent = self.commands.try_send(Command::Update(order));
-        sent.map_err(|_| {
-            self.status.send_modify(|status| status.operation = Operation::Idle);
-            EngineError::Busy
-        })
-    }
-
-    /// Cancels an update that the next boot would start.
-    pub async fn reset(&self) -> Result<(), EngineError> {
-        self.ask(Command::Reset).await?
-    }
-
-    /// Lets the next boot start the system of the other slot. Returns its version.
-    pub async fn roll_back(&self) -> Result<String, EngineError> {
-        self.ask(Command::RollBack).await?
-    }
-
-    /// Lets the machine follow its group again.
-    pub async fn unpin(&self) -> Result<(), EngineError> {
-        let preferences = self.preferences.clone();
-        Ok(blocking(move || preferences.remove(Preference::PinnedVersion)).await?)
-    }
-
-    /// Returns the last version that did not boot, with the reason.
-    pub async fn fallback(&self) -> Option<String> {
-        let preferences = self.preferences.clone();
-        blocking(move || preferences.get(Preference::Fallback)).await
-    }
-
-    /// Returns the status of both slots, and the pinned version.
-    pub async fn slots(&self) -> Result<([SlotStatus; 2], Option<String>), EngineError> {
-        let (seams, preferences) = (self.seams.clone(), self.preferences.clone());
-        let read =
-            move || Ok((slots(&seams)?.status()?, preferences.get(Preference::PinnedVersion)));
-        blocking(read).await
-    }
-
-    async fn ask<T>(
-        &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
-    ) -> Result<T, EngineError> {
-        let operation = self.status.borrow().operation;
-        if !matches!(operation, Operation::Idle | Operation::UpdatedNeedReboot) {
-            return Err(EngineError::Busy);
-        }
-        let (reply, answer) = oneshot::channel();
-        self.commands.try_send(command(reply)).map_err(|_| EngineError::Busy)?;
-        answer.await.map_err(|_| EngineError::Stopped)
-    }
-}
-
 impl Engine {
     /// Creates an engine and the access to it.
     pub fn new(seams: Seams, paths: Paths) -> (Self, EngineHandle) {
         let preferences = Preferences::new(&paths.preferences);
         let status = watch::Sender::new(Status::default());
-        let (commands, received) = mpsc::channel(1);
+        let (commands, received) = mpsc::channel(COMMANDS_MAX);
         let handle = EngineHandle {
             commands,
             status: status.clone(),
             seams: seams.clone(),
             preferences: preferences.clone(),
         };
-        let engine = Self { seams, paths, preferences, status, commands: received, fallen: None };
+        let engine = Self {
+            seams,
+            paths,
+            preferences,
+            status,
+            commands: received,
+            waits_for: String::new(),
+            interval_seconds: 0,
+        };
         (engine, handle)
     }
 
@@ -258,7 +204,7 @@ impl Engine {
         }
         let mut schedule = Schedule::new();
         // A server that waits for the result of an update hears from the machine at once.
-        let news = self.fallen.is_some()
+        let news = self.preferences.get(Preference::Unreported).is_some()
             || self.preferences.get(Preference::PreviousVersion).is_some_and(|old| !old.is_empty());
         let mut next = Instant::now();
         if !news {
@@ -270,8 +216,19 @@ impl Engine {
                 () = stop.cancelled() => return,
                 command = self.commands.recv() => match command {
                     Some(Command::Update(order)) => Some(order),
+                    Some(Command::Confirm(why, reply)) => {
+                        let is_new = why.is_empty() || why != self.waits_for;
+                        self.waits_for = why;
+                        reply.send(if is_new { self.confirm().await } else { Ok(()) }).ok();
+                        if self.armed().is_none() {
+                            // The server may offer another version.
+                            next = Instant::now();
+                        }
+                        continue;
+                    }
                     Some(Command::Reset(reply)) => {
-                        reply.send(self.reset().await).ok();
+                        reply.send(self.reset(String::new()).await).ok();
+                        next = next.max(Instant::now() + Schedule::first(&self.seams.random));
                         continue;
                     }
                     Some(Command::RollBack(reply)) => {
@@ -283,13 +240,19 @@ impl Engine {
                 () = sleep_until(next) => None,
             };
             let checked = self.update(order, &stop).await;
-            next = Instant::now() + schedule.next(checked, &self.seams.random);
+            let has_news = self.preferences.get(Preference::Unreported).is_some();
+            next = Instant::now()
+                + if has_news {
+                    REPORT_INTERVAL
+                } else {
+                    schedule.next(checked, &self.seams.random)
+                };
         }
     }
 
     /// Installs the payload in a file, on a machine that runs no engine. Returns its version.
     pub async fn install_file(
-        self,
+        mut self,
         file: PathBuf,
         keys: Option<TrustedKeys>,
         stop: &CancellationToken,
@@ -298,6 +261,7 @@ impl Engine {
         let attempt = attempt::Attempt {
             seams: &self.seams,
             config: &config,
+            web: &self.seams.web,
             server: None,
             preferences: &self.preferences,
             status: &self.status,
@@ -307,7 +271,7 @@ impl Engine {
             keys,
         };
         let version = attempt.run(stop).await?.version.unwrap_or_default();
-        self.expect(&version, &config.version)?;
+        self.expect(&version, &config.version, &Cause::Person)?;
         Ok(version)
     }
 
@@ -332,7 +296,7 @@ impl Engine {
     }
 
     /// Finds out if the last update has proved itself.
-    fn judge_boot(&mut self) -> Result<(), EngineError> {
+    fn judge_boot(&self) -> Result<(), EngineError> {
         let running = Config::read(&*self.seams.host).version;
         if self.preferences.get(Preference::AlephVersion).is_none() {
             self.preferences.set(Preference::AlephVersion, &running)?;
@@ -340,7 +304,7 @@ impl Engine {
         let Some(expected) = self.preferences.get(Preference::ExpectedVersion) else {
             return Ok(());
         };
-        if self.paths.completed.exists() {
+        if self.armed().is_some() {
             self.status.send_modify(|status| {
                 status.operation = Operation::UpdatedNeedReboot;
                 status.version = expected;
@@ -349,47 +313,62 @@ impl Engine {
         }
         if expected == running {
             info!(version = running, "the update is complete");
-            self.preferences.remove(Preference::ExpectedVersion)?;
+            let former = self.preferences.get(Preference::PreviousVersion).unwrap_or_default();
+            self.preferences.set(Preference::FormerVersion, former)?;
         } else {
             let reason = std::fs::read_to_string(&self.paths.boot_failure);
             let reason = reason.map_or(NO_BOOT.to_owned(), |text| text.trim().to_owned());
             error!(version = expected, running, reason, "the machine fell back to its old system");
             self.preferences.set(Preference::RejectedVersion, &expected)?;
             self.preferences.set(Preference::Fallback, format_args!("{expected}: {reason}"))?;
-            self.fallen = Some((expected, reason));
+            self.preferences.set(
+                Preference::Unreported,
+                format_args!("{ROLLBACK_DETECTED} {expected}: {reason}"),
+            )?;
         }
+        self.preferences.remove(Preference::ExpectedVersion)?;
+        preferences::remove(&self.paths.boot_failure).ok();
         Ok(())
     }
 
     /// Checks for an update and installs it. Without an order it is a scheduled check.
     async fn update(&mut self, order: Option<Order>, stop: &CancellationToken) -> Checked {
+        warn_of_bad_line(&*self.seams.host);
         let config = Config::read(&*self.seams.host);
-        let server = UpdateServer::of(&config, self.identity(), &self.seams.web);
-        let source =
-            if order.is_some() { InstallSource::OnDemand } else { InstallSource::Scheduler };
-        if let Some(((version, reason), server)) = self.fallen.clone().zip(server.as_ref()) {
-            let reason = format!("{version}: {reason}");
-            server.report(source, omaha::failure(ROLLBACK_DETECTED, reason)).await;
-            self.fallen = None;
-            self.forget(Preference::ExpectedVersion);
-            preferences::remove(&self.paths.boot_failure).ok();
+        let answered = Checked::Answered { interval_seconds: self.interval_seconds };
+        if let Err(error) = self.confirm().await {
+            error!("{}", chain(&error));
         }
-        let answered = Checked::Answered { interval_seconds: 0 };
         if self.status.borrow().operation == Operation::UpdatedNeedReboot {
-            if let (None, Some(server)) = (&order, &server) {
-                server.ping().await.ok();
-            }
             return answered;
         }
+        let (web, server) = match self.server(&config) {
+            Ok(found) => found,
+            Err(error) => {
+                error!("{}", chain(&error));
+                self.idle(chain(&error));
+                return answered;
+            }
+        };
+        let source =
+            if order.is_some() { InstallSource::OnDemand } else { InstallSource::Scheduler };
+        self.report_unreported(server.as_ref(), source).await;
+        let order = order.unwrap_or_default();
+        let cause = if order.version.is_some() || order.file.is_some() {
+            Cause::Person
+        } else {
+            Cause::Offer
+        };
         let attempt = attempt::Attempt {
             seams: &self.seams,
             config: &config,
+            web: &web,
             server: server.as_ref(),
             preferences: &self.preferences,
             status: &self.status,
             extensions: &self.paths.extensions,
             source,
-            order: order.unwrap_or_default(),
+            order,
             keys: None,
         };
         let result = tokio::select! {
@@ -398,14 +377,19 @@ impl Engine {
             result = attempt.run(stop) => result,
         };
         match result {
-            Ok(Attempted { interval_seconds, version: None }) => {
-                self.idle("the server has no update".to_owned());
-                Checked::Answered { interval_seconds }
-            }
-            Ok(Attempted { interval_seconds, version: Some(version) }) => {
-                match self.expect(&version, &config.version) {
-                    Ok(()) => info!(version, "the next boot starts the new system"),
-                    Err(error) => error!("{}", chain(&error)),
+            Ok(Attempted { interval_seconds, version }) => {
+                self.interval_seconds = interval_seconds;
+                match version
+                    .map(|version| (self.expect(&version, &config.version, &cause), version))
+                {
+                    None => self.idle("the server has no update".to_owned()),
+                    Some((Ok(()), version)) => {
+                        info!(version, "the next boot starts the new system");
+                    }
+                    Some((Err(error), _)) => {
+                        error!("{}", chain(&error));
+                        self.idle(chain(&error));
+                    }
                 }
                 Checked::Answered { interval_seconds }
             }
@@ -426,44 +410,26 @@ impl Engine {
         warn!(code = error.code(), "no update: {}", chain(error));
         let Some(server) = server.filter(|_| error.is_reported()) else { return };
         self.status.send_modify(|status| status.operation = Operation::ReportingErrorEvent);
-        server.report(source, omaha::failure(error.code(), chain(error))).await;
-    }
-
-    /// Remembers the version that the next boot has to start.
-    fn expect(&self, version: &str, running: &str) -> Result<(), WriteError> {
-        self.preferences.set(Preference::PreviousVersion, running)?;
-        self.preferences.set(Preference::ExpectedVersion, version)?;
-        self.preferences.remove(Preference::Fallback)?;
-        durable_file::replace(&self.paths.completed, b"", Attributes::default())?;
-        self.status.send_modify(|status| {
-            status.operation = Operation::UpdatedNeedReboot;
-            status.progress = 0.0;
-            version.clone_into(&mut status.version);
-        });
-        Ok(())
-    }
-
-    async fn reset(&self) -> Result<(), EngineError> {
-        if self.status.borrow().operation == Operation::UpdatedNeedReboot {
-            let seams = self.seams.clone();
-            blocking(move || slots(&seams)?.clear().map(drop).map_err(EngineError::from)).await?;
-            self.preferences.remove(Preference::ExpectedVersion)?;
-            let path = self.paths.completed.clone();
-            preferences::remove(&path).map_err(|source| WriteError { path, source })?;
+        let (code, reason) = (error.code(), chain(error));
+        if !server.report(source, omaha::failure(code, reason.clone())).await && error.is_lasting()
+        {
+            self.preferences.set(Preference::Unreported, format_args!("{code} {reason}")).ok();
         }
-        self.idle(String::new());
-        Ok(())
     }
 
-    async fn roll_back(&self) -> Result<String, EngineError> {
-        let seams = self.seams.clone();
-        let name = blocking(move || Ok::<_, EngineError>(slots(&seams)?.roll_back()?)).await?;
-        let running = Config::read(&*self.seams.host).version;
-        // Otherwise the next check would install it again.
-        self.preferences.set(Preference::RejectedVersion, &running)?;
-        self.expect(&name.version, &running)?;
-        info!(version = name.version, "the next boot starts the other system");
-        Ok(name.version)
+    /// Reports a failed version that the server has not heard of yet.
+    async fn report_unreported(&self, server: Option<&UpdateServer>, source: InstallSource) {
+        let Some(text) = self.preferences.get(Preference::Unreported) else { return };
+        let (code, reason) = text.split_once(' ').unwrap_or_default();
+        let event = omaha::failure(code.parse().unwrap_or(ROLLBACK_DETECTED), reason.to_owned());
+        if let Some(server) = server
+            && !server.report(source, event).await
+        {
+            return;
+        }
+        if let Err(error) = self.preferences.remove(Preference::Unreported) {
+            warn!("{}", chain(&error));
+        }
     }
 
     fn idle(&self, failure: String) {
@@ -472,20 +438,25 @@ impl Engine {
         });
     }
 
-    fn forget(&self, name: Preference) {
-        if let Err(error) = self.preferences.remove(name) {
-            warn!("{}", chain(&error));
-        }
-    }
-
-    fn identity(&self) -> Identity {
-        Identity {
-            machine_id: self.seams.host.machine_id().unwrap_or_default(),
-            boot_id: self.seams.host.boot_id(),
+    /// Returns the client with the certificates of this machine, and the server if there is one.
+    fn server(
+        &self,
+        config: &Config,
+    ) -> Result<(Arc<WebClient>, Option<UpdateServer>), EngineError> {
+        let Seams { host, web, .. } = &self.seams;
+        let web =
+            machine_tls::client(web, &**host, config.tls.clone()).map_err(EngineError::Tls)?;
+        let identity = Identity {
+            machine_id: host.machine_id().unwrap_or_default(),
+            boot_id: host.boot_id(),
             aleph_version: self.preferences.get(Preference::AlephVersion).unwrap_or_default(),
-        }
+        };
+        let server = UpdateServer::of(config, identity, &web);
+        Ok((web, server))
     }
 }
 
+#[cfg(test)]
+mod fifty;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
 //! The engine in memory: an update server, a disk with two slots, and what the server hears.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::sync::{Mutex, PoisonError};
 
 use axum::Router;
@@ -12,7 +13,8 @@ use http_body_util::BodyExt as _;
 
 use super::*;
 use crate::engine::install::tests::{keys, payload, systems};
-use crate::engine::slots::tests::{System, installed};
+use crate::engine::slots::tests::{System, bless, boot, installed};
+use crate::wire::kernel_name::KernelName;
 use crate::wire::omaha::APP_ID;
 use crate::wire::omaha::digest::Digest;
 use crate::wire::omaha::request::{Event, Request};
@@ -35,6 +37,7 @@ struct Server {
     /// Files beside the payload, by their paths.
     files: BTreeMap<String, Vec<u8>>,
     heard: Arc<Mutex<Vec<String>>>,
+    is_broken: bool,
 }
 
 impl Server {
@@ -73,6 +76,9 @@ fn shown(event: &Event) -> String {
 
 async fn handle(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
     let path = request.uri().path();
+    if server.is_broken {
+        return HttpResponse::builder().status(502).body("".into()).unwrap();
+    }
     if path.contains(".raw") {
         let file = server.files.get(path).cloned();
         let status = if file.is_some() { 200 } else { 404 };
@@ -96,19 +102,20 @@ async fn handle(State(server): State<Server>, request: HttpRequest) -> HttpRespo
 }
 
 /// Machine with an engine.
-struct Machine {
-    disk: MemoryDisk,
-    host: MemoryHost,
-    folder: tempfile::TempDir,
+pub(super) struct Machine {
+    pub(super) disk: MemoryDisk,
+    pub(super) host: MemoryHost,
+    pub(super) folder: tempfile::TempDir,
     server: Server,
 }
 
 impl Machine {
-    fn new(running: &System) -> Self {
+    pub(super) fn new(running: &System) -> Self {
         let disk = installed(running);
         let host = MemoryHost::named("one");
-        let machine =
-            Self { disk, host, folder: tempfile::tempdir().unwrap(), server: Server::default() };
+        // The preferences are synced at each change.
+        let folder = tempfile::tempdir_in("/dev/shm").unwrap();
+        let machine = Self { disk, host, folder, server: Server::default() };
         let put = |path: &str, text: &str| {
             let path = format!("/sys/block/{path}");
             machine.disk.create_folder(path.rsplit_once('/').unwrap().0.as_ref()).unwrap();
@@ -128,11 +135,11 @@ impl Machine {
         machine
     }
 
-    fn runs(&self, system: &System) {
+    pub(super) fn runs(&self, system: &System) {
         let cmdline = format!("usrhash={}", system.root);
         self.host.write("/proc/cmdline", cmdline.as_bytes());
         let config = format!(
-            "GROUP=beta\nSERVER=http://127.0.0.1/update\nCOREOS_RELEASE_VERSION={}\n",
+            "GROUP=beta\nSERVER=http://127.0.0.1/v1/update\nCOREOS_RELEASE_VERSION={}\n",
             system.version
         );
         self.host.write("/etc/coreos/update.conf", config.as_bytes());
@@ -144,31 +151,37 @@ impl Machine {
         (self.server.version, self.server.payload) = (version.to_owned(), payload);
     }
 
-    /// Starts the engine, orders an update, and returns the last status and what the server heard.
-    async fn update(&self, order: Order) -> (Status, Vec<String>) {
-        let net = MemoryNet::default();
-        let tasks = Tasks::default();
-        let address = Address::Tcp(([127, 0, 0, 1], 80).into());
-        let router = Router::new().fallback(handle).with_state(self.server.clone());
-        listen::serve(net.bind(&address).await.unwrap(), router, &tasks);
-        let seams = Seams {
+    pub(super) fn seams(&self, net: &MemoryNet, seed: u64) -> Seams {
+        Seams {
             disk: Arc::new(self.disk.clone()),
             host: Arc::new(self.host.clone()),
-            web: Arc::new(WebClient::new(Arc::new(net), "test")),
+            web: Arc::new(WebClient::new(Arc::new(net.clone()), "test")),
             clock: Arc::new(ManualClock::at(Timestamp::from_secs(1000))),
-            random: Arc::new(Random::seeded(1)),
-        };
+            random: Arc::new(Random::seeded(seed)),
+        }
+    }
+
+    pub(super) fn paths(&self) -> Paths {
         let at = |name: &str| self.folder.path().join(name);
-        let paths = Paths {
+        Paths {
             preferences: at("prefs"),
             completed: at("completed"),
             boot_failure: at("failure"),
             extensions: at("extensions"),
-        };
-        let (engine, handle) = Engine::new(seams, paths);
+        }
+    }
+
+    /// Starts the engine for some requests. Returns the last status and what the server heard.
+    async fn session(&self, requests: impl AsyncFnOnce(&EngineHandle)) -> (Status, Vec<String>) {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let address = Address::Tcp(([127, 0, 0, 1], 80).into());
+        let router = Router::new().fallback(handle).with_state(self.server.clone());
+        listen::serve(net.bind(&address).await.unwrap(), router, &tasks);
+        let (engine, handle) = Engine::new(self.seams(&net, 1), self.paths());
         let mut status = handle.status();
+        engine.judge_boot().unwrap();
         tasks.spawn("engine", |stop| engine.run(stop));
-        handle.update(order).unwrap();
+        requests(&handle).await;
         let ended = |status: &Status| {
             matches!(status.operation, Operation::Idle | Operation::UpdatedNeedReboot)
         };
@@ -176,6 +189,19 @@ impl Machine {
         tasks.drain(Duration::from_secs(5)).await.unwrap();
         let heard = std::mem::take(&mut *self.server.heard.lock().unwrap());
         (status, heard)
+    }
+
+    async fn update(&self, order: Order) -> (Status, Vec<String>) {
+        self.session(async |engine| engine.update(order).unwrap()).await
+    }
+
+    /// Returns the name of the other slot's kernel image.
+    fn other(&self) -> Option<String> {
+        slots(&self.seams(&MemoryNet::default(), 1))
+            .unwrap()
+            .other()
+            .unwrap()
+            .map(|name| name.to_string())
     }
 }
 
@@ -199,7 +225,7 @@ async fn extension_for_the_new_version_comes_first() {
     let mut machine = Machine::new(&old);
     let folder = machine.folder.path().join("extensions");
     std::fs::create_dir(&folder).unwrap();
-    for version in ["0.9.0", "1.0.0"] {
+    for version in ["1.0.0", "27.1.0", "compose"] {
         std::fs::write(folder.join(format!("docker-{version}.raw")), version).unwrap();
     }
     machine.offer("2.0.0", payload(&new, &[]));
@@ -220,7 +246,17 @@ async fn extension_for_the_new_version_comes_first() {
     let mut names: Vec<_> =
         std::fs::read_dir(&folder).unwrap().map(|file| file.unwrap().file_name()).collect();
     names.sort();
-    assert_eq!(names, ["docker-1.0.0.raw", "docker-2.0.0.raw"]);
+    assert_eq!(
+        names,
+        ["1.0.0", "2.0.0", "27.1.0", "compose"]
+            .map(|end| OsString::from(format!("docker-{end}.raw")))
+    );
+    machine.session(async |engine| engine.reset().await.unwrap()).await;
+    assert!(!folder.join("docker-2.0.0.raw").exists());
+    machine.disk.open("/dev/payload".as_ref()).unwrap().write_at(0, &payload(&new, &[])).unwrap();
+    let (status, _) =
+        machine.update(Order { file: Some("/dev/payload".into()), ..Order::default() }).await;
+    assert_eq!(status.failure, "`/dev` has no extension `docker` for version 2.0.0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,6 +268,9 @@ async fn failed_system_is_reported_and_left() {
     // The new system failed its tries, so the old one runs again.
     machine.runs(&old);
     std::fs::write(machine.folder.path().join("failure"), "health check lab failed\n").unwrap();
+    machine.server.is_broken = true;
+    machine.update(Order::default()).await;
+    machine.server.is_broken = false;
     let order = Order { version: Some("3.0.0".to_owned()), ..Order::default() };
     let (status, heard) = machine.update(order).await;
     assert_eq!(status.failure, "the server offers 2.0.0 instead of 3.0.0");
@@ -265,4 +304,44 @@ async fn refusals_have_their_codes() {
     let reason = "cannot use the keys for updates in `/etc/coreos/update-payload-key.pub.pem`: \
                   it has no `PUBLIC KEY`";
     check(&machine, 18, reason);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn installed_update_stays_only_while_it_is_offered() {
+    let (old, new) = systems();
+    let mut machine = Machine::new(&old);
+    let confirm = async |machine: &Machine| {
+        machine.session(async |engine| engine.confirm(String::new()).await.unwrap()).await;
+        boot(&machine.disk.clone(), &[&old, &new])
+    };
+    machine.offer("2.0.0", payload(&new, &[]));
+    machine.update(Order::default()).await;
+    assert_eq!(confirm(&machine).await, "2.0.0");
+    machine.offer("", Vec::new());
+    machine.server.is_broken = true;
+    assert_eq!(confirm(&machine).await, "2.0.0", "no answer is no refusal");
+    machine.server.is_broken = false;
+    assert_eq!(confirm(&machine).await, "1.0.0");
+    machine.offer("2.0.0", payload(&new, &[]));
+    machine.update(Order { version: Some("2.0.0".to_owned()), ..Order::default() }).await;
+    machine.offer("", Vec::new());
+    assert_eq!(confirm(&machine).await, "2.0.0", "a person wants it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_system_survives_a_refusal_and_a_cancelled_rollback() {
+    let (old, new) = systems();
+    let mut machine = Machine::new(&old);
+    machine.offer("2.0.0", payload(&new, &[]));
+    machine.update(Order::default()).await;
+    bless(&machine.disk, KernelName::parse(&machine.other().unwrap()).unwrap());
+    machine.runs(&new);
+    let mut foreign = payload(&System::of("3.0.0", vec![3; 8192], &[]), &[]);
+    foreign[100] ^= 1;
+    machine.offer("3.0.0", foreign);
+    assert!(machine.update(Order::default()).await.0.failure.contains("not signed"));
+    assert_eq!(machine.other().unwrap(), "corebox-1-1.0.0.efi");
+    machine.session(async |engine| assert_eq!(engine.roll_back().await.unwrap(), "1.0.0")).await;
+    machine.session(async |engine| engine.reset().await.unwrap()).await;
+    assert_eq!(machine.other().unwrap(), "corebox-1-1.0.0.efi");
 }

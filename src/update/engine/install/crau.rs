@@ -19,6 +19,20 @@ pub(super) const MAGIC: &[u8] = b"CrAU";
 /// Size of one read, in bytes.
 const READ_BYTES: u64 = 1 << 20;
 
+/// Reads a payload up to its signature, and verifies that.
+pub(super) fn verify(
+    source: &mut dyn Source,
+    keys: &TrustedKeys,
+    offer: Option<&Offer>,
+) -> Result<(), InstallError> {
+    let (mut reader, size_bytes) = open(source, keys, offer)?;
+    read_all(source, size_bytes, |_, mut data| {
+        while reader.feed(&mut data)?.is_some() {}
+        Ok(())
+    })?;
+    reader.finish()?.kernel.map(drop).ok_or(InstallError::NoKernel)
+}
+
 /// Writes a payload into a slot.
 pub(super) fn install(
     source: &mut dyn Source,
@@ -27,18 +41,8 @@ pub(super) fn install(
     slot: &EmptySlot,
     progress: &mut dyn FnMut(f64),
 ) -> Result<Written, InstallError> {
-    if keys.rsa().is_empty() {
-        return Err(PayloadError::Signature.into());
-    }
-    let size_bytes = source.size_bytes()?;
-    source.read_in_order();
-    let announced = match offer {
-        Some(offer) => Content { size_bytes: offer.size_bytes.get(), sha256: offer.sha256.0 },
-        // Without a server, only the signature counts.
-        None => Content { size_bytes, sha256: hash(source, size_bytes)? },
-    };
+    let (mut reader, size_bytes) = open(source, keys, offer)?;
     let (usr, kernel) = (slot.usr()?, slot.kernel()?);
-    let mut reader = Reader::new(keys.rsa().clone(), announced);
     read_all(source, size_bytes, |at, mut data| {
         while let Some(write) = reader.feed(&mut data)? {
             let (file, name) = match write.target {
@@ -72,6 +76,25 @@ pub(super) fn install(
     let verity = slot.verity()?;
     verity.write_at(0, tree.bytes()).map_err(disk_error("write", "hash tree"))?;
     Ok(Written { version: None, root_hash: tree.root(), kernel_sha256: new_kernel.sha256 })
+}
+
+/// Returns a reader for a payload, and its size in bytes.
+fn open(
+    source: &mut dyn Source,
+    keys: &TrustedKeys,
+    offer: Option<&Offer>,
+) -> Result<(Reader, u64), InstallError> {
+    if keys.rsa().is_empty() {
+        return Err(PayloadError::Signature.into());
+    }
+    let size_bytes = source.size_bytes()?;
+    source.read_in_order();
+    let announced = match offer {
+        Some(offer) => Content { size_bytes: offer.size_bytes.get(), sha256: offer.sha256.0 },
+        // Without a server, only the signature counts.
+        None => Content { size_bytes, sha256: hash(source, size_bytes)? },
+    };
+    Ok((Reader::new(keys.rsa().clone(), announced), size_bytes))
 }
 
 /// Reads a payload in order. `take` receives the data with the offset of their end.

@@ -48,6 +48,20 @@ pub struct Written {
     pub kernel_sha256: [u8; 32],
 }
 
+/// Verifies the signature of a payload, and writes nothing. Returns its manifest. A payload of CoreOS has none, and
+/// is read to its end.
+pub fn verify(
+    source: &mut dyn Source,
+    keys: &TrustedKeys,
+    offer: Option<&Offer>,
+) -> Result<Option<Manifest>, InstallError> {
+    let manifest = manifest(source, keys, offer)?;
+    if manifest.is_none() {
+        crau::verify(source, keys, offer)?;
+    }
+    Ok(manifest)
+}
+
 /// Writes a payload into a slot. `offer` is the announcement of the update server, if there is one.
 /// `progress` receives the written part, from 0 to 1.
 pub fn install(
@@ -58,18 +72,9 @@ pub fn install(
     slot: &EmptySlot,
     progress: &mut dyn FnMut(f64),
 ) -> Result<Written, InstallError> {
-    let first_bytes = source.size_bytes()?.min(FIRST_BYTES);
-    let first = source.read(0, usize::try_from(first_bytes).unwrap_or(usize::MAX))?;
-    if first.starts_with(crau::MAGIC) {
+    let Some(manifest) = manifest(source, keys, offer)? else {
         return crau::install(source, keys, offer, slot, progress);
-    }
-    let manifest = read_manifest(source, first, keys)?;
-    if let Some(offer) = offer.filter(|offer| !offer.version.is_empty())
-        && offer.version != manifest.version
-    {
-        let (found, announced) = (manifest.version, offer.version.clone());
-        return Err(InstallError::Version { found, announced });
-    }
+    };
     let all_bytes = manifest.usr.bytes + manifest.kernel.bytes;
     let mut written_bytes = 0;
     #[expect(clippy::cast_precision_loss, reason = "a share needs no precision")]
@@ -117,17 +122,29 @@ pub fn install(
     })
 }
 
-/// Reads and verifies the manifest. `first` has the first bytes of the payload.
-fn read_manifest(
+/// Reads and verifies the manifest. Returns `None` for a payload of CoreOS.
+fn manifest(
     source: &mut dyn Source,
-    mut first: Vec<u8>,
     keys: &TrustedKeys,
-) -> Result<Manifest, InstallError> {
+    offer: Option<&Offer>,
+) -> Result<Option<Manifest>, InstallError> {
+    let first_bytes = source.size_bytes()?.min(FIRST_BYTES);
+    let mut first = source.read(0, usize::try_from(first_bytes).unwrap_or(usize::MAX))?;
+    if first.starts_with(crau::MAGIC) {
+        return Ok(None);
+    }
     let head = Head::parse(first.first_chunk::<HEAD_BYTES>().ok_or(BadPayload::Magic)?)?;
     let end = HEAD_BYTES + head.manifest_bytes;
     if end > first.len() {
         let rest = source.read(first.len() as u64, end - first.len())?;
         first.extend(rest);
     }
-    Ok(head.manifest(&first[HEAD_BYTES..end], keys)?)
+    let manifest = head.manifest(&first[HEAD_BYTES..end], keys)?;
+    if let Some(offer) = offer.filter(|offer| !offer.version.is_empty())
+        && offer.version != manifest.version
+    {
+        let (found, announced) = (manifest.version, offer.version.clone());
+        return Err(InstallError::Version { found, announced });
+    }
+    Ok(Some(manifest))
 }

@@ -246,14 +246,26 @@ impl Slots {
         Ok(EmptySlot { slots: self.clone(), name })
     }
 
+    /// Returns the name of the other slot's kernel image.
+    pub fn other(&self) -> Result<Option<KernelName>, SlotError> {
+        Ok(self.status()?.into_iter().find(|slot| !slot.running).and_then(|slot| slot.kernel))
+    }
+
+    /// Returns an error if this is the root hash of the running system.
+    pub fn check_new(&self, root: &RootHash) -> Result<(), SlotError> {
+        if *root == self.running { Err(SlotError::SameSystem) } else { Ok(()) }
+    }
+
     /// Lets the next boot start the system of the other slot, with new tries.
     pub fn roll_back(&self) -> Result<KernelName, SlotError> {
-        let [a, b] = self.status()?;
-        let other = if a.running { b } else { a };
-        let name = other.kernel.ok_or(SlotError::Empty)?;
-        let next = self.next_name(name.version.clone())?;
-        self.rename(&name.to_string(), &next)?;
+        let next = self.next_name(self.other()?.ok_or(SlotError::Empty)?.version)?;
+        self.rename_other(&next)?;
         Ok(next)
+    }
+
+    /// Renames the other slot's kernel image. Its former name cancels a rollback.
+    pub fn rename_other(&self, name: &KernelName) -> Result<(), SlotError> {
+        self.rename(&self.other()?.ok_or(SlotError::Empty)?.to_string(), name)
     }
 
     fn table(&self) -> Result<PartitionTable, SlotError> {
@@ -363,9 +375,7 @@ impl EmptySlot {
     /// Syncs all that was written, reads it back and compares it with the two hashes. Then the root
     /// hash finds this slot.
     pub fn verify(self, root: &RootHash, kernel: &[u8; 32]) -> Result<VerifiedSlot, SlotError> {
-        if *root == self.slots.running {
-            return Err(SlotError::SameSystem);
-        }
+        self.slots.check_new(root)?;
         self.verify_usr(root)?;
         self.verify_kernel(root, kernel)?;
         let mut table = self.slots.table()?;

@@ -164,7 +164,7 @@ fn has(disk: &MemoryDisk, system: &System) -> bool {
     })
 }
 
-fn bless(disk: &MemoryDisk, mut name: KernelName) {
+pub(in crate::engine) fn bless(disk: &MemoryDisk, mut name: KernelName) {
     name.tries = None;
     let files = disk.list(Path::new(KERNELS)).unwrap();
     let tried = files

@@ -79,6 +79,8 @@ pub struct App {
     pub update_check: bool,
     /// Beginning of the version that the client wants. Empty for the current version of its group.
     pub target_version: String,
+    /// Reason for which an installed update waits for its restart. Only our client sends it.
+    pub waits_for: String,
     /// Events since the last request.
     pub events: Vec<Event>,
 }
@@ -219,6 +221,7 @@ impl App {
             if self.update_check {
                 xml.element("updatecheck", |xml| {
                     xml.optional("targetversionprefix", &self.target_version);
+                    xml.optional("_waitsfor", &self.waits_for);
                 });
             }
             self.events.iter().for_each(|event| event.write(xml));
@@ -227,6 +230,8 @@ impl App {
 
     fn read(element: &Element) -> Result<Self, BadMessage> {
         let text = |name| element.text(name).to_owned();
+        let of_check =
+            |name| element.child("updatecheck").map_or("", |check| check.text(name)).to_owned();
         Ok(Self {
             id: text("appid"),
             version: text("version"),
@@ -242,10 +247,8 @@ impl App {
             delta_okay: element.text("delta_okay") == "true",
             ping: element.child("ping").is_some(),
             update_check: element.child("updatecheck").is_some(),
-            target_version: element
-                .child("updatecheck")
-                .map(|check| check.text("targetversionprefix").to_owned())
-                .unwrap_or_default(),
+            target_version: of_check("targetversionprefix"),
+            waits_for: of_check("_waitsfor"),
             events: element.children("event", EVENTS_MAX, Event::read)?,
         })
     }

@@ -58,6 +58,8 @@ pub struct UpdateCheck {
     pub status: Status,
     /// Time until the next update check, in seconds. Zero if the client decides.
     pub poll_interval_seconds: u32,
+    /// `true` if a person has ordered the update, so that it may be an older version. Only our server sends it.
+    pub is_ordered: bool,
     /// Base URLs of the packages.
     pub codebases: Vec<String>,
     /// The update.
@@ -202,6 +204,7 @@ impl UpdateCheck {
         xml.element("updatecheck", |xml| {
             xml.attribute("status", &self.status);
             xml.optional("PollInterval", &self.poll_interval_seconds);
+            xml.optional("_ordered", &self.is_ordered);
             xml.element("urls", |xml| {
                 for codebase in &self.codebases {
                     xml.element("url", |xml| xml.attribute("codebase", codebase));
@@ -219,6 +222,7 @@ impl UpdateCheck {
         Ok(Self {
             status: Status::read(element),
             poll_interval_seconds: element.number("PollInterval").unwrap_or(0),
+            is_ordered: element.text("_ordered") == "true",
             codebases: urls.transpose()?.unwrap_or_default(),
             manifest: element.child("manifest").map(Manifest::read).transpose()?,
         })

@@ -133,6 +133,7 @@ fn request_has_the_recorded_values() {
             ping: true,
             update_check: true,
             target_version: String::new(),
+            waits_for: String::new(),
             events: vec![Event {
                 kind: EventType::UpdateComplete,
                 result: EventResult::SuccessReboot,
@@ -380,7 +381,7 @@ prop_compose! {
         let app = request::App {
             id, version, track, boot_id, oem, oem_version, aleph_version, machine_id,
             machine_alias, board, hardware_class, delta_okay, ping, update_check,
-            target_version, events,
+            waits_for: target_version.clone(), target_version, events,
         };
         let install_source = on_demand.then_some(InstallSource::OnDemand);
         Request { client, install_source, os, apps: vec![app.clone(), app] }
@@ -419,7 +420,9 @@ prop_compose! {
         let [server, id, status, ping, check, codebase] = texts;
         let [status, ping, check] = [status, ping, check].map(|text| Status(text.into()));
         let codebases = vec![codebase; 2];
-        let check = UpdateCheck { status: check, poll_interval_seconds, codebases, manifest };
+        let is_ordered = manifest.is_some();
+        let check =
+            UpdateCheck { status: check, poll_interval_seconds, is_ordered, codebases, manifest };
         let events = vec![ping.clone()];
         let app =
             response::App { id, status, ping: Some(ping), update_check: Some(check), events };

@@ -148,14 +148,19 @@ impl Head {
         if !keys.verify(bytes, &self.signature) {
             return Err(BadPayload::Signature);
         }
-        let manifest: Manifest = serde_json::from_slice(bytes)
-            .map_err(|error| BadPayload::Manifest(error.to_string()))?;
-        manifest.check()?;
-        Ok(Manifest { data_at: (HEAD_BYTES + bytes.len()) as u64, ..manifest })
+        Manifest::unverified(bytes)
     }
 }
 
 impl Manifest {
+    /// Parses a manifest without a look at its signature.
+    pub(crate) fn unverified(bytes: &[u8]) -> Result<Self, BadPayload> {
+        let manifest: Self = serde_json::from_slice(bytes)
+            .map_err(|error| BadPayload::Manifest(error.to_string()))?;
+        manifest.check()?;
+        Ok(Self { data_at: (HEAD_BYTES + bytes.len()) as u64, ..manifest })
+    }
+
     /// Writes the head and the manifest of a payload.
     pub fn sign(&self, key: &SigningKey) -> serde_json::Result<Vec<u8>> {
         let manifest = serde_json::to_vec(self)?;

@@ -1,0 +1,142 @@
+//! Flags for the connection to the store and for an encrypted port. Each can be a variable too.
+
+use std::io;
+use std::sync::Arc;
+
+use clap::Args;
+use serde::{Deserialize, Serialize};
+
+use crate::machine_tls;
+use base::cli::local_store::LocalStore;
+use base::cli::{endpoints, go_flags};
+use base::host::Linux;
+use base::http::client::HttpClient;
+use base::http::guard::PortSettings;
+use base::net::TokioNet;
+use base::net::tls::{TlsFiles, Trust};
+use base::url::Url;
+use rpc::keys::Keys;
+use rpc::keys_http::KeysClient;
+
+/// Sets a flag that was not given from a variable. An empty value is none.
+pub(super) fn fill(flag: &mut Option<String>, variable: Option<String>) {
+    *flag = flag.take().or(variable).filter(|text| !text.is_empty());
+}
+
+/// Credentials for the store.
+#[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
+#[expect(clippy::struct_field_names, reason = "they are the names of the flags")]
+pub(super) struct StoreFlags {
+    /// Authorities that the store's certificates come from
+    #[arg(long, value_name = "FILE", global = true)]
+    etcd_cafile: Option<String>,
+
+    /// Certificate to show to the store
+    #[arg(long, value_name = "FILE", global = true)]
+    etcd_certfile: Option<String>,
+
+    /// Private key of the certificate
+    #[arg(long, value_name = "FILE", global = true)]
+    etcd_keyfile: Option<String>,
+
+    /// User of the store
+    #[arg(long, value_name = "NAME", global = true)]
+    etcd_username: Option<String>,
+
+    /// Password of the user
+    #[arg(long, value_name = "PASSWORD", global = true)]
+    etcd_password: Option<String>,
+}
+
+/// Way to the store.
+#[derive(Debug, Clone)]
+pub(super) struct Connection {
+    pub(super) http: HttpClient,
+    pub(super) endpoints: Vec<Url>,
+}
+
+impl Connection {
+    pub(super) fn keys(&self) -> Arc<dyn Keys> {
+        Arc::new(KeysClient::new(self.http.clone(), self.endpoints.clone()))
+    }
+}
+
+impl StoreFlags {
+    /// Adds the variables. `variable` gets their names without the prefix of the program.
+    pub(super) fn fill(&mut self, variable: impl Fn(&str) -> Option<String>) {
+        fill(&mut self.etcd_cafile, variable("ETCD_CAFILE"));
+        fill(&mut self.etcd_certfile, variable("ETCD_CERTFILE"));
+        fill(&mut self.etcd_keyfile, variable("ETCD_KEYFILE"));
+        fill(&mut self.etcd_username, variable("ETCD_USERNAME"));
+        fill(&mut self.etcd_password, variable("ETCD_PASSWORD"));
+    }
+
+    /// Returns the way to the endpoints in `list`, or to the store of this machine. `name` is that of their
+    /// variable, such as `OMAHAD_ENDPOINTS`. The error is for the user.
+    pub(super) fn connect(&self, name: &str, list: Option<&str>) -> Result<Connection, String> {
+        let prefix = name.split('_').next().unwrap_or_default();
+        let [ca, certificate, key] =
+            ["CA", "CERT", "KEY"].map(|kind| format!("{prefix}_ETCD_{kind}FILE"));
+        let local = LocalStore::read([name, &ca, &certificate, &key]);
+        let list = list.or(local.endpoints.as_deref()).unwrap_or(endpoints::DEFAULT);
+        let endpoints = endpoints::parse(list).map_err(|error| error.to_string())?;
+        let Self {
+            etcd_cafile: authorities, etcd_certfile: certificate, etcd_keyfile: key, ..
+        } = self.clone();
+        let tls = local.complete(TlsFiles { authorities, certificate, key }, &endpoints);
+        let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known);
+        let mut http = HttpClient::new(net.map_err(|error| error.to_string())?);
+        if let Some(user) = &self.etcd_username {
+            http = http.with_user(user, self.etcd_password.as_deref().unwrap_or_default());
+        }
+        Ok(Connection { http, endpoints })
+    }
+}
+
+/// Certificates of the port that a program serves.
+#[derive(Debug, Clone, Default, Args)]
+pub(super) struct PortFlags {
+    /// Serve HTTPS with this certificate
+    #[arg(long, value_name = "FILE")]
+    cert_file: Option<String>,
+
+    /// Private key of that certificate
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<String>,
+
+    /// Serve only machines with a certificate of these authorities
+    #[arg(long, value_name = "FILE")]
+    trusted_ca_file: Option<String>,
+
+    /// Take these three files from the `tls-secret` of this machine
+    #[arg(long)]
+    machine_certificates: bool,
+}
+
+impl PortFlags {
+    /// Returns the settings of the port. `variable` gets names without the prefix of the program.
+    pub(super) fn settings(
+        mut self,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> io::Result<PortSettings> {
+        let invalid = |why| io::Error::new(io::ErrorKind::InvalidInput, why);
+        fill(&mut self.cert_file, variable("CERT_FILE"));
+        fill(&mut self.key_file, variable("KEY_FILE"));
+        fill(&mut self.trusted_ca_file, variable("TRUSTED_CA_FILE"));
+        let by_variable =
+            variable("MACHINE_CERTIFICATES").map_or(Some(false), |text| go_flags::boolean(&text));
+        let by_variable = by_variable
+            .ok_or_else(|| invalid("`MACHINE_CERTIFICATES` is neither true nor false"))?;
+        let own = if self.machine_certificates || by_variable {
+            machine_tls::of_secret(&Linux::default())
+                .ok_or_else(|| invalid("this machine has no `tls-secret`"))?
+        } else {
+            TlsFiles::default()
+        };
+        machine_tls::port(TlsFiles {
+            authorities: self.trusted_ca_file.or(own.authorities),
+            certificate: self.cert_file.or(own.certificate),
+            key: self.key_file.or(own.key),
+        })
+    }
+}

@@ -1,0 +1,159 @@
+//! The time from an installation to its restart. The machine keeps asking, since the server may take the version back.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::{Engine, EngineError, slots};
+use crate::engine::config::Config;
+use crate::engine::extensions::Extensions;
+use crate::engine::preferences::{self, Preference};
+use crate::engine::status::Operation;
+use crate::wire::kernel_name::KernelName;
+use crate::wire::omaha::offer::NoOffer;
+use base::durable_file::{self, Attributes, WriteError};
+use base::exit::chain;
+use base::tasks::blocking;
+
+/// Time limit for the server. Clients of the bus wait for 25 s.
+const CONFIRM_DEADLINE: Duration = Duration::from_secs(20);
+
+/// Reason for the wait, if nobody has told another one.
+const RESTART: &str = "it has to restart";
+
+/// Cause of a system that the next boot tries. It is the text of the file `completed`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// The server has offered it.
+    Offer,
+    /// A person has named its version or its file.
+    Person,
+    /// A person has asked for a rollback. The kernel image had this name before.
+    Rollback(KernelName),
+}
+
+impl Cause {
+    const PERSON: &str = "person";
+
+    fn text(&self) -> String {
+        match self {
+            Self::Offer => String::new(),
+            Self::Person => Self::PERSON.to_owned(),
+            Self::Rollback(name) => name.to_string(),
+        }
+    }
+
+    fn parse(text: &str) -> Self {
+        let other = if text == Self::PERSON { Self::Person } else { Self::Offer };
+        KernelName::parse(text).map_or(other, Self::Rollback)
+    }
+}
+
+impl Engine {
+    /// Returns the cause of the system that the next boot tries, if there is one.
+    pub(super) fn armed(&self) -> Option<Cause> {
+        std::fs::read_to_string(&self.paths.completed).ok().map(|text| Cause::parse(&text))
+    }
+
+    /// Remembers the version that the next boot has to start.
+    pub(super) fn expect(
+        &mut self,
+        version: &str,
+        running: &str,
+        cause: &Cause,
+    ) -> Result<(), WriteError> {
+        self.waits_for.clear();
+        self.preferences.set(Preference::PreviousVersion, running)?;
+        self.preferences.set(Preference::ExpectedVersion, version)?;
+        self.preferences.remove(Preference::Fallback)?;
+        durable_file::replace(
+            &self.paths.completed,
+            cause.text().as_bytes(),
+            Attributes::default(),
+        )?;
+        self.status.send_modify(|status| {
+            status.operation = Operation::UpdatedNeedReboot;
+            status.progress = 0.0;
+            version.clone_into(&mut status.version);
+        });
+        Ok(())
+    }
+
+    /// Cancels an installed update that the server does not offer any more. Without an answer it stays.
+    pub(super) async fn confirm(&self) -> Result<(), EngineError> {
+        let config = Config::read(&*self.seams.host);
+        let Some((cause, server)) = self.armed().zip(self.server(&config)?.1) else {
+            return Ok(());
+        };
+        if cause != Cause::Offer {
+            timeout(CONFIRM_DEADLINE, server.ping()).await.ok();
+            return Ok(());
+        }
+        let waits_for = if self.waits_for.is_empty() { RESTART } else { &self.waits_for };
+        let pinned = self.preferences.get(Preference::PinnedVersion).unwrap_or_default();
+        let answer = timeout(CONFIRM_DEADLINE, server.confirm(waits_for, pinned)).await;
+        let answer = answer
+            .map_err(|late| late.to_string())
+            .and_then(|answer| answer.map_err(|why| chain(&why)));
+        let version = self.status.borrow().version.clone();
+        let why = match answer.map(|answer| answer.offer(&config.app_id)) {
+            Ok(Ok(offer)) if offer.version == version || offer.version.is_empty() => return Ok(()),
+            Ok(Ok(_) | Err(NoOffer::UpToDate)) => {
+                info!(
+                    version,
+                    "the server does not offer the installed update any more; it is cancelled"
+                );
+                return self.reset(format!("the server does not offer {version} any more")).await;
+            }
+            Ok(Err(why)) => chain(&why),
+            Err(why) => why,
+        };
+        warn!(version, why, "the server does not confirm the installed update; it stays");
+        Ok(())
+    }
+
+    /// Lets the next boot start the running system again. `why` is for the status.
+    pub(super) async fn reset(&self, why: String) -> Result<(), EngineError> {
+        if let Some(cause) = self.armed() {
+            let seams = self.seams.clone();
+            let slots = blocking(move || slots(&seams)).await?;
+            if let Cause::Rollback(name) = cause {
+                blocking(move || slots.rename_other(&name)).await?;
+                self.preferences.remove(Preference::RejectedVersion)?;
+            } else {
+                blocking(move || slots.clear()).await?;
+                let running = &Config::read(&*self.seams.host).version;
+                Extensions { folder: &self.paths.extensions, running }
+                    .remove(&self.status.borrow().version);
+            }
+            self.preferences.remove(Preference::ExpectedVersion)?;
+            self.preferences.set(Preference::PreviousVersion, "")?;
+            let path = self.paths.completed.clone();
+            preferences::remove(&path).map_err(|source| WriteError { path, source })?;
+        }
+        self.idle(why);
+        Ok(())
+    }
+
+    /// Lets the next boot start the system of the other slot. Returns its version.
+    pub(super) async fn roll_back(&mut self) -> Result<String, EngineError> {
+        match self.armed() {
+            Some(Cause::Rollback(name)) => return Ok(name.version),
+            Some(Cause::Offer | Cause::Person) => return Err(EngineError::NeedReboot),
+            None => {}
+        }
+        let seams = self.seams.clone();
+        let rename = move || {
+            let slots = slots(&seams)?;
+            Ok::<_, EngineError>((slots.other()?, slots.roll_back()?.version))
+        };
+        let (before, version) = blocking(rename).await?;
+        let running = Config::read(&*self.seams.host).version;
+        // Otherwise the next check would install it again.
+        self.preferences.set(Preference::RejectedVersion, &running)?;
+        self.expect(&version, &running, &before.map_or(Cause::Person, Cause::Rollback))?;
+        info!(version, "the next boot starts the other system");
+        Ok(version)
+    }
+}

@@ -1,0 +1,91 @@
+//! Checks that the store keeps its quorum without this machine.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+
+use crate::locksmith::machine::MachineError;
+use base::exit::chain;
+use base::http::client::HttpClient;
+use base::url::Url;
+use rpc::keys::Keys as _;
+use rpc::keys_http::KeysClient;
+use rpc::members_http::{Member, MembersClient};
+
+/// Time in which a member must have applied all that the cluster has committed.
+const DEADLINE: Duration = Duration::from_secs(15);
+
+/// Members of the store.
+#[derive(Debug)]
+pub struct Members {
+    /// Client with the credentials for the store.
+    pub http: HttpClient,
+    /// Endpoints that know the members.
+    pub endpoints: Vec<Url>,
+}
+
+impl Members {
+    /// Returns an error unless each member answers a read with a quorum, which one that is behind cannot.
+    pub async fn check(&self) -> Result<(), MachineError> {
+        let listed = MembersClient::new(self.http.clone(), DEADLINE).list(&self.endpoints).await;
+        let members = listed.map_err(|why| {
+            MachineError::Members(format!("they are not known: {}", why.reasons.join("; ")))
+        })?;
+        try_join_all(members.iter().map(|member| self.check_one(member))).await.map(drop)
+    }
+
+    async fn check_one(&self, member: &Member) -> Result<(), MachineError> {
+        let name = if member.name.is_empty() { &member.id } else { &member.name };
+        let failed = |why: &str| MachineError::Members(format!("{name} {why}"));
+        let urls: Vec<_> = member.client_urls.iter().filter_map(|url| url.parse().ok()).collect();
+        if urls.is_empty() {
+            return Err(failed("has not started"));
+        }
+        let keys = KeysClient::new(self.http.clone(), urls).with_deadline(DEADLINE);
+        keys.confirm("/")
+            .await
+            .map(drop)
+            .map_err(|why| failed(&format!("is unhealthy or behind: {}", chain(&why))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use axum::Router;
+    use axum::routing::get;
+    use http::StatusCode;
+
+    use super::*;
+    use base::http::listen;
+    use base::net::{Address, MemoryNet, Net as _};
+    use base::tasks::Tasks;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_member_must_answer() {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let member = |number| {
+            format!(
+                r#"{{"id":"{number}","name":"m{number}","clientURLs":["http://10.0.0.{number}"]}}"#
+            )
+        };
+        let list = format!(r#"{{"members":[{},{}]}}"#, member(1), member(2));
+        let missing =
+            (StatusCode::NOT_FOUND, r#"{"errorCode":100,"message":"Key not found","index":7}"#);
+        let router = Router::new().route("/v2/members", get(list)).fallback(async move || missing);
+        let start = async |number| {
+            let incoming = net.bind(&Address::Tcp(([10, 0, 0, number], 80).into())).await.unwrap();
+            listen::serve(incoming, router.clone(), &tasks);
+        };
+        let members = Members {
+            http: HttpClient::new(Arc::new(net.clone())),
+            endpoints: vec!["http://10.0.0.1".parse().unwrap()],
+        };
+        start(1).await;
+        let refused = members.check().await.unwrap_err().to_string();
+        assert!(refused.contains("m2 is unhealthy or behind"), "{refused}");
+        start(2).await;
+        members.check().await.unwrap();
+    }
+}
