@@ -84,6 +84,8 @@ pub struct Request {
     pub packages: Packages,
     /// Private key that signs updates. It is created if it is missing.
     pub update_key: PathBuf,
+    /// Further public keys whose updates the image accepts.
+    pub trust: Vec<PathBuf>,
 }
 
 impl Request {
@@ -278,7 +280,7 @@ impl Build<'_> {
             ("usr/share/coreos/release", release(&self.request.version)),
             (
                 "usr/share/update_engine/update-payload-key.pub.pem",
-                update_key::public(&self.request.update_key)?,
+                update_key::public(&self.request.update_key, &self.request.trust)?,
             ),
         ];
         let parts = usr::Parts {

@@ -1,10 +1,10 @@
 //! Key that signs updates. Its public half is part of the image.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base::durable_file::{self, WriteError};
 use base::random::secret;
-use update::wire::payload::key::{BadKey, SigningKey};
+use update::wire::payload::key::{BadKey, SigningKey, TrustedKeys};
 
 use crate::files::{self, FileError};
 
@@ -17,15 +17,28 @@ pub enum UpdateKeyError {
     /// The file cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// Every machine would get a private key.
+    #[error("`{}` has a private key; `omahad key` prints the public one", .0.display())]
+    Private(PathBuf),
     /// The file has another key.
     #[error(transparent)]
     Bad(#[from] BadKey),
 }
 
-/// Returns the public key in PEM. Creates the private key if it is missing.
-pub fn public(path: &Path) -> Result<String, UpdateKeyError> {
+/// Returns the keys that an image trusts, in PEM: the public half of `path`, and the public keys in `further`.
+/// Creates the private key if it is missing.
+pub fn public(path: &Path, further: &[PathBuf]) -> Result<String, UpdateKeyError> {
     durable_file::create_key_file(path, 0o600, || SigningKey::new_pem(&secret()))?;
-    Ok(SigningKey::from_pem(&files::read(path)?)?.public_pem())
+    let mut all = SigningKey::from_pem(&files::read(path)?)?.public_pem();
+    for path in further {
+        let pem = String::from_utf8_lossy(&files::read(path)?).into_owned();
+        if pem.contains("PRIVATE KEY") {
+            return Err(UpdateKeyError::Private(path.clone()));
+        }
+        TrustedKeys::from_pem(pem.as_bytes())?;
+        all.extend([pem.trim(), "\n"]);
+    }
+    Ok(all)
 }
 
 #[cfg(test)]
@@ -36,9 +49,16 @@ mod tests {
     fn key_is_created_once() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("a/key.pem");
-        let public_key = public(&path).unwrap();
-        assert_eq!(public(&path).unwrap(), public_key);
+        let public_key = public(&path, &[]).unwrap();
+        assert_eq!(public(&path, &[]).unwrap(), public_key);
+        let next = folder.path().join("next.pub");
+        files::write(&next, &public_key).unwrap();
+        assert_eq!(public(&path, &[next]).unwrap(), public_key.repeat(2));
+        assert!(matches!(
+            public(&path, std::slice::from_ref(&path)),
+            Err(UpdateKeyError::Private(_))
+        ));
         files::write(&path, "no key").unwrap();
-        assert!(matches!(public(&path), Err(UpdateKeyError::Bad(_))));
+        assert!(matches!(public(&path, &[]), Err(UpdateKeyError::Bad(_))));
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::peers;
 use crate::released;
-use crate::run::{Failure, Invocation, root, say};
+use crate::run::{Failure, Invocation, root};
 
 /// Output folder of cargo for the target in `.cargo/config.toml`.
 const TARGET: &str = "target/x86_64-unknown-linux-gnu";
@@ -103,12 +103,13 @@ pub(crate) fn image(build: Build) -> Result<(), Failure> {
         Build::Dev => programs(&["corebox", "corebox-init", "os-image"])?,
         Build::Release => programs(&["os-image"])?,
     }
-    image_of(build, "lab", &image_folder()).run()
+    image_of(build, "lab", &image_folder(), &root().join(UPDATE_KEY)).run()
 }
 
 /// Builds the image of a later version with the same programs, for tests of updates.
 pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
-    let step = image_of(build, "lab", &image_folder().with_file_name("next"));
+    let step =
+        image_of(build, "lab", &image_folder().with_file_name("next"), &root().join(UPDATE_KEY));
     step.args(["--os-version", NEXT_VERSION]).run()
 }
 
@@ -125,39 +126,6 @@ pub(crate) fn package() -> Result<(), Failure> {
     package_of(Build::Dev, &image_folder()).run()
 }
 
-/// Builds the files for distribution: the tested program, its Debian package and the image. The image has
-/// the Debian packages that the archive serves now or, if `locked`, those of `packages.lock`.
-pub(crate) fn dist(locked: bool) -> Result<(), Failure> {
-    let out = root().join("target/dist");
-    released()?;
-    programs(&["os-image"])?;
-    let packages = if locked { "locked" } else { "served" };
-    image_of(Build::Release, "production", &out).args(["--packages", packages]).run()?;
-    package_of(Build::Release, &out).run()?;
-    compress(&out)?;
-    let program = out.join("corebox");
-    std::fs::copy(Build::Release.program("corebox"), &program)
-        .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
-    say("the suite `cli` runs on the released program");
-    Invocation::cargo("nextest run --profile ci --workspace --test cli")
-        .env("COREBOX_BIN", &program)
-        .run()?;
-    let bytes = std::fs::metadata(&program).map_or(0, |file| file.len());
-    say(&format!("{} is ready; corebox has {} KiB", out.display(), bytes >> 10));
-    Ok(())
-}
-
-/// Writes the image as `coreos-install` and as virtual machines use it.
-fn compress(out: &Path) -> Result<(), Failure> {
-    let [image, packed, disk] =
-        ["corebox.img", "corebox.img.zst", "corebox.qcow2"].map(|name| out.join(name));
-    let zstd = Invocation::line("zstd -q -f -T0 -15 -o").args([&packed, &image]);
-    zstd.run()?;
-    let sign = Invocation::program(Build::Release.program("corebox")).args(["omahad", "sign"]);
-    sign.args([&packed, &"--key".into(), &root().join(UPDATE_KEY)]).run()?;
-    Invocation::line("qemu-img convert -c -O qcow2").args([&image, &disk]).run()
-}
-
 /// Updates `packages.lock`.
 pub(crate) fn lock() -> Result<(), Failure> {
     programs(&["os-image"])?;
@@ -171,7 +139,7 @@ fn trees() -> PathBuf {
 }
 
 /// Returns the command that builds a Debian package with the program of `build`.
-fn package_of(build: Build, out: &Path) -> Invocation {
+pub(crate) fn package_of(build: Build, out: &Path) -> Invocation {
     Invocation::program(Build::Dev.program("os-image"))
         .args(["package"])
         .args(["--corebox".into(), build.program("corebox")])
@@ -179,12 +147,12 @@ fn package_of(build: Build, out: &Path) -> Invocation {
 }
 
 /// Returns the command that builds an image with the programs of `build`.
-fn image_of(build: Build, flavour: &str, out: &Path) -> Invocation {
+pub(crate) fn image_of(build: Build, flavour: &str, out: &Path, key: &Path) -> Invocation {
     Invocation::program(Build::Dev.program("os-image"))
         .args(["build", "--flavour", flavour])
         .args(["--corebox".into(), build.program("corebox")])
         .args(["--init".into(), build.program("corebox-init")])
         .args(["--out".as_ref(), out])
         .args(["--tree-cache".into(), trees()])
-        .args(["--update-key".into(), root().join(UPDATE_KEY)])
+        .args(["--update-key".as_ref(), key])
 }

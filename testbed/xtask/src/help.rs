@@ -234,10 +234,13 @@ serves them or target/os-tree keeps them.",
     },
     Verb {
         name: "dist",
-        usage: "[--locked]",
+        usage: "[--version V --key FILE] [--trust FILE]… [--locked]",
         about: "Build what is given to others: the released program, its Debian package, the production image",
         more: "\
-  --locked   refuse Debian packages that os-image/packages.lock does not name
+  --version V    version of the release; without it the result is for development only
+  --key FILE     private key that signs it, outside target/; `omahad key` makes one
+  --trust FILE   further public key whose updates the image accepts
+  --locked       refuse Debian packages that os-image/packages.lock does not name
 
 All of it is in target/dist:
 

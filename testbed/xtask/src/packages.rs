@@ -19,6 +19,8 @@ pub(crate) enum Need {
     Image,
     /// Compressed images.
     Dist,
+    /// Browser for pages.
+    Browser,
     /// Debian's `etcdctl`.
     Etcdctl,
     /// Speed of networks.
@@ -70,6 +72,7 @@ impl Need {
                 ("xz-utils", "/usr/bin/xz"),
             ],
             Self::Dist => &[("zstd", "/usr/bin/zstd"), ("qemu-utils", "/usr/bin/qemu-img")],
+            Self::Browser => &[("chromium", "/usr/bin/chromium")],
             Self::Etcdctl => &[("etcd-client", "/usr/bin/etcdctl")],
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],
             Self::Plugins => &[

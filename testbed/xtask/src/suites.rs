@@ -316,7 +316,13 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("members_are_updated") {
         released::programs()?;
     }
-    images()?;
+    if selected.contains("page_fits") {
+        packages::ensure(&[Need::Browser])?;
+    }
+    if selected.contains("testbed::vm") {
+        images()?;
+    }
+    build::programs(&["corebox"])?;
     nextest(what, cases)
 }
 

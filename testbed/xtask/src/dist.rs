@@ -1,0 +1,123 @@
+//! The files for distribution: the tested program, its Debian package and the image.
+
+use std::path::{Path, PathBuf};
+
+use crate::build::{self, Build, UPDATE_KEY};
+use crate::run::{Failure, Invocation, root, say};
+
+/// Flags of `cargo xtask dist`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Dist {
+    /// `true` for the Debian packages of `packages.lock`, instead of those that the archive serves now.
+    locked: bool,
+    /// Version and private key. Without them the result is for development.
+    release: Option<(String, PathBuf)>,
+    /// Further public keys for the image.
+    trust: Vec<PathBuf>,
+}
+
+impl Dist {
+    pub(crate) fn parse(words: &[&str]) -> Result<Self, Failure> {
+        let (mut dist, mut version, mut key) = (Self::default(), None, None);
+        let mut words = words
+            .iter()
+            .flat_map(|word| word.splitn(if word.starts_with("--") { 2 } else { 1 }, '='));
+        while let Some(flag) = words.next() {
+            let mut value =
+                || words.next().ok_or_else(|| Failure::Usage(format!("`{flag}` needs a value")));
+            match flag {
+                "--locked" => dist.locked = true,
+                "--version" => version = Some(value()?.to_owned()),
+                "--key" => key = Some(lasting(value()?)?),
+                "--trust" => dist.trust.push(existing(value()?)?),
+                _ => return Err(Failure::Usage(format!("unexpected `{flag}`"))),
+            }
+        }
+        if version.is_some() != key.is_some() {
+            return Err(Failure::Usage("a release needs both `--version` and `--key`".to_owned()));
+        }
+        Ok(Self { release: version.zip(key), ..dist })
+    }
+
+    pub(crate) fn build(&self) -> Result<(), Failure> {
+        let out = root().join("target/dist");
+        let key =
+            self.release.as_ref().map_or_else(|| root().join(UPDATE_KEY), |(_, key)| key.clone());
+        let version = || self.release.iter().flat_map(|(version, _)| ["--os-version", version]);
+        let trust = self.trust.iter().flat_map(|file| ["--trust".as_ref(), file.as_path()]);
+        build::released()?;
+        build::programs(&["os-image"])?;
+        // Files with the version in their names would stay.
+        std::fs::remove_dir_all(&out).ok();
+        let packages = if self.locked { "locked" } else { "served" };
+        let image = build::image_of(Build::Release, "production", &out, &key);
+        image.args(["--packages", packages]).args(version()).args(trust).run()?;
+        build::package_of(Build::Release, &out).args(version()).run()?;
+        compress(&out, &key)?;
+        let program = out.join("corebox");
+        std::fs::copy(Build::Release.program("corebox"), &program)
+            .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
+        say("the suite `cli` runs on the released program");
+        Invocation::cargo("nextest run --profile ci --workspace --test cli")
+            .env("COREBOX_BIN", &program)
+            .run()?;
+        let bytes = std::fs::metadata(&program).map_or(0, |file| file.len());
+        say(&format!("{} is ready; corebox has {} KiB", out.display(), bytes >> 10));
+        if self.release.is_none() {
+            say(&format!(
+                "It is for development only: `cargo clean` deletes its key, {UPDATE_KEY}. See docs/operate/release.md."
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn existing(path: &str) -> Result<PathBuf, Failure> {
+    let missing = |error| {
+        Failure::Usage(format!("cannot use the key `{path}`: {error}; `omahad key` makes one"))
+    };
+    std::fs::canonicalize(path).map_err(missing)
+}
+
+/// Returns the path of a key that `cargo clean` does not delete.
+fn lasting(path: &str) -> Result<PathBuf, Failure> {
+    let key = existing(path)?;
+    if std::fs::canonicalize(root().join("target")).is_ok_and(|target| key.starts_with(target)) {
+        return Err(Failure::Usage(format!(
+            "`cargo clean` would delete the key `{path}`; move it out of target/"
+        )));
+    }
+    Ok(key)
+}
+
+/// Writes the image as `coreos-install` and as virtual machines use it.
+fn compress(out: &Path, key: &Path) -> Result<(), Failure> {
+    let [image, packed, disk] =
+        ["corebox.img", "corebox.img.zst", "corebox.qcow2"].map(|name| out.join(name));
+    Invocation::line("zstd -q -f -T0 -15 -o").args([&packed, &image]).run()?;
+    let sign = Invocation::program(Build::Release.program("corebox")).args(["omahad", "sign"]);
+    sign.args([packed.as_path(), "--key".as_ref(), key]).run()?;
+    Invocation::line("qemu-img convert -c -O qcow2").args([&image, &disk]).run()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn release_needs_a_version_and_a_lasting_key() {
+        let [lasting, built] =
+            ["Cargo.toml", "target"].map(|name| root().join(name).display().to_string());
+        assert!(Dist::parse(&["--version=1.0.0", "--key", &lasting]).unwrap().release.is_some());
+        assert_eq!(Dist::parse(&[]).unwrap(), Dist::default());
+        for key in [&["--key", &built][..], &["--key", "/nonexistent"], &["--key"], &[]] {
+            assert!(
+                matches!(
+                    Dist::parse(&[&["--version", "1.0.0"], key].concat()),
+                    Err(Failure::Usage(_))
+                ),
+                "{key:?}"
+            );
+        }
+    }
+}
