@@ -16,7 +16,6 @@ use testbed::fleet;
 use testbed::inputs;
 use testbed::process::Lifetime;
 use testbed::progress::Steps;
-use testbed::registry::IMAGE;
 use testbed::ssh::Ssh;
 use testbed::tls::Credentials;
 use testbed::vm::{Drive, Spec, Vm};
@@ -29,6 +28,7 @@ use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
 use super::{
     BOOT, CHANGE, THREE, clouds, docker, each_is_healthy, full, operator, ready, values_are_shared,
 };
+use crate::manual;
 
 const FROM_CDROM: u8 = 1;
 const FROM_DISK: u8 = 2;
@@ -49,7 +49,7 @@ const NETWORK: &str =
 fn cluster_with_everything_on_survives_a_failure_and_an_update() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
-    let server = steps.step("two versions are published", || Server::start(&cluster));
+    let server = steps.step("two versions are published", || Server::encrypted(&cluster));
     let ids = boot(&steps, &mut cluster);
     steps.step("a service with two instances runs", || start_service(&cluster));
     docker::start_containers(&steps, &mut cluster, &ids);
@@ -64,6 +64,16 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
         docker::remove(&cluster);
     });
     update(&steps, &cluster, &server, &ids[&FROM_DISK]);
+    steps.step("roll-out.md: a second update server knows the updated machine", || {
+        let ssh = cluster.machine(FROM_CLOUD).ssh();
+        manual::run(ssh, "roll-out.md", "machine", BOOT);
+        wait::until("its page", BOOT, || {
+            let page = ssh.run("curl -sS --cacert /run/corebox/tls/ca.pem https://127.0.0.1:8000/");
+            let page = page.map_err(|error| chain(&error))?;
+            if page.contains(&ids[&FROM_DISK]) { Ok(()) } else { Err(page) }
+        })
+        .unwrap();
+    });
     steps.step("the cluster is whole", || assert_eq!(ready(&cluster, &THREE), ids));
     steps.step("one shuts down when its button is pressed", || {
         cluster.machine_mut(FROM_CLOUD).shut_down(CHANGE * 2).unwrap();
@@ -87,7 +97,7 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
     let mistakes = with_common(&inputs::MISTAKES.replacen("  units:\n", sections, 1));
     let update = format!(
         "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
-        server_url()
+        server_url().replace("http:", "https:")
     );
     let check = HEALTH_CHECK.replace("CHECK_TIMEOUT=5", "CHECK_TIMEOUT=60");
     let tool = Tool::build(cluster);
@@ -126,9 +136,9 @@ fn settled(ssh: &Ssh) {
 
 /// Makes the first machine the leader, cuts its power, and turns it on again.
 fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, String>) {
-    steps.step("the first machine runs a container with a restart policy", || {
-        let run = format!("docker run -d --name steady --restart always {IMAGE} && sync");
-        cluster.machine(FROM_CDROM).ssh().run_within(&run, BOOT).unwrap();
+    steps.step("containers.md: the first machine runs a container with a restart policy", || {
+        manual::run(cluster.machine(FROM_CDROM).ssh(), "containers.md", "machine", BOOT);
+        cluster.machine(FROM_CDROM).ssh().run_within("sync", BOOT).unwrap();
     });
     steps.step("the leader loses power", || {
         let members =

@@ -3,9 +3,11 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use base::net::tls::{Secret, Subject};
 use base::random::Random;
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::chain;
+use testbed::inputs;
 use testbed::net::Net;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
@@ -13,7 +15,7 @@ use testbed::ssh::Ssh;
 use testbed::vm::image_folder;
 use testbed::wait;
 
-use super::{BOOT, CHANGE};
+use super::{BOOT, CHANGE, THREE};
 
 /// Port of the update server.
 pub(super) const PORT: u16 = 8000;
@@ -56,7 +58,8 @@ write_files:
 pub(super) struct Server {
     /// Versions of the image under test and of the next one.
     pub(super) versions: [String; 2],
-    data: std::path::PathBuf,
+    /// Command line for its packages and rules.
+    omahad: Program,
     log: std::path::PathBuf,
     _running: RunningProgram,
 }
@@ -64,23 +67,52 @@ pub(super) struct Server {
 impl Server {
     /// Publishes both images and serves them. No machine receives one before [`Server::offer`].
     pub(super) fn start(cluster: &Cluster) -> Self {
+        Self::start_as(cluster, |omahad| omahad)
+    }
+
+    /// Like [`Server::start`], with the certificates from `tls-secret` on its port, and for the store of three machines.
+    pub(super) fn encrypted(cluster: &Cluster) -> Self {
+        let secret = Secret::new(inputs::TLS_SECRET);
+        let (authority, own) = secret.authority().unwrap();
+        let subject = Subject { name: "root".to_owned(), hosts: vec![Net::host().to_string()] };
+        let issued = secret.issue(&authority, &subject).unwrap();
+        let [ca, certificate, key] =
+            [("ca", own.certificate), ("cert", issued.certificate), ("key", issued.key)].map(
+                |(name, pem)| {
+                    let path = cluster.lab().dir().join(format!("omahad-{name}.pem"));
+                    std::fs::write(&path, pem).unwrap();
+                    path
+                },
+            );
+        let endpoints =
+            THREE.map(|number| format!("https://{}:2379", Net::address(number))).join(",");
+        Self::start_as(cluster, |omahad| {
+            let omahad = omahad.env("OMAHAD_ENDPOINTS", &endpoints).env("OMAHAD_ETCD_CAFILE", &ca);
+            let omahad =
+                omahad.env("OMAHAD_ETCD_CERTFILE", &certificate).env("OMAHAD_ETCD_KEYFILE", &key);
+            omahad
+                .env("OMAHAD_TRUSTED_CA_FILE", &ca)
+                .env("OMAHAD_CERT_FILE", &certificate)
+                .env("OMAHAD_KEY_FILE", &key)
+        })
+    }
+
+    fn start_as(cluster: &Cluster, settings: impl FnOnce(Program) -> Program) -> Self {
         let data = cluster.lab().folder("omahad").unwrap();
-        let omahad = || omahad(&data);
+        let omahad = Program::new(testbed::binary()).args(["omahad", "--data-dir"]).arg(data);
+        let omahad = settings(omahad).inside(cluster.lab().id());
         let image = image_folder().unwrap();
         let images = [image.clone(), image.with_file_name("next")];
         let key = image.join("../../update-key.pem");
         let versions = images.map(|image| {
-            let publish = omahad().arg("publish").arg(image).arg("--key").arg(&key);
+            let publish = omahad.clone().arg("publish").arg(image).arg("--key").arg(&key);
             let published = publish.args(["--level", "1", "--no-offer"]).run(UPDATE).unwrap();
             published.split(' ').next().unwrap().to_owned()
         });
         let log = cluster.lab().dir().join("omahad.log");
-        let running = omahad()
-            .args(["--addr", &format!("0.0.0.0:{PORT}")])
-            .inside(cluster.lab().id())
-            .start(cluster.lab().lifetime(), &log)
-            .unwrap();
-        Self { versions, data, log, _running: running }
+        let serve = omahad.clone().args(["--addr", &format!("0.0.0.0:{PORT}")]);
+        let running = serve.start(cluster.lab().lifetime(), &log).unwrap();
+        Self { versions, omahad, log, _running: running }
     }
 
     /// Offers the next version.
@@ -89,7 +121,7 @@ impl Server {
     }
 
     pub(super) fn offer_version(&self, version: &str) {
-        omahad(&self.data).args(["offer", version]).run(CHANGE).unwrap();
+        self.omahad.clone().args(["offer", version]).run(CHANGE).unwrap();
     }
 
     /// Waits until a machine has reported a failure with this reason.
@@ -106,11 +138,6 @@ impl Server {
 /// Returns the URL of the update server.
 pub(super) fn server_url() -> String {
     format!("http://{}:{PORT}/v1/update/", Net::host())
-}
-
-/// Returns the command line for the packages in a folder.
-fn omahad(data: &std::path::Path) -> Program {
-    Program::new(testbed::binary()).args(["omahad", "--data-dir"]).arg(data)
 }
 
 pub(super) fn version(ssh: &Ssh) -> String {
