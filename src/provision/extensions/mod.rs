@@ -29,6 +29,9 @@ use base::http::web::WebClient;
 /// Time limit for a program. A stop of Docker waits for its containers.
 const PROGRAM_DEADLINE: Duration = Duration::from_mins(5);
 
+/// Program that mends `/opt` after each merge.
+const UNCOVER_OPT: &str = "/usr/lib/corebox/uncover-opt";
+
 /// Units that run the programs of the extension `docker`.
 const DOCKER_UNITS: [&str; 3] =
     ["docker.service", "docker-containerd.service", "containerd.service"];
@@ -137,6 +140,9 @@ impl Extensions {
             Ok(()) => format!(
                 "it needs the file usr/lib/extension-release.d/extension-release.{name} with `ID=_any`"
             ),
+            Err(ExtensionError::Program { why, .. }) if why.contains("No medium found") => {
+                format!("it has no file usr/lib/extension-release.d/extension-release.{name}")
+            }
             Err(ExtensionError::Program { why, .. }) => why,
             Err(other) => chain(&other),
         };
@@ -160,7 +166,8 @@ impl Extensions {
     }
 
     async fn refresh(&self) -> Result<(), ExtensionError> {
-        self.run("systemd-sysext", &["refresh", "--no-reload"]).await
+        self.run("systemd-sysext", &["refresh", "--no-reload"]).await?;
+        self.run(UNCOVER_OPT, &[]).await
     }
 
     async fn run(&self, name: &str, words: &[&str]) -> Result<(), ExtensionError> {

@@ -73,9 +73,11 @@ impl Machine {
         let tasks = Tasks::default();
         let server = ScriptedServer::start(&net, &origin(), &tasks, replies.to_vec()).await;
         host.install("systemd-sysext", move |_| merge(&root));
-        host.install("systemctl", |_| {
-            Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
-        });
+        for program in ["systemctl", super::UNCOVER_OPT] {
+            host.install(program, |_| {
+                Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
+            });
+        }
         let (store, web) = (Store(self.root.clone()), WebClient::new(Arc::new(net), "test"));
         let failures =
             Extensions { store, host: Arc::new(host.clone()), web }.apply().await.unwrap();

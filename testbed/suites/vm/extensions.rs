@@ -65,6 +65,8 @@ pub(super) fn late_server(steps: &Steps, cluster: &Cluster, ssh: &Ssh, tray: &Tr
     let named = format!("extension `tool` is not applied: no answer from `http://{SERVER}/t.raw`");
     steps.step("a config drive that comes late turns Docker off, and its download fails", || {
         ssh.run("docker --version && docker compose version && ctr --version").unwrap();
+        ssh.root("mkdir -p /opt/bin && mount --mkdir -t tmpfs t /opt/data && touch /opt/data/kept")
+            .unwrap();
         let config =
             format!("#cloud-config\nhostname: late\ncoreos:\n  docker: false\n{}", tool.section());
         tray.insert("CONFIG-2", &[("openstack/latest/user_data", &config)]).unwrap();
@@ -76,6 +78,7 @@ pub(super) fn late_server(steps: &Steps, cluster: &Cluster, ssh: &Ssh, tray: &Tr
         tool.serve(cluster);
         until(ssh, "systemctl is-active corebox-extensions && sudo systemctl start tool");
         assert!(!login().contains(&named));
+        ssh.run("ls /opt/bin /opt/data/kept").expect("a mount below /opt hides nothing");
     });
 }
 
