@@ -35,6 +35,8 @@ pub struct PortSettings {
     pub identity: Option<KeyPair>,
     /// Authorities of the clients' certificates.
     pub authorities: Option<PathBuf>,
+    /// File with revoked certificates of clients.
+    pub revoked: Option<PathBuf>,
     /// File with the list of clients.
     pub clients: Option<PathBuf>,
     /// `false` to serve other machines only if clients are named. By default it is `false` only on a
@@ -115,7 +117,10 @@ impl PortSettings {
         };
         let tls = ServerTls::new(ServerTlsOptions {
             identity,
-            clients: self.authorities.clone().map(ClientRules::if_shown),
+            clients: self.authorities.clone().map(|file| ClientRules {
+                revoked: self.revoked.clone(),
+                ..ClientRules::if_shown(file)
+            }),
             protocols: Protocols::default(),
             alpn: &[b"http/1.1"],
         })?;

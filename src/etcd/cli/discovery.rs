@@ -76,6 +76,7 @@ fn run(matches: &ArgMatches) -> Exit {
     };
     let path = |name| matches.get_one::<String>(name).map(PathBuf::from);
     let port = PortSettings {
+        revoked: None,
         identity: path("cert-file")
             .zip(path("key-file"))
             .map(|(certificate, key)| KeyPair { certificate, key }),

@@ -376,6 +376,7 @@ fn port<'a>(get: &impl Fn(&str) -> Option<&'a Setting>) -> Result<PortSettings, 
         return Err(alone.bad("of use without `listen_certfile`"));
     }
     Ok(PortSettings {
+        revoked: None,
         identity,
         authorities: path("listen_cafile"),
         clients: path("listen_clients"),

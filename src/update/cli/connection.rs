@@ -108,7 +108,11 @@ pub(super) struct PortFlags {
     #[arg(long, value_name = "FILE")]
     trusted_ca_file: Option<String>,
 
-    /// Take these three files from the `tls-secret` of this machine
+    /// Refuse the certificates in this list of revoked ones
+    #[arg(long, value_name = "FILE")]
+    client_crl_file: Option<String>,
+
+    /// Take certificate, key and authority from the `tls-secret` of this machine
     #[arg(long)]
     machine_certificates: bool,
 }
@@ -123,6 +127,7 @@ impl PortFlags {
         fill(&mut self.cert_file, variable("CERT_FILE"));
         fill(&mut self.key_file, variable("KEY_FILE"));
         fill(&mut self.trusted_ca_file, variable("TRUSTED_CA_FILE"));
+        fill(&mut self.client_crl_file, variable("CLIENT_CRL_FILE"));
         let by_variable =
             variable("MACHINE_CERTIFICATES").map_or(Some(false), |text| go_flags::boolean(&text));
         let by_variable = by_variable
@@ -133,10 +138,14 @@ impl PortFlags {
         } else {
             TlsFiles::default()
         };
-        machine_tls::port(TlsFiles {
+        let port = machine_tls::port(TlsFiles {
             authorities: self.trusted_ca_file.or(own.authorities),
             certificate: self.cert_file.or(own.certificate),
             key: self.key_file.or(own.key),
-        })
+        })?;
+        if self.client_crl_file.is_some() && port.authorities.is_none() {
+            return Err(invalid("`--client-crl-file` needs `--trusted-ca-file`"));
+        }
+        Ok(PortSettings { revoked: self.client_crl_file.map(Into::into), ..port })
     }
 }

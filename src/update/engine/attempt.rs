@@ -169,9 +169,13 @@ impl Attempt<'_> {
             Err(NoOffer::UpToDate) => return Ok(Attempted { interval_seconds, version: None }),
             Err(error) => return Err(CheckError::from(error).into()),
         };
-        let is_ordered =
-            check.is_some_and(|check| check.is_ordered) && self.believes(&offer.version).await?;
-        policy::judge(&offer.version, &Facts { is_ordered, ..self.facts(&offer)? }, now)?;
+        let is_ordered = check.is_some_and(|check| check.is_ordered);
+        let is_credible = is_ordered && self.believes(&offer.version).await?;
+        policy::judge(
+            &offer.version,
+            &Facts { is_ordered, is_credible, ..self.facts(&offer)? },
+            now,
+        )?;
         let download = Download {
             urls: offer.urls().collect(),
             size_bytes: offer.size_bytes.get(),
@@ -288,6 +292,7 @@ impl Attempt<'_> {
             backoff_until: Timestamp::from_secs(self.preferences.number(Preference::BackoffExpiry)),
             requested: self.order.version.clone(),
             is_ordered: false,
+            is_credible: false,
             on_demand: self.source == InstallSource::OnDemand,
         })
     }

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use semver::Version;
-
+use crate::wire::rollout::is_older;
 use base::clock::Timestamp;
 use base::random::Random;
 
@@ -26,8 +25,10 @@ pub struct Facts {
     pub backoff_until: Timestamp,
     /// Version that somebody asked for by name.
     pub requested: Option<String>,
-    /// `true` if a person at the server has ordered the version, and this machine can believe that.
+    /// `true` if a person at the server has ordered the version.
     pub is_ordered: bool,
+    /// `true` if the server has TLS, or the version is the one that this machine ran last.
+    pub is_credible: bool,
     /// `true` if somebody asked for an update now.
     pub on_demand: bool,
 }
@@ -51,6 +52,9 @@ pub enum Ignored {
         /// Running version.
         running: String,
     },
+    /// Anybody on the way to the server could have ordered the older version.
+    #[error("a server without TLS can order only the version that this machine ran last, not {0}")]
+    Unproven(String),
     /// The version failed on this machine.
     #[error("{0} was tried on this machine and left again")]
     Rejected(String),
@@ -63,7 +67,10 @@ impl Ignored {
     /// Returns the number that `update_engine` reports in the `errorcode` of an event.
     pub const fn code(&self) -> u32 {
         match self {
-            Self::OtherVersion { .. } | Self::Downgrade { .. } | Self::Rejected(_) => 35,
+            Self::OtherVersion { .. }
+            | Self::Downgrade { .. }
+            | Self::Unproven(_)
+            | Self::Rejected(_) => 35,
             Self::Backoff(_) => 40,
         }
     }
@@ -81,7 +88,13 @@ pub fn judge(offered: &str, facts: &Facts, now: Timestamp) -> Result<(), Ignored
             return Ok(());
         }
     }
-    if is_older(offered, &facts.running) && facts.pinned.is_none() && !facts.is_ordered {
+    if is_older(offered, &facts.running)
+        && facts.pinned.is_none()
+        && !(facts.is_ordered && facts.is_credible)
+    {
+        if facts.is_ordered {
+            return Err(Ignored::Unproven(offered_text()));
+        }
         let running = facts.running.clone();
         return Err(Ignored::Downgrade { offered: offered_text(), running });
     }
@@ -95,12 +108,6 @@ pub fn judge(offered: &str, facts: &Facts, now: Timestamp) -> Result<(), Ignored
         return Err(Ignored::Backoff(offered_text()));
     }
     Ok(())
-}
-
-/// Returns `true` if both texts are versions, and the first one is older.
-fn is_older(one: &str, other: &str) -> bool {
-    let versions = Version::parse(one).ok().zip(Version::parse(other).ok());
-    versions.is_some_and(|(one, other)| one < other)
 }
 
 /// Returns the delay after a number of failed installations: a day, then twice as long each time.
@@ -131,7 +138,10 @@ mod tests {
         check("2.0.0-dev.7", &facts(), Some(reason));
         check("2.0.0-dev.7", &Facts { on_demand: true, ..facts() }, Some(reason));
         check("10.0.0", &facts(), None);
-        check("1.0.0", &Facts { is_ordered: true, ..facts() }, None);
+        check("1.0.0", &Facts { is_ordered: true, is_credible: true, ..facts() }, None);
+        let unproven =
+            "a server without TLS can order only the version that this machine ran last, not 1.0.0";
+        check("1.0.0", &Facts { is_ordered: true, ..facts() }, Some(unproven));
         let wanted = || Some("1.0.0".to_owned());
         check("1.0.0", &Facts { requested: wanted(), ..facts() }, None);
         check("1.0.0", &Facts { pinned: wanted(), ..facts() }, None);

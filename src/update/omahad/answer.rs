@@ -86,7 +86,9 @@ impl Answers<'_> {
         let verdict = if app.target_version.is_empty() {
             self.decide(app, is_on_demand).await
         } else {
-            Some(self.named(app))
+            let verdict = self.named(app);
+            let is_pinned = verdict == Verdict::Current && !is_on_demand;
+            Some(if is_pinned { Verdict::Wait(rollout::Reason::Pinned) } else { verdict })
         };
         let Some(verdict) = verdict else { return without(Status::INTERNAL) };
         self.remember(app, &verdict);

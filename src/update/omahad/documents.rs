@@ -21,11 +21,12 @@ use base::durable_file::{self, Attributes};
 use base::exit::chain;
 use base::tasks::{Tasks, blocking};
 use rpc::document::{self, ABSENT};
-use rpc::keys::{Keys, KeysFailure, Write, leaves};
+use rpc::keys::{Delete, Expect, Keys, KeysFailure, Write, leaves};
 use rpc::mirror::{self, Change, Entry, Snapshot};
 use rpc::wire::keys_v2::Code;
 
 const RULES: &str = "rules.json";
+const MOVED_RULES: &str = "rules.json.moved";
 const MACHINES: &str = "machines";
 
 /// Interval at which a server looks for changes of the file with the rules.
@@ -100,18 +101,46 @@ impl Documents {
             Self::Folder(folder) => folder,
         };
         let (path, text) = (path.to_owned(), serde_json::to_string(document));
-        in_folder(folder, move |folder| {
-            let lock = File::open(folder)?;
-            lock.lock()?;
-            let mut all = rules(folder)?;
+        change_rules(folder, move |all| {
             if all.get(&path).map_or(ABSENT, |(index, _)| *index) != index {
                 return Ok(None);
             }
             all.insert(path, (index + 1, text?));
-            replace(&folder.join(RULES), &serde_json::to_vec_pretty(&all)?)?;
             Ok(Some(index + 1))
         })
         .await
+    }
+
+    /// Removes a document, if there is one.
+    pub async fn remove(&self, kind: Kind, name: &str) -> Result<(), DocumentError> {
+        let path = kind.path(name);
+        match self {
+            Self::Store(keys) => match keys
+                .delete(&path, Delete { recursive: false, dir: false, expect: Expect::Anything })
+                .await
+            {
+                Err(failure) if !failure.is(Code::KeyNotFound) => Err(failure.into()),
+                Ok(_) | Err(_) => Ok(()),
+            },
+            Self::Folder(folder) => {
+                change_rules(folder, move |all| Ok(all.remove(&path))).await.map(drop)
+            }
+        }
+    }
+
+    /// Moves the rules of a folder here, so that a server keeps them when it gets a store. Those that are here win.
+    pub async fn adopt(&self, folder: &Path) -> Result<(), DocumentError> {
+        let all = in_folder(folder, rules).await?;
+        if all.is_empty() || matches!(self, Self::Folder(_)) {
+            return Ok(());
+        }
+        for (path, (_, text)) in all {
+            let document = serde_json::from_str::<serde_json::Value>(&text);
+            let document =
+                document.map_err(|source| DocumentError::Invalid { path: path.clone(), source })?;
+            self.swap(&path, &document, ABSENT).await?;
+        }
+        in_folder(folder, |folder| fs::rename(folder.join(RULES), folder.join(MOVED_RULES))).await
     }
 
     /// Writes a table of machines.
@@ -210,6 +239,22 @@ async fn in_folder<T: Send + 'static>(
 ) -> Result<T, DocumentError> {
     let folder = folder.to_owned();
     blocking(move || work(&folder).map_err(|source| DocumentError::Folder { folder, source })).await
+}
+
+/// Changes the file with the rules, one writer at a time.
+async fn change_rules<T: Send + 'static>(
+    folder: &Path,
+    change: impl FnOnce(&mut Rules) -> io::Result<T> + Send + 'static,
+) -> Result<T, DocumentError> {
+    in_folder(folder, |folder| {
+        let lock = File::open(folder)?;
+        lock.lock()?;
+        let mut all = rules(folder)?;
+        let result = change(&mut all)?;
+        replace(&folder.join(RULES), &serde_json::to_vec_pretty(&all)?)?;
+        Ok(result)
+    })
+    .await
 }
 
 fn rules(folder: &Path) -> io::Result<Rules> {

@@ -66,6 +66,13 @@ impl Known {
         named.chain(self.machines.iter().map(|(_, machine)| &*machine.group)).collect()
     }
 
+    /// Returns `true` if a machine has the group or the channel with this name.
+    pub fn is_used(&self, name: &str) -> bool {
+        self.machines
+            .iter()
+            .any(|(_, it)| *it.group == *name || self.channel_name(&it.group) == name)
+    }
+
     /// Returns `true` if a channel has taken this version back.
     pub fn is_withdrawn(&self, version: &str) -> bool {
         self.channels.values().any(|channel| channel.withdrawn.iter().any(|it| it == version))

@@ -49,6 +49,11 @@ impl Row<'_> {
         URGENCY[..2].contains(&self.state)
     }
 
+    /// Returns the version that the machine installs, or boots next.
+    pub fn pending(&self) -> Option<&str> {
+        URGENCY[2..5].contains(&self.state).then_some(self.target)
+    }
+
     /// Returns the time since the last contact in words.
     pub fn last_contact(&self) -> String {
         match self.seconds_ago {

@@ -6,7 +6,7 @@ use semver::Version;
 
 use crate::omahad::machines::Machine;
 use crate::wire::reboot_windows::Windows;
-use crate::wire::rollout::{Channel, Group, Rollout};
+use crate::wire::rollout::{Channel, Group, Rollout, is_older};
 use base::clock::Timestamp;
 use base::sha256::Sha256;
 
@@ -84,12 +84,15 @@ pub enum Reason {
     Rate,
     /// Another machine proves the version.
     First,
+    /// A person on the machine has pinned its version.
+    Pinned,
 }
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoVersion => "its group has no version",
+            Self::Pinned => "pinned until `update_engine_client unpin` on the machine",
             Self::Paused => "its group is paused",
             Self::Halted => "safe mode: its group was stopped after a failure",
             Self::Percent => "percentage: it is not among the first machines",
@@ -198,12 +201,6 @@ fn next_version<'a>(channel: &'a Channel, running: &str) -> &'a str {
     let mut floors: Vec<&String> = channel.floors.iter().filter(between).collect();
     floors.sort_by_key(|floor| Version::parse(floor).ok());
     floors.first().map_or(&channel.version, |floor| floor)
-}
-
-/// Returns `true` if both texts are versions, and the first one is older.
-fn is_older(one: &str, other: &str) -> bool {
-    let versions = Version::parse(one).ok().zip(Version::parse(other).ok());
-    versions.is_some_and(|(one, other)| one < other)
 }
 
 /// Returns a number below 100 that only depends on the machine and the version. So other machines are the

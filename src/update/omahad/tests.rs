@@ -284,7 +284,7 @@ async fn commands_for_machines_show_the_progress() {
     let steps = |version| {
         format!(
             "web-1: waits for its next check\nweb-1: installed, lock: semaphore is at 0\n\
-             web-1: runs {version}\n1 of 1 machines run {version}\n"
+             web-1: runs {version}\n1 of 1 machines are done\n"
         )
     };
     assert_eq!(shown.unwrap(), steps("2.0.0"));
@@ -293,8 +293,15 @@ async fn commands_for_machines_show_the_progress() {
     servers.rule(&["promote web 2.0.0"]).await;
     let (shown, ()) = tokio::join!(servers.typed("revert web"), follow("2.0.0", "1.0.0"));
     assert_eq!(shown.unwrap(), format!("web is 1.0.0\n{}", steps("1.0.0")));
+    servers.rule(&["promote web 2.0.0 --again"]).await;
+    servers.ask(1, named("1.0.0")).await;
+    servers.rule(&[]).await;
+    let armed = servers.typed("update a --to 1.0.0 --timeout 1m").await.unwrap_err();
+    assert_eq!(armed, "1 machines are not done with 1.0.0 yet");
+    servers.rule(&["promote web 1.0.0"]).await;
+    assert_eq!(servers.ask(1, named("2.0.0")).await, None, "the revert and the order are over");
     let late = servers.typed("update a --to 1.0.1 --timeout 1m").await.unwrap_err();
-    assert_eq!(late, "1 machines do not run 1.0.1 yet");
+    assert_eq!(late, "1 machines are not done with 1.0.1 yet");
     servers.stop().await;
 }
 
@@ -337,4 +344,15 @@ async fn machine_with_a_certificate_speaks_only_for_itself() {
         assert_eq!(web.call(&request, SOON, 1 << 20).await.unwrap().status, status);
     }
     servers.stop().await;
+}
+
+#[tokio::test]
+async fn rules_of_a_folder_move_to_the_store() {
+    let servers = Servers::publish();
+    let (folder, store) = (servers.folder.path(), Store::new(servers.folder.path()));
+    typed("promote web 1.0.0", &Documents::Folder(folder.to_owned()), &store, &*servers.clock)
+        .await
+        .unwrap();
+    Documents::Store(servers.keys.clone()).adopt(folder).await.unwrap();
+    assert_eq!(servers.typed("rollback web").await.unwrap(), "web is empty\n");
 }

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use semver::Version;
 use serde::{Deserialize, Serialize};
 
 use base::go_duration;
@@ -72,6 +73,12 @@ pub fn is_name(name: &str) -> bool {
         && name.chars().all(allowed)
 }
 
+/// Returns `true` if both texts are versions, and the first one is older.
+pub fn is_older(one: &str, other: &str) -> bool {
+    let versions = Version::parse(one).ok().zip(Version::parse(other).ok());
+    versions.is_some_and(|(one, other)| one < other)
+}
+
 /// Name for a version, such as `stable`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -103,6 +110,12 @@ impl Channel {
             return;
         }
         let bad = std::mem::replace(&mut self.version, std::mem::take(&mut self.previous));
+        // Machines have passed through the floors since.
+        for floor in self.floors.iter().filter(|floor| is_older(floor, &bad)) {
+            if self.version.is_empty() || is_older(&self.version, floor) {
+                self.version.clone_from(floor);
+            }
+        }
         self.floors.retain(|floor| *floor != bad);
         self.withdrawn.push(bad);
         self.is_rolled_back = true;

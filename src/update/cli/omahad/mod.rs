@@ -235,6 +235,10 @@ impl Serve {
 fn serve(store: &Store, place: &Place<'_>, documents: Documents, config: Config) -> Exit {
     daemon::start_logging("info");
     daemon::run(|stop| async move {
+        if let Err(why) = documents.adopt(place.folder).await {
+            daemon::log_failure(NAME, &RuleError::from(why));
+            return Exit::Failure;
+        }
         let mut note = None;
         let serving = |address: &Address| {
             note = place
@@ -305,7 +309,11 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
         }
         Verb::List => {
             let packages = store.packages()?;
-            let offered = store.offered(&packages)?;
+            let has_channels = has_channels(place, output)?;
+            let offered = store.offered(&packages)?.filter(|_| !has_channels);
+            if packages.is_empty() {
+                output.complain(format_args!("`{}` has no versions", store.folder().display()));
+            }
             for package in &packages {
                 let mark = if offered == Some(package) { " (offered)" } else { "" };
                 output.line(format_args!("{}{mark}", package.version));

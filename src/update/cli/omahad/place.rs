@@ -21,6 +21,10 @@ pub(super) enum PlaceError {
     Store(String),
     #[error("the server of `{0}` runs without `--endpoints`, and does not read the store")]
     OtherPlace(String),
+    #[error(
+        "the rules are in the store at {noted}; name it with `--endpoints`, or remove `{note}` to serve without them"
+    )]
+    Left { noted: String, note: String },
 }
 
 /// Flags that lead to the rules.
@@ -34,9 +38,11 @@ pub(super) struct Place<'a> {
 impl Place<'_> {
     /// Returns the rules of a server.
     pub(super) fn for_server(&self) -> Result<Documents, PlaceError> {
-        match &self.endpoints {
-            Some(list) => self.store(Some(list)),
-            None => Ok(Documents::Folder(self.folder.to_owned())),
+        let note = self.folder.join(NOTE);
+        match (&self.endpoints, fs::read_to_string(&note).unwrap_or_default()) {
+            (Some(list), _) => self.store(Some(list)),
+            (None, noted) if noted.is_empty() => Ok(Documents::Folder(self.folder.to_owned())),
+            (None, noted) => Err(PlaceError::Left { noted, note: note.display().to_string() }),
         }
     }
 
@@ -93,6 +99,7 @@ mod tests {
         drop(server);
         assert!(matches!(with_store.for_command(), Ok(Documents::Store(_))));
         let _server = with_store.note().unwrap();
+        assert!(matches!(plain.for_server(), Err(PlaceError::Left { .. })));
         assert!(matches!(plain.for_command(), Ok(Documents::Store(_))));
     }
 }

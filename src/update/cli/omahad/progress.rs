@@ -28,12 +28,13 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Shows each change of the machines with these ids, until all run `version` or one fails.
+    /// Shows each change of the machines with these ids on their way to `version`, until all are done or one fails.
     pub(super) async fn until(
         &self,
         commands: &Commands<'_>,
         ids: &BTreeSet<String>,
         version: &str,
+        is_done: impl Fn(&Row<'_>) -> bool,
         output: &mut Output,
     ) -> Result<(), RuleError> {
         if self.no_wait {
@@ -46,11 +47,12 @@ impl Wait {
             if let Ok(known) = known.inspect_err(|why| output.progress(chain(why))) {
                 let mut rows = rows(&known, commands.clock.now());
                 rows.retain(|row| ids.contains(row.id));
-                let lines: BTreeSet<_> = rows.iter().map(|row| line(row, version)).collect();
+                let lines: BTreeSet<_> =
+                    rows.iter().map(|row| line(row, version, is_done(row))).collect();
                 output.progress("");
                 lines.difference(&shown).for_each(|line| output.line(line));
                 shown = lines;
-                rows.retain(|row| row.version != version);
+                rows.retain(|row| !is_done(row));
                 let has_failed = |row: &&Row<'_>| {
                     row.state == "failed"
                         && row.target == version
@@ -63,7 +65,7 @@ impl Wait {
                     });
                 }
                 left = rows.len();
-                let there = format!("{} of {} machines run {version}", ids.len() - left, ids.len());
+                let there = format!("{} of {} machines are done", ids.len() - left, ids.len());
                 if left == 0 {
                     output.line(there);
                     return Ok(());
@@ -77,10 +79,10 @@ impl Wait {
     }
 }
 
-fn line(row: &Row<'_>, version: &str) -> String {
+fn line(row: &Row<'_>, version: &str, is_done: bool) -> String {
     let Row { name, state, reason, .. } = row;
-    if row.version == version {
-        format!("{name}: runs {version}")
+    if is_done {
+        format!("{name}: runs {}", row.version)
     } else if row.target != version {
         format!("{name}: waits for its next check")
     } else if reason.is_empty() {

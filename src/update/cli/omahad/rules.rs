@@ -8,6 +8,7 @@ use crate::cli::omahad::progress::Wait;
 use crate::omahad::documents::{DocumentError, Documents};
 use crate::omahad::known::{Known, windows};
 use crate::omahad::overview::{self, Row};
+use crate::omahad::rollout::Reason;
 use crate::omahad::{Store, StoreError};
 use crate::wire::kernel_name::is_version;
 use crate::wire::rollout::{
@@ -58,6 +59,11 @@ pub(crate) enum RuleVerb {
         /// Name of the group
         group: String,
     },
+    /// Remove the group and the channel with a name that no machine uses
+    Remove {
+        /// The name
+        name: String,
+    },
     /// List the machines, those in trouble first
     Machines {
         /// Only those of this group
@@ -98,8 +104,9 @@ pub(crate) struct GroupFlags {
     /// Largest number of updates in a time, such as `10/1h`. `none` removes the limit
     #[arg(long, value_name = "N/TIME")]
     rate: Option<String>,
-    /// Start, length and time zone of the time in which updates begin, such as `"Sat 02:00" 4h UTC`
-    #[arg(long, num_args = 2..=3, value_names = ["START", "LENGTH", "ZONE"])]
+    /// Start, length and time zone of the time in which updates begin, such as `"Sat 02:00" 4h UTC`. `none`
+    /// removes it
+    #[arg(long, num_args = 1..=3, value_names = ["START", "LENGTH", "ZONE"])]
     window: Option<Vec<String>>,
     /// Let one machine prove a version first, and stop the group after a failure
     #[arg(long, value_name = "BOOL")]
@@ -109,7 +116,7 @@ pub(crate) struct GroupFlags {
 /// Error of a command.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RuleError {
-    #[error("cannot change the rules")]
+    #[error("cannot reach the rules")]
     Documents(#[from] DocumentError),
     #[error("`{0}` is not a name of letters, digits, `.`, `-` and `_`")]
     Name(String),
@@ -131,9 +138,13 @@ pub(crate) enum RuleError {
     Machine { name: String, count: usize },
     #[error("group `{0}` is paused, so its machines wait")]
     Paused(String),
+    #[error("machines use `{0}`")]
+    Used(String),
+    #[error("{name} is {}", Reason::Pinned)]
+    Pinned { name: String },
     #[error("{name} has failed: {why}")]
     Failed { name: String, why: String },
-    #[error("{left} machines do not run {version} yet")]
+    #[error("{left} machines are not done with {version} yet")]
     Late { left: usize, version: String },
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -143,7 +154,7 @@ impl Hint for RuleError {
     fn hint(&self) -> Option<String> {
         let hint = match self {
             Self::Documents(DocumentError::Store(_)) => {
-                "name the folder of the server with `omahad --data-dir`, or its store with `omahad --endpoints`"
+                "name the folder of the server with `omahad --data-dir`, or its store with `omahad --endpoints` and its credentials"
             }
             Self::NoPrevious(_) => {
                 "`omahad promote` gives a version to a channel; without channels, `omahad offer` does"
@@ -160,6 +171,8 @@ impl Hint for RuleError {
             | Self::Rate { .. }
             | Self::Window(_)
             | Self::NoFloor(_)
+            | Self::Used(_)
+            | Self::Pinned { .. }
             | Self::Failed { .. } => return None,
         };
         Some(hint.to_owned())
@@ -179,7 +192,19 @@ impl Commands<'_> {
     /// Runs a command.
     pub(crate) async fn act(&self, verb: RuleVerb, output: &mut Output) -> Result<(), RuleError> {
         let known = Known::read(self.documents, self.host).await?;
+        let named = match &verb {
+            RuleVerb::Promote(Promote { channel: name, .. })
+            | RuleVerb::Rollback { channel: name }
+            | RuleVerb::Group(GroupFlags { name, .. })
+            | RuleVerb::Pause { group: name }
+            | RuleVerb::Resume { group: name } => Some(name.clone()),
+            RuleVerb::Revert { .. }
+            | RuleVerb::Update { .. }
+            | RuleVerb::Remove { .. }
+            | RuleVerb::Machines { .. } => None,
+        };
         match verb {
+            RuleVerb::Remove { name } => self.remove(name, &known).await?,
             RuleVerb::Promote(promote) => self.promote(promote, &known, output).await?,
             RuleVerb::Rollback { channel } => {
                 let after = self.roll_back(&channel, &known, output).await?;
@@ -191,9 +216,16 @@ impl Commands<'_> {
             RuleVerb::Revert { group, wait } => self.revert(&group, &wait, &known, output).await?,
             RuleVerb::Update { machines, to, wait } => {
                 let ids = self.order(&machines, &to, &known).await?;
-                wait.until(self, &ids, &to, output).await?;
+                wait.until(
+                    self,
+                    &ids,
+                    &to,
+                    |row| row.version == to && row.pending().is_none(),
+                    output,
+                )
+                .await?;
             }
-            RuleVerb::Group(flags) => self.set_group(flags, output).await?,
+            RuleVerb::Group(flags) => self.set_group(flags, &known, output).await?,
             RuleVerb::Pause { group } => {
                 self.set_paused(&group, true, &known).await?;
                 output.line(format_args!("{group} is paused"));
@@ -218,10 +250,42 @@ impl Commands<'_> {
                 );
             }
         }
-        if known.machines.iter().next().is_none() {
-            output.complain("warning: no machine has asked a server with these rules yet");
+        if let Some(name) = named.filter(|name| !known.is_used(name)) {
+            output.complain(format_args!("warning: no machine has asked with `{name}` yet; `omahad remove` removes a mistyped name"));
         }
         Ok(())
+    }
+
+    async fn remove(&self, name: String, known: &Known) -> Result<(), RuleError> {
+        check_group(&name, known)?;
+        if known.is_used(&name) {
+            return Err(RuleError::Used(name));
+        }
+        for kind in [Kind::Channel, Kind::Group, Kind::Rollout] {
+            self.documents.remove(kind, &name).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes a channel. Another version ends the orders for its machines.
+    async fn edit_channel(
+        &self,
+        name: &str,
+        change: impl Fn(&mut Channel),
+        known: &Known,
+    ) -> Result<Channel, RuleError> {
+        let after = self.documents.edit(Kind::Channel, name, change).await?;
+        let stays = |id: &String, order: &mut Order| {
+            let machine = known.machines.get(id);
+            order.channel_version == after.version
+                || machine.is_some_and(|it| known.channel_name(&it.group) != name)
+        };
+        if !known.orders.is_empty() {
+            self.documents
+                .edit(Kind::Orders, ORDERS, |orders: &mut Orders| orders.retain(stays))
+                .await?;
+        }
+        Ok(after)
     }
 
     async fn promote(
@@ -249,7 +313,12 @@ impl Commands<'_> {
             let all: BTreeSet<_> = document.floors.drain(..).chain(floor.clone()).collect();
             document.floors.extend(all.into_iter().filter(|floor| !drop_floor.contains(floor)));
         };
-        let after = self.documents.edit(Kind::Channel, &channel, change).await?;
+        let after = self.edit_channel(&channel, change, known).await?;
+        let followers = known.groups.iter().filter(|(name, _)| known.channel_name(name) == channel);
+        for (name, _) in followers.filter(|(_, (group, _))| !group.leaves.is_empty()) {
+            let end = |group: &mut Group| group.leaves.retain(|bad| after.withdrawn.contains(bad));
+            self.documents.edit(Kind::Group, name, end).await?;
+        }
         output.line(format_args!("{channel} is {version}"));
         if after.floors.iter().any(|kept| !floor.contains(kept)) {
             output.complain(format_args!(
@@ -268,9 +337,15 @@ impl Commands<'_> {
     ) -> Result<Channel, RuleError> {
         let before =
             known.channels.get(channel).ok_or_else(|| RuleError::NoPrevious(channel.to_owned()))?;
-        let after = self.documents.edit(Kind::Channel, channel, Channel::roll_back).await?;
+        let after = self.edit_channel(channel, Channel::roll_back, known).await?;
         let version = if after.version.is_empty() { "empty" } else { &after.version };
         output.line(format_args!("{channel} is {version}"));
+        if before.floors != after.floors {
+            output.complain(format_args!(
+                "warning: {} was a floor; older machines skip it now",
+                before.version
+            ));
+        }
         if before.is_rolled_back {
             output.complain(
                 "it was rolled back already; `omahad promote` gives it any other version",
@@ -300,14 +375,19 @@ impl Commands<'_> {
             return Err(RuleError::Paused(group.to_owned()));
         }
         let mut rows = overview::rows(known, self.clock.now());
+        let is_done = |row: &Row<'_>| {
+            withdrawn.iter().all(|bad| bad != row.version && Some(&**bad) != row.pending())
+        };
         // A deleted machine would never arrive.
-        rows.retain(|row| {
-            row.group == group
-                && row.state != "silent"
-                && withdrawn.iter().any(|bad| bad == row.version)
-        });
-        wait.until(self, &rows.iter().map(|row| row.id.to_owned()).collect(), &version, output)
-            .await
+        rows.retain(|row| row.group == group && row.state != "silent" && !is_done(row));
+        wait.until(
+            self,
+            &rows.iter().map(|row| row.id.to_owned()).collect(),
+            &version,
+            is_done,
+            output,
+        )
+        .await
     }
 
     /// Orders a version for machines, and returns their ids.
@@ -332,6 +412,9 @@ impl Commands<'_> {
                 return Err(RuleError::Machine { name: name.clone(), count: found.len() });
             };
             let rules = known.rules(&machine.group, offered.as_deref());
+            if *machine.reason == Reason::Pinned.to_string() {
+                return Err(RuleError::Pinned { name: name.clone() });
+            }
             if rules.group.paused {
                 return Err(RuleError::Paused(machine.group.to_string()));
             }
@@ -348,13 +431,23 @@ impl Commands<'_> {
         Ok(new.into_keys().collect())
     }
 
-    async fn set_group(&self, flags: GroupFlags, output: &mut Output) -> Result<(), RuleError> {
+    async fn set_group(
+        &self,
+        flags: GroupFlags,
+        known: &Known,
+        output: &mut Output,
+    ) -> Result<(), RuleError> {
         let GroupFlags { name: group, channel, percent, rate, window, safe_mode } = flags;
         let group = name(group)?;
         let channel = channel.map(name).transpose()?;
+        if let Some(missing) = channel.as_ref().filter(|name| !known.channels.contains_key(*name)) {
+            output.complain(format_args!(
+                "warning: there is no channel `{missing}` yet, so the group gets nothing"
+            ));
+        }
         let rate = rate.map(|text| parse_rate(&text)).transpose()?;
         let window = window.map(|parts| {
-            let mut parts = parts.into_iter();
+            let mut parts = parts.into_iter().filter(|part| part != "none");
             [(); 3].map(|()| parts.next().unwrap_or_default())
         });
         if let Some(window) = &window {
@@ -447,15 +540,15 @@ pub(crate) mod tests {
             .map_err(|error| error.to_string())
     }
 
-    const LINES: [(&str, &str); 22] = [
+    const LINES: &[(&str, &str)] = &[
         ("rollback stable", "channel `stable` has no previous version"),
         ("promote stable latest", "`latest` is not a version such as 1.2.3"),
         ("promote stable 1.0.0", "stable is 1.0.0\n"),
         ("revert stable", "channel `stable` has no previous version"),
         ("promote stable 2.0.0 --floor 1.5.0", "stable is 2.0.0\n"),
         ("promote stable 2.0.0", "stable is 2.0.0\n"),
-        ("rollback stable", "stable is 1.0.0\n"),
-        ("rollback stable", "stable is 1.0.0\n"),
+        ("rollback stable", "stable is 1.5.0\n"),
+        ("rollback stable", "stable is 1.5.0\n"),
         ("promote beta 2.0.0", "2.0.0 was taken back"),
         ("update a --to 2.0.0", "2.0.0 was taken back"),
         ("promote stable 2.0.0 --again --drop-floor 1.5.0", "stable is 2.0.0\n"),
@@ -475,7 +568,9 @@ pub(crate) mod tests {
              \"safe_mode\":true,\"paused\":true}\n",
         ),
         ("revert web", "group `web` is paused, so its machines wait"),
-        ("resume web", "web gets updates again\n"),
+        ("remove web", ""),
+        ("resume web", "no machine and no rule has the group `web`"),
+        ("resume stable", "stable gets updates again\n"),
         ("group web --rate 5", "`--rate=5`: write a number of updates and a time, such as `10/1h`"),
         (
             "group web --window 25:00 2h",
@@ -490,7 +585,7 @@ pub(crate) mod tests {
         let clock = Arc::new(ManualClock::at(Timestamp::from_secs(1)));
         let keys = Arc::new(MemoryKeys::new(clock.clone()));
         for documents in [Documents::Store(keys), Documents::Folder(folder.path().to_owned())] {
-            for (line, expected) in LINES {
+            for &(line, expected) in LINES {
                 let (Ok(seen) | Err(seen)) = typed(line, &documents, &store, &*clock).await;
                 assert_eq!(seen, expected, "{line}");
             }
