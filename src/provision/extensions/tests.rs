@@ -73,7 +73,7 @@ impl Machine {
         let tasks = Tasks::default();
         let server = ScriptedServer::start(&net, &origin(), &tasks, replies.to_vec()).await;
         host.install("systemd-sysext", move |_| merge(&root));
-        for program in ["systemctl", super::UNCOVER_OPT] {
+        for program in ["systemctl", UNCOVER_OPT] {
             host.install(program, |_| {
                 Ok(ProgramOutput { code: Some(0), ..ProgramOutput::default() })
             });

@@ -37,7 +37,7 @@ pub fn run(lab: &Lab, file: &Path, script: &str, limit: Duration) -> Result<Stri
         .arg(format!("--bind={}:/mnt", dir.display()))
         // Debian's systemd runs this unit instead of the default target, and ends with its exit
         // status.
-        .arg("systemd.run=\"/bin/sh /mnt/script\"")
+        .arg("systemd.run=/bin/sh /mnt/script")
         .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
         .env("SYSTEMD_SECCOMP", "0")
         .finish(limit);

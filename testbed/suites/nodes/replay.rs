@@ -30,6 +30,13 @@ const READERS: [&str; 7] = [
     "ls ",
 ];
 
+/// Beginnings of lines that no recording has. `fleet-differences.txt` has the reasons.
+const UNRECORDED: [&str; 3] = [
+    "hint: ",
+    " Invocation: ",
+    "Warning: The unit file, source configuration file or drop-ins of ",
+];
+
 #[test]
 fn fleet_answers_as_recorded() {
     let steps = Steps::default();
@@ -124,7 +131,7 @@ impl Replay {
 
     fn output(&self, step: &Step) -> Vec<String> {
         let Outcome { status, stdout, stderr } = self.shell(step.machine, &step.command);
-        let is_no_hint = |line: &&str| !line.starts_with("hint: ");
+        let is_no_hint = |line: &&str| !UNRECORDED.iter().any(|start| line.starts_with(start));
         let out = stdout
             .lines()
             .filter(is_no_hint)

@@ -16,7 +16,7 @@ use testbed::wait;
 
 use super::{BOOT, CHANGE, serve};
 
-const SERVER: SocketAddrV4 = SocketAddrV4::new(Net::host(), 8089);
+pub(super) const SERVER: SocketAddrV4 = SocketAddrV4::new(Net::host(), 8089);
 
 /// Element of `units` for the unit in the extension. Only its link starts it, and only from the second boot on.
 pub(super) const UNIT: &str =

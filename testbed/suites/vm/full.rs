@@ -10,8 +10,8 @@ use testbed::progress::Steps;
 use testbed::ssh::Ssh;
 use testbed::wait;
 
-use super::updates::{PORT, server_url};
-use super::{BOOT, CHANGE, cloudinit_has_ended};
+use super::updates::server_url;
+use super::{BOOT, CHANGE, cloudinit_has_ended, extensions};
 
 /// Unit that applies the config drive.
 const UNIT: &str = "user-configdrive.service";
@@ -146,8 +146,8 @@ fn tools_work(ssh: &Ssh) {
     let script = "set -ex
         vi --version
         less --version
-        curl --fail --silent --show-error http://SERVER/
-        wget -q -O - http://SERVER/
+        curl --fail --silent --show-error --output /dev/null http://SERVER/
+        wget -q -O /dev/null http://SERVER/
         ping -c 1 127.0.0.1
         nc -z 127.0.0.1 22
         nslookup 127.0.0.1
@@ -161,7 +161,7 @@ fn tools_work(ssh: &Ssh) {
         free
         df /
         killall -l";
-    ssh.run(&script.replace("SERVER", &format!("{}:{PORT}", Net::host()))).unwrap();
+    ssh.run(&script.replace("SERVER", &extensions::SERVER.to_string())).unwrap();
 }
 
 /// Other name resolution protocols would listen on every interface.
