@@ -113,7 +113,7 @@ impl Proxy {
         )
         .await?;
         io.flush().await?;
-        // What follows the head belongs to the server.
+        // One byte at a time, since the bytes after the head belong to the server.
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
             head.push(io.read_u8().await?);
