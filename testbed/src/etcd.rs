@@ -194,8 +194,9 @@ impl Member {
             .args(self.flags.iter().map(|(name, value)| format!("--{name}={value}")))
     }
 
-    /// Starts the member.
+    /// Starts the member. Kills an earlier process first: it would hold the ports and the data.
     pub fn start(&mut self) -> Result<(), LabError> {
+        self.kill();
         self.running = Some(self.program().start(Lifetime::Owned, &self.log)?);
         Ok(())
     }
@@ -235,6 +236,12 @@ impl Member {
         let running = self.running.as_ref().ok_or_else(|| self.not_started())?;
         let failed = |source| LabError::Start { command: "kill -TERM".to_owned(), source };
         running.terminate().map_err(failed)
+    }
+
+    /// Sends `SIGTERM`, and waits until the process has ended.
+    pub fn stop(&mut self) -> Result<ExitStatus, LabError> {
+        self.terminate()?;
+        self.ended(START)
     }
 
     /// Waits until the process ends by itself.

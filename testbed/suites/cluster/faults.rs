@@ -183,6 +183,5 @@ fn member_reserves_descriptors_for_itself() {
         assert!(!member.log().unwrap().contains("cannot accept"));
     })
     .unwrap();
-    member.terminate().unwrap();
-    assert_eq!(member.ended(START).unwrap().code(), Some(0));
+    assert_eq!(member.stop().unwrap().code(), Some(0));
 }

@@ -148,8 +148,7 @@ fn older_copy_of_a_data_directory_catches_up() {
         Program::new("cp").args(["-a", from, to]).run(START).unwrap();
     };
     let data = members[restored].data.to_str().unwrap().to_owned();
-    members[restored].terminate().unwrap();
-    members[restored].ended(START).unwrap();
+    members[restored].stop().unwrap();
     copy(&data, &format!("{data}.old"));
     members[restored].start_healthy().unwrap();
     for number in 0..100 {
@@ -183,8 +182,7 @@ fn bootstrap_flags_have_no_effect_on_existing_data() {
         &[("initial-cluster", ""), ("discovery", "http://127.0.0.1:9/none")],
         &[("discovery", ""), ("initial-cluster", "z=http://127.0.0.1:9")],
     ] {
-        member.terminate().unwrap();
-        member.ended(START).unwrap();
+        member.stop().unwrap();
         member = with(member, flags);
         member.start_healthy().unwrap();
         assert_eq!(member.value("/x").unwrap(), "1", "{flags:?}");

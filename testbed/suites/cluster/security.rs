@@ -97,7 +97,7 @@ impl Site {
 
     /// Restarts a member, so that it makes new connections to the others, and they to it.
     fn restart(&mut self, member: usize) {
-        self.members[member].terminate().unwrap();
+        self.members[member].stop().unwrap();
         self.members[member].start().unwrap();
         self.wait_until_healthy();
     }
@@ -234,7 +234,7 @@ fn member_must_connect_from_an_address_in_its_certificate() {
         if log.contains(cause) { Ok(()) } else { Err(log) }
     })
     .unwrap();
-    member.terminate().unwrap();
+    member.stop().unwrap();
     let mut member = member.flag("experimental-peer-skip-client-san-verification", "true");
     member.start().unwrap();
     wait::until("the member to serve any address", SOON, || is_served(&member, "far")).unwrap();

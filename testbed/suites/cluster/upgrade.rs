@@ -39,8 +39,7 @@ fn update(name: &str, commits: [&str; 3], order: [usize; 3]) {
     for at in order {
         // The leader changes with the updates, so its place in the order is arbitrary.
         leader(&members, None);
-        members[at].terminate().unwrap();
-        members[at].ended(START).unwrap();
+        members[at].stop().unwrap();
         let updated = members.remove(at).by_corebox(None);
         members.insert(at, updated);
         members[at].start_healthy().unwrap();

@@ -131,8 +131,7 @@ fn data_of_stock_etcd_moves_over_by_the_printed_command() {
     let early = early.arg(stock.data.join("member/snap/db")).arg("--skip-hash-check");
     let early = early.arg("--data-dir").arg(&stock.data).finish(START).unwrap();
     assert!(early.stderr.contains("etcd still runs on"), "{}", early.stderr);
-    stock.terminate().unwrap();
-    stock.ended(START).unwrap();
+    stock.stop().unwrap();
     let mut own = stock.by_corebox(None);
     let (code, refusal) = own.refused().unwrap();
     assert_eq!(code, Some(1), "{refusal}");
