@@ -3,25 +3,12 @@
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+pub use base::file_error::{FileError, failed};
 
 /// Size of a copy step in bytes. An aligned run of zeros of this length becomes a hole.
 const PIECE_BYTES: usize = 64 * 1024;
-
-/// Error of a file operation.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot {verb} `{}`", path.display())]
-pub struct FileError {
-    verb: &'static str,
-    path: PathBuf,
-    source: io::Error,
-}
-
-/// Adds the operation and the path to an I/O error.
-pub fn failed(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
-    let path = path.to_owned();
-    move |source| FileError { verb, path, source }
-}
 
 /// Reads a text file.
 pub fn read_text(path: &Path) -> Result<String, FileError> {

@@ -10,10 +10,10 @@ use http::header::CONTENT_LENGTH;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::store::{FileError, failed};
 use crate::wire::extension::Extension;
 use base::backoff::Backoff;
 use base::exit::chain;
+use base::file_error::{FileError, failed};
 use base::hex::hex;
 use base::http::web::{WebClient, WebError, WebRequest, redacted};
 use base::sha256::Sha256;

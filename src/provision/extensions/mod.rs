@@ -20,9 +20,10 @@ use std::time::Duration;
 use tracing::info;
 
 pub use self::download::DownloadError;
-pub use self::store::{FileError, Store};
+pub use self::store::Store;
 use crate::wire::extension::{BadExtension, Extension};
 use base::exit::chain;
+use base::file_error::FileError;
 use base::host::{Host, Program};
 use base::http::web::WebClient;
 

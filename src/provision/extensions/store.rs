@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +11,7 @@ use tracing::info;
 use crate::cloudinit::Root;
 use crate::wire::extension::{BadExtension, Extension, LIST, NO_DOCKER};
 use base::env_file;
+use base::file_error::{FileError, failed};
 use base::http::guard::LOGIN_MESSAGES;
 
 /// Folder with the downloaded images.
@@ -30,20 +31,6 @@ const BUILT_IN: &str = "/run/corebox/docker";
 
 /// Lists of the merged extensions, which systemd writes.
 const MERGED: [&str; 2] = ["/usr/.systemd-sysext/extensions", "/opt/.systemd-sysext/extensions"];
-
-/// A file operation failed.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot {verb} `{}`", path.display())]
-pub struct FileError {
-    verb: &'static str,
-    path: PathBuf,
-    source: io::Error,
-}
-
-pub(super) fn failed(verb: &'static str, path: &Path) -> impl Fn(io::Error) -> FileError + use<> {
-    let path = path.to_owned();
-    move |source| FileError { verb, path: path.clone(), source }
-}
 
 /// Name of a listed extension, with the content of its file.
 pub(super) type Listed = (String, Result<Extension, BadExtension>);
