@@ -116,7 +116,8 @@ fn socket_host(path: &str) -> Option<&str> {
     (is_port && !host.is_empty() && !host.contains('/')).then_some(host)
 }
 
-fn bracketed(host: &str) -> String {
+/// Returns a host as it stands before a port.
+pub(crate) fn bracketed(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
 }
 

@@ -12,7 +12,7 @@ use crate::cli::environment;
 use crate::http::web::{redacted, without_user};
 use crate::limits::HEAD_BYTES_MAX;
 use crate::net::Io;
-use crate::url::{Origin, Url};
+use crate::url::{Origin, Url, bracketed};
 
 /// Names of this machine and of metadata services. A proxy would reach its own.
 const NEAR: [&str; 3] = ["localhost", "metadata.google.internal", "metadata.packet.net"];
@@ -104,8 +104,7 @@ impl Proxy {
     /// Turns a connection to the proxy into one to `server`.
     pub(super) async fn tunnel(&self, io: &mut dyn Io, server: &Origin) -> io::Result<()> {
         let Origin::Tcp { host, port, .. } = server else { return Ok(()) };
-        let target =
-            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let target = format!("{}:{port}", bracketed(host));
         let user = self.authorization.as_ref().and_then(|value| value.to_str().ok());
         let user = user.map(|user| format!("Proxy-Authorization: {user}\r\n")).unwrap_or_default();
         io.write_all(
