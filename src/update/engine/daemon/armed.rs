@@ -82,10 +82,9 @@ impl Engine {
 
     /// Cancels an installed update that the server does not offer any more. Without an answer it stays.
     pub(super) async fn confirm(&self) -> Result<(), EngineError> {
+        let Some(cause) = self.armed() else { return Ok(()) };
         let config = Config::read(&*self.seams.host);
-        let Some((cause, server)) = self.armed().zip(self.server(&config)?.1) else {
-            return Ok(());
-        };
+        let Some(server) = self.server(&config)?.1 else { return Ok(()) };
         if cause != Cause::Offer {
             timeout(CONFIRM_DEADLINE, server.ping()).await.ok();
             return Ok(());
