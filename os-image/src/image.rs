@@ -54,6 +54,9 @@ impl Flavour {
     }
 }
 
+/// Without a size, systemd asks a serial console for it, and waits a third of a second for each answer.
+const CONSOLE_SIZE: &str = "systemd.tty.rows.console=24 systemd.tty.columns.console=80";
+
 /// Selection of the Debian packages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Packages {
@@ -225,7 +228,8 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     let tree = build.packages()?;
     let hash = build.usr(&tree)?;
     let kernel = build.kernel(&tree)?;
-    let cmdline = format!("usrhash={hash} panic=1 quiet{}", request.flavour.kernel_options());
+    let options = request.flavour.kernel_options();
+    let cmdline = format!("usrhash={hash} panic=1 quiet{options} {CONSOLE_SIZE}");
     build.uki(&tree, &kernel, &cmdline)?;
     build.disk(&tree, &hash)?;
     extension::placeholder(&request.version, &build.scratch, &request.out)?;
