@@ -147,6 +147,12 @@ fn restarts_by_hand(cluster: &Cluster) {
     }
     lock_is(cluster, 1, "a free lock", |status| status.starts_with("Available: 1"));
     ready(cluster, &THREE);
+    wait::until("the unit that gives back the lock to succeed", CHANGE, || {
+        let unit = "systemctl show --value -p ExecMainCode -p ExecMainStatus locksmith-release";
+        let ended = ssh(first).run(unit).map_err(|error| chain(&error))?;
+        if ended.split_whitespace().eq(["1", "0"]) { Ok(()) } else { Err(ended) }
+    })
+    .unwrap();
 }
 
 /// Installs a version on all machines whose health check fails. Returns the one that has tried it.
@@ -214,7 +220,10 @@ fn dead_holder(cluster: &mut Cluster, ids: &BTreeMap<u8, String>, failed: u8) {
     let freed = ssh.run("locksmithctl unlock --stale").unwrap();
     assert_eq!(freed.trim(), ids[&dead]);
     let last = others.into_iter().find(|number| *number != dead).unwrap();
-    lock_is(cluster, failed, "the last machine to take its turn", |status| {
-        status.contains(&ids[&last])
-    });
+    // Its restart would end the quorum.
+    wait::until_slowly("the last machine to wait for the dead member", ROLLOUT, || {
+        let refusal = "journalctl -b -u locksmithd | grep 'members of the store do not allow'";
+        cluster.machine(last).ssh().root(refusal).map_err(|error| chain(&error))
+    })
+    .unwrap();
 }
