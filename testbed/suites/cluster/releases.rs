@@ -108,7 +108,7 @@ fn soak_page_fits_a_phone_and_the_dark() {
         );
         let seen = chromium(&frame, &format!("{scheme} --dump-dom"));
         assert!(seen.contains(&format!("<title>360 {text} 0.375</title>")), "{seen}");
-        for (file, kind, size) in [(&page, "wide", "1000,540"), (&frame, "phone", "500,1000")] {
+        for (file, kind, size) in [(&page, "wide", "1000,600"), (&frame, "phone", "500,1000")] {
             chromium(
                 file,
                 &format!(
