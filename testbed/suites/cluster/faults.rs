@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use rpc::wire::v3::etcdserverpb as pb;
-use testbed::etcd::{ANSWER, Member, START};
+use testbed::etcd::{ANSWER, Member};
 use testbed::etcd_v3::{self, Client, put};
 use testbed::faults::bad;
 use testbed::faults::held::{self, HeldConnections};

@@ -73,10 +73,13 @@ pub(super) fn change_backends(steps: &Steps, cluster: &Cluster, ids: &BTreeMap<u
     for backend in ["wireguard", "ipip"] {
         steps.step(&format!("the network changes to {backend}, and connects them again"), || {
             configure(cluster, backend, 1500);
-            on_each(cluster, |ssh| {
-                let applied = ssh.root("systemctl reload flanneld && flannel status").unwrap();
+            // In turn, as an operator would. Each change restarts Docker, and three of those at once leave an
+            // emulated store no time to answer.
+            for ssh in cluster.machines().iter().map(|machine| machine.ssh()) {
+                let reload = "systemctl reload flanneld && flannel status && docker ps";
+                let applied = ssh.run_within(&format!("sudo sh -c '{reload}'"), BOOT).unwrap();
                 assert!(applied.contains(&format!(" by {backend} ")), "{applied}");
-            });
+            }
             pages_are_served(cluster, ids);
         });
     }
