@@ -15,7 +15,8 @@ use crate::net::Io;
 use crate::url::{Origin, Url, bracketed};
 
 /// Names of this machine and of metadata services. A proxy would reach its own.
-const NEAR: [&str; 3] = ["localhost", "metadata.google.internal", "metadata.packet.net"];
+const NEAR: [&str; 4] =
+    ["localhost", "168.63.129.16", "metadata.google.internal", "metadata.packet.net"];
 
 /// Proxies of a client. The default has none.
 #[derive(Clone, Default)]

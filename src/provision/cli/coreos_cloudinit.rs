@@ -1,19 +1,22 @@
 //! `coreos-cloudinit`: provisions the machine from its user-data, at every boot.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use rustix::fs::OFlags;
 use tokio::time::Instant;
 
 use crate::cli::{cloudinit_plan, cloudinit_try};
+use crate::cloudinit::claims::KEY_SET;
 use crate::cloudinit::fetch::client::HttpFetch;
 use crate::cloudinit::rollback::{Rollback, RollbackError, TryResult};
 use crate::cloudinit::run::{self, Options, Outcome};
-use crate::cloudinit::sources::detect::detect;
+use crate::cloudinit::sources::presets::{self, PRESETS, detect, service};
 use crate::cloudinit::sources::{Cloud, Source};
 use crate::cloudinit::{Machine, Root};
 use crate::wire::cloud_config::substitute::Addresses;
@@ -49,44 +52,8 @@ Exit codes:
   1  something was left out, or would be; with `--try`, it was taken back: the log says why
   2  the command line makes no sense";
 
-/// Sources and format of the network data for one cloud.
-struct Preset {
-    name: &'static str,
-    sources: fn() -> Vec<Source>,
-    network: Option<NetworkKind>,
-}
-
 /// Name that selects the preset by the firmware of this machine.
 const AUTO: &str = "auto";
-
-const CONFIG_DRIVE: &str = "/media/configdrive";
-
-const PRESETS: &[Preset] = &[
-    Preset { name: "digitalocean", sources: || vec![service(Cloud::DigitalOcean)], network: None },
-    Preset { name: "ec2-compat", sources: || vec![service(Cloud::Ec2), drive()], network: None },
-    Preset { name: "gce", sources: || vec![service(Cloud::Google)], network: None },
-    Preset {
-        name: "rackspace-onmetal",
-        sources: || vec![drive()],
-        network: Some(NetworkKind::Debian),
-    },
-    Preset {
-        name: "azure",
-        sources: || vec![Source::Waagent("/var/lib/waagent".into())],
-        network: None,
-    },
-    Preset { name: "cloudsigma", sources: || vec![Source::CloudSigma], network: None },
-    Preset {
-        name: "packet",
-        sources: || vec![service(Cloud::Packet)],
-        network: Some(NetworkKind::Packet),
-    },
-    Preset {
-        name: "vmware",
-        sources: || vec![Source::Guestinfo],
-        network: Some(NetworkKind::Vmware),
-    },
-];
 
 /// The flags of metadata services, which take an address.
 const SERVICES: &[(&str, Cloud)] = &[
@@ -94,15 +61,10 @@ const SERVICES: &[(&str, Cloud)] = &[
     ("from-gce-metadata", Cloud::Google),
     ("from-digitalocean-metadata", Cloud::DigitalOcean),
     ("from-packet-metadata", Cloud::Packet),
+    ("from-openstack-metadata", Cloud::OpenStack),
+    ("from-azure-metadata", Cloud::Azure),
+    ("from-hetzner-metadata", Cloud::Hetzner),
 ];
-
-fn service(cloud: Cloud) -> Source {
-    Source::Service(cloud, cloud.address().to_owned())
-}
-
-fn drive() -> Source {
-    Source::ConfigDrive(CONFIG_DRIVE.into())
-}
 
 /// Error in the command line, or no cloud for `--oem=auto`.
 #[derive(Debug, thiserror::Error)]
@@ -121,7 +83,7 @@ impl Hint for UsageError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::UnknownPreset { .. } => Some(format!("choose one of {}", preset_names())),
-            Self::UnknownFormat { .. } => Some("choose `debian`, `packet` or `vmware`".to_owned()),
+            Self::UnknownFormat { .. } => Some("choose `debian`, `packet`, `vmware` or `auto`".to_owned()),
             Self::NoSource => Some(
                 "name a cloud with `coreos-cloudinit --oem`, or a source such as `coreos-cloudinit --from-file`"
                     .to_owned(),
@@ -149,6 +111,7 @@ struct Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Task {
     Apply,
+    Network,
     Plan,
     Try(Duration),
     Confirm,
@@ -158,7 +121,12 @@ enum Task {
 impl Task {
     fn of(matches: &ArgMatches) -> Self {
         let limit = matches.get_one("try").copied().map(Self::Try);
-        let flags = [("plan", Self::Plan), ("confirm", Self::Confirm), ("revert", Self::Revert)];
+        let flags = [
+            ("plan", Self::Plan),
+            ("network-only", Self::Network),
+            ("confirm", Self::Confirm),
+            ("revert", Self::Revert),
+        ];
         let given = flags.into_iter().find(|(flag, _)| matches.get_flag(flag));
         given.map(|(_, task)| task).or(limit).unwrap_or(Self::Apply)
     }
@@ -192,6 +160,8 @@ fn command() -> Command {
         .arg(several(value("from-file", "PATH", "Read user-data from a file")))
         .arg(several(value("from-url", "URL", "Fetch user-data over HTTP")))
         .arg(several(value("from-configdrive", "DIR", "Read a mounted config drive")))
+        .arg(several(value("from-nocloud", "DIR", "Read a mounted drive `cidata` of cloud-init")))
+        .arg(switch("from-fw-cfg", "Read `opt/com.coreos/config` of QEMU"))
         .arg(switch("from-proc-cmdline", "Fetch what `cloud-config-url=` of the kernel names"))
         .args(services)
         .arg(several(value("from-waagent", "DIR", "Read what Azure's agent has left")))
@@ -203,15 +173,20 @@ fn command() -> Command {
         .arg(value(
             "convert-netconf",
             "FORMAT",
-            "Set up the network that the source describes: `debian`, `packet` or `vmware`",
+            "Set up the network that the source describes: `debian`, `packet`, `vmware` or `auto`",
         ))
+        .arg(
+            switch("network-only", "Set up this network, and nothing else")
+                .requires("convert-netconf")
+                .conflicts_with_all(["plan", "try", "validate"]),
+        )
         .arg(
             value("workspace", "DIR", "Keep scripts and records here")
                 .default_value("/var/lib/coreos-cloudinit"),
         )
         .arg(
             value("ssh-key-name", "NAME", "Name the set of keys that user-data gives")
-                .default_value("coreos-cloudinit"),
+                .default_value(KEY_SET),
         )
         .arg(switch("plan", "Show what would change on this machine and change nothing"))
         .arg(
@@ -257,24 +232,30 @@ fn main(matches: &ArgMatches) -> Exit {
     runtime.block_on(provision(&request, in_unit))
 }
 
-async fn provision(request: &Request, in_unit: bool) -> Exit {
-    let tasks = Tasks::default();
-    let machine = Machine {
+/// Returns this machine.
+pub(super) fn machine(tasks: &Tasks) -> Machine {
+    Machine {
         host: Arc::new(Linux::default()),
-        systemd: Arc::new(DbusSystemd::system(&tasks)),
+        systemd: Arc::new(DbusSystemd::system(tasks)),
         fetch: Arc::new(HttpFetch::new(Arc::new(TokioNet::default()))),
         root: Root::new("/"),
         random: Arc::new(Random::from_system()),
-    };
+    }
+}
+
+async fn provision(request: &Request, in_unit: bool) -> Exit {
+    let tasks = Tasks::default();
+    let machine = machine(&tasks);
     let exit = if request.validate {
         validate(request, &machine, &mut io::stderr()).await
     } else {
         let rollback = Rollback::of(&machine, &request.options.workspace);
         match request.task {
             Task::Apply => {
-                let mut console = console(in_unit);
-                exit_of(request, run::run(&request.options, &machine, &mut *console).await)
+                let mut consoles = Consoles::open(in_unit);
+                exit_of(request, run::run(&request.options, &machine, &mut consoles).await)
             }
+            Task::Network => exit_of(request, run::network_only(&request.options, &machine).await),
             Task::Plan => plan(request, &machine).await,
             Task::Try(limit) => try_out(request, &machine, limit).await,
             Task::Confirm => rollback_exit(rollback.confirm().await),
@@ -359,11 +340,35 @@ fn exit_of(request: &Request, result: Result<Outcome, run::RunError>) -> Exit {
     }
 }
 
-/// Returns the console of the machine at boot. A person reads standard error instead.
-fn console(in_unit: bool) -> Box<dyn Write + Send> {
-    let opened =
-        in_unit.then(|| OpenOptions::new().write(true).open("/dev/console").ok()).flatten();
-    opened.map_or_else(|| Box::new(io::sink()) as Box<dyn Write + Send>, |file| Box::new(file))
+/// All consoles of the machine at boot. A person reads standard error instead.
+struct Consoles(Vec<File>);
+
+impl Consoles {
+    fn open(in_unit: bool) -> Self {
+        let active = std::fs::read_to_string("/sys/class/tty/console/active").unwrap_or_default();
+        // The last one is `/dev/console`, which a container has too.
+        let names = active.split_whitespace().rev().skip(1).chain(["console"]).filter(|_| in_unit);
+        let open = |name| {
+            let mut options = OpenOptions::new();
+            options
+                .write(true)
+                .custom_flags(OFlags::NOCTTY.bits().cast_signed())
+                .open(format!("/dev/{name}"))
+                .ok()
+        };
+        Self(names.filter_map(open).collect())
+    }
+}
+
+impl Write for Consoles {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.retain_mut(|console| console.write_all(bytes).is_ok());
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Parses the command line. `cloud` returns the preset for this machine.
@@ -379,7 +384,7 @@ fn request(
     let mut sources = given_sources(matches);
     let oem = matches.get_one::<String>("oem").map(String::as_str);
     if let Some(name) = if oem == Some(AUTO) { cloud() } else { oem } {
-        let preset = PRESETS.iter().find(|preset| preset.name == name);
+        let preset = presets::named(name);
         let preset = preset.ok_or_else(|| UsageError::UnknownPreset { name: name.to_owned() })?;
         sources.extend((preset.sources)());
         network = network.or(preset.network);
@@ -407,6 +412,8 @@ fn given_sources(matches: &ArgMatches) -> Vec<Source> {
     };
     let files = all("from-file").into_iter().map(|path| Source::File(path.into()));
     let drives = all("from-configdrive").into_iter().map(|path| Source::ConfigDrive(path.into()));
+    let drives =
+        drives.chain(all("from-nocloud").into_iter().map(|path| Source::NoCloud(path.into())));
     let urls = all("from-url").into_iter().map(Source::Url);
     let agents = all("from-waagent").into_iter().map(|path| Source::Waagent(path.into()));
     let ovf = all("from-vmware-ovf-env");
@@ -417,6 +424,7 @@ fn given_sources(matches: &ArgMatches) -> Vec<Source> {
     let of_ec2 = || service(Cloud::Ec2);
     let flags = [
         matches.get_flag("from-proc-cmdline").then_some(Source::KernelCommandLine),
+        matches.get_flag("from-fw-cfg").then_some(Source::FwCfg),
         matches.get_flag("from-metadata-service").then(of_ec2),
         matches.get_flag("from-cloudsigma-metadata").then_some(Source::CloudSigma),
         matches.get_flag("from-vmware-guestinfo").then_some(Source::Guestinfo),
@@ -426,7 +434,7 @@ fn given_sources(matches: &ArgMatches) -> Vec<Source> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the command line's shell")]
-fn environment() -> Addresses {
+pub(super) fn environment() -> Addresses {
     let of = |name: &str| std::env::var(name).unwrap_or_default();
     Addresses {
         private_ipv4: of("COREOS_PRIVATE_IPV4"),
@@ -517,7 +525,13 @@ mod tests {
     #[test]
     fn a_preset_stands_for_the_sources_of_its_cloud() {
         for (name, expected) in [
-            ("digitalocean", &["metadata of DigitalOcean `http://169.254.169.254/`"][..]),
+            (
+                "digitalocean",
+                &[
+                    "metadata of DigitalOcean `http://169.254.169.254/`",
+                    "config drive `/media/configdrive`",
+                ][..],
+            ),
             (
                 "ec2-compat",
                 &["metadata of EC2 `http://169.254.169.254/`", "config drive `/media/configdrive`"],

@@ -1,7 +1,10 @@
 //! Makes the changes of a plan, or simulates them in a dry run.
 
 use std::path::Path;
+use std::time::Duration;
 
+use futures_util::future::join_all;
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::Machine;
@@ -73,7 +76,29 @@ impl<'a> Executor<'a> {
         if let Step::Unit { unit, step: UnitStep::Reload } = step {
             self.reload(unit).await;
         }
-        match changes(step, &self.current).await {
+        self.make_all(changes(step, &self.current).await, unit).await;
+    }
+
+    /// Applies steps that download keys, all at once. Returns those that are not done within `limit`.
+    pub(super) async fn import<'s>(
+        &mut self,
+        steps: Vec<&'s Step>,
+        limit: Duration,
+    ) -> Vec<&'s Step> {
+        let found =
+            join_all(steps.iter().map(|step| timeout(limit, changes(step, &self.current)))).await;
+        let mut late = Vec::new();
+        for (step, changes) in steps.into_iter().zip(found) {
+            match changes {
+                Ok(changes) => self.make_all(changes, None).await,
+                Err(_) => late.push(step),
+            }
+        }
+        late
+    }
+
+    async fn make_all(&mut self, changes: Result<Vec<Change>, ApplyError>, unit: Option<&str>) {
+        match changes {
             Ok(changes) => {
                 for change in changes {
                     self.change(change, unit).await;

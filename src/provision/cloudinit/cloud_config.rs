@@ -131,7 +131,7 @@ fn users(input: PlanInput<'_>, keys: &BTreeMap<&str, Vec<String>>) -> Vec<Step> 
             user: name.to_owned(),
             set: input.ssh_key_name.to_owned(),
             keys: keys.clone(),
-            imported: imports(name),
+            imported: imports(name) || input.metadata.is_partial,
         }));
     };
     for user in named(input.config) {
@@ -525,7 +525,7 @@ mod tests {
         let metadata = Metadata {
             hostname: "b".to_owned(),
             ssh_keys: vec!["k2".to_owned()],
-            addresses: Addresses::default(),
+            ..Metadata::default()
         };
         let of = |config| {
             plan(PlanInput {

@@ -21,6 +21,14 @@ pub enum ApplyError {
     /// Network data of the source is invalid.
     #[error("the network is left as it is")]
     Network(#[source] NetworkError),
+    /// Network data names cards that the machine lacks.
+    #[error("the network data names the card {}, but this machine has {}", missing.join(", "), if present.is_empty() { "none".to_owned() } else { present.join(", ") })]
+    NoCard {
+        /// Their names or MAC addresses.
+        missing: Vec<String>,
+        /// Cards of the machine.
+        present: Vec<String>,
+    },
     /// Host name was rejected.
     #[error("cannot set the host name to `{name}`")]
     Hostname {

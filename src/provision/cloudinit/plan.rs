@@ -1,6 +1,7 @@
 //! Plan of one source: removals, steps and the record of both.
 
 use std::path::Path;
+use std::time::Duration;
 
 use tracing::warn;
 
@@ -11,6 +12,9 @@ use super::provisioned::{RecordFile, resources_of};
 use super::prune::{Removals, keep_last_login, removals, unit_at};
 use super::resource::{Change, Resource};
 use super::steps::{Step, UnitStep};
+
+/// Time for which files and units wait for downloads of keys. Slower ones are repeated after all other steps.
+const IMPORTS_FIRST_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Work that a source asks for.
 #[derive(Debug)]
@@ -24,6 +28,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Returns a plan of steps that are not recorded.
+    pub(super) fn of(steps: Vec<Step>) -> Self {
+        Self { steps, is_complete: false, record_file: None }
+    }
+
     /// Makes or simulates all changes.
     pub(super) async fn execute(&self, machine: &Machine, workspace: &Path, mode: Mode) -> Applied {
         let mut executor = Executor::new(machine, workspace, mode);
@@ -32,9 +41,16 @@ impl Plan {
             let unit = unit_of(&change);
             executor.change(change, unit.as_deref()).await;
         }
-        for step in &self.steps {
-            executor.step(step).await;
+        let is_import = |step: &Step| matches!(step, Step::ImportKeys { .. });
+        let mut late = Vec::new();
+        for steps in self.steps.chunk_by(|one, next| is_import(one) && is_import(next)) {
+            if is_import(&steps[0]) {
+                late.extend(executor.import(steps.iter().collect(), IMPORTS_FIRST_DEADLINE).await);
+            } else {
+                executor.step(&steps[0]).await;
+            }
         }
+        executor.import(late, Duration::MAX).await;
         for change in keep_last_login(last, &executor.current) {
             executor.change(change, None).await;
         }

@@ -282,6 +282,8 @@ impl RecordFile {
             }
             Source::Url(url) | Source::Service(_, url) => url.clone(),
             Source::ConfigDrive(_)
+            | Source::NoCloud(_)
+            | Source::FwCfg
             | Source::KernelCommandLine
             | Source::Waagent(_)
             | Source::CloudSigma
@@ -293,7 +295,12 @@ impl RecordFile {
 
     /// Returns the path of the record, relative to the workspace.
     pub(super) fn name(&self) -> PathBuf {
-        Path::new(FOLDER).join(format!("{}.json", &digest(self.identity.as_bytes())[..16]))
+        Path::new(FOLDER).join(format!("{}.json", self.id()))
+    }
+
+    /// Returns the id of the source.
+    pub(super) fn id(&self) -> String {
+        digest(self.identity.as_bytes())[..16].to_owned()
     }
 
     fn path(&self) -> PathBuf {

@@ -60,9 +60,10 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn show(&mut self, words: &str) {
+    /// Reports a problem on the console and in the login message.
+    pub(super) fn show(&mut self, words: &str) {
         // The machine may have no console.
-        writeln!(self.console, "coreos-cloudinit: {words}\r").ok();
+        self.console.write_all(format!("coreos-cloudinit: {words}\r\n").as_bytes()).ok();
         self.lines.push(words.to_owned());
     }
 

@@ -9,18 +9,20 @@ use tracing::{info, warn};
 use super::Machine;
 use super::apply::Mode;
 use super::change::without_overwritten;
+use super::claims::{Claims, KEY_SET};
 use super::cloud_config::{self, PlanInput};
 use super::error::ApplyError;
 use super::missing_addresses::{refuse_settings, refuse_steps};
+use super::network;
 use super::plan::Plan;
 use super::preview::{self, PreviewLine};
 use super::provisioned::RecordFile;
 use super::report::Report;
 use super::rollback::{Rollback, RollbackError};
-use super::sources::{self, NetworkData, RawUserData, ReadError, SelectError, Source, SourceData};
+use super::sources::{self, RawUserData, ReadError, SelectError, Source, SourceData};
 use super::steps::Step;
 use super::user_data::{self, Contents, ParsedUserData, UserDataError};
-use crate::wire::cloud_config::config::CloudConfig;
+use crate::wire::cloud_config::config::{CloudConfig, User};
 use crate::wire::cloud_config::finding::{Finding, Kind};
 use crate::wire::cloud_config::metadata::Metadata;
 use crate::wire::cloud_config::substitute::Addresses;
@@ -95,13 +97,37 @@ pub async fn run(
     console: &mut (dyn Write + Send),
 ) -> Result<Outcome, RunError> {
     let mut report = Report::new(console);
-    let Some(request) = read_request(options, machine, Mode::Apply, &mut report).await? else {
-        return Ok(Outcome::Ignition);
+    let request = match read_request(options, machine, Mode::Apply, &mut report).await {
+        Ok(Some(request)) => request,
+        Ok(None) => return Ok(Outcome::Ignition),
+        Err(error) => {
+            report.show(&chain(&error));
+            report.write_login_message(&options.sources, &machine.root);
+            return Err(error);
+        }
     };
     let applied = request.plan.execute(machine, &options.workspace, Mode::Apply).await;
     let outcome = request.finish(applied.failures, &mut report);
     report.write_login_message(&options.sources, &machine.root);
     Ok(outcome)
+}
+
+/// Sets up only the network of a source. Without DHCP, all else at a boot waits for this.
+pub async fn network_only(options: &Options, machine: &Machine) -> Result<Outcome, RunError> {
+    let (_, reader) = sources::select(&options.sources, machine).await?;
+    let failures = match network::read(options.network, &reader.await.network) {
+        Ok(network) => {
+            let steps = network.iter().flat_map(cloud_config::network).collect();
+            apply_early(steps, options, machine).await
+        }
+        Err(failure) => vec![failure],
+    };
+    let request = Request { plan: Plan::of(Vec::new()), refused: None, mistakes: 0, failures };
+    Ok(request.finish(Vec::new(), &mut Report::new(&mut std::io::sink())))
+}
+
+async fn apply_early(steps: Vec<Step>, options: &Options, machine: &Machine) -> Vec<ApplyError> {
+    Plan::of(steps).execute(machine, &options.workspace, Mode::Apply).await.failures
 }
 
 /// Returns the changes that a run would make, without making them.
@@ -173,13 +199,17 @@ async fn read_request(
     report: &mut Report<'_>,
 ) -> Result<Option<Request>, RunError> {
     let (source, reader) = sources::select(&options.sources, machine).await?;
-    let SourceData { user_data, mut metadata, network, problems } = reader.await;
+    let SourceData { user_data, mut metadata, network, ready, problems } = reader.await;
+    metadata.is_partial = !problems.is_empty();
     let mut failures: Vec<_> = problems.into_iter().map(ApplyError::Metadata).collect();
-    let network = network_steps(options.network, network.as_ref(), &mut failures);
-    if mode == Mode::Apply && !network.is_empty() {
-        let plan = Plan { steps: network.clone(), is_complete: false, record_file: None };
+    let network = network_steps(options, &network, machine, &mut metadata, &mut failures).await;
+    if mode == Mode::Apply {
         // Errors are reported when the steps run again below.
-        plan.execute(machine, &options.workspace, mode).await;
+        apply_early(network.clone(), options, machine).await;
+        // Units may wait for other machines, which the platform creates only after this report.
+        if let Some(ready) = ready {
+            failures.extend(ready.send(machine).await.err().map(ApplyError::Metadata));
+        }
     }
     let user_data = download(user_data, machine).await;
     let addresses = metadata.addresses.clone().or(options.environment.clone());
@@ -196,6 +226,17 @@ async fn read_request(
     report.findings(&findings);
     remove_invalid_keys(&mut metadata);
     warn_about_host_names(&contents, &metadata);
+    let workspace = machine.root.at(&options.workspace);
+    let record_file = RecordFile::of(&workspace, source);
+    let id = record_file.as_ref().map_or_else(|| "pipe".to_owned(), RecordFile::id);
+    let claims = Claims { workspace, id, mode };
+    if let Some(sentence) =
+        claims.hostname(&contents.config.hostname, &mut metadata.hostname, source, machine)
+    {
+        report.error(&sentence);
+    }
+    let is_shared = options.ssh_key_name == KEY_SET && has_keys(&contents.config, &metadata);
+    let ssh_key_name = if is_shared { claims.key_set() } else { options.ssh_key_name.clone() };
 
     let is_empty = contents.config == CloudConfig::default() && contents.scripts.is_empty();
     let is_understood = refused.is_none() && findings.iter().all(Finding::is_harmless);
@@ -207,14 +248,13 @@ async fn read_request(
             scripts: &contents.scripts,
             metadata: &metadata,
             addresses: &addresses,
-            ssh_key_name: &options.ssh_key_name,
+            ssh_key_name: &ssh_key_name,
         })
     };
     let others = variants.iter().map(|(variable, contents)| (*variable, planned(contents)));
     let mut steps = network;
     steps.extend(refuse_steps(planned(&contents), &others.collect::<Vec<_>>()));
     steps.extend(refusals);
-    let record_file = RecordFile::of(&machine.root.at(&options.workspace), source);
     let plan = Plan { steps: without_overwritten(steps), is_complete, record_file };
     let mistakes = findings.iter().filter(|finding| finding.kind == Kind::Error).count();
     Ok(Some(Request { plan, refused, mistakes, failures }))
@@ -248,19 +288,40 @@ async fn download(
     user_data?.fetch(machine).await
 }
 
-/// Plans the network that a source describes, if requested.
-fn network_steps(
-    format: Option<NetworkKind>,
-    described: Option<&NetworkData>,
+/// Plans the network that a source describes, if requested. Its addresses complete the metadata.
+async fn network_steps(
+    options: &Options,
+    described: &[sources::NetworkData],
+    machine: &Machine,
+    metadata: &mut Metadata,
     failures: &mut Vec<ApplyError>,
 ) -> Vec<Step> {
-    let (Some(format), Some(described)) = (format, described) else { return Vec::new() };
-    match described.read(format) {
-        Some(Ok(network)) => return cloud_config::network(&network),
-        Some(Err(error)) => failures.push(ApplyError::Network(error)),
-        None => warn!("network data has another format; network unchanged"),
+    let read = network::read(options.network, described).map_err(|failure| failures.push(failure));
+    let Ok(Some(network)) = read else { return Vec::new() };
+    if network.is_default {
+        if let Err(failure) = network::check_cards(&network, machine).await {
+            failures.push(failure);
+        } else {
+            // `/etc/environment` may have an address of DHCP, from before this network was set up.
+            let [ipv4, ipv6] =
+                network.main_addresses().map(|it| it.map(|it| it.to_string()).unwrap_or_default());
+            let own = Addresses {
+                private_ipv4: ipv4.clone(),
+                private_ipv6: ipv6.clone(),
+                public_ipv4: ipv4,
+                public_ipv6: ipv6,
+            };
+            metadata.addresses = metadata.addresses.clone().or(own);
+        }
     }
-    Vec::new()
+    cloud_config::network(&network)
+}
+
+fn has_keys(config: &CloudConfig, metadata: &Metadata) -> bool {
+    let has_own = |user: &User| !user.ssh_authorized_keys.is_empty() || !user.import_url.is_empty();
+    !config.ssh_authorized_keys.is_empty()
+        || !metadata.ssh_keys.is_empty()
+        || config.users.iter().any(has_own)
 }
 
 /// Removes invalid keys, since `update-ssh-keys` would refuse the whole set.

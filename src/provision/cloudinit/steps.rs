@@ -26,8 +26,8 @@ pub enum Step {
         set: String,
         /// Keys.
         keys: Vec<String>,
-        /// `true` if an [`Step::ImportKeys`] of the same set follows. Present keys then stay until
-        /// the import.
+        /// `true` if the set may have more keys: an [`Step::ImportKeys`] follows, or a part of the metadata
+        /// is missing. Present keys then stay.
         imported: bool,
     },
     /// Replace a named set of a user's ssh keys by downloaded ones.

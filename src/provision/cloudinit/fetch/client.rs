@@ -33,6 +33,7 @@ impl Fetch for HttpFetch {
             let web_request = WebRequest {
                 method: request.method.clone(),
                 headers: headers.collect(),
+                body: request.body.clone().map(|(kind, body)| (kind, body.into())),
                 ..WebRequest::get(&request.url)
             };
             let response = self.0.call(&web_request, REQUEST_DEADLINE, CLOUD_CONFIG_BYTES_MAX);

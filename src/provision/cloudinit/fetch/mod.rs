@@ -62,6 +62,14 @@ pub enum FetchError {
         /// Status code.
         status: u16,
     },
+    /// Server refuses the request.
+    #[error("`{url}` refuses the request with status {status}")]
+    Refused {
+        /// URL.
+        url: String,
+        /// Status code.
+        status: u16,
+    },
     /// Server did not answer, or has an error of its own.
     #[error("no answer from `{url}`")]
     NoAnswer {
@@ -79,7 +87,7 @@ impl FetchError {
     }
 }
 
-/// HTTP request without a body.
+/// HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchRequest {
     /// Method; `GET` for all files.
@@ -88,12 +96,14 @@ pub struct FetchRequest {
     pub url: String,
     /// Additional headers, which may be secrets.
     pub headers: Vec<(&'static str, String)>,
+    /// Media type and body.
+    pub body: Option<(&'static str, String)>,
 }
 
 impl FetchRequest {
     /// Returns a `GET` request.
     pub fn get(url: impl Into<String>) -> Self {
-        Self { method: Method::GET, url: url.into(), headers: Vec::new() }
+        Self { method: Method::GET, url: url.into(), headers: Vec::new(), body: None }
     }
 }
 
@@ -169,10 +179,12 @@ fn interpret(
     match (reply.status, reply.location) {
         (200..=299, _) => Ok(Verdict::Found(reply.body)),
         (301 | 302 | 303 | 307 | 308, Some(location)) => Ok(Verdict::Redirect(location)),
-        (status @ (429 | 500..=599), _) => {
+        // Azure answers 410 while it updates its service.
+        (status @ (408 | 410 | 429 | 500..=599), _) => {
             Err(no_answer(io::Error::other(format!("it has status {status}"))))
         }
-        (400..=499, _) => Ok(Verdict::NotFound),
+        (404, _) => Ok(Verdict::NotFound),
+        (status @ 400..=499, _) => Err(FetchError::Refused { url: redacted(url), status }),
         (status, _) => Err(FetchError::Status { url: redacted(url), status }),
     }
 }
@@ -218,7 +230,8 @@ pub(crate) mod mock {
         let method = Some(request.method.to_string()).filter(|method| method != "GET");
         let headers = request.headers.iter().map(|(name, value)| format!("{name}: {value}"));
         let url = request.url.clone();
-        method.into_iter().chain([url]).chain(headers).collect::<Vec<_>>().join(" ")
+        let body = request.body.clone().map(|(_, body)| body);
+        method.into_iter().chain([url]).chain(headers).chain(body).collect::<Vec<_>>().join(" ")
     }
 
     impl Fetch for MockFetch {
@@ -281,10 +294,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn missing_file_is_not_retried() {
-        for status in [400, 403, 404] {
+    async fn only_404_is_a_missing_file() {
+        for status in [400, 401, 403, 404] {
             let (got, asked, _) = got(&[Some((status, "gone"))]).await;
-            assert_eq!((got.unwrap(), asked), (None, 1), "{status}");
+            assert_eq!((got.ok(), asked), ((status == 404).then_some(None), 1), "{status}");
         }
     }
 

@@ -4,9 +4,11 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use super::{NetworkData, ReadError, SourceData};
+use super::{NetworkData, RawUserData, ReadError, SourceData};
 use crate::cloudinit::Root;
-use crate::wire::cloud_config::metadata::{BadMetadata, Metadata, azure, config_drive};
+use crate::wire::cloud_config::metadata::{
+    BadMetadata, azure, config_drive, digitalocean, no_cloud, object,
+};
 use base::limits::CLOUD_CONFIG_BYTES_MAX;
 use base::text;
 
@@ -33,10 +35,9 @@ pub(super) fn file(path: &Path) -> Result<Option<Vec<u8>>, ReadError> {
     Ok(Some(bytes))
 }
 
-/// Reads an OpenStack config drive.
-pub(super) fn config_drive(drive: &Path) -> SourceData {
-    let user_data = file(&drive.join("openstack/latest/user_data"));
-    let mut found = SourceData::of(user_data.map(Option::unwrap_or_default));
+/// Reads an OpenStack config drive. That of DigitalOcean has its own metadata too.
+pub(super) fn config_drive(drive: &Path, root: &Root) -> SourceData {
+    let mut found = SourceData::of(Ok(Vec::new()));
     let path = drive.join("openstack/latest/meta_data.json");
     let json = found.or_default(file(&path)).unwrap_or_default();
     found.metadata = found.or_default(read(&path, &json, config_drive::metadata));
@@ -44,8 +45,48 @@ pub(super) fn config_drive(drive: &Path) -> SourceData {
         let path = Root::new(drive.join("openstack")).at(network);
         let interfaces = found.or_default(file(&path)).unwrap_or_default();
         let interfaces = text::decode(&interfaces).unwrap_or_else(|bad| bad.readable);
-        found.network = Some(NetworkData::Debian(interfaces));
+        found.network.push(NetworkData::Debian(interfaces));
     }
+    let droplet = |json: &[u8]| Ok((digitalocean::metadata(json)?, object(json, "DigitalOcean")?));
+    if let Some((metadata, json)) =
+        found.or_default(parsed(&drive.join("digitalocean_meta_data.json"), droplet))
+    {
+        found.metadata = metadata;
+        found.network.push(NetworkData::DigitalOcean(json));
+    }
+    let network =
+        parsed(&drive.join("openstack/latest/network_data.json"), |json| object(json, "OpenStack"));
+    let network = found.or_default(network);
+    found.network.extend(network.map(NetworkData::OpenStack));
+    add_user_data(found, &drive.join("openstack/latest/user_data"), "config-2", root)
+}
+
+/// Reads a drive of cloud-init's source `NoCloud`.
+pub(super) fn no_cloud(drive: &Path, root: &Root) -> SourceData {
+    let mut found = SourceData::of(Ok(Vec::new()));
+    let [data, network] = ["meta-data", "network-config"].map(|name| {
+        found.or_default(parsed(&drive.join(name), no_cloud::document)).unwrap_or_default()
+    });
+    found.metadata = no_cloud::metadata(&data);
+    found.network.extend((!network.is_null()).then_some(NetworkData::CloudInit(network)));
+    add_user_data(found, &drive.join("user-data"), "cidata", root)
+}
+
+/// Completes the data of a drive with this label.
+fn add_user_data(
+    mut found: SourceData,
+    path: &Path,
+    label: &'static str,
+    root: &Root,
+) -> SourceData {
+    let user_data = file(path).map(Option::unwrap_or_default);
+    found.user_data = user_data.map(|data| {
+        RawUserData::Inline(no_cloud::without_proxmox_lines(data, &mut found.metadata))
+    });
+    // udev keeps an entry for each device that wants a link.
+    let devices = root.at(format!("/run/udev/links/disk\\x2fby-label\\x2f{label}"));
+    let count = std::fs::read_dir(devices).map_or(0, Iterator::count);
+    found.problems.extend((count > 1).then_some(ReadError::Drives { label, count }));
     found
 }
 
@@ -59,10 +100,18 @@ pub(super) fn waagent(folder: &Path) -> SourceData {
     found
 }
 
-fn read(
+fn read<T>(
     path: &Path,
     bytes: &[u8],
-    parse: fn(&[u8]) -> Result<Metadata, BadMetadata>,
-) -> Result<Metadata, ReadError> {
+    parse: impl Fn(&[u8]) -> Result<T, BadMetadata>,
+) -> Result<T, ReadError> {
     parse(bytes).map_err(|source| ReadError::Metadata { place: path.display().to_string(), source })
+}
+
+/// Parses a file, or returns `None` if it does not exist.
+fn parsed<T>(
+    path: &Path,
+    parse: impl Fn(&[u8]) -> Result<T, BadMetadata>,
+) -> Result<Option<T>, ReadError> {
+    file(path)?.map(|bytes| read(path, &bytes, parse)).transpose()
 }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   sources ─▶ select: probes all at once ─▶ the first available one ─▶ Reader ─▶ SourceData
-//!              ├ local       files, a config drive, the folder of Azure's agent
-//!              ├ service     metadata services over HTTP
+//!              ├ local       files, drives, fw_cfg, the folder of Azure's agent
+//!              ├ service     metadata services over HTTP; azure has the rest of that cloud
 //!              ├ vmware      guestinfo variables of the hypervisor
 //!              └ cloudsigma  a serial port
 //! ```
@@ -11,11 +11,12 @@
 
 use std::future::{Future, ready};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
@@ -25,12 +26,14 @@ use crate::wire::cloud_config::metadata::vmware::Settings;
 use crate::wire::cloud_config::metadata::{BadMetadata, Metadata};
 use crate::wire::network::{self, Network, NetworkError, NetworkKind};
 use base::backoff::Backoff;
+use base::durable_file::WriteError;
 use base::exit::chain;
 use base::limits::CLOUD_CONFIG_BYTES_MAX;
 
+mod azure;
 mod cloudsigma;
-pub mod detect;
 mod local;
+pub mod presets;
 mod service;
 mod vmware;
 
@@ -42,6 +45,12 @@ pub const SELECT_DEADLINE: Duration = Duration::from_mins(5);
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 const LONGEST_WAIT: Duration = Duration::from_secs(30);
 
+/// Files that QEMU may pass, with the names of CoreOS and of Flatcar.
+const FW_CFG: [&str; 2] = [
+    "/sys/firmware/qemu_fw_cfg/by_name/opt/com.coreos/config/raw",
+    "/sys/firmware/qemu_fw_cfg/by_name/opt/org.flatcar-linux/config/raw",
+];
+
 /// Possible source of user-data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
@@ -51,6 +60,10 @@ pub enum Source {
     Url(String),
     /// Mounted OpenStack config drive.
     ConfigDrive(PathBuf),
+    /// Mounted drive `cidata`, of cloud-init's source `NoCloud`.
+    NoCloud(PathBuf),
+    /// File that QEMU passes by `-fw_cfg`.
+    FwCfg,
     /// URL in `cloud-config-url=` on the kernel's command line.
     KernelCommandLine,
     /// Metadata service of a cloud, at this URL.
@@ -71,6 +84,8 @@ impl std::fmt::Display for Source {
             Self::File(path) => write!(f, "file `{}`", path.display()),
             Self::Url(url) => write!(f, "url `{}`", fetch::redacted(url)),
             Self::ConfigDrive(path) => write!(f, "config drive `{}`", path.display()),
+            Self::NoCloud(path) => write!(f, "cloud-init drive `{}`", path.display()),
+            Self::FwCfg => f.write_str("the fw_cfg of QEMU"),
             Self::KernelCommandLine => f.write_str("the kernel's command line"),
             Self::Service(cloud, url) => {
                 write!(f, "metadata of {cloud} `{}`", fetch::redacted(url))
@@ -95,6 +110,12 @@ pub enum NetworkData {
     Packet(serde_json::Value),
     /// Variables of VMware.
     Vmware(Settings),
+    /// `network-config` of cloud-init.
+    CloudInit(serde_json::Value),
+    /// `network_data.json` of OpenStack.
+    OpenStack(serde_json::Value),
+    /// Metadata of DigitalOcean.
+    DigitalOcean(serde_json::Value),
 }
 
 impl NetworkData {
@@ -104,6 +125,9 @@ impl NetworkData {
             (Self::Debian(text), NetworkKind::Debian) => Some(network::debian(text)),
             (Self::Packet(json), NetworkKind::Packet) => Some(network::packet(json)),
             (Self::Vmware(settings), NetworkKind::Vmware) => Some(network::vmware(settings)),
+            (Self::CloudInit(json), NetworkKind::Auto) => Some(network::cloud_init(json)),
+            (Self::OpenStack(json), NetworkKind::Auto) => Some(network::openstack(json)),
+            (Self::DigitalOcean(json), NetworkKind::Auto) => Some(network::digitalocean(json)),
             _ => None,
         }
     }
@@ -123,7 +147,10 @@ impl RawUserData {
     pub async fn fetch(self, machine: &Machine) -> Result<Vec<u8>, ReadError> {
         match self {
             Self::Inline(bytes) => Ok(bytes),
-            Self::Url(url) => Ok(fetch::get(&*machine.fetch, &url).await?.unwrap_or_default()),
+            Self::Url(url) => {
+                let missing = FetchError::Refused { url: fetch::redacted(&url), status: 404 };
+                Ok(fetch::get(&*machine.fetch, &url).await?.ok_or(missing)?)
+            }
         }
     }
 }
@@ -135,8 +162,10 @@ pub struct SourceData {
     pub user_data: Result<RawUserData, ReadError>,
     /// Metadata of the machine.
     pub metadata: Metadata,
-    /// Network data.
-    pub network: Option<NetworkData>,
+    /// Network data, in each format that the source has.
+    pub network: Vec<NetworkData>,
+    /// Report that the platform waits for.
+    pub ready: Option<azure::ReadyReport>,
     /// Errors of the parts that could not be read.
     pub problems: Vec<ReadError>,
 }
@@ -145,7 +174,13 @@ impl SourceData {
     /// Returns data that has only user-data.
     fn of(user_data: Result<Vec<u8>, ReadError>) -> Self {
         let user_data = user_data.map(RawUserData::Inline);
-        Self { user_data, metadata: Metadata::default(), network: None, problems: Vec::new() }
+        Self {
+            user_data,
+            metadata: Metadata::default(),
+            network: Vec::new(),
+            ready: None,
+            problems: Vec::new(),
+        }
     }
 
     /// Returns the value, or adds the error to the problems and returns the default.
@@ -166,7 +201,7 @@ pub enum SelectError {
     /// Some sources might appear later.
     #[error("no source was there within {}s: {sources}", SELECT_DEADLINE.as_secs())]
     Timeout {
-        /// Names of all sources.
+        /// Names of all sources, with the last reason.
         sources: String,
     },
 }
@@ -199,6 +234,17 @@ pub enum ReadError {
     /// Download failed.
     #[error(transparent)]
     Download(#[from] FetchError),
+    /// Data cannot be saved for later boots.
+    #[error(transparent)]
+    Save(#[from] WriteError),
+    /// Several drives have one label.
+    #[error("{count} drives have the label `{label}`, and only one of them is read")]
+    Drives {
+        /// Label.
+        label: &'static str,
+        /// Number of drives.
+        count: usize,
+    },
     /// Download exceeded its time limit.
     #[error("`{url}` has not answered within {}s", limit.as_secs())]
     Timeout {
@@ -220,6 +266,8 @@ pub enum ReadError {
 /// Availability of a source.
 enum Probe<'a> {
     Ready(Reader<'a>),
+    /// The file or folder that the source names is missing.
+    Absent,
     NotYet(String),
     Never(String),
 }
@@ -229,13 +277,14 @@ pub async fn select<'a>(
     sources: &'a [Source],
     machine: &'a Machine,
 ) -> Result<(&'a Source, Reader<'a>), SelectError> {
-    let probes = sources.iter().map(|source| Box::pin(until_available(source, machine)));
+    let last = watch::Sender::new(String::new());
+    let probes = sources.iter().map(|source| Box::pin(until_available(source, machine, &last)));
     match timeout(SELECT_DEADLINE, select_ok(probes)).await {
         Ok(Ok((found, _others))) => Ok(found),
         Ok(Err(why)) => Err(SelectError::None(why)),
         Err(_) => {
             let names: Vec<_> = sources.iter().map(Source::to_string).collect();
-            Err(SelectError::Timeout { sources: names.join(", ") })
+            Err(SelectError::Timeout { sources: names.join(", ") + &last.borrow() })
         }
     }
 }
@@ -243,6 +292,7 @@ pub async fn select<'a>(
 async fn until_available<'a>(
     source: &'a Source,
     machine: &'a Machine,
+    last: &watch::Sender<String>,
 ) -> Result<(&'a Source, Reader<'a>), String> {
     let mut backoff = Backoff::new(FIRST_WAIT, LONGEST_WAIT);
     loop {
@@ -255,7 +305,11 @@ async fn until_available<'a>(
                 info!(%source, why, "source is ruled out");
                 return Err(why);
             }
-            Probe::NotYet(why) => info!(%source, why, "source is not available yet"),
+            Probe::Absent => info!(%source, "source is not there yet"),
+            Probe::NotYet(why) => {
+                info!(%source, why, "source is not available yet");
+                last.send_replace(format!(" ({why})"));
+            }
         }
         sleep(backoff.next_wait()).await;
     }
@@ -268,23 +322,34 @@ async fn probe<'a>(source: &'a Source, machine: &'a Machine) -> Probe<'a> {
             Probe::Never(format!("`{path}` is a folder; name the file in it"))
         }
         // The path may be a pipe, such as `<(…)` in a shell.
-        Source::File(path) => available_if(path.exists(), path, async move {
+        Source::File(path) => available_if(path.exists(), async move {
             SourceData::of(local::file(path).map(Option::unwrap_or_default))
         }),
         Source::ConfigDrive(path) => {
-            available_if(path.is_dir(), path, async move { local::config_drive(path) })
+            available_if(path.is_dir(), async move { local::config_drive(path, &machine.root) })
+        }
+        Source::NoCloud(path) => {
+            available_if(path.is_dir(), async move { local::no_cloud(path, &machine.root) })
+        }
+        Source::FwCfg => {
+            match FW_CFG.map(|path| machine.root.at(path)).into_iter().find(|path| path.exists()) {
+                Some(path) => Probe::Ready(Box::pin(async move {
+                    SourceData::of(local::file(&path).map(Option::unwrap_or_default))
+                })),
+                None => Probe::Never("QEMU passes no `opt/com.coreos/config`".to_owned()),
+            }
         }
         Source::Url(url) => download(url, machine).await,
-        Source::Service(cloud, address) => service::probe(*cloud, address, &*machine.fetch).await,
+        Source::Service(cloud, address) => service::probe(*cloud, address, machine).await,
         Source::Waagent(path) => {
             // The agent writes this file last.
             let is_complete = path.join("provisioned").exists();
-            available_if(is_complete, path, async move { local::waagent(path) })
+            available_if(is_complete, async move { local::waagent(path) })
         }
         Source::CloudSigma => cloudsigma::probe(machine),
         Source::Guestinfo => vmware::probe(machine).await,
         Source::OvfEnvironment(path) => {
-            available_if(path.exists(), path, async move { vmware::ovf_environment(path) })
+            available_if(path.exists(), async move { vmware::ovf_environment(path) })
         }
         Source::KernelCommandLine => match machine.host.kernel_command_line() {
             Err(error) => Probe::Never(format!("cannot read the kernel's command line: {error}")),
@@ -300,14 +365,9 @@ async fn probe<'a>(source: &'a Source, machine: &'a Machine) -> Probe<'a> {
 
 fn available_if<'a>(
     is_available: bool,
-    path: &Path,
     read: impl Future<Output = SourceData> + Send + 'a,
 ) -> Probe<'a> {
-    if is_available {
-        Probe::Ready(Box::pin(read))
-    } else {
-        Probe::NotYet(format!("`{}` is not there", path.display()))
-    }
+    if is_available { Probe::Ready(Box::pin(read)) } else { Probe::Absent }
 }
 
 async fn download<'a>(url: &str, machine: &Machine) -> Probe<'a> {
@@ -320,7 +380,9 @@ async fn download<'a>(url: &str, machine: &Machine) -> Probe<'a> {
 
 fn refused<'a>(error: &FetchError) -> Probe<'a> {
     let why = chain(error);
-    if error.is_transient() { Probe::NotYet(why) } else { Probe::Never(why) }
+    // Object stores refuse a file that is not uploaded yet.
+    let may_change = error.is_transient() || matches!(error, FetchError::Refused { .. });
+    if may_change { Probe::NotYet(why) } else { Probe::Never(why) }
 }
 
 /// Returns the last non-empty `cloud-config-url=` of a kernel command line.

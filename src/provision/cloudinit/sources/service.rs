@@ -5,14 +5,18 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use http::Method;
 use tokio::join;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::{NetworkData, Probe, ReadError, SourceData, refused};
-use crate::cloudinit::fetch::{self, Fetch, FetchRequest, redacted};
+use super::azure::{self, WIRE_SERVER};
+use super::{NetworkData, Probe, RawUserData, ReadError, SourceData, refused};
+use crate::cloudinit::Machine;
+use crate::cloudinit::fetch::{self, Fetch, FetchError, FetchRequest, redacted};
+use crate::wire::cloud_config::content::decode;
 use crate::wire::cloud_config::metadata::{
-    BadMetadata, Metadata, digitalocean, google, keys, packet,
+    self, BadMetadata, Metadata, digitalocean, google, hetzner, keys, no_cloud, object, packet,
 };
+use crate::wire::cloud_config::scalar::as_bool;
 
 /// Time limit for one part of the metadata, with all retries.
 const PART_DEADLINE: Duration = Duration::from_mins(2);
@@ -22,6 +26,10 @@ const TOKEN_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Lifetime of a token in seconds: Amazon's maximum.
 const TOKEN_SECONDS: &str = "21600";
+
+/// Most repetitions of a request that the service does not allow, and the pause before each.
+const REFUSALS_MAX: usize = 5;
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Most ssh keys of one machine; each takes a request.
 const KEYS_MAX: usize = 100;
@@ -37,13 +45,21 @@ pub enum Cloud {
     DigitalOcean,
     /// Packet, now Equinix Metal.
     Packet,
+    /// OpenStack: the service of EC2, and network data.
+    OpenStack,
+    /// Microsoft Azure.
+    Azure,
+    /// Hetzner Cloud.
+    Hetzner,
 }
 
 impl Cloud {
     /// Returns the default URL of the metadata service.
     pub const fn address(self) -> &'static str {
         match self {
-            Self::Ec2 | Self::DigitalOcean => "http://169.254.169.254/",
+            Self::Ec2 | Self::DigitalOcean | Self::OpenStack | Self::Azure | Self::Hetzner => {
+                "http://169.254.169.254/"
+            }
             Self::Google => "http://metadata.google.internal/",
             Self::Packet => "https://metadata.packet.net/",
         }
@@ -52,10 +68,12 @@ impl Cloud {
     /// Returns the path that exists if the service is there.
     const fn root(self) -> &'static str {
         match self {
-            Self::Ec2 => "2009-04-04/",
+            Self::Ec2 | Self::OpenStack => "2009-04-04/",
             Self::Google => "computeMetadata/v1/",
             Self::DigitalOcean => "metadata/v1",
             Self::Packet => "metadata",
+            Self::Azure => "metadata/instance?api-version=2021-02-01",
+            Self::Hetzner => "hetzner/v1/metadata",
         }
     }
 }
@@ -67,6 +85,9 @@ impl std::fmt::Display for Cloud {
             Self::Google => "GCE",
             Self::DigitalOcean => "DigitalOcean",
             Self::Packet => "Packet",
+            Self::OpenStack => "OpenStack",
+            Self::Azure => "Azure",
+            Self::Hetzner => "Hetzner",
         })
     }
 }
@@ -81,16 +102,18 @@ struct Service {
 }
 
 /// Checks for the metadata service of a cloud.
-pub(super) async fn probe<'a>(cloud: Cloud, address: &str, fetch: &'a dyn Fetch) -> Probe<'a> {
+pub(super) async fn probe<'a>(cloud: Cloud, address: &str, machine: &'a Machine) -> Probe<'a> {
+    let fetch = &*machine.fetch;
     let address = format!("{}/", address.trim_end_matches('/'));
     let mut service = Service { cloud, address, headers: Vec::new() };
     match cloud {
         Cloud::Ec2 => service.headers.extend(service.token(fetch).await),
         Cloud::Google => service.headers.push(("metadata-flavor", "Google".to_owned())),
-        Cloud::DigitalOcean | Cloud::Packet => {}
+        Cloud::Azure => service.headers.push(("metadata", "true".to_owned())),
+        Cloud::DigitalOcean | Cloud::Packet | Cloud::OpenStack | Cloud::Hetzner => {}
     }
     match fetch::download(fetch, service.request(cloud.root())).await {
-        Ok(Some(_)) => Probe::Ready(Box::pin(async move { service.read(fetch).await })),
+        Ok(Some(_)) => Probe::Ready(Box::pin(async move { service.read(machine).await })),
         Ok(None) => Probe::NotYet(format!("`{}` has no metadata", redacted(&service.address))),
         Err(error) => refused(&error),
     }
@@ -108,6 +131,7 @@ impl Service {
             method: Method::PUT,
             url: format!("{}latest/api/token", self.address),
             headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS.to_owned())],
+            body: None,
         };
         let reply = timeout(TOKEN_DEADLINE, fetch.send(&request)).await.ok()?.ok()?;
         let token = String::from_utf8(reply.body).ok().filter(|_| reply.status == 200)?;
@@ -116,9 +140,23 @@ impl Service {
 
     /// Returns a file, or an empty one if it does not exist.
     async fn file(&self, path: &str, fetch: &dyn Fetch) -> Result<Vec<u8>, ReadError> {
-        let request = self.request(path);
+        let mut request = self.request(path);
         let url = redacted(&request.url);
-        let answer = timeout(PART_DEADLINE, fetch::download(fetch, request)).await;
+        let download = async {
+            for _ in 0..REFUSALS_MAX {
+                match fetch::download(fetch, request.clone()).await {
+                    Err(FetchError::Refused { status: 401 | 403, .. }) => {
+                        sleep(REFUSAL_PAUSE).await;
+                    }
+                    settled => return settled,
+                }
+                if self.cloud == Cloud::Ec2 {
+                    request.headers = self.token(fetch).await.into_iter().collect();
+                }
+            }
+            fetch::download(fetch, request).await
+        };
+        let answer = timeout(PART_DEADLINE, download).await;
         let answer = answer.map_err(|_| ReadError::Timeout { url, limit: PART_DEADLINE })?;
         Ok(answer?.unwrap_or_default())
     }
@@ -129,12 +167,29 @@ impl Service {
     }
 
     /// Reads user-data and metadata. Each part that cannot be read becomes a problem of the result.
-    async fn read(&self, fetch: &dyn Fetch) -> SourceData {
+    async fn read(&self, machine: &Machine) -> SourceData {
+        let fetch = &*machine.fetch;
         match self.cloud {
             Cloud::Ec2 => self.ec2(fetch).await,
+            Cloud::OpenStack => {
+                let read =
+                    |json: &[u8]| (!json.is_empty()).then(|| object(json, "OpenStack")).transpose();
+                let (mut found, network) = join!(
+                    self.ec2(fetch),
+                    self.parsed("openstack/latest/network_data.json", read, fetch)
+                );
+                let network = found.or_default(network);
+                found.network.extend(network.map(NetworkData::OpenStack));
+                found
+            }
+            Cloud::Azure => self.azure(machine).await,
+            Cloud::Hetzner => self.hetzner(fetch).await,
             Cloud::Google => self.google(fetch).await,
             Cloud::DigitalOcean => {
-                let read = |json: &[u8]| Ok((digitalocean::metadata(json)?, None));
+                let read = |json: &[u8]| {
+                    let network = NetworkData::DigitalOcean(object(json, "DigitalOcean")?);
+                    Ok((digitalocean::metadata(json)?, Some(network)))
+                };
                 self.document(["metadata/v1.json", "metadata/v1/user-data"], read, fetch).await
             }
             Cloud::Packet => {
@@ -154,19 +209,78 @@ impl Service {
         read: impl Fn(&[u8]) -> Result<(Metadata, Option<NetworkData>), BadMetadata>,
         fetch: &dyn Fetch,
     ) -> SourceData {
-        let (json, user_data) = join!(self.file(metadata, fetch), self.file(user_data, fetch));
-        let read = json.and_then(|json| {
-            let place = format!("{}{metadata}", redacted(&self.address));
-            read(&json).map_err(|source| ReadError::Metadata { place, source })
-        });
+        let (read, user_data) =
+            join!(self.parsed(metadata, read, fetch), self.file(user_data, fetch));
         let mut found = SourceData::of(user_data);
-        (found.metadata, found.network) = found.or_default(read);
+        let (metadata, network) = found.or_default(read);
+        SourceData { metadata, network: network.into_iter().collect(), ..found }
+    }
+
+    async fn parsed<T>(
+        &self,
+        path: &str,
+        read: impl Fn(&[u8]) -> Result<T, BadMetadata>,
+        fetch: &dyn Fetch,
+    ) -> Result<T, ReadError> {
+        read(&self.file(path, fetch).await?).map_err(|source| self.unusable(path, source))
+    }
+
+    fn unusable(&self, path: &str, source: BadMetadata) -> ReadError {
+        ReadError::Metadata { place: format!("{}{path}", redacted(&self.address)), source }
+    }
+
+    async fn hetzner(&self, fetch: &dyn Fetch) -> SourceData {
+        let (server, networks, user_data) = join!(
+            self.parsed(self.cloud.root(), no_cloud::document, fetch),
+            self.parsed("hetzner/v1/metadata/private-networks", no_cloud::document, fetch),
+            self.file("hetzner/v1/userdata", fetch),
+        );
+        let mut found = SourceData::of(user_data.map(hetzner::user_data));
+        let (server, networks) = (found.or_default(server), found.or_default(networks));
+        found.metadata = hetzner::metadata(&server, &networks);
+        found.network.extend(server.get("network-config").cloned().map(NetworkData::CloudInit));
+        found
+    }
+
+    async fn azure(&self, machine: &Machine) -> SourceData {
+        let (fetch, root) = (&*machine.fetch, self.cloud.root());
+        let instance = match self.parsed(root, metadata::azure::instance, fetch).await {
+            Ok(instance) => instance,
+            Err(error) => {
+                return SourceData { problems: vec![error], ..SourceData::of(Ok(Vec::new())) };
+            }
+        };
+        // A service at another address stands for both.
+        let wire_server =
+            if self.address == self.cloud.address() { WIRE_SERVER } else { &self.address };
+        let (user_data, ready) = match azure::read(&instance.id, wire_server, machine).await {
+            Ok((custom, ready)) if custom.is_empty() => {
+                (instance.user_data.map_err(|source| self.unusable(root, source)), Some(ready))
+            }
+            Ok((custom, ready)) => (Ok(custom), Some(ready)),
+            Err(error) => (Err(error), None),
+        };
+        let mut found =
+            SourceData { metadata: instance.metadata, ready, ..SourceData::of(user_data) };
+        if found.metadata.addresses.public_ipv4.is_empty() {
+            let balancer = self.file("metadata/loadbalancer?api-version=2020-10-01", fetch).await;
+            found.metadata.addresses.public_ipv4 =
+                metadata::azure::public_address(&found.or_default(balancer));
+        }
         found
     }
 
     async fn ec2(&self, fetch: &dyn Fetch) -> SourceData {
         let text = |path: &'static str| self.text(path, fetch);
-        let (keys, hostname, private, public, user_data) = join!(
+        let facts = [
+            ("INSTANCE_ID", "2009-04-04/meta-data/instance-id"),
+            ("INSTANCE_TYPE", "2009-04-04/meta-data/instance-type"),
+            ("PUBLIC_HOSTNAME", "2009-04-04/meta-data/public-hostname"),
+            ("AVAILABILITY_ZONE", "2009-04-04/meta-data/placement/availability-zone"),
+            ("REGION", "latest/meta-data/placement/region"),
+        ];
+        let (facts, keys, hostname, private, public, user_data) = join!(
+            join_all(facts.map(async |(name, path)| text(path).await.map(|value| (name, value)))),
             self.ec2_keys(fetch),
             text("2009-04-04/meta-data/hostname"),
             text("2009-04-04/meta-data/local-ipv4"),
@@ -174,6 +288,10 @@ impl Service {
             self.file("2009-04-04/user-data", fetch),
         );
         let mut found = SourceData::of(user_data);
+        for fact in facts {
+            let fact = found.or_default(fact.map(Some));
+            found.metadata.facts.extend(fact);
+        }
         for keys in keys {
             let keys = found.or_default(keys);
             found.metadata.ssh_keys.extend(keys);
@@ -207,29 +325,43 @@ impl Service {
     }
 
     async fn google(&self, fetch: &dyn Fetch) -> SourceData {
-        const INTERFACE: &str = "computeMetadata/v1/instance/network-interfaces/0";
-        const INSTANCE: &str = "computeMetadata/v1/instance/attributes";
-        let user_data = format!("{INSTANCE}/user-data");
-        let text = async |path: String| self.text(&path, fetch).await;
-        let (user_data, hostname, private, public, own, blocked, shared) = join!(
-            self.file(&user_data, fetch),
-            text("computeMetadata/v1/instance/hostname".to_owned()),
-            text(format!("{INTERFACE}/ip")),
-            text(format!("{INTERFACE}/access-configs/0/external-ip")),
-            text(format!("{INSTANCE}/ssh-keys")),
-            text(format!("{INSTANCE}/block-project-ssh-keys")),
-            text("computeMetadata/v1/project/attributes/ssh-keys".to_owned()),
+        let file = async |path: &str| self.file(&format!("computeMetadata/v1/{path}"), fetch).await;
+        let text = async |path: &str| self.text(&format!("computeMetadata/v1/{path}"), fetch).await;
+        let (user_data, encoding, hostname, private, public, own, old, blocked, shared, shared_old) = join!(
+            file("instance/attributes/user-data"),
+            text("instance/attributes/user-data-encoding"),
+            text("instance/hostname"),
+            text("instance/network-interfaces/0/ip"),
+            text("instance/network-interfaces/0/access-configs/0/external-ip"),
+            text("instance/attributes/ssh-keys"),
+            text("instance/attributes/sshKeys"),
+            text("instance/attributes/block-project-ssh-keys"),
+            text("project/attributes/ssh-keys"),
+            text("project/attributes/sshKeys"),
         );
-        let mut found = SourceData::of(user_data);
+        let mut found = SourceData::of(Ok(Vec::new()));
+        found.user_data = user_data.and_then(|data| {
+            let bad = |source| self.unusable("", BadMetadata::Content { key: "user-data", source });
+            decode(data, &encoding?).map(RawUserData::Inline).map_err(bad)
+        });
         found.metadata.hostname = found.or_default(hostname);
         found.metadata.addresses.private_ipv4 = found.or_default(private);
         found.metadata.addresses.public_ipv4 = found.or_default(public);
-        let (own, shared) = (found.or_default(own), found.or_default(shared));
-        found.metadata.ssh_keys = google::ssh_keys(&own);
-        if found.or_default(blocked).eq_ignore_ascii_case("true") {
-            info!("ssh keys of the project are blocked for this instance");
+        // The older attribute `sshKeys` blocks the project's keys too. Without an answer they count as blocked.
+        let is_open = old.as_ref().is_ok_and(String::is_empty)
+            && blocked
+                .as_ref()
+                .is_ok_and(|blocked| as_bool(blocked) != Some(true) && blocked != "1");
+        found.or_default(blocked);
+        let mut lists = vec![own, old];
+        if is_open {
+            lists.extend([shared, shared_old]);
         } else {
-            found.metadata.ssh_keys.extend(google::ssh_keys(&shared));
+            info!("ssh keys of the project are blocked for this instance");
+        }
+        for list in lists {
+            let keys = google::ssh_keys(&found.or_default(list));
+            found.metadata.ssh_keys.extend(keys);
         }
         found
     }

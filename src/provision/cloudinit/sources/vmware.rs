@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{NetworkData, Probe, RawUserData, ReadError, SourceData, local};
 use crate::cloudinit::Machine;
 use crate::wire::cloud_config::metadata::vmware::{
-    self, Settings, USER_DATA, UserData, metadata, user_data,
+    self, CLOUD_INIT, Settings, USER_DATA, UserData, metadata, user_data,
 };
 
 /// Most elements of each list, such as interfaces or routes.
@@ -57,7 +57,12 @@ fn found(settings: Settings) -> SourceData {
     let (metadata, bad) = metadata(&settings);
     found.metadata = metadata;
     found.problems.extend(bad.into_iter().map(unusable));
-    found.network = Some(NetworkData::Vmware(settings));
+    let (more, network) = found.or_default(vmware::cloud_init(&settings).map_err(unusable));
+    found.metadata.ssh_keys = more.ssh_keys;
+    if found.metadata.hostname.is_empty() {
+        found.metadata.hostname = more.hostname;
+    }
+    found.network.push(network.map_or(NetworkData::Vmware(settings), NetworkData::CloudInit));
     found
 }
 
@@ -65,6 +70,7 @@ fn found(settings: Settings) -> SourceData {
 async fn variables(machine: &Machine) -> io::Result<Settings> {
     let mut reader = GuestinfoReader { machine, settings: Settings::new() };
     reader.read_all("", &USER_DATA).await?;
+    reader.read_all("", &CLOUD_INIT).await?;
     reader.read_all("", &["hostname"]).await?;
     for list in ["dns.server", "dns.domain"] {
         reader.read_list(list, &[""]).await?;

@@ -19,11 +19,13 @@ use base::host::{Host as _, ProgramOutput};
 const RECORDING: &str = include_str!("../../../../testbed/golden/cloudinit.txt");
 const DIFFERENCES: &str = include_str!("../../../../testbed/golden/cloudinit-differences.txt");
 
-/// Records of resources. CoreOS's coreos-cloudinit has none.
-const RECORDS: &str = "/var/lib/coreos-cloudinit/provisioned/";
-
-/// Login messages. CoreOS's coreos-cloudinit has none.
-const MESSAGES: &str = "/run/motd.d/";
+/// Records of what a source made or claims, and login messages. CoreOS's coreos-cloudinit has none.
+const OURS_ALONE: [&str; 4] = [
+    "/var/lib/coreos-cloudinit/provisioned/",
+    "/var/lib/coreos-cloudinit/hostname.json",
+    "/var/lib/coreos-cloudinit/key-set",
+    "/run/motd.d/",
+];
 
 const VALIDATED: &str = "$ coreos-cloudinit -validate ";
 const APPLIED: &str = "$ coreos-cloudinit -from-file";
@@ -181,13 +183,14 @@ fn files(lab: &Lab) -> Vec<String> {
             let path = entry.unwrap().path();
             let there = Path::new("/").join(path.strip_prefix(lab.folder.path()).unwrap());
             let there = without_chance(&there.display().to_string(), lab);
+            if OURS_ALONE.iter().any(|start| there.starts_with(start)) {
+                continue;
+            }
             if let Ok(target) = fs::read_link(&path) {
                 links.insert(there.clone(), format!("link {there} -> {}", target.display()));
             } else if path.is_dir() {
                 folders.push(path);
-            } else if there != "/user-data"
-                && !["/usr/", RECORDS, MESSAGES].iter().any(|folder| there.starts_with(folder))
-            {
+            } else if there != "/user-data" && !there.starts_with("/usr/") {
                 let text = shown(&fs::read(&path).unwrap(), lab);
                 let mode = fs::metadata(&path).unwrap().permissions().mode() & 0o7777;
                 files.insert(there.clone(), format!("file {mode:04o} {there}{text}"));

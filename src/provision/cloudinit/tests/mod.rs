@@ -23,6 +23,7 @@ mod dry_run;
 mod extensions;
 mod first_run;
 mod golden;
+mod platforms;
 mod prune;
 mod rollback;
 mod second_run;

@@ -220,7 +220,15 @@ impl CloudConfig {
         let mut undecodable = Vec::new();
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
-        let section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
+        let mut section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
+        if let Some(section) = &mut section
+            && fitted.unfilled.iter().any(|key| key == "etcd" || key == "etcd2")
+        {
+            // Without its settings a member would found a cluster of its own, and keep it.
+            section
+                .units
+                .retain(|unit| unit.name != "etcd.service" && unit.name != "etcd2.service");
+        }
         let config = Self {
             ssh_authorized_keys: texts(tree, "ssh_authorized_keys"),
             coreos: CoreOs { tls_secret, ..section.unwrap_or_default() },

@@ -22,15 +22,17 @@ pub struct Fitted {
     pub values: Vec<Finding>,
     /// Findings about keys in the wrong section.
     pub misplaced: Vec<Finding>,
+    /// Keys of the sections that were left out for a placeholder.
+    pub unfilled: Vec<String>,
 }
 
 /// Validates a whole cloud-config.
 pub fn fit(tree: &Node) -> Fitted {
     let mut fitting = Fitting::default();
     let value = fitting.map(tree.entries(), schema::CLOUD_CONFIG);
-    let Fitting { structure, values } = fitting;
+    let Fitting { structure, values, unfilled } = fitting;
     let tree_fitted = Node { line: tree.line, value };
-    Fitted { tree: tree_fitted, structure, values, misplaced: misplaced(tree) }
+    Fitted { tree: tree_fitted, structure, values, misplaced: misplaced(tree), unfilled }
 }
 
 fn misplaced(tree: &Node) -> Vec<Finding> {
@@ -44,6 +46,7 @@ fn misplaced(tree: &Node) -> Vec<Finding> {
 struct Fitting {
     structure: Vec<Finding>,
     values: Vec<Finding>,
+    unfilled: Vec<String>,
 }
 
 /// Key and line of a value, for findings.
@@ -87,6 +90,13 @@ impl Fitting {
 
     /// Returns the valid part of a value, which must have the type `kind`.
     fn typed(&mut self, node: &Node, position: &KeyPosition, kind: Type) -> Option<Node> {
+        if let Some(line) = placeholder(node, position, kind) {
+            let message =
+                format!("a placeholder is not filled in; \"{}\" is left out", position.key);
+            self.values.push(Finding::error(line, message));
+            self.unfilled.push(position.key.clone());
+            return None;
+        }
         let value = match (kind, &node.value) {
             (_, Value::Null) => Value::Null,
             (Type::Struct(fields), Value::Map(entries)) => self.map(entries, fields),
@@ -125,9 +135,16 @@ impl Fitting {
         let mut keys = Vec::new();
         for (at, element) in list.iter().enumerate() {
             let position = element_of(position, at, element.line);
-            let text = self.typed(element, &position, Type::Text).and_then(|node| node.text());
-            let text = text.unwrap_or_default();
+            let Some(text) =
+                self.typed(element, &position, Type::Text).and_then(|node| node.text())
+            else {
+                continue;
+            };
             let parsed = ssh_keys::parse(&text);
+            if text.trim().is_empty() {
+                self.values
+                    .push(Finding::warning(element.line, format!("\"{}\" is blank", position.key)));
+            }
             if !parsed.bad.is_empty() {
                 let message = format!("\"{}\" is not an ssh key", position.key);
                 self.values.push(Finding::error(element.line, message));
@@ -170,6 +187,16 @@ impl Fitting {
             }
         }
     }
+}
+
+/// Returns the line of a placeholder that makes a value unusable. A section is no good without one of its
+/// settings, but a user can still log in.
+fn placeholder(node: &Node, position: &KeyPosition, kind: Type) -> Option<usize> {
+    let is_whole = matches!(kind, Type::Struct(_))
+        && position.key != "coreos"
+        && !position.key.starts_with("users[");
+    let parts = node.entries().iter().map(|entry| &entry.node).filter(|_| is_whole);
+    std::iter::once(node).chain(parts).find(|node| node.is_placeholder()).map(|node| node.line)
 }
 
 fn element_of(list: &KeyPosition, at: usize, line: usize) -> KeyPosition {

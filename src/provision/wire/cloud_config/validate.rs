@@ -9,6 +9,10 @@ use super::user_data::{self, UserData};
 use super::yaml::{Node, YamlError};
 use base::exit::chain;
 
+/// Types of units, files of systemd-networkd, and drop-ins in the older syntax.
+const UNIT_ENDINGS: &str = ".service .socket .device .mount .automount .swap .target .path .timer .slice .scope \
+                            .network .netdev .link .conf";
+
 /// Validates user-data of any kind. Scripts and Ignition configs pass. Line numbers are relative to
 /// the part.
 pub fn user_data(text: &str) -> Vec<Finding> {
@@ -59,6 +63,7 @@ pub fn read(text: &str) -> Result<(CloudConfig, Vec<Finding>), YamlError> {
     findings.extend(read.fitted.structure);
     findings.extend(read.fitted.values);
     findings.extend(read_only(tree));
+    findings.extend(incomplete(tree));
     findings.extend(hostname(tree));
     findings.extend(read.secret);
     findings.extend(read.fitted.misplaced);
@@ -85,6 +90,37 @@ fn hostname(tree: &Node) -> Option<Finding> {
         };
         Finding::warning(entry.line, message)
     })
+}
+
+/// Reports elements that lack the key without which they are not applied. One dash too many makes them.
+fn incomplete(tree: &Node) -> Vec<Finding> {
+    fn below<'a>(node: Option<&'a Node>, key: &str) -> &'a [Node] {
+        node.and_then(|node| node.get(key)).map_or(&[], Node::elements)
+    }
+    let text = |node: &Node, key| node.get(key).and_then(Node::text).unwrap_or_default();
+    let units = below(tree.get("coreos"), "units");
+    let drop_ins: Vec<_> =
+        units.iter().flat_map(|unit| below(Some(unit), "drop_ins")).cloned().collect();
+    let mut findings = Vec::new();
+    for (nodes, what, keys) in [
+        (below(Some(tree), "users"), "user", &["name"][..]),
+        (below(Some(tree), "write_files"), "file", &["path"]),
+        (units, "unit", &["name"]),
+        (&drop_ins, "drop-in", &["name", "content"]),
+    ] {
+        findings.extend(nodes.iter().filter_map(|node| {
+            let key = keys.iter().find(|key| text(node, key).is_empty())?;
+            Some(Finding::warning(node.line, format!("a {what} without \"{key}\" is left out")))
+        }));
+    }
+    for unit in units {
+        let name = text(unit, "name");
+        if !name.is_empty() && !UNIT_ENDINGS.split(' ').any(|ending| name.ends_with(ending)) {
+            let message = format!("the unit \"{name}\" has no type, such as \".service\"");
+            findings.push(Finding::warning(unit.line, message));
+        }
+    }
+    findings
 }
 
 fn read_only(tree: &Node) -> Vec<Finding> {
@@ -156,10 +192,13 @@ mod tests {
 
     #[test]
     fn a_flag_is_a_bool() {
-        check("coreos:\n  units:\n    - enable: true", &[]);
+        check("coreos:\n  units:\n    - enable: true\n      name: a.service", &[]);
         let wrong = "line 3: warning: incorrect type for \"enable\" (want bool)";
         for value in ["4", "bad", "\n        bad:", "\n        - bad"] {
-            check(&format!("coreos:\n  units:\n    - enable: {value}"), &[wrong]);
+            check(
+                &format!("coreos:\n  units:\n    - enable: {value}\n      name: a.service"),
+                &[wrong],
+            );
         }
     }
 
@@ -198,6 +237,35 @@ mod tests {
                 "line 3: error: \"ssh_authorized_keys[1]\" is not an ssh key",
                 "line 4: error: \"ssh_authorized_keys[2]\" is not an ssh key",
             ],
+        );
+    }
+
+    #[test]
+    fn stray_dash_is_reported_with_its_line() {
+        let text = "users:\n- name: a\n- ssh-authorized-keys: [' ']\nwrite_files:\n- content: a\ncoreos:\n  units:\n  \
+                    - name: docker\n  - drop-ins:\n    - name: a.conf\n    - content: a\n";
+        let expected = [
+            "line 3: warning: \"ssh-authorized-keys[0]\" is blank",
+            "line 3: warning: a user without \"name\" is left out",
+            "line 5: warning: a file without \"path\" is left out",
+            "line 9: warning: a unit without \"name\" is left out",
+            "line 10: warning: a drop-in without \"content\" is left out",
+            "line 11: warning: a drop-in without \"name\" is left out",
+            "line 8: warning: the unit \"docker\" has no type, such as \".service\"",
+        ];
+        check(text, &expected);
+    }
+
+    #[test]
+    fn unfilled_placeholder_drops_only_its_section() {
+        let text = "coreos:\n  etcd2:\n    name: a\n    discovery: {{ x }}\n  fleet: {metadata: a=b}\n  units:\n  \
+                    - {name: etcd2.service, command: start}\n  - {name: fleet.service, command: start}\n";
+        check(text, &["line 4: error: a placeholder is not filled in; \"etcd2\" is left out"]);
+        let coreos = read(text).unwrap().0.coreos;
+        assert_eq!((coreos.etcd2.len(), coreos.fleet.len()), (0, 1));
+        assert_eq!(
+            coreos.units.iter().map(|unit| &unit.name).collect::<Vec<_>>(),
+            ["fleet.service"]
         );
     }
 
@@ -246,13 +314,16 @@ mod tests {
 
     #[test]
     fn value_must_match_its_pattern() {
-        check("coreos:\n  units:\n    - command: lol", &["line 3: error: invalid value lol"]);
+        check(
+            "coreos:\n  units:\n    - command: lol\n      name: a.service",
+            &["line 3: error: invalid value lol"],
+        );
         let strategy = |value: &str| format!("coreos:\n  update:\n    reboot_strategy: {value}");
         check(&strategy("always"), &["line 3: error: invalid value always"]);
         check(&strategy("off"), &[]);
         check(&strategy("false"), &["line 3: error: invalid value false"]);
         for value in ["0744", "'0744'", "744", "'744'"] {
-            check(&format!("write_files:\n  - permissions: {value}"), &[]);
+            check(&format!("write_files:\n  - permissions: {value}\n    path: /a"), &[]);
         }
         check("manage_etc_hosts: all", &["line 1: error: invalid value all"]);
     }
@@ -280,7 +351,7 @@ mod tests {
     #[test]
     fn contents_must_match_their_encoding() {
         let of = |content: &str, encoding: &str| {
-            format!("write_files:\n  - content: {content}\n    encoding: {encoding}")
+            format!("write_files:\n  - content: {content}\n    encoding: {encoding}\n    path: /a")
         };
         let packed = "H4sIAAAAAAACAzMx4gIAMSmG0QMAAAA=";
         check(&of("aGVsbG8gd29ybGQ=", "base64"), &[]);

@@ -19,6 +19,9 @@ pub const DEPTH_MAX: usize = 32;
 /// fewer.
 pub const NODES_MAX: usize = 500_000;
 
+/// Key that stands for the inner map of `{{ NAME }}`.
+const PLACEHOLDER: &str = "{{…}}";
+
 /// Error for invalid or oversized YAML.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {message}")]
@@ -137,6 +140,23 @@ impl Node {
             Value::Binary(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
             Value::List(_) | Value::Map(_) => None,
         }
+    }
+
+    /// Converts the node to JSON, with each scalar as a text.
+    pub fn to_json(&self) -> serde_json::Value {
+        match &self.value {
+            Value::Null => serde_json::Value::Null,
+            Value::Plain(_) | Value::Quoted(_) | Value::Binary(_) => self.text().into(),
+            Value::List(list) => list.iter().map(Self::to_json).collect(),
+            Value::Map(entries) => {
+                entries.iter().map(|entry| (&*entry.key, entry.node.to_json())).collect()
+            }
+        }
+    }
+
+    /// Returns `true` for `{{ NAME }}`, which a template engine should have replaced.
+    pub fn is_placeholder(&self) -> bool {
+        matches!(self.entries(), [only] if only.key == PLACEHOLDER)
     }
 
     /// Returns the bytes of a scalar. Null has no bytes, and a collection is `None`.
@@ -281,6 +301,10 @@ impl<'a> Builder<'a> {
                 (Value::Plain(text) | Value::Quoted(text), value) => {
                     let node = Node { line: node.line, value };
                     entries.push(Entry { key: text, line: key.line, node });
+                }
+                (Value::Map(_), Value::Null) => {
+                    let node = Node { line: key.line, value: Value::Null };
+                    entries.push(Entry { key: PLACEHOLDER.to_owned(), line: key.line, node });
                 }
                 (Value::Null | Value::Binary(_) | Value::List(_) | Value::Map(_), _) => {
                     let message = "a key must be a word".to_owned();

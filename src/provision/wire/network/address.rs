@@ -30,6 +30,10 @@ impl Cidr {
         Ok(Self { address, prefix: prefix(netmask, address)? })
     }
 
+    pub(super) fn address(self) -> IpAddr {
+        self.address
+    }
+
     /// Returns the prefix of this address alone.
     pub(super) fn host(address: IpAddr) -> Self {
         Self { address, prefix: bits(address) }

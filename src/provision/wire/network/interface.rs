@@ -15,6 +15,41 @@ pub const INTERFACES_MAX: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     pub(super) interfaces: Vec<Interface>,
+    /// `true` if nobody has asked for this network by its format.
+    pub is_default: bool,
+}
+
+impl Network {
+    pub(super) fn into_default(self) -> Self {
+        Self { is_default: true, ..self }
+    }
+
+    /// Returns the MAC address or the name of each card that must exist.
+    pub fn cards(&self) -> Vec<String> {
+        let card = |interface: &Interface| {
+            let name = || interface.patterns.is_empty().then(|| interface.name.clone());
+            interface.mac.map(|mac| mac.to_string()).or_else(name)
+        };
+        self.interfaces.iter().filter(|it| it.kind == Kind::Physical).filter_map(card).collect()
+    }
+
+    /// Returns the first address of each family on an interface with a default route of this family.
+    pub fn main_addresses(&self) -> [Option<IpAddr>; 2] {
+        [true, false].map(|is_ipv4| {
+            self.interfaces.iter().find_map(|Interface { setup, .. }| {
+                let own = setup
+                    .addresses
+                    .iter()
+                    .map(|it| it.address())
+                    .find(|it| it.is_ipv4() == is_ipv4)?;
+                setup
+                    .routes
+                    .iter()
+                    .any(|route| route.destination == Cidr::default_route(own))
+                    .then_some(own)
+            })
+        })
+    }
 }
 
 /// Network interface.
@@ -24,6 +59,8 @@ pub(super) struct Interface {
     pub(super) name: String,
     /// MAC address. It identifies a physical interface and is assigned to any other one.
     pub(super) mac: Option<Mac>,
+    /// Keys and patterns for `[Match]`, which find physical interfaces instead of the name.
+    pub(super) patterns: Vec<(&'static str, String)>,
     pub(super) kind: Kind,
     pub(super) setup: Setup,
     /// Indexes of the bonds and VLANs that use this interface.
@@ -119,6 +156,10 @@ impl Interfaces {
         &mut self.interfaces[index]
     }
 
+    pub(super) fn all(&mut self) -> &mut [Interface] {
+        &mut self.interfaces
+    }
+
     /// Computes the depth of each interface and refuses cycles.
     pub(super) fn finish(mut self) -> Result<Network, Mistake> {
         // Each round extends the chains by one. None can have more links than there are interfaces.
@@ -130,7 +171,7 @@ impl Interfaces {
             };
             let depths: Vec<_> = self.interfaces.iter().map(below).collect();
             if depths.iter().eq(self.interfaces.iter().map(|interface| &interface.depth)) {
-                return Ok(Network { interfaces: self.interfaces });
+                return Ok(Network { interfaces: self.interfaces, is_default: false });
             }
             for (interface, depth) in self.interfaces.iter_mut().zip(depths) {
                 interface.depth = depth;

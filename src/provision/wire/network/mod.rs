@@ -3,7 +3,8 @@
 //! ```text
 //!  /etc/network/interfaces ─▶ debian ─┐
 //!  JSON of Packet's metadata ▶ packet ┼─▶ interface: physical, bonds, VLANs ─▶ networkd: files
-//!  guestinfo of VMware ─────▶ vmware ─┘   with addresses, routes and order
+//!  guestinfo of VMware ─────▶ vmware ─┤   with addresses, routes and order
+//!  cloud_init, openstack, digitalocean ─▶ links
 //! ```
 //! An error has its line or key, and then nothing is converted. Options that do not concern
 //! addresses, routes, names, bonds or VLANs are ignored.
@@ -12,12 +13,19 @@
 
 mod address;
 mod bond;
+mod cloud_init;
 mod commands;
 mod debian;
+mod digitalocean;
 mod error;
 mod interface;
+mod links;
 mod networkd;
+mod openstack;
 mod packet;
+mod part;
+#[cfg(test)]
+mod platform_tests;
 #[cfg(test)]
 mod tests;
 mod vmware;
@@ -39,12 +47,15 @@ pub enum NetworkKind {
     Packet,
     /// Guestinfo settings of VMware.
     Vmware,
+    /// Any format that a platform gives unasked. The machine's own files for systemd-networkd win over it.
+    Auto,
 }
 
 impl NetworkKind {
     /// Parses the name of a format.
     pub fn parse(name: &str) -> Option<Self> {
         Some(match name {
+            "auto" => Self::Auto,
             "debian" => Self::Debian,
             "packet" => Self::Packet,
             "vmware" => Self::Vmware,
@@ -66,4 +77,19 @@ pub fn packet(json: &Value) -> Result<Network, NetworkError> {
 /// Parses guestinfo settings. Their keys have no prefix `guestinfo.`.
 pub fn vmware(settings: &BTreeMap<String, String>) -> Result<Network, NetworkError> {
     vmware::parse(settings)
+}
+
+/// Parses cloud-init's `network-config` of version 1 or 2.
+pub fn cloud_init(json: &Value) -> Result<Network, NetworkError> {
+    cloud_init::parse(json).map(Network::into_default)
+}
+
+/// Parses OpenStack's `network_data.json`.
+pub fn openstack(json: &Value) -> Result<Network, NetworkError> {
+    openstack::parse(json).map(Network::into_default)
+}
+
+/// Parses DigitalOcean's metadata.
+pub fn digitalocean(json: &Value) -> Result<Network, NetworkError> {
+    digitalocean::parse(json).map(Network::into_default)
 }

@@ -32,7 +32,14 @@ impl Network {
     }
 
     fn files_of(&self, interface: &Interface) -> impl Iterator<Item = NetworkFile> {
-        let stem = format!("{:02x}-{}", interface.depth, interface.file_stem());
+        // The image's own default is `zz-default.network`. A pattern gets the cards that no other file names.
+        let is_pattern = interface.mac.is_none() && !interface.patterns.is_empty();
+        let last = match (self.is_default, is_pattern) {
+            (false, _) => "",
+            (true, false) => "yy-",
+            (true, true) => "yy-pattern-",
+        };
+        let stem = format!("{last}{:02x}-{}", interface.depth, interface.file_stem());
         let file = |suffix, content| NetworkFile { name: format!("{stem}.{suffix}"), content };
         let netdev = netdev(interface).map(|content| file("netdev", content));
         netdev.into_iter().chain([file("network", self.network(interface))])
@@ -112,11 +119,16 @@ fn matching(interface: &Interface, text: &mut Text) {
         // Providers guess names, but know MAC addresses. The permanent address does not change when
         // an interface joins a bond, and VLANs, bonds and bridges do not inherit it.
         (Kind::Physical, Some(mac)) => text.line("PermanentMACAddress", mac),
-        (_, _) if !interface.name.is_empty() => text.line("Name", &interface.name),
+        (_, _) if !interface.name.is_empty() && interface.patterns.is_empty() => {
+            text.line("Name", &interface.name);
+        }
         (_, _) => {
             // Matches every physical interface, because virtual ones have a kind.
             text.line("Type", "ether");
             text.line("Kind", "!*");
+            for (key, pattern) in &interface.patterns {
+                text.line(key, pattern);
+            }
         }
     }
 }

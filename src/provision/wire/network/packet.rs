@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::address::{Cidr, Mac, ip, name};
 use super::bond;
-use super::error::{Mistake, NetworkError, Position};
+use super::error::{Mistake, NetworkError};
 use super::interface::{Interface, Interfaces, Kind, Network, Route, Setup};
+use super::part::Part;
 
 /// Default bond of an interface.
 const BOND: &str = "bond0";
@@ -17,18 +18,11 @@ const BOND: &str = "bond0";
 const DNS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(8, 8, 8, 8)), IpAddr::V4(Ipv4Addr::new(8, 8, 4, 4))];
 
-/// JSON value with its path.
-#[derive(Debug)]
-struct Part<'a> {
-    path: String,
-    json: &'a Value,
-}
-
 pub(super) fn parse(json: &Value) -> Result<Network, NetworkError> {
-    let network = Part { path: "network".to_owned(), json: json.get("network").unwrap_or(json) };
+    let network = Part::new("network", json.get("network").unwrap_or(json));
     let links = network.list("interfaces");
     if links.is_empty() {
-        return Err(Mistake::Missing("the list of interfaces").at(Position::Key(network.path)));
+        return Err(network.wrong(Mistake::Missing("the list of interfaces")));
     }
     let mode = network.json.pointer("/bonding/mode").and_then(Value::as_u64);
     let mut interfaces = Interfaces::default();
@@ -100,34 +94,4 @@ fn setup(network: &Part<'_>) -> Result<Setup, NetworkError> {
 /// Returns the network of all private addresses at Packet.
 fn private_network() -> Cidr {
     Cidr::parse("10.0.0.0/8", None).expect("this is an address with its prefix")
-}
-
-impl Part<'_> {
-    /// Returns the elements of an array, or none.
-    fn list(&self, key: &str) -> Vec<Self> {
-        let elements = self.json.get(key).and_then(Value::as_array).into_iter().flatten();
-        let part = |(at, json)| Self { path: format!("{}.{key}[{at}]", self.path), json };
-        elements.enumerate().map(part).collect()
-    }
-
-    /// Returns a text or number as text. An empty one is `None`.
-    fn text(&self, key: &str) -> Option<String> {
-        let value = self.json.get(key)?;
-        let text = value.as_str().map(|text| text.trim().to_owned());
-        text.or_else(|| value.as_u64().map(|number| number.to_string()))
-            .filter(|text| !text.is_empty())
-    }
-
-    fn read<T>(
-        &self,
-        key: &str,
-        read: impl FnOnce(&str) -> Result<T, Mistake>,
-    ) -> Result<Option<T>, NetworkError> {
-        let position = || Position::Key(format!("{}.{key}", self.path));
-        self.text(key).map(|text| read(&text).map_err(|mistake| mistake.at(position()))).transpose()
-    }
-
-    fn wrong(&self, mistake: Mistake) -> NetworkError {
-        mistake.at(Position::Key(self.path.clone()))
-    }
 }

@@ -409,7 +409,7 @@ fn packet_may_set_servers_mode_and_bonds() {
 fn packet_error_has_its_path() {
     for (path, value, message) in [
         ("/interfaces", json!([]), "`network`: the list of interfaces is missing"),
-        ("/interfaces", json!("bad"), "`network`: the list of interfaces is missing"),
+        ("/interfaces", json!("bad"), "`network.interfaces`: `mac` is missing"),
         (
             "/interfaces/1/mac",
             json!("bad"),

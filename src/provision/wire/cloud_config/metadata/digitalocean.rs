@@ -1,6 +1,6 @@
 //! `metadata/v1.json` of DigitalOcean.
 
-use super::{BadMetadata, Metadata, keys, list, object, text};
+use super::{BadMetadata, Metadata, facts, keys, list, object, text};
 use crate::wire::cloud_config::substitute::Addresses;
 
 /// Parses the metadata.
@@ -23,6 +23,14 @@ pub fn metadata(json: &[u8]) -> Result<Metadata, BadMetadata> {
             public_ipv4: address("public", "ipv4"),
             public_ipv6: address("public", "ipv6"),
         },
+        facts: facts(
+            &droplet,
+            &[
+                ("REGION", "/region"),
+                ("IPV4_ANCHOR_0", "/interfaces/public/0/anchor_ipv4/ip_address"),
+            ],
+        ),
+        is_partial: false,
     })
 }
 

@@ -2,16 +2,21 @@
 //!
 //! A value of an unexpected type is ignored, so that the machine still gets its ssh keys.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use super::content::ContentError;
 use super::substitute::Addresses;
+use super::yaml::YamlError;
 
 pub mod azure;
 pub mod cloudsigma;
 pub mod config_drive;
 pub mod digitalocean;
 pub mod google;
+pub mod hetzner;
+pub mod no_cloud;
 pub mod packet;
 pub mod vmware;
 mod xml;
@@ -25,6 +30,10 @@ pub struct Metadata {
     pub ssh_keys: Vec<String>,
     /// Addresses of the machine.
     pub addresses: Addresses,
+    /// Further values for `coreos-metadata`, by the ends of their variables' names.
+    pub facts: BTreeMap<&'static str, String>,
+    /// `true` if a part could not be read, so keys may be missing.
+    pub is_partial: bool,
 }
 
 /// Error for unreadable metadata.
@@ -38,6 +47,9 @@ pub enum BadMetadata {
         /// Reason.
         source: serde_json::Error,
     },
+    /// The metadata is not YAML.
+    #[error(transparent)]
+    Yaml(#[from] YamlError),
     /// The metadata is not XML.
     #[error("the metadata is not the XML that {cloud} writes")]
     Xml {
@@ -45,6 +57,12 @@ pub enum BadMetadata {
         cloud: &'static str,
         /// Reason.
         source: quick_xml::Error,
+    },
+    /// The XML ends inside an element.
+    #[error("the XML of {cloud} is cut off")]
+    CutOff {
+        /// Name of the cloud.
+        cloud: &'static str,
     },
     /// A value does not match its encoding.
     #[error("cannot read `{key}`")]
@@ -67,7 +85,7 @@ pub enum BadMetadata {
 }
 
 /// Parses a JSON object.
-fn object(json: &[u8], cloud: &'static str) -> Result<Value, BadMetadata> {
+pub fn object(json: &[u8], cloud: &'static str) -> Result<Value, BadMetadata> {
     let object: serde_json::Map<String, Value> =
         serde_json::from_slice(json).map_err(|source| BadMetadata::Json { cloud, source })?;
     Ok(Value::Object(object))
@@ -76,6 +94,12 @@ fn object(json: &[u8], cloud: &'static str) -> Result<Value, BadMetadata> {
 /// Returns the text at a JSON pointer, or an empty text.
 fn text(value: &Value, pointer: &str) -> String {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default().trim().to_owned()
+}
+
+/// Returns the texts at JSON pointers, by their names.
+fn facts(value: &Value, pointers: &[(&'static str, &str)]) -> BTreeMap<&'static str, String> {
+    let all = pointers.iter().map(|(name, pointer)| (*name, text(value, pointer)));
+    all.filter(|(_, text)| !text.is_empty()).collect()
 }
 
 /// Returns the elements of the array at a JSON pointer.

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{BadMetadata, Metadata, keys, list, object, text};
+use super::{BadMetadata, Metadata, facts, keys, list, object, text};
 use crate::wire::cloud_config::substitute::Addresses;
 
 /// Parses the metadata. Returns the network description with it.
@@ -24,6 +24,8 @@ pub fn metadata(json: &[u8]) -> Result<(Metadata, Option<Value>), BadMetadata> {
             public_ipv4: address(true, 4),
             public_ipv6: address(true, 6),
         },
+        facts: facts(&machine, &[("PLAN", "/plan"), ("PHONE_HOME_URL", "/phone_home_url")]),
+        is_partial: false,
     };
     Ok((metadata, machine.get("network").cloned()))
 }

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use serde_json::Value;
+
 use super::xml::{attribute, each_element};
-use super::{BadMetadata, Metadata};
+use super::{BadMetadata, Metadata, no_cloud};
 use crate::wire::cloud_config::content::decode;
 
 /// Settings by name, without the prefix `guestinfo.`.
@@ -13,6 +15,10 @@ pub type Settings = BTreeMap<String, String>;
 /// Settings with the user-data, its encoding and its URL.
 pub const USER_DATA: [&str; 3] =
     ["coreos.config.data", "coreos.config.data.encoding", "coreos.config.url"];
+
+/// Settings that cloud-init reads.
+pub const CLOUD_INIT: [&str; 4] =
+    ["userdata", "userdata.encoding", "metadata", "metadata.encoding"];
 
 /// Parses the properties of an OVF environment.
 pub fn settings(xml: &[u8]) -> Result<Settings, BadMetadata> {
@@ -74,10 +80,42 @@ pub fn user_data(settings: &Settings) -> Result<UserData, BadMetadata> {
     if data.is_empty() && !url.is_empty() {
         return Ok(UserData::Url(url));
     }
+    if data.is_empty() {
+        return decoded(settings, "guestinfo.userdata").map(UserData::Inline);
+    }
     let decoded = decode(data.into_bytes(), &encoding);
     let decoded = decoded
         .map_err(|source| BadMetadata::Content { key: "guestinfo.coreos.config.data", source });
     decoded.map(UserData::Inline)
+}
+
+/// Returns the metadata for cloud-init, and its network.
+pub fn cloud_init(settings: &Settings) -> Result<(Metadata, Option<Value>), BadMetadata> {
+    let data = no_cloud::document(&decoded(settings, "guestinfo.metadata")?)?;
+    let network = match &data["network"] {
+        Value::String(text) => {
+            let encoding = data["network.encoding"].as_str().unwrap_or_default();
+            let text = decode(text.clone().into_bytes(), encoding);
+            no_cloud::document(
+                &text.map_err(|source| BadMetadata::Content { key: "network", source })?,
+            )?
+        }
+        other @ (Value::Null
+        | Value::Bool(_)
+        | Value::Number(_)
+        | Value::Array(_)
+        | Value::Object(_)) => other.clone(),
+    };
+    Ok((no_cloud::metadata(&data), Some(network).filter(|network| !network.is_null())))
+}
+
+/// Decodes a setting for cloud-init. `---` stands for an empty one, which VMware cannot store.
+fn decoded(settings: &Settings, key: &'static str) -> Result<Vec<u8>, BadMetadata> {
+    let name = key.trim_start_matches("guestinfo.");
+    let text = settings.get(name).filter(|text| !["", "---"].contains(&text.trim()));
+    let Some(text) = text else { return Ok(Vec::new()) };
+    decode(text.clone().into_bytes(), &value(settings, &format!("{name}.encoding")))
+        .map_err(|source| BadMetadata::Content { key, source })
 }
 
 fn value(settings: &Settings, key: &str) -> String {

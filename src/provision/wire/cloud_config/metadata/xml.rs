@@ -25,6 +25,32 @@ pub(super) fn each_element(
     }
 }
 
+/// Returns the text of the first element with this name, or an empty text.
+pub(super) fn text_of(xml: &[u8], cloud: &'static str, name: &str) -> Result<String, BadMetadata> {
+    let (mut reader, mut found, mut is_within) = (Reader::from_reader(xml), String::new(), false);
+    let mut open = 0;
+    loop {
+        match reader.read_event().map_err(|source| BadMetadata::Xml { cloud, source })? {
+            Event::Eof if open == 0 => return Ok(found),
+            Event::Eof => return Err(BadMetadata::CutOff { cloud }),
+            Event::Start(element) => {
+                open += 1;
+                is_within = found.is_empty() && element.local_name().as_ref() == name;
+            }
+            Event::End(_) => (open, is_within) = (open - 1, false),
+            Event::Text(text) if is_within => found.push_str(text.trim()),
+            Event::Text(_)
+            | Event::Empty(_)
+            | Event::CData(_)
+            | Event::Comment(_)
+            | Event::Decl(_)
+            | Event::PI(_)
+            | Event::DocType(_)
+            | Event::GeneralRef(_) => {}
+        }
+    }
+}
+
 /// Returns an attribute of an element, or an empty text.
 pub(super) fn attribute(element: &BytesStart<'_>, name: &str) -> String {
     let mut attributes = element.attributes();
