@@ -1,13 +1,16 @@
-//! EFI system partition with systemd-boot and the kernel image.
+//! EFI system partition with systemd-boot, the script of GRUB and the kernel image.
 
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use update::wire::boot_files::{GRUB_RECORD, TriedKernel};
+
 use crate::files::{self, FileError};
+use crate::grub::DISK_SCRIPT;
 use crate::tools::{self, ToolError};
 
-const FOLDERS: &[&str] = &["EFI", "EFI/BOOT", "EFI/Linux", "EFI/systemd", "loader"];
+const FOLDERS: &[&str] = &["EFI", "EFI/BOOT", "EFI/Linux", "EFI/systemd", "grub", "loader"];
 
 /// No menu, and no changes of the command line, because it contains the root hash.
 const LOADER_CONF: &str = "timeout 0\nconsole-mode keep\neditor no\n";
@@ -46,22 +49,27 @@ pub fn make(
 ) -> Result<(), EspError> {
     drop(files::sparse(out, bytes)?);
     let image = out.display().to_string();
-    tools::run("mkfs.vfat", ["-F32", "--invariant", "-i", VOLUME, "-n", "EFI-SYSTEM", &image])?;
+    // Boot loaders read cluster by cluster. Larger ones would be too few for FAT32.
+    tools::run(
+        "mkfs.vfat",
+        ["-F32", "-s4", "--invariant", "-i", VOLUME, "-n", "EFI-SYSTEM", &image],
+    )?;
     for folder in FOLDERS {
         tools::run("mmd", ["-i", &image, &format!("::/{folder}")])?;
     }
-    let configuration = scratch.join("loader.conf");
-    files::write(&configuration, LOADER_CONF)?;
     let name = format!("EFI/Linux/{}", contents.uki_name);
-    let copies = [
-        (contents.loader, "EFI/BOOT/BOOTX64.EFI"),
-        (contents.loader, "EFI/systemd/systemd-bootx64.efi"),
-        (&configuration, "loader/loader.conf"),
-        (contents.uki, &name),
+    let loader = files::read(contents.loader)?;
+    let copies: [(&[u8], &str); 6] = [
+        (&loader, "EFI/BOOT/BOOTX64.EFI"),
+        (&loader, "EFI/systemd/systemd-bootx64.efi"),
+        (LOADER_CONF.as_bytes(), "loader/loader.conf"),
+        (DISK_SCRIPT.as_bytes(), "grub/grub.cfg"),
+        (&TriedKernel::none(), GRUB_RECORD),
+        (&files::read(contents.uki)?, &name),
     ];
-    for (from, to) in copies {
+    for (bytes, to) in copies {
         let copy = scratch.join("copy");
-        files::copy(from, &copy, 0o644)?;
+        files::write(&copy, bytes)?;
         set_time(&copy)?;
         tools::run(
             "mcopy",

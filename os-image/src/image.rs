@@ -17,8 +17,8 @@ use crate::manifest::{self, Hashed, Manifest};
 use crate::progress::Progress;
 use crate::tree::{self, Tree};
 use crate::{
-    SOURCES, esp, extension, filesystems, initrd, program, table, tools, uki, update_key, usr,
-    verity,
+    SOURCES, esp, extension, filesystems, grub, initrd, live, program, table, tools, uki,
+    update_key, usr, verity,
 };
 
 /// Generation of the system: the number of installations on the disk.
@@ -30,7 +30,7 @@ const USR_BYTES_MAX: u64 = 420 << 20;
 /// Variant of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Flavour {
-    /// For emulated machines, with a serial console.
+    /// For emulated machines.
     Lab,
     /// For all other machines.
     Production,
@@ -44,18 +44,16 @@ impl Flavour {
         }
     }
 
-    /// Returns additional kernel options: the console, and a clock that stays accurate on a slow
-    /// emulator.
-    fn kernel_options(self) -> &'static str {
-        match self {
-            Self::Lab => " console=ttyS0 tsc=unstable clocksource=hpet no_timer_check",
+    /// Returns the kernel options. The last console is that of programs. The lab adds a clock that stays
+    /// accurate on a slow emulator.
+    fn kernel_options(self) -> String {
+        let clock = match self {
+            Self::Lab => " tsc=unstable clocksource=hpet no_timer_check",
             Self::Production => "",
-        }
+        };
+        format!("panic=1 quiet console=tty0 console=ttyS0,115200n8{clock}")
     }
 }
-
-/// Without a size, systemd asks a serial console for it, and waits a third of a second for each answer.
-const CONSOLE_SIZE: &str = "systemd.tty.rows.console=24 systemd.tty.columns.console=80";
 
 /// Selection of the Debian packages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -89,6 +87,8 @@ pub struct Request {
     pub update_key: PathBuf,
     /// Further public keys whose updates the image accepts.
     pub trust: Vec<PathBuf>,
+    /// `true` to add the files for PXE and the ISO.
+    pub live: bool,
 }
 
 impl Request {
@@ -154,6 +154,12 @@ pub enum BuildError {
     /// The EFI system partition cannot be created.
     #[error(transparent)]
     Esp(#[from] esp::EspError),
+    /// GRUB cannot be installed.
+    #[error(transparent)]
+    Grub(#[from] grub::GrubError),
+    /// The files for PXE and the ISO cannot be created.
+    #[error(transparent)]
+    Live(#[from] live::LiveError),
     /// The partition table cannot be written.
     #[error(transparent)]
     Table(#[from] table::TableError),
@@ -227,11 +233,23 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     let build = Build { request, progress, layout: layout::plan()?, scratch };
     let tree = build.packages()?;
     let hash = build.usr(&tree)?;
-    let kernel = build.kernel(&tree)?;
+    let (modules, init) = (build.kernel(&tree)?, build.init()?);
     let options = request.flavour.kernel_options();
-    let cmdline = format!("usrhash={hash} panic=1 quiet{options} {CONSOLE_SIZE}");
-    build.uki(&tree, &kernel, &cmdline)?;
+    let cmdline = format!("usrhash={hash} {options}");
+    build.uki(&tree, &modules, &init, &cmdline)?;
     build.disk(&tree, &hash)?;
+    if request.live {
+        let parts = live::Parts {
+            tree: &tree,
+            modules: &modules,
+            init: &init,
+            hash: &hash,
+            options: &options,
+        };
+        progress.step("PXE and ISO: the disk compressed into an initrd", || {
+            live::make(&parts, &build.scratch, &request.out).map_err(BuildError::from)
+        })?;
+    }
     extension::placeholder(&request.version, &build.scratch, &request.out)?;
     build.manifest(&hash, cmdline, &tree.lock)?;
     files::remove(&build.scratch)?;
@@ -324,14 +342,25 @@ impl Build<'_> {
         Ok(folder.join(version))
     }
 
-    fn uki(&self, tree: &Tree, modules: &Path, cmdline: &str) -> Result<(), BuildError> {
+    /// Returns `corebox-init` without its symbols.
+    fn init(&self) -> Result<Vec<u8>, BuildError> {
+        let init = self.scratch.join("init");
+        files::copy(&self.request.init, &init, 0o755)?;
+        tools::run("objcopy", ["--strip-all", &init.display().to_string()])?;
+        Ok(files::read(&init)?)
+    }
+
+    fn uki(
+        &self,
+        tree: &Tree,
+        modules: &Path,
+        init: &[u8],
+        cmdline: &str,
+    ) -> Result<(), BuildError> {
         let (image, initrd, kernel) =
             (self.out("corebox.efi"), self.out("initrd"), self.out("vmlinuz"));
         self.progress.step("initrd: corebox-init and its modules", || {
-            let init = self.scratch.join("init");
-            files::copy(&self.request.init, &init, 0o755)?;
-            tools::run("objcopy", ["--strip-all", &init.display().to_string()])?;
-            let archive = initrd::make(&files::read(&init)?, modules, &self.scratch)?;
+            let archive = initrd::make(init, modules, &[], &self.scratch)?;
             files::write(&initrd, archive).map_err(BuildError::from)
         })?;
         files::write(&self.out("cmdline"), cmdline)?;
@@ -359,14 +388,21 @@ impl Build<'_> {
                 filesystems::ext4(self.layout.partition(label)?, &path).map_err(BuildError::from)
             })
         })?;
-        self.progress.step("disk: ESP, /usr, its hash tree and the partition table written", || {
-            let (usr, hashes) = (self.out("usr.erofs"), self.out("usr.verity"));
-            for (label, path) in [("EFI-SYSTEM", &esp), ("USR-A", &usr), ("USR-A-VERITY", &hashes)]
-            {
-                files::copy_into(&disk, self.layout.partition(label)?.offset, path)?;
-            }
-            table::write(&mut disk, &self.layout, hash).map_err(BuildError::from)
-        })
+        self.progress.step(
+            "disk: ESP, /usr, its hash tree, the partition table and GRUB written",
+            || {
+                let (usr, hashes) = (self.out("usr.erofs"), self.out("usr.verity"));
+                for (label, path) in
+                    [("EFI-SYSTEM", &esp), ("USR-A", &usr), ("USR-A-VERITY", &hashes)]
+                {
+                    files::copy_into(&disk, self.layout.partition(label)?.offset, path)?;
+                }
+                table::write(&mut disk, &self.layout, hash)?;
+                let partition = self.layout.partition("BIOS-BOOT")?;
+                grub::install(tree, (&disk, &path), partition, &self.scratch)
+                    .map_err(BuildError::from)
+            },
+        )
     }
 
     fn esp(&self, tree: &Tree, out: &Path) -> Result<(), BuildError> {
@@ -445,8 +481,9 @@ mod tests {
     }
 
     #[test]
-    fn production_has_no_lab_options() {
-        assert_eq!(Flavour::Production.kernel_options(), "");
-        assert!(Flavour::Lab.kernel_options().contains("console=ttyS0"));
+    fn lab_adds_only_options_of_the_clock() {
+        let lab = Flavour::Lab.kernel_options();
+        let added = lab.strip_prefix(&Flavour::Production.kernel_options()).unwrap();
+        assert_eq!(added, " tsc=unstable clocksource=hpet no_timer_check");
     }
 }

@@ -12,6 +12,12 @@ use crate::tools::{self, ToolError};
 
 const WANTED: &str = include_str!("../modules.list");
 
+/// Further modules of a system that runs from memory.
+const LIVE_MODULES: [&str; 2] = ["loop", "squashfs"];
+
+/// Modules that mount the EFI system partition. Only a boot that gives up its slot loads them.
+const ESP_MODULES: [&str; 4] = ["vfat", "nls_cp437", "nls_ascii", "nls_utf8"];
+
 /// Error while the initrd is created.
 #[derive(Debug, thiserror::Error)]
 pub enum InitrdError {
@@ -37,24 +43,38 @@ struct Plan<'a> {
     devices: String,
 }
 
-/// Creates the initrd. `folder` contains the modules of the kernel. `scratch` is for temporary files.
-pub fn make(init: &[u8], folder: &Path, scratch: &Path) -> Result<Vec<u8>, InitrdError> {
+/// Creates the initrd. `folder` contains the modules of the kernel. `live` has the files of a system that runs
+/// from memory, or none. `scratch` is for temporary files.
+pub fn make(
+    init: &[u8],
+    folder: &Path,
+    live: &[(&str, &[u8])],
+    scratch: &Path,
+) -> Result<Vec<u8>, InitrdError> {
     let modules = Modules::read(folder)?;
-    let plan = plan(&lines(WANTED), &modules)?;
-    let mut archive = Archive::default();
+    let (mut wanted, mut archive) = (lines(WANTED), Archive::default());
+    if !live.is_empty() {
+        wanted.extend(LIVE_MODULES);
+        archive.folder("live");
+    }
+    let (esp, plan) = (plan(&ESP_MODULES, &modules)?, plan(&wanted, &modules)?);
     for name in ["dev", "modules", "proc", "sys", "sysroot"] {
         archive.folder(name);
     }
     archive.console("dev/console");
     archive.program("init", init);
-    for path in &plan.modules {
+    for path in plan.modules.union(&esp.modules) {
         let packed = scratch.join(format!("{}.xz", file(path)));
         files::copy(&folder.join(path), &packed, 0o644)?;
-        tools::run("xz", [Path::new("--decompress"), &packed])?;
+        tools::run("xz", [Path::new("-df"), &packed])?;
         archive.file(&format!("modules/{}", file(path)), &files::read(&scratch.join(file(path)))?);
     }
     archive.file("modules/always", plan.always.as_bytes());
+    archive.file("modules/esp", esp.always.as_bytes());
     archive.file("modules/devices", plan.devices.as_bytes());
+    for (name, bytes) in live {
+        archive.file(&format!("live/{name}"), bytes);
+    }
     Ok(archive.finish())
 }
 

@@ -9,6 +9,11 @@ pub const SECTOR_BYTES: u64 = 512;
 /// Alignment of partitions in bytes, and size of the free space at both ends of the disk.
 pub const ALIGNMENT_BYTES: u64 = 1 << 20;
 
+/// Partition of GRUB. It has the free space before the first one, so that all others have the numbers and
+/// places of released disks.
+const BIOS_OFFSET: u64 = 64 * SECTOR_BYTES;
+const BIOS_KIND: Uuid = Uuid::from_u128(0x2168_6148_6449_6e6f_744e_6565_6445_4649);
+
 const PLAN: &str = include_str!("../layout.yaml");
 
 /// Namespace for the UUIDs of partitions and file systems whose content does not determine one.
@@ -38,7 +43,7 @@ pub struct Partition {
 /// Layout of the disk.
 #[derive(Debug)]
 pub struct Layout {
-    /// Partitions, in order.
+    /// Partitions, by their numbers.
     pub partitions: Vec<Partition>,
     /// Size of the disk in bytes.
     pub bytes: u64,
@@ -69,6 +74,8 @@ fn lay_out(plan: &str) -> Result<Layout, LayoutError> {
         partitions.push(Partition { label, kind, offset, bytes });
         offset += bytes;
     }
+    let (label, bytes) = ("BIOS-BOOT".to_owned(), ALIGNMENT_BYTES - BIOS_OFFSET);
+    partitions.push(Partition { label, kind: BIOS_KIND, offset: BIOS_OFFSET, bytes });
     Ok(Layout { partitions, bytes: offset + ALIGNMENT_BYTES })
 }
 
@@ -93,8 +100,9 @@ mod tests {
 
     #[test]
     fn partitions_are_adjacent_and_root_is_last() {
-        let layout = plan().unwrap();
-        let mut end = ALIGNMENT_BYTES;
+        let mut layout = plan().unwrap();
+        let bios = layout.partitions.pop().unwrap();
+        let mut end = bios.offset + bios.bytes;
         for partition in &layout.partitions {
             assert_eq!(partition.offset, end, "{}", partition.label);
             assert_eq!(partition.bytes % ALIGNMENT_BYTES, 0);
@@ -120,6 +128,7 @@ mod tests {
             assert_eq!(layout.partition(label).unwrap().kind, kind.guid, "{label}");
         };
         check("EFI-SYSTEM", &gpt::partition_types::EFI);
+        check("BIOS-BOOT", &gpt::partition_types::BIOS);
         check("OEM", &gpt::partition_types::LINUX_FS);
         check("ROOT", &gpt::partition_types::LINUX_ROOT_X64);
     }

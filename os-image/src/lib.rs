@@ -6,26 +6,29 @@
 //! rootfs/ ─────────┼─ /usr ─ erofs ─ verity ─ root hash ─┐
 //! corebox ─────────┘                                     ├─ UKI ─ ESP ─┐
 //! corebox-init ─ initrd ─────────────────────────────────┘             ├─ GPT ─ corebox.img
-//!                                     /usr and its hash tree, OEM, ROOT ─┘
+//!                               /usr and its hash tree, OEM, ROOT, GRUB ─┘
 //! ```
 //!
 //! The build needs no loop devices. The same packages and sources give the same bytes, except for
 //! the journals of ROOT and OEM. `docs/formats/image.md` describes the partitions.
 //!
-//! [`debian`] makes a Debian package of the program alone.
+//! [`live`] packs the disk for PXE and as an ISO. [`debian`] makes a Debian package of the program alone.
 //!
 //! **Not here:** building the programs (`xtask`), update payloads, signing.
 
+pub mod apt;
 pub mod cpio;
 pub mod debian;
 pub mod esp;
 pub mod extension;
 pub mod files;
 pub mod filesystems;
+pub mod grub;
 mod ids;
 pub mod image;
 pub mod initrd;
 pub mod layout;
+pub mod live;
 pub mod lock;
 pub mod manifest;
 pub mod modules;

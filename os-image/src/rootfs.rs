@@ -12,16 +12,8 @@ use crate::files;
 const UNITS: &str = "rootfs/usr/lib/systemd/system";
 
 /// Debian programs that the units may call.
-const DEBIAN_PROGRAMS: &[&str] = &[
-    "touch",
-    "containerd",
-    "dockerd",
-    "fsck.fat",
-    "ssh-keygen",
-    "systemctl",
-    "systemd-sysext",
-    "udevadm",
-];
+const DEBIAN_PROGRAMS: &[&str] =
+    &["containerd", "dockerd", "fsck.fat", "ssh-keygen", "systemctl", "systemd-sysext", "udevadm"];
 
 fn units() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(UNITS)

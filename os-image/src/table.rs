@@ -84,6 +84,7 @@ mod tests {
             fixed("USR-B-VERITY"),
             fixed("OEM"),
             fixed("ROOT"),
+            fixed("BIOS-BOOT"),
         ];
         assert_eq!(rows, expected);
     }

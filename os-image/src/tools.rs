@@ -25,6 +25,7 @@ pub const TOOLS: &[(&str, &str)] = &[
     ("objcopy", "binutils"),
     ("systemd-sysusers", "systemd"),
     ("veritysetup", "cryptsetup-bin"),
+    ("xorriso", "xorriso"),
     ("xz", "xz-utils"),
 ];
 

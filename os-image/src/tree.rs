@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::apt::{self, AptError};
 use crate::extension::{self, ExtensionError};
 use crate::files::{self, FileError};
+use crate::grub;
 use crate::ids;
 use crate::initrd::lines;
 use crate::lock::{self, Lock};
@@ -25,6 +27,9 @@ const FINISHED: &str = "finished";
 
 /// File with the extension.
 const DOCKER: &str = "docker.raw";
+
+/// Folder with GRUB.
+const GRUB: &str = "grub";
 
 /// Paths that are not unpacked, because the image does not need them.
 const EXCLUDED: &[&str] = &[
@@ -54,6 +59,9 @@ pub enum TreeError {
     /// The extension with Docker cannot be created.
     #[error(transparent)]
     Extension(#[from] ExtensionError),
+    /// GRUB cannot be fetched.
+    #[error(transparent)]
+    Grub(#[from] AptError),
 }
 
 /// Unpacked tree.
@@ -63,7 +71,9 @@ pub struct Tree {
     pub root: PathBuf,
     /// Extension with Docker.
     pub docker: PathBuf,
-    /// Packages of both.
+    /// Root folder of GRUB's packages.
+    pub grub: PathBuf,
+    /// Packages of all three.
     pub lock: Lock,
 }
 
@@ -98,13 +108,19 @@ pub fn fetch(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
 
 fn open(folder: &Path) -> Result<Tree, TreeError> {
     let lock = Lock::parse(&files::read_text(&folder.join(FINISHED))?)?;
-    Ok(Tree { root: folder.join("tree"), docker: folder.join(DOCKER), lock })
+    Ok(Tree {
+        root: folder.join("tree"),
+        docker: folder.join(DOCKER),
+        grub: folder.join(GRUB),
+        lock,
+    })
 }
 
 /// Returns the cache key of a tree: a hash over everything that determines its content.
 fn key(sources: &str) -> String {
     let mut sum = Sha256::default();
-    let lists = [sources, PACKAGES, ids::PINNED, extension::PACKAGES, extension::DROPPED];
+    let lists =
+        [sources, PACKAGES, ids::PINNED, extension::PACKAGES, extension::DROPPED, grub::PACKAGES];
     for part in lists.into_iter().flat_map(lines).chain(EXCLUDED.iter().copied()) {
         sum.update(part);
         sum.update([0]);
@@ -139,6 +155,7 @@ fn unpack(sources: &str, folder: &Path) -> Result<(), TreeError> {
     let mut lock = lock::read(&tree.join("var/lib/dpkg/status"), &indexes)?;
     files::remove(&indexes)?;
     lock.extend(extension::build(&tree, &list, &folder.join(DOCKER))?);
+    lock.extend(apt::unpack(grub::PACKAGES, &tree, &list, &folder.join(GRUB))?);
     files::write(&folder.join(FINISHED), lock.to_string())?;
     Ok(())
 }

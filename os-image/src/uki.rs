@@ -1,12 +1,14 @@
 //! Unified kernel image: systemd's stub with the kernel, the initrd, the command line and an
-//! os-release as additional sections.
+//! os-release as additional sections. The section `.bios` tells GRUB how to start the same file.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use object::read::pe::PeFile64;
 use object::{Object as _, ObjectSection as _};
 
 use crate::files::{self, FileError};
+use crate::layout::SECTOR_BYTES;
 use crate::tools::{self, ToolError};
 
 /// Alignment of sections in memory, in bytes.
@@ -16,6 +18,9 @@ const PAGE_BYTES: u64 = 4096;
 const PE_POINTER_AT: usize = 0x3c;
 const TIME_IN_HEADER: usize = 8;
 const CHECKSUM_IN_HEADER: usize = 88;
+
+/// Place of the script for GRUB in the file. `grub/disk.cfg` is on machines for good, so it never changes.
+const SCRIPT: Range<usize> = 512 * 512..520 * 512;
 
 /// Error while the image is created.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +34,9 @@ pub enum UkiError {
     /// The program failed.
     #[error("cannot add the sections to systemd's stub")]
     Tool(#[source] ToolError),
+    /// The sections are not where GRUB can read them.
+    #[error("systemd's stub leaves no room for the script of GRUB")]
+    Script,
 }
 
 /// Content of the image.
@@ -52,10 +60,13 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), UkiErro
     let (os_release, cmdline) = (scratch.join("osrel"), scratch.join("cmdline"));
     files::write(&os_release, parts.os_release)?;
     files::write(&cmdline, parts.cmdline)?;
+    let bios = scratch.join("bios");
+    files::write(&bios, vec![0; SCRIPT.end])?;
     // The kernel is last, because it may use the memory after itself.
     let sections: Vec<(&str, PathBuf, u64)> = [
         (".osrel", os_release),
         (".cmdline", cmdline),
+        (".bios", bios),
         (".initrd", parts.initrd.to_owned()),
         (".linux", parts.kernel.to_owned()),
     ]
@@ -75,8 +86,26 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), UkiErro
     tools::run("objcopy", arguments).map_err(UkiError::Tool)?;
     let mut image = files::read(out)?;
     clear_time(&mut image);
+    let script = grub_script(&image, parts.cmdline).ok_or(UkiError::Script)?;
+    image[SCRIPT].copy_from_slice(&script);
     files::write(out, image)?;
     Ok(())
+}
+
+/// Returns the commands that load kernel and initrd from the sectors of the image. Returns `None` if their
+/// place is not inside the section `.bios`.
+fn grub_script(image: &[u8], cmdline: &str) -> Option<Vec<u8>> {
+    let image = PeFile64::parse(image).ok()?;
+    let place = |name| image.section_by_name(name)?.file_range();
+    let sectors = |name| {
+        let (at, bytes) = place(name).filter(|(at, _)| at % SECTOR_BYTES == 0)?;
+        Some(format!("(image){}+{}", at / SECTOR_BYTES, bytes.div_ceil(SECTOR_BYTES)))
+    };
+    let (kernel, initrd) = (sectors(".linux")?, sectors(".initrd")?);
+    let mut script = format!("linux {kernel} {cmdline} $options\ninitrd {initrd}\n").into_bytes();
+    let fits = place(".bios")?.0 <= SCRIPT.start as u64 && script.len() < SCRIPT.len();
+    script.resize(SCRIPT.len(), b'#');
+    fits.then_some(script)
 }
 
 /// Clears the timestamp of objcopy and the checksum over it, which no firmware checks.

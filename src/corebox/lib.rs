@@ -18,6 +18,7 @@ use base::cli::output::Output;
 use base::exit::{Exit, report};
 use etcd::cli::certs;
 use provision::cli::extensions;
+use update::cli::boot;
 
 mod install;
 mod manual;
@@ -30,6 +31,7 @@ mod reset;
 pub const APPLETS: &[Applet] = &[
     provision::cli::coreos_cloudinit::APPLET,
     provision::cli::coreos_setup_environment::APPLET,
+    provision::cli::coreos_metadata::APPLET,
     provision::cli::update_ssh_keys::APPLET,
     etcd::cli::etcd::APPLET,
     etcdctl::APPLET,
@@ -57,12 +59,13 @@ pub fn command(applets: &[Applet]) -> Command {
     let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
     Command::new(BINARY)
         .about("A cluster's operating system in one binary")
-        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox reset [--keep PATH]…\n       corebox OPTION")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox reset [--keep PATH]…\n       corebox OPTION")
         .version(env!("CARGO_PKG_VERSION"))
         .arg(list.action(ArgAction::SetTrue))
         .arg(folder("install", "Link every applet into this folder"))
         .arg(folder("manual", "Write the man pages of all applets into this folder"))
         .arg(folder("completions", "Write completions for bash, zsh and fish into this folder"))
+        .subcommand(boot::command())
         .subcommand(certs::command())
         .subcommand(extensions::command())
         .subcommand(reset::command())
@@ -76,6 +79,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Err(error) => return multicall::print_clap_error(&error, Exit::Usage),
     };
     match matches.subcommand() {
+        Some((boot::NAME, matches)) => return boot::run(matches, output),
         Some((certs::NAME, matches)) => return certs::run(matches, output),
         Some((extensions::NAME, matches)) => return extensions::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),

@@ -6,13 +6,10 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::reset;
 use base::cli::BINARY;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::{Exit, with_hint};
-use etcd::cli::certs;
-use provision::cli::extensions;
 
 /// Runs the program that the arguments name.
 pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -51,11 +48,7 @@ fn pick<'a>(applets: &'a [Applet], args: &'a [OsString]) -> Pick<'a> {
     }
     match args.get(1) {
         None => Pick::Corebox,
-        Some(word)
-            if [certs::NAME, extensions::NAME, reset::NAME].iter().any(|name| word == name) =>
-        {
-            Pick::Corebox
-        }
+        Some(word) if crate::command(applets).find_subcommand(word).is_some() => Pick::Corebox,
         Some(flag) if flag.as_encoded_bytes().starts_with(b"-") => Pick::Corebox,
         Some(name) => find(name, &args[1..]),
     }
@@ -108,6 +101,7 @@ mod tests {
         assert_eq!(picked(&["corebox"]), "corebox");
         assert_eq!(picked(&["corebox", "--list"]), "corebox");
         assert_eq!(picked(&["corebox", "reset", "--keep", "/a"]), "corebox");
+        assert_eq!(picked(&["corebox", "boot", "accept"]), "corebox");
         assert_eq!(picked(&["busybox"]), "unknown busybox");
         assert_eq!(picked(&["corebox", "busybox"]), "unknown busybox");
     }

@@ -10,8 +10,6 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::mount::{MountFlags, mount};
-
 use crate::BootError;
 use crate::modules::{DriverSet, Modules};
 use crate::read;
@@ -20,8 +18,6 @@ use base::image::gpt::{self, Partition};
 use base::image::{RootHash, Uuid};
 
 const BLOCK_DEVICES: &str = "/sys/class/block";
-const EFI_VARIABLES: &str = "/sys/firmware/efi/efivars";
-const BOOT_PARTITION: &str = "LoaderDevicePartUUID-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
 
 /// Unit of a disk's size in sysfs, independent of its sector size.
 const SYSFS_SECTOR_BYTES: u64 = 512;
@@ -59,17 +55,38 @@ struct Disk {
 }
 
 /// Finds the partitions of the system with this root hash. Waits for slow disks and controllers.
-pub(crate) fn find(hash: &RootHash, modules: &mut Modules<'_>) -> Result<Slot, BootError> {
-    let booted = boot_partition();
+/// `booted` is the partition with the boot loader.
+pub(crate) fn find(
+    hash: &RootHash,
+    booted: Option<Uuid>,
+    modules: &mut Modules<'_>,
+) -> Result<Slot, BootError> {
+    let found = wait_for(modules, |attempt| {
+        let booted = booted.filter(|_| attempt < BOOT_DISK_ATTEMPTS);
+        Ok(choose(disks_with(hash)?, booted).and_then(|disk| device_nodes(&disk)))
+    })?;
+    found.ok_or_else(|| BootError::NoDisk { hash: hash.to_string() })
+}
+
+/// Loads the drivers of disks until `look` finds something. It gets the number of the attempt.
+pub(crate) fn wait_for<T>(
+    modules: &mut Modules<'_>,
+    look: impl Fn(u32) -> Result<Option<T>, BootError>,
+) -> Result<Option<T>, BootError> {
     for attempt in 0..ATTEMPTS_MAX {
         modules.load_drivers(if attempt == 0 { DriverSet::Quick } else { DriverSet::All });
-        let booted = booted.filter(|_| attempt < BOOT_DISK_ATTEMPTS);
-        if let Some(slot) = choose(disks_with(hash)?, booted).and_then(|disk| device_nodes(&disk)) {
-            return Ok(slot);
+        if let Some(found) = look(attempt)? {
+            return Ok(Some(found));
         }
         sleep(RETRY_DELAY);
     }
-    Err(BootError::NoDisk { hash: hash.to_string() })
+    Ok(None)
+}
+
+/// Returns the nodes of all disks and partitions.
+pub(crate) fn block_devices() -> Result<Vec<PathBuf>, BootError> {
+    let names = file_names(Path::new(BLOCK_DEVICES))?;
+    Ok(names.iter().map(|name| Path::new("/dev").join(name)).collect())
 }
 
 fn disks_with(hash: &RootHash) -> Result<Vec<Disk>, BootError> {
@@ -149,25 +166,6 @@ fn choose(disks: Vec<Disk>, booted: Option<Uuid>) -> Option<Disk> {
     disks.into_iter().find(fits)
 }
 
-/// Returns the UUID of the partition that contains systemd-boot.
-fn boot_partition() -> Option<Uuid> {
-    mount("efivarfs", EFI_VARIABLES, "efivarfs", MountFlags::RDONLY, None).ok()?;
-    let value = fs::read(Path::new(EFI_VARIABLES).join(BOOT_PARTITION)).ok();
-    rustix::mount::unmount(EFI_VARIABLES, rustix::mount::UnmountFlags::empty()).ok();
-    uuid_of_variable(&value?)
-}
-
-/// Parses a UUID in an EFI variable: four bytes of attributes, then UTF-16 text.
-fn uuid_of_variable(value: &[u8]) -> Option<Uuid> {
-    let text = value.get(4..)?.chunks_exact(2).map(|unit| char::from(unit[0]));
-    let digits: Vec<u8> = text
-        .filter_map(|digit| digit.to_digit(16))
-        .map(|digit| u8::try_from(digit).unwrap_or(0))
-        .collect();
-    let bytes: Vec<u8> = digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect();
-    Some(Uuid(bytes.try_into().ok()?))
-}
-
 fn free_after(disk: &Disk, partition: u32) -> Option<u64> {
     let sector_bytes = sysfs_number(&disk.name, "queue/logical_block_size")?;
     let sectors = sysfs_number(&disk.name, "size")? * SYSFS_SECTOR_BYTES / sector_bytes;
@@ -223,17 +221,5 @@ mod tests {
         assert_eq!(chosen(None).as_deref(), Some("vda"));
         assert_eq!(chosen(Some(2)).as_deref(), Some("vdb"));
         assert_eq!(chosen(Some(3)), None);
-    }
-
-    #[test]
-    fn uuid_in_an_efi_variable_is_utf_16() {
-        let mut value = vec![6, 0, 0, 0];
-        for unit in "00112233-4455-6677-8899-AABBCCDDEEFF\0".encode_utf16() {
-            value.extend(unit.to_le_bytes());
-        }
-        let uuid = uuid_of_variable(&value).unwrap();
-        assert_eq!(format!("{uuid:?}"), "00112233445566778899aabbccddeeff");
-        assert_eq!(uuid_of_variable(&value[..20]), None);
-        assert_eq!(uuid_of_variable(&[]), None);
     }
 }

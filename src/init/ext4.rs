@@ -1,8 +1,10 @@
-//! Superblock of ext4: size of the file system, and reasons for a check.
+//! Superblock of ext4: name and size of the file system, and reasons for a check.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
+
+use base::image::Uuid;
 
 /// Offset and size of the superblock, in bytes.
 pub(crate) const SUPERBLOCK_AT: u64 = 1024;
@@ -47,6 +49,16 @@ impl Superblock {
         let superblock = Self(*bytes);
         let is_ext4 = superblock.u16_at(56) == MAGIC && superblock.u32_at(24) <= BLOCK_SHIFT_MAX;
         is_ext4.then_some(superblock)
+    }
+
+    /// Returns the label of the file system.
+    pub(crate) fn label(&self) -> &[u8] {
+        self.0[120..136].split(|byte| *byte == 0).next().unwrap_or_default()
+    }
+
+    /// Returns the UUID of the file system.
+    pub(crate) fn uuid(&self) -> Uuid {
+        Uuid(std::array::from_fn(|at| self.0[104 + at]))
     }
 
     /// Returns the size of the file system in bytes, or `None` on an overflow.

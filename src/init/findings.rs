@@ -2,14 +2,16 @@
 //! partitions of the boot disk. They avoid work that most boots do not need, programs that would only
 //! look for it, and partitions of other disks with the same labels.
 
-use std::fs::File;
+use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use rustix::mount::MountFlags;
+use rustix::mount::{MountFlags, mount_move};
 
 use crate::BootError;
+use crate::live;
 use crate::sysroot::{create_folder, mount_filesystem};
+use base::image::LIVE;
 
 /// `/run` and the folder in it, relative to the new root.
 const RUN: &str = "run";
@@ -19,9 +21,15 @@ const FOLDER: &str = "run/corebox";
 const OPTIONS: &str = "mode=0755,size=20%,nr_inodes=800k";
 
 /// ROOT can grow.
-pub(crate) const GROW: &str = "grow";
+pub(crate) const GROW: &str = "/run/corebox/grow";
 /// This machine has its own users, so an update of `/usr` may require additions to them.
-pub(crate) const OWN_USERS: &str = "own-users";
+pub(crate) const OWN_USERS: &str = "/run/corebox/own-users";
+
+const AUTOLOGIN: &str =
+    "[Service]\nSetCredential=agetty.autologin:core\nSetCredential=login.noauth:yes\n";
+
+const LIVE_MESSAGE: &str = "This system runs from memory, and does not update itself.\n\
+                            `sudo coreos-install -d DISK -c CONFIG` installs it.\n";
 
 /// Files of the upper `/etc` layer with the machine's own users.
 const USER_FILES: &[&str] = &["passwd", "group", "shadow", "gshadow"];
@@ -32,27 +40,88 @@ pub(crate) fn has_own_users(etc: &Path) -> bool {
     USER_FILES.iter().any(|name| etc.join(name).exists())
 }
 
-/// Mounts `/run`, which systemd takes over, and creates a file or a link for each finding.
-pub(crate) fn write(names: &[&str], links: &[(&str, &Path)]) -> Result<(), BootError> {
-    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::STRICTATIME;
-    mount_filesystem("tmpfs", RUN, "tmpfs", flags, Some(OPTIONS))?;
-    create_folder(Path::new(FOLDER), 0o755)?;
-    for name in names {
-        let path = Path::new(FOLDER).join(name);
-        File::create(&path).map_err(|source| BootError::Create { path, source })?;
+/// Findings of one boot.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// Files with their content, by their paths on the running machine.
+    pub(crate) files: Vec<(String, &'static str)>,
+    /// Names of links in `/run/corebox`, with their devices.
+    pub(crate) links: Vec<(&'static str, PathBuf)>,
+    /// `true` if the system runs from memory.
+    pub(crate) is_live: bool,
+}
+
+impl Findings {
+    /// Adds an empty file if a condition holds.
+    pub(crate) fn note(&mut self, path: &str, holds: bool) {
+        self.files.extend(holds.then(|| (path.to_owned(), "")));
     }
-    for (name, device) in links {
-        let path = Path::new(FOLDER).join(name);
-        symlink(device, &path).map_err(|source| BootError::Create { path, source })?;
+
+    /// Lets the consoles that `coreos.autologin` names log in `core` without a password.
+    pub(crate) fn add_autologin(&mut self, cmdline: &str) {
+        for word in cmdline.split_ascii_whitespace() {
+            let (name, terminal) = word.split_once('=').unwrap_or((word, ""));
+            let is_terminal =
+                terminal.is_empty() || ["tty", "hvc"].iter().any(|kind| terminal.starts_with(kind));
+            if name == "coreos.autologin" && is_terminal && !terminal.contains('/') {
+                self.files.extend(["getty", "serial-getty"].map(|unit| {
+                    (
+                        format!(
+                            "/run/systemd/system/{unit}@{terminal}.service.d/10-autologin.conf"
+                        ),
+                        AUTOLOGIN,
+                    )
+                }));
+            }
+        }
     }
-    Ok(())
+
+    /// Mounts `/run`, which systemd takes over, and fills it.
+    pub(crate) fn write(mut self) -> Result<(), BootError> {
+        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::STRICTATIME;
+        mount_filesystem("tmpfs", RUN, "tmpfs", flags, Some(OPTIONS))?;
+        create_folder(Path::new(FOLDER), 0o755)?;
+        if self.is_live {
+            let place = Path::new(LIVE.trim_start_matches('/'));
+            create_folder(place, 0o755)?;
+            mount_move(live::UNPACKED, place)
+                .map_err(|source| BootError::Mount { what: LIVE.to_owned(), source })?;
+            let messages = ["/run/motd.d/10-live", "/run/issue.d/live.issue"];
+            self.files.extend(messages.map(|path| (path.to_owned(), LIVE_MESSAGE)));
+        }
+        for (path, text) in self.files {
+            let path = PathBuf::from(path.trim_start_matches('/'));
+            let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+            made.and_then(|()| fs::write(&path, text))
+                .map_err(|source| BootError::Create { path, source })?;
+        }
+        for (name, device) in self.links {
+            let path = Path::new(FOLDER).join(name);
+            symlink(device, &path).map_err(|source| BootError::Create { path, source })?;
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
+
+    #[test]
+    fn autologin_is_for_all_consoles_or_a_named_one() {
+        let units = |cmdline| {
+            let mut findings = Findings::default();
+            findings.add_autologin(cmdline);
+            let unit = |(path, _): &(String, _)| path.split('/').nth(4).unwrap().to_owned();
+            findings.files.iter().map(unit).collect::<Vec<_>>()
+        };
+        assert_eq!(
+            units("quiet coreos.autologin"),
+            ["getty@.service.d", "serial-getty@.service.d"]
+        );
+        assert_eq!(units("coreos.autologin=ttyS1")[1], "serial-getty@ttyS1.service.d");
+        assert!(units("coreos.autologin=0 coreos.autologin=tty/.. coreos.autologins").is_empty());
+    }
 
     #[test]
     fn every_user_file_counts() {

@@ -18,7 +18,9 @@ use crate::read;
 
 const FOLDER: &str = "/modules";
 /// List of modules for every machine, in load order.
-const ALWAYS: &str = "/modules/always";
+pub(crate) const ALWAYS: &str = "/modules/always";
+/// List of modules that mount the EFI system partition.
+pub(crate) const ESP: &str = "/modules/esp";
 /// List of device patterns, each with the modules for the device in load order.
 const DEVICES: &str = "/modules/devices";
 const NO_PARAMETERS: &CStr = c"";
@@ -62,9 +64,9 @@ impl<'a> Modules<'a> {
         Ok(Self { drivers, loaded: BTreeSet::new(), log })
     }
 
-    /// Loads the modules for every machine.
-    pub(crate) fn load_common(&mut self) -> Result<(), BootError> {
-        let files = read(ALWAYS)?;
+    /// Loads the modules of a list.
+    pub(crate) fn load_list(&mut self, list: &str) -> Result<(), BootError> {
+        let files = read(list)?;
         self.load(&files.lines().collect::<Vec<_>>(), NO_PARAMETERS);
         Ok(())
     }

@@ -79,10 +79,15 @@ pub(crate) fn mount_usr(device: &Path) -> Result<(), BootError> {
     LINKS.iter().try_for_each(|(name, target)| link(&Path::new("/").join(name), target))
 }
 
-/// Mounts ROOT and `/etc`, moves `/usr` there, and creates missing folders.
-pub(crate) fn assemble(root: &Path, log: &dyn Fn(&str)) -> Result<RootFindings, BootError> {
+/// Mounts ROOT and `/etc`, moves `/usr` there, and creates missing folders. Without a device, ROOT is in memory.
+pub(crate) fn assemble(root: Option<&Path>, log: &dyn Fn(&str)) -> Result<RootFindings, BootError> {
     create_folder(Path::new(SYSROOT), 0o755)?;
-    mount_filesystem(root, SYSROOT, "ext4", MountFlags::empty(), None)?;
+    match root {
+        Some(root) => mount_filesystem(root, SYSROOT, "ext4", MountFlags::empty(), None)?,
+        None => {
+            mount_filesystem("tmpfs", SYSROOT, "tmpfs", MountFlags::empty(), Some("mode=0755"))?;
+        }
+    }
     chdir(SYSROOT).map_err(|source| BootError::Enter { source })?;
     reset::run(Path::new("."), log);
     for (name, mode) in FOLDERS {

@@ -29,6 +29,9 @@ const TARGET_BYTES: usize = 40;
 /// parameters.
 const REQUEST_BYTES: usize = 2048;
 
+/// End of a table that makes a corrupt block restart the machine.
+const PANICS: &str = " 1 panic_on_corruption";
+
 const READ_ONLY: u32 = 1;
 
 const CREATE: Opcode = opcode::read_write::<[u8; HEADER_BYTES]>(0xfd, 3);
@@ -40,7 +43,14 @@ const LOAD: Opcode = opcode::read_write::<[u8; HEADER_BYTES]>(0xfd, 9);
 struct Request([u8; REQUEST_BYTES]);
 
 /// Creates the verity device for `data` and its hash tree. Returns the device node.
-pub(crate) fn open(data: &Path, tree: &Path, hash: &RootHash) -> Result<PathBuf, BootError> {
+///
+/// With `probes`, a wrong hash of the first block is an error instead of a panic of the kernel.
+pub(crate) fn open(
+    data: &Path,
+    tree: &Path,
+    hash: &RootHash,
+    probes: bool,
+) -> Result<PathBuf, BootError> {
     let unreadable = |source| BootError::Read { path: tree.into(), source };
     let mut head = [0; SUPERBLOCK_BYTES];
     File::open(tree).and_then(|mut file| file.read_exact(&mut head)).map_err(unreadable)?;
@@ -52,9 +62,19 @@ pub(crate) fn open(data: &Path, tree: &Path, hash: &RootHash) -> Result<PathBuf,
     let failed = |step| move |source| BootError::DeviceMapper { step, source };
     let sectors = superblock.data_blocks * u64::from(BLOCK_BYTES / 512);
     let minor = minor(&send::<CREATE>(&control, create_request()).map_err(failed("create"))?);
-    send::<LOAD>(&control, load_request(sectors, &table)).map_err(failed("load"))?;
-    send::<RESUME>(&control, device_request(0)).map_err(failed("start"))?;
-    Ok(format!("/dev/dm-{minor}").into())
+    let start = |table: &str| {
+        send::<LOAD>(&control, load_request(sectors, table)).map_err(failed("load"))?;
+        send::<RESUME>(&control, device_request(0)).map_err(failed("start"))
+    };
+    let device = PathBuf::from(format!("/dev/dm-{minor}"));
+    if probes {
+        start(table.trim_end_matches(PANICS))?;
+        File::open(&device)
+            .and_then(|mut file| file.read_exact(&mut head))
+            .map_err(BootError::Corrupt)?;
+    }
+    start(&table)?;
+    Ok(device)
 }
 
 /// Returns the parameters of the kernel's `verity` target.
@@ -62,7 +82,7 @@ fn table(superblock: &Superblock, data: &Path, tree: &Path, hash: &RootHash) -> 
     let salt = hex(&superblock.salt);
     let salt = if salt.is_empty() { "-" } else { &salt };
     format!(
-        "1 {} {} {BLOCK_BYTES} {BLOCK_BYTES} {} 1 sha256 {hash} {salt} 1 panic_on_corruption",
+        "1 {} {} {BLOCK_BYTES} {BLOCK_BYTES} {} 1 sha256 {hash} {salt}{PANICS}",
         data.display(),
         tree.display(),
         superblock.data_blocks,

@@ -56,6 +56,14 @@ pub struct Partition {
     last_sector: u64,
 }
 
+impl Partition {
+    /// Returns its place on the disk in bytes.
+    pub fn bytes(&self, sector_bytes: u64) -> std::ops::Range<u64> {
+        let end = self.last_sector.max(self.first_sector).saturating_add(1);
+        self.first_sector.saturating_mul(sector_bytes)..end.saturating_mul(sector_bytes)
+    }
+}
+
 /// Partition numbers for one boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slot {

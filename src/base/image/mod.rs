@@ -13,6 +13,12 @@ use crate::hex::{from_hex, hex};
 /// GUID of a disk as the build writes it. The first boot replaces it by a random one.
 pub const NEW_DISK: Uuid = Uuid([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
 
+/// File that exists while the running system is on trial, and may still fall back.
+pub const TRIAL_MARK: &str = "/run/corebox-on-trial";
+
+/// Folder that only a system in memory has, with its disk image `corebox.img`.
+pub const LIVE: &str = "/run/corebox/live";
+
 /// Option of the kernel command line that carries the root hash.
 const CMDLINE_OPTION: &str = "usrhash=";
 

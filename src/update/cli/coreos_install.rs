@@ -12,13 +12,15 @@ use crate::engine::daemon::Seams;
 use crate::engine::download::Download;
 use crate::installer::{
     ConfigError, Image, ImageError, OpenError, Target, TargetError, add_cloud_config,
-    read_partitions, write,
+    add_kernel_options, read_partitions, write,
 };
+use crate::wire::boot_files::KernelOptions;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::cli::applet::Applet;
 use base::cli::daemon;
 use base::cli::output::Output;
 use base::exit::{Exit, Hint, report};
+use base::image::LIVE;
 use base::tasks::blocking;
 
 /// The entry in the table of applets.
@@ -37,10 +39,11 @@ const IMAGE: &str = "corebox.img.zst";
 
 /// Install the operating system on a disk
 ///
-/// Erases the disk. An image from a URL must be signed; one from a file is verified if `FILE.sig` exists.
+/// Erases the disk. An image from a URL must be signed; one from a file is verified if `FILE.sig` exists. A system
+/// that runs from memory installs itself unless an image is named.
 #[derive(Debug, Parser)]
 #[command(name = NAME, disable_version_flag = true)]
-#[command(group = ArgGroup::new("source").required(true))]
+#[command(group = ArgGroup::new("source").required(!Path::new(LIVE).exists()))]
 struct Cli {
     /// Disk to install on, such as `/dev/sda`
     #[arg(short, value_name = "DEVICE")]
@@ -61,6 +64,10 @@ struct Cli {
     /// Cloud-config that each boot applies
     #[arg(short, value_name = "CLOUD-CONFIG")]
     cloud_config: Option<PathBuf>,
+
+    /// Options that each boot adds to the kernel command line
+    #[arg(long, value_name = "OPTIONS", value_parser = KernelOptions::parse)]
+    kernel_options: Option<KernelOptions>,
 
     /// Public key that has signed the image [default: those of this machine]
     #[arg(long, value_name = "FILE")]
@@ -187,19 +194,22 @@ async fn install(
     };
     blocking(write).await?;
     read_partitions(host, &device_path).await?;
+    let partitions = || Target::examine(disk, host, &device_path).map(|target| target.partitions);
     if let Some(config) = config {
-        let target = Target::examine(disk, host, &device_path)?;
-        add_cloud_config(host, &target.partitions, &config).await?;
+        add_cloud_config(host, &partitions()?, &config).await?;
+    }
+    if let Some(options) = &cli.kernel_options {
+        add_kernel_options(host, &partitions()?, options).await?;
     }
     output.line(format_args!("{} boots CoreBox now", cli.device.display()));
     Ok(())
 }
 
 async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Image, OpenError> {
-    if let Some(path) = &cli.file {
-        return Image::in_file(&*seams.disk, path);
-    }
-    let base = cli.base_url.as_deref().unwrap_or_default().trim_end_matches('/');
+    let Some(base) = cli.base_url.as_deref().map(|base| base.trim_end_matches('/')) else {
+        let own = Path::new(LIVE).join("corebox.img");
+        return Image::in_file(&*seams.disk, cli.file.as_ref().unwrap_or(&own));
+    };
     let version = cli.version.as_ref().map(|version| format!("/{version}")).unwrap_or_default();
     Image::at_url(&seams.web, format!("{base}{version}/{IMAGE}"), &Download::default(), stop).await
 }

@@ -1,5 +1,6 @@
-//! Command lines of the update engine, `omahad`, locksmith and `coreos-install`. No decisions here.
+//! Command lines of the update engine, `omahad`, locksmith, `coreos-install` and `corebox boot`. No decisions here.
 
+pub mod boot;
 mod connection;
 pub mod coreos_install;
 mod locksmith;

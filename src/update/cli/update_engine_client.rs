@@ -101,6 +101,10 @@ fn run(cli: Cli) -> Exit {
 }
 
 async fn act(cli: Cli, output: &mut Output) -> Result<Exit, UpdateClientError> {
+    if std::path::Path::new(base::image::LIVE).exists() {
+        let why = "this system runs from memory, and does not update itself";
+        return Err(UpdateClientError::Refused(why.to_owned()));
+    }
     let client = UpdateClient::connect().await?;
     match cli.verb {
         Some(Verb::Update { to, file, pin }) => {

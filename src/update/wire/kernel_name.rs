@@ -49,6 +49,16 @@ impl KernelName {
         let version = Some(version).filter(|version| !version.is_empty())?.to_owned();
         Some(Self { generation: number(generation)?, version, tries })
     }
+
+    /// Returns the name after further boots.
+    #[must_use]
+    pub fn after(self, boots: u32) -> Self {
+        let count = |Tries { left, done }| Tries {
+            left: left.saturating_sub(boots),
+            done: done.saturating_add(boots),
+        };
+        Self { tries: self.tries.map(count), ..self }
+    }
 }
 
 impl Tries {

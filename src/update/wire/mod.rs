@@ -1,5 +1,6 @@
 //! Formats of updates that other programs or later versions read. Pure: bytes in, values out.
 
+pub mod boot_files;
 pub mod crau;
 pub mod fleet_lock;
 pub mod hash_tree;

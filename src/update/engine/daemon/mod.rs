@@ -281,10 +281,14 @@ impl Engine {
         while Instant::now() < until {
             let seams = self.seams.clone();
             let is_accepted = move || {
-                let slots = slots(&seams)?.status()?;
-                let running = slots.into_iter().find(|slot| slot.running);
+                let slots = slots(&seams)?;
+                let running = slots.status()?.into_iter().find(|slot| slot.running);
                 let kernel = running.and_then(|slot| slot.kernel);
-                Ok::<_, EngineError>(kernel.is_some_and(|kernel| kernel.tries.is_none()))
+                if kernel.is_none_or(|kernel| kernel.tries.is_some()) {
+                    return Ok(false);
+                }
+                slots.count_tries()?;
+                Ok::<_, EngineError>(true)
             };
             match blocking(is_accepted).await {
                 Ok(true) | Err(EngineError::NoSlots(_) | EngineError::NoRootHash(_)) => return,

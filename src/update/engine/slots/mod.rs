@@ -17,6 +17,7 @@ use object::{Object as _, ObjectSection as _};
 
 use crate::engine::partition_table::{PartitionTable, TableError};
 use crate::engine::stored_tree;
+use crate::wire::boot_files::{GRUB_RECORD, TriedKernel};
 use crate::wire::hash_tree::{BadTree, HashTree};
 use crate::wire::kernel_name::{KernelName, TRIES, Tries};
 use base::disk::{Disk, DiskFile};
@@ -243,7 +244,44 @@ impl Slots {
             self.disk.remove(&path).map_err(failed(&path))?;
         }
         self.sync_names()?;
+        // The next image may get the name of a removed one.
+        self.count_tries()?;
         Ok(EmptySlot { slots: self.clone(), name })
+    }
+
+    /// Ends the trial of the running system. Returns the new name of its kernel image.
+    pub fn accept(&self) -> Result<KernelName, SlotError> {
+        self.count_tries()?;
+        let running = self.status()?.into_iter().find(|slot| slot.running);
+        let name = running.and_then(|slot| slot.kernel).ok_or(SlotError::NotRunning)?;
+        let accepted = KernelName { tries: None, ..name.clone() };
+        if accepted != name {
+            self.rename(&name.to_string(), &accepted)?;
+        }
+        Ok(accepted)
+    }
+
+    /// Moves the tries that GRUB has recorded into the name of the kernel image, where systemd-boot counts them.
+    pub fn count_tries(&self) -> Result<(), SlotError> {
+        let path = self.devices.esp.join(GRUB_RECORD);
+        let record = match base::disk::read(&*self.disk, &path) {
+            // Disks of early versions have no GRUB.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            record => record.map_err(failed(&path))?,
+        };
+        let none = TriedKernel::none();
+        if record == none {
+            return Ok(());
+        }
+        if let Some(TriedKernel { name, tries }) = TriedKernel::parse(&record)
+            && let Some(parsed) = KernelName::parse(&name)
+            && self.files()?.contains(&self.devices.kernels.join(&name))
+        {
+            // The record does not apply to the new name, so a loss of power counts nothing twice.
+            self.rename(&name, &parsed.after(tries))?;
+        }
+        let clear = |file: Arc<dyn DiskFile>| file.write_at(0, &none).and_then(|()| file.sync());
+        self.disk.open(&path).and_then(clear).map_err(failed(&path))
     }
 
     /// Returns the name of the other slot's kernel image.
@@ -347,6 +385,9 @@ impl Slots {
         let path = self.devices.kernels.join(from);
         let to = self.devices.kernels.join(to.to_string());
         self.disk.rename(&path, &to).map_err(failed(&path))?;
+        // FAT keeps size and place of a file beside its name, and Linux writes them only with the file. After a
+        // sync of the folder alone, the disk has an empty file.
+        self.disk.open(&to).and_then(|file| file.sync()).map_err(failed(&to))?;
         self.sync_names()
     }
 

@@ -186,6 +186,36 @@ fn new_system_runs_after_the_next_boot() {
 }
 
 #[test]
+fn tries_of_grub_move_into_the_name_once() {
+    let (old, new) = (System::new("1.0.0", 1), System::new("2.0.0", 2));
+    let disk = installed(&old);
+    disk.create_folder(Path::new("/boot/grub")).unwrap();
+    let record = Path::new(ESP).join(GRUB_RECORD);
+    let start = |tries: &str| {
+        let text =
+            format!("# GRUB Environment Block\ntried=corebox-2-2.0.0+3.efi\ntries={tries}\n");
+        disk.open(&record).unwrap().write_at(0, text.as_bytes()).unwrap();
+    };
+    install(&disk, &old, &new).unwrap();
+    start("xxx");
+    install(&disk, &old, &new).unwrap();
+    assert_eq!(
+        base::disk::read(&disk, &record).unwrap(),
+        TriedKernel::none(),
+        "the name is used again"
+    );
+    for _ in 0..2 {
+        start("xx");
+        slots(&disk, &old).count_tries().unwrap();
+        let other = slots(&disk, &old).other().unwrap().unwrap();
+        assert_eq!(other.to_string(), "corebox-2-2.0.0+1-2.efi");
+    }
+    for _ in 0..2 {
+        assert_eq!(slots(&disk, &new).accept().unwrap().to_string(), "corebox-2-2.0.0.efi");
+    }
+}
+
+#[test]
 fn files_of_a_file_system_check_are_removed() {
     let (old, new) = (System::new("1.0.0", 1), System::new("2.0.0", 2));
     let disk = installed(&old);

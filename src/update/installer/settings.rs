@@ -1,21 +1,21 @@
-//! Puts a cloud-config on the new disk, for its first and all later boots.
+//! Puts a cloud-config and kernel options on the new disk, for its first and all later boots.
 
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::wire::boot_files::{KernelOptions, OPTIONS};
 use base::durable_file::{self, Attributes, WriteError};
 use base::host::{Host, Program};
 
-/// Partition for the file, and its place there.
-const PARTITION: &str = "ROOT";
-const FILE: &str = "var/lib/coreos-install/user_data";
+/// Place of the cloud-config on ROOT.
+const CLOUD_CONFIG: &str = "var/lib/coreos-install/user_data";
 
 /// Time limit for a program.
 const DEADLINE: Duration = Duration::from_mins(1);
 
-/// Error while the cloud-config is written.
+/// Error while a setting is written.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A program failed.
@@ -26,9 +26,9 @@ pub enum ConfigError {
         /// Its message.
         reason: String,
     },
-    /// The new disk has no partition ROOT.
-    #[error("the kernel does not show the partition `{PARTITION}` of the new disk")]
-    NoPartition,
+    /// The new disk lacks a partition.
+    #[error("the kernel does not show the partition `{0}` of the new disk")]
+    NoPartition(&'static str),
     /// The file cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -48,15 +48,32 @@ pub async fn add_cloud_config(
     partitions: &[(PathBuf, String)],
     config: &[u8],
 ) -> Result<(), ConfigError> {
-    let root = partitions.iter().find(|(_, label)| label == PARTITION);
-    let (root, _) = root.ok_or(ConfigError::NoPartition)?;
+    add_file(host, partitions, ("ROOT", CLOUD_CONFIG), config).await
+}
+
+/// Writes kernel options to the EFI system partition.
+pub async fn add_kernel_options(
+    host: &dyn Host,
+    partitions: &[(PathBuf, String)],
+    options: &KernelOptions,
+) -> Result<(), ConfigError> {
+    add_file(host, partitions, ("EFI-SYSTEM", OPTIONS), &options.to_file()).await
+}
+
+async fn add_file(
+    host: &dyn Host,
+    partitions: &[(PathBuf, String)],
+    (label, path): (&'static str, &str),
+    bytes: &[u8],
+) -> Result<(), ConfigError> {
+    let found = partitions.iter().find(|(_, own)| own == label);
+    let (device, _) = found.ok_or(ConfigError::NoPartition(label))?;
     let folder = std::env::temp_dir().join(format!("coreos-install-{}", std::process::id()));
     std::fs::create_dir(&folder).map_err(ConfigError::Folder)?;
-    let mount = [root.as_os_str(), folder.as_os_str()];
+    let mount = [device.as_os_str(), folder.as_os_str()];
     let written = match run(host, "mount", &mount).await {
         Ok(()) => {
-            let file = folder.join(FILE);
-            let written = durable_file::replace(&file, config, Attributes::mode(0o600));
+            let written = durable_file::replace(&folder.join(path), bytes, Attributes::mode(0o600));
             let unmounted = run(host, "umount", &[folder.as_os_str()]).await;
             written.map_err(ConfigError::from).and(unmounted)
         }
