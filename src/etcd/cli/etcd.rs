@@ -15,6 +15,7 @@ use crate::daemon::config::{self, Config};
 use crate::daemon::config_error::ConfigError;
 use crate::daemon::config_file::{self, ConfigFileError};
 use crate::daemon::flag::Flag;
+use crate::daemon::old_addresses;
 use crate::daemon::run::{self, Context, Notification};
 use crate::daemon::unsupported_flags::{UNSUPPORTED, described};
 use crate::server::version::SERVER_VERSION;
@@ -158,7 +159,7 @@ fn settings(matches: &ArgMatches) -> Result<Config, SettingsError> {
     let given =
         |name: &str| matches.get_one::<String>(name).cloned().or_else(|| from_environment(name));
     let Some(path) = given("config-file").filter(|path| !path.is_empty()) else {
-        return Ok(Config::read(given)?);
+        return Ok(Config::read(|name| old_addresses::value(name, given, is_own))?);
     };
     let mut bytes = Vec::new();
     let limit = config_file::BYTES_MAX as u64 + 1;
@@ -167,7 +168,13 @@ fn settings(matches: &ArgMatches) -> Result<Config, SettingsError> {
     let known = |name: &str| config::all().find(|flag| flag.name == name);
     let file = config_file::read(&bytes, known);
     let file = file.map_err(|source| SettingsError::File { path, source })?;
-    Ok(Config::read(|name| file.get(name).cloned())?)
+    let given = |name: &str| file.get(name).cloned();
+    Ok(Config::read(|name| old_addresses::value(name, given, is_own))?)
+}
+
+/// Returns `false` for an address that this machine does not have. A name is taken for its own.
+fn is_own(host: &str) -> bool {
+    host.parse().ok().is_none_or(|ip: std::net::IpAddr| std::net::UdpSocket::bind((ip, 0)).is_ok())
 }
 
 /// Returns the value of the environment variable of a flag.

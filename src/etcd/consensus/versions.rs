@@ -27,9 +27,6 @@ pub const RELEASED: u32 = 1;
 /// Version from which on changes of the v3 keys have an author, and there are users and roles.
 pub const USERS: u32 = 3;
 
-/// File that exists while the system of this machine is on trial.
-pub const TRIAL_MARK: &str = "/run/corebox-on-trial";
-
 /// Key of the cluster's version among the published names. No member has this id.
 const CLUSTER_KEY: u64 = 0;
 /// Name in that entry.

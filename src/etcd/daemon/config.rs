@@ -289,11 +289,10 @@ fn needs_no_feature(flag: &Flag, value: &str) -> bool {
     ["", "false", "off"].contains(&value) || flag.harmless.contains(&value)
 }
 
-/// Returns the value that is given under the old name of a flag, as a value of the new flag.
+/// Returns the value that is given under the old name of a flag.
 fn old_value(given: impl Fn(&str) -> Option<String>, name: &str) -> Option<String> {
     let (_, old) = OLD_NAMES.iter().find(|(new, _)| *new == name)?;
-    let is_address = name.ends_with("-urls");
-    given(old).map(|value| if is_address { format!("http://{value}") } else { value })
+    given(old)
 }
 
 fn initial_members(
@@ -578,18 +577,6 @@ mod tests {
         let config = read(&[("snapshot-count", "5"), ("vv", "true")]).unwrap();
         let names: Vec<_> = config.ignored.iter().map(|(name, _)| *name).collect();
         assert_eq!(names, ["snapshot-count", "vv"]);
-    }
-
-    #[test]
-    fn address_flags_of_etcd_0_4_are_supported() {
-        let old =
-            [("addr", "10.0.0.1:4001"), ("bind-addr", "0.0.0.0:4001"), ("peer-addr", "a:7001")];
-        let config = read(&old).unwrap();
-        assert_eq!(config.advertise_client, ["http://10.0.0.1:4001"]);
-        assert_eq!(config.listen_client[0].to_string(), "http://0.0.0.0:4001");
-        assert_eq!(config.advertise_peer, ["http://a:7001"]);
-        let both = read(&[("addr", "a:1"), ("advertise-client-urls", "http://b:2")]).unwrap();
-        assert_eq!(both.advertise_client, ["http://b:2"]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub mod existing_cluster;
 pub mod flag;
 pub mod log_folder;
 mod new_data_dir;
+pub mod old_addresses;
 pub mod restore;
 pub mod run;
 pub mod security;

@@ -381,7 +381,7 @@ fn member_options(
         auto_compaction: config.auto_compaction,
         joins: identity.joins,
         strict_changes: config.strict_changes,
-        trial_mark: Some(crate::consensus::versions::TRIAL_MARK.into()),
+        trial_mark: Some(base::image::TRIAL_MARK.into()),
         ..Options::new(identity.member, identity.initial_cluster(), data.member())
     }
 }

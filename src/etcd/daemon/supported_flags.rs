@@ -4,17 +4,13 @@
 
 use crate::daemon::flag::{Flag, used};
 
-/// Flags and their old names.
-pub(super) const OLD_NAMES: [(&str, &str); 9] = [
+/// Flags and their old names. Those of addresses are in [`super::old_addresses`].
+pub(super) const OLD_NAMES: [(&str, &str); 5] = [
     ("log-outputs", "log-output"),
     ("watch-progress-notify-interval", "experimental-watch-progress-notify-interval"),
     ("compact-hash-check-enabled", "experimental-compact-hash-check-enabled"),
     ("compact-hash-check-time", "experimental-compact-hash-check-time"),
     ("corrupt-check-time", "experimental-corrupt-check-time"),
-    ("advertise-client-urls", "addr"),
-    ("listen-client-urls", "bind-addr"),
-    ("initial-advertise-peer-urls", "peer-addr"),
-    ("listen-peer-urls", "peer-bind-addr"),
 ];
 
 /// Supported flags.
