@@ -113,6 +113,12 @@ pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
     step.args(["--os-version", NEXT_VERSION]).run()
 }
 
+/// Builds the image again, with the files for PXE and the ISO.
+pub(crate) fn live_image() -> Result<(), Failure> {
+    let out = image_folder().with_file_name("live");
+    image_of(Build::Dev, "lab", &out, &root().join(UPDATE_KEY)).args(["--live"]).run()
+}
+
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {

@@ -1,8 +1,9 @@
 //! The files for distribution: the tested program, its Debian package and the image.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::build::{self, Build, UPDATE_KEY};
+use crate::formats::{self, Format};
 use crate::run::{Failure, Invocation, root, say};
 
 /// Flags of `cargo xtask dist`.
@@ -14,6 +15,8 @@ pub(crate) struct Dist {
     release: Option<(String, PathBuf)>,
     /// Further public keys for the image.
     trust: Vec<PathBuf>,
+    /// Formats of the disk. Without any, it is qcow2.
+    formats: Vec<Format>,
 }
 
 impl Dist {
@@ -30,6 +33,7 @@ impl Dist {
                 "--version" => version = Some(value()?.to_owned()),
                 "--key" => key = Some(lasting(value()?)?),
                 "--trust" => dist.trust.push(existing(value()?)?),
+                "--format" => dist.formats.extend(Format::parse(value()?)?),
                 _ => return Err(Failure::Usage(format!("unexpected `{flag}`"))),
             }
         }
@@ -51,12 +55,13 @@ impl Dist {
         std::fs::remove_dir_all(&out).ok();
         let packages = if self.locked { "locked" } else { "served" };
         let image = build::image_of(Build::Release, "production", &out, &key);
-        image.args(["--packages", packages]).args(version()).args(trust).run()?;
+        image.args(["--live", "--packages", packages]).args(version()).args(trust).run()?;
         build::package_of(Build::Release, &out).args(version()).run()?;
-        compress(&out, &key)?;
         let program = out.join("corebox");
         std::fs::copy(Build::Release.program("corebox"), &program)
             .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
+        formats::write(&self.formats, &out)?;
+        formats::sign(&out, &program, &key)?;
         say("the suite `cli` runs on the released program");
         Invocation::cargo("nextest run --profile ci --workspace --test cli")
             .env("COREBOX_BIN", &program)
@@ -88,16 +93,6 @@ fn lasting(path: &str) -> Result<PathBuf, Failure> {
         )));
     }
     Ok(key)
-}
-
-/// Writes the image as `coreos-install` and as virtual machines use it.
-fn compress(out: &Path, key: &Path) -> Result<(), Failure> {
-    let [image, packed, disk] =
-        ["corebox.img", "corebox.img.zst", "corebox.qcow2"].map(|name| out.join(name));
-    Invocation::line("zstd -q -f -T0 -15 -o").args([&packed, &image]).run()?;
-    let sign = Invocation::program(Build::Release.program("corebox")).args(["omahad", "sign"]);
-    sign.args([packed.as_path(), "--key".as_ref(), key]).run()?;
-    Invocation::line("qemu-img convert -c -O qcow2").args([&image, &disk]).run()
 }
 
 #[cfg(test)]

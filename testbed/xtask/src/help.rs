@@ -234,12 +234,13 @@ serves them or target/os-tree keeps them.",
     },
     Verb {
         name: "dist",
-        usage: "[--version V --key FILE] [--trust FILE]… [--locked]",
+        usage: "[--version V --key FILE] [--trust FILE]… [--format NAMES] [--locked]",
         about: "Build what is given to others: the released program, its Debian package, the production image",
         more: "\
   --version V    version of the release; without it the result is for development only
   --key FILE     private key that signs it, outside target/; `omahad key` makes one
   --trust FILE   further public key whose updates the image accepts
+  --format NAMES formats of the disk, with commas: raw, qcow2, vhd, vmdk, gce, or all [default: qcow2]
   --locked       refuse Debian packages that os-image/packages.lock does not name
 
 All of it is in target/dist:
@@ -248,6 +249,8 @@ All of it is in target/dist:
   corebox_VERSION_amd64.deb    the program with its applets, man pages, completions and services, for
                                `apt install ./corebox_VERSION_amd64.deb`
   corebox.img                  the image, with the packages that the archive serves now
+  corebox.iso, corebox.ipxe    the system that runs from memory; the script needs vmlinuz and corebox-pxe.initrd
+  SHA256SUMS, *.sig            checksums of all files; signatures of this list and of the images
   packages.lock                those packages, with versions and SHA-256
   manifest.json                the image's files, with sizes and SHA-256
 

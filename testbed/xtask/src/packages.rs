@@ -13,6 +13,8 @@ pub(crate) enum Need {
     Drives,
     /// Virtual machines.
     Machines,
+    /// Boots by PXE, and drives of cloud-init.
+    Platforms,
     /// Container nodes.
     Nodes,
     /// Image builder.
@@ -55,6 +57,10 @@ impl Need {
                 // Fills the registry.
                 ("curl", "/usr/bin/curl"),
             ],
+            Self::Platforms => &[
+                ("cloud-image-utils", "/usr/bin/cloud-localds"),
+                ("ipxe", "/usr/lib/ipxe/snponly.efi"),
+            ],
             Self::Nodes => &[
                 ("systemd-container", "/usr/bin/systemd-nspawn"),
                 ("erofs-utils", "/usr/bin/fsck.erofs"),
@@ -69,6 +75,7 @@ impl Need {
                 ("binutils", "/usr/bin/objcopy"),
                 ("kmod", "/usr/sbin/depmod"),
                 ("squashfs-tools", "/usr/bin/mksquashfs"),
+                ("xorriso", "/usr/bin/xorriso"),
                 ("xz-utils", "/usr/bin/xz"),
             ],
             Self::Dist => &[("zstd", "/usr/bin/zstd"), ("qemu-utils", "/usr/bin/qemu-img")],

@@ -322,6 +322,12 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("testbed::vm") {
         images()?;
     }
+    if selected.contains("soak_platform") || selected.contains("soak_live") {
+        packages::ensure(&[Need::Platforms])?;
+    }
+    if selected.contains("soak_live") {
+        build::live_image()?;
+    }
     build::programs(&["corebox"])?;
     nextest(what, cases)
 }

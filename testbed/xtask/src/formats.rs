@@ -1,0 +1,118 @@
+//! The disk image in the formats that platforms import, with checksums and signatures.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use crate::run::{Failure, Invocation};
+
+const IMAGE: &str = "corebox.img";
+
+/// Endings of the files that get a signature.
+const SIGNED: [&str; 9] =
+    [".zst", ".qcow2", ".vhd", ".vmdk", ".tar.gz", ".iso", ".initrd", "vmlinuz", SUMS];
+const SUMS: &str = "SHA256SUMS";
+
+/// Format of the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Format {
+    Raw,
+    Qcow2,
+    /// VHD of fixed size, for Azure.
+    Vhd,
+    /// VMDK for the import into vSphere.
+    Vmdk,
+    /// Archive for Google's cloud.
+    Gce,
+}
+
+impl Format {
+    const ALL: [(&str, Self); 5] = [
+        ("raw", Self::Raw),
+        ("qcow2", Self::Qcow2),
+        ("vhd", Self::Vhd),
+        ("vmdk", Self::Vmdk),
+        ("gce", Self::Gce),
+    ];
+
+    /// Parses names that commas separate, or `all`.
+    pub(crate) fn parse(names: &str) -> Result<Vec<Self>, Failure> {
+        if names == "all" {
+            return Ok(Self::ALL.map(|(_, format)| format).into());
+        }
+        let find = |name| {
+            let found =
+                Self::ALL.iter().find(|(known, _)| *known == name).map(|(_, format)| *format);
+            found.ok_or_else(|| Failure::Usage(format!("`{name}` is no format of the disk")))
+        };
+        names.split(',').map(find).collect()
+    }
+}
+
+fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
+    move |error| Failure::Start(format!("write {}", path.display()), error)
+}
+
+/// Writes the image in `out` in these formats, and compressed as `coreos-install` fetches it.
+pub(crate) fn write(formats: &[Format], out: &Path) -> Result<(), Failure> {
+    let image = out.join(IMAGE);
+    Invocation::line("zstd -q -f -T0 -15 -o").args([&out.join("corebox.img.zst"), &image]).run()?;
+    let convert = |options: &str, name: &str| {
+        Invocation::line(&format!("qemu-img convert -f raw {options}"))
+            .args([&image, &out.join(name)])
+            .run()
+    };
+    for format in if formats.is_empty() { &[Format::Qcow2] } else { formats } {
+        match format {
+            Format::Raw => {}
+            Format::Qcow2 => convert("-c -O qcow2", "corebox.qcow2")?,
+            // Azure wants whole mebibytes, which the geometry of a VHD would round.
+            Format::Vhd => convert("-O vpc -o subformat=fixed,force_size=on", "corebox.vhd")?,
+            Format::Vmdk => convert(
+                "-O vmdk -o subformat=streamOptimized,adapter_type=lsilogic",
+                "corebox.vmdk",
+            )?,
+            Format::Gce => {
+                // Google wants this name, whole gibibytes, and the old format of GNU tar.
+                let disk = out.join("disk.raw");
+                convert("-O raw", "disk.raw")?;
+                let grow =
+                    |file: File| file.set_len(file.metadata()?.len().next_multiple_of(1 << 30));
+                File::options().write(true).open(&disk).and_then(grow).map_err(failed(&disk))?;
+                let tar = Invocation::line("tar --format=oldgnu --sparse -czf")
+                    .args([out.join("corebox-gce.tar.gz")]);
+                tar.args(["-C".as_ref(), out, "disk.raw".as_ref()]).run()?;
+                fs::remove_file(&disk).map_err(failed(&disk))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Lists all files of `out` with their SHA-256, and signs this list and each image.
+pub(crate) fn sign(out: &Path, corebox: &Path, key: &Path) -> Result<(), Failure> {
+    let list = format!("cd \"$0\" && sums=$(sha256sum -- *) && echo \"$sums\" > {SUMS}");
+    Invocation::line("sh -c").args([list.as_ref(), out]).run()?;
+    let files: Vec<_> =
+        fs::read_dir(out).map_err(failed(out))?.flatten().map(|file| file.path()).collect();
+    for file in
+        files.iter().filter(|file| SIGNED.iter().any(|end| file.to_string_lossy().ends_with(end)))
+    {
+        Invocation::program(corebox)
+            .args(["omahad", "sign"])
+            .args([file, Path::new("--key"), key])
+            .run()?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_are_named_in_a_list() {
+        assert_eq!(Format::parse("vhd,gce").unwrap(), [Format::Vhd, Format::Gce]);
+        assert_eq!(Format::parse("all").unwrap().len(), 5);
+        assert!(matches!(Format::parse("vhd,vdi"), Err(Failure::Usage(_))));
+    }
+}
