@@ -32,6 +32,9 @@ const LEASES: u8 = 64;
 /// Name of the bridge inside the namespace.
 const BRIDGE: &str = "lab0";
 
+/// Port of the lab at which iPXE finds `boot.ipxe`. A test serves it.
+pub const BOOT_PORT: u16 = 8069;
+
 /// Network of one lab.
 #[derive(Debug)]
 pub struct Net {
@@ -155,8 +158,10 @@ impl Net {
         let mut dnsmasq = Program::line(
             "dnsmasq --keep-in-foreground --conf-file=/dev/null --user=root --no-resolv \
              --no-hosts --pid-file= --domain=lab --local=/lab/ --dhcp-authoritative \
-             --dhcp-range=10.99.0.0,static --no-ping --log-facility=-",
+             --dhcp-range=10.99.0.0,static --no-ping --log-facility=- --enable-tftp --tftp-no-fail \
+             --tftp-root=/usr/lib/ipxe --dhcp-userclass=set:ipxe,iPXE --dhcp-boot=tag:!ipxe,snponly.efi",
         )
+        .arg(format!("--dhcp-boot=tag:ipxe,http://{}:{BOOT_PORT}/boot.ipxe", Self::host()))
         .arg(format!("--interface={BRIDGE}"))
         .arg(format!("--dhcp-leasefile={}", dir.join("leases").display()))
         .args(leases)

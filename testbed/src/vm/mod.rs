@@ -55,6 +55,19 @@ pub struct Spec {
     pub processors: u8,
     /// Boot method.
     pub boot: Boot,
+    /// Firmware. A kernel that QEMU loads always has a BIOS.
+    pub firmware: Firmware,
+    /// Further arguments of QEMU.
+    pub devices: Vec<String>,
+}
+
+/// Firmware of a virtual machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firmware {
+    /// OVMF.
+    Uefi,
+    /// `SeaBIOS`.
+    Bios,
 }
 
 impl Spec {
@@ -72,7 +85,16 @@ impl Spec {
             memory: 768,
             processors: 1,
             boot: Boot::Disk,
+            firmware: Firmware::Uefi,
+            devices: Vec::new(),
         }
+    }
+
+    /// Adds a CD-ROM to a machine whose config drive is none. `options` are those of its device.
+    pub fn add_cdrom(&mut self, image: &Path, options: &str) {
+        let drive = format!("if=none,id=cd,file={},format=raw,readonly=on", image.display());
+        let device = format!("ide-cd,drive=cd,bus=ide.0{options}");
+        self.devices.extend(["-drive".to_owned(), drive, "-device".to_owned(), device]);
     }
 }
 
@@ -81,7 +103,9 @@ impl Spec {
 pub enum Boot {
     /// Firmware, boot loader, kernel.
     Disk,
-    /// QEMU loads the kernel. Only this way can a test change the kernel command line.
+    /// As from the disk, but by PXE while the disk is blank.
+    Network,
+    /// QEMU loads the kernel.
     Kernel {
         /// Path of the kernel.
         kernel: PathBuf,
@@ -141,9 +165,10 @@ impl Vm {
         let at = |file: &str| self.dir.join(file).display().to_string();
         let hardware = crate::net::Net::hardware(self.spec.number);
         // With a boot index, the firmware would prefer the disk to the kernel that QEMU loaded.
-        let first = match self.spec.boot {
-            Boot::Disk => ",bootindex=0",
-            Boot::Kernel { .. } => "",
+        let (first, card) = match self.spec.boot {
+            Boot::Disk => (",bootindex=0", "romfile="),
+            Boot::Network => (",bootindex=0", "bootindex=1"),
+            Boot::Kernel { .. } => ("", "romfile="),
         };
         let mut program = Program::line(
             "qemu-system-x86_64 -M q35 -accel tcg,thread=multi,tb-size=256 -cpu qemu64 \
@@ -157,7 +182,7 @@ impl Vm {
         .args(["-serial", "chardev:console"])
         .args(drive("disk", &format!("file={},format=qcow2", at("disk.qcow2")), first))
         .args(["-netdev", &format!("tap,id=net,ifname={},script=no,downscript=no", self.tap)])
-        .args(["-device", &format!("virtio-net-pci,netdev=net,romfile=,mac={hardware}")]);
+        .args(["-device", &format!("virtio-net-pci,netdev=net,{card},mac={hardware}")]);
         if self.spec.user_data.is_some() {
             let config = format!("file={},format=raw,readonly=on", at("config.img"));
             program = match self.spec.drive {
@@ -187,8 +212,11 @@ impl Vm {
         if let Some(vendor) = &self.spec.vendor {
             program = program.args(["-smbios", &format!("type=1,manufacturer={vendor}")]);
         }
+        program = program.args(&self.spec.devices);
         match &self.spec.boot {
-            Boot::Disk => program.args(firmware(&at("vars.fd"))),
+            Boot::Disk | Boot::Network if self.spec.firmware == Firmware::Bios => program,
+            Boot::Disk => program.args(uefi(&at("vars.fd"), &["IPv4", "IPv6"])),
+            Boot::Network => program.args(uefi(&at("vars.fd"), &["IPv6"])),
             Boot::Kernel { kernel, initrd, append } => program
                 .arg("-kernel")
                 .arg(kernel)
@@ -300,17 +328,16 @@ fn drive(id: &str, file: &str, device: &str) -> [String; 4] {
     ]
 }
 
-/// Arguments for the firmware. It boots from the disk, never from the network.
-fn firmware(vars: &str) -> [String; 8] {
-    let without = |protocol: &str| format!("name=opt/org.tianocore/{protocol}PXESupport,string=n");
-    [
-        "-fw_cfg".to_owned(),
-        without("IPv4"),
-        "-fw_cfg".to_owned(),
-        without("IPv6"),
+/// Arguments for OVMF. It does not boot from the network by the protocols in `without`.
+fn uefi(vars: &str, without: &[&str]) -> Vec<String> {
+    let off = |protocol| {
+        ["-fw_cfg".to_owned(), format!("name=opt/org.tianocore/{protocol}PXESupport,string=n")]
+    };
+    let flash = [
         "-drive".to_owned(),
         format!("if=pflash,unit=0,format=raw,readonly=on,file={FIRMWARE}/OVMF_CODE_4M.fd"),
         "-drive".to_owned(),
         format!("if=pflash,unit=1,format=raw,file={vars}"),
-    ]
+    ];
+    without.iter().flat_map(off).chain(flash).collect()
 }

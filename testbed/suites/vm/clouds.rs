@@ -1,28 +1,40 @@
-//! A machine in a cloud with many mistakes in its user-data: it must be reachable.
+//! Machines in clouds. The one in EC2 has many mistakes in its user-data, and must be reachable.
 
-use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
-use std::sync::Arc;
+use std::net::SocketAddrV4;
 
+use serde_json::{Value, json};
 use testbed::cluster::Cluster;
 use testbed::machine::Machine;
-use testbed::net::{self, Net};
+use testbed::net::Net;
 use testbed::progress::Steps;
 use testbed::vm::Spec;
 
+use super::mock::{self, METADATA};
 use super::{CHANGE, cloudinit_has_ended, tail};
-
-/// Address of the metadata service of EC2. Here it is an address inside the lab's network, which
-/// has no route out.
-const SERVICE: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
 const TOKEN: &str = "a-secret";
 
-/// Starts the metadata service with this user-data. Returns a machine that asks it.
-pub(super) fn machine(cluster: &Cluster, number: u8, user_data: &str) -> Spec {
-    cluster.net().ip(&format!("addr add {SERVICE}/32 dev lo")).unwrap();
-    serve(cluster, number, user_data);
+/// Key that `DigitalOcean` has for the machine. Nobody has its private part.
+pub(super) const OTHER_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEG2x1xPv/BtyW4T63+MhMAh1tqpjciyIqdoVPoH7+bl cloud";
+
+/// Starts the metadata services: that of EC2 with this user-data, and that of `DigitalOcean` for the machine
+/// `droplet_number`. Returns a machine in EC2.
+pub(super) fn machine(cluster: &Cluster, number: u8, user_data: &str, droplet_number: u8) -> Spec {
+    let files =
+        ec2_files(number, "ip-10-99-0-13.ec2.internal", cluster.lab().key().public(), user_data);
+    let document = droplet(droplet_number, "droplet", OTHER_KEY).to_string();
+    let open = [("/metadata/v1", String::new()), ("/metadata/v1.json", document)];
+    mock::serve(cluster.net(), SocketAddrV4::new(METADATA, 80), move |request| {
+        match &*request.line {
+            "PUT /latest/api/token" => (200, TOKEN.into()),
+            line if line.starts_with("GET /metadata/") => mock::file(&open, request),
+            _ if !request.headers.contains(&format!("x-aws-ec2-metadata-token: {TOKEN}")) => {
+                (401, Vec::new())
+            }
+            _ => mock::file(&files, request),
+        }
+    });
     Spec { user_data: None, vendor: Some("Amazon EC2".to_owned()), ..Spec::new(number, "") }
 }
 
@@ -64,51 +76,28 @@ pub(super) fn check(steps: &Steps, machine: &dyn Machine, user_data: &str) {
     });
 }
 
-/// Serves the metadata of EC2 to clients with a token.
-fn serve(cluster: &Cluster, number: u8, user_data: &str) {
-    let answers: BTreeMap<&str, String> = [
-        ("/", "meta-data\nuser-data"),
-        ("/user-data", user_data),
-        ("/meta-data/public-keys", "0=lab"),
-        ("/meta-data/public-keys/0/openssh-key", cluster.lab().key().public()),
-        ("/meta-data/hostname", "ip-10-99-0-13.ec2.internal"),
-        ("/meta-data/local-ipv4", &Net::address(number).to_string()),
-        ("/meta-data/public-ipv4", "192.0.2.5"),
-    ]
-    .map(|(path, text)| (path, text.to_owned()))
-    .into();
-    let answers = Arc::new(answers);
-    let bind = || TcpListener::bind(SocketAddrV4::new(SERVICE, 80));
-    let listener = net::enter(cluster.net().namespace(), bind).unwrap();
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let Ok(stream) = stream else { return };
-            let answers = answers.clone();
-            std::thread::spawn(move || answer(stream, &answers));
-        }
-    });
+/// Returns the files of EC2's service.
+pub(super) fn ec2_files(
+    number: u8,
+    name: &str,
+    key: &str,
+    user_data: &str,
+) -> Vec<(&'static str, String)> {
+    let files = [
+        ("/2009-04-04/", "meta-data\nuser-data"),
+        ("/2009-04-04/user-data", user_data),
+        ("/2009-04-04/meta-data/public-keys", "0=lab"),
+        ("/2009-04-04/meta-data/public-keys/0/openssh-key", key),
+        ("/2009-04-04/meta-data/hostname", name),
+        ("/2009-04-04/meta-data/local-ipv4", &Net::address(number).to_string()),
+        ("/2009-04-04/meta-data/public-ipv4", "192.0.2.5"),
+    ];
+    files.map(|(path, text)| (path, text.to_owned())).into()
 }
 
-fn answer(mut stream: TcpStream, answers: &BTreeMap<&str, String>) {
-    let mut request = [0; 4096];
-    // The request fits in one packet.
-    let Ok(length) = stream.read(&mut request) else { return };
-    let request = String::from_utf8_lossy(&request[..length]).to_ascii_lowercase();
-    let mut words = request.split_whitespace();
-    let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let file = path.strip_prefix("/2009-04-04").and_then(|path| answers.get(path));
-    let (status, body) = match (method, file) {
-        ("put", _) if path == "/latest/api/token" => ("200 OK", TOKEN),
-        _ if !request.contains(&format!("x-aws-ec2-metadata-token: {TOKEN}")) => {
-            ("401 Unauthorized", "")
-        }
-        (_, Some(text)) => ("200 OK", text.as_str()),
-        (_, None) => ("404 Not Found", "not found"),
-    };
-    let length = body.len();
-    write!(
-        stream,
-        "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
-    )
-    .ok();
+/// Returns the metadata of `DigitalOcean`.
+pub(super) fn droplet(number: u8, name: &str, key: &str) -> Value {
+    let ipv4 = json!({"ip_address": Net::address(number), "netmask": "255.255.255.0", "gateway": Net::host()});
+    let public = json!([{"mac": Net::hardware(number), "type": "public", "ipv4": ipv4}]);
+    json!({"hostname": name, "public_keys": [key], "dns": {"nameservers": [Net::host()]}, "interfaces": {"public": public}})
 }

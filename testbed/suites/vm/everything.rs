@@ -2,8 +2,8 @@
 //!
 //! | machine | its cloud-config is on | also shows |
 //! |---|---|---|
-//! | 1 | a CD-ROM | most of the schema; the leader's loss of power |
-//! | 2 | its installed disk | the page about its installation; an extension; an update, and one that fails |
+//! | 1 | a CD-ROM | most of the schema; the leader's loss of power; a trial by UEFI |
+//! | 2 | its installed disk | BIOS and `DigitalOcean`; the page about its installation; an extension; an update, and one that fails |
 //! | 3 | the metadata service of EC2 | mistakes in user-data |
 //!
 //! A new feature joins this cluster instead of booting a machine of its own.
@@ -18,7 +18,7 @@ use testbed::process::Lifetime;
 use testbed::progress::Steps;
 use testbed::ssh::Ssh;
 use testbed::tls::Credentials;
-use testbed::vm::{Drive, Spec, Vm};
+use testbed::vm::{Drive, Firmware, Spec, Vm};
 use testbed::wait;
 
 use super::extensions::{self, Tool};
@@ -26,7 +26,8 @@ use super::load::{start_service, under_load};
 use super::rolling::{lock_is, runs};
 use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
 use super::{
-    BOOT, CHANGE, THREE, clouds, docker, each_is_healthy, full, operator, ready, values_are_shared,
+    BOOT, CHANGE, THREE, clouds, console_has, docker, each_is_healthy, full, operator, ready,
+    values_are_shared,
 };
 use crate::manual;
 
@@ -44,6 +45,9 @@ const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n     
 /// Further element of `units`, for which each boot restarts the network.
 const NETWORK: &str =
     "    - {name: 90-lab.network, runtime: true, content: \"[Match]\\nName=lab*\\n\"}\n";
+
+/// Check for the option that `platforms.md` adds.
+const HAS_OPTION: &str = "grep -w consoleblank=0 /proc/cmdline";
 
 #[test]
 fn cluster_with_everything_on_survives_a_failure_and_an_update() {
@@ -109,8 +113,12 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
             drive: Drive::Cdrom,
             ..Spec::new(FROM_CDROM, &with_common(&full::config(&discovery)))
         },
-        operator::machine(steps, cluster, FROM_DISK, &installed),
-        clouds::machine(cluster, FROM_CLOUD, &mistakes),
+        Spec {
+            firmware: Firmware::Bios,
+            vendor: Some("DigitalOcean".to_owned()),
+            ..operator::machine(steps, cluster, FROM_DISK, &installed)
+        },
+        clouds::machine(cluster, FROM_CLOUD, &mistakes, FROM_DISK),
     ] {
         cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
     }
@@ -125,6 +133,22 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
     full::check(steps, cluster.machine(FROM_CDROM).ssh(), &discovery);
     operator::check(steps, cluster.machine(FROM_DISK).ssh());
     cluster.machine(FROM_DISK).ssh().run("systemctl is-active tool.service").unwrap();
+    steps.step(
+        "DigitalOcean: its key stands beside the owner's; the prompt shows the way in",
+        || {
+            let machine = cluster.machine(FROM_DISK);
+            assert!(
+                machine.ssh().run("cat .ssh/authorized_keys").unwrap().contains(clouds::OTHER_KEY)
+            );
+            console_has(machine, &format!(": {} ", machine.address()));
+            console_has(machine, "ssh host key: SHA256:");
+        },
+    );
+    steps.step("platforms.md: two machines get a kernel option", || {
+        for number in [FROM_CDROM, FROM_DISK] {
+            manual::run(cluster.machine(number).ssh(), "platforms.md", "machine", BOOT);
+        }
+    });
     clouds::check(steps, cluster.machine(FROM_CLOUD), &mistakes);
     ids
 }
@@ -138,6 +162,9 @@ fn settled(ssh: &Ssh) {
 fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, String>) {
     steps.step("containers.md: the first machine runs a container with a restart policy", || {
         manual::run(cluster.machine(FROM_CDROM).ssh(), "containers.md", "machine", BOOT);
+        let on_trial =
+            "cd /boot/EFI/Linux; for image in *.efi; do mv $image ${image%.efi}+3.efi; done";
+        cluster.machine(FROM_CDROM).ssh().root(on_trial).unwrap();
         cluster.machine(FROM_CDROM).ssh().run_within("sync", BOOT).unwrap();
     });
     steps.step("the leader loses power", || {
@@ -187,6 +214,12 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     steps.step("its second boot changes nothing", || {
         full::second_boot_changes_nothing(cluster.machine(FROM_CDROM).ssh());
     });
+    steps.step("it has its kernel option, and its trial ends", || {
+        let ssh = cluster.machine(FROM_CDROM).ssh();
+        ssh.run(HAS_OPTION).unwrap();
+        let accepted = || ssh.run("update_engine_client -status | grep '(running)'");
+        wait::until("the end of the trial", BOOT, accepted).unwrap();
+    });
     steps.step("its container comes back", || {
         docker::address(cluster.machine(FROM_CDROM).ssh(), "steady");
     });
@@ -210,6 +243,7 @@ fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
         assert_eq!(seen.holders, ["lab", id]);
         updates::is_updated(ssh, &server.versions);
         ssh.run("systemctl is-active tool.timer").unwrap();
+        ssh.run(HAS_OPTION).unwrap();
     });
     // locksmithd must not restart the machine before its defect is in place.
     hold_lock(cluster, "lock");

@@ -14,7 +14,7 @@ use testbed::ssh::Ssh;
 use testbed::vm::Tray;
 use testbed::wait;
 
-use super::{BOOT, CHANGE, serve};
+use super::{BOOT, CHANGE, mock};
 
 pub(super) const SERVER: SocketAddrV4 = SocketAddrV4::new(Net::host(), 8089);
 
@@ -54,7 +54,7 @@ impl Tool {
     }
 
     pub(super) fn serve(self, cluster: &Cluster) {
-        serve(cluster.net(), SERVER, self.0).unwrap();
+        mock::serve(cluster.net(), SERVER, move |_| (200, self.0.clone()));
     }
 }
 

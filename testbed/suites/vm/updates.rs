@@ -12,7 +12,7 @@ use testbed::net::Net;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
-use testbed::vm::image_folder;
+use testbed::vm::{Firmware, Spec, Vm, image_folder};
 use testbed::wait;
 
 use super::{BOOT, CHANGE, THREE};
@@ -146,14 +146,19 @@ pub(super) fn version(ssh: &Ssh) -> String {
 
 /// Restarts a machine and waits until it has completed a boot, maybe after several attempts.
 pub(super) fn restart(ssh: &Ssh) {
+    restart_by(ssh, "systemctl reboot");
+}
+
+fn restart_by(ssh: &Ssh, command: &str) {
     let boot = ssh.run("cat /proc/sys/kernel/random/boot_id").unwrap();
-    ssh.attempt("sudo systemctl reboot", CHANGE).ok();
+    // The connection breaks.
+    ssh.attempt(&format!("sudo sh -c '{command}'"), CHANGE).ok();
     // A machine that leaves a bad system boots twice.
     wait::until("a complete boot", BOOT * 2, || {
         ssh.disconnect();
         let now = "cat /proc/sys/kernel/random/boot_id && \
                    systemctl is-active boot-complete.target && \
-                   update_engine_client -status | grep '(running)'";
+                   { test -e /run/corebox/live || update_engine_client -status | grep '(running)'; }";
         let found = ssh.run(now).map_err(|error| chain(&error))?;
         if found.starts_with(boot.trim()) { Err("it still runs".to_owned()) } else { Ok(()) }
     })
@@ -170,12 +175,13 @@ fn engine_is_ready(ssh: &Ssh) {
 }
 
 /// Starts an update server, and a machine that it updates.
-fn begin(steps: &Steps) -> (Cluster, Server) {
+fn begin(steps: &Steps, firmware: Firmware) -> (Cluster, Server) {
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
     server.offer();
     let config = CONFIG.replace("SERVER", &server_url()) + HEALTH_CHECK;
-    cluster.add_alone(1, &config).unwrap();
+    let spec = Spec { processors: 2, firmware, ..Spec::new(1, &config) };
+    cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
     steps.step("the machine boots", || {
         engine_is_ready(cluster.machine(1).ssh());
         assert_eq!(version(cluster.machine(1).ssh()), server.versions[0]);
@@ -247,7 +253,7 @@ impl Defect {
                 (format!("printf x | dd of={slot} bs=1 seek=1024 conv=notrunc && sync"), NO_BOOT)
             }
             Self::KernelPanic => (
-                format!("sed -i 's/ quiet console=ttyS0/ rdinit=\\/nonexistent/' {kernel} && sync"),
+                format!("sed -i 's/ quiet console=tty0/ rdinit=\\/not-a-file/g' {kernel} && sync"),
                 NO_BOOT,
             ),
             Self::FailingCheck => (check("fail"), "health check lab failed"),
@@ -262,7 +268,7 @@ pub(super) fn survive(steps: &Steps, ssh: &Ssh, server: &Server, defect: Defect)
     let (command, reason) = defect.command_and_reason(bad);
     steps.step(&format!("{defect:?}: the machine returns to the good version"), || {
         ssh.run_within(&format!("sudo update_engine_client update --to {bad}"), UPDATE).unwrap();
-        if defect != Defect::FlippedByte {
+        if matches!(defect, Defect::FailingCheck | Defect::HangingCheck) {
             allow_one_attempt(ssh, bad);
         }
         ssh.root(&command).unwrap();
@@ -283,7 +289,7 @@ pub(super) fn allow_one_attempt(ssh: &Ssh, version: &str) {
 #[test]
 fn soak_update_survives_power_losses_and_bad_systems() {
     let steps = Steps::default();
-    let (mut cluster, server) = begin(&steps);
+    let (mut cluster, server) = begin(&steps, Firmware::Uefi);
     let old = &server.versions[0];
     lose_power(&steps, &mut cluster, old);
     let ssh = cluster.machine(1).ssh();
@@ -300,4 +306,38 @@ fn soak_update_survives_power_losses_and_bad_systems() {
         roll_back(ssh);
         assert_eq!(version(ssh), *old);
     });
+}
+
+#[test]
+fn soak_bios_has_the_same_slots_and_tries() {
+    let steps = Steps::default();
+    let (cluster, server) = begin(&steps, Firmware::Bios);
+    let ([old, new], ssh) = (&server.versions, cluster.machine(1).ssh());
+    steps.step("the machine stops at once while it arms the new version", || {
+        let stop = "update_engine_client -check_for_update; \
+                    until set -- /boot/EFI/Linux/*+3.efi; test -e $1; do :; done; echo b > /proc/sysrq-trigger";
+        // The connection breaks.
+        ssh.attempt(&format!("sudo sh -c '{stop}'"), UPDATE).unwrap();
+        ssh.disconnect();
+        engine_is_ready(ssh);
+        if version(ssh) == *old {
+            say("  the name had not reached the disk");
+            install(ssh, new);
+            restart(ssh);
+        }
+        let accepted = || ssh.run("update_engine_client -status | grep '(running)'");
+        wait::until("the end of the trial", BOOT, accepted).unwrap();
+        is_updated(ssh, &server.versions);
+    });
+    steps.step("`rollback` leads to the other version, also if the machine stops at once", || {
+        for wanted in [old, new] {
+            restart_by(ssh, "update_engine_client rollback && echo b > /proc/sysrq-trigger");
+            assert_eq!(version(ssh), *wanted);
+        }
+    });
+    for defect in [Defect::FlippedByte, Defect::KernelPanic] {
+        survive(&steps, ssh, &server, defect);
+    }
+    let names = ssh.root("ls /boot/EFI/Linux").unwrap();
+    assert!(names.contains(&format!("{old}+0-3.efi")), "{names}");
 }
