@@ -87,9 +87,9 @@ pub trait Disk: fmt::Debug + Send + Sync {
     }
 }
 
-/// Reads a whole file.
+/// Reads a whole file. A missing one is an error of kind `NotFound`.
 pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
-    let file = disk.open(path)?;
+    let file = disk.view(path)?;
     let bytes = usize::try_from(file.len()?).map_err(io::Error::other)?;
     let mut data = vec![0; bytes];
     file.read_at(0, &mut data)?;
@@ -122,6 +122,7 @@ pub(crate) fn contract(disk: &dyn Disk, folder: &Path) {
     assert_eq!(*disk.map(&path).unwrap(), *b"\0\0\0\0data");
     assert_eq!(disk.map(&folder.join("no")).unwrap_err().kind(), io::ErrorKind::NotFound);
     assert_eq!(disk.view(&folder.join("no")).unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert_eq!(read(disk, &folder.join("no")).unwrap_err().kind(), io::ErrorKind::NotFound);
     let view = disk.view(&path).unwrap();
     view.write_at(0, b"new").expect_err("a view is only for reading");
     view.set_len(0).expect_err("a view is only for reading");
