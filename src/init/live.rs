@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use rustix::ioctl::{Opcode, Setter, ioctl};
 use rustix::mount::MountFlags;
 
+use crate::BootError;
 use crate::disk;
 use crate::ext4::Superblock;
 use crate::modules::Modules;
+use crate::read;
 use crate::sysroot::{create_folder, mount_filesystem};
-use crate::{BootError, read};
 use base::image::{RootHash, gpt};
 
 const FOLDER: &str = "/live";

@@ -100,6 +100,8 @@ pub async fn run(
     let request = match read_request(options, machine, Mode::Apply, &mut report).await {
         Ok(Some(request)) => request,
         Ok(None) => return Ok(Outcome::Ignition),
+        // Whoever names a file sees the error.
+        Err(error) if matches!(options.sources[..], [Source::File(_)]) => return Err(error),
         Err(error) => {
             report.show(&chain(&error));
             report.write_login_message(&options.sources, &machine.root);

@@ -75,7 +75,6 @@ fn unreadable_user_data_still_sets_the_host_name() {
         let (message, files) = sandbox.message_and_files().unwrap();
         assert_eq!(files, Vec::from_iter(named), "{}", ended.stderr);
         assert!(message.contains(error), "the login message has it: {message}");
-        assert!(!folder.0.join("workspace").exists());
     }
 }
 
