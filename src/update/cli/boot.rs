@@ -78,7 +78,7 @@ fn change(Changes { add, remove, esp }: &Changes) -> Result<KernelOptions, Strin
     let before = read(esp)?;
     let mut options = before.clone();
     if let Some(absent) = remove.iter().find(|option| !options.remove(option)) {
-        return Err(format!("`{absent}` is none of this machine's own options: `{before}`"));
+        return Err(format!("`{absent}` is none of this machine's own options"));
     }
     let added = KernelOptions::parse(&add.join(" ")).and_then(|more| options.with(&more));
     let options = added.map_err(|error| error.to_string())?;
@@ -98,6 +98,9 @@ fn read(esp: &Path) -> Result<KernelOptions, String> {
     match std::fs::read(&path) {
         Ok(file) => KernelOptions::from_file(&file)
             .ok_or_else(|| format!("`{}` is damaged; remove it", path.display())),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            Err("only root may see the kernel options; use `sudo`".to_owned())
+        }
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(format!("cannot read `{}`: {error}", path.display()))
         }

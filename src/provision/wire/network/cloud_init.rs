@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::address::{Cidr, Mac, name};
 use super::error::{Mistake, NetworkError};
-use super::interface::{Automatic, Interface, Kind, Network, Setup};
+use super::interface::{Automatic, Interface, Kind, Lines, Network, Setup};
 use super::links::{Links, add_gateway, add_names, bond_options, number, route};
 use super::part::Part;
 use crate::wire::cloud_config::scalar::as_bool;
@@ -163,9 +163,48 @@ fn netplan_setup(entry: &Part<'_>) -> Result<Setup, NetworkError> {
     for entry in entry.list("routes") {
         setup.routes.push(route(&entry)?);
     }
+    for rule in entry.list("routing-policy") {
+        setup.rules.push(lines(&rule, RULE_KEYS)?);
+    }
+    setup.dhcp = lines(&entry.get("dhcp4-overrides"), DHCP_KEYS)?;
     let names = entry.get("nameservers");
     add_names(&mut setup, &names.get("addresses"), &names.get("search"))?;
     Ok(setup)
+}
+
+/// Keys of netplan with those of systemd-networkd, which take the same values.
+const RULE_KEYS: &[(&str, &str)] = &[
+    ("from", "From"),
+    ("to", "To"),
+    ("table", "Table"),
+    ("priority", "Priority"),
+    ("mark", "FirewallMark"),
+    ("type-of-service", "TypeOfService"),
+];
+const DHCP_KEYS: &[(&str, &str)] = &[
+    ("use-routes", "UseRoutes"),
+    ("use-dns", "UseDNS"),
+    ("use-domains", "UseDomains"),
+    ("use-ntp", "UseNTP"),
+    ("use-mtu", "UseMTU"),
+    ("route-metric", "RouteMetric"),
+    ("send-hostname", "SendHostname"),
+    ("hostname", "Hostname"),
+];
+
+fn lines(part: &Part<'_>, keys: &[(&str, &'static str)]) -> Result<Lines, NetworkError> {
+    let word = |text: &str| {
+        let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || ".:/-".contains(c));
+        if is_plain {
+            Ok(text.to_owned())
+        } else {
+            Err(Mistake::value(text, "a number, an address or a switch"))
+        }
+    };
+    let line = |(from, to): &(&str, &'static str)| {
+        Some(part.read(from, word).transpose()?.map(|value| (*to, value)))
+    };
+    keys.iter().filter_map(line).collect()
 }
 
 fn pattern(text: &str) -> Result<String, Mistake> {

@@ -64,7 +64,7 @@ fn route(command: &[&str]) -> Result<Option<Route>, Mistake> {
     // Only `-net` allows an omitted netmask.
     let is_host = host || !rest.contains(&"-net");
     let destination = destination(target, netmask, gateway, is_host)?.network();
-    Ok(Some(Route { destination, gateway, metric: metric.transpose()?, on_link }))
+    Ok(Some(Route { destination, gateway, metric: metric.transpose()?, table: None, on_link }))
 }
 
 /// Returns the arguments of `route` or `ip route`, or `None` for another program.

@@ -88,6 +88,10 @@ pub(super) struct Setup {
     pub(super) automatic: Automatic,
     pub(super) addresses: Vec<Cidr>,
     pub(super) routes: Vec<Route>,
+    /// Rules that choose a table of routes.
+    pub(super) rules: Vec<Lines>,
+    /// Settings of the DHCP client that differ from the default.
+    pub(super) dhcp: Lines,
 }
 
 /// Source of dynamic addresses.
@@ -110,15 +114,20 @@ pub(super) struct Route {
     /// Next hop. `None` if the destination is on the link.
     pub(super) gateway: Option<IpAddr>,
     pub(super) metric: Option<u32>,
+    /// Table, if it is not the main one.
+    pub(super) table: Option<u32>,
     /// `true` if the gateway is on the link in spite of an address in another network.
     pub(super) on_link: bool,
 }
+
+/// Keys and values of a section for systemd-networkd.
+pub(super) type Lines = Vec<(&'static str, String)>;
 
 impl Route {
     /// Creates a route to a network.
     pub(super) fn via(destination: Cidr, gateway: IpAddr) -> Self {
         let destination = destination.network();
-        Self { destination, gateway: Some(gateway), metric: None, on_link: false }
+        Self { destination, gateway: Some(gateway), metric: None, table: None, on_link: false }
     }
 }
 

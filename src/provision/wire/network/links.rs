@@ -108,6 +108,7 @@ pub(super) fn route(part: &Part<'_>) -> Result<Route, NetworkError> {
             _ => ip(text).map(Cidr::host),
         })?;
     Ok(Route {
+        table: part.read("table", number)?,
         destination: destination.network(),
         gateway: gateway.filter(|gateway| !gateway.is_unspecified()),
         metric: part.read("metric", number)?,

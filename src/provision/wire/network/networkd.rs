@@ -159,9 +159,17 @@ fn setup(setup: &Setup, text: &mut Text) {
     for route in &setup.routes {
         section_of(route, text);
     }
+    for rule in &setup.rules {
+        text.section("RoutingPolicyRule");
+        for (key, value) in rule {
+            text.line(key, value);
+        }
+    }
     if setup.automatic == Automatic::Dhcp {
         text.section("DHCPv4");
-        for (key, value) in DHCPV4 {
+        let is_default = |(key, _): &(&str, &str)| setup.dhcp.iter().all(|(own, _)| own != key);
+        let own = setup.dhcp.iter().map(|(key, value)| (*key, value.as_str()));
+        for (key, value) in DHCPV4.into_iter().filter(is_default).chain(own) {
             text.line(key, value);
         }
     }
@@ -175,6 +183,9 @@ fn section_of(route: &Route, text: &mut Text) {
     }
     if route.on_link {
         text.line("GatewayOnLink", "true");
+    }
+    if let Some(table) = route.table {
+        text.line("Table", table);
     }
     if let Some(metric) = route.metric {
         text.line("Metric", metric);

@@ -91,6 +91,23 @@ fn version_1_has_shared_servers_and_routes() {
 }
 
 #[test]
+fn version_2_keeps_a_second_card_out_of_the_default_route() {
+    let text = "version: 2\nethernets:\n  ens4:\n    dhcp4: true\n    dhcp4-overrides: {use-routes: false, use-mtu: false}\n    \
+                routes: [{to: default, via: 10.0.0.1, table: 100}]\n    routing-policy: [{from: 10.0.0.0/8, table: 100}]";
+    let files = read(cloud_init, text).unwrap().files();
+    for part in [
+        "Table=100\n\n[RoutingPolicyRule]\nFrom=10.0.0.0/8\nTable=100\n",
+        "UseRoutes=false\nUseMTU=false\n",
+    ] {
+        assert!(
+            files[0].content.contains(part) && !files[0].content.contains("UseMTU=yes"),
+            "{}",
+            files[0].content
+        );
+    }
+}
+
+#[test]
 fn version_2_has_patterns_bonds_and_vlans() {
     let expected = [
         "yy-00-bond0.7.netdev Name=bond0.7 Kind=vlan Id=7",
