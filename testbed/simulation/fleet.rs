@@ -1,16 +1,23 @@
 //! Machines with the product's `fleetd` and a simulated systemd.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::systemd::{MemorySystemd, Systemd as _};
 use base::tasks::Tasks;
+use fleet::daemon::checks::Checker;
 use fleet::daemon::config;
+use fleet::daemon::directory::Directory;
 use fleet::daemon::handlers::ApiHandler;
+use fleet::daemon::job::Unit;
 use fleet::daemon::routes::Routes;
-use fleet::daemon::run::{Context, Daemon, connect_through, fixed_address};
+use fleet::daemon::run::{Context, Daemon, connect_through};
+use fleet::wire::UnitFile;
+use fleet::wire::service::Check;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use serde_json::{Value, json};
 
 use crate::locked;
 use crate::net::TurmoilNet;
@@ -30,9 +37,31 @@ const UNITS: [(&str, &str, &str); 7] = [
 ];
 const GLOBAL: &str = "global.service";
 
-/// Machines that have power, by number.
+/// Number of instances of the service.
+pub const INSTANCES: usize = 2;
+
+/// Machines that have power, by number, and the requests of their operator.
 #[derive(Debug, Default)]
-pub struct Fleet(Mutex<BTreeMap<u64, (MemorySystemd, Arc<ApiHandler>)>>);
+pub struct Fleet {
+    machines: Mutex<BTreeMap<u64, Machine>>,
+    requests: Mutex<VecDeque<Request>>,
+}
+
+type Machine = (MemorySystemd, Arc<ApiHandler>, Arc<Directory>);
+
+/// Method, path and body.
+type Request = (&'static str, &'static str, Value);
+
+/// Checks that pass unless their command begins with `bad`.
+#[derive(Debug)]
+struct Checks;
+
+impl Checker for Checks {
+    fn run<'a>(&'a self, _: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
+        let is_bad = matches!(check, Check::Exec(line) if line.starts_with("bad"));
+        Box::pin(async move { if is_bad { Err("503".to_owned()) } else { Ok(()) } })
+    }
+}
 
 impl Fleet {
     /// Runs a machine from its boot to its crash. It submits the units, and gets them started.
@@ -44,51 +73,149 @@ impl Fleet {
         );
         let systemd = MemorySystemd::below(&tasks, folder.path());
         systemd.set_job_time(Duration::from_millis(200));
+        let (keys, name) = (connect_through(Arc::new(TurmoilNet)), number.to_string());
         let context = Context {
-            keys: connect_through(Arc::new(TurmoilNet)),
-            systemd: Arc::new(systemd.clone()),
-            machine_id: number.to_string(),
-            boot_id: String::new(),
-            address: fixed_address(number.to_string()),
+            checker: Arc::new(Checks),
+            ..Context::new(keys, Arc::new(systemd.clone()), name.clone(), name)
         };
         let daemon = Daemon::start(
             &config::read(Some(("sim", &settings)), &BTreeMap::new())?.0,
             &context,
             &tasks,
         );
-        locked(&self.0).insert(number, (systemd, daemon.api().clone()));
+        locked(&self.machines).insert(number, (systemd, daemon.api().clone(), context.directory));
         let routes = Routes::default();
-        for (unit, name, value) in UNITS {
-            let options = serde_json::json!([{"section": "X-Fleet", "name": name, "value": value}]);
-            let body = serde_json::json!({"desiredState": "launched", "options": options});
-            let request = || {
-                let request = http::Request::put(format!("/fleet/v1/units/{unit}"));
-                let request = request.header("Content-Type", "application/json");
-                request.body(body.to_string().into())
-            };
-            while routes.call(daemon.api().clone(), request()?).await.status().is_server_error() {
+        let send = async |method: &str, path: &str, body: &Value| {
+            loop {
+                let request =
+                    http::Request::builder().method(method).uri(format!("/fleet/v1/{path}"));
+                let request = request
+                    .header("Content-Type", "application/json")
+                    .body(body.to_string().into())?;
+                if !routes.call(daemon.api().clone(), request).await.status().is_server_error() {
+                    return turmoil::Result::Ok(());
+                }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
+        };
+        for (unit, name, value) in UNITS {
+            let options = json!([{"section": "X-Fleet", "name": name, "value": value}]);
+            send(
+                "PUT",
+                &format!("units/{unit}"),
+                &json!({"desiredState": "launched", "options": options}),
+            )
+            .await?;
         }
-        std::future::pending().await
+        loop {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            let is_asked = locked(&self.machines).keys().next() == Some(&number)
+                && daemon.api().view().health().borrow().live();
+            let request = locked(&self.requests).front().filter(|_| is_asked).cloned();
+            if let Some(request) = request {
+                send(request.0, request.1, &request.2).await?;
+                locked(&self.requests).retain(|other| *other != request);
+            }
+        }
+    }
+
+    /// Asks for a deploy of the version with this check.
+    pub fn deploy(&self, check: &str, hold: &Value) {
+        let text = format!(
+            "[X-Service]\nInstances={INSTANCES}\nPort=80\nHealthyAfter=1s\nHealthyWithin=3s\nHealthCheck=exec:{check}"
+        );
+        let options = UnitFile::parse(&text).unwrap_or_default().options().to_vec();
+        locked(&self.requests).push_back((
+            "PUT",
+            "services/shop@.service",
+            json!({"options": options, "hold": hold}),
+        ));
+    }
+
+    /// Asks to complete the deploy.
+    pub fn promote(&self) {
+        locked(&self.requests).push_back(("POST", "services/shop", json!("promote")));
+    }
+
+    /// Asks to empty a machine, or to fill it again.
+    pub fn drain(&self, machine: u64, is_on: bool) {
+        let path = format!("/{machine}/metadata/{}", fleet::wire::registry::DRAIN);
+        let changes =
+            json!([{"op": if is_on { "add" } else { "remove" }, "path": path, "value": "sim"}]);
+        locked(&self.requests).push_back(("PATCH", "machines", changes));
+    }
+
+    /// Fails while a request has no answer.
+    pub fn is_answered(&self) -> Result<(), String> {
+        locked(&self.requests)
+            .front()
+            .map_or(Ok(()), |request| Err(format!("no answer to {request:?}")))
+    }
+
+    /// Returns the files of the instances that run, and that their machine lists.
+    pub fn serving(&self) -> Vec<String> {
+        let (places, mut all) = (self.places(None), Vec::new());
+        for (number, (systemd, _, directory)) in locked(&self.machines).iter() {
+            directory.read(|lists| {
+                let own = lists
+                    .values()
+                    .flat_map(BTreeMap::values)
+                    .filter(|it| it.machine == number.to_string());
+                let running =
+                    own.filter(|it| places.get(&it.unit).is_some_and(|on| on.contains(number)));
+                all.extend(running.filter_map(|it| {
+                    systemd.content(&base::systemd::UnitName::parse(&it.unit).ok()?)
+                }));
+            });
+        }
+        all
+    }
+
+    /// Fails unless the service has only its instances, all with this check, and no deploy is under way.
+    pub fn has_settled_on(&self, check: &str) -> Result<(), String> {
+        self.is_answered()?;
+        let (serving, places) = (self.serving(), self.places(None));
+        let is_idle = locked(&self.machines).values().all(|(_, api, _)| {
+            let is_done = api.view().read(|it| {
+                it.services().all().any(|it| it.record.rollout.is_none())
+                    && it.transits().is_empty()
+            });
+            is_done && api.view().health().borrow().live()
+        });
+        let count = places.keys().filter(|unit| unit.starts_with("shop@")).count();
+        let right = serving.iter().filter(|text| text.contains(&format!("exec:{check}\n"))).count();
+        if is_idle && (count, right) == (INSTANCES, INSTANCES) {
+            Ok(())
+        } else {
+            Err(format!("{serving:?} serve, of {places:?}"))
+        }
+    }
+
+    /// Fails while a machine runs more than the global unit.
+    pub fn is_empty(&self, machine: u64) -> Result<(), String> {
+        let left = self
+            .places(None)
+            .into_iter()
+            .find(|(unit, on)| unit != GLOBAL && on.contains(&machine));
+        left.map_or(Ok(()), |(unit, _)| Err(format!("{unit} is still on {machine}")))
     }
 
     /// Forgets a machine that has lost power.
     pub fn crashed(&self, number: u64) {
-        locked(&self.0).remove(&number);
+        locked(&self.machines).remove(&number);
     }
 
     /// Returns the machine with the engine's lease.
     pub fn leader(&self) -> Option<u64> {
-        locked(&self.0)
+        locked(&self.machines)
             .values()
-            .find_map(|(_, api)| api.view().read(|it| it.leader()?.machine_id.parse().ok()))
+            .find_map(|(_, api, _)| api.view().read(|it| it.leader()?.machine_id.parse().ok()))
     }
 
     /// Returns all jobs so far of the machines that have power.
     pub fn jobs(&self) -> Vec<String> {
         let mut calls: Vec<_> =
-            locked(&self.0).values().flat_map(|(systemd, _)| systemd.log()).collect();
+            locked(&self.machines).values().flat_map(|(systemd, _, _)| systemd.log()).collect();
         calls.retain(|call| call.starts_with("start ") || call.starts_with("stop "));
         calls
     }
@@ -96,7 +223,9 @@ impl Fleet {
     /// Returns the machines on which each unit starts, runs or stops, except the machine `apart`.
     pub fn places(&self, apart: Option<u64>) -> BTreeMap<String, Vec<u64>> {
         let mut places = BTreeMap::<_, Vec<_>>::new();
-        for (number, (systemd, _)) in locked(&self.0).iter().filter(|(it, _)| Some(**it) != apart) {
+        for (number, (systemd, _, _)) in
+            locked(&self.machines).iter().filter(|(it, _)| Some(**it) != apart)
+        {
             let units = systemd.list().now_or_never().and_then(Result::ok).unwrap_or_default();
             for (unit, _) in units.into_iter().filter(|(_, state)| state.active != "inactive") {
                 places.entry(unit).or_default().push(*number);
@@ -115,7 +244,7 @@ impl Fleet {
     /// Fails unless all units run as they should, and all machines know it. Ignores the machine `apart`.
     pub fn check_converged(&self, apart: Option<u64>) -> Result<(), String> {
         self.check_single(apart)?;
-        let (places, machines) = (self.places(apart), locked(&self.0));
+        let (places, machines) = (self.places(apart), locked(&self.machines));
         let machines: Vec<_> = machines.iter().filter(|(it, _)| Some(**it) != apart).collect();
         if places.len() < UNITS.len()
             || places[GLOBAL].len() < machines.len()
@@ -128,7 +257,7 @@ impl Fleet {
             .iter()
             .flat_map(|(unit, on)| on.iter().map(move |it| format!("{unit} {it} active")))
             .collect();
-        for (number, (_, api)) in machines {
+        for (number, (_, api, _)) in machines {
             let seen: Vec<_> = api.view().read(|cluster| {
                 cluster
                     .states()

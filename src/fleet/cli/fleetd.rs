@@ -13,8 +13,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::daemon::config::{self, Config, ConfigError};
+use crate::daemon::dns;
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
 use crate::wire::api::SOCKET;
+use crate::wire::registry::Room;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{daemon, environment};
@@ -179,12 +181,21 @@ async fn serve(
     let host = Linux::default();
     let machine_id = host.machine_id().map_err(|source| StartError::MachineId { source })?;
     let context = Context {
-        keys: run::connect_through(net),
-        systemd: systemd(&config, &tasks),
-        machine_id,
         boot_id: host.boot_id(),
         address: follow_address(&tasks),
+        room: room(),
+        ..Context::new(
+            run::connect_through(net.clone()),
+            systemd(&config, &tasks),
+            machine_id,
+            String::new(),
+        )
     };
+    if let Some(at) = config.dns_address
+        && let Err(error) = dns::serve(&*net, at, context.directory.clone(), &tasks).await
+    {
+        tracing::warn!(%at, %error, "not answering for names of services; `dns_address` sets the address");
+    }
     daemon::notify_ready();
     let (control, messages) = mpsc::channel(CONTROL_MAX);
     tokio::select! {
@@ -193,6 +204,15 @@ async fn serve(
         () = forward_signals(control, file, stop) => {}
     }
     Ok(())
+}
+
+fn room() -> Room {
+    let (system, processors) =
+        (rustix::system::sysinfo(), std::thread::available_parallelism().map_or(1, usize::from));
+    Room {
+        memory: system.totalram * u64::from(system.mem_unit),
+        milli_cpus: processors as u64 * 1_000,
+    }
 }
 
 fn warn(warnings: &[String]) {

@@ -1,58 +1,92 @@
 //! Moves the units of a machine to others, by fleet's API.
 //!
-//! The machine gets a mark in its metadata. Engines of CoreBox then move its units, one of each kind at a
-//! time, and place no others there. Engines of CoreOS do not know the mark.
+//! The machine gets a mark in its metadata. The engine then moves its units, one of each kind at a time, and
+//! places no others there. If one fails elsewhere, the engine removes the mark and leaves the reason instead.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::client::{FleetClient, FleetError, StateFilter};
 use crate::wire::JobState;
 use crate::wire::api::UnitState;
-use crate::wire::registry::DRAIN;
+use crate::wire::registry::{DRAIN, MOVE_FAILED};
 
 /// Interval between two looks at the units.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Time without a finished move after which a drain stops waiting. The engine gives a unit ten minutes.
+pub const STALL_DEADLINE: Duration = Duration::from_mins(12);
+
+/// Time for which the daemon may be unavailable, as during an election in the store.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
 /// Result of a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drained {
-    /// All units run elsewhere.
+    /// All units run elsewhere, or have done their work.
     Empty,
-    /// These units are still here, or do not run elsewhere yet.
+    /// These units are still here, or do not run elsewhere yet. The machine keeps its mark.
     Left(Vec<String>),
+    /// A unit has failed elsewhere, for this reason. The machine has it back, and has lost its mark.
+    Failed(String),
 }
 
-/// Marks a machine with a reason, and waits until its units run elsewhere. Units that no other machine can
+/// Progress of one unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Done,
+    Moves,
+    /// It is here, and another machine could run it.
+    Waits,
+    Stays,
+}
+
+/// Marks a machine with a reason, and waits until its units are healthy elsewhere. Units that no other machine can
 /// run stay.
 pub async fn drain(
     fleet: &FleetClient,
     machine: &str,
     reason: &str,
-    limit: Duration,
 ) -> Result<Drained, FleetError> {
-    let until = Instant::now() + limit;
-    let here = units_on(fleet, machine).await?;
-    let states = fleet.states(StateFilter::All).await?.into_iter();
-    let running =
-        states.filter(|it| it.systemd_active_state == "active").map(|it| it.name).collect();
+    let units = fleet.units().await?.into_iter();
+    let mut left: BTreeSet<_> =
+        units.filter(|unit| unit.machine_id == machine).map(|unit| unit.name).collect();
+    take_failure(fleet, Some(machine)).await?;
     fleet.set_metadata(machine, DRAIN, Some(reason)).await?;
-    let mut left = here.clone();
-    let wait = async {
-        loop {
-            left = waiting(fleet, machine, &here, &running).await?;
-            if !can_move(fleet, machine, &left).await? {
-                return Ok(());
+    let (mut moved_at, mut answered_at) = (Instant::now(), Instant::now());
+    let (mut failure, mut was_stuck) = (None, false);
+    loop {
+        let count = left.len();
+        let looked = async {
+            let progress = look(fleet, machine, &mut left).await?;
+            // The engine leaves its reason before it ends a move.
+            failure = take_failure(fleet, Some(machine)).await?.or(failure.clone());
+            Ok(progress)
+        };
+        match looked.await {
+            Err(error) if answered_at.elapsed() > OUTAGE_MAX => return Err(error),
+            Err(_) => {}
+            Ok(progress) => {
+                answered_at = Instant::now();
+                moved_at = if left.len() < count { answered_at } else { moved_at };
+                let goes_on = progress.contains(&Progress::Moves)
+                    || (failure.is_none() && progress.contains(&Progress::Waits));
+                // The answers of one look are of different moments, so a second one confirms it.
+                let is_over = std::mem::replace(&mut was_stuck, !goes_on) && !goes_on;
+                if is_over || left.is_empty() || moved_at.elapsed() > STALL_DEADLINE {
+                    break;
+                }
             }
-            sleep(POLL_INTERVAL).await;
         }
-    };
-    if let Ok(ended) = timeout_at(until, wait).await {
-        ended?;
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(if left.is_empty() { Drained::Empty } else { Drained::Left(left.into_iter().collect()) })
+    Ok(match failure {
+        Some(why) => Drained::Failed(why),
+        None if left.is_empty() => Drained::Empty,
+        None => Drained::Left(left.into_iter().collect()),
+    })
 }
 
 /// Lets a machine have units again.
@@ -60,55 +94,72 @@ pub async fn end(fleet: &FleetClient, machine: &str) -> Result<(), FleetError> {
     fleet.set_metadata(machine, DRAIN, None).await
 }
 
-/// Returns the units that are scheduled to a machine.
-async fn units_on(fleet: &FleetClient, machine: &str) -> Result<BTreeSet<String>, FleetError> {
-    let units = fleet.units().await?.into_iter();
-    Ok(units.filter(|unit| unit.machine_id == machine).map(|unit| unit.name).collect())
+/// Returns why the engine has stopped moving the units of a machine, or of any, and removes the note.
+pub async fn take_failure(
+    fleet: &FleetClient,
+    machine: Option<&str>,
+) -> Result<Option<String>, FleetError> {
+    let mut failure = None;
+    for mut found in
+        fleet.machines().await?.into_iter().filter(|it| machine.is_none_or(|id| it.id == id))
+    {
+        if let Some(why) = found.metadata.remove(MOVE_FAILED) {
+            fleet.set_metadata(&found.id, MOVE_FAILED, None).await?;
+            failure = Some(why);
+        }
+    }
+    Ok(failure)
 }
 
-/// Returns those of the units that are still on the machine, or not yet on another one. Those that were
-/// `running` must have started there.
-async fn waiting(
+/// Removes the units that are done, and returns the progress of all.
+async fn look(
     fleet: &FleetClient,
     machine: &str,
-    units: &BTreeSet<String>,
-    running: &BTreeSet<String>,
-) -> Result<BTreeSet<String>, FleetError> {
-    let all = fleet.units().await?.into_iter();
-    let states = fleet.states(StateFilter::All).await?.into_iter();
-    let started: BTreeSet<String> =
-        states.filter(|it| it.machine_id != machine && has_started(it)).map(|it| it.name).collect();
-    let waits = all.filter(|unit| {
-        let is_wanted = unit.desired_state.unwrap_or_default() != JobState::Inactive;
-        // A unit counts as launched from the beginning of its start.
-        let is_starting = unit.desired_state == Some(JobState::Launched)
-            && running.contains(&unit.name)
-            && !started.contains(&unit.name);
-        let has_arrived =
-            unit.machine_id != machine && unit.current_state == unit.desired_state && !is_starting;
-        units.contains(&unit.name) && is_wanted && !has_arrived
-    });
-    Ok(waits.map(|unit| unit.name).collect())
+    left: &mut BTreeSet<String>,
+) -> Result<Vec<Progress>, FleetError> {
+    let mut all = Vec::new();
+    for name in left.clone() {
+        let progress = progress(fleet, machine, &name).await?;
+        if progress == Progress::Done {
+            left.remove(&name);
+        }
+        all.push(progress);
+    }
+    Ok(all)
+}
+
+async fn progress(fleet: &FleetClient, machine: &str, name: &str) -> Result<Progress, FleetError> {
+    let unit = fleet
+        .unit(name)
+        .await?
+        .filter(|unit| unit.desired_state.unwrap_or_default() != JobState::Inactive);
+    let states = fleet.states(StateFilter::Unit(name)).await?;
+    let state_on = |id: &str| states.iter().find(|state| state.machine_id == id);
+    let Some(unit) = unit else {
+        return Ok(if state_on(machine).is_some() { Progress::Moves } else { Progress::Done });
+    };
+    let placement = fleet.placement(name).await?.unwrap_or_default();
+    let is_here = unit.machine_id == machine;
+    Ok(match state_on(&unit.machine_id) {
+        Some(state) if is_here && state.has_ended && state.health.is_none() => Progress::Done,
+        _ if placement.is_moving => Progress::Moves,
+        // An older engine does not say when a move is over.
+        Some(state)
+            if !is_here && (unit.desired_state == Some(JobState::Loaded) || has_started(state)) =>
+        {
+            Progress::Done
+        }
+        _ if !placement.machines.iter().any(|it| it.ok && it.machine_id != machine) => {
+            Progress::Stays
+        }
+        _ => Progress::Waits,
+    })
 }
 
 /// Returns `true` if the start of a unit has ended, with success or not.
 fn has_started(state: &UnitState) -> bool {
     matches!(&*state.systemd_active_state, "active" | "failed")
         || state.systemd_sub_state == "auto-restart"
-}
-
-/// Returns `true` if another machine can run one of the units.
-async fn can_move(
-    fleet: &FleetClient,
-    machine: &str,
-    units: &BTreeSet<String>,
-) -> Result<bool, FleetError> {
-    for unit in units {
-        let verdicts = fleet.placement(unit).await?.map(|placement| placement.machines);
-        let mut others = verdicts.unwrap_or_default().into_iter();
-        if others.any(|verdict| verdict.ok && verdict.machine_id != machine) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+        || state.has_ended
+        || !state.reason.is_empty()
 }

@@ -2,7 +2,7 @@
 //!
 //! Lists are read to their last page. A missing object is `None`, not an error.
 //!
-//! **Not here:** retries.
+//! **Not here:** retries, except while a daemon of a large cluster reads the registry.
 
 pub mod drain;
 
@@ -10,19 +10,25 @@ use std::io;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use crate::wire::JobState;
 use crate::wire::api::{
-    AFTER, ErrorBody, Machine, MachinePage, MetadataPatch, PREFIX, PatchValue, Placement,
+    AFTER, ErrorBody, Machine, MachinePage, MetadataPatch, PREFIX, PatchValue, Placement, READING,
     Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
+use crate::wire::service_api::{Deploy, Service, ServiceChange};
 use base::exit::Hint;
 use base::http::client::{HttpClient, HttpError, Request, Response};
 use base::url::Url;
 
 /// Maximum number of pages in a list. Page numbers in tokens have 16 bits.
 const PAGES_MAX: usize = 65_536;
+
+/// Time for a daemon to read the registry.
+const READING_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Encoded characters in a path or a query.
 const ENCODED_CHARS: &AsciiSet =
@@ -178,9 +184,7 @@ impl FleetClient {
     /// Creates or changes a unit. Empty options and a missing desired state are not sent.
     pub async fn put_unit(&self, unit: &Unit) -> Result<(), FleetError> {
         let path = format!("/units/{}", encoded(&unit.name));
-        let body = serde_json::to_vec(unit).map_err(|source| self.invalid_response(source))?;
-        let request = Request::new(http::Method::PUT, self.target(&path));
-        self.call(&path, request.with_body("application/json", body)).await.map(drop)
+        self.send(http::Method::PUT, &path, unit).await.map(drop)
     }
 
     /// Sets the desired state of a unit.
@@ -236,12 +240,50 @@ impl FleetClient {
         let change = [MetadataPatch {
             op: if value.is_some() { "add" } else { "remove" }.to_owned(),
             path: format!("/{machine}/metadata/{key}"),
-            value: value.map(|value| PatchValue::Plain(value.to_owned())),
+            value: value.map(|value| PatchValue::Wrapped { value: value.to_owned() }),
         }];
-        let body = serde_json::to_vec(&change).map_err(|source| self.invalid_response(source))?;
-        let path = "/machines";
-        let request = Request::new(http::Method::PATCH, self.target(path));
-        self.call(path, request.with_body("application/json", body)).await.map(drop)
+        self.send(http::Method::PATCH, "/machines", &change).await.map(drop)
+    }
+
+    /// Lists the deployed services. `None` if the daemon has no such route.
+    pub async fn services(&self) -> Result<Option<Vec<Service>>, FleetError> {
+        self.one("/services").await
+    }
+
+    /// Returns a service, by its short or its full name.
+    pub async fn service(&self, name: &str) -> Result<Option<Service>, FleetError> {
+        self.one(&format!("/services/{}", encoded(name))).await
+    }
+
+    /// Begins to deploy a file. `None` if the daemon has no such route.
+    pub async fn deploy(&self, name: &str, deploy: &Deploy) -> Result<Option<Service>, FleetError> {
+        let answer = found(
+            self.send(http::Method::PUT, &format!("/services/{}", encoded(name)), deploy).await,
+        )?;
+        answer.map(|answer| self.parse(&answer)).transpose()
+    }
+
+    /// Begins to change a service. `None` if it does not exist.
+    pub async fn change_service(
+        &self,
+        name: &str,
+        change: ServiceChange,
+    ) -> Result<Option<Service>, FleetError> {
+        let answer = found(
+            self.send(http::Method::POST, &format!("/services/{}", encoded(name)), &change).await,
+        )?;
+        answer.map(|answer| self.parse(&answer)).transpose()
+    }
+
+    async fn send(
+        &self,
+        method: http::Method,
+        path: &str,
+        body: &(impl Serialize + Sync),
+    ) -> Result<Response, FleetError> {
+        let body = serde_json::to_vec(body).map_err(|source| self.invalid_response(source))?;
+        self.call(path, Request::new(method, self.target(path)).with_body("application/json", body))
+            .await
     }
 
     async fn one<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, FleetError> {
@@ -278,6 +320,18 @@ impl FleetClient {
     }
 
     async fn call(&self, path: &str, request: Request) -> Result<Response, FleetError> {
+        let until = Instant::now() + READING_DEADLINE;
+        loop {
+            // The daemon waits before it answers so, and has done nothing.
+            match self.call_once(path, request.clone()).await {
+                Err(FleetError::Refused { code: 503, message })
+                    if message == READING && Instant::now() < until => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn call_once(&self, path: &str, request: Request) -> Result<Response, FleetError> {
         let request = request.within(self.deadline);
         let called = self.http.call(&self.endpoint.origin, request).await;
         let answer = called.map_err(|error| self.call_error(path, error))?;

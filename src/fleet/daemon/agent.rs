@@ -7,7 +7,8 @@
 //!        ▲────────────────────────────────────────────────────┘ result
 //! ```
 //! After a restart, the daemon reads the loaded units from the unit folder, so that running units
-//! are not interrupted. It does not restart failed units, since systemd does that with `Restart=`.
+//! are not interrupted. It does not restart failed units, since systemd does that with `Restart=`,
+//! and the monitor for units with `[X-Service]`.
 //! The agent pauses while the store is unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +21,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
+use crate::daemon::monitor::Launch;
 use crate::daemon::plan::{self, DesiredUnits, LoadedUnit, UnitTask};
 use crate::daemon::reasons;
 use crate::daemon::unit_jobs::{
     AgentContext, Reload, UnitError, job, load, to_systemd_name, unload,
 };
 use crate::daemon::view::pause_after_round;
-use crate::wire::registry::MachineObject;
+use crate::wire::registry::{HealthReport, MachineObject};
 use base::backoff::Backoff;
 use base::exit::chain;
 use base::systemd::{SystemdError, Verb};
@@ -52,6 +54,8 @@ pub struct LoadedUnits {
     pub units: Arc<BTreeMap<String, LoadedUnit>>,
     /// Reasons of the starts that systemd refused or gave up.
     pub start_errors: Arc<BTreeMap<String, String>>,
+    /// Health of the launched units with `[X-Service]`.
+    pub reports: Arc<BTreeMap<String, HealthReport>>,
 }
 
 /// Kind of unit job.
@@ -85,6 +89,8 @@ pub struct Agent {
     loaded_units: watch::Sender<LoadedUnits>,
     loaded: BTreeMap<String, LoadedUnit>,
     adopted: bool,
+    /// Units that ran when they were adopted, until the monitor knows them.
+    ran_before: BTreeSet<String>,
     /// Units with a stop or unload job.
     stopping: BTreeSet<String>,
     /// Units whose last job failed, and the time of the next attempt.
@@ -110,6 +116,7 @@ impl Agent {
             loaded_units,
             loaded: BTreeMap::new(),
             adopted: false,
+            ran_before: BTreeSet::new(),
             stopping: BTreeSet::new(),
             retry_at: BTreeMap::new(),
             refused: BTreeMap::new(),
@@ -191,14 +198,30 @@ impl Agent {
         }
         self.reload_if_due().await;
         self.retry_refused_units();
+        self.watch_services(&desired);
         self.send_loaded_units();
+    }
+
+    fn watch_services(&mut self, desired: &DesiredUnits) {
+        let ran_before = std::mem::take(&mut self.ran_before);
+        for (name, wanted) in desired.units.iter().filter(|(_, it)| it.unit.service.is_some()) {
+            if let Some(loaded) =
+                self.loaded.get(name).filter(|it| it.launched && it.hash == wanted.unit.hash)
+            {
+                let error = self.start_errors.get(name).cloned();
+                let launch =
+                    Launch { is_hidden: wanted.is_hidden, has_started: loaded.has_started, error };
+                self.context.monitor.watch(&wanted.unit, launch, ran_before.contains(name));
+            }
+        }
     }
 
     /// Forgets desired units whose file was removed, so that the plan loads them again. None is stopped.
     fn forget_units_without_files(&mut self, desired: &DesiredUnits) {
         for (name, wanted) in &desired.units {
-            let settled = LoadedUnit { hash: wanted.unit.hash, launched: wanted.launched };
-            if self.loaded.get(name) == Some(&settled)
+            let is_settled =
+                |it: &LoadedUnit| (it.hash, it.launched) == (wanted.unit.hash, wanted.launched);
+            if self.loaded.get(name).is_some_and(is_settled)
                 && self.is_idle(name)
                 && !self.context.folder.file(&wanted.unit.name).exists()
             {
@@ -257,7 +280,10 @@ impl Agent {
         match load(&self.context, unit).await {
             Ok(loaded) => {
                 tracing::info!(unit = %name, hash = %unit.hash.short(), "unit loaded");
-                self.loaded.insert(name, LoadedUnit { hash: unit.hash, launched: false });
+                self.loaded.insert(
+                    name,
+                    LoadedUnit { hash: unit.hash, launched: false, has_started: false },
+                );
                 self.reload_due |= loaded == Reload::Needed;
                 // This may be the unit that others require.
                 for (unit, refused) in &mut self.refused {
@@ -277,7 +303,7 @@ impl Agent {
             return;
         }
         let Some(loaded) = self.loaded.get_mut(&unit) else { return };
-        loaded.launched = kind == JobKind::Start;
+        (loaded.launched, loaded.has_started) = (kind == JobKind::Start, false);
         if kind != JobKind::Start {
             // A stop may interrupt a start, but nothing may interrupt a stop.
             self.stopping.insert(unit.clone());
@@ -306,6 +332,9 @@ impl Agent {
         let FinishedJob { unit, kind, result } = finished;
         if kind != JobKind::Start {
             self.stopping.remove(&unit);
+        }
+        if let Some(loaded) = self.loaded.get_mut(&unit).filter(|_| kind == JobKind::Start) {
+            loaded.has_started = loaded.launched && result.is_ok();
         }
         let refused = self.refused.remove(&unit);
         match result.as_ref().err().filter(|_| kind == JobKind::Start).and_then(reasons::of_start) {
@@ -372,10 +401,6 @@ impl Agent {
         };
         for (name, file) in found {
             let state = to_systemd_name(&name).ok().and_then(|name| states.get(&name));
-            let has_heartbeat = |cluster: &Cluster| {
-                let job = cluster.job(name.as_str());
-                job.is_some_and(|job| job.heartbeat.as_deref() == Some(&self.context.me.id))
-            };
             let runs = state.is_some_and(|state| {
                 matches!(state.active.as_str(), "active" | "activating" | "reloading")
             });
@@ -385,9 +410,14 @@ impl Agent {
             {
                 self.reload_due = true;
             }
-            let launched = runs || (in_memory && self.context.view.read(has_heartbeat));
+            let AgentContext { registry, me, .. } = &self.context;
+            let launched = runs || (in_memory && registry.is_launched(name.as_str(), &me.id).await);
             tracing::info!(unit = %name, launched, "unit of an earlier run adopted");
-            self.loaded.insert(name.to_string(), LoadedUnit { hash: file.hash(), launched });
+            self.ran_before.extend(runs.then(|| name.to_string()));
+            self.loaded.insert(
+                name.to_string(),
+                LoadedUnit { hash: file.hash(), launched, has_started: launched },
+            );
         }
         self.adopted = true;
         // The publisher waits for this first message, even if there are no units.

@@ -5,17 +5,20 @@
 //!
 //! **Not here:** decisions, which belong to `schedule` and `plan`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use crate::daemon::index::JobIndex;
 use crate::daemon::job::{Job, Unit};
+use crate::daemon::plan::DesiredUnits;
+use crate::daemon::services::Services;
 use crate::daemon::states::States;
 use crate::wire::registry::{
-    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, UnitObject,
+    Feed, JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, Room, StateObject,
+    Transit, UnitObject,
 };
-use crate::wire::{Requirements, UnitFile, UnitHash, UnitName};
+use crate::wire::{UnitFile, UnitHash, UnitName};
 use rpc::mirror::{Change, Snapshot};
 
 /// Number of own writes at which those are forgotten that the mirror has passed without delivering them.
@@ -53,11 +56,19 @@ pub struct Cluster {
     index: JobIndex,
     machine_objects: BTreeMap<String, MachineObject>,
     dynamic_metadata: BTreeMap<String, BTreeMap<String, String>>,
-    /// Machine objects merged with dynamic metadata.
+    rooms: BTreeMap<String, Room>,
+    /// Machine objects merged with their rooms and dynamic metadata.
     machines: BTreeMap<String, MachineObject>,
     states: States,
     /// Requested moves: machines by unit.
     moves: BTreeMap<String, String>,
+    /// Moves under way, by unit.
+    transits: BTreeMap<String, Transit>,
+    /// Units that restarts have not made healthy.
+    wanting_to_move: BTreeSet<String>,
+    services: Services,
+    /// Units of this machine, and the number of all states. If this is set, the rest has only own writes.
+    feed: Option<(DesiredUnits, usize)>,
     /// Number of changes that may need a decision.
     revision: u64,
     /// Revision of the last change of each machine or of its units.
@@ -99,6 +110,9 @@ impl Cluster {
 
     /// Applies an own write, which has this index in the store.
     pub fn record_write(&mut self, path: &str, value: Option<&str>, index: u64) -> Impact {
+        if self.feed.is_some() {
+            return self.put(path, value, index);
+        }
         if index < self.mirrored_index || self.own_writes.get(path).is_some_and(|it| *it > index) {
             return Impact::None;
         }
@@ -117,10 +131,34 @@ impl Cluster {
             Key::JobTarget(owned()),
             Key::JobTargetState(owned()),
             Key::JobHeartbeat(owned()),
+            Key::Service(owned()),
         ] {
             let path = self.paths.path(&key);
             self.record_write(&path, None, index);
         }
+        Impact::Deciders
+    }
+
+    /// Applies the feed of this machine. One that `is_new` after a gap makes the machine publish all states again.
+    pub fn put_feed(
+        &mut self,
+        machine: &str,
+        (feed, desired): (&Feed, DesiredUnits),
+        states: usize,
+        is_new: bool,
+    ) -> Impact {
+        if is_new {
+            *self = Self { revision: self.revision, ..Self::new(self.paths.clone()) };
+        }
+        for unit in &feed.leftovers {
+            if self.states.on(unit, machine).is_none() {
+                self.states.put(unit, machine, Some(StateObject::default()));
+            }
+        }
+        self.dynamic_metadata.insert(machine.to_owned(), feed.metadata.clone());
+        self.feed = Some((desired, states));
+        self.revision += 1;
+        self.shared_revision = self.revision;
         Impact::Deciders
     }
 
@@ -179,11 +217,25 @@ impl Cluster {
                 replace(&mut self.machine_objects, id.clone(), object);
                 return Ok(self.merge_metadata(&id));
             }
+            Key::Room(id) => {
+                replace(&mut self.rooms, id.clone(), parsed(value)?);
+                return Ok(self.merge_metadata(&id));
+            }
             Key::Metadata { machine, key } => {
                 replace(self.dynamic_metadata.entry(machine.clone()).or_default(), key, text());
                 return Ok(self.merge_metadata(&machine));
             }
             Key::Move(unit) => replace(&mut self.moves, unit, text()),
+            Key::Transit(unit) => replace(&mut self.transits, unit, parsed(value)?),
+            Key::Service(unit) => {
+                self.services.put(&unit.parse()?, parsed(value)?, index);
+                self.shared_revision = self.revision + 1;
+            }
+            Key::Version { unit, hash } => {
+                let file =
+                    parsed::<UnitObject>(value)?.map(|it| UnitFile::parse(&it.raw)).transpose()?;
+                self.services.put_file(&unit.parse()?, hash, file);
+            }
             Key::EngineLeader => return Ok(self.put_leader(value)),
             Key::EngineVersion => {
                 self.engine_version = value.and_then(|it| it.trim().parse().ok()).unwrap_or(0);
@@ -216,10 +268,10 @@ impl Cluster {
     /// Returns a unit; `None` if its file has not arrived.
     fn unit(&self, name: &str, hash: UnitHash) -> Result<Option<Arc<Unit>>, Invalid> {
         let name = UnitName::parse(name)?;
-        Ok(self.files.get(&hash).map(|StoredFile { file, .. }| {
-            let requirements = Requirements::read(&name, file);
-            Arc::new(Unit { name, hash, file: file.clone(), requirements })
-        }))
+        Ok(self
+            .files
+            .get(&hash)
+            .map(|stored| Arc::new(Unit::with_hash(name, stored.file.clone(), hash))))
     }
 
     fn put_file(
@@ -245,9 +297,17 @@ impl Cluster {
     }
 
     fn put_state(&mut self, unit: &str, machine: &str, state: Option<StateObject>) -> Impact {
-        let ran = self.states.on(unit, machine).is_some_and(is_running);
+        let before = self.states.on(unit, machine);
         // A unit that has stopped may start elsewhere, and a deleted state may have to return.
-        let needs_action = state.as_ref().is_none_or(|state| ran && !is_running(state));
+        let needs_action = state.as_ref().is_none_or(|state| {
+            (before.is_some_and(is_running) && !is_running(state))
+                || before.and_then(|it| it.health.as_ref()) != state.health.as_ref()
+        });
+        if state.as_ref().and_then(|it| it.health.as_ref()).is_some_and(|it| it.wants_to_move) {
+            self.wanting_to_move.insert(unit.to_owned());
+        } else {
+            self.wanting_to_move.remove(unit);
+        }
         if needs_action {
             self.machine_revisions.insert(machine.to_owned(), self.revision + 1);
         }
@@ -267,8 +327,10 @@ impl Cluster {
     fn merge_metadata(&mut self, id: &str) -> Impact {
         let none = BTreeMap::new();
         let dynamic = self.dynamic_metadata.get(id).unwrap_or(&none);
-        let merged =
-            self.machine_objects.get(id).cloned().map(|object| object.with_metadata(dynamic));
+        let merged = self.machine_objects.get(id).map(|object| MachineObject {
+            room: self.rooms.get(id).copied(),
+            ..object.clone().with_metadata(dynamic)
+        });
         if self.machines.get(id) == merged.as_ref() {
             return Impact::None;
         }
@@ -311,6 +373,36 @@ impl Cluster {
     /// Returns the requested moves: machines by unit.
     pub fn moves(&self) -> &BTreeMap<String, String> {
         &self.moves
+    }
+
+    /// Returns the moves under way, by unit.
+    pub fn transits(&self) -> &BTreeMap<String, Transit> {
+        &self.transits
+    }
+
+    /// Returns the units that restarts have not made healthy.
+    pub fn wanting_to_move(&self) -> &BTreeSet<String> {
+        &self.wanting_to_move
+    }
+
+    /// Returns the deployed services.
+    pub fn services(&self) -> &Services {
+        &self.services
+    }
+
+    /// Returns the units of this machine, if only its feed is known.
+    pub fn feed(&self) -> Option<&DesiredUnits> {
+        self.feed.as_ref().map(|(desired, _)| desired)
+    }
+
+    /// Returns the number of states in the registry.
+    pub fn state_count(&self) -> usize {
+        self.feed.as_ref().map_or_else(|| self.states.count(), |(_, states)| *states)
+    }
+
+    /// Returns the machine that reports a unit as launched.
+    pub fn heartbeat(&self, unit: &str) -> Option<&str> {
+        self.jobs.get(unit)?.heartbeat.as_deref()
     }
 
     /// Returns the number of changes so far that may need a decision.
@@ -393,6 +485,7 @@ pub(crate) mod build {
     /// Adds a machine.
     pub(crate) fn machine(cluster: &mut Cluster, id: &str, metadata: &[(&str, &str)]) {
         let metadata = metadata.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
+        put(cluster, &Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0}"#));
         let object = MachineObject { id: id.into(), metadata, ..MachineObject::default() };
         put(cluster, &Key::Machine(id.into()), Some(&serde_json::to_string(&object).unwrap()));
     }
@@ -513,8 +606,7 @@ mod tests {
         let lease = r#"{"MachineID":"m1","Version":1}"#;
         assert_eq!(cluster.apply(&changed(&leader, Some(lease), 1)), Impact::Deciders);
         assert_eq!(cluster.apply(&changed(&leader, Some(lease), 2)), Impact::None);
-        let object = MachineObject { id: "m1".into(), ..MachineObject::default() };
-        let object = serde_json::to_string(&object).unwrap();
+        let object = serde_json::to_string(&cluster.machines()["m1"]).unwrap();
         let presence = paths.path(&Key::Machine("m1".into()));
         assert_eq!(cluster.apply(&changed(&presence, Some(&object), 3)), Impact::None);
         assert_eq!(cluster.apply(&changed(&presence, None, 4)), Impact::Deciders);

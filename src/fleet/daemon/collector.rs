@@ -1,10 +1,10 @@
-//! Removes garbage from the registry: unit files without a job, and states from dead machines.
+//! Removes garbage from the registry: unit files without a job, and states and addresses from dead machines.
 //!
 //! Only the leader collects. The store has no transactions, so a job may begin to use a file at the
 //! moment of its removal. Our daemons prevent this by writing the file again. For those of CoreOS, the
 //! collector keeps a copy for a while, and puts it back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::Instant;
 
 use crate::daemon::cluster::{Cluster, StoredFile};
+use crate::daemon::directory::{Directory, Entry, Place};
 use crate::daemon::registry::{RegistryClient, WriteResult};
 use crate::daemon::view::ClusterView;
 use crate::wire::{UnitFile, UnitHash};
@@ -31,6 +32,7 @@ enum Chore {
     RestoreFile(Arc<UnitFile>),
     RemoveFile { hash: UnitHash, index: u64 },
     RemoveState { unit: String, machine: String },
+    Unlist(Place, Entry),
 }
 
 /// Files without a job, and the time at which they were first seen so.
@@ -59,20 +61,25 @@ impl UnusedFiles {
 }
 
 /// Collects while `machine` is the leader. Never returns.
-pub async fn run(view: Arc<ClusterView>, registry: RegistryClient, machine: String) {
-    let mut unused = UnusedFiles::default();
+pub async fn run(
+    view: Arc<ClusterView>,
+    registry: RegistryClient,
+    directory: Arc<Directory>,
+    machine: String,
+) {
+    let (mut unused, mut suspects) = (UnusedFiles::default(), BTreeSet::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         let (health, now) = (*view.health().borrow(), Instant::now());
         let leads =
             view.read(|cluster| cluster.leader().is_some_and(|it| it.machine_id == machine));
-        if !leads || !health.live() || now < health.grace_end {
+        if !leads || !health.knows_all() || now < health.grace_end {
             continue;
         }
         let chores: Vec<Chore> = view.read(|cluster| {
-            unused
-                .chores(cluster, now)
+            stale_entries(cluster, &directory, registry.paths().root(), &mut suspects)
                 .into_iter()
+                .chain(unused.chores(cluster, now))
                 .chain(dead_states(cluster))
                 .take(CHORES_MAX)
                 .collect()
@@ -84,6 +91,37 @@ pub async fn run(view: Arc<ClusterView>, registry: RegistryClient, machine: Stri
             tracing::debug!(why = %failure, "garbage not removed; retrying");
         }
     }
+}
+
+/// Returns the addresses on dead machines, and those of units that reported no health at the last collection either.
+/// An agent lists a unit just before it reports its health.
+fn stale_entries(
+    cluster: &Cluster,
+    directory: &Directory,
+    root: &str,
+    suspects: &mut BTreeSet<Place>,
+) -> Vec<Chore> {
+    let (before, mut chores) = (std::mem::take(suspects), Vec::new());
+    directory.read(|all| {
+        for (service, instances) in all {
+            for (instance, entry) in instances.iter().filter(|(_, entry)| entry.registry == root) {
+                let is_alive = cluster.machines().contains_key(&entry.machine);
+                if !is_alive
+                    || cluster
+                        .state(&entry.unit, &entry.machine)
+                        .is_none_or(|it| it.health.is_none())
+                {
+                    let place = (service.clone(), instance.clone());
+                    chores.extend(
+                        (!is_alive || before.contains(&place))
+                            .then(|| Chore::Unlist(place.clone(), entry.clone())),
+                    );
+                    suspects.insert(place);
+                }
+            }
+        }
+    });
+    chores
 }
 
 fn dead_states(cluster: &Cluster) -> impl Iterator<Item = Chore> {
@@ -98,5 +136,6 @@ async fn execute(registry: &RegistryClient, chore: Chore) -> WriteResult {
         Chore::RestoreFile(file) => registry.save_file(&file).await,
         Chore::RemoveFile { hash, index } => registry.remove_file(hash, index).await,
         Chore::RemoveState { unit, machine } => registry.remove_state(&unit, &machine).await,
+        Chore::Unlist(place, entry) => registry.unlist(&place, &entry).await,
     }
 }

@@ -5,6 +5,7 @@
 //! default could do harm: `agent_ttl`, `etcd_servers`, `systemd_user` and `listen_…`.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,11 +26,17 @@ pub const ENVIRONMENT: &str = "FLEET_";
 const UNITS_DIRECTORY: &str = "/run/fleet/units/";
 /// Default URLs of the store: a local member or proxy, at the new and the old port.
 const SERVERS: [&str; 2] = ["http://127.0.0.1:2379", "http://127.0.0.1:4001"];
+/// Default address of the name server. The image's resolver asks there.
+const DNS_ADDRESS: &str = "127.0.0.1:4053";
+
+/// Default number of machines above which each agent follows only its own units.
+const FEEDS_ABOVE: usize = 32;
+
 /// Shortest TTL of a machine. The store counts whole seconds and expires keys twice a second.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// Names of all settings.
-const KEYS: [&str; 26] = [
+const KEYS: [&str; 28] = [
     "verbosity",
     "etcd_servers",
     "etcd_username",
@@ -56,6 +63,8 @@ const KEYS: [&str; 26] = [
     "listen_cafile",
     "listen_clients",
     "listen_to_anybody",
+    "dns_address",
+    "feeds_above",
 ];
 
 /// Returns the names of the environment variables.
@@ -98,6 +107,10 @@ pub struct Config {
     pub token_limit: u16,
     /// `true` if this machine never becomes the leader.
     pub disable_engine: bool,
+    /// Address of the name server; `None` if it is off.
+    pub dns_address: Option<SocketAddr>,
+    /// Number of machines above which this engine writes feeds.
+    pub feeds_above: usize,
     /// Access to the API over TCP.
     pub port: PortSettings,
 }
@@ -345,6 +358,17 @@ fn build(
             .value(get("token_limit").map(|it| it.number(limit)))
             .map_or(api::PAGE_ITEMS, NonZeroU16::get),
         disable_engine,
+        dns_address: match get("dns_address") {
+            Some(setting) if setting.flag() == Ok(false) => None,
+            setting => {
+                let given =
+                    setting.map(|it| it.number("an address such as `127.0.0.1:4053`, or `off`"));
+                warnings.value(given).or_else(|| DNS_ADDRESS.parse().ok())
+            }
+        },
+        feeds_above: warnings
+            .value(get("feeds_above").map(|it| it.number("a number of machines")))
+            .unwrap_or(FEEDS_ABOVE),
         port: port(&get)?,
     };
     let grpc = grpc.then_some(

@@ -1,9 +1,12 @@
-//! Moves units away from machines that are being emptied, and carries out the moves of a rebalance.
+//! Moves units: away from machines that are being emptied, for a rebalance, and if restarts do not help them.
 //!
-//! The engine moves one unit of a kind at a time: of `web@1` and `web@2`, the second one leaves when the first
-//! runs elsewhere. So a service with two instances always has one.
+//! The engine moves one unit of a kind at a time: of `web@1` and `web@2`, the second one leaves when the first is
+//! healthy elsewhere. If it fails there, it returns, and no other unit leaves its machine. Each move is in the
+//! registry, so another leader completes it.
+//!
+//! **Not here:** healthy instances of a deployed service, which `rollout` replaces.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,34 +14,72 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemon::cluster::Cluster;
+use crate::daemon::job::Unit;
+use crate::daemon::orders::Order;
 use crate::daemon::placements::Placements;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::schedule::{Decision, UnscheduleReason};
+use crate::daemon::survey::Member;
 use crate::daemon::view::{ClusterView, Health};
 use crate::wire::api::MetadataChange;
-use crate::wire::registry::{DRAIN, DRAIN_FOR_RESTART, JobState};
+use crate::wire::registry::{DRAIN, DRAIN_FOR_RESTART, Transit};
+use crate::wire::service_api::Condition;
+use base::backoff::Backoff;
 
 /// Units that move at the same time.
 const MOVES_MAX: usize = 8;
-/// Time for a unit to start elsewhere. Afterwards the next one leaves.
-const MOVE_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Time for a unit without `[X-Service]` to start elsewhere. It may have to pull an image.
+const MOVE_DEADLINE: Duration = Duration::from_mins(10);
+
+/// Time for which such a unit must stay active there.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// Delays between two moves of a unit that is healthy nowhere.
+const SICK_DELAY: Duration = Duration::from_mins(1);
+const SICK_DELAY_MAX: Duration = Duration::from_mins(30);
+
 /// Interval of the engine while units move.
 pub const INTERVAL: Duration = Duration::from_millis(250);
 
-/// Units on their way.
-#[derive(Debug, Default)]
-pub struct Drain {
-    /// Units, the time at which they left, and their destination.
-    moving: BTreeMap<String, (Instant, String)>,
+/// Times of a move, as this leader has seen it.
+#[derive(Debug, Clone, Copy)]
+struct Times {
+    began: Instant,
+    active_since: Option<Instant>,
 }
 
-/// Next step of the moves.
+/// Progress of a move.
+#[derive(Debug)]
+enum Progress {
+    AtHome,
+    OnItsWay,
+    Over,
+    Failed(String),
+}
+
+/// Moves units.
+#[derive(Debug, Default)]
+pub struct Drain {
+    moving: BTreeMap<String, Times>,
+    /// Units that were moved for their health, and the earliest time of their next move.
+    sick: BTreeMap<String, (Instant, Backoff)>,
+}
+
+/// Changes of the registry in one round.
 #[derive(Debug, Default)]
 pub struct Step {
-    /// Units that leave their machines now.
-    pub leaving: Vec<Decision>,
-    /// Units whose requested move is done or impossible.
-    pub settled: Vec<String>,
+    /// Changes that are written first.
+    pub orders: Vec<Order>,
+    /// Changes of the machines of units.
+    pub decisions: Vec<Decision>,
+}
+
+impl Step {
+    fn leave(&mut self, unit: &str, machine: &str) {
+        let (unit, machine) = (unit.to_owned(), machine.to_owned());
+        self.decisions.push(Decision::Unschedule { unit, machine, why: UnscheduleReason::Moves });
+    }
 }
 
 impl Drain {
@@ -47,77 +88,173 @@ impl Drain {
         !self.moving.is_empty()
     }
 
-    /// Returns the machines to which units are on their way.
-    pub fn destinations(&self) -> BTreeMap<&str, &str> {
-        self.moving.iter().map(|(unit, (_, to))| (unit.as_str(), to.as_str())).collect()
-    }
-
     /// Returns the next step.
     pub fn next(&mut self, cluster: &Cluster, now: Instant) -> Step {
-        self.moving.retain(|unit, (since, _)| {
-            now.duration_since(*since) < MOVE_DEADLINE && !has_arrived(cluster, unit)
-        });
-        let mut placements = Placements::of(cluster);
-        // Units without a machine must still fit their destination when they arrive.
-        for (name, (_, to)) in &self.moving {
-            if let Some(unit) = cluster.job(name).and_then(|job| job.unit.as_ref()) {
-                placements.add(unit, to);
+        self.moving.retain(|unit, _| cluster.transits().contains_key(unit));
+        self.sick.retain(|_, (next, _)| now < *next + SICK_DELAY_MAX);
+        let (mut step, mut placements) = (Step::default(), Placements::with_transits(cluster));
+        for (name, transit) in cluster.transits() {
+            match self.progress(cluster, &mut placements, name, transit, now) {
+                Progress::AtHome => step.leave(name, &transit.from),
+                Progress::OnItsWay => {}
+                Progress::Over => step.orders.push(Order::Transit(name.clone(), None)),
+                Progress::Failed(why) => return self.turn_back(cluster, transit, why),
             }
         }
         let drained = cluster.machines().values().filter(|machine| machine.is_drained());
         let drained =
             drained.flat_map(|it| cluster.index().names_on(&it.id)).map(|name| (name, None));
         let requested = cluster.moves().iter().map(|(name, to)| (name.as_str(), Some(to.as_str())));
-        let mut step = Step::default();
-        for (name, to) in drained.chain(requested) {
-            if self.moving.len() >= MOVES_MAX {
-                break;
-            }
-            if self.moving.keys().any(|other| kind(other) == kind(name)) {
+        let is_due = |name: &&String| self.sick.get(*name).is_none_or(|(next, _)| now >= *next);
+        let sick: Vec<_> = cluster
+            .wanting_to_move()
+            .iter()
+            .filter(is_due)
+            .map(|name| (name.as_str(), None))
+            .collect();
+        let mut kinds: BTreeSet<_> = self.moving.keys().map(|name| kind(name).to_owned()).collect();
+        for (name, to) in drained.chain(requested).chain(sick) {
+            let job = cluster.job(name).filter(|job| job.needs_machine());
+            let found = job.and_then(|job| Some((job.unit.as_ref()?, job.target.as_deref()?)));
+            let is_sick = cluster.wanting_to_move().contains(name);
+            let is_replaced =
+                found.is_some_and(|(unit, _)| cluster.services().owner(&unit.name).is_some());
+            if self.moving.len() >= MOVES_MAX
+                || kinds.contains(kind(name))
+                || (is_replaced && !is_sick)
+            {
                 continue;
             }
-            match self.start(cluster, &mut placements, name, to, now) {
-                Some(decision) => step.leaving.push(decision),
-                None => step.settled.extend(to.map(|_| name.to_owned())),
+            let Some((group, transit)) =
+                found.and_then(|found| begin(cluster, &mut placements, found, to))
+            else {
+                step.orders.extend(to.map(|_| Order::EndMove(name.to_owned())));
+                continue;
+            };
+            for unit in group {
+                let must_work = Member::on(cluster, &unit, &transit.from).condition.is_ready();
+                step.orders.push(Order::Transit(
+                    unit.name.to_string(),
+                    Some(Transit { must_work, ..transit.clone() }),
+                ));
+                self.moving.insert(unit.name.to_string(), Times { began: now, active_since: None });
+                kinds.insert(kind(unit.name.as_str()).to_owned());
+            }
+            step.leave(name, &transit.from);
+            if is_sick {
+                let (next, backoff) = self
+                    .sick
+                    .entry(name.to_owned())
+                    .or_insert((now, Backoff::new(SICK_DELAY, SICK_DELAY_MAX)));
+                *next = now + backoff.next_wait();
             }
         }
         step
     }
 
-    /// Starts to move a unit with its followers to the machine `to`, or to any, if they can run there.
-    fn start(
+    fn progress(
         &mut self,
         cluster: &Cluster,
         placements: &mut Placements<'_>,
         name: &str,
-        to: Option<&str>,
+        transit: &Transit,
         now: Instant,
-    ) -> Option<Decision> {
-        let job = cluster.job(name).filter(|job| job.needs_machine())?;
-        let home = job.target.as_deref()?;
-        let group = placements.group(job.unit.as_ref()?, home);
-        let next = placements.relocate(&group, home, |id, _| to.is_none_or(|to| to == id))?;
-        self.moving
-            .extend(group.iter().map(|unit| (unit.name.to_string(), (now, next.to_owned()))));
-        let why = to.map_or(UnscheduleReason::Drained, |_| UnscheduleReason::Rebalanced);
-        Some(Decision::Unschedule { unit: name.to_owned(), machine: home.to_owned(), why })
+    ) -> Progress {
+        let times =
+            self.moving.entry(name.to_owned()).or_insert(Times { began: now, active_since: None });
+        let job = cluster.job(name).filter(|job| job.needs_machine());
+        let Some((job, unit)) = job.and_then(|job| Some((job, job.unit.as_ref()?))) else {
+            return Progress::Over;
+        };
+        let machine = job.target.as_deref().unwrap_or_default();
+        let member = Member::on(cluster, unit, machine);
+        let is_late =
+            now >= times.began + unit.service.as_ref().map_or(MOVE_DEADLINE, |it| it.patience());
+        if !machine.is_empty() && machine == transit.from {
+            let group = placements.group(unit, machine);
+            let follows =
+                unit.requirements.peers.iter().any(|peer| cluster.transits().contains_key(peer));
+            return match placements.has(&transit.to)
+                && placements.accepts(&group, &transit.to).is_ok()
+            {
+                _ if is_late => Progress::Over,
+                _ if follows => Progress::OnItsWay,
+                true => Progress::AtHome,
+                false => Progress::Over,
+            };
+        }
+        let is_healthy = member.condition.is_ready();
+        times.active_since = is_healthy.then(|| times.active_since.unwrap_or(now));
+        let has_settled = times
+            .active_since
+            .is_some_and(|since| unit.service.is_some() || now >= since + SETTLE_TIME);
+        let has_failed = member.condition.is_broken() || is_late;
+        let has_left = cluster.states().on(name, &transit.from).is_none() && !machine.is_empty();
+        // One that did not work before may take hours, as a long job does.
+        let needs_no_wait = member.condition == Condition::Stopped
+            || (!transit.must_work
+                && unit.service.is_none()
+                && cluster.state(name, machine).is_some());
+        if has_failed && transit.must_work && !is_healthy {
+            Progress::Failed(member.describe(cluster))
+        } else if has_failed || (has_left && (has_settled || needs_no_wait)) {
+            Progress::Over
+        } else {
+            Progress::OnItsWay
+        }
     }
+
+    /// Stops the moves from a machine, and returns the units that took this way.
+    fn turn_back(&mut self, cluster: &Cluster, failed: &Transit, why: String) -> Step {
+        let mut orders = halt(cluster, &failed.from, why);
+        for (name, _) in cluster
+            .transits()
+            .iter()
+            .filter(|(_, it)| (&it.from, &it.to) == (&failed.from, &failed.to))
+        {
+            let from = cluster
+                .job(name)
+                .and_then(|job| job.target.clone())
+                .filter(|at| *at != failed.from);
+            let back = Transit {
+                from: from.unwrap_or_default(),
+                to: failed.from.clone(),
+                must_work: false,
+            };
+            orders.push(Order::Transit(name.clone(), Some(back)));
+            self.moving.remove(name);
+        }
+        Step { orders, decisions: Vec::new() }
+    }
+}
+
+/// Returns the orders that end the drain of a machine, and a rebalance.
+pub fn halt(cluster: &Cluster, machine: &str, why: String) -> Vec<Order> {
+    let requested = cluster.moves().keys().map(|unit| Order::EndMove(unit.clone()));
+    [Order::Halt(machine.to_owned(), why)].into_iter().chain(requested).collect()
+}
+
+/// Finds a machine, `to` or any, for a unit with its followers. One that has done its work would do it again.
+fn begin(
+    cluster: &Cluster,
+    placements: &mut Placements<'_>,
+    (unit, home): (&Arc<Unit>, &str),
+    to: Option<&str>,
+) -> Option<(Vec<Arc<Unit>>, Transit)> {
+    if cluster
+        .state(unit.name.as_str(), home)
+        .is_some_and(|state| state.has_ended && state.health.is_none())
+    {
+        return None;
+    }
+    let group = placements.group(unit, home);
+    let next = placements.relocate(&group, home, |id, _| to.is_none_or(|to| to == id))?;
+    Some((group, Transit { from: home.to_owned(), to: next.to_owned(), must_work: false }))
 }
 
 /// Returns the part of a name that all instances share.
 fn kind(unit: &str) -> &str {
     unit.split_once('@').map_or(unit, |(template, _)| template)
-}
-
-/// Returns `true` if the unit has started on its new machine, and the old one no longer lists it.
-fn has_arrived(cluster: &Cluster, unit: &str) -> bool {
-    let Some(job) = cluster.job(unit) else { return true };
-    let Some(target) = &job.target else { return job.target_state == JobState::Inactive };
-    if cluster.states().current(unit).iter().any(|state| state.machine_state.id != *target) {
-        return false;
-    }
-    let active = cluster.state(unit, target).map(|state| state.active_state.as_str());
-    job.target_state != JobState::Launched || matches!(active, Some("active" | "failed"))
 }
 
 /// Ends the drain of this machine if it was for a restart, and this is another boot.
@@ -184,8 +321,17 @@ mod tests {
 
     /// Returns the units that leave now.
     fn leaving(drain: &mut Drain, cluster: &mut Cluster, now: Instant) -> Vec<String> {
-        let mut units = Vec::new();
-        for decision in drain.next(cluster, now).leaving {
+        let (Step { orders, decisions }, mut units) = (drain.next(cluster, now), Vec::new());
+        for order in orders {
+            if let Order::Transit(unit, transit) = order {
+                let value = transit.map(|it| serde_json::json!(it).to_string());
+                build::put(cluster, &Key::Transit(unit), value.as_deref());
+            } else {
+                assert!(matches!(order, Order::Halt(..)), "{order:?}");
+                self::drain(cluster, "");
+            }
+        }
+        for decision in decisions {
             let Decision::Unschedule { unit, machine, .. } = decision else {
                 panic!("{decision:?}")
             };
@@ -205,19 +351,25 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn instances_move_one_after_the_other() {
+    #[test]
+    fn instances_move_one_after_the_other() {
         let mut cluster =
             cluster(&[("db.service", ""), ("web@1.service", ""), ("web@2.service", "")]);
         build::machine(&mut cluster, "m2", &[]);
-        let (mut drain, now) = (Drain::default(), Instant::now());
-        assert_eq!(leaving(&mut drain, &mut cluster, now), ["db.service", "web@1.service"]);
-        assert!(leaving(&mut drain, &mut cluster, now).is_empty());
+        let (mut drain, start) = (Drain::default(), Instant::now());
+        let mut at = |cluster: &mut Cluster, seconds| {
+            leaving(&mut drain, cluster, start + SETTLE_TIME * seconds).join(" ")
+        };
+        assert_eq!(at(&mut cluster, 0), "db.service web@1.service");
+        assert_eq!(at(&mut cluster, 100), "", "a slow start lets no other unit leave");
         arrive(&mut cluster);
-        assert_eq!(leaving(&mut drain, &mut cluster, now), ["web@2.service"]);
+        assert_eq!(
+            [101, 102, 103].map(|seconds| at(&mut cluster, seconds)),
+            ["", "", "web@2.service"]
+        );
         arrive(&mut cluster);
-        assert!(leaving(&mut drain, &mut cluster, now).is_empty());
-        assert!(!drain.is_active());
+        assert_eq!([104, 105].map(|seconds| at(&mut cluster, seconds)), ["", ""]);
+        assert!(cluster.transits().is_empty());
         assert!(cluster.jobs().all(|(_, job)| job.target.as_deref() == Some("m2")));
     }
 
@@ -230,14 +382,18 @@ mod tests {
         assert!(leaving(&mut Drain::default(), &mut alone, Instant::now()).is_empty());
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn unit_that_does_not_start_delays_others_for_a_while() {
+    #[test]
+    fn unit_that_does_not_start_in_time_returns_under_another_leader() {
         let mut cluster = cluster(&[("web@1.service", ""), ("web@2.service", "")]);
         build::machine(&mut cluster, "m2", &[]);
         let (mut drain, now) = (Drain::default(), Instant::now());
-        assert_eq!(leaving(&mut drain, &mut cluster, now), ["web@1.service"]);
-        assert!(leaving(&mut drain, &mut cluster, now + MOVE_DEADLINE / 2).is_empty());
-        assert_eq!(leaving(&mut drain, &mut cluster, now + MOVE_DEADLINE), ["web@2.service"]);
+        assert_eq!(leaving(&mut Drain::default(), &mut cluster, now), ["web@1.service"]);
+        build::target(&mut cluster, "web@1.service", Some("m2"));
+        let left = [now, now + MOVE_DEADLINE, now + MOVE_DEADLINE]
+            .map(|now| leaving(&mut drain, &mut cluster, now).join(" "));
+        assert_eq!(left, ["", "", "web@1.service"]);
+        arrive(&mut cluster);
+        assert!(cluster.jobs().all(|(_, job)| job.target.as_deref() == Some("m1")));
     }
 
     #[test]
@@ -247,10 +403,10 @@ mod tests {
         let (mut drain, now) = (Drain::default(), Instant::now());
         assert_eq!(leaving(&mut drain, &mut cluster, now), ["a.service"]);
         arrive(&mut cluster);
-        for old in [Some("inactive"), None] {
+        for (seconds, old) in [(0, Some("inactive")), (5, Some("inactive")), (6, None)] {
             build::state(&mut cluster, "a.service", "m1", old);
-            drain.next(&cluster, now);
-            assert_eq!(drain.is_active(), old.is_some());
+            leaving(&mut drain, &mut cluster, now + SETTLE_TIME * seconds);
+            assert_eq!(cluster.transits().is_empty(), old.is_none());
         }
     }
 

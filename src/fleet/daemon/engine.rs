@@ -2,7 +2,8 @@
 //!
 //! The machine that holds the lease is the leader. It writes the decisions of `schedule` after each
 //! relevant change, and renews the lease at every interval. Another machine
-//! takes over when the lease expires, or earlier if the presence of the leader has expired.
+//! takes over when the lease expires, or earlier if the presence of the leader has expired. It also takes the
+//! lease from an older engine while there is work that only ours can do.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +14,16 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemon::cluster::Cluster;
-use crate::daemon::drain::{self, Drain};
+use crate::daemon::config::Config;
+use crate::daemon::drain::{self, Drain, Step};
+use crate::daemon::feeder::Feeder;
+
 use crate::daemon::lease::{self, LeaseAction, SchemaVersion, StoredLease};
 use crate::daemon::registry::RegistryClient;
+use crate::daemon::rollout::Rollouts;
 use crate::daemon::schedule::{AbsentMachines, Decision, Round, decide};
 use crate::daemon::view::{ClusterView, Health, pause_after_round};
-use crate::wire::registry::{ENGINE_VERSION, LeaseObject};
+use crate::wire::registry::{ENGINE_VERSION, LeaseObject, MachineObject};
 use rpc::keys::{Expect, KeysFailure};
 
 /// Concurrent writes of decisions.
@@ -46,8 +51,11 @@ pub struct Engine {
     registry: RegistryClient,
     view: Arc<ClusterView>,
     interval: Duration,
+    feeds_above: usize,
     held: Option<HeldLease>,
     drain: Drain,
+    rollouts: Rollouts,
+    feeder: Feeder,
     /// Revision of the cluster at which all scheduled units were on suitable machines.
     checked_revision: u64,
     /// Revision at which there was nothing to do.
@@ -60,16 +68,18 @@ impl Engine {
         machine: &str,
         registry: RegistryClient,
         view: Arc<ClusterView>,
-        interval: Duration,
+        config: &Config,
     ) -> Self {
-        let (machine, drain) = (machine.to_owned(), Drain::default());
         Self {
-            machine,
+            machine: machine.to_owned(),
             registry,
             view,
-            interval,
+            interval: config.engine_reconcile_interval,
+            feeds_above: config.feeds_above,
             held: None,
-            drain,
+            drain: Drain::default(),
+            rollouts: Rollouts::default(),
+            feeder: Feeder::default(),
             checked_revision: 0,
             idle_revision: None,
         }
@@ -89,7 +99,7 @@ impl Engine {
                 Ok(()) = health.changed() => {}
                 Ok(()) = triggers.changed() => {}
                 () = tokio::time::sleep_until(grace_end), if grace_end > Instant::now() => {}
-                () = tokio::time::sleep(drain::INTERVAL), if self.drain.is_active() => {}
+                () = tokio::time::sleep(drain::INTERVAL), if self.is_busy() => {}
                 _ = every.tick() => {}
             }
             tokio::select! {
@@ -104,9 +114,15 @@ impl Engine {
         self.release().await;
     }
 
+    fn is_busy(&self) -> bool {
+        self.held.is_some() && (self.drain.is_active() || self.feeder.is_behind())
+    }
+
     async fn reconcile(&mut self, health: &watch::Receiver<Health>) {
         let health_now = *health.borrow();
-        if !health_now.live() || !self.view.read(|it| it.machines().contains_key(&self.machine)) {
+        if !health_now.knows_all()
+            || !self.view.read(|it| it.machines().contains_key(&self.machine))
+        {
             return;
         }
         let absent = if Instant::now() < health_now.grace_end {
@@ -119,9 +135,8 @@ impl Engine {
             return;
         }
         let started = Instant::now();
-        let (decisions, settled) = self.view.clone().read(|cluster| self.plan(cluster, absent));
-        let applied =
-            tokio::time::timeout_at(held.expires_at, self.apply(decisions, &settled)).await;
+        let step = self.view.clone().read(|cluster| self.plan(cluster, absent));
+        let applied = tokio::time::timeout_at(held.expires_at, self.apply(step, absent)).await;
         self.registry.metrics().round_ended(started.elapsed());
         if applied.is_err() {
             tracing::warn!("the lease expired; remaining decisions dropped");
@@ -131,13 +146,13 @@ impl Engine {
         }
     }
 
-    /// Returns the next decisions, and the units whose requested move is over.
-    fn plan(&mut self, cluster: &Cluster, absent: AbsentMachines) -> (Vec<Decision>, Vec<String>) {
+    /// Returns the next changes of the registry.
+    fn plan(&mut self, cluster: &Cluster, absent: AbsentMachines) -> Step {
         if self.idle_revision == Some(cluster.revision()) {
-            return Default::default();
+            return Step::default();
         }
-        let (checked_revision, destinations) = (self.checked_revision, self.drain.destinations());
-        let mut decisions = decide(cluster, &Round { absent, checked_revision, destinations });
+        let mut decisions =
+            decide(cluster, &Round { absent, checked_revision: self.checked_revision });
         let is_checked = absent == AbsentMachines::Dead
             && decisions.iter().all(|decision| matches!(decision, Decision::Schedule { .. }));
         if is_checked {
@@ -146,13 +161,24 @@ impl Engine {
         // Units that have no machine at all come first.
         if !decisions.is_empty() {
             decisions.truncate(DECISIONS_MAX);
-            return (decisions, Vec::new());
+            return Step { orders: Vec::new(), decisions };
+        }
+        // Machines that are on their way back would look like failures.
+        if cluster.index().scheduled.keys().any(|id| !cluster.machines().contains_key(id)) {
+            return Step::default();
+        }
+        let orders = self.rollouts.next(cluster, Instant::now());
+        if !orders.is_empty() {
+            return Step { orders, decisions: Vec::new() };
         }
         let step = self.drain.next(cluster, Instant::now());
-        if is_checked && !self.drain.is_active() && step.settled.is_empty() {
+        let waits = self.drain.is_active()
+            || self.rollouts.is_active()
+            || !cluster.wanting_to_move().is_empty();
+        if is_checked && !waits && step.orders.is_empty() {
             self.idle_revision = Some(cluster.revision());
         }
-        (step.leaving, step.settled)
+        step
     }
 
     /// Acquires or renews the lease. Returns it if this machine is the leader.
@@ -171,6 +197,7 @@ impl Engine {
                 leader.machine_id != self.machine
                     && leader.version >= ENGINE_VERSION
                     && (present || absent == AbsentMachines::MayReturn)
+                    && !self.must_replace(cluster, leader)
             })
         });
         if other_machine_leads {
@@ -183,6 +210,20 @@ impl Engine {
                 None
             }
         }
+    }
+
+    /// Returns `true` if the leader is an older engine, and there is work that it would never do.
+    fn must_replace(&self, cluster: &Cluster, leader: &LeaseObject) -> bool {
+        let machines = cluster.machines();
+        leader.version <= ENGINE_VERSION
+            && machines.get(&leader.machine_id).is_some_and(|machine| machine.room.is_none())
+            && (machines.len() > self.feeds_above
+                || cluster.services().all().next().is_some()
+                || !cluster.moves().is_empty()
+                || machines.values().any(MachineObject::is_drained)
+                || cluster
+                    .jobs()
+                    .any(|(_, job)| job.unit.as_ref().is_some_and(|unit| unit.service.is_some())))
     }
 
     /// Returns `true` if the engine version in the registry allows this machine to lead.
@@ -229,8 +270,14 @@ impl Engine {
             LeaseAction::Acquire => (Expect::Absent, Duration::ZERO),
             LeaseAction::TakeOver { index } => (Expect::Index(index), Duration::ZERO),
             LeaseAction::Steal { index, wait } => (Expect::Index(index), wait),
-            LeaseAction::StandBy => return Ok(None),
+            LeaseAction::StandBy => match found
+                .filter(|it| self.view.read(|cluster| self.must_replace(cluster, &it.lease)))
+            {
+                Some(older) => (Expect::Index(older.index), older.left),
+                None => return Ok(None),
+            },
         };
+        (self.feeder, self.rollouts, self.drain) = Default::default();
         let held = self.write_lease(expect, wait).await?;
         tracing::info!(machine = %self.machine, "engine leader elected");
         self.registry.metrics().elected();
@@ -239,7 +286,9 @@ impl Engine {
     }
 
     async fn write_lease(&self, expect: Expect, wait: Duration) -> Result<HeldLease, KeysFailure> {
-        let lease = LeaseObject { machine_id: self.machine.clone(), version: ENGINE_VERSION };
+        let feeding = self.view.read(|cluster| self.feeder.promise(cluster));
+        let lease =
+            LeaseObject { machine_id: self.machine.clone(), version: ENGINE_VERSION, feeding };
         let ttl = lease::ttl(self.interval) + wait;
         // The TTL counts from before the request, so that the lease does not expire earlier than
         // expected.
@@ -250,13 +299,27 @@ impl Engine {
         Ok(HeldLease { index, expires_at, renew_at, active_from: sent_at + wait })
     }
 
-    /// Writes decisions. Units leave their old machines before others are scheduled.
-    async fn apply(&self, decisions: Vec<Decision>, settled: &[String]) {
-        for unit in settled {
-            if let Err(failure) = self.registry.end_move(unit).await {
-                tracing::debug!(%unit, why = %failure, "request for a move not removed; retrying");
+    /// Writes a step, and then the feeds. Units leave their old machines before others are scheduled.
+    async fn apply(&mut self, Step { orders, decisions }: Step, absent: AbsentMachines) {
+        let written = async {
+            for order in &orders {
+                order.write(&self.registry).await?;
             }
+            Ok::<_, KeysFailure>(())
+        };
+        match written.await {
+            Ok(()) => self.write_all(decisions).await,
+            Err(failure) => tracing::warn!(why = %failure, "change not written; retrying"),
         }
+        let is_settled = absent == AbsentMachines::Dead;
+        if let Err(failure) =
+            self.feeder.round(&self.view, &self.registry, self.feeds_above, is_settled).await
+        {
+            tracing::debug!(why = %failure, "feeds not read; retrying");
+        }
+    }
+
+    async fn write_all(&self, decisions: Vec<Decision>) {
         let (unschedule, schedule): (Vec<_>, Vec<_>) = decisions
             .into_iter()
             .partition(|decision| matches!(decision, Decision::Unschedule { .. }));

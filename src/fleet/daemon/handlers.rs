@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::{Job, Unit};
 use crate::daemon::registry::RegistryClient;
+use crate::daemon::survey::{self, Survey};
 use crate::daemon::view::ClusterView;
 use crate::daemon::{rebalance, schedule, unit_body};
 use crate::wire::UnitName;
@@ -110,6 +111,10 @@ impl ApiHandler {
         &self.view
     }
 
+    pub(super) fn registry(&self) -> &RegistryClient {
+        &self.registry
+    }
+
     /// Returns the page of metrics.
     pub fn metrics(&self) -> String {
         self.registry.metrics().page(&self.view)
@@ -135,6 +140,15 @@ impl ApiHandler {
     pub(super) async fn destroy(&self, name: &str) -> HandlerResult {
         // A path such as `..` must not reach the store.
         UnitName::parse(name).map_err(|_| unit_not_found())?;
+        let has_instances = |cluster: &Cluster| {
+            let service = cluster.services().get(name).filter(|it| !it.is_global());
+            service.is_some_and(|it| {
+                it.record.instances > 0 || !survey::instances(cluster, &it.name).is_empty()
+            })
+        };
+        if self.view.read(has_instances) {
+            return Err(ApiResponse::error(409, "the service has instances; scale it to 0 first"));
+        }
         // A repeated removal finds nothing.
         let was_known = self.view.read(|cluster| cluster.job(name).is_some());
         let is_removed = patiently(|| self.registry.destroy(name)).await?;
@@ -222,6 +236,12 @@ impl ApiHandler {
         let given = decode_unit(name, request)?;
         let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
         let known = self.view.read(|cluster| cluster.job(name.as_str()).cloned());
+        if known.is_none() && self.view.read(|cluster| cluster.services().owner(&name).is_some()) {
+            return Err(ApiResponse::error(
+                409,
+                "the unit would belong to a deployed service; use `fleetctl scale`",
+            ));
+        }
         if known.is_none() && given.options.is_empty() {
             return Err(ApiResponse::error(409, "unit does not exist and options field empty"));
         }
@@ -238,6 +258,14 @@ impl ApiHandler {
         };
         let hash = known.as_ref().and_then(|job| job.hash);
         match (file.filter(|file| hash != Some(file.hash())), given.desired_state) {
+            (Some(_), _)
+                if self.view.read(|cluster| cluster.services().get(name.as_str()).is_some()) =>
+            {
+                Err(ApiResponse::error(
+                    409,
+                    "the unit is a deployed service; change it by `fleetctl deploy`",
+                ))
+            }
             (Some(file), desired) => {
                 patiently(|| self.registry.save_unit(&name, &file)).await?;
                 // `fleetctl --replace` of CoreOS's fleet waits until the unit is inactive.
@@ -317,6 +345,20 @@ impl ApiHandler {
 }
 
 impl ApiRequest {
+    /// Refuses a body that is not declared as JSON, as that of a form on a foreign web page.
+    pub(super) fn check_type(&self) -> Result<(), ApiResponse> {
+        let [content_type] = &self.content_types[..] else {
+            return Err(ApiResponse::error(
+                415,
+                "give exactly one Content-Type, `application/json`",
+            ));
+        };
+        let media = content_type.split(';').next().unwrap_or_default().trim();
+        if !media.eq_ignore_ascii_case("application/json") {
+            return Err(ApiResponse::error(415, "Content-Type must be `application/json`"));
+        }
+        Ok(())
+    }
     fn parameters<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
@@ -336,7 +378,7 @@ fn unit_not_found() -> ApiResponse {
 }
 
 /// Repeats a write whose outcome is unknown, as during an election. Twice must have the effect of once.
-async fn patiently<T, F>(write: impl Fn() -> F) -> Result<T, ApiResponse>
+pub(super) async fn patiently<T, F>(write: impl Fn() -> F) -> Result<T, ApiResponse>
 where
     F: Future<Output = Result<T, KeysFailure>>,
 {
@@ -362,13 +404,7 @@ fn store_failed(failure: &KeysFailure) -> ApiResponse {
 
 /// Parses the body of a PUT request.
 fn decode_unit(name: &str, request: &ApiRequest) -> Result<api::Unit, ApiResponse> {
-    let [content_type] = &request.content_types[..] else {
-        return Err(ApiResponse::error(415, "give exactly one Content-Type, `application/json`"));
-    };
-    let media = content_type.split(';').next().unwrap_or_default().trim();
-    if !media.eq_ignore_ascii_case("application/json") {
-        return Err(ApiResponse::error(415, "Content-Type must be `application/json`"));
-    }
+    request.check_type()?;
     unit_body::decode(name, &request.body).map_err(|why| bad_request(&why))
 }
 
@@ -385,6 +421,8 @@ fn state_entity(name: &str, state: &StateObject) -> api::UnitState {
         systemd_active_state: state.active_state.clone(),
         systemd_sub_state: state.sub_state.clone(),
         reason: state.reason.clone(),
+        has_ended: state.has_ended,
+        health: state.health.as_deref().cloned(),
     }
 }
 
@@ -412,5 +450,10 @@ fn placement_entity(cluster: &Cluster, unit: &Arc<Unit>, job: &Job) -> Placement
         let primary_ip = machine.public_ip.clone();
         MachineVerdict { machine_id: machine.id.clone(), primary_ip, ok, reason }
     });
-    Placement { unit: unit.name.to_string(), machines: machines.collect() }
+    let is_moving = cluster.transits().contains_key(unit.name.as_str())
+        || cluster
+            .services()
+            .owner(&unit.name)
+            .is_some_and(|service| Survey::of(cluster, service).is_busy());
+    Placement { unit: unit.name.to_string(), machines: machines.collect(), is_moving }
 }

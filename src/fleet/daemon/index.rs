@@ -12,7 +12,7 @@ use crate::wire::registry::JobState;
 pub struct MachineUnits {
     /// Names of all.
     pub names: BTreeSet<String>,
-    /// Those that conflict with others, replace them or follow them.
+    /// Those that conflict with others, replace them, follow them, or have `[X-Service]`.
     pub constrained: BTreeMap<String, Arc<Unit>>,
 }
 
@@ -20,7 +20,7 @@ impl MachineUnits {
     /// Adds a unit, whose file may be missing.
     pub fn insert(&mut self, name: &str, unit: Option<&Arc<Unit>>) {
         self.names.insert(name.to_owned());
-        if let Some(unit) = unit.filter(|unit| unit.names_others()) {
+        if let Some(unit) = unit.filter(|unit| unit.is_constraining()) {
             self.constrained.insert(name.to_owned(), unit.clone());
         }
     }
@@ -43,6 +43,8 @@ pub struct JobIndex {
     pub global: BTreeMap<String, Arc<Unit>>,
     /// Scheduled units that replace others.
     pub replacing: BTreeMap<String, Arc<Unit>>,
+    /// Templates with `MachineOf=`.
+    pub following_templates: BTreeMap<String, Arc<Unit>>,
     /// Units whose file has not arrived.
     pub incomplete: BTreeSet<String>,
     /// Number of jobs for each unit file in use.
@@ -65,6 +67,9 @@ impl JobIndex {
         };
         if job.is_global() && job.target_state != JobState::Inactive && !unit.name.is_template() {
             self.global.insert(name.to_owned(), unit.clone());
+        }
+        if unit.name.is_template() && !unit.requirements.peers.is_empty() {
+            self.following_templates.insert(name.to_owned(), unit.clone());
         }
         if job.target.is_some() && !unit.requirements.replaces.is_empty() {
             self.replacing.insert(name.to_owned(), unit.clone());
@@ -89,6 +94,7 @@ impl JobIndex {
         self.incomplete.remove(name);
         self.global.remove(name);
         self.replacing.remove(name);
+        self.following_templates.remove(name);
     }
 
     /// Returns the names of the units that are scheduled to a machine.

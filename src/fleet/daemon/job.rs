@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::wire::registry::JobState;
-use crate::wire::{Requirements, UnitFile, UnitHash, UnitName};
+use crate::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName};
 
 /// Unit with its file.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,19 +16,33 @@ pub struct Unit {
     pub file: Arc<UnitFile>,
     /// Scheduling requirements from its `[X-Fleet]` section.
     pub requirements: Requirements,
+    /// Its `[X-Service]` section. One with a mistake, which only fleet 1.0 stores, counts as none.
+    pub service: Option<Box<ServiceOptions>>,
 }
 
 impl Unit {
     /// Returns a unit and parses its requirements.
     pub fn new(name: UnitName, file: Arc<UnitFile>) -> Self {
-        let requirements = Requirements::read(&name, &file);
-        Self { hash: file.hash(), requirements, name, file }
+        let hash = file.hash();
+        Self::with_hash(name, file, hash)
     }
 
-    /// Returns `true` if its requirements concern other units.
-    pub fn names_others(&self) -> bool {
+    /// The same for a file whose hash is known.
+    pub fn with_hash(name: UnitName, file: Arc<UnitFile>, hash: UnitHash) -> Self {
+        let service = ServiceOptions::read(&name, &file).ok().flatten().map(Box::new);
+        Self { requirements: Requirements::read(&name, &file), service, hash, name, file }
+    }
+
+    /// Returns an instance of this template.
+    #[must_use]
+    pub fn instance(&self, number: u32) -> Self {
+        Self::with_hash(self.name.with_instance(number), self.file.clone(), self.hash)
+    }
+
+    /// Returns `true` if it has a say in which other units its machine gets.
+    pub fn is_constraining(&self) -> bool {
         let Requirements { conflicts, replaces, peers, .. } = &self.requirements;
-        !(conflicts.is_empty() && replaces.is_empty() && peers.is_empty())
+        !(conflicts.is_empty() && replaces.is_empty() && peers.is_empty()) || self.service.is_some()
     }
 }
 

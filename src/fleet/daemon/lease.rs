@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     fn found(machine: &str, version: u64) -> StoredLease {
-        let lease = LeaseObject { machine_id: machine.into(), version };
+        let lease = LeaseObject { machine_id: machine.into(), version, feeding: None };
         StoredLease { lease, index: 7, left: Duration::from_secs(4) }
     }
 

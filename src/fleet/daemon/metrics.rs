@@ -94,6 +94,9 @@ impl Metrics {
             "1 if this machine is registered and up to date.",
             is_live,
         );
+        if view.read(|cluster| cluster.feed().is_some()) {
+            return page.into_text();
+        }
         let (machines, unplaced) = view.read(|it| (it.machines().len(), it.index().unplaced.len()));
         page.one(Kind::Gauge, "fleet_machines", "Registered machines.", machines);
         page.one(Kind::Gauge, "fleet_units_unplaced", "Units that wait for a machine.", unplaced);

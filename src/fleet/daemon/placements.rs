@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::index::MachineUnits;
 use crate::daemon::job::Unit;
-use crate::wire::registry::MachineObject;
+use crate::wire::registry::{MachineObject, Room};
 
 /// Reason why a machine cannot run a unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +54,22 @@ pub enum RejectReason {
         /// Following unit.
         unit: String,
     },
+    /// Daemon of the machine runs no health checks.
+    NoChecks,
+    /// Another unit has the port.
+    Port {
+        /// Port.
+        port: u16,
+        /// Other unit.
+        unit: String,
+    },
+    /// Memory or processors are promised to other units.
+    Room {
+        /// Needs of the unit and its followers.
+        needs: Room,
+        /// Rest of the machine.
+        free: Room,
+    },
     /// Units leave the machine.
     Drained {
         /// Reason.
@@ -85,6 +101,24 @@ impl fmt::Display for RejectReason {
                 write!(f, "it and `{unit}`, which is scheduled, replace each other")
             }
             Self::Follower { unit } => write!(f, "`{unit}`, which follows it, cannot run here"),
+            Self::NoChecks => {
+                f.write_str("its fleetd knows no [X-Service], and would not check the unit")
+            }
+            Self::Port { port, unit } => write!(f, "`{unit}` has port {port}"),
+            Self::Room { needs, free } if needs.memory > free.memory => {
+                write!(
+                    f,
+                    "the unit needs {} MiB of memory, and {} MiB are free",
+                    needs.memory >> 20,
+                    free.memory >> 20
+                )
+            }
+            Self::Room { needs, free } => {
+                let [needs, free] = [needs, free].map(|it| {
+                    format!("{}.{:02}", it.milli_cpus / 1_000, it.milli_cpus % 1_000 / 10)
+                });
+                write!(f, "the unit needs {needs} CPUs, and {free} are free")
+            }
             Self::Drained { why } => write!(f, "the machine is being emptied ({why})"),
         }
     }
@@ -98,7 +132,47 @@ struct Candidate<'a> {
     global: Vec<&'a Arc<Unit>>,
 }
 
-impl Candidate<'_> {
+impl<'a> Candidate<'a> {
+    /// Returns a machine with its scheduled units, and the global ones that fit beside them.
+    fn of(cluster: &'a Cluster, machine: &'a MachineObject) -> Self {
+        let index = cluster.index();
+        let scheduled = index.scheduled.get(&machine.id).map(Cow::Borrowed).unwrap_or_default();
+        let mut candidate = Self { machine, scheduled, global: Vec::new() };
+        for unit in
+            index.global.values().map(|unit| cluster.services().global_on(unit, &machine.id))
+        {
+            if unit.requirements.unmet_metadata(&machine.metadata).is_none()
+                && candidate.conflict(unit).is_none()
+                && candidate.has_room(&[unit]).is_ok()
+            {
+                candidate.global.push(unit);
+            }
+        }
+        candidate
+    }
+
+    /// Checks the ports, memory and processors for units that come together.
+    fn has_room(&self, group: &[&Unit]) -> Result<(), RejectReason> {
+        let wanted = || group.iter().filter_map(|unit| unit.service.as_deref());
+        let Some(mut free) = self.machine.room.filter(|_| wanted().next().is_some()) else {
+            return Ok(());
+        };
+        let others = self.scheduled.constrained.values().chain(self.global.iter().copied());
+        for other in others.filter(|other| group.iter().all(|unit| unit.name != other.name)) {
+            let Some(theirs) = &other.service else { continue };
+            if let Some(port) = theirs.port.filter(|port| wanted().any(|it| it.port == Some(*port)))
+            {
+                return Err(RejectReason::Port { port, unit: other.name.to_string() });
+            }
+            free.memory = free.memory.saturating_sub(theirs.needs.memory);
+            free.milli_cpus = free.milli_cpus.saturating_sub(theirs.needs.milli_cpus);
+        }
+        let sum =
+            |part: fn(Room) -> u64| wanted().map(|it| part(it.needs)).fold(0, u64::saturating_add);
+        let needs = Room { memory: sum(|it| it.memory), milli_cpus: sum(|it| it.milli_cpus) };
+        let fits = needs.memory <= free.memory && needs.milli_cpus <= free.milli_cpus;
+        if fits { Ok(()) } else { Err(RejectReason::Room { needs, free }) }
+    }
     fn load(&self) -> usize {
         self.scheduled.names.len() + self.global.len()
     }
@@ -127,6 +201,11 @@ impl Candidate<'_> {
     }
 }
 
+/// Returns the global units of a machine. They yield to scheduled units, and to those whose names sort first.
+pub fn globals_on<'a>(cluster: &'a Cluster, machine: &'a MachineObject) -> Vec<&'a Arc<Unit>> {
+    Candidate::of(cluster, machine).global
+}
+
 /// Placement of all units, including the decisions so far.
 #[derive(Debug)]
 pub struct Placements<'a> {
@@ -141,17 +220,27 @@ impl<'a> Placements<'a> {
     /// Returns the present placement.
     pub fn of(cluster: &'a Cluster) -> Self {
         let index = cluster.index();
-        let candidate = |machine: &'a MachineObject| {
-            let scheduled = index.scheduled.get(&machine.id).map(Cow::Borrowed).unwrap_or_default();
-            let suits =
-                |unit: &&Arc<Unit>| unit.requirements.unmet_metadata(&machine.metadata).is_none();
-            let global = index.global.values().filter(suits).collect();
-            (machine.id.as_str(), Candidate { machine, scheduled, global })
-        };
+        let candidate =
+            |machine: &'a MachineObject| (machine.id.as_str(), Candidate::of(cluster, machine));
         let candidates: BTreeMap<_, _> = cluster.machines().values().map(candidate).collect();
         let open = candidates.iter().filter(|(_, it)| !it.machine.is_drained());
         let by_load = open.map(|(id, it)| (it.load(), *id)).collect();
         Self { candidates, by_load, replacing: index.replacing.clone() }
+    }
+
+    /// Returns the present placement, with the units that are between two machines at their destination.
+    pub fn with_transits(cluster: &'a Cluster) -> Self {
+        let mut placements = Self::of(cluster);
+        for (name, transit) in cluster.transits() {
+            if let Some(unit) = cluster
+                .job(name)
+                .filter(|job| job.target.is_none())
+                .and_then(|job| job.unit.as_ref())
+            {
+                placements.add(unit, &transit.to);
+            }
+        }
+        placements
     }
 
     /// Returns `true` if a machine is registered.
@@ -217,6 +306,13 @@ impl<'a> Placements<'a> {
         if let Some(other) = candidate.objector(unit, |other| other.requirements.replaces(name)) {
             return Err(RejectReason::ReplacedBy { unit: other.to_owned() });
         }
+        if unit.service.is_some() && !requirements.global && candidate.machine.room.is_none() {
+            return Err(RejectReason::NoChecks);
+        }
+        // A unit keeps its room, also if the machine returns with less.
+        if !candidate.scheduled.names.contains(name) {
+            candidate.has_room(&[unit])?;
+        }
         let mutual = self.replacing.iter().find(|(other, it)| {
             *other != name && requirements.replaces(other) && it.requirements.replaces(name)
         });
@@ -268,6 +364,7 @@ impl<'a> Placements<'a> {
         if group.len() == 1 {
             return Ok(());
         }
+        self.candidates[machine].has_room(&group.iter().map(|unit| &**unit).collect::<Vec<_>>())?;
         self.edit(machine, |units| {
             for unit in group {
                 units.insert(unit.name.as_str(), Some(unit));
@@ -276,6 +373,19 @@ impl<'a> Placements<'a> {
         let rejected = group[1..].iter().find(|unit| self.fits(unit, machine).is_err());
         self.edit(machine, |units| group.iter().for_each(|it| units.remove(it.name.as_str())));
         rejected.map_or(Ok(()), |unit| Err(RejectReason::Follower { unit: unit.name.to_string() }))
+    }
+
+    /// Returns `true` if a machine accepts a group in the place of a unit and its followers. Changes nothing.
+    pub fn accepts_instead(&mut self, group: &[Arc<Unit>], old: &Arc<Unit>, machine: &str) -> bool {
+        let old = self.group(old, machine);
+        for unit in &old {
+            self.remove(unit.name.as_str(), machine);
+        }
+        let is_accepted = self.has(machine) && self.accepts(group, machine).is_ok();
+        for unit in &old {
+            self.add(unit, machine);
+        }
+        is_accepted
     }
 
     /// Moves a group to the emptiest machine that accepts it and that `rule` allows, by its id and its

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
+use crate::daemon::placements::globals_on;
 use crate::wire::UnitHash;
 use crate::wire::registry::{JobState, MachineObject};
 
@@ -21,6 +22,8 @@ pub struct DesiredUnit {
     pub unit: Arc<Unit>,
     /// `true` if the unit should run.
     pub launched: bool,
+    /// `true` if clients should not find it.
+    pub is_hidden: bool,
 }
 
 /// Units that the registry assigns to this machine.
@@ -39,6 +42,8 @@ pub struct LoadedUnit {
     pub hash: UnitHash,
     /// `true` if the unit was started.
     pub launched: bool,
+    /// `true` if that start has ended with success.
+    pub has_started: bool,
 }
 
 /// Task for a unit. The variants are in the order of execution.
@@ -56,19 +61,21 @@ pub enum UnitTask {
     Start(String),
 }
 
-/// Returns the units for machine `me`: those scheduled to it and the suitable global ones. Of two
-/// conflicting units, only the one whose name sorts first is returned.
+/// Returns the units for machine `me`: those scheduled to it and the global ones that fit beside them. Of two
+/// scheduled units that conflict, only the one whose name sorts first is returned.
 pub fn desired(cluster: &Cluster, me: &MachineObject) -> DesiredUnits {
+    if let Some(fed) = cluster.feed() {
+        return fed.clone();
+    }
     let index = cluster.index();
-    let names: BTreeSet<&str> =
-        index.names_on(&me.id).chain(index.global.keys().map(String::as_str)).collect();
+    let scheduled = index.names_on(&me.id).filter_map(|name| cluster.job(name)?.unit.as_ref());
+    let all = scheduled.filter(|unit| !unit.requirements.global).chain(globals_on(cluster, me));
     let mut units = BTreeMap::<String, DesiredUnit>::new();
     let mut with_conflicts: Vec<&Unit> = Vec::new();
-    for (name, job) in names.into_iter().filter_map(|name| Some((name, cluster.job(name)?))) {
-        let Some(unit) = &job.unit else { continue };
-        let requirements = &unit.requirements;
+    for unit in all {
+        let (name, requirements) = (unit.name.as_str(), &unit.requirements);
+        let Some(job) = cluster.job(name) else { continue };
         if job.target_state == JobState::Inactive
-            || (requirements.global && requirements.unmet_metadata(&me.metadata).is_some())
             || with_conflicts.iter().any(|other| other.requirements.conflicts_with(name))
         {
             continue;
@@ -80,7 +87,8 @@ pub fn desired(cluster: &Cluster, me: &MachineObject) -> DesiredUnits {
             with_conflicts.push(unit);
         }
         let launched = job.target_state == JobState::Launched;
-        units.insert(name.to_owned(), DesiredUnit { unit: unit.clone(), launched });
+        let is_hidden = cluster.services().hides(unit);
+        units.insert(name.to_owned(), DesiredUnit { unit: unit.clone(), launched, is_hidden });
     }
     // Without its file, a unit that has no machine may be global.
     let may_be_here = |name: &&String| {
@@ -142,14 +150,20 @@ mod tests {
 
     fn desired_units(units: &[(&str, &str, bool)]) -> DesiredUnits {
         let one = |(name, text, launched): &(&str, &str, bool)| {
-            ((*name).to_owned(), DesiredUnit { unit: unit(name, text), launched: *launched })
+            (
+                (*name).to_owned(),
+                DesiredUnit { unit: unit(name, text), launched: *launched, is_hidden: false },
+            )
         };
         DesiredUnits { units: units.iter().map(one).collect(), incomplete: BTreeSet::new() }
     }
 
     fn loaded(units: &[(&str, &str, bool)]) -> BTreeMap<String, LoadedUnit> {
         let one = |(name, text, launched): &(&str, &str, bool)| {
-            ((*name).to_owned(), LoadedUnit { hash: unit(name, text).hash, launched: *launched })
+            (
+                (*name).to_owned(),
+                LoadedUnit { hash: unit(name, text).hash, launched: *launched, has_started: false },
+            )
         };
         units.iter().map(one).collect()
     }
@@ -240,7 +254,7 @@ mod tests {
                 assert!(loaded.remove(&name).is_some(), "only loaded units are unloaded");
             }
             UnitTask::Load(unit) => {
-                let new = LoadedUnit { hash: unit.hash, launched: false };
+                let new = LoadedUnit { hash: unit.hash, launched: false, has_started: false };
                 assert_eq!(loaded.insert(unit.name.to_string(), new), None, "loaded once");
             }
             UnitTask::Reload => {}

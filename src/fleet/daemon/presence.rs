@@ -115,6 +115,7 @@ impl Presence {
     }
 
     async fn register(&mut self) -> Result<(), PresenceError> {
+        self.registry.save_room(&self.me, self.ttl).await.map_err(PresenceError::Store)?;
         if self.registered {
             return self
                 .registry
@@ -141,7 +142,10 @@ impl Presence {
         let found = self.registry.presence(&self.me.id).await.map_err(PresenceError::Store)?;
         let Some((other, index)) = found else { return self.write(Expect::Absent).await };
         let same_place = !other.public_ip.is_empty() && other.public_ip == self.me.public_ip;
-        if same_place || (self.maybe_registered && other == self.me) {
+        if same_place
+            || (self.maybe_registered
+                && MachineObject { room: self.me.room, ..other.clone() } == self.me)
+        {
             return self.write(Expect::Index(index)).await;
         }
         Err(PresenceError::DuplicateId { id: self.me.id.clone(), address: other.public_ip })

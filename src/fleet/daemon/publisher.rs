@@ -18,7 +18,7 @@ use crate::daemon::plan::LoadedUnit;
 use crate::daemon::reasons::Reasons;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, pause_after_round};
-use crate::wire::registry::{MachineObject, StateObject};
+use crate::wire::registry::{HealthReport, MachineObject, StateObject};
 use base::exit::chain;
 use base::systemd::{Change, Changes, Systemd, SystemdError, UnitName, UnitState};
 use rpc::keys::KeysFailure;
@@ -74,6 +74,8 @@ pub struct Publisher {
     dirty: BTreeSet<String>,
     /// The agent's errors at the last round.
     start_errors: Arc<BTreeMap<String, String>>,
+    /// The monitor's reports at the last round.
+    reports: Arc<BTreeMap<String, HealthReport>>,
     reasons: Reasons,
 }
 
@@ -96,6 +98,7 @@ impl Publisher {
             published: BTreeMap::new(),
             dirty: BTreeSet::new(),
             start_errors: Arc::default(),
+            reports: Arc::default(),
             reasons: Reasons::default(),
         }
     }
@@ -153,12 +156,18 @@ impl Publisher {
     }
 
     async fn publish(&mut self) -> Result<(), PublishError> {
-        let LoadedUnits { units: loaded_units, start_errors } =
+        let LoadedUnits { units: loaded_units, start_errors, reports } =
             self.loaded_units.borrow_and_update().clone();
         if start_errors != self.start_errors {
             self.dirty.extend(start_errors.keys().chain(self.start_errors.keys()).cloned());
             self.start_errors = start_errors;
         }
+        let changed = reports
+            .keys()
+            .chain(self.reports.keys())
+            .filter(|it| reports.get(*it) != self.reports.get(*it));
+        self.dirty.extend(changed.cloned());
+        self.reports = reports;
         let now = Instant::now();
         let (gone, ttl) = self.view.read(|cluster| {
             let stored = cluster.states().by_machine().get(&self.machine).into_iter().flatten();
@@ -166,7 +175,7 @@ impl Publisher {
             let gone: BTreeSet<_> =
                 known.filter(|it| !loaded_units.contains_key(*it)).cloned().collect();
             self.published.retain(|unit, it| now < it.renew_at && it.is_in(cluster, unit));
-            (gone, state_ttl(self.ttl, cluster.states().count()))
+            (gone, state_ttl(self.ttl, cluster.state_count()))
         });
         let outdated = loaded_units.iter().filter(|(unit, loaded)| {
             self.dirty.contains(*unit)
@@ -186,7 +195,7 @@ impl Publisher {
             let start_error = self.start_errors.get(unit.as_str());
             let reason = self.reasons.find(&*self.systemd, (unit, state), start_error).await;
             let before = self.published.get(unit.as_str()).cloned();
-            let loaded = Some((loaded, self.state_object(&loaded, state, reason)));
+            let loaded = Some((loaded, self.state_object(&loaded, (unit, state), reason)));
             updates.push(StateUpdate { unit: unit.to_string(), loaded, before });
         }
         self.write(updates, now + renewal_interval(ttl), ttl).await
@@ -204,8 +213,20 @@ impl Publisher {
         self.systemd.states(&names).await
     }
 
-    fn state_object(&self, loaded: &LoadedUnit, state: &UnitState, reason: String) -> StateObject {
+    fn state_object(
+        &self,
+        loaded: &LoadedUnit,
+        (unit, state): (&UnitName, &UnitState),
+        reason: String,
+    ) -> StateObject {
         StateObject {
+            has_ended: loaded.has_started && state.active == "inactive",
+            health: self
+                .reports
+                .get(unit.as_str())
+                .filter(|_| loaded.launched)
+                .cloned()
+                .map(Box::new),
             load_state: state.load.clone(),
             active_state: state.active.clone(),
             sub_state: state.sub.clone(),

@@ -8,6 +8,12 @@ use base::systemd::{Failure, Systemd, SystemdError, UnitName, UnitState};
 /// Longest published reason, in bytes. It has a path of the user's choice.
 const REASON_BYTES_MAX: usize = 512;
 
+/// Cuts a reason to the length that is published, and makes it one line.
+pub fn shortened(mut reason: String) -> String {
+    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+    reason.replace(char::is_control, " ")
+}
+
 /// Returns the reason of a start that leaves no failure in the unit itself.
 pub fn of_start(error: &UnitError) -> Option<String> {
     let UnitError::Systemd { source, .. } = error else { return None };
@@ -38,14 +44,13 @@ impl Reasons {
         (unit, state): (&UnitName, &UnitState),
         start_error: Option<&String>,
     ) -> String {
-        let mut reason = if state.active == "failed" || state.sub == "auto-restart" {
+        let reason = if state.active == "failed" || state.sub == "auto-restart" {
             self.failure(systemd, unit).await.unwrap_or_default()
         } else {
             self.forget(unit.as_str());
             start_error.filter(|_| state.active == "inactive").cloned().unwrap_or_default()
         };
-        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-        reason
+        shortened(reason)
     }
 
     /// Forgets the failure of a unit.

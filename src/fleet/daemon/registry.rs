@@ -1,17 +1,22 @@
 //! Writes fleet's registry. Each write is visible in this daemon's cluster view at once.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::daemon::directory::{self, Entry, Place};
+use crate::daemon::job::Unit;
 use crate::daemon::lease::{StoredLease, whole_seconds};
 use crate::daemon::metrics::Metrics;
 use crate::daemon::view::ClusterView;
 use crate::wire::api::{MetadataChange, Move};
 use crate::wire::registry::{
-    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, UnitObject,
+    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, Transit,
+    UnitObject,
 };
+use crate::wire::service_record::ServiceRecord;
 use crate::wire::{UnitFile, UnitHash, UnitName};
-use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
+use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write, leaves};
 use rpc::wire::keys_v2::Code;
 
 /// Time after which a requested move is dropped. An engine of CoreOS never carries it out.
@@ -38,6 +43,135 @@ impl RegistryClient {
     /// Returns the counters that all users of this client share.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
+    }
+
+    /// Returns the client of the store.
+    pub fn keys(&self) -> Arc<dyn Keys> {
+        self.keys.clone()
+    }
+
+    /// Returns the paths of the registry.
+    pub fn paths(&self) -> &RegistryPaths {
+        &self.paths
+    }
+
+    /// Returns `true` if the store is available.
+    pub fn is_live(&self) -> bool {
+        self.view.health().borrow().live()
+    }
+
+    /// Creates a launched unit. It exists only with the last write.
+    pub async fn create(&self, unit: &Unit, machine: Option<&str>) -> WriteResult {
+        self.set_target_state(unit.name.as_str(), JobState::Launched).await?;
+        if let Some(machine) = machine {
+            self.set(&Key::JobTarget(unit.name.to_string()), machine.to_owned()).await?;
+        }
+        self.save_unit(&unit.name, &unit.file).await
+    }
+
+    /// Writes the record of a service, if its last write has this index, or if there is none.
+    pub async fn save_service(
+        &self,
+        unit: &str,
+        record: &ServiceRecord,
+        index: Option<u64>,
+    ) -> WriteResult {
+        let write =
+            Write::set(to_json(record)).expecting(index.map_or(Expect::Absent, Expect::Index));
+        self.write(&Key::Service(unit.to_owned()), write).await
+    }
+
+    /// Writes the text of a service's version.
+    pub async fn save_version(&self, unit: &str, file: &UnitFile) -> WriteResult {
+        let key = Key::Version { unit: unit.to_owned(), hash: file.hash() };
+        self.set(&key, to_json(&UnitObject { raw: file.canonical() })).await
+    }
+
+    /// Removes the text of a service's version.
+    pub async fn remove_version(&self, unit: &str, hash: UnitHash) -> WriteResult {
+        self.remove(&Key::Version { unit: unit.to_owned(), hash }, Expect::Anything).await
+    }
+
+    /// Reads the text of a unit, or of a version of it.
+    pub async fn file(&self, unit: &str, hash: UnitHash) -> Result<Option<UnitFile>, KeysFailure> {
+        for key in [Key::Unit(hash), Key::Version { unit: unit.to_owned(), hash }] {
+            if let Some((value, _, _)) = self.get(&key).await? {
+                return Ok(serde_json::from_str(&value)
+                    .ok()
+                    .and_then(|it: UnitObject| UnitFile::parse(&it.raw).ok()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Begins or ends the move of a unit.
+    pub async fn set_transit(&self, unit: &str, transit: Option<&Transit>) -> WriteResult {
+        let key = Key::Transit(unit.to_owned());
+        match transit {
+            Some(transit) => {
+                self.write(&key, Write::set(to_json(transit)).with_ttl(MOVE_TTL * 3)).await
+            }
+            None => self.remove(&key, Expect::Anything).await,
+        }
+    }
+
+    /// Publishes the address of a healthy instance.
+    pub async fn list(&self, place: &Place, entry: &Entry) -> WriteResult {
+        self.keys.put(&directory::path(place), Write::set(entry.to_json())).await.map(drop)
+    }
+
+    /// Removes the address of an instance, unless another machine has replaced it.
+    pub async fn unlist(&self, place: &Place, entry: &Entry) -> WriteResult {
+        let delete =
+            Delete { recursive: false, dir: false, expect: Expect::Value(entry.to_json()) };
+        match self.keys.delete(&directory::path(place), delete).await {
+            Err(failure) if !failure.is_conflict() => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads all feeds, by machine.
+    pub async fn feeds(&self) -> Result<BTreeMap<String, String>, KeysFailure> {
+        let folder = match self.keys.list(&self.paths.feeds()).await {
+            Err(failure) if failure.is(Code::KeyNotFound) => return Ok(BTreeMap::new()),
+            answer => answer?.event.node.unwrap_or_default(),
+        };
+        let feed = |(path, text): (&str, &str)| {
+            Some((path.rsplit_once('/')?.1.to_owned(), text.to_owned()))
+        };
+        Ok(leaves(&folder).into_iter().filter_map(feed).collect())
+    }
+
+    /// Returns `true` if a machine has a feed.
+    pub async fn has_feed(&self, machine: &str) -> Result<bool, KeysFailure> {
+        match self.keys.get(&self.paths.feed(machine), Read::QUORUM).await {
+            Err(failure) if failure.is(Code::KeyNotFound) => Ok(false),
+            answer => answer.map(|_| true),
+        }
+    }
+
+    /// Writes or removes the feed of a machine.
+    pub async fn set_feed(&self, machine: &str, text: Option<&str>) -> WriteResult {
+        let (path, delete) = (
+            self.paths.feed(machine),
+            Delete { recursive: false, dir: false, expect: Expect::Anything },
+        );
+        let written = match text {
+            Some(text) => self.keys.put(&path, Write::set(text)).await,
+            None => self.keys.delete(&path, delete).await,
+        };
+        written
+            .map(drop)
+            .or_else(|failure| if failure.is(Code::KeyNotFound) { Ok(()) } else { Err(failure) })
+    }
+
+    /// Returns `true` if a machine has reported a unit as launched.
+    pub async fn is_launched(&self, unit: &str, machine: &str) -> bool {
+        if self.view.read(|cluster| cluster.feed().is_none()) {
+            return self.view.read(|cluster| cluster.heartbeat(unit) == Some(machine));
+        }
+        let found = self.get(&Key::JobHeartbeat(unit.to_owned())).await;
+        found.ok().flatten().is_some_and(|(id, _, _)| id == machine)
     }
 
     /// Creates or updates a unit and its file.
@@ -106,10 +240,7 @@ impl RegistryClient {
     /// Reports a unit as launched on `machine`.
     pub async fn heartbeat(&self, unit: &str, machine: &str, ttl: Duration) -> WriteResult {
         let key = Key::JobHeartbeat(unit.to_owned());
-        if self
-            .view
-            .read(|it| it.job(unit).is_some_and(|job| job.heartbeat.as_deref() == Some(machine)))
-        {
+        if self.view.read(|cluster| cluster.heartbeat(unit) == Some(machine)) {
             return self.renew(&key, machine, ttl).await;
         }
         self.write(&key, Write::set(machine).with_ttl(whole_seconds(ttl))).await
@@ -169,6 +300,12 @@ impl RegistryClient {
         self.put(&Key::Machine(machine.id.clone()), write).await.map(drop)
     }
 
+    /// Writes or renews the room of a machine. It must come before the registration, and outlast it.
+    pub async fn save_room(&self, machine: &MachineObject, ttl: Duration) -> WriteResult {
+        let Some(room) = &machine.room else { return Ok(()) };
+        self.renew(&Key::Room(machine.id.clone()), &to_json(room), ttl * 2).await
+    }
+
     /// Renews the registration of a machine, or registers it again.
     pub async fn renew_presence(&self, machine: &MachineObject, ttl: Duration) -> WriteResult {
         self.renew(&Key::Machine(machine.id.clone()), &to_json(machine), ttl).await
@@ -182,7 +319,8 @@ impl RegistryClient {
 
     /// Removes the registration of a machine.
     pub async fn unregister(&self, id: &str) -> WriteResult {
-        self.delete(&Key::Machine(id.to_owned()), Expect::Anything).await.map(drop)
+        self.delete(&Key::Machine(id.to_owned()), Expect::Anything).await?;
+        self.delete(&Key::Room(id.to_owned()), Expect::Anything).await.map(drop)
     }
 
     /// Changes dynamic metadata. An empty value hides the configured one.
@@ -210,6 +348,7 @@ impl RegistryClient {
     ) -> Result<u64, KeysFailure> {
         let write = Write::set(to_json(lease)).with_ttl(ttl).expecting(expect);
         let answer = self.put(&Key::EngineLeader, write).await?;
+        self.record_write(&Key::EngineLeader, Some(&to_json(lease)), &answer);
         Ok(index_of(&answer))
     }
 

@@ -40,6 +40,9 @@ impl Default for Routes {
             .patch(async |call: Call| call.api.patch_machines(&call.request).await);
         let rebalance = get(async |call: Call| call.api.rebalance_status())
             .post(async |call: Call| call.api.rebalance().await);
+        let service = get(async |call: Call| call.api.service(&call.name))
+            .put(async |call: Call| call.api.deploy(&call.name, &call.request).await)
+            .post(async |call: Call| call.api.change_service(&call.name, &call.request).await);
         let only_get = async || bad_request("only GET is supported here");
         let document = async || ApiResponse::json(&discovery::document());
         let resources = Router::new()
@@ -51,6 +54,8 @@ impl Default for Routes {
             .route("/machines", machines)
             .route("/placement/{name}", get(async |call: Call| call.api.placement(&call.name)))
             .route("/rebalance", rebalance)
+            .route("/services", get(async |call: Call| call.api.services()))
+            .route("/services/{name}", service)
             .route("/discovery", any(only_get).head(only_get).get(document));
         let root = async || ApiResponse::error(405, "only resources below /fleet/v1 are served");
         let router = Router::new()
@@ -122,8 +127,10 @@ impl IntoResponse for ApiResponse {
             StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let headers = response.headers_mut();
         headers.insert(header::SERVER, HeaderValue::from_static(SERVER));
-        if let Some(body) = self.body {
+        if self.body.is_some() || self.status == 204 {
             headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        }
+        if let Some(body) = self.body {
             *response.body_mut() = Body::from(body);
         }
         response

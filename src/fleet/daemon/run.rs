@@ -15,30 +15,36 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::daemon::agent::{Agent, LoadedUnits};
+use crate::daemon::checks::{Checker, LocalChecker};
 use crate::daemon::collector;
 use crate::daemon::config::Config;
+use crate::daemon::directory::{self, Directory};
 use crate::daemon::drain;
 use crate::daemon::engine::Engine;
 use crate::daemon::handlers::ApiHandler;
+use crate::daemon::monitor::{Monitor, MonitorContext};
 use crate::daemon::presence::Presence;
 use crate::daemon::publisher::Publisher;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::server;
+use crate::daemon::source::Source;
 use crate::daemon::unit_folder::UnitFolder;
 use crate::daemon::unit_jobs::AgentContext;
 use crate::daemon::view::ClusterView;
 use crate::wire::RegistryPaths;
-use crate::wire::registry::MachineObject;
+use crate::wire::registry::{DISABLE_ENGINE, MachineObject, Room};
+use base::host::Linux;
 use base::http::client::HttpClient;
 use base::http::guard::Guard;
 use base::http::listen;
 use base::limits::STOP_GRACE;
 use base::net::tls::Trust;
-use base::net::{Address, Incoming, Net};
+use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::Systemd;
 use base::tasks::Tasks;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
+use rpc::mirror;
 
 /// Version of fleet with the same formats and protocols.
 pub const FLEET_VERSION: &str = "1.0.0";
@@ -81,7 +87,7 @@ pub fn connect_through(net: Arc<dyn Net>) -> Connect {
 }
 
 /// Returns an address that never changes.
-pub fn fixed_address(address: String) -> watch::Receiver<String> {
+fn fixed_address(address: String) -> watch::Receiver<String> {
     watch::channel(address).1
 }
 
@@ -97,6 +103,36 @@ pub struct Context {
     pub boot_id: String,
     /// Address to publish if the configuration has none, and its changes.
     pub address: watch::Receiver<String>,
+    /// Memory and processors of this machine.
+    pub room: Room,
+    /// Runs health checks.
+    pub checker: Arc<dyn Checker>,
+    /// Addresses of the services. They outlast a reload.
+    pub directory: Arc<Directory>,
+}
+
+impl Context {
+    /// Returns the context of a machine that has a fixed address, and room for everything.
+    pub fn new(
+        keys: Connect,
+        systemd: Arc<dyn Systemd>,
+        machine_id: String,
+        address: String,
+    ) -> Self {
+        Self {
+            keys,
+            systemd,
+            machine_id,
+            boot_id: String::new(),
+            address: fixed_address(address),
+            room: Room { memory: u64::MAX, milli_cpus: u64::MAX },
+            checker: Arc::new(LocalChecker {
+                net: Arc::new(TokioNet::default()),
+                host: Arc::new(Linux::default()),
+            }),
+            directory: Arc::default(),
+        }
+    }
 }
 
 impl fmt::Debug for Context {
@@ -194,20 +230,29 @@ impl Daemon {
         let (tasks, registration) = (tasks.child(), tasks.child());
         let keys = (context.keys)(config);
         let paths = RegistryPaths::below(&config.key_prefix);
-        let view = ClusterView::follow(keys.clone(), &paths, config.agent_ttl, &tasks);
+        let view = ClusterView::new(&paths, config.agent_ttl);
+        let addresses = mirror::follow(keys.clone(), directory::PREFIX, &tasks);
+        tasks.spawn_until_stopped("directory", context.directory.clone().follow(addresses));
         let registry = RegistryClient::new(keys, paths, view.clone());
         let me = machine(config, context);
+        let source =
+            Source { machine: me.id.clone(), view: view.clone(), registry: registry.clone() };
+        tasks.spawn_until_stopped("source", source.run(tasks.clone()));
         let address =
             config.public_ip.clone().map_or_else(|| context.address.clone(), fixed_address);
         let presence = Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl);
-        registration.spawn("presence", |stop| presence.run(address, stop));
+        registration.spawn("presence", |stop| presence.run(address.clone(), stop));
         if !config.disable_engine {
-            let interval = config.engine_reconcile_interval;
-            let engine = Engine::new(&me.id, registry.clone(), view.clone(), interval);
+            let engine = Engine::new(&me.id, registry.clone(), view.clone(), config);
             tasks.spawn("engine", |stop| engine.run(stop));
             tasks.spawn_until_stopped(
                 "collector",
-                collector::run(view.clone(), registry.clone(), me.id.clone()),
+                collector::run(
+                    view.clone(),
+                    registry.clone(),
+                    context.directory.clone(),
+                    me.id.clone(),
+                ),
             );
         }
         let (drained, writer) = (view.clone(), registry.clone());
@@ -215,7 +260,8 @@ impl Daemon {
         tasks.spawn("drain", |stop| {
             drain::end_after_restart(drained, writer, machine_id, boot_id, stop)
         });
-        let (loaded_units, agent) = start_agent(config, context, (&me, &view, &registry), &tasks);
+        let (loaded_units, agent) =
+            start_agent(config, context, (&me, &view, &registry), address, &tasks);
         let api = Arc::new(ApiHandler::new(view.clone(), registry.clone(), config.token_limit));
         let (watched, servers) = (view.clone(), config.etcd_servers.join(", "));
         tasks.spawn_until_stopped("store-warning", async move {
@@ -285,7 +331,7 @@ impl Daemon {
         self.view.read(|cluster| {
             serde_json::json!({
                 "machine": self.me,
-                "store": {"listed": health.up_to_date, "present": health.present},
+                "store": {"listed": health.up_to_date, "present": health.present, "whole": health.is_whole},
                 "agent": {"units": units},
                 "engine": {
                     "leader": cluster.leader(),
@@ -307,13 +353,14 @@ async fn stop(tasks: Tasks) {
 
 fn machine(config: &Config, context: &Context) -> MachineObject {
     let capabilities =
-        [("DISABLE_ENGINE".to_owned(), config.disable_engine), ("GRPC".to_owned(), false)].into();
+        [(DISABLE_ENGINE.to_owned(), config.disable_engine), ("GRPC".to_owned(), false)].into();
     MachineObject {
         id: context.machine_id.clone(),
         public_ip: config.public_ip.clone().unwrap_or_else(|| context.address.borrow().clone()),
         metadata: config.metadata.clone(),
         capabilities,
         version: FLEET_VERSION.to_owned(),
+        room: Some(context.room),
     }
 }
 
@@ -321,6 +368,7 @@ fn start_agent(
     config: &Config,
     context: &Context,
     (me, view, registry): (&MachineObject, &Arc<ClusterView>, &RegistryClient),
+    address: watch::Receiver<String>,
     tasks: &Tasks,
 ) -> (watch::Receiver<LoadedUnits>, oneshot::Receiver<Agent>) {
     let loaded_units = watch::Sender::new(LoadedUnits::default());
@@ -333,7 +381,18 @@ fn start_agent(
         loaded_units.subscribe(),
     );
     tasks.spawn_until_stopped("publisher", publisher.run());
+    let monitor = MonitorContext {
+        machine: me.id.clone(),
+        address,
+        registry: registry.clone(),
+        directory: context.directory.clone(),
+        systemd: context.systemd.clone(),
+        checker: context.checker.clone(),
+        loaded_units: loaded_units.clone(),
+    };
     let agent_context = AgentContext {
+        registry: registry.clone(),
+        monitor: Monitor::new(monitor, tasks),
         me: me.clone(),
         view: view.clone(),
         systemd: context.systemd.clone(),

@@ -10,9 +10,9 @@
 //! ```
 //! A unit that still runs on a registered machine is not started elsewhere.
 //!
-//! **Not here:** global units, which each machine selects by itself; resource limits.
+//! **Not here:** global units, which each machine selects by itself.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -32,10 +32,8 @@ pub enum UnscheduleReason {
     Global,
     /// Machine is no longer suitable.
     Unsuitable(RejectReason),
-    /// Units leave the machine, and another one is suitable.
-    Drained,
-    /// Another machine has fewer units.
-    Rebalanced,
+    /// Unit moves to another machine.
+    Moves,
 }
 
 impl fmt::Display for UnscheduleReason {
@@ -45,8 +43,7 @@ impl fmt::Display for UnscheduleReason {
             Self::MachineGone => f.write_str("its machine is gone"),
             Self::Global => f.write_str("it is global now"),
             Self::Unsuitable(reason) => reason.fmt(f),
-            Self::Drained => f.write_str("its machine is being emptied"),
-            Self::Rebalanced => f.write_str("another machine has fewer units"),
+            Self::Moves => f.write_str("it moves to another machine"),
         }
     }
 }
@@ -83,24 +80,22 @@ pub enum AbsentMachines {
 
 /// Inputs of a round of the engine besides the cluster.
 #[derive(Debug, Clone)]
-pub struct Round<'a> {
+pub struct Round {
     /// Treatment of machines that are not registered.
     pub absent: AbsentMachines,
     /// Revision at which all scheduled units were on suitable machines. Unchanged machines are skipped.
     pub checked_revision: u64,
-    /// Machines for moving units.
-    pub destinations: BTreeMap<&'a str, &'a str>,
 }
 
-impl Round<'_> {
+impl Round {
     /// Returns a round that checks all machines.
     pub fn full(absent: AbsentMachines) -> Self {
-        Self { absent, checked_revision: 0, destinations: BTreeMap::new() }
+        Self { absent, checked_revision: 0 }
     }
 }
 
 /// Returns the decisions that place all desired units on suitable machines.
-pub fn decide(cluster: &Cluster, round: &Round<'_>) -> Vec<Decision> {
+pub fn decide(cluster: &Cluster, round: &Round) -> Vec<Decision> {
     let mut placements = Placements::of(cluster);
     let machines = cluster.index().scheduled.keys();
     let changed = machines.filter(|id| cluster.revision_of(id) > round.checked_revision);
@@ -114,7 +109,7 @@ pub fn decide(cluster: &Cluster, round: &Round<'_>) -> Vec<Decision> {
         let job = cluster.job(name).filter(|job| job.needs_machine())?;
         job.unit.as_ref().filter(|_| cluster.running_on(name).next().is_none())
     });
-    let placed = schedule(&mut placements, pending.collect(), round);
+    let placed = schedule(cluster, &mut placements, pending.collect());
     decisions.extend(placed);
     decisions
 }
@@ -170,15 +165,16 @@ fn unschedule_reason(
 
 /// Places as many units as possible, those without peers first.
 fn schedule(
+    cluster: &Cluster,
     placements: &mut Placements<'_>,
     pending: Vec<&Arc<Unit>>,
-    round: &Round<'_>,
 ) -> Vec<Decision> {
     let mut decisions = Vec::new();
     let (mut alone, mut with_peers): (Vec<_>, Vec<_>) =
         pending.into_iter().partition(|unit| unit.requirements.peers.is_empty());
     let mut place = |unit: &Arc<Unit>| {
-        let preferred = round.destinations.get(unit.name.as_str()).copied();
+        let preferred =
+            cluster.transits().get(unit.name.as_str()).map(|transit| transit.to.as_str());
         let Some(machine) = placements.choose(unit, preferred) else { return false };
         placements.add(unit, machine);
         let (unit, machine) = (unit.name.to_string(), machine.to_owned());
@@ -219,6 +215,7 @@ pub fn placement<'a>(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use std::collections::BTreeMap;
 
     use super::*;
     use crate::daemon::cluster::build;

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use crate::daemon::handlers::{ApiHandler, ApiResponse};
 use crate::daemon::routes::Routes;
 use crate::daemon::view::Health;
-use crate::wire::api::NO_STORE;
+use crate::wire::api::{NO_STORE, READING};
 use base::http::guard::{Guard, right_for};
 use base::{go_path, metrics};
 
@@ -48,8 +48,8 @@ async fn serve(
             .into_response();
     }
     match ready_handler(current).await {
-        Some(handler) => routes.call(handler, request).await,
-        None => ApiResponse::error(503, NO_STORE).into_response(),
+        Ok(handler) => routes.call(handler, request).await,
+        Err(why) => ApiResponse::error(503, why).into_response(),
     }
 }
 
@@ -61,12 +61,18 @@ fn clean_location(uri: &Uri) -> Option<String> {
 }
 
 /// Waits until a handler is ready and the store is available.
-async fn ready_handler(mut current: CurrentHandler) -> Option<Arc<ApiHandler>> {
-    let waiting = async move {
+async fn ready_handler(mut current: CurrentHandler) -> Result<Arc<ApiHandler>, &'static str> {
+    let mut why = NO_STORE;
+    let waiting = async {
         let handler = current.wait_for(Option::is_some).await.ok()?.clone()?;
+        handler.view().want_whole();
         let mut health = handler.view().health();
-        let live = health.wait_for(Health::live).await.is_ok();
-        live.then_some(handler)
+        let knows_all = |health: &Health| {
+            why = if health.live() { READING } else { NO_STORE };
+            health.knows_all()
+        };
+        let is_ready = health.wait_for(knows_all).await.is_ok();
+        is_ready.then_some(handler)
     };
-    tokio::time::timeout(STORE_WAIT, waiting).await.ok().flatten()
+    tokio::time::timeout(STORE_WAIT, waiting).await.ok().flatten().ok_or(why)
 }

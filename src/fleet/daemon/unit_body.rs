@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::wire::{Requirements, UnitFile, UnitName, UnitOption, api};
+use crate::wire::{Requirements, ServiceOptions, UnitFile, UnitName, UnitOption, api};
 use base::limits::UNIT_FILE_BYTES_MAX;
 
 /// Members that a client can set.
@@ -50,5 +50,6 @@ pub fn file(name: &UnitName, options: Vec<UnitOption>) -> Result<UnitFile, Strin
         return Err(format!("the unit file is over {UNIT_FILE_BYTES_MAX} bytes"));
     }
     Requirements::read(name, &file).check().map_err(|error| error.to_string())?;
+    ServiceOptions::read(name, &file).map_err(|error| error.to_string())?;
     Ok(file)
 }

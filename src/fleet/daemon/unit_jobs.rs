@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use crate::daemon::job::Unit;
+use crate::daemon::monitor::Monitor;
+use crate::daemon::registry::RegistryClient;
 use crate::daemon::unit_folder::UnitFolder;
 use crate::daemon::view::ClusterView;
 use crate::wire::UnitName;
@@ -22,6 +24,10 @@ pub struct AgentContext {
     pub systemd: Arc<dyn Systemd>,
     /// Folder for unit files.
     pub folder: UnitFolder,
+    /// Registry.
+    pub registry: RegistryClient,
+    /// Watches the health of units.
+    pub monitor: Arc<Monitor>,
 }
 
 /// Operation on a unit failed.
@@ -109,12 +115,16 @@ pub async fn job(
     unit: &str,
 ) -> Result<(), UnitError> {
     let systemd_name = systemd::UnitName::parse(unit).map_err(failed(what, unit))?;
+    if verb == Verb::Stop {
+        context.monitor.leave(unit).await;
+    }
     context.systemd.run(verb, &systemd_name).await.map_err(failed(what, unit))
 }
 
 /// Stops a unit and removes its file.
 pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError> {
     let systemd_name = systemd::UnitName::parse(unit).map_err(failed("unload", unit))?;
+    context.monitor.leave(unit).await;
     match context.systemd.run(Verb::Stop, &systemd_name).await {
         Ok(()) | Err(SystemdError::NotFound { .. }) => {}
         Err(source) => return Err(failed("stop", unit)(source)),

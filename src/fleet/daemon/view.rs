@@ -1,7 +1,7 @@
 //! Shared view of the cluster, and the health of the connection to it.
 //!
 //! ```text
-//!   mirror ──▶ feed ──▶ Cluster ──▶ engine, agent (triggered)      presence ──▶ Health
+//!   source ───────────▶ Cluster ──▶ engine, agent (triggered)      presence ──▶ Health
 //!                          ▲        server (reads)
 //!   own writes ────────────┘
 //! ```
@@ -10,9 +10,8 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::daemon::cluster::{Cluster, Impact};
 use crate::wire::RegistryPaths;
@@ -34,6 +33,9 @@ const ROUND_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Further pause for each unit of a machine: about a hundred times what a round needs for it.
 const PAUSE_PER_UNIT: Duration = Duration::from_micros(150);
 
+/// Time for which a daemon of a large cluster keeps the whole registry after a client's request.
+const DEMAND_TIME: Duration = Duration::from_mins(5);
+
 /// Maximum number of changes that are applied before other tasks can read the cluster.
 const BATCH_MAX: usize = 1_024;
 
@@ -44,6 +46,8 @@ pub struct Health {
     pub up_to_date: bool,
     /// `true` if this machine is registered.
     pub present: bool,
+    /// `true` if the view has the whole registry, and not only this machine's feed.
+    pub is_whole: bool,
     /// Time until which absent machines may be on their way back from an outage of the store.
     pub grace_end: Instant,
     /// Start of the last outage.
@@ -51,9 +55,14 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns `true` if the daemon may act and answer requests.
+    /// Returns `true` if the daemon may act on its own units.
     pub fn live(&self) -> bool {
         self.up_to_date && self.present
+    }
+
+    /// Returns `true` if the daemon may also lead and answer requests.
+    pub fn knows_all(&self) -> bool {
+        self.live() && self.is_whole
     }
 }
 
@@ -63,29 +72,100 @@ pub struct ClusterView {
     cluster: RwLock<Cluster>,
     triggers: watch::Sender<u64>,
     health: watch::Sender<Health>,
+    /// Time until which clients may ask for the whole registry.
+    demand: watch::Sender<Instant>,
     agent_ttl: Duration,
 }
 
 impl ClusterView {
-    /// Returns a view that follows the registry until `tasks` stop.
+    /// Returns an empty view.
+    pub fn new(paths: &RegistryPaths, agent_ttl: Duration) -> Arc<Self> {
+        let now = Instant::now();
+        let health = Health {
+            up_to_date: false,
+            present: false,
+            is_whole: false,
+            grace_end: now,
+            lost_at: now,
+        };
+        Arc::new(Self {
+            cluster: RwLock::new(Cluster::new(paths.clone())),
+            triggers: watch::Sender::new(0),
+            health: watch::Sender::new(health),
+            demand: watch::Sender::new(now),
+            agent_ttl,
+        })
+    }
+
+    /// Returns a view that follows the whole registry until `tasks` stop.
     pub fn follow(
         keys: Arc<dyn Keys>,
         paths: &RegistryPaths,
         agent_ttl: Duration,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let now = Instant::now();
-        let health = Health { up_to_date: false, present: false, grace_end: now, lost_at: now };
-        let view = Arc::new(Self {
-            cluster: RwLock::new(Cluster::new(paths.clone())),
-            triggers: watch::Sender::new(0),
-            health: watch::Sender::new(health),
-            agent_ttl,
-        });
-        let (changes, fed) =
-            (mirror::follow_closely(keys, paths.root(), SILENCE, tasks), view.clone());
-        tasks.spawn("feed", |stop| async move { feed(&fed, changes, stop).await });
+        let view = Self::new(paths, agent_ttl);
+        let (fed, paths, owner) = (view.clone(), paths.clone(), tasks.clone());
+        tasks.spawn_until_stopped(
+            "source",
+            async move { fed.follow_whole(keys, &paths, &owner).await },
+        );
         view
+    }
+
+    /// Follows the whole registry until `tasks` stop.
+    pub async fn follow_whole(&self, keys: Arc<dyn Keys>, paths: &RegistryPaths, tasks: &Tasks) {
+        let mut changes = mirror::follow_closely(keys, paths.root(), SILENCE, tasks);
+        let mut batch = Vec::with_capacity(BATCH_MAX);
+        while changes.recv_many(&mut batch, BATCH_MAX).await > 0 {
+            let up_to_date = batch.iter().rev().find_map(|change| match change {
+                Change::Listed(_) => Some(true),
+                Change::Lost { .. } => Some(false),
+                Change::Changed { .. } => None,
+            });
+            for change in &batch {
+                if let Change::Lost { why } = change {
+                    tracing::warn!(%why, "store unavailable; units keep running, nothing is scheduled");
+                    self.set_lost();
+                }
+            }
+            self.update(|cluster| {
+                batch.iter().map(|change| cluster.apply(change)).max().unwrap_or(Impact::None)
+            });
+            batch.clear();
+            if let Some(up_to_date) = up_to_date {
+                self.change_health(|health| {
+                    (health.up_to_date, health.is_whole) = (up_to_date, up_to_date);
+                });
+            }
+        }
+    }
+
+    /// Updates the cluster from this machine's feed.
+    pub fn set_feed(&self, how: impl FnOnce(&mut Cluster) -> Impact) {
+        self.change_health(|health| health.is_whole = false);
+        self.update(how);
+        self.change_health(|health| health.up_to_date = true);
+    }
+
+    /// Records that the view may be outdated.
+    pub fn set_lost(&self) {
+        self.change_health(|health| health.up_to_date = false);
+    }
+
+    /// Asks for the whole registry, for a client.
+    pub fn want_whole(&self) {
+        self.demand.send_replace(Instant::now() + DEMAND_TIME);
+    }
+
+    /// Returns `true` if a client has asked lately.
+    pub fn is_wanted_whole(&self) -> bool {
+        *self.demand.borrow() > Instant::now()
+    }
+
+    /// Waits until a client asks.
+    pub async fn wanted_whole(&self) {
+        self.demand.subscribe().wait_for(|until| *until > Instant::now()).await.ok();
     }
 
     /// Reads the cluster.
@@ -152,38 +232,4 @@ impl ClusterView {
 pub async fn pause_after_round(units: usize) {
     let pause = ROUND_PAUSE + PAUSE_PER_UNIT * u32::try_from(units).unwrap_or(u32::MAX);
     tokio::time::sleep(pause.min(ROUND_PAUSE_MAX)).await;
-}
-
-/// Applies changes from the mirror until it ends.
-async fn feed(view: &ClusterView, mut changes: mpsc::Receiver<Change>, stop: CancellationToken) {
-    let mut batch = Vec::with_capacity(BATCH_MAX);
-    loop {
-        let count = tokio::select! {
-            biased;
-            () = stop.cancelled() => return,
-            count = changes.recv_many(&mut batch, BATCH_MAX) => count,
-        };
-        if count == 0 {
-            return;
-        }
-        let up_to_date = batch.iter().rev().find_map(|change| match change {
-            Change::Listed(_) => Some(true),
-            Change::Lost { .. } => Some(false),
-            Change::Changed { .. } => None,
-        });
-        for change in &batch {
-            if let Change::Lost { why } = change {
-                tracing::warn!(%why, "store unavailable; units keep running, nothing is scheduled");
-                view.change_health(|health| health.up_to_date = false);
-            }
-        }
-        view.update(|cluster| {
-            let impact = batch.iter().map(|change| cluster.apply(change)).max();
-            impact.unwrap_or(Impact::None)
-        });
-        batch.clear();
-        if let Some(up_to_date) = up_to_date {
-            view.change_health(|health| health.up_to_date = up_to_date);
-        }
-    }
 }

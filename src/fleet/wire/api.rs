@@ -10,7 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::registry::JobState;
+use crate::wire::registry::{HealthReport, JobState};
 use crate::wire::unit_file::UnitOption;
 
 /// Path prefix of all resources.
@@ -33,6 +33,9 @@ pub const PAGE_ITEMS: u16 = 100;
 
 /// Message of the 503 response while the daemon cannot reach the store.
 pub const NO_STORE: &str = "fleet server unable to communicate with etcd";
+
+/// Message of the 503 response while a daemon of a large cluster reads the whole registry for its first client.
+pub const READING: &str = "fleet server is reading the registry; try again";
 
 /// A unit with its options, its target state and its current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +83,12 @@ pub struct UnitState {
     /// Why the unit does not run, if its machine knows. Not in fleet 1.0.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// `true` if the unit has ended with success. Not in fleet 1.0.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ended: bool,
+    /// Health of a launched unit with `[X-Service]`. Not in fleet 1.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthReport>,
 }
 
 /// A machine of the cluster.
@@ -157,6 +166,9 @@ pub struct Placement {
     pub unit: String,
     /// All machines, sorted by id.
     pub machines: Vec<MachineVerdict>,
+    /// `true` while the engine moves or replaces the unit.
+    #[serde(rename = "isMoving", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_moving: bool,
 }
 
 /// Result of the placement check for one machine.
@@ -199,13 +211,13 @@ pub struct Move {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetadataPatch {
     /// `add`, `replace` or `remove`.
-    #[serde(default)]
+    #[serde(default, alias = "Op")]
     pub op: String,
     /// `/<machine>/metadata/<key>`.
-    #[serde(default)]
+    #[serde(default, alias = "Path")]
     pub path: String,
     /// Value, plain or as `{"value": …}`. Clients use both forms.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, alias = "Value", skip_serializing_if = "Option::is_none")]
     pub value: Option<PatchValue>,
 }
 
@@ -218,6 +230,7 @@ pub enum PatchValue {
     /// Form in fleet's code.
     Wrapped {
         /// The value.
+        #[serde(alias = "Value")]
         value: String,
     },
 }

@@ -6,7 +6,7 @@
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
-//! All formats are compatible with fleet 1.0.0.
+//! These formats are compatible with fleet 1.0.0. `service`, `service_record` and `service_api` are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; `daemon` has them.
 
@@ -15,9 +15,13 @@ pub mod glob;
 pub mod names;
 pub mod registry;
 pub mod requirements;
+pub mod service;
+pub mod service_api;
+pub mod service_record;
 pub mod unit_file;
 
 pub use names::UnitName;
 pub use registry::{JobState, Key, RegistryPaths};
 pub use requirements::Requirements;
+pub use service::ServiceOptions;
 pub use unit_file::{UnitFile, UnitHash, UnitOption};

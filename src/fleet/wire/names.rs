@@ -136,6 +136,17 @@ impl UnitName {
         Some(Self(format!("{prefix}@.{}", self.suffix())))
     }
 
+    /// Returns the instance of this template, or of the same one, with a number.
+    #[must_use]
+    pub fn with_instance(&self, number: u32) -> Self {
+        Self(format!("{}@{number}.{}", self.prefix(), self.suffix()))
+    }
+
+    /// Returns the instance if it is a number in its usual spelling.
+    pub fn number(&self) -> Option<u32> {
+        self.instance().filter(|text| !text.starts_with('0'))?.parse().ok()
+    }
+
     /// Replaces the specifiers `%n`, `%N`, `%p` and `%i`. Other text is unchanged.
     pub fn expand(&self, text: &str) -> String {
         let mut out = String::with_capacity(text.len());

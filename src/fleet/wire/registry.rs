@@ -6,15 +6,24 @@
 //!  job/<unit>/target-state  target state           states/<unit>/<id>     state per machine
 //!  job/<unit>/job-state     launched heartbeat     machines/<id>/object   presence
 //!  lease/engine-leader      leader of the engines  machines/<id>/metadata/<key>
-//!  engine/version           highest seen           moves/<unit>           CoreBox: id of a machine
+//!  engine/version           highest seen
 //! ```
-//! Keys and values are compatible with fleet 1.0.0, so both can run in one cluster.
+//! These keys and values are compatible with fleet 1.0.0, so both can run in one cluster. It ignores CoreBox's own:
+//!
+//! ```text
+//!  job/<unit>/service         a deployed service   moves/<unit>     requested machine
+//!  job/<unit>/version-<hash>  text of a version    transits/<unit>  move under way
+//!  rooms/<id>                 memory and processors of a machine, while it is registered
+//!  _feeds/<id>                units of one machine, in a large cluster
+//! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::wire::service_api::Condition;
+use crate::wire::service_record::digits;
 use crate::wire::unit_file::UnitHash;
 
 /// Default prefix of fleet's keys.
@@ -23,8 +32,14 @@ pub const PREFIX: &str = "/_coreos.com/fleet/";
 /// Metadata of a machine that gets no units, and whose units move away. The value is the reason.
 pub const DRAIN: &str = "corebox.drain";
 
+/// Metadata of a machine whose drain or rebalance was given up. The value is the reason.
+pub const MOVE_FAILED: &str = "corebox.move-failed";
+
 /// Beginning of the reason for a restart. The id of the boot follows, so that the next boot ends it.
 pub const DRAIN_FOR_RESTART: &str = "restart-";
+
+/// Capability of a machine that never leads.
+pub const DISABLE_ENGINE: &str = "DISABLE_ENGINE";
 
 /// Version of the engine schema that this program uses.
 pub const ENGINE_VERSION: u64 = 1;
@@ -102,6 +117,19 @@ pub enum Key {
     EngineVersion,
     /// `moves/<unit>`: id of the machine to which the engine is asked to move the unit.
     Move(String),
+    /// `rooms/<id>`: a [`Room`].
+    Room(String),
+    /// `transits/<unit>`: a [`Transit`].
+    Transit(String),
+    /// `job/<unit>/service`: a [`ServiceRecord`](crate::wire::service_record::ServiceRecord).
+    Service(String),
+    /// `job/<unit>/version-<hash>`: a [`UnitObject`].
+    Version {
+        /// Name of the template or global unit.
+        unit: String,
+        /// Hash of the file.
+        hash: UnitHash,
+    },
 }
 
 /// Converts between keys and their paths in the store.
@@ -144,6 +172,10 @@ impl RegistryPaths {
             Key::Machine(id) => format!("{prefix}/machines/{id}/object"),
             Key::Metadata { machine, key } => format!("{prefix}/machines/{machine}/metadata/{key}"),
             Key::Move(unit) => format!("{prefix}/moves/{unit}"),
+            Key::Room(id) => format!("{prefix}/rooms/{id}"),
+            Key::Transit(unit) => format!("{prefix}/transits/{unit}"),
+            Key::Service(unit) => format!("{prefix}/job/{unit}/service"),
+            Key::Version { unit, hash } => format!("{prefix}/job/{unit}/version-{hash}"),
             Key::EngineLeader => format!("{prefix}/lease/engine-leader"),
             Key::EngineVersion => format!("{prefix}/engine/version"),
         }
@@ -159,6 +191,16 @@ impl RegistryPaths {
         format!("{}/states/{unit}", self.prefix)
     }
 
+    /// Returns the directory of the feeds. Watchers of the registry do not see it.
+    pub fn feeds(&self) -> String {
+        format!("{}/_feeds", self.prefix)
+    }
+
+    /// Returns the path of a machine's [`Feed`].
+    pub fn feed(&self, machine: &str) -> String {
+        format!("{}/{machine}", self.feeds())
+    }
+
     /// Parses a path. Returns `None` if it is not a key of the registry.
     pub fn key(&self, path: &str) -> Option<Key> {
         let mut parts = path.strip_prefix(&self.prefix)?.strip_prefix('/')?.split('/');
@@ -170,6 +212,13 @@ impl RegistryPaths {
             ["job", unit, "target", "", ""] => Key::JobTarget(owned(unit)),
             ["job", unit, "target-state", "", ""] => Key::JobTargetState(owned(unit)),
             ["job", unit, "job-state", "", ""] => Key::JobHeartbeat(owned(unit)),
+            ["job", unit, "service", "", ""] => Key::Service(owned(unit)),
+            ["job", unit, other, "", ""] => Key::Version {
+                unit: owned(unit),
+                hash: other.strip_prefix("version-")?.parse().ok()?,
+            },
+            ["rooms", id, "", "", ""] if !id.is_empty() => Key::Room(owned(id)),
+            ["transits", unit, "", "", ""] if !unit.is_empty() => Key::Transit(owned(unit)),
             ["unit", hash, "", "", ""] => Key::Unit(hash.parse().ok()?),
             ["state", unit, "", "", ""] if !unit.is_empty() => Key::LegacyState(owned(unit)),
             ["states", unit, machine, "", ""] if !machine.is_empty() => {
@@ -223,12 +272,31 @@ pub struct MachineObject {
     pub capabilities: BTreeMap<String, bool>,
     /// Version of the daemon.
     pub version: String,
+    /// What the machine has, from its key `rooms/<id>`. `None` if its daemon knows no `[X-Service]`.
+    #[serde(skip)]
+    pub room: Option<Room>,
+}
+
+/// Memory and processors, of a machine or for a unit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Room {
+    /// Memory in bytes.
+    pub memory: u64,
+    /// Thousandths of a processor.
+    #[serde(rename = "MilliCPUs")]
+    pub milli_cpus: u64,
 }
 
 impl MachineObject {
     /// Returns the reason for which the units of this machine move away. `None` if they stay.
     pub fn drain_reason(&self) -> Option<&str> {
         self.metadata.get(DRAIN).map(String::as_str).filter(|reason| !reason.is_empty())
+    }
+
+    /// Returns `false` if the engine of this machine is off.
+    pub fn may_lead(&self) -> bool {
+        self.capabilities.get(DISABLE_ENGINE) != Some(&true)
     }
 
     /// Returns `true` if the units of this machine move away.
@@ -268,6 +336,76 @@ pub struct StateObject {
     /// Why the unit does not run. fleet 1.0 does not write it, and ignores it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// `true` if the unit was started, and has ended with success.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_ended: bool,
+    /// Health of a launched unit with `[X-Service]`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<Box<HealthReport>>,
+}
+
+/// Health of a unit on its machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HealthReport {
+    /// Condition.
+    pub condition: Condition,
+    /// Last failure, also if it is over; empty if there was none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub last_failure: String,
+    /// `true` if restarts have not helped, so that the unit should try another machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_to_move: bool,
+}
+
+/// Value of `transits/<unit>`: a move that the engine has begun.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Transit {
+    /// Machine that the unit leaves.
+    pub from: String,
+    /// Machine that it should get.
+    pub to: String,
+    /// `true` if it worked before, and returns unless it works there too.
+    pub must_work: bool,
+}
+
+/// Value of `_feeds/<id>`: all that one machine needs of the registry, except the texts of its units.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Feed {
+    /// Units that the machine should have.
+    pub units: BTreeMap<String, FedUnit>,
+    /// Units that it should leave as they are.
+    pub incomplete: BTreeSet<String>,
+    /// Other units of which the registry has a state from it.
+    pub leftovers: BTreeSet<String>,
+    /// `true` if it should follow the whole registry, so that it can lead.
+    pub is_engine: bool,
+    /// Its dynamic metadata.
+    pub metadata: BTreeMap<String, String>,
+}
+
+/// Unit in a [`Feed`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FedUnit {
+    /// Hash of its file.
+    #[serde(with = "digits")]
+    pub hash: UnitHash,
+    /// `true` if it should run.
+    pub launched: bool,
+    /// `true` if clients should not find it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub hidden: bool,
+}
+
+/// Promise of a leader to keep the feeds of all machines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Feeding {
+    /// Machines that follow the whole registry, so that they can lead.
+    pub engines: Vec<String>,
+    /// Number of states in the cluster, rounded up to thousands.
+    pub states: usize,
 }
 
 /// Value of `lease/engine-leader`.
@@ -279,13 +417,19 @@ pub struct LeaseObject {
     /// Engine schema version of that machine.
     #[serde(rename = "Version", default)]
     pub version: u64,
+    /// Promise of the leader. It ends with the lease, since no other engine repeats it unchecked.
+    #[serde(rename = "Feeding", default, skip_serializing_if = "Option::is_none")]
+    pub feeding: Option<Feeding>,
 }
 
 impl LeaseObject {
     /// Parses a lease. A value that is not JSON is the machine id of an engine with version 0.
     pub fn parse(value: &str) -> Self {
-        serde_json::from_str(value)
-            .unwrap_or_else(|_| Self { machine_id: value.to_owned(), version: 0 })
+        serde_json::from_str(value).unwrap_or_else(|_| Self {
+            machine_id: value.to_owned(),
+            version: 0,
+            feeding: None,
+        })
     }
 }
 
@@ -320,7 +464,7 @@ mod tests {
         let sevens = ["7"; 20].join(",");
         assert_eq!(json(&job), format!(r#"{{"Name":"a.service","UnitHash":[{sevens}]}}"#));
         assert_eq!(json(&UnitObject { raw: "[A]\n".into() }), r#"{"Raw":"[A]\n"}"#);
-        let lease = LeaseObject { machine_id: "m1".into(), version: 1 };
+        let lease = LeaseObject { machine_id: "m1".into(), version: 1, feeding: None };
         assert_eq!(json(&lease), r#"{"MachineID":"m1","Version":1}"#);
         let machine = MachineObject { id: "m1".into(), ..MachineObject::default() };
         let written = r#"{"ID":"m1","PublicIP":"","Metadata":{},"Capabilities":{},"Version":""}"#;
@@ -341,7 +485,10 @@ mod tests {
 
     #[test]
     fn plain_lease_belongs_to_an_old_engine() {
-        assert_eq!(LeaseObject::parse("m1"), LeaseObject { machine_id: "m1".into(), version: 0 });
+        assert_eq!(
+            LeaseObject::parse("m1"),
+            LeaseObject { machine_id: "m1".into(), version: 0, feeding: None }
+        );
     }
 
     #[test]

@@ -170,6 +170,13 @@ pub fn unknown_keys(file: &UnitFile) -> Vec<&str> {
         .collect()
 }
 
+/// Returns the values of `MachineMetadata` that have no effect, because they are not `key=value`.
+pub fn ignored_metadata(file: &UnitFile) -> Vec<String> {
+    let keys = ["MachineMetadata", "X-ConditionMachineMetadata"];
+    let values = keys.iter().flat_map(|key| file.values(FLEET_SECTION, key)).flat_map(split_quoted);
+    values.filter(|value| metadata(std::slice::from_ref(value)).is_empty()).collect()
+}
+
 /// Splits `"a" "b"` into its strings. A value without quotes at both ends is one string.
 fn split_quoted(value: &str) -> Vec<String> {
     let quoted = value.len() >= 2 && value.starts_with('"') && value.ends_with('"');

@@ -31,8 +31,6 @@ use fleet::wire::registry::DRAIN_FOR_RESTART;
 
 /// Time limit for the message to the people on the machine.
 const WALL_DEADLINE: Duration = Duration::from_secs(10);
-/// Time for the units of the cluster to start elsewhere.
-const DRAIN_DEADLINE: Duration = Duration::from_mins(1);
 /// Interval of the question if the boot is complete.
 const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for the update engine to notice that the new system was left again.
@@ -86,6 +84,9 @@ pub enum MachineError {
     /// The store might lose its quorum.
     #[error("the members of the store do not allow a restart: {0}")]
     Members(String),
+    /// A unit of the cluster would be lost.
+    #[error("the units of this machine do not allow a restart: {0}")]
+    Units(String),
     /// A hook refuses.
     #[error("`{}` does not allow a restart: {why}", path.display())]
     Hook {
@@ -224,12 +225,13 @@ impl LocalMachine {
         }))
     }
 
-    async fn move_units(&self) {
-        let Ok(id) = self.host.machine_id() else { return };
+    async fn move_units(&self) -> Result<(), MachineError> {
+        let Ok(id) = self.host.machine_id() else { return Ok(()) };
         // The next boot ends this by itself.
         let reason = format!("{DRAIN_FOR_RESTART}{}", self.host.boot_id());
-        match drain::drain(&self.fleet, &id, &reason, DRAIN_DEADLINE).await {
+        match drain::drain(&self.fleet, &id, &reason).await {
             Ok(Drained::Empty) => {}
+            Ok(Drained::Failed(why)) => return Err(MachineError::Units(why)),
             Ok(Drained::Left(units)) => {
                 tracing::warn!(
                     units = units.join(" "),
@@ -241,6 +243,7 @@ impl LocalMachine {
                 tracing::info!(why = %error, "units of the cluster stay here until the end");
             }
         }
+        Ok(())
     }
 }
 
@@ -359,8 +362,7 @@ impl Machine for LocalMachine {
     fn prepare(&self) -> Call<'_, ()> {
         Box::pin(async {
             hooks::run(&*self.host, &*self.disk).await?;
-            self.move_units().await;
-            Ok(())
+            self.move_units().await
         })
     }
 

@@ -1,5 +1,6 @@
 //! `bench fleet`: time to start, list and move units, and the cost of a large cluster.
 
+mod deploy;
 mod large;
 mod simulated;
 
@@ -16,7 +17,7 @@ use crate::figures::Figures;
 use crate::measure_rows;
 
 /// Names of the rows.
-const ROWS: [&str; 6] = ["nodes", "start", "list", "large", "outage", "crash"];
+const ROWS: [&str; 7] = ["nodes", "start", "list", "deploy", "large", "outage", "crash"];
 /// The default of `agent_ttl`.
 const TTL: Duration = Duration::from_secs(30);
 /// Time limit for any step.
@@ -40,6 +41,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     let scale = usize::from(options.scale);
     measure_rows(&ROWS, &options.rows, |row, figures| match row {
         "large" => large::run(figures),
+        "deploy" => deploy::run(figures),
         "outage" => simulated::outage(figures),
         _ => (0..options.rounds).try_for_each(|_| match row {
             "nodes" => on_nodes(50, 3.0, figures).and_then(|()| on_nodes(500, 60.0, figures)),

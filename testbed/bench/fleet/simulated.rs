@@ -1,4 +1,4 @@
-//! Three whole daemons in this process, with a simulated systemd each, on a real store.
+//! Whole daemons in this process, with a simulated systemd each, on a real store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use ::fleet::client::{FleetClient, StateFilter};
 use ::fleet::daemon::config;
+use ::fleet::daemon::directory::Directory;
 use ::fleet::daemon::run::{self, Context};
 use ::fleet::wire::{JobState, UnitOption, api};
 use base::http::client::HttpClient;
@@ -20,6 +21,7 @@ use tokio::runtime::Runtime;
 
 use crate::etcd::work::float;
 use crate::figures::Figures;
+use crate::fleet::deploy::Checks;
 use crate::fleet::{LIMIT, Site, TTL, failed};
 use crate::runtime;
 
@@ -61,21 +63,26 @@ pub(super) fn activated(
     Ok(times)
 }
 
-struct Cluster {
+pub(super) struct Cluster {
+    pub(super) checks: Arc<Checks>,
+    pub(super) directories: Vec<Arc<Directory>>,
     /// Dropping a runtime is the crash of its machine. The first one leads.
     machines: Vec<(Runtime, MemorySystemd)>,
     activations: mpsc::Receiver<(String, Instant)>,
-    client: FleetClient,
-    clients: Runtime,
+    pub(super) client: FleetClient,
+    pub(super) clients: Runtime,
     site: Site,
 }
 
 impl Cluster {
-    fn start() -> Result<Self, LabError> {
+    pub(super) fn start(count: usize) -> Result<Self, LabError> {
         let (site, (sender, activations)) = (Site::start()?, mpsc::channel());
         let mut machines = Vec::new();
-        for id in ["m1", "m2", "m3"] {
-            machines.push(machine(&site, id, sender.clone())?);
+        let (checks, directories) =
+            (Arc::<Checks>::default(), (0..count).map(|_| Arc::default()).collect::<Vec<_>>());
+        for (number, directory) in directories.iter().enumerate() {
+            let id = &format!("m{}", number + 1);
+            machines.push(machine(&site, id, sender.clone(), (&checks, directory))?);
             for key in [&format!("machines/{id}/object"), "lease/engine-leader"] {
                 wait::until(key, LIMIT, || site.member.value(&format!("{}/{key}", fleet::PREFIX)))?;
             }
@@ -83,7 +90,7 @@ impl Cluster {
         let url =
             format!("unix://{}/m3.sock", site.run.path().display()).parse().map_err(failed)?;
         let client = FleetClient::new(HttpClient::new(Arc::new(TokioNet::default())), url, LIMIT);
-        Ok(Self { machines, activations, client, clients: runtime()?, site })
+        Ok(Self { checks, directories, machines, activations, client, clients: runtime()?, site })
     }
 
     /// Starts units, and waits until the API lists them as active. Returns the time from the request to the
@@ -124,6 +131,7 @@ fn machine(
     site: &Site,
     id: &str,
     activations: Activations,
+    (checks, directory): (&Arc<Checks>, &Arc<Directory>),
 ) -> Result<(Runtime, MemorySystemd), LabError> {
     let (runtime, tasks, net) = (runtime()?, Tasks::default(), Arc::new(TokioNet::default()));
     let folder = site.run.path().join(id);
@@ -134,11 +142,14 @@ fn machine(
         .map_err(failed)?;
     let systemd = MemorySystemd::below(&tasks, &folder);
     let context = Context {
-        keys: run::connect_through(net),
-        systemd: Arc::new(systemd.clone()),
-        machine_id: id.to_owned(),
-        boot_id: String::new(),
-        address: run::fixed_address(id.to_owned()),
+        checker: checks.clone(),
+        directory: directory.clone(),
+        ..Context::new(
+            run::connect_through(net),
+            Arc::new(systemd.clone()),
+            id.to_owned(),
+            id.to_owned(),
+        )
     };
     runtime.spawn(report(systemd.clone(), activations));
     runtime.spawn(async move {
@@ -149,7 +160,7 @@ fn machine(
 }
 
 pub(super) fn start(units: usize, figures: &mut Figures) -> Result<(), LabError> {
-    let (cluster, begun) = (Cluster::start()?, Instant::now());
+    let (cluster, begun) = (Cluster::start(3)?, Instant::now());
     let times = cluster.launch(units)?;
     figures.add(
         &format!("3 machines, {units} units, all running"),
@@ -167,7 +178,7 @@ pub(super) fn start(units: usize, figures: &mut Figures) -> Result<(), LabError>
 }
 
 pub(super) fn list(units: usize, figures: &mut Figures) -> Result<(), LabError> {
-    let cluster = Cluster::start()?;
+    let cluster = Cluster::start(3)?;
     cluster.launch(units)?;
     let fleetctl = Program::new(testbed::binary()).args(["fleetctl", "list-units", "--endpoint"]);
     let begun = Instant::now();
@@ -183,7 +194,7 @@ pub(super) fn list(units: usize, figures: &mut Figures) -> Result<(), LabError> 
 
 pub(super) fn outage(figures: &mut Figures) -> Result<(), LabError> {
     const UNITS: usize = 300;
-    let mut cluster = Cluster::start()?;
+    let mut cluster = Cluster::start(3)?;
     cluster.launch(UNITS)?;
     cluster.site.member.kill();
     cluster.clients.block_on(async { tokio::time::sleep(Duration::from_mins(5)).await });
@@ -203,7 +214,7 @@ pub(super) fn outage(figures: &mut Figures) -> Result<(), LabError> {
 
 /// The worst case: the leader has the unit, and dies just after it has renewed its registration.
 pub(super) fn crash(figures: &mut Figures) -> Result<(), LabError> {
-    let mut cluster = Cluster::start()?;
+    let mut cluster = Cluster::start(3)?;
     cluster.launch(1)?;
     let path = format!("/v2/keys{}/machines/m1/object", fleet::PREFIX);
     let index = || cluster.site.member.json(&path).map(|it| it["node"]["modifiedIndex"].clone());

@@ -4,6 +4,7 @@
 //! and leadership moves. In the second everything is repaired, and all members must answer and
 //! reach the same state.
 
+mod deploys;
 mod faults;
 mod losses;
 mod outages;

@@ -11,7 +11,7 @@ use crate::run::{FIRST_DAEMON, Simulation, ip};
 /// Number of faults in a run.
 const OUTAGES: u64 = 5;
 /// Time between two checks, in milliseconds: less than a job of systemd takes.
-const CHECK_MS: u64 = 100;
+pub(super) const CHECK_MS: u64 = 100;
 
 impl Simulation {
     fn machines(&self) -> Range<u64> {
@@ -30,7 +30,7 @@ impl Simulation {
         }
     }
 
-    /// Runs each kind of fault once, and turns the machines off.
+    /// Runs each kind of fault once, then deploys, and turns the machines off.
     pub(super) fn run_outages(&mut self) -> Result<(), String> {
         self.converge(None, 3 * TTL_MS)?;
         let first = self.random.below(OUTAGES);
@@ -53,6 +53,7 @@ impl Simulation {
             self.recorder.note(machine, format_args!("{name}: {:?}", self.fleet.places(None)));
             result.map_err(|why| format!("{name}, at {} ms: {why}", self.now_ms))?;
         }
+        self.run_deploys()?;
         self.machines().for_each(|number| self.sim.crash(ip(number)));
         Ok(())
     }
@@ -96,7 +97,7 @@ impl Simulation {
     }
 
     /// Cuts each of these members off from all others. Clients still reach them.
-    fn separate(&self, members: Range<u64>) {
+    pub(super) fn separate(&self, members: Range<u64>) {
         for member in members {
             let others = (1..=self.members).filter(|other| *other != member);
             others.for_each(|other| self.sim.partition(ip(member), ip(other)));
@@ -104,7 +105,7 @@ impl Simulation {
     }
 
     /// Runs for a time, in which no unit may be on two machines besides `apart`.
-    fn watch(&mut self, apart: Option<u64>, ms: u64) -> Result<(), String> {
+    pub(super) fn watch(&mut self, apart: Option<u64>, ms: u64) -> Result<(), String> {
         for _ in 0..ms / CHECK_MS {
             for _ in 0..CHECK_MS / self.tick_ms {
                 self.step()?;

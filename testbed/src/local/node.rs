@@ -174,13 +174,12 @@ async fn fleet(
     let incoming = incoming.map_err(|source| NodeError::Listen { path, source })?;
     let systemd = MemorySystemd::below(tasks, &layout.folder(number));
     systemd.set_job_time(JOB_TIME);
-    let context = fleet::daemon::run::Context {
-        keys: fleet::daemon::run::connect_through(net),
-        systemd: Arc::new(systemd),
-        machine_id: layout::machine_id(number),
-        boot_id: String::new(),
-        address: fleet::daemon::run::fixed_address(layout.address(number).to_string()),
-    };
+    let context = fleet::daemon::run::Context::new(
+        fleet::daemon::run::connect_through(net),
+        Arc::new(systemd),
+        layout::machine_id(number),
+        layout.address(number).to_string(),
+    );
     // No commands are sent: a local node only has its power switch.
     let (_sender, commands) = mpsc::channel(1);
     let config = fleet_config(layout, number);

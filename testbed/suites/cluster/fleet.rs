@@ -104,13 +104,13 @@ impl Daemon {
         let units = machine.units.display().to_string();
         environment.insert("FLEET_UNITS_DIRECTORY".to_owned(), units);
         let (config, _) = config::read(None, &environment).unwrap();
-        let context = Context {
-            keys: run::connect_through(Arc::new(TokioNet::default())),
-            systemd: Arc::new(machine.systemd.clone()),
-            machine_id: ID.to_owned(),
-            boot_id: String::new(),
-            address: run::fixed_address(address.to_owned()),
-        };
+        let keys = run::connect_through(Arc::new(TokioNet::default()));
+        let context = Context::new(
+            keys,
+            Arc::new(machine.systemd.clone()),
+            ID.to_owned(),
+            address.to_owned(),
+        );
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()

@@ -8,7 +8,7 @@ use base::missing::Feature;
 use corebox::APPLETS;
 
 /// Missing features without a command that could refuse them.
-const NOT_REFUSED: &[&str] = &["Secure Boot", "Resources in fleet"];
+const NOT_REFUSED: &[&str] = &["Secure Boot", "Fencing in fleet"];
 
 #[test]
 fn readme_lists_the_missing_features() {

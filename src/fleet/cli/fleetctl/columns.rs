@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::cli::fleetctl::table::aligned;
 use crate::wire::api::{Machine, Unit, UnitState};
+use crate::wire::registry::HealthReport;
 use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::{Requirements, UnitFile, UnitName};
 
@@ -64,9 +65,20 @@ pub(super) const UNITS: &[Column<UnitState>] = &[
     Column { name: "sub", cell: |state, _| or_dash(&state.systemd_sub_state) },
     Column { name: "machine", cell: machine_of_state },
     Column { name: "hash", cell: |state, context| or_dash(short_hash(&state.hash, context.ids)) },
+    Column { name: "health", cell: |state, _| or_dash(&health(state).unwrap_or_default()) },
 ];
-/// Default columns of `list-units`.
-pub(super) const UNITS_DEFAULT: &str = "unit,machine,active,sub";
+/// Returns the default columns of `list-units`. Those of a cluster without checked units are fleet 1.0's.
+pub(super) fn default_units(states: &[UnitState]) -> Columns<UnitState> {
+    let health = if states.iter().any(|state| state.health.is_some()) { ",health" } else { "" };
+    pick(UNITS, &format!("unit,machine,active,sub{health}")).unwrap_or_default()
+}
+
+/// Describes the health of a unit, with its last failure.
+pub(super) fn health(state: &UnitState) -> Option<String> {
+    let HealthReport { condition, last_failure, .. } = state.health.as_ref()?;
+    let link = if condition.is_ready() { "; earlier: " } else { ": " };
+    Some(format!("{condition}{}{last_failure}", if last_failure.is_empty() { "" } else { link }))
+}
 
 /// `list-unit-files`.
 pub(super) const UNIT_FILES: &[Column<Unit>] = &[
@@ -235,15 +247,18 @@ mod tests {
             systemd_load_state: "loaded".into(),
             systemd_active_state: "active".into(),
             systemd_sub_state: "running".into(),
-            reason: String::new(),
+            ..UnitState::default()
         };
         assert_eq!(
             cells(UNITS, &state, Ids::Short),
-            ["a.service", "loaded", "active", "running", "01234567.../10.0.0.1", "1c6fb6f"]
+            ["a.service", "loaded", "active", "running", "01234567.../10.0.0.1", "1c6fb6f", "-"]
         );
-        assert_eq!(cells(UNITS, &state, Ids::Full)[4..], [format!("{ID}/10.0.0.1"), hash.into()]);
+        assert_eq!(cells(UNITS, &state, Ids::Full)[4..6], [format!("{ID}/10.0.0.1"), hash.into()]);
         let elsewhere = UnitState { machine_id: "ffffffffff".into(), ..UnitState::default() };
-        assert_eq!(cells(UNITS, &elsewhere, Ids::Short)[1..], ["-", "-", "-", "ffffffff...", "-"]);
+        assert_eq!(
+            cells(UNITS, &elsewhere, Ids::Short)[1..],
+            ["-", "-", "-", "ffffffff...", "-", "-"]
+        );
     }
 
     #[test]
@@ -261,7 +276,7 @@ mod tests {
     #[test]
     fn unknown_column_is_refused() {
         assert!(pick(MACHINES, MACHINES_DEFAULT).is_ok());
-        assert!(pick(UNITS, UNITS_DEFAULT).is_ok());
+        assert!(pick(UNITS, "unit,machine,active,sub").is_ok());
         assert!(pick(UNIT_FILES, UNIT_FILES_DEFAULT).is_ok());
         let refused = |fields| pick(UNITS, fields).unwrap_err();
         assert_eq!(refused("unit,foo"), "Invalid key in output format: \"foo\"");

@@ -7,13 +7,14 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::cli::fleetctl::columns::{
-    Columns, Ids, Legend, MACHINES, MACHINES_DEFAULT, UNIT_FILES, UNIT_FILES_DEFAULT, UNITS,
-    UNITS_DEFAULT, pick,
+    Columns, Ids, Legend, MACHINES, MACHINES_DEFAULT, UNIT_FILES, UNIT_FILES_DEFAULT, UNITS, pick,
 };
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::settings::{Settings, global_flags};
 use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
+use crate::wire::service_api::ServiceChange;
+use crate::wire::service_record::Hold;
 use base::cli::go_flags;
 use base::cli::output::{self, Format};
 use base::exit::Hint;
@@ -54,7 +55,8 @@ pub(super) struct ListOptions {
 #[derive(Debug)]
 pub(super) enum Operation {
     ListMachines(Columns<Machine>, ListOptions),
-    ListUnits(Columns<UnitState>, ListOptions),
+    /// Without columns, the states choose them.
+    ListUnits(Option<Columns<UnitState>>, ListOptions),
     ListUnitFiles(Columns<Unit>, ListOptions),
     /// `submit`, `load`, `start`: store the units and set this desired state.
     Raise {
@@ -105,7 +107,22 @@ pub(super) enum Operation {
     /// Move the units of a machine to others.
     Drain {
         machine: Option<String>,
+        keeps_mark: bool,
     },
+    /// Deploy a file as a service.
+    Deploy {
+        file: String,
+        hold: Option<Hold>,
+        wait_limit: WaitLimit,
+    },
+    /// `scale`, `promote`, `rollback`.
+    ChangeService {
+        name: String,
+        change: ServiceChange,
+        wait_limit: WaitLimit,
+    },
+    History(String, Format),
+    ListServices(Format),
     /// Let a machine have units again.
     Undrain {
         machine: Option<String>,
@@ -160,7 +177,7 @@ pub(super) struct Arguments<'a> {
 pub(super) fn command() -> Command {
     let replace = || switch("replace").help("Replace the stored unit by the local file");
     let sign = || switch("sign").hide(true);
-    let no_block = || switch("no-block").help("Do not wait for the cluster to do it");
+
     let attempts = || {
         let help = "Wait this many times two seconds; 0 is for ever";
         value("block-attempts").value_name("N").help(help)
@@ -205,13 +222,15 @@ pub(super) fn command() -> Command {
                 .arg(ssh_port())
                 .aliases(["r", "re"]),
         )
-        .subcommand(waits(verb("destroy", "Remove units from the cluster")).alias("d"))
+        .subcommand(waits(verb("destroy", "Remove units from the cluster")).aliases(["d", "de"]))
         .subcommand(verb("cat", "Show a stored unit's text"))
         .subcommands(remote_commands())
-        .subcommand(machine(
-            "drain",
-            "Move the units of a machine to others, before you work on it",
-        ))
+        .subcommands(service_commands())
+        .subcommand(
+            machine("drain", "Move the units of a machine to others, before you work on it").arg(
+                switch("force").help("Keep new units off the machine even if some cannot leave it"),
+            ),
+        )
         .subcommand(machine("undrain", "Let a machine have units again"))
         .subcommand(
             Command::new("rebalance")
@@ -226,6 +245,53 @@ pub(super) fn command() -> Command {
         )
         .subcommand(Command::new("version").about("Show the version"))
         .subcommand(refused("verify"))
+        // It stood for `help` before there was `history`.
+        .subcommand(refused("h"))
+}
+
+/// Describes the commands for services.
+fn service_commands() -> [Command; 6] {
+    let named = |name, about| {
+        Command::new(name).about(about).arg(Arg::new("name").value_name("SERVICE").required(true))
+    };
+    let number =
+        |name, shown| Arg::new(name).value_name(shown).value_parser(clap::value_parser!(u32));
+    [
+        Command::new("deploy")
+            .about("Keep instances of a file running, or replace them by its new version")
+            .arg(
+                Arg::new("name")
+                    .value_name("FILE")
+                    .required(true)
+                    .help("A template, or a global unit"),
+            )
+            .arg(
+                number("canary", "N")
+                    .long("canary")
+                    .help("Replace N instances, then wait for `promote`"),
+            )
+            .arg(
+                switch("blue-green")
+                    .conflicts_with("canary")
+                    .help("Start all new instances without clients, then wait for `promote`"),
+            )
+            .arg(no_block()),
+        named("scale", "Change the number of a service's instances")
+            .arg(number("number", "N").required(true))
+            .arg(no_block()),
+        named("promote", "Complete a deploy that waits").arg(no_block()),
+        named("rollback", "Cancel a deploy, or return to an earlier version")
+            .arg(number("number", "VERSION"))
+            .arg(no_block()),
+        named("history", "List the last versions of a service").arg(output::format_argument()),
+        Command::new("list-services")
+            .about("List the deployed services")
+            .arg(output::format_argument()),
+    ]
+}
+
+fn no_block() -> Arg {
+    switch("no-block").help("Do not wait for the cluster to do it")
 }
 
 /// Describes the commands that log in to a machine.
@@ -292,6 +358,7 @@ pub(super) fn invocation(
     match name {
         "version" => return Ok(Invocation::Version),
         "verify" => return Ok(Invocation::Verify),
+        "h" => return Ok(Invocation::Usage),
         "fd-forward" => {
             let socket = matches.get_one::<String>("socket").ok_or(ArgumentError::NoSocket)?;
             return Ok(Invocation::Forward(socket.into()));
@@ -316,8 +383,8 @@ impl Arguments<'_> {
                 Operation::ListMachines(pick(MACHINES, &fields).map_err(listing)?, self.options())
             }
             "list-units" => {
-                let fields = self.fields(UNITS_DEFAULT);
-                Operation::ListUnits(pick(UNITS, &fields).map_err(listing)?, self.options())
+                let columns = self.text("fields").map(|fields| pick(UNITS, &fields)).transpose();
+                Operation::ListUnits(columns.map_err(listing)?, self.options())
             }
             "list-unit-files" => {
                 let fields = self.fields(UNIT_FILES_DEFAULT);
@@ -346,11 +413,37 @@ impl Arguments<'_> {
             "ssh" => self.ssh()?,
             "rebalance" if self.is_set("dry-run") => Operation::PlanRebalance,
             "rebalance" => Operation::Rebalance { wait_limit: self.wait_limit()? },
-            "drain" => Operation::Drain { machine: self.machine() },
+            "drain" => {
+                Operation::Drain { machine: self.machine(), keeps_mark: self.is_set("force") }
+            }
+            "deploy" | "scale" | "promote" | "rollback" | "history" | "list-services" => {
+                self.on_service(name)
+            }
             "undrain" => Operation::Undrain { machine: self.machine() },
             "destroy" => Operation::Destroy { units: units(), wait_limit: self.wait_limit()? },
             _ => Operation::Cat { units: units() },
         })
+    }
+
+    fn on_service(&self, verb: &str) -> Operation {
+        let number = |name| self.matches.try_get_one::<u32>(name).ok().flatten().copied();
+        let format = || self.matches.get_one("output").copied().unwrap_or_default();
+        let name = self.words("name").pop().unwrap_or_default();
+        let wait_limit = if self.is_set("no-block") { WaitLimit::None } else { WaitLimit::Endless };
+        let change = match verb {
+            "list-services" => return Operation::ListServices(format()),
+            "history" => return Operation::History(name, format()),
+            "deploy" => {
+                let hold = number("canary")
+                    .map(Hold::Canary)
+                    .or(self.is_set("blue-green").then_some(Hold::BlueGreen));
+                return Operation::Deploy { file: name, hold, wait_limit };
+            }
+            "scale" => ServiceChange::Scale(number("number").unwrap_or_default()),
+            "promote" => ServiceChange::Promote,
+            _ => ServiceChange::Rollback(number("number")),
+        };
+        Operation::ChangeService { name, change, wait_limit }
     }
 
     fn machine(&self) -> Option<String> {
@@ -493,7 +586,7 @@ mod tests {
             assert!(operation(typed).starts_with("Destroy"), "{typed}");
         }
         assert!(operation("un a").starts_with("Lower"));
-        assert_eq!(operation("drain ab"), "Drain { machine: Some(\"ab\") }");
+        assert_eq!(operation("drain ab"), "Drain { machine: Some(\"ab\"), keeps_mark: false }");
         assert!(parsed("st a", &[]).is_err());
     }
 

@@ -4,39 +4,47 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::cli::fleetctl::columns;
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::client::FleetError;
-use crate::client::drain::{self, Drained};
-use crate::wire::api::{Move, Rebalance};
+use crate::client::drain::{self, Drained, STALL_DEADLINE};
+use crate::wire::api::{Move, Rebalance, Unit};
+use crate::wire::service::SECTION;
 use base::exit::Exit;
 
 /// Reason that other users see.
 const REASON: &str = "fleetctl-drain";
-/// Time limit of `drain`. The units move on after it.
-const DEADLINE: Duration = Duration::from_mins(10);
-/// Time without a finished move after which `rebalance` stops waiting.
-const STALL_DEADLINE: Duration = Duration::from_mins(2);
 /// Interval between two looks at the moves.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Session {
     /// Moves the units of a machine to others, and waits for it.
-    pub(super) async fn drain(&mut self, typed: Option<&str>) -> CommandResult {
+    pub(super) async fn drain(&mut self, typed: Option<&str>, keeps_mark: bool) -> CommandResult {
         let id = self.machine(typed).await?;
-        match drain::drain(&self.client, &id, REASON, DEADLINE).await {
+        let failure = match drain::drain(&self.client, &id, REASON).await {
             Ok(Drained::Empty) => {
                 self.output.line(format_args!("Machine {id} has no units left to move"));
-                Ok(())
+                return Ok(());
+            }
+            Ok(Drained::Failed(why)) => {
+                return Err(self.refuse(format_args!(
+                    "Machine {id} keeps its remaining units, because {why}"
+                )));
             }
             Ok(Drained::Left(units)) => {
                 let units = units.join(", ");
-                self.output.complain(format_args!("No other machine runs {units}"));
-                self.output.complain("hint: `fleetctl why` gives the reasons");
-                Err(Exit::Failure)
+                self.refuse(format_args!(
+                    "No other machine runs {units}\nhint: `fleetctl why` gives the reasons"
+                ))
             }
-            Err(error) => Err(self.failed("Error moving units", &error)),
+            Err(error) => self.failed("Error moving units", &error),
+        };
+        if !keeps_mark && drain::end(&self.client, &id).await.is_ok() {
+            self.output
+                .complain(format_args!("Machine {id} gets units again; `--force` prevents that"));
         }
+        Err(failure)
     }
 
     /// Lets a machine have units again.
@@ -59,6 +67,8 @@ impl Session {
 
     /// Evens out the numbers of units on the machines.
     pub(super) async fn rebalance(&mut self, wait_limit: WaitLimit) -> CommandResult {
+        // An old note must not count as the result of this one.
+        drain::take_failure(&self.client, None).await.ok();
         let answer = self.client.start_rebalance().await;
         let moves = self.show_moves(answer).await?;
         if wait_limit == WaitLimit::None {
@@ -70,9 +80,7 @@ impl Session {
                 self.output.complain(format_args!(
                     "{left} moves make no progress; they stay requested for an hour"
                 ));
-                return Err(
-                    self.refuse("hint: an engine of CoreOS or of CoreBox 0.1.0 moves no units")
-                );
+                return Err(self.refuse("hint: only an engine of CoreBox moves units"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             // The moves continue while the daemon is away.
@@ -82,9 +90,18 @@ impl Session {
                 (left, progress_at) = (now_left, Instant::now());
             }
         }
+        let failure = drain::take_failure(&self.client, None).await;
+        if let Some(why) = failure.map_err(|error| self.failed("Error moving units", &error))? {
+            return Err(self.refuse(format_args!("The rebalance has stopped, because {why}")));
+        }
         let mut result = Ok(());
-        for Move { unit, to, .. } in moves {
-            if self.named_unit(&unit).await?.is_some_and(|it| it.machine_id != to) {
+        for Move { unit, from, to } in moves {
+            // An instance of a service is replaced by another one, and a later one may get its name.
+            let has_missed = |it: &Unit| {
+                it.machine_id != to
+                    && (it.machine_id == from || !columns::file(it).has_section(SECTION))
+            };
+            if self.named_unit(&unit).await?.as_ref().is_some_and(has_missed) {
                 result =
                     Err(self.refuse(format_args!("Unit {unit} did not reach its new machine")));
             }

@@ -161,6 +161,7 @@ impl State {
             systemd_active_state: active.into(),
             systemd_sub_state: sub.into(),
             reason: if active == "failed" { "no program" } else { "" }.into(),
+            ..UnitState::default()
         }
     }
 
@@ -228,7 +229,7 @@ impl State {
                     reason: "its metadata has no `disk`".into(),
                 };
                 let machines = machines().into_iter().map(verdict).collect();
-                json(&Placement { unit: (*name).to_owned(), machines })
+                json(&Placement { unit: (*name).to_owned(), machines, is_moving: false })
             }
             _ => missing(),
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cli::fleetctl::columns::{CellContext, Columns, format_listing};
+use crate::cli::fleetctl::columns::{CellContext, Columns, default_units, format_listing};
 use crate::cli::fleetctl::command_line::ListOptions;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::client::{FleetError, StateFilter};
@@ -23,7 +23,7 @@ impl Session {
 
     pub(super) async fn list_units(
         &mut self,
-        columns: &Columns<UnitState>,
+        columns: Option<Columns<UnitState>>,
         options: ListOptions,
     ) -> CommandResult {
         let asked = async {
@@ -40,7 +40,7 @@ impl Session {
         };
         states.sort_by(|a, b| (&a.name, &a.machine_id).cmp(&(&b.name, &b.machine_id)));
         self.show(
-            columns,
+            &columns.unwrap_or_else(|| default_units(&states)),
             &states,
             &CellContext { machines: by_id(machines), ids: options.ids },
             options,

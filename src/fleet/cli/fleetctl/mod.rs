@@ -8,7 +8,8 @@
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
-//! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance` and `why`.
+//! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance`, `why`,
+//! and the commands for services in `deploying`.
 
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ mod columns;
 mod command_line;
 mod connect;
 mod content;
+mod deploying;
 mod draining;
 #[cfg(test)]
 mod fake;
@@ -38,8 +40,8 @@ mod shells;
 mod table;
 mod terminal;
 #[cfg(test)]
-mod tests;
-mod waiting;
+pub(crate) mod tests;
+pub(crate) mod waiting;
 mod why;
 
 /// Exit code of `verify`, which no longer exists: a script must not take it for a valid signature.

@@ -6,13 +6,14 @@ use crate::cli::fleetctl::columns::{self, Ids, is_global, machine_label};
 use crate::cli::fleetctl::command_line::{Operation, Replace, WaitLimit};
 use crate::cli::fleetctl::content::{self, FileError, UnitSource};
 use crate::cli::fleetctl::shells::Shells;
-use crate::cli::fleetctl::waiting::Goal;
-use crate::client::{FleetClient, FleetError};
+use crate::cli::fleetctl::waiting::{Goal, is_down};
+use crate::client::{FleetClient, FleetError, StateFilter};
 use crate::wire::api::{Machine, Unit};
 use crate::wire::names::{NameError, mangle};
-use crate::wire::requirements::unknown_keys;
+use crate::wire::requirements::{ignored_metadata, unknown_keys};
+use crate::wire::service::BadOption;
 use crate::wire::unit_file::FLEET_SECTION;
-use crate::wire::{JobState, UnitFile, UnitName};
+use crate::wire::{JobState, ServiceOptions, UnitFile, UnitName};
 use base::cli::output::Output;
 use base::exit::{Exit, Hint, report};
 
@@ -43,6 +44,8 @@ enum UnitError {
     File(FileError),
     #[error(transparent)]
     Name(NameError),
+    #[error(transparent)]
+    Service(BadOption),
 }
 
 impl Hint for UnitError {
@@ -53,7 +56,8 @@ impl Hint for UnitError {
             | Self::NoReplacement(_)
             | Self::Empty(_)
             | Self::File(_)
-            | Self::Name(_) => None,
+            | Self::Name(_)
+            | Self::Service(_) => None,
         }
     }
 }
@@ -112,7 +116,7 @@ impl Session {
             Operation::ListMachines(columns, options) => {
                 self.list_machines(&columns, options).await
             }
-            Operation::ListUnits(columns, options) => self.list_units(&columns, options).await,
+            Operation::ListUnits(columns, options) => self.list_units(columns, options).await,
             Operation::ListUnitFiles(columns, options) => {
                 self.list_unit_files(&columns, options).await
             }
@@ -125,7 +129,17 @@ impl Session {
             }
             Operation::PlanRebalance => self.plan_rebalance().await,
             Operation::Rebalance { wait_limit } => self.rebalance(wait_limit).await,
-            Operation::Drain { machine } => self.drain(machine.as_deref()).await,
+            Operation::Drain { machine, keeps_mark } => {
+                self.drain(machine.as_deref(), keeps_mark).await
+            }
+            Operation::Deploy { file, hold, wait_limit } => {
+                self.deploy(&file, hold, wait_limit).await
+            }
+            Operation::ChangeService { name, change, wait_limit } => {
+                self.change_service(&name, change, wait_limit).await
+            }
+            Operation::History(name, format) => self.history(&name, format).await,
+            Operation::ListServices(format) => self.list_services(format).await,
             Operation::Undrain { machine } => self.undrain(machine.as_deref()).await,
             Operation::Raise { units, .. }
             | Operation::Lower { units, .. }
@@ -202,7 +216,11 @@ impl Session {
         let unit = unit.ok_or_else(|| UnitError::Unknown(name.to_owned()))?;
         if unit.desired_state == Some(to) && !written {
             let has_reached = is_global(&unit) || unit.current_state == Some(to);
-            return Ok(Some(unit).filter(|_| !has_reached));
+            let states =
+                self.client.states(StateFilter::Unit(name)).await.map_err(UnitError::Fleet)?;
+            let has_failed =
+                to == JobState::Launched && !is_global(&unit) && states.iter().any(is_down);
+            return Ok(Some(unit).filter(|_| !has_reached || has_failed));
         }
         self.client.set_desired(name, to).await.map_err(UnitError::Fleet)?;
         Ok(Some(unit))
@@ -221,7 +239,7 @@ impl Session {
         if source.is_none() {
             match &stored {
                 Some(unit) if replace == Replace::Never => self.compare_with_template(unit, typed),
-                _ => source = self.template(&name, typed).await?,
+                _ => source = self.template(&name, typed, replace).await?,
             }
         }
         match content::decide(stored.as_ref(), source, to, replace) {
@@ -254,11 +272,11 @@ impl Session {
         if file.options().is_empty() {
             return Err(UnitError::Empty(name));
         }
-        for key in unknown_keys(file) {
-            self.output.complain(format_args!(
-                "WARNING: Unit {name}: unrecognized requirement in [{FLEET_SECTION}] section: {key:?}"
-            ));
+        // A daemon of CoreOS would store the mistake.
+        if let Ok(name) = UnitName::parse(&name) {
+            ServiceOptions::read(&name, file).map_err(UnitError::Service)?;
         }
+        self.warn_of_requirements(&name, file);
         let options = file.options().to_vec();
         let unit = Unit { name, options, desired_state: Some(desired), ..Unit::default() };
         self.client.put_unit(&unit).await.map_err(UnitError::Fleet)?;
@@ -268,17 +286,43 @@ impl Session {
         Ok(())
     }
 
-    /// Finds the template of an instance: in the registry, or as a file beside `typed`.
-    async fn template(&mut self, name: &str, typed: &str) -> Result<Option<UnitSource>, UnitError> {
+    pub(super) fn warn_of_requirements(&mut self, name: &str, file: &UnitFile) {
+        for key in unknown_keys(file) {
+            self.output.complain(format_args!(
+                "WARNING: Unit {name}: unrecognized requirement in [{FLEET_SECTION}] section: {key:?}"
+            ));
+        }
+        for value in ignored_metadata(file) {
+            self.output.complain(format_args!(
+                "WARNING: Unit {name}: `MachineMetadata={value}` has no effect; write `key=value`"
+            ));
+        }
+    }
+
+    /// Finds the template of an instance: in the registry, or as a file beside `typed`. To replace, the file wins.
+    async fn template(
+        &mut self,
+        name: &str,
+        typed: &str,
+        replace: Replace,
+    ) -> Result<Option<UnitSource>, UnitError> {
         let name = UnitName::parse(name).map_err(UnitError::Name)?;
         let Some(template) = name.instance().and_then(|_| name.template()) else { return Ok(None) };
+        let local = || {
+            content::read(content::path_of(typed).with_file_name(template.as_str()))
+                .map_err(UnitError::File)
+        };
+        if replace == Replace::Allowed
+            && let Some(file) = local()?
+        {
+            return Ok(Some(file));
+        }
         let stored = self.client.unit(template.as_str()).await.map_err(UnitError::Fleet)?;
         if let Some(unit) = stored {
             self.compare_with_template(&unit, typed);
             return Ok(Some(UnitSource { from: template.to_string(), file: columns::file(&unit) }));
         }
-        content::read(content::path_of(typed).with_file_name(template.as_str()))
-            .map_err(UnitError::File)
+        local()
     }
 
     /// Warns if a stored instance or template differs from the template file beside `typed`.
@@ -341,8 +385,21 @@ impl Session {
     }
 
     async fn restart(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
-        let mut restarting = Vec::new();
-        for name in names(units) {
+        let (mut restarting, mut all) = (Vec::new(), Vec::new());
+        for typed in units {
+            let service = self
+                .client
+                .service(typed)
+                .await
+                .ok()
+                .flatten()
+                .filter(|it| it.name.contains('@') && !it.instances.is_empty());
+            all.extend(service.map_or_else(
+                || vec![typed.clone()],
+                |it| it.instances.into_iter().map(|it| it.unit).collect(),
+            ));
+        }
+        for name in names(&all) {
             let unit = match self.client.unit(&name).await {
                 Ok(Some(unit)) => unit,
                 Ok(None) => {
@@ -359,24 +416,33 @@ impl Session {
                 restarting.push(name);
             }
         }
-        for (to, verb) in [(JobState::Loaded, "stop"), (JobState::Launched, "start")] {
-            for name in &restarting {
-                if let Err(error) = self.client.set_desired(name, to).await {
+        // One after the other, and no further after a failure.
+        for name in restarting {
+            for (to, verb) in [(JobState::Loaded, "stop"), (JobState::Launched, "start")] {
+                if let Err(error) = self.client.set_desired(&name, to).await {
                     return Err(self.failed("Error restarting units", &error));
                 }
+                self.wait_for(vec![name.clone()], Goal::State(to), verb, wait_limit).await?;
             }
-            self.wait_for(restarting.clone(), Goal::State(to), verb, wait_limit).await?;
         }
         Ok(())
     }
 
     async fn destroy(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
-        let mut ended = Ok(());
-        for unit in self.stored_units(units).await? {
-            let name = unit.name;
+        let (mut ended, mut has_found) = (Ok(()), false);
+        // A job with an invalid value is not listed, and can be removed all the same.
+        for mut name in names(units) {
+            if let (Ok(None), Ok(Some(service))) =
+                (self.client.unit(&name).await, self.client.service(&name).await)
+            {
+                name = service.name;
+            }
+            if name.contains("@.") {
+                self.empty_service(&name).await?;
+            }
             match self.client.destroy(&name).await {
                 Ok(false) => continue,
-                Ok(true) => {}
+                Ok(true) => has_found = true,
                 Err(error) => {
                     ended = Err(self.failed("Error destroying units", &error));
                     continue;
@@ -390,6 +456,9 @@ impl Session {
                 continue;
             }
             self.output.line(format_args!("Destroyed {name}"));
+        }
+        if !has_found && ended.is_ok() {
+            self.output.complain("Units not found in registry");
         }
         ended
     }

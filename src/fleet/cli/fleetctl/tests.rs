@@ -17,14 +17,14 @@ const TEXT: &str = "[Service]\nExecStart=/bin/sleep 100\n";
 const GLOBAL: &str = "[Service]\nExecStart=/bin/sleep 100\n\n[X-Fleet]\nGlobal=true\n";
 
 #[derive(Debug)]
-struct Ran {
-    exit: u8,
-    out: String,
-    err: String,
+pub(crate) struct Ran {
+    pub(crate) exit: u8,
+    pub(crate) out: String,
+    pub(crate) err: String,
     took: Duration,
 }
 
-async fn run_on(net: &MemoryNet, typed: &str) -> Ran {
+pub(crate) async fn run_on(net: &MemoryNet, typed: &str) -> Ran {
     let args = std::iter::once("fleetctl").chain(typed.split_whitespace());
     let matches = command_line::command().try_get_matches_from(args).unwrap();
     let invocation =

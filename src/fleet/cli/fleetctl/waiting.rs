@@ -35,7 +35,7 @@ pub(super) enum Goal {
 enum Progress {
     Reached,
     /// It is on its way. The state is that on its machine, if it is launched there.
-    Waiting(Option<UnitState>),
+    Waiting(Option<Box<UnitState>>),
 }
 
 /// Returns the state of a launched unit on its machine.
@@ -47,19 +47,36 @@ fn launched_state<'a>(unit: &Unit, states: &'a [UnitState]) -> Option<&'a UnitSt
     states.iter().find(is_its).filter(|_| unit.current_state == Some(JobState::Launched))
 }
 
-/// Returns `true` if the start has failed, and systemd will not repeat it.
-fn is_down(state: &UnitState) -> bool {
+/// Returns `true` if the start has failed, and systemd will not repeat it, or if the unit is not healthy.
+pub(super) fn is_down(state: &UnitState) -> bool {
     let active = state.systemd_active_state.as_str();
-    active == "failed" || (active == "inactive" && !state.reason.is_empty())
+    active == "failed"
+        || (active == "inactive" && !state.reason.is_empty())
+        || state.health.as_ref().is_some_and(|health| health.condition.is_broken())
+}
+
+/// Says what is wrong with a launched unit.
+fn trouble(state: &UnitState) -> Option<String> {
+    let broken = state.health.as_ref().filter(|health| health.condition.is_broken());
+    match broken {
+        _ if !state.reason.is_empty() => {
+            Some(format!("Unit {} does not run: {}", state.name, state.reason))
+        }
+        Some(health) => {
+            Some(format!("Unit {} is not healthy: {}", state.name, health.last_failure))
+        }
+        None => None,
+    }
 }
 
 /// Returns `true` if a unit has reached the wanted state.
-pub(super) fn reached(wanted: JobState, unit: &Unit, states: &[UnitState]) -> bool {
+pub(crate) fn reached(wanted: JobState, unit: &Unit, states: &[UnitState]) -> bool {
     if unit.current_state.unwrap_or_default() != wanted {
         return false;
     }
     let runs = |state: &UnitState| {
-        state.systemd_load_state == "loaded" && state.systemd_active_state == "active"
+        let is_up = state.systemd_load_state == "loaded" && state.systemd_active_state == "active";
+        state.health.as_ref().map_or(is_up || state.has_ended, |health| health.condition.is_ready())
     };
     wanted != JobState::Launched || launched_state(unit, states).is_some_and(runs)
 }
@@ -122,8 +139,7 @@ impl Session {
                 obstacles_printed = true;
                 self.print_obstacles(&names, goal).await;
             }
-            for state in states.iter().filter(|it| obstacles_printed && !it.reason.is_empty()) {
-                let line = format!("Unit {} does not run: {}", state.name, state.reason);
+            for line in states.iter().filter(|_| obstacles_printed).filter_map(trouble) {
                 if told.insert(line.clone()) {
                     self.output.complain(line);
                 }
@@ -151,7 +167,7 @@ impl Session {
         for name in std::mem::take(names) {
             match self.progress(&name, goal).await {
                 Ok(Progress::Reached) => continue,
-                Ok(Progress::Waiting(state)) => states.extend(state),
+                Ok(Progress::Waiting(state)) => states.extend(state.map(|state| *state)),
                 Err(error) => {
                     let error = report(&format!("Error retrieving Unit({name})"), &error);
                     self.complain_once(last_error, error);
@@ -175,7 +191,7 @@ impl Session {
             JobState::Inactive | JobState::Loaded => Vec::new(),
         };
         if !reached(wanted, &unit, &states) {
-            return Ok(Progress::Waiting(launched_state(&unit, &states).cloned()));
+            return Ok(Progress::Waiting(launched_state(&unit, &states).cloned().map(Box::new)));
         }
         let place = match self.machine_label(&unit.machine_id).await {
             Some(machine) => format!(" on {machine}"),
@@ -208,6 +224,10 @@ impl Session {
             return Ok(placement.as_ref().map(placement_lines).unwrap_or_default());
         }
         let states = self.client.states(StateFilter::Unit(name)).await?;
+        // A unit that waits for `HealthyAfter` has no obstacle.
+        if states.iter().any(|it| it.systemd_active_state == "active" && it.health.is_some()) {
+            return Ok(Vec::new());
+        }
         let machine = self.machine_label(&unit.machine_id).await;
         let machine = machine.unwrap_or_else(|| machine_label(&unit.machine_id, "", Ids::Short));
         Ok(vec![state_line(&unit, &machine, &states)])
@@ -260,7 +280,7 @@ mod tests {
             systemd_load_state: load.into(),
             systemd_active_state: active.into(),
             systemd_sub_state: "x".into(),
-            reason: String::new(),
+            ..UnitState::default()
         }
     }
 
@@ -295,7 +315,7 @@ mod tests {
             reason: reason.into(),
         };
         let machines = vec![verdict("0123456789", "disk is not ssd"), verdict("1123456789", "b")];
-        let placement = Placement { unit: "a.service".into(), machines };
+        let placement = Placement { is_moving: false, unit: "a.service".into(), machines };
         assert_eq!(
             placement_lines(&placement),
             [
@@ -304,7 +324,7 @@ mod tests {
                 "  11234567.../10.0.0.1: b",
             ]
         );
-        let none = Placement { unit: "a.service".into(), machines: vec![] };
+        let none = Placement { is_moving: false, unit: "a.service".into(), machines: vec![] };
         assert_eq!(
             placement_lines(&none),
             ["Unit a.service is on no machine: the cluster has none"]

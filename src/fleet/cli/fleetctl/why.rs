@@ -1,6 +1,6 @@
 //! `why`: explains for each machine why it does not have a unit, or does not run it.
 
-use crate::cli::fleetctl::columns::is_global;
+use crate::cli::fleetctl::columns::{health, is_global};
 use crate::cli::fleetctl::remote::{JournalOptions, label};
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::ssh::command::quoted;
@@ -64,7 +64,10 @@ fn explain<'a>(
         hosts += usize::from(is_host);
         if is_host
             && desired == JobState::Launched
-            && state.is_none_or(|it| it.systemd_active_state != "active")
+            && state.is_none_or(|it| {
+                it.systemd_active_state != "active"
+                    || it.health.as_ref().is_some_and(|it| it.condition.is_broken())
+            })
         {
             troubled.push(machine);
         }
@@ -83,9 +86,8 @@ fn explain<'a>(
             (None, None) => continue,
         };
         lines.push(format!("  {}: {reason}", label(machine)));
-        if let Some(state) = state.filter(|it| !it.reason.is_empty()) {
-            lines.push(format!("    {}", state.reason));
-        }
+        let details = state.and_then(|it| health(it).or_else(|| Some(it.reason.clone())));
+        lines.extend(details.filter(|it| !it.is_empty()).map(|details| format!("    {details}")));
     }
     let summary = match desired {
         _ if unit.options.is_empty() => {
@@ -102,8 +104,20 @@ fn explain<'a>(
         _ if hosts == 0 && verdicts.is_empty() => "has no machine",
         _ if hosts == 0 => "has no machine, because none is suitable",
         JobState::Loaded => "is only loaded; `fleetctl start` runs it",
+        JobState::Launched
+            if !is_global && states.iter().any(|it| it.has_ended && it.health.is_none()) =>
+        {
+            "has done its work"
+        }
         JobState::Launched if troubled.is_empty() => "runs",
         JobState::Launched if troubled.len() < hosts => "does not run on all of its machines",
+        JobState::Launched
+            if states
+                .iter()
+                .any(|it| it.systemd_active_state == "active" && it.health.is_some()) =>
+        {
+            "runs, but is not healthy"
+        }
         JobState::Launched => "was started, but does not run",
     };
     lines.insert(0, format!("Unit {} {summary}", unit.name));

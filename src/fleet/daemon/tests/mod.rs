@@ -11,9 +11,10 @@ use tokio::time::Instant;
 use crate::daemon::config::{self, Config};
 use crate::daemon::handlers::ApiResponse;
 use crate::daemon::routes::Routes;
-use crate::daemon::run::{Context, Daemon, fixed_address};
+use crate::daemon::run::{Context, Daemon};
 use crate::daemon::server;
 use crate::wire::api::{MachinePage, Placement, StatePage, Unit, UnitPage};
+use crate::wire::registry::Room;
 use crate::wire::{JobState, UnitFile};
 use base::clock::{Timestamp, TokioClock};
 use base::http::client::{HttpClient, Request};
@@ -27,7 +28,10 @@ use rpc::keys::{Delete, Expect, Keys as _, Read, Write, leaves};
 use store::memory_keys::MemoryKeys;
 
 mod api;
+mod feeds;
 mod mixed;
+mod moves;
+mod services;
 mod upkeep;
 
 /// Time limit for events that do not depend on a TTL.
@@ -40,12 +44,13 @@ const GLOBAL: &str = include_str!("../../../../testbed/inputs/example-global.ser
 
 struct Cluster {
     keys: Arc<MemoryKeys>,
+    checks: Arc<services::Checks>,
 }
 
 impl Cluster {
     fn new() -> Self {
         let clock = TokioClock::starting_at(Timestamp::from_secs(1_000_000));
-        Self { keys: Arc::new(MemoryKeys::new(Arc::new(clock))) }
+        Self { keys: Arc::new(MemoryKeys::new(Arc::new(clock))), checks: Arc::default() }
     }
 
     /// Returns all keys of the registry.
@@ -82,15 +87,20 @@ impl Cluster {
         environment.entry("FLEET_AGENT_TTL".into()).or_insert_with(|| "3s".into());
         let (config, _) = config::read(None, &environment).unwrap();
         let keys = self.keys.clone();
+        let address = format!("10.0.0.{}", id.trim_start_matches('m'));
         let context = Context {
-            keys: Box::new(move |_| keys.clone()),
-            systemd: Arc::new(systemd.clone()),
-            machine_id: id.to_owned(),
             boot_id: "boot".to_owned(),
-            address: fixed_address(format!("10.0.0.{}", id.trim_start_matches('m'))),
+            room: Room { memory: 1 << 30, milli_cpus: 2_000 },
+            checker: self.checks.clone(),
+            ..Context::new(
+                Box::new(move |_| keys.clone()),
+                Arc::new(systemd.clone()),
+                id.to_owned(),
+                address,
+            )
         };
         let daemon = Daemon::start(&config, &context, &tasks);
-        Node { config, context, daemon, systemd, tasks, _folder: folder }
+        Node { config, context, daemon, systemd, tasks, folder }
     }
 
     /// Waits until `there` returns `true`, and returns the time that this took.
@@ -119,7 +129,7 @@ struct Node {
     daemon: Daemon,
     systemd: MemorySystemd,
     tasks: Tasks,
-    _folder: tempfile::TempDir,
+    folder: tempfile::TempDir,
 }
 
 impl Node {
@@ -147,6 +157,23 @@ impl Node {
         let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
         let body = String::from_utf8(body.to_vec()).unwrap();
         ApiResponse { status, body: Some(body).filter(|body| !body.is_empty()) }
+    }
+
+    /// Runs `fleetctl` against this daemon. Returns its exit code, and both of its outputs.
+    async fn fleetctl(&self, typed: &str) -> (u8, String) {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let incoming = net.bind(&Address::Unix("/var/run/fleet.sock".into())).await.unwrap();
+        let (_api, current) = watch::channel(Some(self.daemon.api().clone()));
+        listen::serve(incoming, server::router(current, Guard::Open), &tasks);
+        let ran = crate::cli::fleetctl::tests::run_on(&net, typed).await;
+        (ran.exit, ran.out + &ran.err)
+    }
+
+    /// Writes a unit file for `fleetctl`, and returns its path.
+    fn file(&self, name: &str, text: &str) -> String {
+        let path = self.folder.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        path.display().to_string()
     }
 
     async fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> T {

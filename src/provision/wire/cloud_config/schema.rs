@@ -240,6 +240,8 @@ pub const FLEET: &[Field] = &[
     Field::new("listen_to_anybody", Type::Text)
         .accepts(|text| scalar::as_bool(text).is_some())
         .repair(|_| "false".to_owned()),
+    Field::new("dns_address", Type::Text),
+    Field::new("feeds_above", Type::Integer),
     Field::new("metadata", Type::Text),
     Field::new("public_ip", Type::Text),
     Field::new("token_limit", Type::Integer),
@@ -355,7 +357,7 @@ mod tests {
     #[test]
     fn every_section_has_all_its_keys() {
         let counts = [ETCD, ETCD2, FLEET, FLANNEL, LOCKSMITH].map(<[Field]>::len);
-        assert_eq!(counts, [49, 41, 22, 12, 10]);
+        assert_eq!(counts, [49, 41, 24, 12, 10]);
     }
 
     #[test]

@@ -1,0 +1,286 @@
+//! Commands for services: `deploy`, `scale`, `promote`, `rollback`, `history` and `list-services`.
+//!
+//! The engine does the work. A command only asks for it, and then shows its progress.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use similar::TextDiff;
+use tokio::time::{Instant, sleep};
+
+use crate::cli::fleetctl::columns;
+use crate::cli::fleetctl::command_line::WaitLimit;
+use crate::cli::fleetctl::content;
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::client::FleetError;
+use crate::wire::names::mangle;
+use crate::wire::service_api::{Condition, Deploy, Instance, Phase, Service, ServiceChange};
+use crate::wire::service_record::{Hold, Version};
+use base::cli::output::{Format, Listing};
+use base::clock::Timestamp;
+
+/// Interval between two looks at a service.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time for which a service without a deploy must be degraded before a command gives up. A state may be that of a
+/// moment ago.
+const DEGRADED_MIN: Duration = Duration::from_secs(3);
+
+/// Time beyond the engine's own limit, for a change of the leader.
+const SLACK: Duration = Duration::from_mins(1);
+
+impl Session {
+    pub(super) async fn deploy(
+        &mut self,
+        typed: &str,
+        hold: Option<Hold>,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let (name, path) = (mangle(typed), content::path_of(typed));
+        let source = content::read(path.clone()).map_err(|error| {
+            self.refuse(format_args!("Error deploying: {}", base::exit::chain(&error)))
+        })?;
+        let file = source
+            .ok_or_else(|| {
+                self.refuse(format_args!("Error deploying: there is no file `{}`", path.display()))
+            })?
+            .file;
+        self.warn_of_requirements(&name, &file);
+        let stored = self.named_unit(&name).await?.map(|unit| columns::file(&unit).canonical());
+        let answer =
+            self.client.deploy(&name, &Deploy { options: file.options().to_vec(), hold }).await;
+        let service = answer.map_err(|error| self.failed("Error deploying", &error))?;
+        let service = service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))?;
+        match service.next {
+            None => self.output.line(format_args!("{name} has this file already")),
+            Some(version) => {
+                let (old, new) = (stored.filter(|_| service.stable.is_some()), file.canonical());
+                self.output.line(format_args!("Deploying version {version} of {name}"));
+                if let Some(old) = old {
+                    self.output
+                        .text(TextDiff::from_lines(&old, &new).unified_diff().context_radius(1));
+                }
+            }
+        }
+        self.follow(service, wait_limit).await
+    }
+
+    pub(super) async fn change_service(
+        &mut self,
+        typed: &str,
+        change: ServiceChange,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let answer = self.client.change_service(base_name(typed), change).await;
+        let service = self.found(typed, answer)?;
+        if let (ServiceChange::Rollback(_), Some(version)) =
+            (change, service.next.or(service.stable))
+        {
+            self.output.line(format_args!("Returning {} to version {version}", service.name));
+        } else if matches!(change, ServiceChange::Rollback(_)) {
+            self.empty_service(&service.name).await?;
+            return self.conclude(&service, true);
+        }
+        self.follow(service, wait_limit).await
+    }
+
+    /// Removes the instances of a template, if it is a deployed service.
+    pub(super) async fn empty_service(&mut self, name: &str) -> CommandResult {
+        let Ok(Some(service)) = self.client.service(name).await else { return Ok(()) };
+        let cancel = service.next.map(|_| ServiceChange::Rollback(None));
+        for change in cancel.into_iter().chain(service.stable.map(|_| ServiceChange::Scale(0))) {
+            let answer = self.client.change_service(name, change).await;
+            self.found(name, answer)?;
+        }
+        let until = Instant::now() + Duration::from_secs(service.patience) + SLACK;
+        while !self.service(name).await?.instances.is_empty() && Instant::now() < until {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn history(&mut self, typed: &str, format: Format) -> CommandResult {
+        let service = self.service(typed).await?;
+        if format != Format::Table {
+            self.output.listing(
+                format,
+                &Listing { headers: &[], rows: &service.versions, cells: |_| Vec::new() },
+            );
+            return Ok(());
+        }
+        let row = |version: &Version| {
+            let state = match Some(version.number) {
+                number if number == service.next => "is being deployed",
+                number if number == service.stable => "runs",
+                _ if version.failure.is_empty() => "was replaced",
+                _ => &version.failure,
+            };
+            let time = Timestamp::from_secs(version.time).rfc3339();
+            vec![version.number.to_string(), version.hash.short(), time, state.to_owned()]
+        };
+        let rows: Vec<_> = service.versions.iter().map(row).collect();
+        self.output.listing(
+            format,
+            &Listing {
+                headers: &["VERSION", "HASH", "DEPLOYED", "STATE"],
+                rows: &rows,
+                cells: Clone::clone,
+            },
+        );
+        Ok(())
+    }
+
+    pub(super) async fn list_services(&mut self, format: Format) -> CommandResult {
+        let answer = self
+            .client
+            .services()
+            .await
+            .map_err(|error| self.failed("Error retrieving list of services", &error))?;
+        let services =
+            answer.ok_or_else(|| self.refuse("This version of fleetd has no services"))?;
+        let cells = |it: &Service| {
+            let versions: Vec<_> =
+                [it.stable, it.next].iter().flatten().map(u32::to_string).collect();
+            let healthy = format!("{}/{}", it.healthy, it.wanted);
+            vec![
+                it.name.clone(),
+                versions.join(" to "),
+                healthy,
+                it.phase.to_string(),
+                it.problem.clone(),
+            ]
+        };
+        let headers = &["SERVICE", "VERSION", "HEALTHY", "STATE", "PROBLEM"];
+        self.output.listing(format, &Listing { headers, rows: &services, cells });
+        Ok(())
+    }
+
+    async fn service(&mut self, typed: &str) -> CommandResult<Service> {
+        let answer = self.client.service(base_name(typed)).await;
+        self.found(typed, answer)
+    }
+
+    fn found(
+        &mut self,
+        typed: &str,
+        answer: Result<Option<Service>, FleetError>,
+    ) -> CommandResult<Service> {
+        let service =
+            answer.map_err(|error| self.failed(&format!("Error with service {typed}"), &error))?;
+        service.ok_or_else(|| {
+            self.refuse(format_args!(
+                "Service {typed} not found\nhint: `fleetctl list-services` lists them"
+            ))
+        })
+    }
+
+    /// Shows the changes of the instances until the service is at rest.
+    async fn follow(&mut self, mut service: Service, wait_limit: WaitLimit) -> CommandResult {
+        if wait_limit == WaitLimit::None {
+            return Ok(());
+        }
+        let (name, version) = (service.name.clone(), service.next);
+        let (mut changed_at, mut has_told) = (Instant::now(), false);
+        loop {
+            let tried = service.versions.iter().find(|it| Some(it.number) == version);
+            let failure = tried.map(|it| &it.failure).filter(|it| !it.is_empty());
+            if let Some(why) = failure.filter(|_| !std::mem::replace(&mut has_told, true)) {
+                self.output.complain(format_args!(
+                    "Version {} is given up: {why}",
+                    version.unwrap_or_default()
+                ));
+            }
+            let is_stuck = service.next.is_none()
+                && !service.problem.is_empty()
+                && changed_at.elapsed() >= DEGRADED_MIN;
+            let is_late = changed_at.elapsed() > Duration::from_secs(service.patience) + SLACK;
+            if matches!(service.phase, Phase::Healthy | Phase::Waiting) || is_stuck || is_late {
+                let is_good = !is_stuck && !is_late && failure.is_none();
+                return self.conclude(&service, is_good);
+            }
+            sleep(POLL_INTERVAL).await;
+            // The work goes on while the daemon is away.
+            let Ok(answer) = self.client.service(&name).await else { continue };
+            let next = self.found(&name, Ok(answer))?;
+            if self.show_changes(&service.instances, &next.instances).await
+                || next.phase != service.phase
+            {
+                changed_at = Instant::now();
+            }
+            service = next;
+        }
+    }
+
+    fn conclude(&mut self, service: &Service, is_good: bool) -> CommandResult {
+        let Service { name, healthy, wanted, problem, .. } = service;
+        let short = name.split(['@', '.']).next().unwrap_or(name);
+        let line = match (service.phase, service.next, service.stable) {
+            (Phase::Waiting, Some(next), _) => {
+                format!(
+                    "Version {next} of {name} waits: `fleetctl promote {short}` or `fleetctl rollback {short}`"
+                )
+            }
+            (_, Some(next), _) => format!(
+                "Version {next} of {name} makes no progress; is an engine of CoreBox running?"
+            ),
+            (_, None, None) => format!("No version of {name} runs"),
+            (_, None, Some(stable)) => {
+                let problem =
+                    if problem.is_empty() { String::new() } else { format!("; {problem}") };
+                format!(
+                    "{name} runs version {stable}: {healthy} of {wanted} instances are healthy{problem}"
+                )
+            }
+        };
+        if !is_good {
+            return Err(self.refuse(line));
+        }
+        self.output.line(line);
+        Ok(())
+    }
+
+    /// Prints the instances that differ. Returns `false` if none does.
+    async fn show_changes(&mut self, before: &[Instance], after: &[Instance]) -> bool {
+        let seen = |it: &Instance| {
+            (
+                (it.unit.clone(), it.machine_id.clone()),
+                (it.version, it.condition, it.failure.clone()),
+            )
+        };
+        let mut gone: BTreeMap<_, _> = before.iter().map(seen).collect();
+        let mut lines = Vec::new();
+        for instance in after {
+            let (place, now) = seen(instance);
+            if gone.remove(&place) != Some(now) {
+                let Instance { unit, condition, failure, .. } = instance;
+                let machine = self
+                    .machine_label(&place.1)
+                    .await
+                    .map(|it| format!(" on {it}"))
+                    .unwrap_or_default();
+                let version =
+                    instance.version.map(|it| format!(" of version {it}")).unwrap_or_default();
+                let why = if *condition == Condition::Healthy || failure.is_empty() {
+                    String::new()
+                } else {
+                    format!(": {failure}")
+                };
+                lines.push(format!("  {unit}{version}{machine}: {condition}{why}"));
+            }
+        }
+        let removed = gone.into_keys().filter(|(unit, _)| after.iter().all(|it| it.unit != *unit));
+        let lines: Vec<_> = lines
+            .into_iter()
+            .chain(removed.map(|(unit, _)| format!("  {unit}: removed")))
+            .collect();
+        for line in &lines {
+            self.output.line(line);
+        }
+        !lines.is_empty()
+    }
+}
+
+/// Returns a name without the folder of its file.
+fn base_name(typed: &str) -> &str {
+    typed.rsplit('/').next().unwrap_or(typed)
+}

@@ -1,0 +1,108 @@
+//! Health checks: a request, a connection or a command. The caller sets their time limit.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use crate::daemon::job::Unit;
+use crate::wire::service::Check;
+use base::exit::chain;
+use base::host::{Host, Program};
+use base::http::client::{HttpClient, Request};
+use base::net::{Address, Net};
+
+/// Runs checks.
+pub trait Checker: fmt::Debug + Send + Sync {
+    /// Runs the check of a unit. The error is a sentence for its operator.
+    fn run<'a>(&'a self, unit: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>>;
+}
+
+/// Runs checks on this machine.
+#[derive(Debug)]
+pub struct LocalChecker {
+    /// Network.
+    pub net: Arc<dyn Net>,
+    /// Runs the commands.
+    pub host: Arc<dyn Host>,
+}
+
+impl Checker for LocalChecker {
+    fn run<'a>(&'a self, unit: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            match check {
+                Check::Http(url) => {
+                    // Each check has a new connection, since an old one may outlive the listener.
+                    let http = HttpClient::new(self.net.clone());
+                    let response = http.call(&url.origin, Request::get(&url.target)).await;
+                    let status = response.map_err(|error| chain(&error))?.status;
+                    if status.as_u16() < 400 {
+                        Ok(())
+                    } else {
+                        Err(format!("{url} answers {status}"))
+                    }
+                }
+                Check::Tcp(port) => {
+                    let connected =
+                        self.net.connect(&Address::Tcp(([127, 0, 0, 1], *port).into())).await;
+                    connected.map(drop).map_err(|error| format!("port {port}: {error}"))
+                }
+                Check::Exec(line) => self.execute(unit, line).await,
+            }
+        })
+    }
+}
+
+impl LocalChecker {
+    async fn execute(&self, unit: &Unit, line: &str) -> Result<(), String> {
+        let program = Program {
+            path: "/bin/sh".into(),
+            arguments: vec!["-c".into(), line.into()],
+            input: Vec::new(),
+            deadline: unit.service.as_ref().map(|it| it.timeout).unwrap_or_default(),
+        };
+        let ended = self.host.run(&program).await.map_err(|error| format!("`{line}`: {error}"))?;
+        let ending = match ended.code {
+            Some(0) => return Ok(()),
+            Some(code) => format!("status {code}"),
+            None => "a signal".to_owned(),
+        };
+        let errors = String::from_utf8_lossy(&ended.errors);
+        let said = errors.trim().lines().last().map(|last| format!(": {last}")).unwrap_or_default();
+        Err(format!("`{line}` ended with {ending}{said}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::routing::get;
+
+    use super::*;
+    use crate::wire::UnitFile;
+    use base::host::Linux;
+    use base::http::listen;
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
+
+    #[tokio::test]
+    async fn each_kind_passes_and_fails() {
+        let (net, tasks) = (Arc::new(MemoryNet::default()), Tasks::default());
+        let incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 80).into())).await.unwrap();
+        listen::serve(incoming, Router::new().route("/up", get("")), &tasks);
+        let checker = LocalChecker { net, host: Arc::new(Linux::default()) };
+        for (check, failure) in [
+            ("http://127.0.0.1/up", ""),
+            ("http://127.0.0.1/down", "http://127.0.0.1/down answers 404 Not Found"),
+            ("tcp:80", ""),
+            ("tcp:81", "port 81: connection refused"),
+            ("exec:test %p = a", ""),
+            ("exec:echo no >&2; exit 3", "`echo no >&2; exit 3` ended with status 3: no"),
+        ] {
+            let file = UnitFile::parse(&format!("[X-Service]\nHealthCheck={check}")).unwrap();
+            let unit = Unit::new("a.service".parse().unwrap(), Arc::new(file));
+            let check = unit.service.as_ref().unwrap().check.as_ref().unwrap();
+            assert_eq!(checker.run(&unit, check).await.err().unwrap_or_default(), failure);
+        }
+    }
+}

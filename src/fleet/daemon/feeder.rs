@@ -1,0 +1,168 @@
+//! The leader's side of a large cluster: it writes one key for each machine with all that its agent needs.
+//!
+//! Only the leader and two others then follow the whole registry. The lease says so once all feeds are right.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, stream};
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::plan;
+use crate::daemon::registry::{RegistryClient, WriteResult};
+use crate::daemon::view::ClusterView;
+use crate::wire::registry::{FedUnit, Feed, Feeding, MachineObject};
+
+/// Machines besides the leader that stay ready to lead.
+const STANDBYS: usize = 2;
+
+/// Feeds that one round writes.
+const WRITES_MAX: usize = 256;
+
+/// Concurrent writes.
+const CONCURRENT_WRITES_MAX: usize = 16;
+
+/// Longest feed, in bytes. A machine with more units follows the whole registry.
+const FEED_BYTES_MAX: usize = 1 << 20;
+
+/// Feed in the store.
+#[derive(Debug, Default)]
+struct Written {
+    /// Revision of its machine at which it was right.
+    revision: u64,
+    /// Text; `None` if it is too long. It is empty if a write has no known outcome.
+    text: Option<String>,
+}
+
+/// Feeds during one term of a leader.
+#[derive(Debug, Default)]
+pub struct Feeder {
+    /// Feeds by machine; `None` until those of earlier leaders are read.
+    written: Option<BTreeMap<String, Written>>,
+    /// Machines that follow the whole registry.
+    engines: Vec<String>,
+    is_on: bool,
+    /// `true` once all feeds have been right.
+    is_ready: bool,
+    is_behind: bool,
+}
+
+impl Feeder {
+    /// Returns `true` if feeds wait for the next round.
+    pub fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// Returns the promise for the lease.
+    pub fn promise(&self, cluster: &Cluster) -> Option<Feeding> {
+        let states = cluster.states().count().next_multiple_of(1_000);
+        self.is_ready.then(|| Feeding { engines: self.engines.clone(), states })
+    }
+
+    /// Writes the feeds that have changed. They begin above `threshold` machines, and end below half as many.
+    /// Unless `is_settled`, absent machines may be on their way back.
+    pub async fn round(
+        &mut self,
+        view: &ClusterView,
+        registry: &RegistryClient,
+        threshold: usize,
+        is_settled: bool,
+    ) -> WriteResult {
+        let mut written = if let Some(written) = self.written.take() {
+            written
+        } else {
+            let found = registry.feeds().await?.into_iter();
+            let found: BTreeMap<_, _> =
+                found.map(|(id, text)| (id, Written { revision: 0, text: Some(text) })).collect();
+            self.is_on = !found.is_empty();
+            found
+        };
+        let changes = view.read(|cluster| {
+            let machines = cluster.machines();
+            self.is_on |=
+                machines.len() > threshold && machines.values().all(|it| it.room.is_some());
+            self.is_on &= !is_settled || machines.len() > threshold / 2;
+            let leader = cluster.leader().map(|lease| &lease.machine_id);
+            let others = machines
+                .values()
+                .filter(|it| Some(&it.id) != leader && it.room.is_some() && it.may_lead());
+            let engines =
+                leader.into_iter().chain(others.take(STANDBYS).map(|it| &it.id)).cloned().collect();
+            if is_settled || self.engines.is_empty() {
+                let before = std::mem::replace(&mut self.engines, engines);
+                let changed = written
+                    .iter_mut()
+                    .filter(|(id, _)| before.contains(id) != self.engines.contains(id));
+                changed.for_each(|(_, feed)| feed.revision = 0);
+            }
+            self.changes(cluster, &mut written, is_settled)
+        });
+        self.is_behind = changes.len() >= WRITES_MAX;
+        let mut results = stream::iter(changes)
+            .map(|(id, new)| async move {
+                let result =
+                    registry.set_feed(&id, new.as_ref().and_then(|it| it.text.as_deref())).await;
+                (id, new, result)
+            })
+            .buffer_unordered(CONCURRENT_WRITES_MAX);
+        while let Some((id, new, result)) = results.next().await {
+            self.is_behind |= result.is_err();
+            match result.map_or(Some(Written { revision: 0, text: Some(String::new()) }), |()| new)
+            {
+                Some(new) => written.insert(id, new),
+                None => written.remove(&id),
+            };
+        }
+        self.is_ready = self.is_on && (self.is_ready || !self.is_behind);
+        self.written = Some(written);
+        Ok(())
+    }
+
+    fn changes(
+        &self,
+        cluster: &Cluster,
+        written: &mut BTreeMap<String, Written>,
+        is_settled: bool,
+    ) -> Vec<(String, Option<Written>)> {
+        let is_fed = |id: &str| {
+            self.is_on && cluster.machines().get(id).map_or(!is_settled, |it| it.room.is_some())
+        };
+        let mut changes: Vec<_> =
+            written.keys().filter(|id| !is_fed(id)).map(|id| (id.clone(), None)).collect();
+        for (id, machine) in cluster.machines().iter().filter(|(id, _)| is_fed(id)) {
+            let revision = cluster.revision_of(id);
+            if changes.len() >= WRITES_MAX
+                || written.get(id).is_some_and(|it| it.revision == revision)
+            {
+                continue;
+            }
+            let feed = Feed { is_engine: self.engines.contains(id), ..feed(cluster, machine) };
+            let text =
+                Some(serde_json::json!(feed).to_string()).filter(|it| it.len() <= FEED_BYTES_MAX);
+            match written.get_mut(id).filter(|it| it.text == text) {
+                Some(same) => same.revision = revision,
+                None => changes.push((id.clone(), Some(Written { revision, text }))),
+            }
+        }
+        changes.truncate(WRITES_MAX);
+        changes
+    }
+}
+
+fn feed(cluster: &Cluster, machine: &MachineObject) -> Feed {
+    let plan::DesiredUnits { units, incomplete } = plan::desired(cluster, machine);
+    let reported = cluster.states().by_machine().get(&machine.id).into_iter().flatten();
+    let leftovers = reported.filter(|unit| !units.contains_key(*unit)).cloned().collect();
+    let fed = |it: plan::DesiredUnit| FedUnit {
+        hash: it.unit.hash,
+        launched: it.launched,
+        hidden: it.is_hidden,
+    };
+    let units = units.into_iter().map(|(name, unit)| (name, fed(unit))).collect();
+    Feed {
+        units,
+        incomplete,
+        leftovers,
+        is_engine: false,
+        metadata: cluster.dynamic_metadata(&machine.id).cloned().unwrap_or_default(),
+    }
+}

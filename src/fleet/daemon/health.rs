@@ -1,0 +1,233 @@
+//! Decides from its states and checks if a unit is healthy, and when it is restarted. Pure.
+//!
+//! ```text
+//!   starting ─ passes for HealthyAfter ─▶ healthy ◀─ passes again ─▶ unhealthy
+//!       └─ ends, or does not pass in HealthyWithin ─▶ failed           └─▶ restart, restart, another machine
+//! ```
+//! After a restart, by systemd or by us, a unit must pass for `HealthyAfter` again.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::wire::ServiceOptions;
+use crate::wire::registry::HealthReport;
+use crate::wire::service_api::Condition;
+use base::backoff::Backoff;
+
+/// Time for which a unit may be broken before its first restart. It doubles with each one.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+const RESTART_DELAY_MAX: Duration = Duration::from_mins(5);
+
+/// Restarts after which a broken unit wants another machine.
+const RESTARTS_MAX: u32 = 2;
+
+/// Time of crashes without health in between after which a unit wants another machine.
+const CRASH_LOOP_MAX: Duration = Duration::from_mins(1);
+
+/// Time after a start in which failed checks are not even reported.
+const QUIET_START: Duration = Duration::from_secs(5);
+
+/// Time of health after which earlier restarts do not count.
+const RECOVERY: Duration = Duration::from_mins(10);
+
+/// Result of one look at a unit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Seen {
+    /// It is not active, and has not failed.
+    Starting,
+    /// It has failed or ended.
+    Down(String),
+    /// It is active, and passes its check.
+    Passes,
+    /// It is active, and fails its check.
+    Fails(String),
+}
+
+/// One life of a unit's process.
+#[derive(Debug)]
+struct Run {
+    began: Instant,
+    was_active: bool,
+    /// `true` if one passed check makes it healthy.
+    is_proven: bool,
+    passes_since: Option<Instant>,
+}
+
+impl Run {
+    fn at(began: Instant) -> Self {
+        Self { began, was_active: false, is_proven: false, passes_since: None }
+    }
+}
+
+/// Health of one unit on this machine.
+#[derive(Debug)]
+pub struct Tracker {
+    options: ServiceOptions,
+    run: Run,
+    report: HealthReport,
+    was_healthy: bool,
+    /// First end of the process since it was last healthy.
+    down_since: Option<Instant>,
+    restart_at: Option<Instant>,
+    restarts: u32,
+    backoff: Backoff,
+}
+
+impl Tracker {
+    /// Returns the tracker of a unit that starts now, or that an earlier daemon has left running.
+    pub fn new(options: ServiceOptions, is_adopted: bool, now: Instant) -> Self {
+        Self {
+            options,
+            run: Run { is_proven: is_adopted, ..Run::at(now) },
+            report: HealthReport {
+                condition: Condition::Starting,
+                last_failure: String::new(),
+                wants_to_move: false,
+            },
+            was_healthy: false,
+            down_since: None,
+            restart_at: None,
+            restarts: 0,
+            backoff: Backoff::new(RESTART_DELAY, RESTART_DELAY_MAX),
+        }
+    }
+
+    /// Returns the health.
+    pub fn report(&self) -> &HealthReport {
+        &self.report
+    }
+
+    /// Takes in a look at the unit. Returns `true` if it must be restarted now.
+    pub fn observe(&mut self, seen: Seen, now: Instant) -> bool {
+        let is_late = now >= self.run.began + self.options.healthy_within;
+        let within = self.options.healthy_within;
+        match seen {
+            Seen::Passes => self.pass(now),
+            Seen::Down(why) => self.end_run(why, now),
+            Seen::Starting if self.run.was_active => self.end_run("it has stopped".to_owned(), now),
+            Seen::Starting if is_late => {
+                self.fail(format!("it is not active after {within:?}"), now);
+            }
+            // A slow start is not cut short by a restart.
+            Seen::Starting => self.restart_at = None,
+            Seen::Fails(why) => {
+                (self.run.was_active, self.run.passes_since) = (true, None);
+                if is_late || (self.run.is_proven && self.was_healthy) {
+                    self.fail(why, now);
+                } else {
+                    self.restart_at = None;
+                    if now >= self.run.began + QUIET_START {
+                        self.report.last_failure = why;
+                    }
+                }
+            }
+        }
+        if self.restart_at.take_if(|at| *at <= now).is_none() {
+            return false;
+        }
+        self.report.wants_to_move |= self.restarts >= RESTARTS_MAX;
+        (self.restarts, self.run) = (self.restarts + 1, Run::at(now));
+        self.backoff.next_wait();
+        true
+    }
+
+    /// Returns the time of the next look, if the unit does not change.
+    pub fn next_look(&self, now: Instant) -> Instant {
+        let proven_at = self.run.passes_since.map(|since| since + self.options.healthy_after);
+        let due = [proven_at, self.restart_at].into_iter().flatten().filter(|at| *at > now);
+        due.fold(now + self.options.interval, Instant::min)
+    }
+
+    fn pass(&mut self, now: Instant) {
+        let passed = now - *self.run.passes_since.get_or_insert(now);
+        self.run.was_active = true;
+        self.run.is_proven |= passed >= self.options.healthy_after;
+        if self.run.is_proven {
+            if self.report.condition == Condition::Starting {
+                self.report.last_failure.clear();
+            }
+            (self.report.condition, self.report.wants_to_move) = (Condition::Healthy, false);
+            (self.was_healthy, self.down_since) = (true, None);
+        }
+        self.restart_at = None;
+        if passed >= RECOVERY {
+            self.restarts = 0;
+            self.backoff.reset();
+        }
+    }
+
+    fn end_run(&mut self, why: String, now: Instant) {
+        // systemd may restart the unit faster than we would.
+        let broken_since = *self.down_since.get_or_insert(now);
+        self.report.wants_to_move |=
+            now - broken_since >= self.options.healthy_after + CRASH_LOOP_MAX;
+        self.run = Run::at(now);
+        self.fail(why, now);
+    }
+
+    fn fail(&mut self, why: String, now: Instant) {
+        self.report.condition =
+            if self.was_healthy { Condition::Unhealthy } else { Condition::Failed };
+        self.report.last_failure = why;
+        self.restart_at.get_or_insert(now + self.backoff.clone().next_wait());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Looks at a unit each second. Returns the changes of its health and its restarts, with their seconds.
+    fn life(seconds: u64, seen: impl Fn(u64) -> Seen) -> String {
+        let options =
+            ServiceOptions { healthy_within: Duration::from_secs(20), ..ServiceOptions::default() };
+        let (start, mut events) = (Instant::now(), Vec::new());
+        let mut tracker = Tracker::new(options, false, start);
+        for second in 0..seconds {
+            let before = tracker.report().clone();
+            let restarts = tracker.observe(seen(second), start + Duration::from_secs(second));
+            let report = tracker.report();
+            events.extend(
+                (report.condition != before.condition)
+                    .then(|| format!("{second} {}", report.condition)),
+            );
+            events.extend(restarts.then(|| format!("{second} restart")));
+            events.extend(
+                (report.wants_to_move && !before.wants_to_move).then(|| format!("{second} move")),
+            );
+        }
+        events.join(", ")
+    }
+
+    fn fails() -> Seen {
+        Seen::Fails("503".to_owned())
+    }
+
+    #[test]
+    fn first_failed_checks_do_not_count_and_a_later_one_counts_once() {
+        let seen = |second| if second < 5 || second == 30 { fails() } else { Seen::Passes };
+        assert_eq!(life(60, seen), "15 healthy, 30 unhealthy, 31 healthy");
+    }
+
+    #[test]
+    fn restarted_unit_proves_itself_again() {
+        let seen = |second| if second == 3 || second == 20 { Seen::Starting } else { Seen::Passes };
+        assert_eq!(life(60, seen), "3 failed, 14 healthy, 20 unhealthy, 31 healthy");
+    }
+
+    #[test]
+    fn unit_that_stays_broken_is_restarted_more_and_more_slowly_and_then_moves() {
+        let seen = |second| if second < 15 { Seen::Passes } else { fails() };
+        let expected = "10 healthy, 15 unhealthy, 25 restart, 65 restart, 125 restart, 125 move";
+        assert_eq!(life(130, seen), expected);
+        assert_eq!(life(25, |_| Seen::Starting), "20 failed");
+    }
+
+    #[test]
+    fn unit_that_systemd_restarts_in_a_loop_moves_too() {
+        let seen =
+            |second| if second % 4 == 3 { Seen::Down("status 1".to_owned()) } else { Seen::Passes };
+        assert_eq!(life(80, seen), "3 failed, 75 move");
+    }
+}

@@ -1,0 +1,307 @@
+//! Watches the launched units with `[X-Service]` on this machine: checks them, lists the healthy ones in the
+//! [`Directory`], and restarts the broken ones. It goes on while the store is away.
+//!
+//! A unit is listed before its state says `healthy`, so the engine never counts one that clients cannot find.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::StreamExt as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::agent::LoadedUnits;
+use crate::daemon::checks::Checker;
+use crate::daemon::directory::{Directory, Entry, Place};
+use crate::daemon::health::{Seen, Tracker};
+use crate::daemon::job::Unit;
+use crate::daemon::reasons::shortened;
+use crate::daemon::registry::RegistryClient;
+use crate::daemon::unit_jobs::to_systemd_name;
+use crate::wire::ServiceOptions;
+use crate::wire::registry::HealthReport;
+use crate::wire::service_api::Condition;
+use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
+use base::tasks::Tasks;
+use rpc::keys::KeysFailure;
+
+/// Services that the monitor uses.
+#[derive(Debug)]
+pub struct MonitorContext {
+    /// Id of this machine.
+    pub machine: String,
+    /// Its address.
+    pub address: watch::Receiver<String>,
+    /// Writes the lists.
+    pub registry: RegistryClient,
+    /// This machine's copy of them.
+    pub directory: Arc<Directory>,
+    /// Service manager.
+    pub systemd: Arc<dyn Systemd>,
+    /// Runs the checks.
+    pub checker: Arc<dyn Checker>,
+    /// Receives the reports.
+    pub loaded_units: watch::Sender<LoadedUnits>,
+}
+
+/// What the agent knows of a launched unit.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Launch {
+    /// `true` if clients should not find it.
+    pub is_hidden: bool,
+    /// `true` if its start has ended with success.
+    pub has_started: bool,
+    /// Why systemd did not start it.
+    pub error: Option<String>,
+}
+
+/// Unit that is watched.
+#[derive(Debug)]
+struct Watched {
+    unit: Arc<Unit>,
+    options: ServiceOptions,
+    launch: watch::Sender<Launch>,
+    stop: CancellationToken,
+    /// Held while the unit's entry and report are written.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// Watches units.
+#[derive(Debug)]
+pub struct Monitor {
+    context: MonitorContext,
+    tasks: Tasks,
+    watched: Mutex<BTreeMap<String, Arc<Watched>>>,
+}
+
+impl Monitor {
+    /// Returns a monitor that works in `tasks`.
+    pub fn new(context: MonitorContext, tasks: &Tasks) -> Arc<Self> {
+        Arc::new(Self { context, tasks: tasks.clone(), watched: Mutex::default() })
+    }
+
+    /// Begins to watch a unit, or updates what is known of it.
+    pub fn watch(self: &Arc<Self>, unit: &Arc<Unit>, launch: Launch, is_adopted: bool) {
+        let (Some(options), Ok(name)) = (unit.service.as_deref(), to_systemd_name(&unit.name))
+        else {
+            return;
+        };
+        if let Some(watched) = self.watched().get(name.as_str()) {
+            watched
+                .launch
+                .send_if_modified(|known| std::mem::replace(known, launch.clone()) != launch);
+            return;
+        }
+        let watched = Arc::new(Watched {
+            unit: unit.clone(),
+            options: options.clone(),
+            launch: watch::Sender::new(launch),
+            stop: CancellationToken::new(),
+            turn: tokio::sync::Mutex::default(),
+        });
+        self.watched().insert(name.to_string(), watched.clone());
+        let tracker = Tracker::new(options.clone(), is_adopted, Instant::now());
+        self.report(name.as_str(), Some(tracker.report().clone()));
+        let monitor = self.clone();
+        self.tasks.spawn_until_stopped("monitor", async move {
+            watched.stop.run_until_cancelled(monitor.run(&watched, &name, tracker)).await;
+        });
+    }
+
+    /// Takes a unit off the lists, and gives its clients time to notice. It may be stopped afterwards.
+    pub async fn leave(&self, unit: &str) {
+        let Some(watched) = self.watched().remove(unit) else { return };
+        let turn = watched.turn.lock().await;
+        watched.stop.cancel();
+        drop(turn);
+        let was_listed = self.own_entry(&watched.unit).is_some();
+        // The leader removes an entry that stays.
+        self.list(&watched, false).await.ok();
+        self.report(unit, None);
+        if was_listed {
+            sleep(watched.options.stop_after).await;
+        }
+    }
+
+    async fn run(&self, watched: &Watched, name: &UnitName, mut tracker: Tracker) {
+        let systemd = &*self.context.systemd;
+        let mut life = Life { systemd, name, launch: watched.launch.subscribe(), changes: None };
+        let mut trouble = life.trouble().await;
+        loop {
+            let seen = if let Some(seen) = trouble {
+                seen
+            } else {
+                tokio::select! {
+                    biased;
+                    checked = self.check(watched) => checked.map_or_else(Seen::Fails, |()| Seen::Passes),
+                    seen = life.next_trouble() => seen,
+                }
+            };
+            let needs_restart = tracker.observe(seen, Instant::now());
+            self.publish(watched, tracker.report().clone()).await;
+            if needs_restart {
+                tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");
+                systemd.reset_failed(name).await.ok();
+                // The next look shows the result.
+                timeout(watched.options.healthy_within, systemd.run(Verb::Restart, name))
+                    .await
+                    .ok();
+            }
+            tokio::select! {
+                biased;
+                () = life.changed() => {}
+                () = sleep_until(tracker.next_look(Instant::now())) => {}
+            }
+            trouble = life.trouble().await;
+        }
+    }
+
+    async fn check(&self, Watched { unit, options, .. }: &Watched) -> Result<(), String> {
+        let Some(check) = &options.check else { return Ok(()) };
+        let checked = timeout(options.timeout, self.context.checker.run(unit, check)).await;
+        checked
+            .map_err(|_| format!("the check has no result after {:?}", options.timeout))?
+            .map_err(shortened)
+    }
+
+    async fn publish(&self, watched: &Watched, mut report: HealthReport) {
+        let _turn = watched.turn.lock().await;
+        if report.condition == Condition::Healthy && watched.launch.borrow().is_hidden {
+            report.condition = Condition::Standby;
+        }
+        let is_healthy = report.condition == Condition::Healthy;
+        if let Err(failure) = self.list(watched, is_healthy).await
+            && is_healthy
+        {
+            report.condition = Condition::Starting;
+            report.last_failure = shortened(format!("it cannot be listed: {failure}"));
+        }
+        self.report(watched.unit.name.as_str(), Some(report));
+    }
+
+    /// Writes or removes the entry of a unit, unless the lists are right.
+    async fn list(&self, watched: &Watched, is_listed: bool) -> Result<(), KeysFailure> {
+        let MonitorContext { registry, directory, machine, address, .. } = &self.context;
+        let (place, own) = (self.place(&watched.unit), self.own_entry(&watched.unit));
+        let wanted = is_listed.then(|| Entry {
+            host: address.borrow().clone(),
+            port: watched.options.port,
+            unit: watched.unit.name.to_string(),
+            machine: machine.clone(),
+            registry: registry.paths().root().to_owned(),
+        });
+        match (own, wanted) {
+            (own, Some(wanted)) if own.as_ref() != Some(&wanted) => {
+                registry.list(&place, &wanted).await?;
+                directory.set(&place, Some(wanted));
+            }
+            (Some(own), None) => {
+                let removed = registry.unlist(&place, &own).await;
+                // Without the store, at least this machine knows. The store's return brings the entry back.
+                if removed.is_ok() || !registry.is_live() {
+                    directory.set(&place, None);
+                }
+                removed?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn own_entry(&self, unit: &Unit) -> Option<Entry> {
+        self.context
+            .directory
+            .get(&self.place(unit))
+            .filter(|entry| entry.machine == self.context.machine)
+    }
+
+    fn place(&self, unit: &Unit) -> Place {
+        let instance = unit.name.instance().filter(|_| !unit.requirements.global);
+        (
+            unit.name.prefix().to_lowercase(),
+            instance.unwrap_or(&self.context.machine).to_lowercase(),
+        )
+    }
+
+    fn report(&self, unit: &str, report: Option<HealthReport>) {
+        self.context.loaded_units.send_if_modified(|sent| {
+            if sent.reports.get(unit) == report.as_ref() {
+                return false;
+            }
+            let reports = Arc::make_mut(&mut sent.reports);
+            match report {
+                Some(report) => reports.insert(unit.to_owned(), report),
+                None => reports.remove(unit),
+            };
+            true
+        });
+    }
+
+    fn watched(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Watched>>> {
+        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One unit, as systemd and the agent see it.
+struct Life<'a> {
+    systemd: &'a dyn Systemd,
+    name: &'a UnitName,
+    launch: watch::Receiver<Launch>,
+    changes: Option<Changes>,
+}
+
+impl Life<'_> {
+    /// Returns why the unit is not active. If systemd does not answer, the check alone decides.
+    async fn trouble(&mut self) -> Option<Seen> {
+        if self.changes.is_none() {
+            self.changes = self.systemd.changes().await.ok();
+        }
+        let launch = self.launch.borrow_and_update().clone();
+        let state =
+            self.systemd.states(std::slice::from_ref(self.name)).await.ok()?.remove(self.name)?;
+        Some(match (&*state.active, launch.error) {
+            ("active" | "reloading" | "refreshing", _) => return None,
+            (active, _) if active == "failed" || state.sub.starts_with("auto-restart") => {
+                let failure = self.systemd.failure(self.name).await.ok().flatten();
+                Seen::Down(
+                    failure
+                        .map_or_else(|| "it has ended".to_owned(), |it| shortened(it.to_string())),
+                )
+            }
+            ("inactive", Some(error)) => Seen::Down(shortened(error)),
+            ("inactive", None) if launch.has_started => Seen::Down("it has ended".to_owned()),
+            _ => Seen::Starting,
+        })
+    }
+
+    /// Waits until the unit is not active.
+    async fn next_trouble(&mut self) -> Seen {
+        loop {
+            self.changed().await;
+            if let Some(seen) = self.trouble().await {
+                return seen;
+            }
+        }
+    }
+
+    /// Waits until the unit may have changed.
+    async fn changed(&mut self) {
+        let Self { name, launch, changes, .. } = self;
+        let in_systemd = async {
+            let Some(stream) = changes else { return std::future::pending().await };
+            loop {
+                match stream.next().await {
+                    Some(Change::Unit(other)) if other != name.as_str() => {}
+                    Some(_) => return,
+                    None => return *changes = None,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = in_systemd => {}
+            Ok(()) = launch.changed() => {}
+        }
+    }
+}

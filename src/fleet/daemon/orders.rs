@@ -1,0 +1,63 @@
+//! Changes of the registry that the engine decides on, besides the machines of units.
+
+use std::sync::Arc;
+
+use crate::daemon::job::Unit;
+use crate::daemon::registry::{RegistryClient, WriteResult};
+use crate::wire::JobState;
+use crate::wire::api::MetadataChange;
+use crate::wire::registry::{DRAIN, MOVE_FAILED, Transit};
+use crate::wire::service_record::ServiceRecord;
+
+/// Change of the registry. Orders are written one after the other, and may stop after any of them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Order {
+    /// Create a launched unit, on this machine or on none.
+    Create(Arc<Unit>, Option<String>),
+    /// Remove a unit.
+    Destroy(String),
+    /// Give a unit another file.
+    SetFile(Arc<Unit>),
+    /// Set the desired state of a unit.
+    SetState(String, JobState),
+    /// Replace the record of a service, unless it was written after this index.
+    Save(String, Box<ServiceRecord>, u64),
+    /// Begin or end the move of a unit.
+    Transit(String, Option<Transit>),
+    /// Remove the request to move a unit.
+    EndMove(String),
+    /// Give up the drain or rebalance of a machine, for this reason.
+    Halt(String, String),
+}
+
+impl Order {
+    /// Writes the change.
+    pub async fn write(&self, registry: &RegistryClient) -> WriteResult {
+        match self {
+            Self::Create(unit, machine) => {
+                tracing::info!(unit = %unit.name, machine, "instance created");
+                registry.create(unit, machine.as_deref()).await
+            }
+            Self::Destroy(unit) => {
+                tracing::info!(%unit, "instance removed");
+                registry.destroy(unit).await.map(drop)
+            }
+            Self::SetFile(unit) => registry.save_unit(&unit.name, &unit.file).await,
+            Self::SetState(unit, state) => registry.set_target_state(unit, *state).await,
+            Self::Save(unit, record, index) => {
+                registry.save_service(unit, record, Some(*index)).await
+            }
+            Self::Transit(unit, transit) => registry.set_transit(unit, transit.as_ref()).await,
+            Self::EndMove(unit) => registry.end_move(unit).await,
+            Self::Halt(machine, why) => {
+                tracing::warn!(%machine, %why, "no more units leave this machine");
+                for (key, value) in [(MOVE_FAILED, Some(why.clone())), (DRAIN, None)] {
+                    let change =
+                        MetadataChange { machine: machine.clone(), key: key.to_owned(), value };
+                    registry.set_metadata(&change).await?;
+                }
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Keeps the instances of services, and replaces them by a new version. Pure.
+//!
+//! ```text
+//!   an instance is missing       ─▶ create it
+//!   one is outdated or must move ─▶ create another one, wait until it is healthy, remove the old one
+//!     … and there is no room     ─▶ remove the old one first
+//!   a new version breaks         ─▶ the stable one is the goal again
+//! ```
+//! Each step follows from the registry alone, so another leader continues where this one stops.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::drain::halt;
+use crate::daemon::global_rollout;
+use crate::daemon::job::Unit;
+use crate::daemon::orders::Order;
+use crate::daemon::placements::Placements;
+use crate::daemon::services::Service;
+use crate::daemon::survey::{self, Member, Survey};
+use crate::wire::service_api::Condition;
+use crate::wire::service_record::ServiceRecord;
+
+/// Orders for one service in a round, after which the lease is checked again.
+const ORDERS_MAX: usize = 64;
+
+/// Deploys that are under way.
+#[derive(Debug, Default)]
+pub struct Rollouts {
+    /// For each, a mark of its progress, and the time at which that was first seen.
+    progress: BTreeMap<String, ((u64, usize), Instant)>,
+}
+
+impl Rollouts {
+    /// Returns `true` while time alone may end a deploy.
+    pub fn is_active(&self) -> bool {
+        !self.progress.is_empty()
+    }
+
+    /// Returns the next orders.
+    pub fn next(&mut self, cluster: &Cluster, now: Instant) -> Vec<Order> {
+        let known = std::mem::take(&mut self.progress);
+        let (mut orders, mut placements) = (Vec::new(), None);
+        for service in cluster.services().all() {
+            let Some(job) = cluster.job(service.name.as_str()) else { continue };
+            let mut named = service.record.next().into_iter().chain(service.record.stable());
+            if named.any(|version| !service.units.contains_key(&version.hash)) {
+                continue;
+            }
+            if let Some(unit) =
+                service.stable().or(service.next()).filter(|it| job.hash != Some(it.hash))
+            {
+                orders.push(Order::SetFile(unit.clone()));
+                continue;
+            }
+            // The engine asks only while a deploy waits for an instance.
+            let is_late = |done| {
+                let (name, mark) = (service.name.to_string(), (service.index, done));
+                let since =
+                    known.get(&name).filter(|(before, _)| *before == mark).map_or(now, |it| it.1);
+                self.progress.insert(name, (mark, since));
+                now >= since + service.options().patience()
+            };
+            if service.is_global() {
+                orders.extend(global_rollout::next(cluster, service, is_late));
+            } else {
+                let survey = Survey::of(cluster, service);
+                let mut step =
+                    Step { cluster, service, survey: &survey, placements: &mut placements };
+                let changes =
+                    step.verdict(is_late).map_or_else(|| step.changes(), |order| vec![order]);
+                orders.extend(changes.into_iter().take(ORDERS_MAX));
+            }
+        }
+        orders
+    }
+}
+
+/// Returns the order to change the record of a service.
+pub fn edit(service: &Service, how: impl FnOnce(&mut ServiceRecord)) -> Order {
+    let mut record = service.record.clone();
+    how(&mut record);
+    Order::Save(service.name.to_string(), Box::new(record), service.index)
+}
+
+/// Returns an instance of a template with its companions.
+pub fn group(cluster: &Cluster, template: &Arc<Unit>, number: u32) -> Vec<Arc<Unit>> {
+    let templates = [template].into_iter().chain(survey::companions(cluster, &template.name));
+    templates.map(|template| Arc::new(template.instance(number))).collect()
+}
+
+/// One step for the instances of a template.
+struct Step<'a, 'b> {
+    cluster: &'a Cluster,
+    service: &'a Service,
+    survey: &'b Survey<'a>,
+    placements: &'b mut Option<Placements<'a>>,
+}
+
+impl<'a> Step<'a, '_> {
+    /// Ends a deploy that has failed or is complete.
+    fn verdict(&self, is_late: impl FnOnce(usize) -> bool) -> Option<Order> {
+        let Self { cluster, service, survey, .. } = self;
+        let (rollout, next) = (service.record.rollout.as_ref()?, service.next()?);
+        let new = || survey.members().filter(|it| it.unit.hash == next.hash);
+        if let Some(broken) = new().find(|it| it.condition.is_broken()) {
+            return Some(edit(service, |record| record.fail(&broken.describe(cluster))));
+        }
+        let awaited = new().find(|it| !it.condition.is_ready());
+        if awaited.is_none() && survey.is_complete() {
+            let is_done =
+                rollout.hold.is_none() && new().all(|it| it.condition == Condition::Healthy);
+            return is_done.then(|| edit(service, ServiceRecord::finish));
+        }
+        is_late(new().filter(|it| it.condition.is_ready()).count()).then(|| {
+            let why =
+                awaited.map_or_else(|| "no machine has room".to_owned(), |it| it.describe(cluster));
+            edit(service, |record| record.fail(&format!("no progress: {why}")))
+        })
+    }
+
+    fn changes(&mut self) -> Vec<Order> {
+        let removals = self.removals();
+        if !removals.is_empty() {
+            return removals;
+        }
+        let Survey { kept, surplus, missing, .. } = self.survey;
+        if let Some(failed) = kept.iter().find(|it| it.condition == Condition::Failed)
+            && let Some(leaving) = surplus.iter().find(|it| it.is_leaving)
+        {
+            return halt(self.cluster, leaving.machine, failed.describe(self.cluster));
+        }
+        let mut orders = self.companions();
+        if !orders.is_empty() || missing.is_empty() || self.survey.is_stopping {
+            return orders;
+        }
+        if let Some(gap) = missing.len().checked_sub(surplus.len()).filter(|gap| *gap > 0) {
+            let (mut machines, numbers) = (self.survey.machines(), self.free_numbers());
+            for (template, number) in missing.iter().zip(numbers).take(gap.min(ORDERS_MAX)) {
+                let Some(machine) = self.place(template, number, &machines, None) else { break };
+                machines.insert(machine);
+                orders.push(Order::Create(
+                    Arc::new(template.instance(number)),
+                    Some(machine.to_owned()),
+                ));
+            }
+        }
+        let is_settled =
+            !self.survey.is_busy() && kept.iter().all(|it| it.condition != Condition::Failed);
+        if orders.is_empty() && is_settled { self.replacement(missing[0]) } else { orders }
+    }
+
+    /// Removes the instances that the service can spare.
+    fn removals(&self) -> Vec<Order> {
+        let Survey { kept, surplus, serving, .. } = self.survey;
+        // One that has become unhealthy does not wait for a replacement, so it holds up none.
+        let counts = |it: &&Member<'_>| {
+            matches!(it.condition, Condition::Healthy | Condition::Unhealthy | Condition::Stopped)
+        };
+        let replaced =
+            (kept.iter().filter(counts).count() + surplus.len()).saturating_sub(*serving);
+        let is_replacing = surplus
+            .iter()
+            .any(|it| it.is_leaving || !kept.iter().any(|own| own.unit.hash == it.unit.hash));
+        let too_many = self.survey.excess().saturating_sub(is_replacing.into());
+        let goes = |(at, member): &(usize, &Member<'_>)| {
+            let version = self.service.record.version_of(member.unit.hash);
+            let is_given_up = version.is_some_and(|it| !it.failure.is_empty());
+            *at < replaced
+                || (member.condition != Condition::Healthy && (*at < too_many || is_given_up))
+        };
+        surplus
+            .iter()
+            .rev()
+            .enumerate()
+            .filter(goes)
+            .flat_map(|(_, member)| self.removal(member))
+            .collect()
+    }
+
+    fn removal(&self, member: &Member<'_>) -> Vec<Order> {
+        let number = member.unit.name.number().unwrap_or_default();
+        let companions = survey::companions(self.cluster, &self.service.name).into_iter();
+        let names =
+            companions.map(|it| it.name.with_instance(number)).chain([member.unit.name.clone()]);
+        names
+            .filter(|it| self.cluster.job(it.as_str()).is_some())
+            .map(|it| Order::Destroy(it.to_string()))
+            .collect()
+    }
+
+    /// Gives each instance its companions. The scheduler puts them on its machine.
+    fn companions(&self) -> Vec<Order> {
+        let mut orders = Vec::new();
+        for template in survey::companions(self.cluster, &self.service.name) {
+            let numbers = |all: &mut dyn Iterator<Item = &Member<'_>>| -> BTreeSet<u32> {
+                all.filter_map(|member| member.unit.name.number()).collect()
+            };
+            let wanted = numbers(&mut self.survey.members());
+            let found = numbers(&mut survey::instances(self.cluster, &template.name).iter());
+            let missing =
+                wanted.difference(&found).map(|number| Arc::new(template.instance(*number)));
+            orders.extend(missing.map(|unit| Order::Create(unit, None)));
+            let orphans =
+                found.difference(&wanted).map(|number| template.name.with_instance(*number));
+            orders.extend(orphans.map(|name| Order::Destroy(name.to_string())));
+        }
+        orders
+    }
+
+    /// Creates one more instance than the service needs, or makes room for it.
+    fn replacement(&mut self, template: &Arc<Unit>) -> Vec<Order> {
+        let (Some(old), Some(number)) = (self.survey.surplus.last(), self.free_numbers().next())
+        else {
+            return Vec::new();
+        };
+        let (machines, requested) =
+            (self.survey.machines(), self.cluster.moves().get(old.unit.name.as_str()));
+        if let Some(machine) = self.place(template, number, &machines, requested) {
+            return vec![Order::Create(
+                Arc::new(template.instance(number)),
+                Some(machine.to_owned()),
+            )];
+        }
+        if requested.is_some() {
+            return vec![Order::EndMove(old.unit.name.to_string())];
+        }
+        let healthy = self.survey.members().filter(|it| it.condition == Condition::Healthy).count();
+        let may_go =
+            |it: &&Member<'_>| it.condition != Condition::Healthy || healthy >= self.survey.serving;
+        let (group, mut placements) =
+            (group(self.cluster, template, number), Placements::with_transits(self.cluster));
+        let mut candidates = self.survey.surplus.iter().rev().filter(may_go);
+        let victim =
+            candidates.find(|old| placements.accepts_instead(&group, old.unit, old.machine));
+        victim.map(|victim| self.removal(victim)).unwrap_or_default()
+    }
+
+    /// Chooses a machine for a new instance, if possible one that has none.
+    fn place(
+        &mut self,
+        template: &Arc<Unit>,
+        number: u32,
+        used: &BTreeSet<&str>,
+        only: Option<&String>,
+    ) -> Option<&'a str> {
+        let group = group(self.cluster, template, number);
+        let placements =
+            self.placements.get_or_insert_with(|| Placements::with_transits(self.cluster));
+        let is_allowed = |id: &str| only.is_none_or(|only| only == id);
+        let empty = placements.relocate(&group, "", |id, _| is_allowed(id) && !used.contains(id));
+        empty.or_else(|| placements.relocate(&group, "", |id, _| is_allowed(id)))
+    }
+
+    /// Returns the numbers of which the registry has no trace.
+    fn free_numbers(&self) -> impl Iterator<Item = u32> + use<'a> {
+        let (cluster, name) = (self.cluster, &self.service.name);
+        let companions = survey::companions(cluster, name);
+        (1..u32::MAX).filter(move |number| {
+            [name].into_iter().chain(companions.iter().map(|it| &it.name)).all(|template| {
+                let unit = template.with_instance(*number).to_string();
+                cluster.job(&unit).is_none()
+                    && cluster.running_on(&unit).next().is_none()
+                    && !cluster.moves().contains_key(&unit)
+                    && !cluster.transits().contains_key(&unit)
+            })
+        })
+    }
+}

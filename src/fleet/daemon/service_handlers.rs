@@ -1,0 +1,206 @@
+//! Handlers of the routes for services.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::handlers::{
+    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, patiently,
+};
+use crate::daemon::job::Unit;
+use crate::daemon::releases::{self, Release};
+use crate::daemon::services::Service;
+use crate::daemon::survey::{self, Member, Survey};
+use crate::daemon::unit_body;
+use crate::wire::UnitName;
+use crate::wire::service_api::{self, Condition, Deploy, Instance, Phase, ServiceChange};
+use crate::wire::service_record::Hold;
+use base::clock::{Clock as _, SystemClock};
+use rpc::keys::KeysFailure;
+
+/// Attempts to change a record that others change too.
+const ATTEMPTS_MAX: u32 = 20;
+
+/// Time for the view to learn of the other change.
+const CONFLICT_DELAY: Duration = Duration::from_millis(50);
+
+impl ApiHandler {
+    pub(super) fn services(&self) -> ApiResponse {
+        self.view().read(|cluster| {
+            ApiResponse::json(
+                &cluster.services().all().map(|it| entity(cluster, it)).collect::<Vec<_>>(),
+            )
+        })
+    }
+
+    pub(super) fn service(&self, typed: &str) -> HandlerResult {
+        self.view().read(|cluster| Ok(ApiResponse::json(&entity(cluster, named(cluster, typed)?))))
+    }
+
+    pub(super) async fn deploy(&self, name: &str, request: &ApiRequest) -> HandlerResult {
+        let Deploy { options, hold } = decode(request)?;
+        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let file = unit_body::file(&name, options).map_err(|why| bad_request(&why))?;
+        let (unit, time) =
+            (Arc::new(Unit::new(name.clone(), Arc::new(file))), SystemClock.now().as_secs());
+        self.release(&name, |cluster| {
+            releases::deploy(cluster, &unit, hold, time).map_err(|why| refusal(&why))
+        })
+        .await
+    }
+
+    pub(super) async fn change_service(&self, typed: &str, request: &ApiRequest) -> HandlerResult {
+        let change: ServiceChange = decode(request)?;
+        let name = self.view().read(|cluster| named(cluster, typed).map(|it| it.name.clone()))?;
+        let changed = |cluster: &Cluster| {
+            releases::change(cluster, named(cluster, typed)?, change).map_err(|why| refusal(&why))
+        };
+        self.release(&name, changed).await
+    }
+
+    /// Writes a new record, with its texts before it.
+    async fn release(
+        &self,
+        name: &UnitName,
+        make: impl Fn(&Cluster) -> Result<Release, ApiResponse>,
+    ) -> HandlerResult {
+        let (registry, key) = (self.registry(), name.as_str());
+        for _ in 0..ATTEMPTS_MAX {
+            let (release, before, has_job) = self.view().read(|cluster| {
+                let before = cluster.services().get(key).map(|it| (it.record.clone(), it.index));
+                (make(cluster), before, cluster.job(key).is_some())
+            });
+            let (record, texts) = release?;
+            if before.as_ref().is_some_and(|(before, _)| *before == record) {
+                return self.service(key);
+            }
+            for unit in &texts {
+                patiently(|| registry.save_version(key, &unit.file)).await?;
+            }
+            if let Some(unit) = texts.first().filter(|_| !has_job) {
+                patiently(|| registry.save_unit(name, &unit.file)).await?;
+            }
+            let is_in_doubt = AtomicBool::new(false);
+            let save = || async {
+                match registry.save_service(key, &record, before.as_ref().map(|it| it.1)).await {
+                    Err(failure) if failure.is_conflict() => Ok(false),
+                    saved => {
+                        is_in_doubt.fetch_or(
+                            matches!(saved, Err(KeysFailure::Unknown { .. })),
+                            Ordering::Relaxed,
+                        );
+                        saved.map(|()| true)
+                    }
+                }
+            };
+            if patiently(save).await? {
+                let forgotten = before.iter().flat_map(|(before, _)| &before.versions);
+                for version in forgotten.filter(|it| record.version_of(it.hash).is_none()) {
+                    registry.remove_version(key, version.hash).await.ok();
+                }
+                return self.service(key);
+            }
+            // A second rollback would go back twice.
+            if is_in_doubt.into_inner() {
+                return Err(ApiResponse::error(
+                    500,
+                    "the store may or may not have made the change; see the history",
+                ));
+            }
+            tokio::time::sleep(CONFLICT_DELAY).await;
+        }
+        Err(refusal("the service changes all the time; try again"))
+    }
+}
+
+fn decode<T: serde::de::DeserializeOwned>(request: &ApiRequest) -> Result<T, ApiResponse> {
+    request.check_type()?;
+    serde_json::from_slice(&request.body)
+        .map_err(|error| bad_request(&format!("unable to decode body: {error}")))
+}
+
+fn refusal(why: &str) -> ApiResponse {
+    ApiResponse::error(409, why)
+}
+
+fn named<'a>(cluster: &'a Cluster, typed: &str) -> Result<&'a Service, ApiResponse> {
+    cluster.services().named(typed).ok_or_else(|| ApiResponse::error(404, "service does not exist"))
+}
+
+fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
+    let record = &service.record;
+    let (mut members, wanted, is_complete, is_busy) = if service.is_global() {
+        let members = survey::global_instances(cluster, &service.name);
+        let is_complete = match record.rollout.as_ref().map(|it| (it.hold, &it.up_to)) {
+            Some((Some(Hold::Canary(count)), up_to)) => {
+                members.iter().filter(|it| it.machine <= up_to.as_str()).count()
+                    >= members.len().min(count as usize)
+            }
+            rollout => rollout.is_none(),
+        };
+        let is_busy = record.rollout.is_some()
+            || members.iter().any(|it| it.condition == Condition::Starting);
+        let wanted = members.len();
+        (members, wanted, is_complete, is_busy)
+    } else {
+        let survey = Survey::of(cluster, service);
+        let is_own = |it: &Member<'_>| {
+            service.record.next().or(record.stable()).is_some_and(|own| own.hash == it.unit.hash)
+        };
+        let only_leave =
+            survey.missing.len() == survey.surplus.len() && survey.surplus.iter().all(is_own);
+        let is_complete =
+            survey.is_complete() || (record.rollout.is_none() && only_leave && !survey.is_stopping);
+        let is_busy = survey.is_busy() || !survey.surplus.iter().all(is_own);
+        (survey.members().copied().collect(), survey.serving, is_complete, is_busy)
+    };
+    members.sort_by_key(|it| (it.unit.name.number(), it.machine));
+    let healthy = members.iter().filter(|it| it.condition == Condition::Healthy).count();
+    let worst = members
+        .iter()
+        .filter(|it| it.condition > Condition::Starting)
+        .max_by_key(|it| it.condition);
+    let problem = match (worst, record.versions.last()) {
+        (Some(worst), _) => worst.describe(cluster),
+        (None, Some(last)) if record.stable.is_none() && record.rollout.is_none() => {
+            last.failure.clone()
+        }
+        _ if members.len() < wanted && !is_busy => {
+            let room = service
+                .latest()
+                .map(|unit| releases::check_room(cluster, unit, record.instances, false));
+            room.and_then(Result::err).unwrap_or_default()
+        }
+        _ => String::new(),
+    };
+    let is_new = |it: &&Member<'_>| record.next().is_none_or(|next| next.hash == it.unit.hash);
+    let is_ready = is_complete && members.iter().filter(is_new).all(|it| it.condition.is_ready());
+    let phase = match &record.rollout {
+        Some(rollout) if rollout.is_returning => Phase::Changing,
+        Some(rollout) if rollout.hold.is_some() && is_ready => Phase::Waiting,
+        Some(_) => Phase::Deploying,
+        None if is_ready && problem.is_empty() => Phase::Healthy,
+        None if is_busy || problem.is_empty() => Phase::Changing,
+        None => Phase::Degraded,
+    };
+    let instance = |it: &Member<'_>| Instance {
+        unit: it.unit.name.to_string(),
+        machine_id: it.machine.to_owned(),
+        version: record.version_of(it.unit.hash).map(|version| version.number),
+        condition: it.condition,
+        failure: it.failure.to_owned(),
+    };
+    service_api::Service {
+        name: service.name.to_string(),
+        phase,
+        wanted,
+        healthy,
+        stable: record.stable,
+        next: record.rollout.as_ref().filter(|it| !it.is_returning).map(|it| it.version),
+        problem,
+        patience: service.options().patience().as_secs(),
+        versions: record.versions.clone(),
+        instances: members.iter().map(instance).collect(),
+    }
+}

@@ -1,0 +1,128 @@
+//! Deployed services, as the registry describes them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::daemon::job::Unit;
+use crate::wire::service_record::ServiceRecord;
+use crate::wire::{ServiceOptions, UnitFile, UnitHash, UnitName};
+
+/// Deployed service.
+#[derive(Debug)]
+pub struct Service {
+    /// Name of its template or global unit.
+    pub name: UnitName,
+    /// Versions and deploy.
+    pub record: ServiceRecord,
+    /// Index of the record's last write.
+    pub index: u64,
+    /// Template or global unit of each version whose text has arrived.
+    pub units: BTreeMap<UnitHash, Arc<Unit>>,
+}
+
+impl Service {
+    /// Returns the version that is being deployed.
+    pub fn next(&self) -> Option<&Arc<Unit>> {
+        self.units.get(&self.record.next()?.hash)
+    }
+
+    /// Returns the stable version.
+    pub fn stable(&self) -> Option<&Arc<Unit>> {
+        self.units.get(&self.record.stable()?.hash)
+    }
+
+    /// Returns the latest version that is or was meant to run.
+    pub fn latest(&self) -> Option<&Arc<Unit>> {
+        self.next().or(self.stable()).or_else(|| self.units.get(&self.record.versions.last()?.hash))
+    }
+
+    /// Returns the options of [`Self::latest`].
+    pub fn options(&self) -> ServiceOptions {
+        self.latest().and_then(|unit| unit.service.as_deref().cloned()).unwrap_or_default()
+    }
+
+    /// Returns `true` if it has an instance on each machine.
+    pub fn is_global(&self) -> bool {
+        !self.name.is_template()
+    }
+}
+
+/// All services. One whose record has not arrived has no versions, and does not count.
+#[derive(Debug, Default)]
+pub struct Services(BTreeMap<String, Service>);
+
+impl Services {
+    /// Sets or removes the record of a service.
+    pub fn put(&mut self, name: &UnitName, record: Option<ServiceRecord>, index: u64) {
+        self.edit(name, |service| {
+            (service.record, service.index) = (record.unwrap_or_default(), index);
+        });
+    }
+
+    /// Sets or removes the text of a version.
+    pub fn put_file(&mut self, name: &UnitName, hash: UnitHash, file: Option<UnitFile>) {
+        self.edit(name, |service| {
+            match file {
+                Some(file) => service
+                    .units
+                    .insert(hash, Arc::new(Unit::new(service.name.clone(), Arc::new(file)))),
+                None => service.units.remove(&hash),
+            };
+        });
+    }
+
+    fn edit(&mut self, name: &UnitName, how: impl FnOnce(&mut Service)) {
+        let empty = || Service {
+            name: name.clone(),
+            record: ServiceRecord::default(),
+            index: 0,
+            units: BTreeMap::new(),
+        };
+        let mut service = self.0.remove(name.as_str()).unwrap_or_else(empty);
+        how(&mut service);
+        if !service.record.versions.is_empty() || !service.units.is_empty() {
+            self.0.insert(name.to_string(), service);
+        }
+    }
+
+    /// Returns the services, by name.
+    pub fn all(&self) -> impl Iterator<Item = &Service> {
+        self.0.values().filter(|service| !service.record.versions.is_empty())
+    }
+
+    /// Returns the service with this template or global unit.
+    pub fn get(&self, name: &str) -> Option<&Service> {
+        self.0.get(name).filter(|service| !service.record.versions.is_empty())
+    }
+
+    /// Returns the service that `shop`, `shop@`, `shop.service` or `shop@.service` stands for.
+    pub fn named(&self, typed: &str) -> Option<&Service> {
+        let short = typed.strip_suffix(".service").unwrap_or(typed).trim_end_matches('@');
+        self.get(typed).or_else(|| {
+            self.all().find(|service| service.name.prefix().eq_ignore_ascii_case(short))
+        })
+    }
+
+    /// Returns the service that keeps this instance.
+    pub fn owner(&self, unit: &UnitName) -> Option<&Service> {
+        if self.0.is_empty() {
+            return None;
+        }
+        unit.number().and(self.get(unit.template()?.as_str()))
+    }
+
+    /// Returns the version of a global unit for one machine.
+    pub fn global_on<'a>(&'a self, unit: &'a Arc<Unit>, machine: &str) -> &'a Arc<Unit> {
+        let Some(service) = self.get(unit.name.as_str()) else { return unit };
+        let is_reached =
+            service.record.rollout.as_ref().is_some_and(|it| machine <= it.up_to.as_str());
+        service.next().filter(|_| is_reached).or(service.stable()).unwrap_or(unit)
+    }
+
+    /// Returns `true` if clients should not find an instance.
+    pub fn hides(&self, unit: &Unit) -> bool {
+        let version =
+            self.owner(&unit.name).and_then(|service| service.record.version_of(unit.hash));
+        version.is_some_and(|version| version.is_hidden)
+    }
+}

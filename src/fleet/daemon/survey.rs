@@ -1,0 +1,208 @@
+//! Compares the instances of a service with what it should have. Pure.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::job::Unit;
+use crate::daemon::placements::globals_on;
+use crate::daemon::services::Service;
+use crate::wire::registry::MachineObject;
+use crate::wire::service_api::Condition;
+use crate::wire::service_record::Hold;
+use crate::wire::{JobState, UnitName};
+
+/// Unit on its machine.
+#[derive(Debug, Clone, Copy)]
+pub struct Member<'a> {
+    /// Unit.
+    pub unit: &'a Arc<Unit>,
+    /// Id of its machine; empty if it has none.
+    pub machine: &'a str,
+    /// Condition.
+    pub condition: Condition,
+    /// Last failure.
+    pub failure: &'a str,
+    /// `true` if a drain or a rebalance wants it elsewhere.
+    pub is_leaving: bool,
+}
+
+impl<'a> Member<'a> {
+    /// Looks at a unit on a machine. One without `[X-Service]` is healthy while it is active.
+    pub fn on(cluster: &'a Cluster, unit: &'a Arc<Unit>, machine: &'a str) -> Self {
+        let (name, host) = (unit.name.as_str(), cluster.machines().get(machine));
+        let state = cluster.state(name, machine);
+        let state =
+            state.filter(|it| it.unit_hash.is_empty() || it.unit_hash.parse() == Ok(unit.hash));
+        let report = state.and_then(|state| state.health.as_deref());
+        let condition = match (state, report) {
+            _ if cluster.job(name).is_none_or(|job| job.target_state != JobState::Launched) => {
+                Condition::Stopped
+            }
+            _ if host.is_none() => Condition::Unplaced,
+            (_, Some(report)) => report.condition,
+            (Some(state), None) if unit.service.is_none() => match &*state.active_state {
+                "active" | "reloading" => Condition::Healthy,
+                "failed" => Condition::Failed,
+                _ if state.sub_state.starts_with("auto-restart") || !state.reason.is_empty() => {
+                    Condition::Failed
+                }
+                _ if state.has_ended => Condition::Stopped,
+                _ => Condition::Starting,
+            },
+            _ => Condition::Starting,
+        };
+        let failure =
+            report.map(|it| &*it.last_failure).or(state.map(|it| &*it.reason)).unwrap_or_default();
+        let is_leaving =
+            cluster.moves().contains_key(name) || host.is_some_and(MachineObject::is_drained);
+        Self { unit, machine, condition, failure, is_leaving }
+    }
+
+    /// Makes an instance as bad as the worst of its companions, so that a deploy waits for them too.
+    fn include(&mut self, cluster: &'a Cluster, companions: &[&Arc<Unit>]) {
+        for template in companions {
+            let name = template.name.with_instance(self.unit.name.number().unwrap_or_default());
+            let unit = cluster.job(name.as_str()).and_then(|job| job.unit.as_ref());
+            let companion = unit.map(|unit| Self::on(cluster, unit, self.machine));
+            match companion.map_or(Condition::Starting, |it| it.condition) {
+                worse if worse <= self.condition || worse == Condition::Stopped => {}
+                worse => {
+                    (self.condition, self.failure) =
+                        (worse, if worse.is_broken() { "a companion does not work" } else { "" })
+                }
+            }
+        }
+    }
+
+    /// Returns a sentence about it, such as ``a.service is failed on 10.0.0.1: it has ended``.
+    pub fn describe(&self, cluster: &Cluster) -> String {
+        let host = cluster
+            .machines()
+            .get(self.machine)
+            .map(|it| &*it.public_ip)
+            .filter(|it| !it.is_empty());
+        let place = host.map(|host| format!(" on {host}")).unwrap_or_default();
+        let verb = if self.condition == Condition::Failed { "has" } else { "is" };
+        let why =
+            if self.failure.is_empty() { String::new() } else { format!(": {}", self.failure) };
+        format!("{} {verb} {}{place}{why}", self.unit.name, self.condition)
+    }
+}
+
+/// Instances of a template.
+#[derive(Debug)]
+pub struct Survey<'a> {
+    /// Instances that should stay.
+    pub kept: Vec<Member<'a>>,
+    /// Instances that should go, the first to go last.
+    pub surplus: Vec<Member<'a>>,
+    /// Template of each instance that is missing.
+    pub missing: Vec<&'a Arc<Unit>>,
+    /// Number of instances that should serve clients.
+    pub serving: usize,
+    /// `true` while a removed instance is still on its machine.
+    pub is_stopping: bool,
+}
+
+impl<'a> Survey<'a> {
+    /// Sorts the instances of a service.
+    pub fn of(cluster: &'a Cluster, service: &'a Service) -> Self {
+        let mut surplus = instances(cluster, &service.name);
+        let followers = companions(cluster, &service.name);
+        for member in surplus
+            .iter_mut()
+            .filter(|it| service.next().is_some_and(|next| next.hash == it.unit.hash))
+        {
+            member.include(cluster, &followers);
+        }
+        surplus.sort_by_key(|it| (it.condition, it.unit.name.number()));
+        let (mut kept, mut missing) = (Vec::new(), Vec::new());
+        let has_version = service.next().or(service.stable()).is_some();
+        let serving = if has_version { service.record.instances as usize } else { 0 };
+        let (next, stable) = match service.record.rollout.as_ref().map(|it| it.hold) {
+            None => (0, serving),
+            Some(None) => (serving, 0),
+            Some(Some(Hold::Canary(count))) => {
+                (serving.min(count as usize), serving.saturating_sub(count as usize))
+            }
+            Some(Some(Hold::BlueGreen)) => (serving, serving),
+        };
+        for (template, count) in [(service.next(), next), (service.stable(), stable)] {
+            let Some(template) = template else { continue };
+            let fitting =
+                surplus.extract_if(.., |it| it.unit.hash == template.hash && !it.is_leaving);
+            let fitting: Vec<_> = fitting.take(count).collect();
+            missing.extend(std::iter::repeat_n(template, count - fitting.len()));
+            kept.extend(fitting);
+        }
+        // The lowest number goes first, and is that of the next new instance.
+        surplus.sort_by_key(|it| {
+            (it.condition, it.is_leaving, std::cmp::Reverse(it.unit.name.number()))
+        });
+        let prefix = format!("{}@", service.name.prefix());
+        let mut states =
+            cluster.states().starting_at(&prefix).take_while(|(name, _)| name.starts_with(&prefix));
+        let is_stopping = states.any(|(name, state)| {
+            cluster.job(name).is_none() && cluster.machines().contains_key(&state.machine_state.id)
+        });
+        Self { kept, surplus, missing, serving, is_stopping }
+    }
+
+    /// Returns all instances.
+    pub fn members(&self) -> impl Iterator<Item = &Member<'a>> {
+        self.kept.iter().chain(&self.surplus)
+    }
+
+    /// Returns the number of instances that have no counterpart among the wanted ones.
+    pub fn excess(&self) -> usize {
+        self.surplus.len().saturating_sub(self.missing.len())
+    }
+
+    /// Returns `true` if no instance is missing, and none has to go.
+    pub fn is_complete(&self) -> bool {
+        self.missing.is_empty() && self.surplus.is_empty() && !self.is_stopping
+    }
+
+    /// Returns `true` while an instance starts or stops, or waits for its removal.
+    pub fn is_busy(&self) -> bool {
+        self.is_stopping
+            || self.excess() > 0
+            || self.kept.iter().any(|it| it.condition == Condition::Starting)
+    }
+
+    /// Returns the machines that have an instance.
+    pub fn machines(&self) -> BTreeSet<&'a str> {
+        self.members().map(|member| member.machine).collect()
+    }
+}
+
+/// Returns the instances of a template that have a number.
+pub fn instances<'a>(cluster: &'a Cluster, template: &UnitName) -> Vec<Member<'a>> {
+    let prefix = format!("{}@", template.prefix());
+    let jobs = cluster.jobs_after(&prefix).take_while(|(name, _)| name.starts_with(&prefix));
+    let members = jobs.filter_map(|(_, job)| {
+        let unit = job
+            .unit
+            .as_ref()
+            .filter(|it| it.name.number().is_some() && it.name.suffix() == template.suffix())?;
+        Some(Member::on(cluster, unit, job.target.as_deref().unwrap_or_default()))
+    });
+    members.collect()
+}
+
+/// Returns the instances of a global unit on the machines that can check them, by machine.
+pub fn global_instances<'a>(cluster: &'a Cluster, name: &UnitName) -> Vec<Member<'a>> {
+    let machines = cluster.machines().values().filter(|machine| machine.room.is_some());
+    let members = machines.filter_map(|machine| {
+        let unit = globals_on(cluster, machine).into_iter().find(|unit| unit.name == *name)?;
+        Some(Member::on(cluster, unit, &machine.id))
+    });
+    members.collect()
+}
+
+/// Returns the templates whose instances follow those of `template`, by `MachineOf=shop@%i.service`.
+pub fn companions<'a>(cluster: &'a Cluster, template: &UnitName) -> Vec<&'a Arc<Unit>> {
+    let followers = cluster.index().following_templates.values();
+    followers.filter(|unit| unit.requirements.peers.contains(template.as_str())).collect()
+}

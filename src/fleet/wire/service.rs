@@ -1,0 +1,258 @@
+//! Health, port and needs of a unit: its `[X-Service]` section. systemd and fleet 1.0 ignore it.
+
+use std::time::Duration;
+
+use crate::wire::names::UnitName;
+use crate::wire::registry::Room;
+use crate::wire::unit_file::UnitFile;
+use base::go_duration;
+use base::url::Url;
+
+/// Name of the section.
+pub const SECTION: &str = "X-Service";
+
+/// Most instances of one service.
+pub const INSTANCES_MAX: u32 = 10_000;
+
+/// Keys of the section.
+const KEYS: &str = "Instances, Port, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
+                    StopAfter, Memory and CPUs";
+
+/// Longest value of a time.
+const TIME_MAX: Duration = Duration::from_hours(1);
+
+/// Shortest interval and time limit of a check.
+const CHECK_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// Way to ask an instance if it works.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Check {
+    /// A request gets a status below 400.
+    Http(Url),
+    /// This port of the machine accepts a connection.
+    Tcp(u16),
+    /// A command line of the shell ends with 0.
+    Exec(String),
+}
+
+/// Content of the section.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceOptions {
+    /// Number of instances that `deploy` keeps. Without one, the present number stays.
+    pub instances: Option<u32>,
+    /// Port of the machine at which an instance serves.
+    pub port: Option<u16>,
+    /// Check. Without one, an active unit passes.
+    pub check: Option<Check>,
+    /// Time between two checks.
+    pub interval: Duration,
+    /// Time limit of a check.
+    pub timeout: Duration,
+    /// Time for which a started instance must pass.
+    pub healthy_after: Duration,
+    /// Time in which a started instance must begin to pass.
+    pub healthy_within: Duration,
+    /// Time between leaving the lists and the stop.
+    pub stop_after: Duration,
+    /// Share of the machine.
+    pub needs: Room,
+}
+
+impl Default for ServiceOptions {
+    fn default() -> Self {
+        Self {
+            instances: None,
+            port: None,
+            check: None,
+            interval: Duration::from_secs(1),
+            timeout: Duration::from_secs(2),
+            healthy_after: Duration::from_secs(10),
+            healthy_within: Duration::from_mins(5),
+            stop_after: Duration::from_millis(300),
+            needs: Room::default(),
+        }
+    }
+}
+
+/// Mistake in the section.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BadOption {
+    /// The key is unknown.
+    #[error("[{SECTION}] has no key `{0}`; its keys are {KEYS}")]
+    Key(String),
+    /// The value is invalid.
+    #[error("`{line}` in [{SECTION}] is not {wanted}")]
+    Value {
+        /// Key and value.
+        line: String,
+        /// Description of valid values.
+        wanted: &'static str,
+    },
+    /// The name of the section has another spelling.
+    #[error("the section [{0}] must be written as [{SECTION}]")]
+    Section(String),
+    /// Only a template has instances.
+    #[error("`Instances` needs a template, such as `{0}@.service`")]
+    NoTemplate(String),
+}
+
+impl ServiceOptions {
+    /// Reads the section, if the file has one. Specifiers refer to the unit `name`, or to the first instance of a
+    /// template.
+    pub fn read(name: &UnitName, file: &UnitFile) -> Result<Option<Self>, BadOption> {
+        let mut lines =
+            file.options().iter().filter(|it| it.section.eq_ignore_ascii_case(SECTION)).peekable();
+        if lines.peek().is_none() {
+            return Ok(None);
+        }
+        let name = if name.is_template() { name.with_instance(1) } else { name.clone() };
+        let mut options = Self::default();
+        for line in lines {
+            if line.section != SECTION {
+                return Err(BadOption::Section(line.section.clone()));
+            }
+            if line.name == "Instances" && name.instance().is_none() {
+                return Err(BadOption::NoTemplate(name.prefix().to_owned()));
+            }
+            options.set(&line.name, name.expand(&line.value.replace("\\\n", " ")).trim())?;
+        }
+        Ok(Some(options))
+    }
+
+    fn set(&mut self, key: &str, value: &str) -> Result<(), BadOption> {
+        let bad = |wanted| BadOption::Value { line: format!("{key}={value}"), wanted };
+        let any_time = || time(value).ok_or_else(|| bad("a time up to an hour, such as `10s`"));
+        let check_time = || {
+            let found = time(value).filter(|time| *time >= CHECK_TIME_MIN);
+            found.ok_or_else(|| bad("a time from `100ms` to `1h`"))
+        };
+        match key {
+            "Instances" => {
+                let count = value.parse().ok().filter(|count| *count <= INSTANCES_MAX);
+                self.instances = Some(count.ok_or_else(|| bad("a number up to 10000"))?);
+            }
+            "Port" => self.port = Some(port(value).ok_or_else(|| bad("a port from 1 to 65535"))?),
+            "HealthCheck" => {
+                let wanted = "`http://HOST:PORT/PATH`, `tcp:PORT` or `exec:COMMAND`";
+                self.check = Some(check(value).ok_or_else(|| bad(wanted))?);
+            }
+            "HealthInterval" => self.interval = check_time()?,
+            "HealthTimeout" => self.timeout = check_time()?,
+            "HealthyAfter" => self.healthy_after = any_time()?,
+            "HealthyWithin" => self.healthy_within = check_time()?,
+            "StopAfter" => self.stop_after = any_time()?,
+            "Memory" => {
+                self.needs.memory = bytes(value).ok_or_else(|| bad("a size such as `512M`"))?;
+            }
+            "CPUs" => {
+                let millis = scaled(value, 1_000);
+                self.needs.milli_cpus = millis.ok_or_else(|| bad("a number such as `0.5`"))?;
+            }
+            _ => return Err(BadOption::Key(key.to_owned())),
+        }
+        Ok(())
+    }
+
+    /// Returns the time in which an instance can replace another one. systemd gives a stop 90 s.
+    pub fn patience(&self) -> Duration {
+        self.healthy_within + self.healthy_after + self.stop_after + Duration::from_secs(100)
+    }
+}
+
+fn port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port > 0)
+}
+
+fn check(text: &str) -> Option<Check> {
+    match text.split_once(':')? {
+        ("tcp", number) => port(number.trim()).map(Check::Tcp),
+        ("exec", line) if !line.trim().is_empty() => Some(Check::Exec(line.trim().to_owned())),
+        ("http", _) => text.parse().ok().map(Check::Http),
+        _ => None,
+    }
+}
+
+/// Parses a time as Go or systemd writes it.
+fn time(text: &str) -> Option<Duration> {
+    let text = text.replace(' ', "").replace("min", "m").replace("sec", "s");
+    let time =
+        go_duration::parse(&text).or_else(|| scaled(&text, 1_000).map(Duration::from_millis));
+    time.filter(|time| *time <= TIME_MAX)
+}
+
+/// Parses a size. `K`, `M`, `G` and `T` are powers of 1024, as in systemd.
+fn bytes(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let unit = unit.to_ascii_lowercase();
+    let unit = unit.strip_suffix('b').unwrap_or(&unit);
+    let power = ["", "k", "m", "g", "t"]
+        .iter()
+        .position(|it| *it == unit.strip_suffix('i').unwrap_or(unit))?;
+    scaled(number.trim(), 1 << (10 * power))
+}
+
+/// Returns a number with up to three decimals, times `factor`.
+fn scaled(text: &str, factor: u64) -> Option<u64> {
+    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
+    let is_number = part.len() <= 3 && text.bytes().any(|byte| byte.is_ascii_digit());
+    let thousandths: u64 = format!("{whole}{part:0<3}").parse().ok().filter(|_| is_number)?;
+    Some(thousandths.checked_mul(factor)? / 1_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn read(name: &str, lines: &str) -> Result<ServiceOptions, String> {
+        let file = UnitFile::parse(&format!("[X-Service]\n{lines}")).unwrap();
+        let read = ServiceOptions::read(&name.parse().unwrap(), &file);
+        read.map(Option::unwrap).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn values_have_their_usual_spellings() {
+        let options =
+            read("a@7.service", "Port=808%i\nHealthCheck=exec:test -e \\\n/run/%p\nCPUs=.5")
+                .unwrap();
+        assert_eq!((options.port, options.needs.milli_cpus), (Some(8087), 500));
+        assert_eq!(options.check, Some(Check::Exec("test -e  /run/a".to_owned())));
+        for size in ["512M", "512m", "512Mi", "512 MiB", "0.5G", "536870912"] {
+            assert_eq!(read("a.service", &format!("Memory={size}")).unwrap().needs.memory, 1 << 29);
+        }
+        for time in ["90", "90s", "1.5m", "1min 30sec"] {
+            let options = read("a@.service", &format!("HealthyAfter={time}\nPort=%i")).unwrap();
+            assert_eq!(options.healthy_after.as_secs(), 90);
+        }
+    }
+
+    #[test]
+    fn mistakes_are_named() {
+        for (line, message) in [
+            ("Replicas=3", "[X-Service] has no key `Replicas`; its keys are Instances, "),
+            ("Instances=3", "`Instances` needs a template, such as `a@.service`"),
+            ("Port=0", "`Port=0` in [X-Service] is not a port"),
+            ("HealthCheck=https://a/", "`HealthCheck=https://a/` in [X-Service] is not `http://"),
+            ("HealthInterval=0", "`HealthInterval=0` in [X-Service] is not a time from"),
+            ("Memory=1X", "`Memory=1X` in [X-Service] is not a size"),
+            ("CPUs=", "`CPUs=` in [X-Service] is not a number"),
+            ("[x-service]\nPort=1", "the section [x-service] must be written as [X-Service]"),
+        ] {
+            let error = read("a.service", line).unwrap_err();
+            assert!(error.starts_with(message), "{error}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_value_is_read_or_refused(
+            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs",
+            value in "(tcp:|exec:|http://)?[-+0-9. ]{0,24}[a-zA-Zµ%]{0,3}",
+        ) {
+            if let Err(error) = read("a@1.service", &format!("{key}={value}")) {
+                prop_assert!(error.starts_with(&format!("`{key}=")), "{error}");
+            }
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! CoreBox's routes for services, below `/fleet/v1/services`.
+//!
+//! | route | body | effect |
+//! |---|---|---|
+//! | `GET /services`, `GET /services/{name}` | | a list of [`Service`], or one |
+//! | `PUT /services/{unit}` | [`Deploy`] | deploys a file |
+//! | `POST /services/{name}` | [`ServiceChange`] | scales, promotes or rolls back |
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::service_record::{Hold, Version};
+use crate::wire::unit_file::UnitOption;
+
+/// Request to deploy a unit file.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Deploy {
+    /// Lines of the file.
+    pub options: Vec<UnitOption>,
+    /// Point at which the deploy waits for [`ServiceChange::Promote`].
+    pub hold: Option<Hold>,
+}
+
+/// Request to change a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum ServiceChange {
+    /// Keep so many instances.
+    Scale(u32),
+    /// Complete a deploy that waits.
+    Promote,
+    /// Cancel a deploy, or deploy this version, by default the previous one.
+    Rollback(Option<u32>),
+}
+
+/// Deployed service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Service {
+    /// Name of its template or global unit.
+    pub name: String,
+    /// Summary.
+    pub phase: Phase,
+    /// Number of instances that it should have.
+    pub wanted: usize,
+    /// Number of healthy instances.
+    pub healthy: usize,
+    /// Last version that was healthy everywhere.
+    pub stable: Option<u32>,
+    /// Version that is being deployed.
+    pub next: Option<u32>,
+    /// What is wrong; empty if nothing is.
+    pub problem: String,
+    /// Seconds that the replacement of one instance may take.
+    pub patience: u64,
+    /// Last versions, the oldest first.
+    pub versions: Vec<Version>,
+    /// Instances, by their number or machine.
+    pub instances: Vec<Instance>,
+}
+
+/// Summary of a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// All instances are healthy, and have the stable version.
+    Healthy,
+    /// A new version replaces the stable one.
+    Deploying,
+    /// A deploy waits for `promote`.
+    Waiting,
+    /// Instances start, stop, or return to the stable version.
+    Changing,
+    /// Instances are missing or unhealthy.
+    Degraded,
+}
+
+/// Instance of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Instance {
+    /// Name of the unit.
+    pub unit: String,
+    /// Id of its machine; empty if it has none.
+    #[serde(rename = "machineID")]
+    pub machine_id: String,
+    /// Version; `None` for a file that was not deployed.
+    pub version: Option<u32>,
+    /// Condition.
+    pub condition: Condition,
+    /// Last failure.
+    pub failure: String,
+}
+
+/// Condition of a unit, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Condition {
+    /// It passes its check, and clients find it.
+    Healthy,
+    /// It passes its check, but its version is not promoted.
+    Standby,
+    /// It has not passed for long enough yet.
+    Starting,
+    /// Somebody has stopped it, or it has ended.
+    Stopped,
+    /// It was healthy on this machine, but is not now.
+    Unhealthy,
+    /// It has failed before it was healthy on this machine.
+    Failed,
+    /// It has no machine.
+    #[serde(other)]
+    Unplaced,
+}
+
+impl Condition {
+    /// Returns `true` if the unit passes its check.
+    pub fn is_ready(self) -> bool {
+        matches!(self, Self::Healthy | Self::Standby)
+    }
+
+    /// Returns `true` if the unit should pass its check, but does not.
+    pub fn is_broken(self) -> bool {
+        matches!(self, Self::Unhealthy | Self::Failed)
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}

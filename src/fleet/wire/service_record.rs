@@ -1,0 +1,215 @@
+//! Record of a deployed service in the registry, and the rules for changing it. Pure.
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::unit_file::UnitHash;
+
+/// Versions that a service remembers.
+const VERSIONS_MAX: usize = 10;
+
+/// Value of `job/<unit>/service`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServiceRecord {
+    /// Number of instances. A global unit has none.
+    pub instances: u32,
+    /// Last versions, the oldest first.
+    pub versions: Vec<Version>,
+    /// Last version that was healthy everywhere.
+    pub stable: Option<u32>,
+    /// Deploy that is under way.
+    pub rollout: Option<Rollout>,
+}
+
+/// One unit file of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Version {
+    /// Number, from 1.
+    pub number: u32,
+    /// Hash of the file.
+    #[serde(with = "digits")]
+    pub hash: UnitHash,
+    /// Unix time of its deploy.
+    pub time: u64,
+    /// Why it was given up; empty if it was not.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub failure: String,
+    /// `true` if its instances get no clients, since nobody has promoted it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
+}
+
+/// Deploy that is under way.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Rollout {
+    /// Version that replaces the stable one.
+    pub version: u32,
+    /// Point at which it waits for `promote`.
+    pub hold: Option<Hold>,
+    /// Number of instances after a failure.
+    pub instances_before: u32,
+    /// Lower number of instances after a success. None goes before the version is proved.
+    pub instances_after: Option<u32>,
+    /// Of a global unit: the machines up to this id have the version.
+    pub up_to: String,
+    /// Of a global unit: `true` while the machines return to the stable version.
+    pub is_returning: bool,
+}
+
+/// Point at which a deploy waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Hold {
+    /// So many instances are replaced.
+    Canary(u32),
+    /// All new instances run beside the old ones, without clients.
+    BlueGreen,
+}
+
+impl ServiceRecord {
+    /// Returns a version.
+    pub fn version(&self, number: u32) -> Option<&Version> {
+        self.versions.iter().find(|version| version.number == number)
+    }
+
+    /// Returns the stable version.
+    pub fn stable(&self) -> Option<&Version> {
+        self.version(self.stable?)
+    }
+
+    /// Returns the version that is being deployed.
+    pub fn next(&self) -> Option<&Version> {
+        self.version(self.rollout.as_ref()?.version)
+    }
+
+    /// Returns the version that instances with this file belong to.
+    pub fn version_of(&self, hash: UnitHash) -> Option<&Version> {
+        let mut all =
+            self.next().into_iter().chain(self.stable()).chain(self.versions.iter().rev());
+        all.find(|version| version.hash == hash)
+    }
+
+    /// Adds a version, and returns its number.
+    pub fn add(&mut self, hash: UnitHash, time: u64) -> u32 {
+        let number = self.versions.last().map_or(1, |last| last.number + 1);
+        self.versions.push(Version {
+            number,
+            hash,
+            time,
+            failure: String::new(),
+            is_hidden: false,
+        });
+        if self.versions.len() > VERSIONS_MAX {
+            self.versions.remove(usize::from(Some(self.versions[0].number) == self.stable));
+        }
+        number
+    }
+
+    /// Begins to deploy a version.
+    pub fn begin(&mut self, version: u32, hold: Option<Hold>) {
+        self.edit(version, |it| {
+            (it.failure, it.is_hidden) = (String::new(), hold == Some(Hold::BlueGreen));
+        });
+        let instances_before = self.instances;
+        self.rollout = Some(Rollout { version, hold, instances_before, ..Rollout::default() });
+    }
+
+    /// Lets a deploy pass its hold. Returns `false` if none has one.
+    pub fn promote(&mut self) -> bool {
+        let Some(rollout) = self.rollout.as_mut().filter(|it| !it.is_returning) else {
+            return false;
+        };
+        let (version, had_hold) = (rollout.version, rollout.hold.take().is_some());
+        self.edit(version, |version| version.is_hidden = false);
+        had_hold
+    }
+
+    /// Makes the new version the stable one.
+    pub fn finish(&mut self) {
+        let Some(Rollout { version, instances_after, .. }) = self.rollout.take() else { return };
+        self.instances = instances_after.unwrap_or(self.instances);
+        if let Some(left) = self.stable.replace(version).filter(|left| *left > version) {
+            self.edit(left, |left| left.failure = format!("rolled back to version {version}"));
+        }
+    }
+
+    /// Gives up the new version. The machines of a global unit then return one by one.
+    pub fn fail(&mut self, why: &str) {
+        let Some(rollout) = self.rollout.take() else { return };
+        self.edit(rollout.version, |version| why.clone_into(&mut version.failure));
+        self.instances = rollout.instances_before;
+        if !rollout.up_to.is_empty() {
+            self.rollout = Some(Rollout { is_returning: true, hold: None, ..rollout });
+        }
+    }
+
+    /// Returns the version before the stable one, without those that were given up.
+    pub fn previous(&self) -> Option<&Version> {
+        let stable = self.stable()?;
+        let mut earlier = self.versions.iter().rev().filter(|it| it.number < stable.number);
+        earlier.find(|it| it.failure.is_empty() && it.hash != stable.hash)
+    }
+
+    fn edit(&mut self, number: u32, how: impl FnOnce(&mut Version)) {
+        if let Some(version) = self.versions.iter_mut().find(|it| it.number == number) {
+            how(version);
+        }
+    }
+}
+
+/// A hash as its hexadecimal digits.
+pub(super) mod digits {
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    use crate::wire::unit_file::UnitHash;
+
+    pub(crate) fn serialize<S: Serializer>(hash: &UnitHash, output: S) -> Result<S::Ok, S::Error> {
+        output.collect_str(hash)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<UnitHash, D::Error> {
+        String::deserialize(input)?.parse().map_err(D::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn deploy(record: &mut ServiceRecord, file: u8) {
+        let number = record.add(UnitHash([file; 20]), 0);
+        record.begin(number, None);
+    }
+
+    #[test]
+    fn rollback_passes_over_versions_that_were_given_up() {
+        let mut record = ServiceRecord::default();
+        for file in 1..=4 {
+            deploy(&mut record, file);
+            if file == 3 { record.fail("it dies") } else { record.finish() }
+        }
+        assert_eq!(record.previous().unwrap().number, 2);
+        record.begin(2, None);
+        record.finish();
+        assert_eq!(record.previous().unwrap().number, 1);
+        deploy(&mut record, 5);
+        record.finish();
+        assert_eq!(record.previous().unwrap().number, 2, "4 was rolled back");
+    }
+
+    #[test]
+    fn stable_version_outlives_ten_failures() {
+        let mut record = ServiceRecord::default();
+        deploy(&mut record, 0);
+        record.finish();
+        for file in 1..=12 {
+            deploy(&mut record, file);
+            record.fail("it dies");
+        }
+        let numbers: Vec<_> = record.versions.iter().map(|version| version.number).collect();
+        assert_eq!(numbers, [1, 5, 6, 7, 8, 9, 10, 11, 12, 13]);
+    }
+}

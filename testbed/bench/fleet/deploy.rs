@@ -1,0 +1,105 @@
+//! Deploys of six instances, on whole daemons with a simulated systemd and a real store.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use fleet::daemon::checks::Checker;
+use fleet::daemon::job::Unit;
+use fleet::wire::UnitFile;
+use fleet::wire::service::Check;
+use fleet::wire::service_api::{Deploy, Phase};
+use futures_util::future::BoxFuture;
+use testbed::error::LabError;
+use testbed::wait;
+
+use crate::etcd::work::float;
+use crate::figures::Figures;
+use crate::fleet::simulated::Cluster;
+use crate::fleet::{LIMIT, failed};
+
+const INSTANCES: usize = 6;
+const HEALTHY_AFTER: Duration = Duration::from_secs(1);
+
+/// Checks that pass, unless their command is `broken`, or one of them is asked to fail.
+#[derive(Debug, Default)]
+pub(super) struct Checks {
+    fails_next: AtomicBool,
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl Checker for Checks {
+    fn run<'a>(&'a self, _: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
+        let fails = self.fails_next.swap(false, Ordering::Relaxed);
+        if let (true, Ok(mut at)) = (fails, self.failed_at.lock()) {
+            *at = Some(Instant::now());
+        }
+        let passes = !fails && *check != Check::Exec("broken".to_owned());
+        Box::pin(async move { passes.then_some(()).ok_or_else(String::new) })
+    }
+}
+
+pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
+    for (machines, name) in
+        [(INSTANCES, "without a spare machine"), (INSTANCES + 1, "with a spare machine")]
+    {
+        let cluster = Cluster::start(machines)?;
+        deploy(&cluster, "one")?;
+        let begun = Instant::now();
+        let good = deploy(&cluster, "two")?;
+        let own = (begun.elapsed().as_secs_f64() / float(INSTANCES)) - HEALTHY_AFTER.as_secs_f64();
+        figures.add(&format!("{name}: fewest healthy instances of six"), "", None, float(good));
+        figures.add(
+            &format!("{name}: the same with a broken version"),
+            "",
+            None,
+            float(deploy(&cluster, "broken")?),
+        );
+        figures.add(&format!("{name}: own time for each instance"), "s", Some(0.5), own);
+        cluster.checks.fails_next.store(true, Ordering::Relaxed);
+        wait::until_exactly("all lists", LIMIT, || {
+            listed(&cluster).all(|it| it < INSTANCES).then_some(()).ok_or("listed")
+        })?;
+        let took = cluster
+            .checks
+            .failed_at
+            .lock()
+            .ok()
+            .and_then(|at| *at)
+            .map_or(LIMIT, |at| at.elapsed());
+        figures.add(
+            "a failed check, until no machine names the instance",
+            "ms",
+            Some(1_000.0),
+            took.as_secs_f64() * 1e3,
+        );
+    }
+    Ok(())
+}
+
+/// Returns the number of instances that each machine's name server has.
+fn listed(cluster: &Cluster) -> impl Iterator<Item = usize> {
+    cluster
+        .directories
+        .iter()
+        .map(|it| it.read(|all| all.values().map(|it| it.len()).sum()).unwrap_or(0))
+}
+
+/// Deploys a version to its end. Returns the fewest instances that a machine has named meanwhile.
+fn deploy(cluster: &Cluster, check: &str) -> Result<usize, LabError> {
+    let text = format!(
+        "[X-Service]\nInstances={INSTANCES}\nPort=80\nHealthyAfter={HEALTHY_AFTER:?}\nHealthyWithin=2s\nHealthCheck=exec:{check}"
+    );
+    let request =
+        Deploy { options: UnitFile::parse(&text).map_err(failed)?.options().to_vec(), hold: None };
+    cluster.clients.block_on(cluster.client.deploy("shop@.service", &request)).map_err(failed)?;
+    let mut fewest = usize::MAX;
+    wait::until_exactly("the deploy", LIMIT, || {
+        fewest = listed(cluster).fold(fewest, usize::min);
+        let service = cluster.clients.block_on(cluster.client.service("shop")).ok().flatten();
+        service
+            .filter(|it| it.phase == Phase::Healthy && listed(cluster).all(|it| it == INSTANCES))
+            .ok_or("not yet")
+    })?;
+    Ok(fewest)
+}
