@@ -24,6 +24,7 @@ mod install;
 mod manual;
 pub mod multicall;
 mod reset;
+mod status;
 
 /// Every applet, in the order in which a machine needs them.
 ///
@@ -59,7 +60,7 @@ pub fn command(applets: &[Applet]) -> Command {
     let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
     Command::new(BINARY)
         .about("A cluster's operating system in one binary")
-        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox reset [--keep PATH]…\n       corebox OPTION")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
         .version(env!("CARGO_PKG_VERSION"))
         .arg(list.action(ArgAction::SetTrue))
         .arg(folder("install", "Link every applet into this folder"))
@@ -69,6 +70,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(certs::command())
         .subcommand(extensions::command())
         .subcommand(reset::command())
+        .subcommand(status::command())
         .after_help(format!("Applets:\n{}", list_of(applets)))
 }
 
@@ -83,6 +85,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((certs::NAME, matches)) => return certs::run(matches, output),
         Some((extensions::NAME, matches)) => return extensions::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
+        Some((status::NAME, matches)) => return status::run(matches, output),
         Some(_) | None => {}
     }
     let folder = |name: &str| matches.get_one::<PathBuf>(name);

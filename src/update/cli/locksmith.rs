@@ -33,7 +33,7 @@ pub(super) const VERSION: &str = "0.6.2";
 const FLEET_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Flags for the lock in the store. Each can be a variable too: `LOCKSMITHCTL_GROUP`, `LOCKSMITHD_GROUP`.
-#[derive(Debug, Clone, Args, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
 pub(super) struct LockFlags {
     /// Endpoints of the store, separated by commas [default: http://127.0.0.1:2379,http://127.0.0.1:4001]
     #[arg(long, value_name = "URLS", global = true)]
@@ -105,6 +105,29 @@ impl LockPlace {
     pub(super) fn is_remote(&self) -> bool {
         !self.flags.endpoint.is_empty()
             && self.store.endpoints.iter().any(|url| !url.origin.is_loopback())
+    }
+}
+
+/// The store and the lock, as `locksmithctl` without flags reaches them.
+#[derive(Debug)]
+pub struct ClusterAccess {
+    /// Members of the store.
+    pub members: Members,
+    /// Its keys.
+    pub keys: Arc<dyn rpc::keys::Keys>,
+    /// Lock for restarts.
+    pub lock: RebootLock,
+    /// `true` if a variable names a store on another machine.
+    pub is_remote: bool,
+}
+
+impl ClusterAccess {
+    /// Reads the variables and the files of this machine. The error is for the user.
+    pub fn of_this_machine() -> Result<Self, String> {
+        let place = LockFlags::default().place("LOCKSMITHCTL", base::cli::environment::variable)?;
+        let (keys, lock, is_remote) = (place.store.keys(), place.lock(), place.is_remote());
+        let Connection { http, endpoints } = place.store;
+        Ok(Self { members: Members { http, endpoints }, keys, lock, is_remote })
     }
 }
 

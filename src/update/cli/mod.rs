@@ -3,7 +3,7 @@
 pub mod boot;
 mod connection;
 pub mod coreos_install;
-mod locksmith;
+pub mod locksmith;
 pub mod locksmithctl;
 pub mod locksmithd;
 pub mod omahad;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 
 use crate::locksmith::machine::MachineError;
 use base::exit::chain;
@@ -27,21 +27,26 @@ pub struct Members {
 impl Members {
     /// Returns an error unless each member answers a read with a quorum, which one that is behind cannot.
     pub async fn check(&self) -> Result<(), MachineError> {
-        let listed = MembersClient::new(self.http.clone(), DEADLINE).list(&self.endpoints).await;
-        let members = listed.map_err(|why| {
-            MachineError::Members(format!("they are not known: {}", why.reasons.join("; ")))
-        })?;
-        try_join_all(members.iter().map(|member| self.check_one(member))).await.map(drop)
+        let checked = self.each(DEADLINE).await.and_then(|each| each.into_iter().collect());
+        checked.map_err(MachineError::Members)
     }
 
-    async fn check_one(&self, member: &Member) -> Result<(), MachineError> {
+    /// Returns the result for each member.
+    pub async fn each(&self, deadline: Duration) -> Result<Vec<Result<(), String>>, String> {
+        let listed = MembersClient::new(self.http.clone(), deadline).list(&self.endpoints).await;
+        let members = listed
+            .map_err(|why| format!("the members are not known: {}", why.reasons.join("; ")))?;
+        Ok(join_all(members.iter().map(|member| self.check_one(member, deadline))).await)
+    }
+
+    async fn check_one(&self, member: &Member, deadline: Duration) -> Result<(), String> {
         let name = if member.name.is_empty() { &member.id } else { &member.name };
-        let failed = |why: &str| MachineError::Members(format!("{name} {why}"));
+        let failed = |why: &str| format!("{name} {why}");
         let urls: Vec<_> = member.client_urls.iter().filter_map(|url| url.parse().ok()).collect();
         if urls.is_empty() {
             return Err(failed("has not started"));
         }
-        let keys = KeysClient::new(self.http.clone(), urls).with_deadline(DEADLINE);
+        let keys = KeysClient::new(self.http.clone(), urls).with_deadline(deadline);
         keys.confirm("/")
             .await
             .map(drop)

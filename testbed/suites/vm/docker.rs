@@ -137,6 +137,27 @@ pub(super) fn address(ssh: &Ssh, container: &str) -> String {
     found.unwrap().trim().replace("inet ", "")
 }
 
+/// A container finds a service by its name, and `corebox status` reaches all parts.
+pub(super) fn names_are_answered(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
+    let [ssh, _] = hosts(cluster, ids);
+    ssh.run(r#"etcdctl set /services/lab/1 '{"host":"192.0.2.7"}'"#).unwrap();
+    let lookup = "docker exec pod-1 busybox nslookup -type=a lab.service.cluster | grep 192.0.2.7";
+    wait::until("the name of a service", BOOT, || ssh.run(lookup)).unwrap();
+    wait::until("the status of all parts", BOOT, || {
+        let status = ssh.attempt("corebox status", BOOT).unwrap().stdout;
+        let parts = [
+            "in slot A",
+            "3 of 3 members",
+            "3 in fleet",
+            "by vxlan",
+            "updates   idle",
+            "none is recorded",
+        ];
+        if parts.iter().all(|part| status.contains(part)) { Ok(()) } else { Err(status) }
+    })
+    .unwrap();
+}
+
 /// Each container fetches the page of the other one.
 pub(super) fn pages_are_served(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
     let [one, two] = hosts(cluster, ids);

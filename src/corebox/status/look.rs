@@ -1,0 +1,219 @@
+//! Asks the parts of the system. One that neither runs nor is set up here is not asked, and is no problem.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::status::{Area, areas};
+use base::clock::{Clock as _, SystemClock};
+use base::exit::chain;
+use base::host::Linux;
+use base::http::client::{HttpClient, Request};
+use base::http::guard::LOGIN_MESSAGES;
+use base::net::TokioNet;
+use base::systemd::{DbusSystemd, Systemd as _};
+use base::tasks::Tasks;
+use base::url::{Origin, Url};
+use flannel::wire::status::STATUS_SOCKET;
+use fleet::client::{FleetClient, FleetError, StateFilter};
+use fleet::wire::api::SOCKET;
+use rpc::keys::Read;
+use rpc::wire::keys_v2::Code;
+use update::cli::locksmith::ClusterAccess;
+use update::engine::client::{UpdateClient, UpdateClientError};
+use update::engine::config::Config;
+
+/// Time limit for one question.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// Time limit for one area. fleet may have to read a large registry first.
+const AREA_DEADLINE: Duration = Duration::from_mins(1);
+
+/// Key in which `etcd-backup.service` records its last success.
+const LAST_BACKUP: &str = "/_corebox/last-backup";
+
+const SETTINGS: &str = "20-cloudinit.conf";
+const SUBNET_FILE: &str = "/run/flannel/subnet.env";
+const OFF: &str = "not running on this machine";
+
+pub(super) async fn all() -> Vec<Area> {
+    let tasks = Tasks::default();
+    let listed =
+        within(async { DbusSystemd::system(&tasks).list().await.map_err(|error| chain(&error)) })
+            .await;
+    tasks.stop();
+    let is_on = |unit: &str| {
+        // A cloud-config that sets a service up leaves this file.
+        Path::new(&format!("/run/systemd/system/{unit}.d")).join(SETTINGS).exists()
+            || listed
+                .as_ref()
+                .is_ok_and(|all| all.get(unit).is_some_and(|it| it.active != "inactive"))
+    };
+    let access = ClusterAccess::of_this_machine();
+    let has_store = is_on("etcd.service")
+        || is_on("etcd2.service")
+        || access.as_ref().is_ok_and(|it| it.is_remote);
+    let ([store, backup], [system, updates], [machines, services], network) = tokio::join!(
+        store(has_store.then_some(&access)),
+        system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),
+        fleet(is_on("fleet.service")),
+        network(is_on("flanneld.service")),
+    );
+    let units = listed
+        .as_ref()
+        .map_or_else(|why| Area::unknown("units", why, "systemctl status"), areas::units);
+    vec![
+        system,
+        units,
+        areas::config(&messages()),
+        store,
+        machines,
+        services,
+        network,
+        updates,
+        backup,
+    ]
+}
+
+async fn within<T>(ask: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    timeout(AREA_DEADLINE, ask).await.map_err(|_| format!("no answer within {AREA_DEADLINE:?}"))?
+}
+
+fn http() -> HttpClient {
+    HttpClient::new(Arc::new(TokioNet::default()))
+}
+
+/// Returns the login messages of `coreos-cloudinit`, by their paths.
+fn messages() -> BTreeMap<String, String> {
+    let paths =
+        std::fs::read_dir(LOGIN_MESSAGES).into_iter().flatten().flatten().map(|entry| entry.path());
+    let texts = paths
+        .filter_map(|path| Some((path.display().to_string(), std::fs::read_to_string(path).ok()?)));
+    texts.filter(|(path, _)| path.contains("cloudinit") || path.contains("extension")).collect()
+}
+
+async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
+    let mut system =
+        Area::new("system", format!("version {}", Config::read(&Linux::default()).version));
+    let mut updates = Area::new("updates", OFF);
+    let asked = async {
+        let engine = UpdateClient::connect().await?;
+        Ok::<_, UpdateClientError>((
+            engine.slots().await?.0,
+            engine.status().await?,
+            engine.failure().await?,
+            engine.fallback().await?,
+        ))
+    };
+    if has_engine {
+        match within(async { asked.await.map_err(|error| chain(&error)) }).await {
+            Ok((slots, (_, _, operation, version, _), failure, fallback)) => {
+                let running = slots.iter().filter(|(_, _, state, _)| state.starts_with("running"));
+                system
+                    .summary
+                    .extend(running.map(|(slot, _, state, _)| format!(", {state} in slot {slot}")));
+                let operation =
+                    operation.trim_start_matches("UPDATE_STATUS_").replace('_', " ").to_lowercase();
+                updates.summary = if operation == "idle" {
+                    operation
+                } else {
+                    format!("{operation}: version {version}")
+                };
+                for why in [failure, fallback].into_iter().filter(|why| !why.is_empty()) {
+                    updates.problem(why, "journalctl -u update-engine");
+                }
+            }
+            Err(why) => updates = Area::unknown("updates", why, "systemctl status update-engine"),
+        }
+    }
+    // The area of the store says so if it does not answer.
+    if let Some(access) = access
+        && let Ok(Ok(holders)) = timeout(DEADLINE, access.lock.holders()).await
+    {
+        updates
+            .summary
+            .extend((!holders.is_empty()).then(|| format!("; {} machines restart", holders.len())));
+        for (id, _) in holders
+            .iter()
+            .filter(|(_, it)| it.is_stale(SystemClock.now()) || !it.problem.is_empty())
+        {
+            updates.problem(
+                format!("machine {id} keeps the lock for restarts"),
+                "locksmithctl status --verbose",
+            );
+        }
+    }
+    [system, updates]
+}
+
+async fn store(access: Option<&Result<ClusterAccess, String>>) -> [Area; 2] {
+    let Some(access) = access else {
+        return [Area::new("store", OFF), Area::new("backup", "unknown")];
+    };
+    let asked = async {
+        let access = access.as_ref()?;
+        let (members, backup) = tokio::join!(
+            access.members.each(DEADLINE),
+            timeout(DEADLINE, access.keys.get(LAST_BACKUP, Read::default()))
+        );
+        let backup = match backup {
+            Ok(Ok(found)) => areas::backup(
+                found.event.node.and_then(|it| it.value).as_deref(),
+                SystemClock.now(),
+            ),
+            Ok(Err(failure)) if failure.is(Code::KeyNotFound) => {
+                areas::backup(None, SystemClock.now())
+            }
+            _ => Area::new("backup", "unknown"),
+        };
+        Ok([areas::members(members?), backup])
+    };
+    let unknown = |why| {
+        [Area::unknown("store", why, "etcdctl cluster-health"), Area::new("backup", "unknown")]
+    };
+    within(asked).await.unwrap_or_else(unknown)
+}
+
+async fn fleet(is_on: bool) -> [Area; 2] {
+    if !is_on {
+        return ["machines", "services"].map(|name| Area::new(name, OFF));
+    }
+    let client = FleetClient::new(
+        http(),
+        Url { origin: Origin::unix(SOCKET), target: "/".to_owned() },
+        DEADLINE,
+    );
+    let asked = async {
+        let (services, units) =
+            (client.services().await?.unwrap_or_default(), client.units().await?);
+        let states = client.states(StateFilter::All).await?;
+        Ok::<_, FleetError>([
+            areas::machines(&client.machines().await?),
+            areas::services(&services, &units, &states),
+        ])
+    };
+    let unknown = |why| {
+        [Area::unknown("machines", why, "systemctl status fleet"), Area::new("services", "unknown")]
+    };
+    within(async { asked.await.map_err(|error| chain(&error)) }).await.unwrap_or_else(unknown)
+}
+
+async fn network(is_on: bool) -> Area {
+    if !is_on {
+        return Area::new("network", OFF);
+    }
+    let asked = async {
+        let origin = Origin::unix(Path::new(SUBNET_FILE).with_extension(STATUS_SOCKET));
+        let answer =
+            http().call(&origin, Request::get("/status")).await.map_err(|error| chain(&error))?;
+        serde_json::from_slice(&answer.body)
+            .map_err(|_| String::from_utf8_lossy(&answer.body).into_owned())
+    };
+    within(asked).await.map_or_else(
+        |why| Area::unknown("network", why, "systemctl status flanneld"),
+        |it| areas::network(&it),
+    )
+}

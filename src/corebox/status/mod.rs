@@ -1,0 +1,138 @@
+//! `corebox status`: this machine and its cluster on one screen, problems first.
+
+use std::fmt::Write as _;
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+use serde::Serialize;
+
+use base::cli::output::{Format, Listing, Output, format_argument};
+use base::cli::runtime;
+use base::exit::Exit;
+
+mod areas;
+mod look;
+
+/// Name of the command.
+pub(super) const NAME: &str = "status";
+
+/// Time between two screens of `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Problems of one area on the screen. JSON has all.
+const PROBLEMS_MAX: usize = 5;
+
+/// State of one part of the system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+struct Area {
+    name: &'static str,
+    summary: String,
+    problems: Vec<Problem>,
+}
+
+/// Something that is wrong.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+struct Problem {
+    text: String,
+    /// Command that tells more.
+    command: String,
+}
+
+impl Area {
+    fn new(name: &'static str, summary: impl Into<String>) -> Self {
+        Self { name, summary: summary.into(), problems: Vec::new() }
+    }
+
+    /// Returns an area that cannot be asked.
+    fn unknown(name: &'static str, why: impl Into<String>, command: &str) -> Self {
+        let mut area = Self::new(name, "unknown");
+        area.problem(why, command);
+        area
+    }
+
+    fn problem(&mut self, text: impl Into<String>, command: impl Into<String>) {
+        self.problems.push(Problem { text: text.into(), command: command.into() });
+    }
+}
+
+pub(super) fn command() -> Command {
+    Command::new(NAME)
+        .about("Show this machine and its cluster; the exit code is 1 if something is wrong")
+        .arg(
+            Arg::new("watch")
+                .long("watch")
+                .action(ArgAction::SetTrue)
+                .help("Show it again every two seconds"),
+        )
+        .arg(format_argument())
+}
+
+pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
+    let (format, watches) =
+        (matches.get_one("output").copied().unwrap_or_default(), matches.get_flag("watch"));
+    runtime::on_this_thread(async {
+        loop {
+            let areas = Box::pin(look::all()).await;
+            if format == Format::Table {
+                let clear =
+                    if watches && std::io::stdout().is_terminal() { "\x1b[H\x1b[J" } else { "" };
+                output.text(format_args!("{clear}{}", screen(&areas)));
+            } else {
+                output.listing(
+                    format,
+                    &Listing { headers: &[], rows: &areas, cells: |_| Vec::new() },
+                );
+            }
+            if !watches {
+                return if areas.iter().all(|area| area.problems.is_empty()) {
+                    Exit::Ok
+                } else {
+                    Exit::Failure
+                };
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    })
+}
+
+fn screen(areas: &[Area]) -> String {
+    let mut text = String::new();
+    for Area { name, problems, .. } in areas {
+        for Problem { text: problem, command } in problems.iter().take(PROBLEMS_MAX) {
+            writeln!(text, "{name}: {}\n    {command}", problem.replace(char::is_control, " "))
+                .ok();
+        }
+        if problems.len() > PROBLEMS_MAX {
+            writeln!(
+                text,
+                "{name}: {} more\n    corebox status --output json",
+                problems.len() - PROBLEMS_MAX
+            )
+            .ok();
+        }
+    }
+    text.push_str(if text.is_empty() { "All is well.\n\n" } else { "\n" });
+    for Area { name, summary, .. } in areas {
+        writeln!(text, "{name:<10}{summary}").ok();
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problems_come_first_with_their_commands() {
+        let mut areas = [Area::new("system", "1.0"), Area::new("units", "none has failed")];
+        assert_eq!(screen(&areas), "All is well.\n\nsystem    1.0\nunits     none has failed\n");
+        (0..7).for_each(|number| areas[1].problem(format!("{number} has failed"), "look"));
+        let shown = screen(&areas);
+        assert!(
+            shown.starts_with("units: 0 has failed\n    look\n")
+                && shown.contains("units: 2 more\n"),
+            "{shown}"
+        );
+    }
+}
