@@ -69,7 +69,7 @@ impl<'a> Member<'a> {
                 worse if worse <= self.condition || worse == Condition::Stopped => {}
                 worse => {
                     (self.condition, self.failure) =
-                        (worse, if worse.is_broken() { "a companion does not work" } else { "" })
+                        (worse, if worse.is_broken() { "a companion does not work" } else { "" });
                 }
             }
         }

@@ -1,5 +1,6 @@
 //! Deploys of six instances, on whole daemons with a simulated systemd and a real store.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -82,7 +83,7 @@ fn listed(cluster: &Cluster) -> impl Iterator<Item = usize> {
     cluster
         .directories
         .iter()
-        .map(|it| it.read(|all| all.values().map(|it| it.len()).sum()).unwrap_or(0))
+        .map(|it| it.read(|all| all.values().map(BTreeMap::len).sum()).unwrap_or(0))
 }
 
 /// Deploys a version to its end. Returns the fewest instances that a machine has named meanwhile.

@@ -61,7 +61,7 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
         docker::pages_are_served(&cluster, &ids);
     });
     steps.step("a container finds a service by its name", || {
-        docker::names_are_answered(&cluster, &ids)
+        docker::names_are_answered(&cluster, &ids);
     });
     steps.step("also after restarts of Docker and flanneld, in either order", || {
         docker::restart_daemons(&cluster, &ids);
