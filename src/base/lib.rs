@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   cli     `Applet`, flags, output, the frame of a daemon
-//!   http    clients and servers                              url, env_file, image: formats
+//!   http    clients and servers                              url, env_file, image, route: formats
 //!   seams   disk, host, interfaces, net (with TLS), systemd
 //!   basics  clock, random, tasks, limits, exit, journal, metrics
 //! ```
@@ -33,6 +33,7 @@ pub mod metrics;
 pub mod missing;
 pub mod net;
 pub mod random;
+pub mod route;
 pub mod sha256;
 pub mod systemd;
 pub mod tasks;

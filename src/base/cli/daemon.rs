@@ -26,9 +26,19 @@ pub fn run<F>(work: impl FnOnce(CancellationToken) -> F) -> Exit
 where
     F: Future<Output = Exit>,
 {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(WORKERS).enable_all();
-    match builder.build() {
+    run_on(WORKERS, work)
+}
+
+/// Like [`run`], with this number of threads.
+pub fn run_on<F>(threads: usize, work: impl FnOnce(CancellationToken) -> F) -> Exit
+where
+    F: Future<Output = Exit>,
+{
+    use tokio::runtime::Builder;
+
+    let mut builder =
+        if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
+    match builder.worker_threads(threads).enable_all().build() {
         Ok(runtime) => runtime.block_on(until_signal(work)),
         Err(error) => {
             Output::of_process().complain(format_args!("cannot start a runtime: {error}"));

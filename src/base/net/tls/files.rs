@@ -79,19 +79,36 @@ impl KeyPair {
             let (certificate, key) = (self.certificate.display(), self.key.display());
             invalid(format!("cannot use `{certificate}` with `{key}`: {why}"))
         };
-        let own = readable(&chain[0]);
-        if has_short_key(&own) {
-            return Err(unusable(SHORT_KEY));
-        }
-        let key = signing_key(&key).ok_or_else(|| unusable(OTHER_KEY))?;
-        let parsed = webpki::EndEntityCert::try_from(&own).map_err(|_| {
-            unusable("the certificate is damaged, or has an unknown critical extension")
-        })?;
-        if key.public_key() != Some(parsed.subject_public_key_info()) {
-            return Err(unusable("the key belongs to another certificate"));
-        }
-        Ok(Arc::new(CertifiedKey::new(chain, key)))
+        certify(chain, &key).map_err(unusable)
     }
+}
+
+/// Reads a certificate chain and its private key from texts in PEM.
+pub fn certified_key(certificates: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, &'static str> {
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates).collect();
+    let chain = chain.ok().filter(|it| !it.is_empty()).ok_or("there is no certificate in PEM")?;
+    certify(
+        chain,
+        &PrivateKeyDer::from_pem_slice(key).map_err(|_| "there is no private key in PEM")?,
+    )
+}
+
+/// Checks that the key belongs to the first certificate.
+fn certify(
+    chain: Vec<CertificateDer<'static>>,
+    key: &PrivateKeyDer<'_>,
+) -> Result<Arc<CertifiedKey>, &'static str> {
+    let own = readable(&chain[0]);
+    if has_short_key(&own) {
+        return Err(SHORT_KEY);
+    }
+    let key = signing_key(key).ok_or(OTHER_KEY)?;
+    let parsed = webpki::EndEntityCert::try_from(&own)
+        .map_err(|_| "the certificate is damaged, or has an unknown critical extension")?;
+    if key.public_key() != Some(parsed.subject_public_key_info()) {
+        return Err("the key belongs to another certificate");
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
 /// Reads the revocation lists of a file, in PEM, or one in DER.

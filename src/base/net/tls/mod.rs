@@ -39,7 +39,7 @@ use tokio_rustls::rustls::crypto::ring::{self, kx_group};
 pub use client::{Authorities, ClientTls, ClientTlsOptions, SecureNet};
 pub use client_files::{TlsFiles, Trust};
 pub use client_list::{ClientList, Clients, Right};
-pub use files::{KeyPair, read as read_key_file};
+pub use files::{KeyPair, certified_key, read as read_key_file};
 pub use holder::{Holder, revoked_serials};
 pub use issue::{Authority, Issued, Subject, Validity, self_signed};
 pub use protocol::{ProtocolError, Protocols};

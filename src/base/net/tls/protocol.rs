@@ -152,7 +152,8 @@ impl Protocols {
         &self.lacking
     }
 
-    pub(super) fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
+    /// Returns the allowed versions.
+    pub fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
         match self.only {
             None => BOTH,
             Some(Version::Tls12) => TLS12,
@@ -161,7 +162,7 @@ impl Protocols {
     }
 
     /// Returns the cryptography with the allowed suites.
-    pub(super) fn provider(&self) -> Arc<CryptoProvider> {
+    pub fn provider(&self) -> Arc<CryptoProvider> {
         if self.suites.is_empty() {
             return provider();
         }
