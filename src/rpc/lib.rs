@@ -8,6 +8,7 @@
 //!
 //! **Not here:** the servers (the crate `etcd`), and the twin of `Keys` in memory (`store::memory_keys`).
 
+pub mod balancers;
 pub mod document;
 pub mod keys;
 pub mod keys_contract;

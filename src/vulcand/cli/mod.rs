@@ -1,0 +1,4 @@
+//! Command lines of `vulcand` and `vctl`.
+
+pub mod vctl;
+pub mod vulcand;

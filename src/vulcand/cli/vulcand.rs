@@ -1,0 +1,271 @@
+//! Command line of `vulcand`.
+
+use std::num::NonZero;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser};
+
+use crate::run::{World, run};
+use crate::settings::{self, Settings};
+use base::cli::applet::Applet;
+use base::cli::local_store::LocalStore;
+use base::cli::output::Output;
+use base::cli::{daemon, endpoints, environment, go_flags};
+use base::exit::Exit;
+use base::host::process;
+use base::http::client::{HttpClient, Login};
+
+use base::limits::DESCRIPTORS_RESERVED;
+use base::net::TokioNet;
+use base::net::tls::{TlsFiles, Trust, certified_key, read_key_file};
+use base::tasks::Tasks;
+use rpc::keys::Keys;
+use rpc::keys_http::KeysClient;
+use rpc::keys_v3::KeysV3;
+use rpc::v3;
+
+const ABOUT: &str = "Balance HTTP requests as the keys of the store say";
+
+/// The applet.
+pub const APPLET: Applet =
+    Applet { name: "vulcand", about: ABOUT, command: Flags::command, run: main, ..Applet::PLAIN };
+
+/// Variables with the defaults of a machine with `tls-secret`. Those of `etcdctl` are there anyway.
+const LOCAL: [&str; 4] = ["ETCDCTL_ENDPOINTS", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
+/// Most connections of clients, whatever the descriptors allow.
+const CONNECTIONS_MAX: u64 = 1 << 18;
+
+#[derive(Debug, Parser)]
+#[command(name = "vulcand", about = ABOUT, version, rename_all = "camelCase", args_override_self = true)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
+struct Flags {
+    /// Endpoint of the store; may be repeated [default: the store of this machine]
+    #[arg(long, value_name = "URL")]
+    etcd: Vec<String>,
+    /// Directory of the keys
+    #[arg(long, value_name = "PATH", default_value = "vulcand")]
+    etcd_key: String,
+    /// API of the store that has the keys: 2 or 3
+    #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]
+    etcd_api_ver: u8,
+    /// Authorities that vouch for the store
+    #[arg(long, value_name = "FILE")]
+    etcd_ca_file: Option<String>,
+    /// Certificate for the store
+    #[arg(long, value_name = "FILE")]
+    etcd_cert_file: Option<String>,
+    /// Its private key
+    #[arg(long, value_name = "FILE")]
+    etcd_key_file: Option<String>,
+    /// Accept any certificate of the store
+    #[arg(long)]
+    etcd_insecure_skip_verify: bool,
+    /// Refuse endpoints of the store without `https://`
+    #[arg(long = "etcdEnableTLS")]
+    etcd_enable_tls: bool,
+    /// User of the store
+    #[arg(long, value_name = "NAME")]
+    etcd_username: Option<String>,
+    /// Its password [default: `VULCAND_ETCD_PASSWORD`]
+    #[arg(long, value_name = "TEXT")]
+    etcd_password: Option<String>,
+    /// Serve the services of fleet that have a route
+    #[arg(long, value_name = "BOOL", default_value = "true", action = ArgAction::Set, value_parser = boolean)]
+    services: bool,
+    /// Address for clients [default: all]
+    #[arg(long, value_name = "ADDRESS", default_value = "", hide_default_value = true)]
+    interface: String,
+    /// Port for clients
+    #[arg(long, default_value_t = 8181)]
+    port: u16,
+    /// Listen at that port; otherwise only where keys say so
+    #[arg(long, value_name = "BOOL", default_value = "true", action = ArgAction::Set, value_parser = boolean)]
+    default_listener: bool,
+    /// File with a certificate and its private key: that port speaks TLS
+    #[arg(long, value_name = "FILE")]
+    cert_path: Option<PathBuf>,
+    /// Address of the API
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1")]
+    api_interface: String,
+    /// Port of the API
+    #[arg(long, value_name = "PORT", default_value_t = 8182)]
+    api_port: u16,
+    /// Key that seals the private keys of hosts [default: `VULCAND_SEAL_KEY`]
+    #[arg(long, value_name = "HEX")]
+    seal_key: Option<String>,
+    /// Time limit for a client's head, for a piece of its body, and for its idle connection
+    #[arg(long, alias = "readTimeout", value_name = "TIME", default_value = "1m", value_parser = time)]
+    server_read_timeout: Duration,
+    /// Time limit for a client to take a piece of a response
+    #[arg(long, alias = "writeTimeout", value_name = "TIME", default_value = "1m", value_parser = time)]
+    server_write_timeout: Duration,
+    /// Longest head of a request
+    #[arg(long, value_name = "BYTES", default_value_t = 64 << 10, value_parser = clap::value_parser!(u32).range(256..=16 << 20))]
+    server_max_header_bytes: u32,
+    /// Time limit for a connection to a server
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
+    endpoint_dial_timeout: Duration,
+    /// Time limit for a server's head, and for a piece of its body
+    #[arg(long, value_name = "TIME", default_value = "50s", value_parser = time)]
+    endpoint_read_timeout: Duration,
+    /// Keep the forwarded headers of clients, for all frontends
+    #[arg(long)]
+    trust_forward_header: bool,
+    /// Folder for the last configuration [default: `STATE_DIRECTORY`]
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+    /// File for a line about each request; `-` is standard output
+    #[arg(long, value_name = "FILE")]
+    access_log: Option<PathBuf>,
+    /// `DEBUG`, `INFO`, `WARN` or `ERROR`
+    #[arg(long, value_name = "LEVEL", default_value = "WARN", value_parser = settings::severity)]
+    log_severity: &'static str,
+    /// File for the id of the process
+    #[arg(long, value_name = "FILE")]
+    pid_path: Option<PathBuf>,
+    /// Has no effect: the log goes to standard error
+    #[arg(long, value_parser = ["console", "syslog"])]
+    log: Option<String>,
+    /// Has no effect: reads of the store have a quorum
+    #[arg(long, value_name = "NAME")]
+    etcd_consistency: Option<String>,
+    #[arg(long, hide = true)]
+    etcd_sync_interval_seconds: Option<u64>,
+    #[arg(long, hide = true, value_parser = ["etcd"])]
+    engine: Option<String>,
+    #[arg(long, hide = true, alias = "statsdPrefix")]
+    statsd_addr: Option<String>,
+}
+
+fn boolean(text: &str) -> Result<bool, &'static str> {
+    go_flags::boolean(text).ok_or("write `true` or `false`")
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    let time = go_flags::duration(text)?;
+    let is_valid = !time.is_zero() && time <= Duration::from_hours(24 * 7);
+    if is_valid { Ok(time) } else { Err("write a time above 0, up to `168h`".to_owned()) }
+}
+
+fn main(matches: &ArgMatches) -> Result<Exit, clap::Error> {
+    let flags = Flags::from_arg_matches(matches)?;
+    let prepared = flags.settings().and_then(|settings| Ok((settings, flags.world()?)));
+    let (settings, world) = match prepared {
+        Ok(prepared) => prepared,
+        Err(why) => {
+            Output::of_process().complain(format_args!("vulcand: {why}"));
+            return Ok(Exit::Config);
+        }
+    };
+    daemon::start_logging(&settings.severity.to_lowercase());
+    // Otherwise the freed buffers of parked connections would stay in memory.
+    process::use_small_pages().ok();
+    let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
+    Ok(daemon::run_on(threads, |stop| async move {
+        match run(settings, world(), stop, daemon::notify_ready).await {
+            Ok(()) => Exit::Ok,
+            Err(error) => {
+                daemon::log_failure("vulcand", &error);
+                Exit::Failure
+            }
+        }
+    }))
+}
+
+impl Flags {
+    fn settings(&self) -> Result<Settings, String> {
+        if self.statsd_addr.as_ref().is_some_and(|it| !it.is_empty()) {
+            return Err("statsd is not supported; the API has `/metrics`".to_owned());
+        }
+        let prefix = self.etcd_key.trim_matches('/');
+        if prefix.is_empty() {
+            return Err("`-etcdKey` must name a directory".to_owned());
+        }
+        let certificate = self.cert_path.as_ref().map(|path| {
+            let text = read_key_file(path).map_err(|error| error.to_string())?;
+            certified_key(&text, &text)
+                .map_err(|why| format!("cannot use `{}`: {why}", path.display()))
+        });
+        let seal_key = self.seal_key.clone().filter(|it| !it.is_empty());
+        let seal_key = seal_key.or_else(|| environment::variable("VULCAND_SEAL_KEY"));
+        let folder = self
+            .state_dir
+            .clone()
+            .or_else(|| Some(environment::variable("STATE_DIRECTORY")?.into()));
+        let cannot_write =
+            |path: &PathBuf, error| format!("cannot write `{}`: {error}", path.display());
+        if let Some(folder) = &folder {
+            std::fs::create_dir_all(folder).map_err(|error| cannot_write(folder, error))?;
+        }
+        if let Some(path) = &self.pid_path {
+            std::fs::write(path, std::process::id().to_string())
+                .map_err(|error| cannot_write(path, error))?;
+        }
+        process::raise_descriptors().ok();
+        // Each client may also need a connection to a server.
+        let connections =
+            process::descriptors().unwrap_or(u64::MAX).saturating_sub(DESCRIPTORS_RESERVED) * 2 / 3;
+        Ok(Settings {
+            prefix: format!("/{prefix}"),
+            listen: self.default_listener.then(|| format!("{}:{}", self.interface, self.port)),
+            certificate: certificate.transpose()?,
+            api: format!("{}:{}", self.api_interface, self.api_port),
+            seal_key: seal_key.map(|text| text.parse()).transpose()?,
+            client_read: self.server_read_timeout,
+            client_write: self.server_write_timeout,
+            head_bytes_max: self.server_max_header_bytes as usize,
+            dial: self.endpoint_dial_timeout,
+            server_read: self.endpoint_read_timeout,
+            trusts_forwarded: self.trust_forward_header,
+            connections_max: usize::try_from(connections.clamp(16, CONNECTIONS_MAX)).unwrap_or(16),
+            saved: folder.map(|folder| folder.join("keys.json")),
+            access_log: self.access_log.clone(),
+            severity: self.log_severity,
+        })
+    }
+
+    /// Checks the way to the store. The result makes the clients, inside of the runtime.
+    fn world(&self) -> Result<impl FnOnce() -> World + use<>, String> {
+        let local = LocalStore::read(LOCAL);
+        let named = Some(self.etcd.join(","))
+            .filter(|it| !it.is_empty())
+            .or_else(|| local.endpoints.clone());
+        let urls = endpoints::parse(named.as_deref().unwrap_or(endpoints::DEFAULT))
+            .map_err(|it| it.to_string())?;
+        if urls.is_empty()
+            || (self.etcd_enable_tls && urls.iter().any(|it| !it.origin.is_encrypted()))
+        {
+            return Err(
+                "`-etcd` must name endpoints, and with `-etcdEnableTLS` only `https://`".to_owned()
+            );
+        }
+        let [authorities, certificate, key] =
+            [&self.etcd_ca_file, &self.etcd_cert_file, &self.etcd_key_file].map(Clone::clone);
+        let trust = if self.etcd_insecure_skip_verify { Trust::Anybody } else { Trust::Known };
+        let net = Arc::new(TokioNet::default());
+        let tls = local.complete(TlsFiles { authorities, certificate, key }, &urls);
+        let secured = tls.secure(net.clone(), trust).map_err(|error| error.to_string())?;
+        let password =
+            self.etcd_password.clone().or_else(|| environment::variable("VULCAND_ETCD_PASSWORD"));
+        let user = self.etcd_username.clone().map(|name| (name, password.unwrap_or_default()));
+        let (is_v3, has_services) = (self.etcd_api_ver == 3, self.services);
+        Ok(move || {
+            let mut http = HttpClient::new(secured.clone());
+            if let Some((name, password)) = &user {
+                http = http.with_user(name, password);
+            }
+            let v2: Arc<dyn Keys> = Arc::new(KeysClient::new(http, urls.clone()));
+            let keys = if is_v3 {
+                let list = urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                let login = user.map(|(user, password)| Login::Password { user, password });
+                let settings = v3::Settings { login, ..v3::Settings::of(urls) };
+                Arc::new(KeysV3::new(v3::Client::new(secured, Tasks::default(), settings), list))
+            } else {
+                v2.clone()
+            };
+            World { net, keys, services: has_services.then_some(v2) }
+        })
+    }
+}

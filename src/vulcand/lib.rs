@@ -1,0 +1,34 @@
+//! `vulcand`, the load balancer whose configuration is in the store, and its client `vctl`.
+//!
+//! ```text
+//!   vctl ─▶ api ─▶ store ─▶ follow ─▶ config ─▶ table ◀─ proxy ◀─ clients
+//!                    ▲        │        checks    index     │ middleware
+//!                  usage      └─▶ saved                    └─▶ servers
+//! ```
+//! `wire` has the keys and their JSON. `run` puts the parts together.
+//!
+//! **Not here:** the language of routes (`base::route`), and the health of services (the crate `fleet`).
+
+mod api;
+pub mod cli;
+mod config;
+mod follow;
+mod index;
+mod metrics;
+mod middleware;
+mod proxy;
+mod run;
+mod saved;
+mod settings;
+mod stats;
+mod table;
+#[cfg(test)]
+mod tests;
+mod usage;
+mod wire;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

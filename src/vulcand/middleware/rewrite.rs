@@ -1,0 +1,86 @@
+//! Changes the URL of a request, or sends the client to the changed one.
+
+use http::{HeaderName, HeaderValue, StatusCode, Uri, header};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+use regex::bytes::{Captures, Regex};
+
+use crate::middleware::Passing;
+use crate::proxy::{Answer, header_value};
+use crate::wire::middlewares;
+
+/// The one action of Go's templates that a replacement may have, up to the name of the header.
+const HEADER_ACTION: &str = ".Request.Header.Get";
+
+/// Characters of a header that are escaped in a URL.
+const NOT_IN_URLS: &AsciiSet =
+    &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'<').add(b'>').add(b'`');
+
+#[derive(Debug)]
+enum Piece {
+    /// Text, in which `$1` and `${name}` stand for groups.
+    Text(String),
+    Header(HeaderName),
+}
+
+#[derive(Debug)]
+pub(super) struct Rewrite {
+    regex: Regex,
+    replacement: Vec<Piece>,
+    redirects: bool,
+}
+
+impl Rewrite {
+    pub(super) fn new(settings: &middlewares::Rewrite) -> Result<Self, String> {
+        if settings.rewrite_body {
+            return Err("`RewriteBody` is not supported".to_owned());
+        }
+        header_value("Replacement", &settings.replacement)?;
+        let (mut replacement, mut rest) = (Vec::new(), settings.replacement.as_str());
+        while let Some((before, after)) = rest.split_once("{{") {
+            let action = after.split_once("}}").and_then(|(action, after)| {
+                let name = action.trim().strip_prefix(HEADER_ACTION)?.trim();
+                Some((name.trim_matches(['"', '`']).parse().ok()?, after))
+            });
+            let (name, after) = action.ok_or_else(|| {
+                format!("the only action in `Replacement` is `{{{{{HEADER_ACTION} \"NAME\"}}}}`")
+            })?;
+            replacement.extend([Piece::Text(before.to_owned()), Piece::Header(name)]);
+            rest = after;
+        }
+        replacement.push(Piece::Text(rest.to_owned()));
+        let regex = base::route::regex(&settings.regexp)?;
+        Ok(Self { regex, replacement, redirects: settings.redirect })
+    }
+
+    pub(super) fn before(&self, request: &mut Passing<'_>) -> Option<Answer> {
+        let headers = &request.head.headers;
+        let value =
+            |name: &HeaderName| headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default();
+        let target = request.head.uri.to_string();
+        let old =
+            [request.scheme.as_bytes(), b"://", value(&header::HOST), target.as_bytes()].concat();
+        let new = self.regex.replace_all(&old, |groups: &Captures<'_>| {
+            let mut text = Vec::new();
+            for piece in &self.replacement {
+                match piece {
+                    Piece::Text(with_groups) => groups.expand(with_groups.as_bytes(), &mut text),
+                    Piece::Header(name) => {
+                        text.extend(percent_encode(value(name), NOT_IN_URLS).flat_map(str::bytes));
+                    }
+                }
+            }
+            text
+        });
+        if *new == *old {
+            return None;
+        }
+        let (Ok(uri), Ok(location)) = (Uri::try_from(&*new), HeaderValue::from_bytes(&new)) else {
+            return Some(Answer::error(StatusCode::BAD_REQUEST, "the rewritten URL is not valid"));
+        };
+        if self.redirects {
+            return Some(Answer::redirect(location));
+        }
+        request.head.uri = crate::proxy::origin_form(&uri);
+        None
+    }
+}

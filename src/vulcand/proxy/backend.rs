@@ -1,0 +1,171 @@
+//! Servers, their idle connections, and whose turn it is.
+
+use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use http::HeaderValue;
+use tokio::time::Instant;
+
+use crate::lock;
+use crate::proxy::link::{Link, reach};
+use crate::proxy::{Proxy, Transport};
+use crate::stats::{Outcome, Stats};
+use crate::usage::Use;
+use base::url::Origin;
+
+/// Time for which a server is left out after its first failure. It doubles with each further one.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// Time for which an idle connection is kept.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
+/// Time without any response after which a server with a waiting request is probed.
+pub(super) const SILENCE: Duration = Duration::from_secs(1);
+/// Time limit of a probe. It allows for one lost packet.
+const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(crate) struct Backend {
+    servers: Vec<Arc<Server>>,
+    turn: AtomicUsize,
+}
+
+impl Backend {
+    pub(crate) const fn new(servers: Vec<Arc<Server>>) -> Self {
+        Self { servers, turn: AtomicUsize::new(0) }
+    }
+
+    pub(crate) fn servers(&self) -> &[Arc<Server>] {
+        &self.servers
+    }
+
+    /// Returns the next server that is not among the `tried`. One that is left out comes only if there is
+    /// no other.
+    pub(super) fn pick(&self, tried: &[Origin], now: Instant) -> Option<Arc<Server>> {
+        let count = self.servers.len();
+        let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(count)?;
+        let in_turn = (0..count).map(|step| (step, &self.servers[(first + step) % count]));
+        let mut untried = in_turn.filter(|(_, server)| !tried.contains(&server.origin));
+        let (skipped, server) =
+            untried.clone().find(|(_, it)| it.takes_turn(now)).or_else(|| untried.next())?;
+        if skipped > 0 {
+            self.turn.fetch_add(skipped, Ordering::Relaxed);
+        }
+        Some(server.clone())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    pub(crate) stats: Stats,
+    /// End and length of the time for which it is left out; `None` if its last answer has come.
+    pub(crate) pause: Option<(Instant, Duration)>,
+    answered_at: Option<Instant>,
+    probed_at: Option<Instant>,
+    /// Time at which a probe found no machine.
+    vanished_at: Option<Instant>,
+}
+
+/// Server of a backend. A request holds it until its response has ended.
+#[derive(Debug)]
+pub(crate) struct Server {
+    pub(crate) id: String,
+    pub(crate) origin: Origin,
+    pub(crate) transport: Arc<Transport>,
+    pub(crate) health: Mutex<Health>,
+    /// Its own name, for `Host`.
+    pub(super) host: HeaderValue,
+    #[expect(clippy::vec_box, reason = "a link is large, and moves with each request")]
+    idle: Mutex<Vec<Box<Link>>>,
+    _use: Option<Use>,
+}
+
+impl Server {
+    pub(crate) fn new(
+        id: &str,
+        origin: Origin,
+        transport: Arc<Transport>,
+        used: Option<Use>,
+    ) -> Self {
+        let host = origin.host_header().try_into().unwrap_or(HeaderValue::from_static(""));
+        let (health, idle) = Default::default();
+        Self { id: id.to_owned(), origin, transport, health, host, idle, _use: used }
+    }
+
+    /// Returns `false` while it is left out. After the pause, one request at a time tries it.
+    fn takes_turn(&self, now: Instant) -> bool {
+        let Some((until, _)) = &mut lock(&self.health).pause else { return true };
+        let is_over = now >= *until;
+        if is_over {
+            *until = now + PAUSE_MIN;
+        }
+        is_over
+    }
+
+    pub(super) fn record(&self, outcome: &Outcome) {
+        let mut health = lock(&self.health);
+        health.stats.record(outcome);
+        if !outcome.is_network_error {
+            health.answered_at = Some(outcome.at);
+            if health.pause.take().is_some() {
+                tracing::info!(server = %self.origin, "server answers again");
+            }
+        }
+    }
+
+    /// Leaves it out for a while.
+    pub(super) fn pause(&self, why: &dyn std::fmt::Display) {
+        let pause = &mut lock(&self.health).pause;
+        if pause.is_none() {
+            tracing::warn!(server = %self.origin, %why, "server is left out");
+        }
+        let time = pause.map_or(PAUSE_MIN, |(_, time)| (time * 2).min(PAUSE_MAX));
+        *pause = Some((Instant::now() + time, time));
+    }
+
+    /// Returns `true` if its machine has vanished after `since`. Nothing ends the connections to a machine
+    /// that has lost its power, so a silent server is probed with a new one.
+    pub(super) fn has_vanished(self: &Arc<Self>, since: Instant, proxy: &Proxy) -> bool {
+        let (mut health, now) = (lock(&self.health), Instant::now());
+        let is_older = |at: Option<Instant>, time| at.is_none_or(|at| now - at >= time);
+        if is_older(health.answered_at, SILENCE) && is_older(health.probed_at, PROBE_INTERVAL) {
+            health.probed_at = Some(now);
+            let (server, net) = (self.clone(), proxy.net.clone());
+            proxy.tasks.spawn_short(async move {
+                // A server that refuses may be finishing its last requests.
+                let refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+                let failure = reach(&*net, &server.origin, PROBE_DEADLINE).await.err();
+                if let Some(error) = failure.filter(|it| !refused(it)) {
+                    lock(&server.idle).clear();
+                    lock(&server.health).vanished_at = Some(Instant::now());
+                    server.pause(&error);
+                }
+            });
+        }
+        health.vanished_at.is_some_and(|at| at > since)
+    }
+
+    /// Returns the idle connection that was used last.
+    pub(super) fn take_link(&self) -> Option<Box<Link>> {
+        loop {
+            let mut link = lock(&self.idle).pop()?;
+            if link.is_usable() {
+                return Some(link);
+            }
+        }
+    }
+
+    pub(super) fn keep_link(&self, link: Box<Link>) {
+        let mut idle = lock(&self.idle);
+        if idle.len() < self.transport.idle_max {
+            idle.push(link);
+        }
+    }
+
+    /// Closes idle connections that are old, or that the server has closed.
+    pub(crate) fn sweep(&self, now: Instant) {
+        lock(&self.idle).retain_mut(|link| now - link.used_at < IDLE_TIME_MAX && link.is_usable());
+    }
+}

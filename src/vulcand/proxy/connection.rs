@@ -1,0 +1,260 @@
+//! Serves the connection of a client.
+//!
+//! ```text
+//!   TLS ─▶ parked: waits for bytes ─┬─▶ HTTP/1.1 ─ idle ─▶ parked
+//!                                   └─▶ HTTP/2
+//! ```
+//! A parked connection has none of hyper's buffers. One timer looks at the [`Activity`] of a connection that
+//! is not parked, so a request needs no timer of its own.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::HeaderValue;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::proxy::activity::{Activity, WatchedIo};
+use crate::proxy::listeners::Entrance;
+use crate::proxy::reply::Reply;
+use crate::proxy::{Proxy, request};
+use base::metrics::GaugeGuard;
+use base::net::Io;
+use base::tasks::Tasks;
+
+/// Time without activity after which a connection is parked.
+const IDLE_TICK: Duration = Duration::from_millis(20);
+/// Time between two looks at any other connection.
+const BUSY_TICK: Duration = Duration::from_millis(500);
+/// Least limit of hyper's buffer: its default. Large bodies need it for their speed.
+const BUFFER_BYTES: usize = 408 << 10;
+/// Most concurrent requests on a connection of HTTP/2.
+const STREAMS_MAX: u32 = 250;
+/// Time between two pings on a silent connection of HTTP/2.
+const PING_INTERVAL: Duration = Duration::from_mins(1);
+const TOO_SLOW: &[u8] =
+    b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+
+/// Connection of a client, as its requests see it.
+pub(super) struct Client {
+    pub(super) entrance: Arc<Entrance>,
+    /// IP address; empty for a unix socket.
+    pub(super) address: HeaderValue,
+    pub(super) is_encrypted: bool,
+    pub(super) activity: Activity,
+    _counted: (OwnedSemaphorePermit, GaugeGuard),
+}
+
+impl Client {
+    pub(super) fn new(
+        entrance: Arc<Entrance>,
+        ip: Option<IpAddr>,
+        permit: OwnedSemaphorePermit,
+    ) -> Arc<Self> {
+        let address = ip.and_then(|ip| ip.to_canonical().to_string().try_into().ok());
+        let is_encrypted = entrance.door.borrow().tls.is_some();
+        Arc::new(Self {
+            address: address.unwrap_or(HeaderValue::from_static("")),
+            is_encrypted,
+            activity: Activity::default(),
+            _counted: (permit, entrance.proxy.connections.enter()),
+            entrance,
+        })
+    }
+
+    pub(super) fn proxy(&self) -> &Arc<Proxy> {
+        &self.entrance.proxy
+    }
+
+    /// Returns `true` if its listener is gone, or speaks the other protocol now.
+    fn is_dismissed(&self) -> bool {
+        self.entrance.closed.is_cancelled()
+            || self.entrance.door.borrow().tls.is_some() != self.is_encrypted
+    }
+}
+
+/// Serves a connection until it ends. The boxes keep the task small while it is parked.
+pub(super) async fn serve(io: Box<dyn Io>, client: Arc<Client>) {
+    let Some(mut io) = Box::pin(secure(io, client)).await else { return };
+    let mut is_first = true;
+    while has_bytes(&mut io).await {
+        if std::mem::take(&mut is_first) && io.unread.starts_with(b"PRI ") {
+            return Box::pin(serve_http2(io)).await;
+        }
+        let Some(idle) = Box::pin(serve_http1(io)).await else { return };
+        io = idle;
+    }
+    Box::pin(timeout(BUSY_TICK, io.shutdown())).await.ok();
+}
+
+async fn secure(mut io: Box<dyn Io>, client: Arc<Client>) -> Option<Box<WatchedIo>> {
+    if client.is_encrypted {
+        let acceptor = client.entrance.door.borrow().tls.clone()?;
+        let handshake = timeout(client.proxy().settings.client_read, acceptor.accept(io));
+        let secured = client.entrance.closed.run_until_cancelled(handshake).await?.ok()?;
+        io = Box::new(secured.inspect_err(|error| tracing::debug!(%error, "no handshake")).ok()?);
+    }
+    Some(Box::new(WatchedIo::new(io, client)))
+}
+
+/// Waits for the next request.
+async fn has_bytes(io: &mut WatchedIo) -> bool {
+    let entrance = io.client.entrance.clone();
+    let mut too_long = pin!(sleep(entrance.proxy.settings.client_read));
+    let mut closed = pin!(entrance.closed.cancelled());
+    poll_fn(|context| match io.poll_bytes(context) {
+        Poll::Pending if closed.as_mut().poll(context).is_ready() => Poll::Ready(false),
+        Poll::Pending => too_long.as_mut().poll(context).map(|()| false),
+        ready @ Poll::Ready(_) => ready,
+    })
+    .await
+}
+
+/// State of a connection at a look.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Look {
+    /// Something has happened since the last look.
+    Moving,
+    /// A request waits for its server.
+    Working,
+    /// The client does not take its response.
+    Blocked,
+    /// The client has sent a part of a head.
+    Heading,
+    Idle,
+}
+
+impl Look {
+    fn at(activity: &Activity) -> Self {
+        if activity.has_moved.swap(false, Relaxed) {
+            Self::Moving
+        } else if activity.is_blocked.load(Relaxed) || activity.offered.load(Relaxed) > 0 {
+            Self::Blocked
+        } else if activity.requests.load(Relaxed) > 0 {
+            Self::Working
+        } else if activity.has_head.load(Relaxed) {
+            Self::Heading
+        } else {
+            Self::Idle
+        }
+    }
+}
+
+/// Drives a connection until `is_over` says so of a look and its duration. Returns that look, or `None` if
+/// the connection has ended. It is shut down after its requests if its listener is gone.
+async fn watch<C: Future>(
+    mut served: Pin<&mut C>,
+    shut_down: fn(Pin<&mut C>),
+    client: &Client,
+    is_over: impl Fn(Look, Duration) -> bool,
+) -> Option<Look> {
+    let mut tick = pin!(sleep(IDLE_TICK));
+    let (mut last, mut since, mut is_dismissed) = (Look::Moving, Instant::now(), false);
+    loop {
+        tokio::select! {
+            biased;
+            _ = served.as_mut() => return None,
+            () = tick.as_mut() => {}
+        }
+        let (look, now) = (Look::at(&client.activity), Instant::now());
+        if std::mem::replace(&mut last, look) != look {
+            since = now;
+        }
+        if !is_dismissed && client.is_dismissed() {
+            is_dismissed = true;
+            shut_down(served.as_mut());
+        } else if is_over(look, now - since) {
+            return Some(look).filter(|_| !is_dismissed);
+        }
+        let may_rest = look == Look::Moving && client.activity.requests.load(Relaxed) == 0;
+        tick.as_mut().reset(now + if may_rest { IDLE_TICK } else { BUSY_TICK });
+    }
+}
+
+/// Serves requests. Returns the connection when it is idle.
+async fn serve_http1(io: Box<WatchedIo>) -> Option<Box<WatchedIo>> {
+    let client = io.client.clone();
+    let settings = &client.proxy().settings;
+    let service = service_fn(|request| respond(&client, request));
+    let mut served = http1::Builder::new()
+        .title_case_headers(true)
+        .header_read_timeout(None)
+        .max_header_size(settings.head_bytes_max)
+        .max_buf_size(settings.head_bytes_max.max(BUFFER_BYTES))
+        .serve_connection(TokioIo::new(io), service)
+        .with_upgrades();
+    let is_over = |look, time| match look {
+        Look::Moving | Look::Working => false,
+        Look::Blocked => time >= settings.client_write,
+        Look::Heading => time >= settings.client_read,
+        Look::Idle => true,
+    };
+    let shut_down = http1::UpgradeableConnection::graceful_shutdown;
+    let look = watch(Pin::new(&mut served), shut_down, &client, is_over).await?;
+    let parts = served.into_parts()?;
+    let mut io = parts.io.into_inner();
+    if look == Look::Heading {
+        timeout(BUSY_TICK, async { io.write_all(TOO_SLOW).await.and(io.shutdown().await) })
+            .await
+            .ok();
+    }
+    // A copy, because the original would keep the whole buffer.
+    io.unread = [parts.read_buf, io.unread].concat().into();
+    (look == Look::Idle).then_some(io)
+}
+
+async fn serve_http2(mut io: Box<WatchedIo>) {
+    io.is_http2 = true;
+    let client = io.client.clone();
+    let Proxy { settings, tasks, .. } = &**client.proxy();
+    let service = service_fn(|request| respond(&client, request));
+    let served = http2::Builder::new(Executor(tasks.clone()))
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(settings.head_bytes_max.try_into().unwrap_or(u32::MAX))
+        .serve_connection(TokioIo::new(io), service);
+    let mut served = pin!(served);
+    let is_over = |look, time| match look {
+        Look::Moving | Look::Working => false,
+        Look::Blocked => time >= settings.client_write,
+        Look::Heading | Look::Idle => time >= settings.client_read,
+    };
+    let shut_down = http2::Connection::graceful_shutdown;
+    if watch(served.as_mut(), shut_down, &client, is_over)
+        .await
+        .is_some_and(|it| it != Look::Blocked)
+    {
+        // A request may be on its way.
+        shut_down(served.as_mut());
+        watch(served, |_| (), &client, is_over).await;
+    }
+}
+
+fn respond(
+    client: &Arc<Client>,
+    request: http::Request<hyper::body::Incoming>,
+) -> impl Future<Output = Result<http::Response<Reply>, Infallible>> + use<> {
+    let running = request::Running::begin(client.clone());
+    request::respond(running, request)
+}
+
+/// Runs the requests of HTTP/2.
+#[derive(Clone)]
+struct Executor(Tasks);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, work: F) {
+        self.0.spawn_short(work);
+    }
+}

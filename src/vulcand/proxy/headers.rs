@@ -1,0 +1,159 @@
+//! Headers that end at a proxy, and those that it adds.
+
+use http::header::{self, Entry};
+use http::request::Parts;
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
+
+use crate::proxy::Answer;
+
+pub(super) const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(super) const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const SERVER: HeaderName = HeaderName::from_static("x-forwarded-server");
+
+/// Converts a setting that becomes a header.
+pub(crate) fn header_value(setting: &str, text: &str) -> Result<HeaderValue, String> {
+    HeaderValue::from_bytes(text.as_bytes())
+        .map_err(|_| format!("`{setting}` has a line break or another control character"))
+}
+
+/// Returns the path and the query of a URL.
+pub(crate) fn origin_form(uri: &Uri) -> Uri {
+    let target = uri.path_and_query().filter(|it| it.as_str().starts_with('/')).cloned();
+    let only_query = || format!("/?{}", uri.query()?).parse().ok();
+    target.or_else(only_query).unwrap_or(PathAndQuery::from_static("/")).into()
+}
+
+/// Checks a request of any version, and turns it into one of HTTP/1.1 for a server. Returns `true` if it
+/// asks for a WebSocket.
+pub(super) fn normalize(head: &mut Parts, had_length: bool) -> Result<bool, Answer> {
+    let bad = |cause| Err(Answer::error(StatusCode::BAD_REQUEST, cause));
+    if head.method == Method::CONNECT {
+        return Err(Answer::error(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not served"));
+    }
+    if let Some(authority) = head.uri.authority() {
+        let Ok(host) = authority.as_str().try_into() else { return bad("the host is not valid") };
+        head.headers.insert(header::HOST, host);
+        head.uri = origin_form(&head.uri);
+    }
+    let mut hosts = head.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
+    match (hosts.next(), hosts.next()) {
+        (None, _) if head.version == Version::HTTP_10 => {}
+        (Some(host), None) if is_host(host) => {}
+        _ => return bad("a request must have one valid Host"),
+    }
+    if head.version == Version::HTTP_2 {
+        join(&mut head.headers, header::COOKIE, b"; ");
+    }
+    head.version = Version::HTTP_11;
+    if !head.headers.keys().any(|name| is_of_one_hop(name) || name == header::EXPECT) {
+        return Ok(false);
+    }
+    let headers = &mut head.headers;
+    let codings = || headers.get_all(header::TRANSFER_ENCODING).iter();
+    if had_length && codings().next().is_some() {
+        return bad("a request may not have both Content-Length and Transfer-Encoding");
+    }
+    if codings()
+        .enumerate()
+        .any(|(at, it)| at > 0 || !it.as_bytes().eq_ignore_ascii_case(b"chunked"))
+    {
+        return Err(Answer::error(
+            StatusCode::NOT_IMPLEMENTED,
+            "the only Transfer-Encoding is chunked",
+        ));
+    }
+    // After an upgrade to another protocol, such as `h2c`, requests would get past the routes.
+    let is_websocket = headers
+        .get(header::UPGRADE)
+        .is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    headers.remove(header::EXPECT);
+    remove_of_one_hop(headers);
+    if is_websocket {
+        ask_for_websocket(headers);
+    }
+    Ok(is_websocket)
+}
+
+fn is_host(host: &[u8]) -> bool {
+    let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    host.iter().all(is_plain) || (!host.contains(&b'@') && Authority::try_from(host).is_ok())
+}
+
+pub(super) fn ask_for_websocket(headers: &mut HeaderMap) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+fn is_of_one_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "proxy-authorization"
+            | "te"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
+
+/// Removes the headers that concern only one connection (RFC 9110, section 7.6.1).
+pub(super) fn remove_of_one_hop(headers: &mut HeaderMap) {
+    while let Some(name) = headers.keys().find(|name| is_of_one_hop(name)).cloned() {
+        if name == header::CONNECTION {
+            join(headers, header::CONNECTION, b",");
+        } else if name == header::TRANSFER_ENCODING {
+            headers.remove(header::CONTENT_LENGTH);
+        }
+        let value =
+            headers.remove(&name).filter(|it| name == header::CONNECTION && it != "keep-alive");
+        let named = value.iter().filter_map(|it| it.to_str().ok()).flat_map(|it| it.split(','));
+        for name in named.map(str::trim).filter(|it| !it.eq_ignore_ascii_case("host")) {
+            headers.remove(name);
+        }
+    }
+}
+
+/// Puts all values of a header into one line.
+fn join(headers: &mut HeaderMap, name: HeaderName, separator: &[u8]) {
+    let Entry::Occupied(mut entry) = headers.entry(name) else { return };
+    if entry.iter().nth(1).is_some() {
+        let joined = entry.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(separator);
+        entry.insert(HeaderValue::from_bytes(&joined).expect("its parts are values"));
+    }
+}
+
+/// Removes what a client says about earlier proxies. Some servers read `_` as `-`.
+pub(super) fn distrust(headers: &mut HeaderMap) {
+    let is_claim = |name: &&HeaderName| {
+        let begins = |start: &str| {
+            let mut bytes = name.as_str().bytes().map(|it| if it == b'_' { b'-' } else { it });
+            start.bytes().all(|byte| bytes.next() == Some(byte))
+        };
+        begins("x-forwarded-") || begins("x-real-ip") || *name == header::FORWARDED
+    };
+    for name in headers.keys().filter(is_claim).cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+/// Tells the server who has asked for what.
+pub(super) fn add_forwarded(
+    headers: &mut HeaderMap,
+    client: &HeaderValue,
+    scheme: &'static str,
+    own_name: &HeaderValue,
+) {
+    if !client.is_empty() && headers.append(FOR, client.clone()) {
+        join(headers, FOR, b", ");
+    }
+    if let Some(host) = headers.get(header::HOST).cloned() {
+        headers.entry(HOST).or_insert(host);
+    }
+    headers.entry(PROTO).or_insert(HeaderValue::from_static(scheme));
+    if !own_name.is_empty() {
+        headers.insert(SERVER, own_name.clone());
+    }
+}

@@ -1,0 +1,154 @@
+//! Connection to a server. It has no task: the request that holds it drives it.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use hyper::client::conn::http1::{Builder, SendRequest};
+use hyper_util::rt::TokioIo;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::proxy::port::protocols;
+use crate::proxy::upload::Upload;
+use crate::settings::Settings;
+use crate::wire::BackendSettings;
+use base::go_duration;
+use base::net::tls::{Authorities, ClientTls, ClientTlsOptions};
+use base::net::{Alpn, Io, Net, dial, within};
+use base::url::{Origin, Url};
+
+/// Default of `MaxIdleConnsPerHost`.
+const IDLE_MAX: usize = 256;
+/// Default of `TLSHandshake`.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(10);
+/// Most headers of a response.
+const HEADERS_MAX: usize = 256;
+/// Longest time limit.
+const TIME_MAX: Duration = Duration::from_hours(24 * 7);
+
+/// Parses the URL of a server.
+pub(crate) fn server_origin(text: &str) -> Result<Origin, String> {
+    match text.parse::<Url>() {
+        Ok(Url { origin: origin @ Origin::Tcp { .. }, target }) if target == "/" => Ok(origin),
+        _ => Err("`URL` is not `http://HOST:PORT` or `https://HOST:PORT`".to_owned()),
+    }
+}
+
+/// Settings of the connections of a backend.
+#[derive(Debug)]
+pub(crate) struct Transport {
+    pub(super) dial: Duration,
+    handshake: Duration,
+    /// Time limit for the head of a response, and for each piece of its body.
+    pub(super) read: Duration,
+    pub(super) idle_max: usize,
+    /// `None` for the defaults of the network.
+    tls: Option<ClientTls>,
+}
+
+impl Transport {
+    pub(crate) fn new(backend: &BackendSettings, daemon: &Settings) -> Result<Self, String> {
+        let time = |name, text: &str, default| match go_duration::parse(text) {
+            Some(time) if !time.is_zero() => Ok(time.min(TIME_MAX)),
+            None if !text.is_empty() => Err(format!("`{name}` is no time such as `5s`")),
+            Some(_) | None => Ok(default),
+        };
+        let BackendSettings { timeouts, keep_alive, tls } = backend;
+        let tls = tls.as_ref().map(|tls| {
+            let authorities =
+                if tls.insecure_skip_verify { Authorities::Anybody } else { Authorities::System };
+            let options = |protocols| ClientTlsOptions { authorities, identity: None, protocols };
+            protocols(tls).map(options).map(ClientTls::new)
+        });
+        Ok(Self {
+            dial: time("Dial", &timeouts.dial, daemon.dial)?,
+            handshake: time("TLSHandshake", &timeouts.tls_handshake, HANDSHAKE_TIME)?,
+            read: time("Read", &timeouts.read, daemon.server_read)?,
+            idle_max: Some(keep_alive.max_idle_conns_per_host)
+                .filter(|it| *it > 0)
+                .unwrap_or(IDLE_MAX),
+            tls: tls.transpose()?,
+        })
+    }
+}
+
+/// Opens a TCP connection.
+pub(super) async fn reach(
+    net: &dyn Net,
+    origin: &Origin,
+    patience: Duration,
+) -> io::Result<Box<dyn Io>> {
+    let Origin::Tcp { host, port, .. } = origin else {
+        return Err(io::ErrorKind::Unsupported.into());
+    };
+    dial(net, host, *port, Some(Instant::now() + patience)).await
+}
+
+pub(super) struct Link {
+    pub(super) sender: SendRequest<Upload>,
+    /// `None` after the end of the connection.
+    driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>,
+    timer: Pin<Box<Sleep>>,
+    /// Time at which its last request began.
+    pub(super) used_at: Instant,
+}
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Link")
+    }
+}
+
+impl Link {
+    pub(super) async fn open(
+        net: &dyn Net,
+        origin: &Origin,
+        transport: &Transport,
+    ) -> io::Result<Box<Self>> {
+        let mut io = reach(net, origin, transport.dial).await?;
+        if origin.is_encrypted() {
+            let (name, until) = (origin.server_name(), Some(Instant::now() + transport.handshake));
+            io = match &transport.tls {
+                Some(tls) => within(until, tls.secure(io, name, Alpn::Unnamed)).await??,
+                None => within(until, net.secure(io, name, Alpn::Unnamed)).await??,
+            };
+        }
+        let begun = Builder::new()
+            .title_case_headers(true)
+            .max_headers(HEADERS_MAX)
+            .handshake(TokioIo::new(io))
+            .await;
+        let (sender, driver) = begun.map_err(io::Error::other)?;
+        let (driver, timer) = (Box::pin(driver.with_upgrades()), Box::pin(sleep(transport.read)));
+        Ok(Box::new(Self { sender, driver: Some(driver), timer, used_at: Instant::now() }))
+    }
+
+    /// Reads and writes what is possible. Ready at the end of the connection; its errors go to the request.
+    pub(super) fn drive(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if let Some(driver) = &mut self.driver {
+            ready!(driver.as_mut().poll(context)).ok();
+            self.driver = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Returns `true` if the last exchange is complete, and the server has not closed the connection.
+    pub(super) fn is_usable(&mut self) -> bool {
+        self.drive(&mut Context::from_waker(Waker::noop())).is_pending() && self.sender.is_ready()
+    }
+
+    /// Waits until `at`. Nearly all deadlines are met, so the timer is only moved when it is too early.
+    pub(super) fn poll_until(&mut self, context: &mut Context<'_>, at: Instant) -> Poll<()> {
+        if self.timer.deadline() > at {
+            self.timer.as_mut().reset(at);
+        }
+        loop {
+            ready!(self.timer.as_mut().poll(context));
+            if self.timer.deadline() >= at {
+                return Poll::Ready(());
+            }
+            self.timer.as_mut().reset(at);
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Opens and closes the listeners. One that keeps its address keeps its socket and its connections.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::config::Checked;
+use crate::follow::Follower;
+use crate::lock;
+use crate::proxy::connection::{self, Client};
+use crate::proxy::{Port, Proxy};
+use crate::wire::Kind;
+use base::limits::CONNECT_DEADLINE;
+use base::net::{Address, Incoming, Net, first_address, within};
+
+/// Time between two attempts to open a listener.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Pause after a failed accept. The usual cause is that the process has no free descriptor.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Listens at `HOST:PORT`, at all addresses for `:PORT`, or at the path of a unix socket.
+pub(crate) async fn bind(net: &dyn Net, address: &str) -> io::Result<Box<dyn Incoming>> {
+    if address.starts_with('/') {
+        return net.bind(&Address::Unix(address.into())).await;
+    }
+    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+    let (host, port) = parts.ok_or(io::ErrorKind::InvalidInput)?;
+    let at = async |ip| net.bind(&Address::Tcp(SocketAddr::new(ip, port))).await;
+    if !host.is_empty() {
+        let until = Some(Instant::now() + CONNECT_DEADLINE);
+        return at(within(until, first_address(net, host)).await??).await;
+    }
+    match at(Ipv6Addr::UNSPECIFIED.into()).await {
+        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+            at(Ipv4Addr::UNSPECIFIED.into()).await
+        }
+        bound => bound,
+    }
+}
+
+/// Settings of an open listener.
+#[derive(Clone)]
+pub(super) struct Door {
+    pub(super) port: Arc<Port>,
+    pub(super) tls: Option<TlsAcceptor>,
+}
+
+/// What the connections of a listener share.
+pub(super) struct Entrance {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) door: watch::Receiver<Door>,
+    /// Cancelled when the listener is closed. Its connections end after their requests.
+    pub(super) closed: CancellationToken,
+}
+
+pub(crate) struct Listeners {
+    proxy: Arc<Proxy>,
+    permits: Arc<Semaphore>,
+    /// Listener of the command line. A key with the same address takes its place.
+    default: Option<Arc<Port>>,
+    /// By address.
+    open: BTreeMap<String, (watch::Sender<Door>, DropGuard)>,
+    /// For each listener of the keys, why it is not open.
+    pub(crate) states: watch::Sender<BTreeMap<String, Option<String>>>,
+}
+
+impl Listeners {
+    pub(crate) fn new(proxy: Arc<Proxy>) -> Self {
+        let permits = Arc::new(Semaphore::new(proxy.settings.connections_max));
+        Self {
+            proxy,
+            permits,
+            default: None,
+            open: BTreeMap::new(),
+            states: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) async fn open_default(&mut self, port: Port) -> Result<(), String> {
+        let port = self.default.insert(Arc::new(port)).clone();
+        self.open(port).await
+    }
+
+    /// Follows the listeners of the configuration. Never returns.
+    pub(crate) async fn run(mut self, follower: Arc<Follower>) {
+        let mut changes = follower.listeners.subscribe();
+        loop {
+            let port = |(id, entry): (&str, &crate::config::Entry)| {
+                let Checked::Listener(port) = &entry.checked else { return None };
+                Some((id.to_owned(), port.clone()))
+            };
+            let wanted = lock(&follower.config)
+                .list(Kind::Listener, "")
+                .into_iter()
+                .filter_map(port)
+                .collect();
+            let patience = if self.apply(wanted).await { Duration::MAX } else { RETRY_DELAY };
+            timeout(patience, changes.changed()).await.ok();
+        }
+    }
+
+    /// Returns `true` if all listeners are open.
+    async fn apply(&mut self, wanted: Vec<(String, Arc<Port>)>) -> bool {
+        let is_wanted = |address: &str| wanted.iter().any(|(_, port)| port.address == address);
+        let default = self.default.clone().filter(|port| !is_wanted(&port.address));
+        self.open
+            .retain(|at, _| is_wanted(at) || default.as_ref().is_some_and(|it| it.address == *at));
+        let (mut states, mut owners) = (BTreeMap::new(), BTreeMap::new());
+        for (id, port) in wanted.iter().cloned().chain(default.map(|it| ("default".to_owned(), it)))
+        {
+            let problem = match owners.entry(port.address.clone()).or_insert_with(|| id.clone()) {
+                owner if *owner == id => self.open(port).await.err(),
+                owner => Some(format!("the listener {owner:?} has the same address")),
+            };
+            if problem.is_some() && self.states.borrow().get(&id) != Some(&problem) {
+                tracing::warn!(listener = id, why = problem, "listener is not open");
+            }
+            states.insert(id, problem);
+        }
+        let are_open = states.values().all(Option::is_none);
+        self.states.send_replace(states);
+        are_open
+    }
+
+    async fn open(&mut self, port: Arc<Port>) -> Result<(), String> {
+        let known = self.open.get(&port.address).map(|(door, _)| door);
+        if known.is_some_and(|door| Arc::ptr_eq(&door.borrow().port, &port)) {
+            return Ok(());
+        }
+        let address = port.address.clone();
+        let door = Door { tls: port.acceptor(self.proxy.table.clone())?, port };
+        if let Some(known) = known {
+            known.send_replace(door);
+            return Ok(());
+        }
+        let incoming = bind(&*self.proxy.net, &address).await;
+        let incoming =
+            incoming.map_err(|error| format!("cannot listen on `{address}`: {error}"))?;
+        tracing::info!(address = %incoming.local(), "listening");
+        let ((sender, door), closed) =
+            (watch::channel(door), self.proxy.tasks.stopping().child_token());
+        self.open.insert(address, (sender, closed.clone().drop_guard()));
+        let entrance =
+            Arc::new(Entrance { proxy: self.proxy.clone(), door, closed: closed.clone() });
+        let accepting = accept(incoming, entrance, self.permits.clone());
+        self.proxy.tasks.spawn_short(async move {
+            closed.run_until_cancelled(accepting).await;
+        });
+        Ok(())
+    }
+}
+
+/// Accepts connections. Beyond their limit, they wait in the queue of the kernel.
+async fn accept(mut incoming: Box<dyn Incoming>, entrance: Arc<Entrance>, permits: Arc<Semaphore>) {
+    loop {
+        match incoming.accept().await {
+            Ok((io, caller)) => {
+                let Ok(permit) = permits.clone().acquire_owned().await else { return };
+                let client = Client::new(entrance.clone(), caller.ip(), permit);
+                entrance.proxy.tasks.spawn_short(connection::serve(io, client));
+            }
+            Err(error) => {
+                tracing::warn!(%error, address = %incoming.local(), "cannot accept a connection");
+                sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Settings of a frontend, and the decision to repeat a request.
+
+use http::{HeaderValue, Method};
+
+use crate::proxy::header_value;
+use crate::settings::Settings;
+use crate::stats::Outcome;
+use crate::wire::Frontend;
+use base::route::Route;
+use base::route::expression::{Call, Constant, Expression, Operator};
+
+/// Default of `MaxMemBodyBytes`.
+const KEPT_BYTES: u64 = 64 << 10;
+/// Largest value of `MaxMemBodyBytes` that has an effect.
+const KEPT_BYTES_MAX: u64 = 16 << 20;
+
+/// Term of a failover predicate.
+#[derive(Debug)]
+enum Test {
+    NetworkError,
+    Attempts(Operator, f64),
+    Status(Operator, f64),
+    Method(Operator, String),
+}
+
+impl Test {
+    fn of(Call { name, arguments, comparison }: Call) -> Result<Self, String> {
+        match (name.as_str(), arguments.len(), comparison) {
+            ("IsNetworkError", 0, None) => Ok(Self::NetworkError),
+            ("Attempts", 0, Some((is, Constant::Number(count)))) => Ok(Self::Attempts(is, count)),
+            ("ResponseCode", 0, Some((is, Constant::Number(code)))) => Ok(Self::Status(is, code)),
+            ("RequestMethod", 0, Some((is, Constant::Text(name)))) => Ok(Self::Method(is, name)),
+            _ => Err(format!(
+                "`{name}` is none of `IsNetworkError()`, `Attempts() <= 1`, `ResponseCode() == 503` and \
+                 `RequestMethod() == \"GET\"`"
+            )),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Policy {
+    pub(super) id: String,
+    pub(crate) route: Route,
+    pub(crate) backend: String,
+    failover: Option<Expression<Test>>,
+    pub(super) body_bytes_max: u64,
+    /// Longest body that is kept for another attempt.
+    pub(super) kept_bytes_max: u64,
+    /// Value of `X-Forwarded-Server`; may be empty.
+    pub(super) own_name: HeaderValue,
+    pub(super) trusts_forwarded: bool,
+    /// `false` if servers get their own name as `Host`.
+    pub(super) passes_host: bool,
+}
+
+impl Policy {
+    pub(crate) fn new(frontend: &Frontend, daemon: &Settings) -> Result<Self, String> {
+        let Frontend { id, route, backend_id, settings, .. } = frontend;
+        if backend_id.is_empty() {
+            return Err("`BackendId` is missing".to_owned());
+        }
+        let predicate = Some(&settings.failover_predicate).filter(|it| !it.is_empty());
+        let failover = predicate.map(|text| Expression::parse(text, Test::of)).transpose();
+        let or = |bytes, default| if bytes == 0 { default } else { bytes };
+        let kept = or(settings.limits.max_mem_body_bytes, KEPT_BYTES).min(KEPT_BYTES_MAX);
+        Ok(Self {
+            id: id.clone(),
+            route: Route::parse(route).map_err(|why| format!("`Route`: {why}"))?,
+            backend: backend_id.clone(),
+            failover: failover.map_err(|why| format!("`FailoverPredicate`: {why}"))?,
+            body_bytes_max: or(settings.limits.max_body_bytes, u64::MAX),
+            kept_bytes_max: if settings.stream { 0 } else { kept },
+            own_name: header_value("Hostname", &settings.hostname)?,
+            trusts_forwarded: settings.trust_forward_header || daemon.trusts_forwarded,
+            passes_host: settings.pass_host_header.unwrap_or(true),
+        })
+    }
+
+    /// Returns `false` if no request with this method is sent twice.
+    pub(super) fn may_repeat(&self, method: &Method) -> bool {
+        self.failover.is_some() || method.is_idempotent()
+    }
+
+    /// Returns `true` if a request that a server may have received should go to another one.
+    pub(super) fn repeats(&self, method: &Method, attempts: u8, outcome: &Outcome) -> bool {
+        let Some(failover) = &self.failover else {
+            return outcome.is_network_error && method.is_idempotent();
+        };
+        failover.holds(&|test| match test {
+            Test::NetworkError => outcome.is_network_error,
+            Test::Attempts(is, count) => is.holds(&f64::from(attempts), count),
+            Test::Status(is, code) => is.holds(&f64::from(outcome.status), code),
+            Test::Method(is, name) => is.holds(method.as_str(), name),
+        })
+    }
+}

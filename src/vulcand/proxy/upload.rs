@@ -1,0 +1,142 @@
+//! Body of a request on its way to a server.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http::StatusCode;
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+
+use tokio::time::{Instant, timeout};
+
+use crate::lock;
+use crate::proxy::Answer;
+use crate::proxy::client_body::ClientBody;
+
+/// Fault of a client in sending a body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.cause().1)]
+pub(super) enum BadBody {
+    TooLarge,
+    TooSlow,
+    Broken,
+}
+
+impl BadBody {
+    const fn cause(self) -> (StatusCode, &'static str) {
+        match self {
+            Self::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "the body is too large"),
+            Self::TooSlow => (StatusCode::REQUEST_TIMEOUT, "the body did not come in time"),
+            Self::Broken => (StatusCode::BAD_REQUEST, "the body is not complete"),
+        }
+    }
+}
+
+impl From<BadBody> for Answer {
+    fn from(bad: BadBody) -> Self {
+        Self::error(bad.cause().0, bad.cause().1)
+    }
+}
+
+/// State of a body that is passed on as it comes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// The client is to send the next piece, since this time.
+    Client(Instant),
+    /// The server is to take the last piece, since this time.
+    Server(Instant),
+    /// All was passed on at this time.
+    Done(Instant),
+    Failed(BadBody),
+}
+
+pub(super) enum Upload {
+    /// All bytes, which can be sent again.
+    Kept(Bytes),
+    Streamed {
+        body: ClientBody,
+        bytes_left: u64,
+        progress: Arc<Mutex<Progress>>,
+    },
+}
+
+impl Upload {
+    pub(super) fn streamed(body: ClientBody, bytes_max: u64) -> Self {
+        let progress = Arc::new(Mutex::new(Progress::Server(Instant::now())));
+        Self::Streamed { body, bytes_left: bytes_max, progress }
+    }
+
+    /// Reads a body whose length is known to be short.
+    pub(super) async fn kept(mut body: ClientBody, patience: Duration) -> Result<Self, BadBody> {
+        let mut bytes = BytesMut::new();
+        while let Some(frame) =
+            timeout(patience, body.frame()).await.map_err(|_| BadBody::TooSlow)?
+        {
+            bytes.extend_from_slice(
+                &frame.map_err(|_| BadBody::Broken)?.into_data().unwrap_or_default(),
+            );
+        }
+        Ok(Self::Kept(bytes.freeze()))
+    }
+
+    pub(super) fn copy(&self) -> Option<Self> {
+        if let Self::Kept(bytes) = self { Some(Self::Kept(bytes.clone())) } else { None }
+    }
+
+    pub(super) fn progress(&self) -> Option<Arc<Mutex<Progress>>> {
+        if let Self::Streamed { progress, .. } = self { Some(progress.clone()) } else { None }
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = BadBody;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BadBody>>> {
+        let (body, bytes_left, progress) = match self.get_mut() {
+            Self::Kept(bytes) => {
+                let all = Some(std::mem::take(bytes)).filter(|it| !it.is_empty());
+                return Poll::Ready(all.map(|it| Ok(Frame::data(it))));
+            }
+            Self::Streamed { body, bytes_left, progress } => (body, bytes_left, progress),
+        };
+        let (polled, mut progress) = (Pin::new(&mut *body).poll_frame(context), lock(progress));
+        if polled.is_pending() && !matches!(*progress, Progress::Client(_)) {
+            *progress = Progress::Client(Instant::now());
+        }
+        let frame = ready!(polled).map(|frame| {
+            let frame = frame.map_err(|_| BadBody::Broken)?;
+            let length = frame.data_ref().map_or(0, Bytes::len) as u64;
+            *bytes_left = bytes_left.checked_sub(length).ok_or(BadBody::TooLarge)?;
+            Ok(frame)
+        });
+        *progress = match &frame {
+            Some(Err(bad)) => Progress::Failed(*bad),
+            Some(Ok(frame)) if frame.is_data() && !body.is_end_stream() => {
+                Progress::Server(Instant::now())
+            }
+            Some(Ok(_)) | None => Progress::Done(Instant::now()),
+        };
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match self {
+            Self::Kept(bytes) => bytes.is_empty(),
+            Self::Streamed { body, .. } => body.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Kept(bytes) => SizeHint::with_exact(bytes.len() as u64),
+            Self::Streamed { body, .. } => body.size_hint(),
+        }
+    }
+}

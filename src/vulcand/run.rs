@@ -1,0 +1,172 @@
+//! Puts the daemon together: follow the store, listen, serve, drain.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::api::Api;
+use crate::config::Source;
+use crate::follow::{Contact, Follower};
+use crate::proxy::{AccessLog, Backend, Listeners, Port, Proxy, bind};
+use crate::settings::Settings;
+use crate::wire::{Listener, ListenerAddress};
+use base::exit::Hint;
+use base::http::client::HttpClient;
+use base::limits::STOP_GRACE;
+use base::metrics::{Counter, Gauge};
+use base::net::{Address, Net};
+use base::random::Random;
+use base::tasks::Tasks;
+use rpc::keys::Keys;
+use rpc::{balancers, mirror};
+
+/// Directory of the healthy instances of fleet's services.
+const SERVICES: &str = "/services";
+/// Time for which the start waits for the store, so that the first requests see its present keys.
+const STORE_PATIENCE: Duration = Duration::from_secs(2);
+/// Time for running requests to end after SIGTERM.
+const DRAIN_TIME: Duration = Duration::from_secs(30);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Failure to start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("{0}")]
+    Listen(String),
+    #[error("cannot open the access log")]
+    AccessLog(#[source] std::io::Error),
+}
+
+impl Hint for StartError {
+    fn hint(&self) -> Option<String> {
+        matches!(self, Self::Listen(_))
+            .then(|| "stop the other program, or choose another port".to_owned())
+    }
+}
+
+/// The outside world.
+#[derive(Debug, Clone)]
+pub(crate) struct World {
+    pub(crate) net: Arc<dyn Net>,
+    pub(crate) keys: Arc<dyn Keys>,
+    /// The v2 keys, if fleet's services are followed.
+    pub(crate) services: Option<Arc<dyn Keys>>,
+}
+
+/// Serves until `stop`. Calls `ready` when it listens.
+pub(crate) async fn run(
+    settings: Settings,
+    world: World,
+    stop: CancellationToken,
+    ready: impl FnOnce(),
+) -> Result<(), StartError> {
+    let settings = Arc::new(settings);
+    let (tasks, id) = (Tasks::default(), Random::from_system().hex(8));
+    let follower = Arc::new(Follower::new(settings.clone()));
+    let access_log = settings.access_log.as_deref().map(AccessLog::new).transpose();
+    let proxy = Arc::new(Proxy {
+        settings,
+        table: follower.table.clone(),
+        net: world.net.clone(),
+        tasks: Tasks::default(),
+        webhooks: HttpClient::new(world.net.clone()),
+        access_log: access_log.map_err(StartError::AccessLog)?.map(Arc::new),
+        connections: Gauge::default(),
+        unrouted: Counter::default(),
+    });
+    follow(&follower, &world, &tasks).await;
+    let listening = listen(&follower, &proxy, &world).await;
+    if listening.is_ok() {
+        keep_house(&follower, &proxy, &tasks);
+        if let Some(keys) = world.services.clone() {
+            let (usage, id) = (follower.usage.clone(), id.clone());
+            tasks.spawn_until_stopped("usage", async move { usage.publish(keys, &id).await });
+        }
+        ready();
+        stop.cancelled().await;
+    }
+    // The configuration is still followed while the last requests run.
+    if let Err(late) = proxy.tasks.clone().drain(DRAIN_TIME).await {
+        tracing::warn!(%late, "connections are cut");
+    }
+    tasks.drain(STOP_GRACE).await.ok();
+    follower.save().await;
+    if let Some(log) = &proxy.access_log {
+        log.flush().await;
+    }
+    if let Some(keys) = world.services.filter(|_| !follower.usage.is_empty()) {
+        timeout(STORE_PATIENCE, balancers::set(&*keys, &id, &[])).await.ok();
+    }
+    listening
+}
+
+async fn follow(follower: &Arc<Follower>, world: &World, tasks: &Tasks) {
+    let (saver, changes) = (follower.clone(), follower.changes.subscribe());
+    tasks.spawn_until_stopped("save", async move { saver.keep_saving(changes).await });
+    let own = (Source::Keys, Some(&world.keys), follower.settings.prefix.as_str());
+    for (source, keys, prefix) in [own, (Source::Services, world.services.as_ref(), SERVICES)] {
+        let Some(keys) = keys else {
+            follower.do_without(source);
+            continue;
+        };
+        let (follower, prefix) = (follower.clone(), prefix.to_owned());
+        let mirror = mirror::follow(keys.clone(), &prefix, tasks);
+        tasks.spawn_until_stopped("follow", async move {
+            follower.follow(source, &prefix, mirror).await;
+        });
+    }
+    let mut contacts = follower.contacts.subscribe();
+    timeout(STORE_PATIENCE, contacts.wait_for(|all| !all.contains(&Contact::Waiting))).await.ok();
+}
+
+async fn listen(
+    follower: &Arc<Follower>,
+    proxy: &Arc<Proxy>,
+    world: &World,
+) -> Result<(), StartError> {
+    let settings = &proxy.settings;
+    let incoming = bind(&*world.net, &settings.api).await;
+    let incoming = incoming.map_err(|error| {
+        StartError::Listen(format!("cannot listen on `{}`: {error}", settings.api))
+    })?;
+    if matches!(incoming.local(), Address::Tcp(at) if !at.ip().is_loopback()) {
+        tracing::warn!(address = %incoming.local(), "whoever reaches the API can change all routes");
+    }
+    let mut listeners = Listeners::new(proxy.clone());
+    if let Some(address) = settings.listen.clone() {
+        let protocol = if settings.certificate.is_some() { "https" } else { "http" }.to_owned();
+        let address = ListenerAddress { address, network: String::new() };
+        let port = Port::new(&Listener { protocol, address, ..Listener::default() });
+        listeners
+            .open_default(port.map_err(StartError::Listen)?)
+            .await
+            .map_err(StartError::Listen)?;
+    }
+    let api = Api {
+        keys: world.keys.clone(),
+        follower: follower.clone(),
+        proxy: proxy.clone(),
+        listeners: listeners.states.subscribe(),
+        severity: Mutex::new(settings.severity),
+    };
+    base::http::listen::serve(incoming, api.router(), &proxy.tasks);
+    proxy.tasks.spawn_until_stopped("listeners", listeners.run(follower.clone()));
+    Ok(())
+}
+
+/// Closes old connections to servers, and writes the access log.
+fn keep_house(follower: &Follower, proxy: &Proxy, tasks: &Tasks) {
+    let table = follower.table.clone();
+    tasks.spawn_until_stopped("sweep", async move {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let now = Instant::now();
+            table.read().backends.values().flat_map(Backend::servers).for_each(|it| it.sweep(now));
+        }
+    });
+    if let Some(log) = proxy.access_log.clone() {
+        tasks.spawn_until_stopped("access log", async move { log.run().await });
+    }
+}

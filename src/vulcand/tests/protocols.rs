@@ -1,0 +1,199 @@
+//! TLS, HTTP/2, WebSocket, streams, headers and the access log.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::sleep;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+
+use super::{PROXY, Rig, at, read, request, settings};
+use crate::settings::Settings;
+use crate::wire::seal::SealKey;
+use base::clock::{Clock as _, SystemClock};
+use base::exit::Exit;
+use base::net::tls::{Authorities, ClientTls, ClientTlsOptions, Subject, Validity, self_signed};
+use base::net::{Alpn, Net as _};
+
+const SEAL_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
+
+#[test]
+fn box_of_the_original_opens_only_whole_and_with_its_key() {
+    // Sealed by vulcand 0.8.
+    let sealed = r#"{"Encryption":"secretbox.v1","Value":{"Val":"PAwQ8wwmICxgjHRS/VsRdX8JUUFwqdU+foEorc6AQEPa4sgkb53MAPxVnSBgtxci","Nonce":"IlVxir5L+5p6qnlrC8UZG35239j56QSe"}}"#;
+    let key: SealKey = SEAL_KEY.parse().unwrap();
+    let pair = key.open(&sealed.parse().unwrap()).unwrap();
+    assert_eq!((&pair.key.0[..], &pair.cert.0[..]), (&b"key"[..], &b"cert"[..]));
+    let other: SealKey = SEAL_KEY.replace('f', "0").parse().unwrap();
+    assert!(other.open(&sealed.parse().unwrap()).unwrap_err().contains("another key"));
+    assert!(key.open(&json!({"Key": "", "Cert": ""})).unwrap_err().contains("not sealed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_name_gets_its_certificate_and_http2() {
+    let rig = Rig::with(Settings { seal_key: SEAL_KEY.parse().ok(), ..settings() }).await;
+    rig.route(&[9001]).await;
+    rig.vctl(&["listener", "upsert", "-id", "l", "-proto", "https", "-addr", "127.0.0.1:443"])
+        .await;
+    let (folder, mut trusted) = (tempfile::tempdir().unwrap(), Vec::new());
+    for name in ["a.example", "*.b.example"] {
+        let subject = Subject { name: name.to_owned(), hosts: vec![name.to_owned()] };
+        let issued = self_signed(&subject, Validity { from: SystemClock.now(), days: 1 }).unwrap();
+        trusted.push(CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap());
+        let file = folder.path().join("both.pem");
+        std::fs::write(&file, issued.certificate + &issued.key).unwrap();
+        let file = file.to_str().unwrap();
+        let added =
+            rig.vctl(&["host", "upsert", "-name", name, "-cert", file, "-privateKey", file]).await;
+        assert_eq!(added, (Exit::Ok, "OK: host added\n".to_owned()));
+    }
+    assert_eq!(rig.vctl(&["host", "upsert", "-name", "a.example"]).await.0, Exit::Ok);
+    assert!(rig.vctl(&["host", "ls", "-output", "yaml"]).await.1.contains("KeyPair: null"));
+    let tls = ClientTls::new(ClientTlsOptions {
+        authorities: Authorities::Known(trusted),
+        ..Default::default()
+    });
+    let secure =
+        async |name, alpn| tls.secure(rig.net.connect(&at(443)).await.unwrap(), name, alpn).await;
+    assert!(secure("other.example", Alpn::Unnamed).await.is_err());
+    let (_, text) =
+        rig.speak(secure("a.example", Alpn::Unnamed).await.unwrap()).await.ask("GET /", "").await;
+    assert!(text.contains("x-forwarded-proto=https"), "{text}");
+
+    let io = TokioIo::new(secure("www.b.example", Alpn::Http2).await.unwrap());
+    let (mut sender, driver) =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
+    rig.tasks.spawn_short(async { drop(driver.await) });
+    let request =
+        Request::post("https://www.b.example/slow").header("cookie", "a=1").header("cookie", "b=2");
+    let (_, text) =
+        read(sender.send_request(request.body(Body::from("x")).unwrap()).await.unwrap()).await;
+    assert!(
+        text.starts_with("a: POST /slow cookie=a=1; b=2 host=www.b.example ")
+            && text.ends_with("body=x\n"),
+        "{text}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn websocket_outlasts_its_route() {
+    let rig = Rig::routed(&[9100]).await;
+    let tasks = rig.tasks.clone();
+    rig.serve(9100, move |mut request| {
+        let status = if request.headers().contains_key("upgrade") { 101 } else { 200 };
+        let upgrade = hyper::upgrade::on(&mut request);
+        tasks.spawn_short(async {
+            let Ok(io) = upgrade.await else { return };
+            let (mut reader, mut writer) = tokio::io::split(TokioIo::new(io));
+            tokio::io::copy(&mut reader, &mut writer).await.unwrap();
+        });
+        async move {
+            Response::builder()
+                .status(status)
+                .header("upgrade", "websocket")
+                .body(Body::empty())
+                .unwrap()
+        }
+    })
+    .await;
+    let mut client = rig.connect(PROXY).await.unwrap();
+    let asking = |protocol| {
+        request("GET /")
+            .header("connection", "keep-alive, Upgrade")
+            .header("upgrade", protocol)
+            .body(Body::empty())
+            .unwrap()
+    };
+    assert_eq!(client.send(asking("h2c")).await.status(), 200);
+    let mut socket =
+        TokioIo::new(hyper::upgrade::on(client.send(asking("WebSocket")).await).await.unwrap());
+    rig.delete("backends/b").await;
+    sleep(Duration::from_mins(10)).await;
+    socket.write_u32(7).await.unwrap();
+    assert_eq!(socket.read_u32().await.unwrap(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bodies_pass_piece_by_piece() {
+    let rig = Rig::routed(&[9100]).await;
+    rig.serve(9100, async |request| Response::new(Body::new(request.into_body()))).await;
+    let mut client = rig.connect(PROXY).await.unwrap();
+    let (mut near, far) = tokio::io::duplex(64);
+    let upload = Body::from_stream(tokio_util::io::ReaderStream::new(far));
+    let mut download = client.send(request("POST /").body(upload).unwrap()).await;
+    for piece in ["one", "two"] {
+        near.write_all(piece.as_bytes()).await.unwrap();
+        assert_eq!(
+            download.frame().await.unwrap().unwrap().into_data().unwrap(),
+            Bytes::from(piece)
+        );
+        sleep(Duration::from_secs(40)).await;
+    }
+    drop(near);
+    assert!(download.frame().await.is_none());
+    let large = "x".repeat(3 << 20);
+    assert!(client.ask("POST /", &large).await == (200, large));
+}
+
+#[tokio::test(start_paused = true)]
+async fn connections_to_a_server_are_used_again() {
+    let rig = Rig::routed(&[9100]).await;
+    let mut incoming = rig.net.bind(&at(9100)).await.unwrap();
+    // This server takes one connection, and no other.
+    rig.tasks.spawn_short(async move {
+        let mut io = incoming.accept().await.unwrap().0;
+        drop(incoming);
+        let mut head = [0; 1024];
+        while io.read(&mut head).await.unwrap() > 0 {
+            io.write_all(
+                b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+            )
+            .await
+            .unwrap();
+        }
+    });
+    for _ in 0..3 {
+        assert_eq!(rig.ask("GET /", "").await, (200, "ok".to_owned()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_trusted_client_may_name_earlier_ones() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = folder.path().join("log");
+    let rig = Rig::with(Settings { access_log: Some(log.clone()), ..settings() }).await;
+    rig.route(&[9001]).await;
+    let ask = async || {
+        let headers =
+            "X-Forwarded-For: 192.0.2.9\r\nX_Forwarded_Proto: https\r\nX-Real-IP: 1\r\nX-Hop: 1";
+        let answer = rig.raw(&format!("GET http://h/a?secret HTTP/1.1\r\nHost: other\r\n{headers}\r\nConnection: close, X-Hop\r\n\r\n")).await;
+        answer.lines().last().unwrap().to_owned()
+    };
+    assert_eq!(
+        ask().await,
+        "a: GET /a?secret host=h x-forwarded-for=127.0.0.1 x-forwarded-host=h x-forwarded-proto=http"
+    );
+    rig.frontend(r#"{"TrustForwardHeader":true,"PassHostHeader":false,"Hostname":"lb"}"#).await;
+    let text = ask().await;
+    assert!(
+        text.contains("host=127.0.0.1:9001 x-forwarded-for=192.0.2.9, 127.0.0.1 ")
+            && text.contains("server=lb"),
+        "{text}"
+    );
+    assert!(rig.vctl(&["top", "-refresh", "0"]).await.1.contains("200: 2"));
+    rig.stop().await;
+    let lines = std::fs::read_to_string(log).unwrap();
+    let line: Value = lines.lines().nth(1).unwrap().parse().unwrap();
+    let fields =
+        ["client", "path", "status", "bytes", "frontend", "server"].map(|name| &line[name]);
+    assert_eq!(
+        json!(fields),
+        json!(["127.0.0.1", "/a", 200, text.len() + 1, "f", "http://127.0.0.1:9001"])
+    );
+}

@@ -1,0 +1,64 @@
+//! Settings of each type of middleware.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::wire::json::objects;
+
+objects! {
+    struct RateLimit {
+        period_seconds: u32,
+        requests: u32,
+        burst: u32,
+        variable: String,
+        rate_var: String,
+    }
+
+    struct ConnLimit {
+        connections: u64,
+        variable: String,
+    }
+
+    struct Rewrite {
+        regexp: String,
+        replacement: String,
+        rewrite_body: bool,
+        redirect: bool,
+    }
+
+    struct Auth {
+        #[serde(alias = "User")]
+        username: String,
+        #[serde(alias = "Pass")]
+        password: String,
+    }
+
+    /// Circuit breaker. Its times are in nanoseconds. Each reaction is a [`Reaction`], or its JSON as text.
+    struct Breaker {
+        condition: String,
+        fallback: Value,
+        on_tripped: Value,
+        on_standby: Value,
+        fallback_duration: u64,
+        recovery_duration: u64,
+        check_period: u64,
+    }
+
+    struct Reaction {
+        r#type: String,
+        action: Action,
+    }
+
+    struct Action {
+        status_code: u16,
+        content_type: String,
+        body: String,
+        #[serde(rename = "URL")]
+        url: String,
+        preserve_path: bool,
+        method: String,
+        headers: BTreeMap<String, Vec<String>>,
+        form: BTreeMap<String, Vec<String>>,
+    }
+}

@@ -1,0 +1,194 @@
+//! Hosts, listeners, backends, servers and frontends.
+
+use std::ops::Not;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::wire::Kind;
+use crate::wire::json::{self, Blob, objects};
+
+objects! {
+    /// Name with a certificate.
+    struct Host {
+        name: String,
+        settings: HostSettings,
+    }
+
+    struct HostSettings {
+        /// `true` if clients get its certificate when no other fits.
+        default: bool,
+        /// A [`KeyPair`]. The store has it sealed.
+        key_pair: Value,
+        #[serde(rename = "OCSP", skip_serializing)]
+        ocsp: Value,
+        #[serde(skip_serializing)]
+        auto_cert: Value,
+    }
+
+    /// Private key and certificates in PEM.
+    struct KeyPair {
+        key: Blob,
+        cert: Blob,
+    }
+
+    /// Port for clients.
+    struct Listener {
+        id: String,
+        protocol: String,
+        address: ListenerAddress,
+        /// Route that all its requests must match.
+        scope: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        settings: Option<ListenerSettings>,
+        #[serde(skip_serializing)]
+        proxy_protocol: String,
+    }
+
+    struct ListenerAddress {
+        network: String,
+        address: String,
+    }
+
+    struct ListenerSettings {
+        #[serde(rename = "TLS")]
+        tls: Tls,
+    }
+
+    struct Tls {
+        prefer_server_cipher_suites: bool,
+        insecure_skip_verify: bool,
+        min_version: String,
+        max_version: String,
+        session_tickets_disabled: bool,
+        /// Tuning without an effect.
+        #[serde(skip_serializing)]
+        session_cache: Value,
+        cipher_suites: Vec<String>,
+    }
+
+    /// Group of servers.
+    struct Backend {
+        id: String,
+        r#type: String,
+        settings: BackendSettings,
+    }
+
+    struct BackendSettings {
+        timeouts: Timeouts,
+        keep_alive: KeepAlive,
+        #[serde(rename = "TLS", skip_serializing_if = "Option::is_none")]
+        tls: Option<Tls>,
+    }
+
+    struct Timeouts {
+        read: String,
+        dial: String,
+        #[serde(rename = "TLSHandshake")]
+        tls_handshake: String,
+    }
+
+    struct KeepAlive {
+        /// Tuning without an effect.
+        period: String,
+        max_idle_conns_per_host: usize,
+    }
+
+    struct Server {
+        id: String,
+        #[serde(rename = "URL")]
+        url: String,
+    }
+
+    /// Route to a backend.
+    struct Frontend {
+        id: String,
+        route: String,
+        r#type: String,
+        backend_id: String,
+        settings: FrontendSettings,
+    }
+
+    struct FrontendSettings {
+        limits: Limits,
+        failover_predicate: String,
+        /// Value of `X-Forwarded-Server`.
+        hostname: String,
+        trust_forward_header: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pass_host_header: Option<bool>,
+        /// `true` to keep no body of a request for a second attempt.
+        #[serde(skip_serializing_if = "Not::not")]
+        stream: bool,
+        /// Tuning without an effect: every piece is sent at once.
+        #[serde(skip_serializing)]
+        stream_flush_interval_nano_secs: i64,
+    }
+
+    struct Limits {
+        max_mem_body_bytes: u64,
+        max_body_bytes: u64,
+    }
+
+    /// Step before the requests of a frontend are forwarded.
+    struct Middleware {
+        id: String,
+        priority: i64,
+        r#type: String,
+        /// Settings: see [`crate::wire::middlewares`].
+        middleware: Value,
+    }
+}
+
+/// Value of a key.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Object {
+    Host(Host),
+    Listener(Listener),
+    Backend(Backend),
+    Server(Server),
+    Frontend(Frontend),
+    Middleware(Middleware),
+}
+
+impl Object {
+    pub(crate) fn decode(kind: Kind, value: Value) -> Result<Self, String> {
+        match kind {
+            Kind::Host => json::decode(value).map(Self::Host),
+            Kind::Listener => json::decode(value).map(Self::Listener),
+            Kind::Backend => json::decode(value).map(Self::Backend),
+            Kind::Server => json::decode(value).map(Self::Server),
+            Kind::Frontend => json::decode(value).map(Self::Frontend),
+            Kind::Middleware => json::decode(value).map(Self::Middleware),
+        }
+    }
+
+    pub(crate) const fn id_mut(&mut self) -> &mut String {
+        match self {
+            Self::Host(Host { name: id, .. })
+            | Self::Listener(Listener { id, .. })
+            | Self::Backend(Backend { id, .. })
+            | Self::Server(Server { id, .. })
+            | Self::Frontend(Frontend { id, .. })
+            | Self::Middleware(Middleware { id, .. }) => id,
+        }
+    }
+
+    /// Returns a copy without private keys and passwords.
+    pub(crate) fn public(&self) -> Self {
+        let mut copy = self.clone();
+        match &mut copy {
+            Self::Host(host) => host.settings.key_pair = Value::Null,
+            Self::Middleware(Middleware { middleware: Value::Object(fields), .. }) => {
+                fields.retain(|name, _| !matches!(name.as_str(), "Password" | "Pass"));
+            }
+            Self::Listener(_)
+            | Self::Backend(_)
+            | Self::Server(_)
+            | Self::Frontend(_)
+            | Self::Middleware(_) => {}
+        }
+        copy
+    }
+}

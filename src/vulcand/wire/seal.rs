@@ -1,0 +1,95 @@
+//! Sealed values: the `secretbox` of `NaCl`, which is `XSalsa20` with `Poly1305`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use poly1305::Poly1305;
+use poly1305::universal_hash::KeyInit as _;
+use salsa20::XSalsa20;
+use salsa20::cipher::{KeyIvInit as _, StreamCipher as _};
+use serde_json::Value;
+use subtle::ConstantTimeEq as _;
+
+use crate::wire::KeyPair;
+use crate::wire::json::{self, Blob, objects};
+
+const ENCRYPTION: &str = "secretbox.v1";
+const TAG_BYTES: usize = 16;
+
+objects! {
+    struct Sealed {
+        encryption: String,
+        value: Secretbox,
+    }
+
+    struct Secretbox {
+        /// The tag, then the encrypted bytes.
+        val: Blob,
+        nonce: Blob,
+    }
+}
+
+/// Key that all balancers of a cluster share.
+#[derive(Clone)]
+pub(crate) struct SealKey([u8; 32]);
+
+impl fmt::Debug for SealKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SealKey")
+    }
+}
+
+impl FromStr for SealKey {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bytes = base::hex::from_hex(text.trim());
+        bytes.map(Self).ok_or("a seal key has 64 hexadecimal digits, as from `vctl secret new_key`")
+    }
+}
+
+impl SealKey {
+    /// Returns the JSON of the box.
+    pub(crate) fn seal(&self, pair: &KeyPair) -> String {
+        let nonce: [u8; 24] = base::random::secret();
+        let (mut cipher, mac) = self.start(nonce);
+        let mut bytes = json::text(pair).into_bytes();
+        cipher.apply_keystream(&mut bytes);
+        let val = Blob([&mac.compute_unpadded(&bytes)[..], &bytes].concat());
+        let value = Secretbox { val, nonce: Blob(nonce.to_vec()) };
+        json::text(&Sealed { encryption: ENCRYPTION.to_owned(), value })
+    }
+
+    /// Opens a box that is written as JSON, or as JSON in base64.
+    pub(crate) fn open(&self, value: &Value) -> Result<KeyPair, String> {
+        let sealed = match serde_json::from_value(value.clone()) {
+            Ok(Blob(bytes)) => json::parse(&String::from_utf8_lossy(&bytes)),
+            Err(_) => json::decode(value.clone()),
+        };
+        let sealed: Option<Sealed> = sealed.ok();
+        let sealed = sealed.filter(|it| it.encryption == ENCRYPTION);
+        let Secretbox { val, nonce } =
+            sealed.ok_or("`KeyPair` is not sealed as `vctl secret seal_keypair` does it")?.value;
+        let (Ok(nonce), Some((tag, bytes))) =
+            (nonce.0.try_into(), val.0.split_at_checked(TAG_BYTES))
+        else {
+            return Err("the sealed `KeyPair` is cut short".to_owned());
+        };
+        let (mut cipher, mac) = self.start(nonce);
+        if !bool::from(mac.compute_unpadded(bytes)[..].ct_eq(tag)) {
+            return Err("`KeyPair` is damaged, or sealed with another key".to_owned());
+        }
+        let mut bytes = bytes.to_vec();
+        cipher.apply_keystream(&mut bytes);
+        json::parse(&String::from_utf8_lossy(&bytes))
+            .map_err(|_| "the sealed value is no pair of keys".to_owned())
+    }
+
+    /// The first 32 bytes of the stream are the key of the tag.
+    fn start(&self, nonce: [u8; 24]) -> (XSalsa20, Poly1305) {
+        let mut cipher = XSalsa20::new(&self.0.into(), &nonce.into());
+        let mut key = [0; 32];
+        cipher.apply_keystream(&mut key);
+        (cipher, Poly1305::new(&key.into()))
+    }
+}
