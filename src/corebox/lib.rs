@@ -43,6 +43,7 @@ pub const APPLETS: &[Applet] = &[
     flannel::cli::flanneld::APPLET,
     flannel::cli::flannel::APPLET,
     flannel::cli::mk_docker_opts::APPLET,
+    confd::APPLET,
     update::cli::locksmithd::APPLET,
     update::cli::locksmithctl::APPLET,
     update::cli::update_engine::APPLET,

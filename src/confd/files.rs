@@ -1,0 +1,58 @@
+//! Finds and reads the files that people write for confd.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::template::glob::Glob;
+use base::file_error::{FileError, failed};
+use base::host::{Host as _, Linux};
+
+/// Largest number of entries in a searched folder and below it. More suggest a wrong folder.
+const ENTRIES_MAX: usize = 100_000;
+
+/// Reads a regular file of a limited size. A pipe could block forever.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, FileError> {
+    let read = || {
+        if !fs::metadata(path)?.is_file() {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        Linux::default().read(&std::path::absolute(path)?)
+    };
+    read().map_err(failed("read", path))
+}
+
+/// Reads a text, also from an editor of Windows.
+pub(crate) fn read_text(path: &Path) -> Result<String, FileError> {
+    base::text::decode(&read(path)?).map_err(|error| failed("read", path)(io::Error::other(error)))
+}
+
+/// Returns the sorted files below `root` whose names match, or `root` itself if it is a file.
+///
+/// Links to folders are not followed. Names that begin with `..` are left out: a volume of Kubernetes has
+/// each file there a second time.
+pub(crate) fn find(root: &Path, names: &Glob) -> Result<Vec<PathBuf>, FileError> {
+    if !fs::metadata(root).map_err(failed("read", root))?.is_dir() {
+        return Ok(vec![root.to_owned()]);
+    }
+    let (mut folders, mut found, mut count) = (vec![root.to_owned()], Vec::new(), 0);
+    while let Some(folder) = folders.pop() {
+        let failed = failed("list", &folder);
+        for entry in fs::read_dir(&folder).map_err(&failed)? {
+            let entry = entry.map_err(&failed)?;
+            let (name, path) = (entry.file_name(), entry.path());
+            count += 1;
+            if count > ENTRIES_MAX {
+                return Err(failed(io::Error::other(format!("more than {ENTRIES_MAX} files"))));
+            } else if name.as_encoded_bytes().starts_with(b"..") {
+                tracing::debug!(path = %path.display(), "name left out");
+            } else if entry.file_type().map_err(&failed)?.is_dir() {
+                folders.push(path);
+            } else if names.matches(name.as_encoded_bytes()) && !path.is_dir() {
+                found.push(path);
+            }
+        }
+    }
+    found.sort();
+    Ok(found)
+}

@@ -1,0 +1,67 @@
+//! Reads and watches a folder of the v3 keys.
+//!
+//! `rpc::keys_v3` does not fit here: a template needs binary values, and keys below another key.
+
+use std::convert::Infallible;
+
+use super::Pair;
+use super::follow::Copier;
+use super::roots::is_inside;
+use rpc::v3::{Client, ClientError};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
+use rpc::wire::v3::mvccpb::event::EventType;
+
+/// Returns a request for a key and all below it. Its range has a few others too.
+fn request(folder: &str) -> pb::RangeRequest {
+    // `0` follows `/`.
+    let range_end = format!("{}0", folder.trim_end_matches('/')).into();
+    pb::RangeRequest { key: folder.into(), range_end, ..pb::RangeRequest::default() }
+}
+
+/// Returns the keys of a folder, and the revision of the store.
+pub(super) async fn list(client: &Client, folder: &str) -> Result<(Vec<Pair>, i64), ClientError> {
+    let answer = client.whole_range(request(folder)).await?;
+    let inside = answer.kvs.into_iter().filter(|kv| is_inside(folder, &kv.key));
+    let pairs = inside.map(|kv| (kv.key.into(), kv.value.into())).collect();
+    Ok((pairs, answer.header.map_or(0, |header| header.revision)))
+}
+
+/// Returns `true` if the user may read a folder.
+pub(super) async fn may_read(client: &Client, folder: &str) -> Result<bool, ClientError> {
+    match client.range(&pb::RangeRequest { count_only: true, ..request(folder) }).await {
+        Err(error) if error.is("permission denied") => Ok(false),
+        answer => answer.map(|_| true),
+    }
+}
+
+/// Copies a folder and then its changes, until a failure.
+pub(super) async fn follow(client: &Client, copier: &mut Copier<'_>) -> Result<Infallible, String> {
+    let (pairs, revision) = list(client, copier.folder).await.map_err(|error| error.to_string())?;
+    copier.replace(pairs);
+    let pb::RangeRequest { key, range_end, .. } = request(copier.folder);
+    let create = pb::WatchCreateRequest {
+        key,
+        range_end,
+        start_revision: revision + 1,
+        ..Default::default()
+    };
+    let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let (_requests, mut answers) =
+        client.watch(vec![create]).await.map_err(|error| error.to_string())?;
+    loop {
+        // The client pings a silent member, and a member without a quorum ends the stream.
+        let answer = answers
+            .message()
+            .await
+            .map_err(|status| status.message().to_owned())?
+            .ok_or("the watch has ended")?;
+        if answer.canceled || answer.compact_revision > 0 {
+            return Err(format!("the store has cancelled the watch: {}", answer.cancel_reason));
+        }
+        copier.change(answer.events.into_iter().filter_map(|event| {
+            let is_put = event.r#type() == EventType::Put;
+            event.kv.map(|kv| (kv.key.into(), is_put.then(|| kv.value.into())))
+        }));
+    }
+}

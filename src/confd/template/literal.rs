@@ -1,0 +1,92 @@
+//! Constants in the syntax of Go: numbers, characters and quoted texts.
+
+use super::quote::first_letter;
+use super::value::Value;
+
+/// Parses an integer, a number with a fraction or an exponent, or a complex number.
+pub(super) fn number(text: &str) -> Option<Value> {
+    if let Some(parts) = text.strip_suffix('i') {
+        let mut signs = parts.rmatch_indices(['+', '-']).map(|(at, _)| at);
+        let both = signs.find_map(|at| Some((float(&parts[..at])?, float(&parts[at..])?)));
+        let (real, imaginary) = both.or_else(|| Some((0.0, float(parts)?)))?;
+        return Some(Value::Complex(real, imaginary));
+    }
+    if let Some(integer) = super::numbers::parse_integer(text) {
+        return Some(Value::int(integer));
+    }
+    text.contains(['.', 'e', 'E', 'p', 'P']).then(|| float(text).map(Value::Float))?
+}
+
+fn float(text: &str) -> Option<f64> {
+    let text = text.to_ascii_lowercase().replace('_', "");
+    let number = match text.split_once("0x") {
+        Some((sign @ ("" | "+" | "-"), digits)) => {
+            let (mantissa, exponent) = digits.split_once('p')?;
+            let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+            let mut digits = whole.chars().chain(fraction.chars());
+            let mantissa = digits
+                .try_fold(0.0, |sum, digit| Some(sum * 16.0 + f64::from(digit.to_digit(16)?)))?;
+            let shift = i32::try_from(fraction.len() * 4).ok()?;
+            let size = mantissa * 2_f64.powi(exponent.parse::<i32>().ok()?.checked_sub(shift)?);
+            if sign == "-" { -size } else { size }
+        }
+        _ => text.parse().ok()?,
+    };
+    number.is_finite().then_some(number)
+}
+
+/// Parses a character in single quotes.
+pub(super) fn character(source: &[u8]) -> Option<Value> {
+    let inside = &source[1..source.len() - 1];
+    let (piece, length) = piece(inside, b'\'')?;
+    let code = match piece {
+        Piece::Byte(byte) => u32::from(byte),
+        Piece::Letter(letter) => u32::from(letter),
+    };
+    (length == inside.len()).then(|| Value::int(code.into()))
+}
+
+/// Parses a text in double quotes or in backticks.
+pub(super) fn text(source: &[u8]) -> Option<Vec<u8>> {
+    let mut inside = &source[1..source.len() - 1];
+    if source[0] == b'`' {
+        return Some(inside.iter().copied().filter(|byte| *byte != b'\r').collect());
+    }
+    let mut text = Vec::with_capacity(inside.len());
+    while !inside.is_empty() {
+        let (piece, length) = piece(inside, b'"')?;
+        match piece {
+            Piece::Byte(byte) => text.push(byte),
+            Piece::Letter(letter) => super::quote::push_letter(&mut text, letter),
+        }
+        inside = &inside[length..];
+    }
+    Some(text)
+}
+
+enum Piece {
+    Byte(u8),
+    Letter(char),
+}
+
+/// Returns the first letter or escape sequence, and its length.
+fn piece(source: &[u8], quote: u8) -> Option<(Piece, usize)> {
+    if *source.first()? != b'\\' {
+        let (letter, length) = first_letter(source);
+        return Some((Piece::Letter(letter), length));
+    }
+    let digits = |from: usize, to: usize, radix: u32| {
+        let mut digits = source.get(from..to)?.iter();
+        digits.try_fold(0, |sum, digit| Some(sum * radix + char::from(*digit).to_digit(radix)?))
+    };
+    let byte = |code: u32| u8::try_from(code).ok().map(Piece::Byte);
+    let letter = |code: u32| char::from_u32(code).map(Piece::Letter);
+    Some(match *source.get(1)? {
+        b'x' => (byte(digits(2, 4, 16)?)?, 4),
+        b'0'..=b'7' => (byte(digits(1, 4, 8)?)?, 4),
+        b'u' => (letter(digits(2, 6, 16)?)?, 6),
+        b'U' => (letter(digits(2, 10, 16)?)?, 10),
+        same if same == quote || same == b'\\' => (Piece::Byte(same), 2),
+        name => (Piece::Byte(super::quote::ESCAPES.iter().find(|(_, known)| *known == name)?.0), 2),
+    })
+}
