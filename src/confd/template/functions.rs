@@ -78,7 +78,8 @@ pub(super) const ALL: &[Function] = &[
     }),
     Function::new("reverse", &[Any], |_, all| Ok(reordered(&all[0], <[Value]>::reverse))),
     Function::new("sortByLength", &[Texts], |_, all| {
-        Ok(reordered(&all[0], |texts| texts.sort_by_key(Value::length)))
+        let sorted = reordered(&all[0], |texts| texts.sort_by_key(Value::length));
+        Ok(if sorted.is_true() { sorted } else { Value::texts([]) })
     }),
     Function::new("sortKVByLength", &[Pairs], sort_pairs),
     Function::new("getenv", &[Text], |run, all| {

@@ -24,6 +24,10 @@ struct Format {
     sharp: bool,
     space: bool,
     zero: bool,
+    /// `%#v`: the syntax of Go.
+    is_syntax: bool,
+    /// `%+v`: the names of fields.
+    has_names: bool,
 }
 
 /// Appends the output of an action.
@@ -121,6 +125,10 @@ impl Scan<'_> {
         let (verb, length) = quote::first_letter(self.rest);
         (self.rest, format.verb, format.zero) =
             (&self.rest[length..], verb, format.zero && !format.minus);
+        if verb == 'v' {
+            format.is_syntax = std::mem::take(&mut format.sharp);
+            format.has_names = std::mem::take(&mut format.plus);
+        }
         let note = match self.values.get(self.next) {
             _ if length == 0 => "%!(NOVERB)".to_owned(),
             _ if verb == '%' => "%".to_owned(),
@@ -181,22 +189,18 @@ impl Format {
         Self { verb: 'v', ..Self::default() }
     }
 
-    /// Returns `true` for `%#v`, which prints the syntax of Go.
-    const fn is_syntax(self) -> bool {
-        self.sharp && self.verb == 'v'
-    }
-
     fn value(self, output: &mut Vec<u8>, value: &Value) -> Printed {
         let is_textual = matches!(self.verb, 'v' | 's' | 'q' | 'x' | 'X');
         match (value, self.verb) {
-            (_, 'T') | (Value::Nil, 'v') => self.pad(output, value.type_name().as_bytes()),
+            (Value::Nil, 'v' | 'T') => self.pad(output, b"<nil>"),
+            (_, 'T') => self.text(output, value.type_name().as_bytes()),
             (Value::Text(text), _) if is_textual => self.text(output, text),
-            _ if is_textual && !self.is_syntax() && time::name(value).is_some() => {
+            _ if is_textual && !self.is_syntax && time::name(value).is_some() => {
                 self.text(output, time::name(value).unwrap_or_default().as_bytes());
             }
             (Value::Bool(is_true), 'v' | 't') => self.pad(output, is_true.to_string().as_bytes()),
-            (Value::Int(number, IntType::Uint8 | IntType::Uint16), 'v') if self.sharp => {
-                Self { verb: 'x', ..self }.integer(output, *number);
+            (Value::Int(number, IntType::Uint8 | IntType::Uint16), 'v') if self.is_syntax => {
+                Self { verb: 'x', sharp: true, ..self }.integer(output, *number);
             }
             (Value::Int(number, _), 'v' | 'd' | 'b' | 'o' | 'O' | 'x' | 'X') => {
                 self.integer(output, *number);
@@ -208,8 +212,7 @@ impl Format {
             (Value::Complex(real, imaginary), verb) if "vbeEfFgGxX".contains(verb) => {
                 output.push(b'(');
                 self.float(output, *real);
-                let verb = if verb == 'v' { 'g' } else { verb };
-                Self { verb, plus: true, ..self }.float(output, *imaginary);
+                Self { plus: true, ..self }.float(output, *imaginary);
                 output.extend_from_slice(b"i)");
             }
             (Value::List(_) | Value::Map(_), _) => self.collection(output, value)?,
@@ -219,7 +222,7 @@ impl Format {
             }
             (_, verb) => {
                 output.extend_from_slice(format!("%!{verb}(").as_bytes());
-                Self { verb: 'v', sharp: false, ..self }.typed(output, value)?;
+                Self { verb: 'v', ..self }.typed(output, value)?;
                 output.push(b')');
             }
         }
@@ -238,7 +241,7 @@ impl Format {
 
     fn collection(self, output: &mut Vec<u8>, value: &Value) -> Printed {
         let (open, separator, close, nil) = match value {
-            _ if self.is_syntax() => {
+            _ if self.is_syntax => {
                 (format!("{}{{", value.type_name()), ", ", b'}', "interface {}(nil)")
             }
             Value::Map(_) => ("map[".to_owned(), " ", b']', "<nil>"),
@@ -268,13 +271,13 @@ impl Format {
     }
 
     fn structure(self, output: &mut Vec<u8>, value: &Value) -> Printed {
-        if self.is_syntax() {
+        if self.is_syntax {
             output.extend_from_slice(value.type_name().trim_start_matches('*').as_bytes());
         }
         output.push(b'{');
-        let separator = if self.is_syntax() { ", " } else { " " };
+        let separator = if self.is_syntax { ", " } else { " " };
         separated(output, value.fields(), separator, |output, (name, field)| {
-            if self.verb == 'v' && (self.plus || self.sharp) {
+            if self.is_syntax || self.has_names {
                 output.extend_from_slice(format!("{name}:").as_bytes());
             }
             self.value(output, &field)
@@ -293,7 +296,7 @@ impl Format {
     }
 
     fn alphabet(self) -> Alphabet {
-        if self.plus && self.verb != 'v' { Alphabet::Ascii } else { Alphabet::Unicode }
+        if self.plus { Alphabet::Ascii } else { Alphabet::Unicode }
     }
 
     fn text(self, output: &mut Vec<u8>, text: &[u8]) {
@@ -310,7 +313,7 @@ impl Format {
         let text = &text[..self.precision.map_or(text.len(), length)];
         if self.verb == 'q' && self.sharp && quote::fits_backticks(text) {
             self.pad(output, &[b"`", text, b"`"].concat());
-        } else if self.verb == 'q' || self.is_syntax() {
+        } else if self.verb == 'q' || self.is_syntax {
             self.pad(output, &quote::constant(text, '"', self.alphabet()));
         } else {
             self.pad(output, text);
@@ -324,7 +327,7 @@ impl Format {
     fn sign(self, is_negative: bool) -> &'static str {
         match () {
             () if is_negative => "-",
-            () if self.plus && self.verb != 'v' => "+",
+            () if self.plus => "+",
             () if self.space => " ",
             () => "",
         }
@@ -370,9 +373,9 @@ impl Format {
         let verb = if self.verb == 'v' { 'g' } else { self.verb.to_ascii_lowercase() };
         let precision = self.precision.or(matches!(verb, 'e' | 'f').then_some(6));
         let mut digits = numbers::float(number.abs(), verb, precision);
-        if self.sharp && !matches!(self.verb, 'v' | 'b') {
+        if self.sharp && verb != 'b' {
             let wanted =
-                if matches!(self.verb, 'g' | 'G' | 'x') { precision.unwrap_or(6) } else { 0 };
+                if matches!(self.verb, 'v' | 'g' | 'G' | 'x') { precision.unwrap_or(6) } else { 0 };
             digits = with_point(&digits, if verb == 'x' { 'p' } else { 'e' }, wanted);
         }
         let sign = self.sign(number.is_sign_negative());
