@@ -16,8 +16,14 @@ use crate::{SOURCES, program, usr};
 const CONTROL: &str = include_str!("../debian/control");
 
 /// Units of the image that also work on a plain Debian.
-const UNITS: &[&str] =
-    &["etcd.service", "etcd2.service", "fleet.service", "fleet.socket", "omahad.service"];
+const UNITS: &[&str] = &[
+    "confd.service",
+    "etcd.service",
+    "etcd2.service",
+    "fleet.service",
+    "fleet.socket",
+    "omahad.service",
+];
 
 /// Folder of units, in the image and in the package.
 const UNIT_FOLDER: &str = "usr/lib/systemd/system";
