@@ -2,6 +2,7 @@
 
 mod boot;
 mod cloudinit;
+mod confd;
 mod etcd;
 mod faults;
 mod figures;
@@ -34,6 +35,8 @@ enum Benchmark {
     },
     /// Time and memory that a cloud-config adds to a boot
     Cloudinit,
+    /// Time from a key to its file, and templates over many keys, compared with confd
+    Confd(confd::Options),
     /// Speed and memory of the store, compared with etcd
     Etcd(etcd::Options),
     /// Effect of misbehaving clients on the latency of others and on memory
@@ -69,6 +72,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
     match benchmark {
         Benchmark::Boot { times } => boot::run(*times),
         Benchmark::Cloudinit => cloudinit::run(),
+        Benchmark::Confd(options) => confd::run(options),
         Benchmark::Etcd(options) => etcd::run(options),
         Benchmark::Faults(options) => faults::run(options),
         Benchmark::Flannel(options) => flannel::run(options),

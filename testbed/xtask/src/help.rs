@@ -138,6 +138,7 @@ failure says with which words here it is told again.",
         more: "\
   cargo xtask bench boot [--times N]   the image's build and size, from power to a cluster, memory
   cargo xtask bench cloudinit          time and memory that a cloud-config takes of a boot
+  cargo xtask bench confd [OPTIONS]    time from a key to its file; templates over 10,000 keys
   cargo xtask bench etcd [OPTIONS]     speed and size of the store, beside those of two etcds
   cargo xtask bench faults [OPTIONS]   what those who put notice of clients that do wrong
   cargo xtask bench flannel [OPTIONS]  speed of the container network, and of its repairs
@@ -145,6 +146,9 @@ failure says with which words here it is told again.",
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost
+
+Of `confd`:
+  --confd PATH       confd 0.16, to compare with
 
 Of `etcd`:
   --rows NAME…       only these rows: put-64 put-1000 put-1 put-1-three put-three get-64 list-8
