@@ -22,6 +22,9 @@ pub struct Entry {
     /// Port of the instance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    /// Requests that load balancers send to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub route: Option<String>,
     /// Name of the unit.
     #[serde(default)]
     pub unit: String,

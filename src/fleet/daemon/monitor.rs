@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
@@ -21,10 +22,15 @@ use crate::daemon::registry::RegistryClient;
 use crate::daemon::unit_jobs::to_systemd_name;
 use crate::wire::ServiceOptions;
 use crate::wire::registry::HealthReport;
+use crate::wire::service::REQUESTS_TIME_MAX;
 use crate::wire::service_api::Condition;
 use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
 use base::tasks::Tasks;
+use rpc::balancers;
 use rpc::keys::KeysFailure;
+
+/// Time between two looks at the load balancers.
+const REQUESTS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Services that the monitor uses.
 #[derive(Debug)]
@@ -122,6 +128,19 @@ impl Monitor {
         if was_listed {
             sleep(watched.options.stop_after).await;
         }
+        if timeout(REQUESTS_TIME_MAX, self.requests_end(&watched.options)).await.is_err() {
+            tracing::warn!(unit, "a load balancer still has requests; stopping anyway");
+        }
+    }
+
+    /// Waits until no load balancer uses an instance. Without the store nobody can tell.
+    async fn requests_end(&self, options: &ServiceOptions) {
+        let (Some(_), Some(port)) = (&options.route, options.port) else { return };
+        let MonitorContext { registry, address, .. } = &self.context;
+        let address = balancers::address(&address.borrow(), port);
+        while registry.is_live() && registry.is_balanced(&address).await.unwrap_or(true) {
+            sleep(REQUESTS_INTERVAL).await;
+        }
     }
 
     async fn run(&self, watched: &Watched, name: &UnitName, mut tracker: Tracker) {
@@ -187,6 +206,7 @@ impl Monitor {
         let wanted = is_listed.then(|| Entry {
             host: address.borrow().clone(),
             port: watched.options.port,
+            route: watched.options.route.clone(),
             unit: watched.unit.name.to_string(),
             machine: machine.clone(),
             registry: registry.paths().root().to_owned(),

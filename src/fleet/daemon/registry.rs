@@ -130,6 +130,17 @@ impl RegistryClient {
         }
     }
 
+    /// Returns `true` if a load balancer uses an address. A user who may not know does not wait.
+    pub async fn is_balanced(&self, address: &str) -> Result<bool, KeysFailure> {
+        match rpc::balancers::is_used(&*self.keys, address).await {
+            Err(failure) if failure.is(Code::Unauthorized) => {
+                tracing::warn!(why = %failure, "cannot read `/balancers`; not waiting for requests");
+                Ok(false)
+            }
+            used => used,
+        }
+    }
+
     /// Reads all feeds, by machine.
     pub async fn feeds(&self) -> Result<BTreeMap<String, String>, KeysFailure> {
         let folder = match self.keys.list(&self.paths.feeds()).await {

@@ -6,6 +6,7 @@ use crate::wire::names::UnitName;
 use crate::wire::registry::Room;
 use crate::wire::unit_file::UnitFile;
 use base::go_duration;
+use base::route::Route;
 use base::url::Url;
 
 /// Name of the section.
@@ -15,7 +16,7 @@ pub const SECTION: &str = "X-Service";
 pub const INSTANCES_MAX: u32 = 10_000;
 
 /// Keys of the section.
-const KEYS: &str = "Instances, Port, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
+const KEYS: &str = "Instances, Port, Route, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
                     StopAfter, Memory and CPUs";
 
 /// Longest value of a time.
@@ -23,6 +24,9 @@ const TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Shortest interval and time limit of a check.
 const CHECK_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// Longest time for which a leaving instance waits for the requests of load balancers.
+pub const REQUESTS_TIME_MAX: Duration = Duration::from_mins(1);
 
 /// Way to ask an instance if it works.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +46,8 @@ pub struct ServiceOptions {
     pub instances: Option<u32>,
     /// Port of the machine at which an instance serves.
     pub port: Option<u16>,
+    /// Requests that load balancers send to the instances.
+    pub route: Option<String>,
     /// Check. Without one, an active unit passes.
     pub check: Option<Check>,
     /// Time between two checks.
@@ -63,6 +69,7 @@ impl Default for ServiceOptions {
         Self {
             instances: None,
             port: None,
+            route: None,
             check: None,
             interval: Duration::from_secs(1),
             timeout: Duration::from_secs(2),
@@ -91,6 +98,9 @@ pub enum BadOption {
     /// The name of the section has another spelling.
     #[error("the section [{0}] must be written as [{SECTION}]")]
     Section(String),
+    /// The route is invalid.
+    #[error("`Route` in [{SECTION}] is not valid: {0}")]
+    Route(String),
     /// Only a template has instances.
     #[error("`Instances` needs a template, such as `{0}@.service`")]
     NoTemplate(String),
@@ -116,6 +126,9 @@ impl ServiceOptions {
             }
             options.set(&line.name, name.expand(&line.value.replace("\\\n", " ")).trim())?;
         }
+        if options.route.is_some() && options.port.is_none() {
+            return Err(BadOption::Route("it needs a `Port`".to_owned()));
+        }
         Ok(Some(options))
     }
 
@@ -132,6 +145,10 @@ impl ServiceOptions {
                 self.instances = Some(count.ok_or_else(|| bad("a number up to 10000"))?);
             }
             "Port" => self.port = Some(port(value).ok_or_else(|| bad("a port from 1 to 65535"))?),
+            "Route" => {
+                Route::parse(value).map_err(BadOption::Route)?;
+                self.route = Some(value.to_owned());
+            }
             "HealthCheck" => {
                 let wanted = "`http://HOST:PORT/PATH`, `tcp:PORT` or `exec:COMMAND`";
                 self.check = Some(check(value).ok_or_else(|| bad(wanted))?);
@@ -155,7 +172,9 @@ impl ServiceOptions {
 
     /// Returns the time in which an instance can replace another one. systemd gives a stop 90 s.
     pub fn patience(&self) -> Duration {
-        self.healthy_within + self.healthy_after + self.stop_after + Duration::from_secs(100)
+        let requests = if self.route.is_some() { REQUESTS_TIME_MAX } else { Duration::ZERO };
+        let stop = self.stop_after + requests + Duration::from_secs(100);
+        self.healthy_within + self.healthy_after + stop
     }
 }
 
@@ -235,6 +254,8 @@ mod tests {
             ("Port=0", "`Port=0` in [X-Service] is not a port"),
             ("HealthCheck=https://a/", "`HealthCheck=https://a/` in [X-Service] is not `http://"),
             ("HealthInterval=0", "`HealthInterval=0` in [X-Service] is not a time from"),
+            ("Port=1\nRoute=Host(shop)", "`Route` in [X-Service] is not valid: a number or a text"),
+            ("Route=Host(`shop`)", "`Route` in [X-Service] is not valid: it needs a `Port`"),
             ("Memory=1X", "`Memory=1X` in [X-Service] is not a size"),
             ("CPUs=", "`CPUs=` in [X-Service] is not a number"),
             ("[x-service]\nPort=1", "the section [x-service] must be written as [X-Service]"),

@@ -259,6 +259,33 @@ async fn broken_instance_leaves_the_lists_is_restarted_and_moves() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leaving_instance_runs_while_a_balancer_uses_it() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 3).await;
+    succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", "Route=Host(`%p`)"))).await;
+    let entry = |number: u8| {
+        let entry = nodes[0].context.directory.get(&("shop".into(), number.to_string())).unwrap();
+        assert_eq!(entry.route.as_deref(), Some("Host(`shop`)"));
+        format!("{}:80", entry.host)
+    };
+    let (second, third) = (entry(2), entry(3));
+    let use_only = async |all: serde_json::Value| {
+        cluster.keys.put("/balancers/one", Write::set(all.to_string())).await.unwrap();
+    };
+    use_only(serde_json::json!([second, third])).await;
+    let running = || nodes.iter().map(|node| node.running().len()).sum::<usize>();
+    succeeds(&nodes[0], "scale --no-block shop 2").await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!((listed(&nodes[0]).len(), running()), (2, 3));
+    use_only(serde_json::json!([second])).await;
+    assert!(cluster.wait("two", || running() == 2).await < Duration::from_secs(1));
+    // A request that never ends holds up nothing for good.
+    succeeds(&nodes[0], "scale --no-block shop 1").await;
+    let took = cluster.wait_within(Duration::from_secs(70), "one", || running() == 1).await;
+    assert!(took >= Duration::from_mins(1), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn lists_outlive_an_outage_and_a_restart_of_the_daemon() {
     let cluster = Cluster::new();
     let mut nodes = deployed(&cluster, 3).await;
