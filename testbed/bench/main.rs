@@ -12,6 +12,7 @@ mod leaders;
 mod omahad;
 mod security;
 mod update;
+mod vulcand;
 
 use std::process::ExitCode;
 
@@ -53,6 +54,8 @@ enum Benchmark {
     Security(security::Options),
     /// Size and speed of an update, compared with `zstd -19` and `dd`
     Update(update::Options),
+    /// Speed and memory of the load balancer, compared with nginx and `HAProxy`
+    Vulcand(vulcand::Options),
     /// Serve gRPC without a store, for `etcd`
     #[command(hide = true)]
     Limit {
@@ -81,6 +84,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Omahad(options) => omahad::run(options),
         Benchmark::Security(options) => security::run(options),
         Benchmark::Update(options) => update::run(options),
+        Benchmark::Vulcand(options) => vulcand::run(options),
         Benchmark::Limit { address } => etcd::limit::serve(*address),
     }
 }
