@@ -23,6 +23,7 @@ const UNITS: &[&str] = &[
     "fleet.service",
     "fleet.socket",
     "omahad.service",
+    "vulcand.service",
 ];
 
 /// Folder of units, in the image and in the package.

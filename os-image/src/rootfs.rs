@@ -12,8 +12,16 @@ use crate::files;
 const UNITS: &str = "rootfs/usr/lib/systemd/system";
 
 /// Debian programs that the units may call.
-const DEBIAN_PROGRAMS: &[&str] =
-    &["containerd", "dockerd", "fsck.fat", "ssh-keygen", "systemctl", "systemd-sysext", "udevadm"];
+const DEBIAN_PROGRAMS: &[&str] = &[
+    "containerd",
+    "dockerd",
+    "fsck.fat",
+    "sh",
+    "ssh-keygen",
+    "systemctl",
+    "systemd-sysext",
+    "udevadm",
+];
 
 fn units() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(UNITS)

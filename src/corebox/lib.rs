@@ -44,6 +44,8 @@ pub const APPLETS: &[Applet] = &[
     flannel::cli::flannel::APPLET,
     flannel::cli::mk_docker_opts::APPLET,
     confd::APPLET,
+    vulcand::cli::vulcand::APPLET,
+    vulcand::cli::vctl::APPLET,
     update::cli::locksmithd::APPLET,
     update::cli::locksmithctl::APPLET,
     update::cli::update_engine::APPLET,

@@ -31,6 +31,13 @@ pub fn daemon_json() -> String {
     json!({ "registry-mirrors": [url()] }).to_string()
 }
 
+/// The same for a container node, which may not change the settings of its network.
+#[must_use]
+pub fn daemon_json_of_a_node() -> String {
+    json!({ "registry-mirrors": [url()], "bridge": "none", "iptables": false, "ip-forward": false })
+        .to_string()
+}
+
 fn url() -> String {
     format!("http://{}:{PORT}", Net::host())
 }

@@ -37,6 +37,8 @@ pub struct Node {
     number: u8,
     dir: PathBuf,
     usr: PathBuf,
+    /// Files of Docker, if the node has it.
+    docker: Option<PathBuf>,
     lab: LabContext,
     nspawn: Option<(RunningProgram, Cgroup)>,
     ssh: Ssh,
@@ -67,7 +69,13 @@ impl Node {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
             .map_err(LabError::file("protect", &path))?;
         let ssh = lab.ssh(number);
-        Ok(Self { name, number, dir, usr, lab: lab.shared(), nspawn: None, ssh })
+        Ok(Self { name, number, dir, usr, docker: None, lab: lab.shared(), nspawn: None, ssh })
+    }
+
+    /// Adds Docker. Its containers must use the node's network: see [`crate::registry::daemon_json_of_a_node`].
+    pub fn with_docker(mut self) -> Result<Self, LabError> {
+        self.docker = Some(usr::docker(&self.usr)?);
+        Ok(self)
     }
 
     fn program(&self, namespace: &str, cgroup: &Cgroup) -> Program {
@@ -85,7 +93,12 @@ impl Node {
             .arg(format!("--uuid={}", machine_id(self.lab.namespace(), self.number)))
             .arg(format!("--network-namespace-path=/run/netns/{namespace}"))
             .arg(format!("--directory={}", root.display()))
-            .arg(format!("--bind-ro={}:/usr", self.usr.display()))
+            .arg(match &self.docker {
+                Some(docker) => {
+                    format!("--overlay-ro={}:{}:/usr", self.usr.display(), docker.display())
+                }
+                None => format!("--bind-ro={}:/usr", self.usr.display()),
+            })
             .arg(format!("--overlay={}:{}:/etc", lower.display(), upper.display()))
             .arg("systemd.show_status=1")
             .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")

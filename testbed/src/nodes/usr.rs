@@ -47,6 +47,19 @@ pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
     Ok(ready)
 }
 
+/// Returns the folder with the `/usr` of Docker's extension, which a container cannot mount itself.
+pub(super) fn docker(usr: &Path) -> Result<PathBuf, LabError> {
+    let extension = usr.join("share/corebox/extensions/docker.raw");
+    let (ready, partial) = (usr.with_extension("docker"), usr.with_extension("partial"));
+    let lock = fs::File::open(&extension).map_err(LabError::file("open", &extension))?;
+    lock.lock().map_err(LabError::file("lock", &extension))?;
+    if !ready.exists() {
+        Program::line("unsquashfs -force -dest").args([&partial, &extension]).run(UNPACK)?;
+        fs::rename(&partial, &ready).map_err(LabError::file("rename", &partial))?;
+    }
+    Ok(ready.join("usr"))
+}
+
 fn root_hash(image: &Path) -> Result<String, LabError> {
     let path = image.join("manifest.json");
     let text = fs::read_to_string(&path).map_err(LabError::file("read", &path))?;

@@ -14,7 +14,7 @@ use super::{BOOT, MEMBERS};
 
 /// Services that run all the time.
 const SERVICES: &str = "etcd.service etcd2.service fleet.service flanneld.service locksmithd.service \
-    update-engine.service";
+    update-engine.service vulcand.service";
 /// Highest exposure that `systemd-analyze security` may report: 4.0, in tenths.
 const EXPOSURE_MAX: u32 = 40;
 
@@ -50,6 +50,15 @@ fn one_line_encrypts_a_cluster() {
     });
     steps.step("nobody else is served", || nobody_else_is_served(ssh(1)));
     steps.step("no other port is open", || ports::check(ssh(1)).unwrap());
+    steps.step("confd and vulcand find the store under their units", || {
+        let resource = r"[template]\nsrc = 'a'\ndest = '/run/secret'\nkeys = ['/lab']\n";
+        let start = format!(
+            "mkdir -p /etc/confd/conf.d /etc/confd/templates && cd /etc/confd && printf \"{resource}\" > conf.d/a.toml && \
+             echo '{{{{getv \"/lab/secret\"}}}}' > templates/a && systemctl start confd vulcand && vctl backend upsert"
+        );
+        ssh(2).root(&start).unwrap();
+        wait::until("the file of confd", BOOT, || ssh(2).run("grep kept /run/secret")).unwrap();
+    });
     steps.step("the services are in sandboxes", || {
         let command = format!("systemd-analyze security --no-pager --threshold={EXPOSURE_MAX}");
         for service in SERVICES.split_whitespace() {

@@ -22,7 +22,7 @@ use testbed::vm::{Drive, Firmware, Spec, Vm};
 use testbed::wait;
 
 use super::extensions::{self, Tool};
-use super::load::{start_service, under_load};
+use super::load::{has_page, start_service, under_load};
 use super::rolling::{lock_is, runs};
 use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
 use super::{
@@ -45,6 +45,9 @@ const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n     
 /// Further element of `units`, for which each boot restarts the network.
 const NETWORK: &str =
     "    - {name: 90-lab.network, runtime: true, content: \"[Match]\\nName=lab*\\n\"}\n";
+
+/// Port of the load balancer.
+const VULCAND: u16 = 8181;
 
 /// Check for the option that `platforms.md` adds.
 const HAS_OPTION: &str = "grep -w consoleblank=0 /proc/cmdline";
@@ -70,6 +73,7 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
     steps.step("the units with containers, which cost the next steps much time, end", || {
         docker::remove(&cluster);
     });
+    steps.step("vulcand serves a container on all machines", || balance(&cluster));
     update(&steps, &cluster, &server, &ids[&FROM_DISK]);
     steps.step("roll-out.md: a second update server knows the updated machine", || {
         let ssh = cluster.machine(FROM_CLOUD).ssh();
@@ -81,6 +85,7 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
         })
         .unwrap();
     });
+    steps.step("vulcand is back on the updated machine", || is_balancing(&cluster, FROM_DISK));
     steps.step("the cluster is whole", || assert_eq!(ready(&cluster, &THREE), ids));
     steps.step("one shuts down when its button is pressed", || {
         cluster.machine_mut(FROM_CLOUD).shut_down(CHANGE * 2).unwrap();
@@ -228,12 +233,36 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     });
 }
 
+/// Starts vulcand everywhere, with a route to the first machine's container.
+fn balance(cluster: &Cluster) {
+    let first = cluster.machine(FROM_CDROM).ssh();
+    let server = format!(r#"{{"URL":"http://{}"}}"#, docker::address(first, "steady"));
+    for (key, value) in [
+        ("backends/b/backend", "{}"),
+        ("backends/b/servers/steady", &server),
+        ("frontends/f/frontend", r#"{"BackendId":"b","Route":"Path(`/`)"}"#),
+    ] {
+        wait::until(key, BOOT, || cluster.store(FROM_CDROM).set(&format!("/vulcand/{key}"), value))
+            .unwrap();
+    }
+    for number in THREE {
+        let start = "sudo systemctl enable --no-reload vulcand && sudo systemctl start vulcand";
+        cluster.machine(number).ssh().run_within(start, BOOT).unwrap();
+        is_balancing(cluster, number);
+    }
+}
+
+fn is_balancing(cluster: &Cluster, number: u8) {
+    let page = || has_page(cluster.net(), number, VULCAND).then_some(()).ok_or("there is none");
+    wait::until("the page through vulcand", BOOT, page).unwrap();
+}
+
 /// Updates the second machine, which has this id. Then it tries a version that fails its health check.
 fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
     let (ssh, new) = (cluster.machine(FROM_DISK).ssh(), &server.versions[1]);
     steps.step("one machine updates under the lock while clients write", || {
         hold_lock(cluster, "lock");
-        let seen = under_load(cluster, || {
+        let seen = under_load(cluster, &[80, VULCAND], || {
             server.offer();
             updates::install(ssh, new);
             hold_lock(cluster, "unlock");

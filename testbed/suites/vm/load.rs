@@ -64,18 +64,19 @@ fn pause() {
     never.recv_timeout(INTERVAL).ok();
 }
 
-fn has_page(net: &Net, number: u8) -> bool {
-    let server = SocketAddrV4::new(Net::address(number), 80);
+pub(super) fn has_page(net: &Net, number: u8, port: u16) -> bool {
+    let server = SocketAddrV4::new(Net::address(number), port);
     let answer = http::get(net, server, "/", PAGE_DEADLINE);
     answer.is_ok_and(|answer| answer.status == 200 && answer.body.contains(PAGE))
 }
 
-/// Asks the machines for the page, as the client of a service with two instances.
-fn read_pages(net: &Net, stop: &AtomicBool) -> (u32, Vec<f64>) {
+/// Asks the machines for the page, as the client of a service with two instances, at each port in turn.
+fn read_pages(net: &Net, ports: &[u16], stop: &AtomicBool) -> (u32, Vec<f64>) {
     let (mut requests, mut unanswered, mut last) = (0, Vec::new(), 0);
     let begun = Instant::now();
     while !stop.load(Ordering::Relaxed) {
-        let answers = |number: &usize| has_page(net, THREE[*number % 3]);
+        let port = ports[requests as usize % ports.len()];
+        let answers = |number: &usize| has_page(net, THREE[*number % 3], port);
         requests += 1;
         match (last..last + 3).find(answers) {
             Some(number) => last = number % 3,
@@ -136,11 +137,11 @@ fn watch_lock(view: ClusterView<'_>, stop: &AtomicBool) -> (Vec<String>, usize) 
 }
 
 /// Runs `work` while clients use the cluster. Afterwards each member must have all acknowledged writes.
-pub(super) fn under_load(cluster: &Cluster, work: impl FnOnce()) -> Seen {
+pub(super) fn under_load(cluster: &Cluster, ports: &[u16], work: impl FnOnce()) -> Seen {
     let stop = AtomicBool::new(false);
     let (net, view) = (cluster.net(), cluster.view());
     let seen = std::thread::scope(|scope| {
-        let pages = scope.spawn(|| read_pages(net, &stop));
+        let pages = scope.spawn(|| read_pages(net, ports, &stop));
         let writes = scope.spawn(|| write(view, &stop));
         let lock = scope.spawn(|| watch_lock(view, &stop));
         let worked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
@@ -165,7 +166,7 @@ pub(super) fn start_service(cluster: &Cluster) {
     submit(cluster, inputs::EXAMPLE);
     start(cluster, &["example@1.service", "example@2.service"]);
     wait::until("two machines to serve the page", CHANGE, || {
-        let count = THREE.into_iter().filter(|number| has_page(cluster.net(), *number)).count();
+        let count = THREE.into_iter().filter(|number| has_page(cluster.net(), *number, 80)).count();
         if count == 2 { Ok(()) } else { Err(format!("{count} do")) }
     })
     .unwrap();

@@ -93,7 +93,7 @@ fn soak_cluster_updates_itself_and_stops_at_a_bad_version() {
     steps.step("restarts by hand take turns, too", || restarts_by_hand(&cluster));
     steps.step("all machines update themselves, one after the other", || {
         let begun = Instant::now();
-        let seen = under_load(&cluster, || {
+        let seen = under_load(&cluster, &[80], || {
             server.offer();
             for number in THREE {
                 let ssh = cluster.machine(number).ssh();

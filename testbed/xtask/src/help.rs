@@ -38,6 +38,15 @@ Machines need root, for a network namespace of their own; nothing leaves it. Wha
 target/lab. Afterwards: `cargo xtask status`, `cargo xtask ssh node1`, `cargo xtask down`.",
     },
     Verb {
+        name: "demo",
+        usage: "",
+        about: "Show a shop behind vulcand on eight nodes, while machines come and go",
+        more: "\
+Eight container nodes start from one config, and run six containers. A machine joins, one loses its
+power, version 2 is deployed, and all restart in turn. Clients count their responses; a failed one
+makes the exit code 1. It needs root, and removes its nodes at the end.",
+    },
+    Verb {
         name: "down",
         usage: "[NODE]",
         about: "Take the cluster away, and whatever an interrupted run left",
@@ -146,6 +155,7 @@ failure says with which words here it is told again.",
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost
+  cargo xtask bench vulcand [ROW…]     speed and memory of the balancer, beside nginx and HAProxy
 
 Of `confd`:
   --confd PATH       confd 0.16, to compare with

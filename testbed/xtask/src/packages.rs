@@ -27,6 +27,8 @@ pub(crate) enum Need {
     Etcdctl,
     /// Speed of networks.
     Speed,
+    /// Speed of load balancers.
+    Proxies,
     /// Container plugins of Debian.
     Plugins,
     /// Dropped packets and failing system calls.
@@ -64,6 +66,8 @@ impl Need {
             Self::Nodes => &[
                 ("systemd-container", "/usr/bin/systemd-nspawn"),
                 ("erofs-utils", "/usr/bin/fsck.erofs"),
+                // Fills the registry.
+                ("curl", "/usr/bin/curl"),
             ],
             Self::Image => &[
                 ("mmdebstrap", "/usr/bin/mmdebstrap"),
@@ -82,6 +86,11 @@ impl Need {
             Self::Browser => &[("chromium", "/usr/bin/chromium")],
             Self::Etcdctl => &[("etcd-client", "/usr/bin/etcdctl")],
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],
+            Self::Proxies => &[
+                ("wrk", "/usr/bin/wrk"),
+                ("nginx", "/usr/sbin/nginx"),
+                ("haproxy", "/usr/sbin/haproxy"),
+            ],
             Self::Plugins => &[
                 ("containernetworking-plugins", "/usr/lib/cni/bridge"),
                 ("iptables", "/usr/sbin/iptables-nft"),

@@ -296,6 +296,7 @@ fn cluster(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn nodes(cases: &[&str]) -> Result<(), Failure> {
+    peers::registry()?;
     build::image(Build::Dev)?;
     build::package()?;
     quick("nodes", cases)
