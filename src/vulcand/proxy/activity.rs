@@ -16,8 +16,8 @@ use crate::proxy::connection::Client;
 use base::net::Io;
 
 const LENGTH: &[u8] = b"content-length:";
-/// Size of the first read after a pause.
-const FIRST_READ_BYTES: usize = 4096;
+/// Size of the first read after a pause. Up to this size, a copy and `send` also cost less than `writev`.
+const SMALL_BYTES: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Activity {
@@ -74,7 +74,7 @@ impl WatchedIo {
     /// Waits for bytes without holding a buffer. Returns `false` at the end of the connection.
     pub(super) fn poll_bytes(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         if self.unread.is_empty() {
-            let mut space = [MaybeUninit::uninit(); FIRST_READ_BYTES];
+            let mut space = [MaybeUninit::uninit(); SMALL_BYTES];
             let mut buffer = ReadBuf::uninit(&mut space);
             ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer)).ok();
             self.unread = Bytes::copy_from_slice(buffer.filled());
@@ -151,6 +151,14 @@ impl AsyncWrite for WatchedIo {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if parts.iter().map(|part| part.len()).sum::<usize>() <= SMALL_BYTES {
+            let mut space = [MaybeUninit::uninit(); SMALL_BYTES];
+            let mut joined = ReadBuf::uninit(&mut space);
+            for part in parts {
+                joined.put_slice(part);
+            }
+            return self.poll_write(context, joined.filled());
+        }
         let written = Pin::new(&mut self.io).poll_write_vectored(context, parts);
         self.note(written)
     }

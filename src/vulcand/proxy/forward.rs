@@ -156,13 +156,11 @@ async fn attempt(
     let mut answer = pin!(link.sender.try_send_request(request));
     let mut look_at = began + read.min(SILENCE);
     loop {
-        let answered = poll_fn(|context| {
-            _ = link.drive(context);
-            match answer.as_mut().poll(context) {
+        let answered =
+            poll_fn(|context| match link.poll_part(context, |quiet| answer.as_mut().poll(quiet)) {
                 Poll::Pending => link.poll_until(context, look_at).map(|()| None),
                 Poll::Ready(answered) => Poll::Ready(Some(answered)),
-            }
-        });
+            });
         let (answered, now) = (answered.await, Instant::now());
         let (deadline, failure) = match (answered, progress.as_ref().map(|it| *lock(it))) {
             (Some(Ok(response)), _) => {

@@ -2,9 +2,13 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker, ready};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
+use futures_util::task::AtomicWaker;
 use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, Sleep, sleep};
@@ -85,11 +89,32 @@ pub(super) async fn reach(
     dial(net, host, *port, Some(Instant::now() + patience)).await
 }
 
+/// Waker of a driver. It passes wakes on to the request that holds the link.
+#[derive(Default)]
+struct Relay {
+    request: AtomicWaker,
+    /// `true` while the request itself causes a wake, and is about to drive the link.
+    is_muted: AtomicBool,
+}
+
+impl Wake for Relay {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.is_muted.load(SeqCst) {
+            self.request.wake();
+        }
+    }
+}
+
 pub(super) struct Link {
     pub(super) sender: SendRequest<Upload>,
     /// `None` after the end of the connection.
     driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>,
     timer: Pin<Box<Sleep>>,
+    relay: (Arc<Relay>, Waker),
     /// Time at which its last request began.
     pub(super) used_at: Instant,
 }
@@ -115,27 +140,51 @@ impl Link {
             };
         }
         let begun = Builder::new()
+            .writev(false)
             .title_case_headers(true)
             .max_headers(HEADERS_MAX)
             .handshake(TokioIo::new(io))
             .await;
         let (sender, driver) = begun.map_err(io::Error::other)?;
         let (driver, timer) = (Box::pin(driver.with_upgrades()), Box::pin(sleep(transport.read)));
-        Ok(Box::new(Self { sender, driver: Some(driver), timer, used_at: Instant::now() }))
+        let relay = Arc::<Relay>::default();
+        let relay = (relay.clone(), relay.into());
+        Ok(Box::new(Self { sender, driver: Some(driver), timer, relay, used_at: Instant::now() }))
     }
 
     /// Reads and writes what is possible. Ready at the end of the connection; its errors go to the request.
     pub(super) fn drive(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.relay.0.request.register(context.waker());
+        self.advance()
+    }
+
+    fn advance(&mut self) -> Poll<()> {
         if let Some(driver) = &mut self.driver {
-            ready!(driver.as_mut().poll(context)).ok();
+            ready!(driver.as_mut().poll(&mut Context::from_waker(&self.relay.1))).ok();
             self.driver = None;
         }
         Poll::Ready(())
     }
 
+    /// Polls a part of an exchange, drives the link, and polls that part again. The part only changes while
+    /// the link is driven, so it needs no waker. Each wake would poll the client's whole connection again.
+    pub(super) fn poll_part<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        mut part: impl FnMut(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        let mut quiet = Context::from_waker(Waker::noop());
+        self.relay.0.is_muted.store(true, SeqCst);
+        let polled = part(&mut quiet);
+        self.relay.0.is_muted.store(false, SeqCst);
+        _ = self.drive(context);
+        if polled.is_ready() { polled } else { part(&mut quiet) }
+    }
+
     /// Returns `true` if the last exchange is complete, and the server has not closed the connection.
     pub(super) fn is_usable(&mut self) -> bool {
-        self.drive(&mut Context::from_waker(Waker::noop())).is_pending() && self.sender.is_ready()
+        self.relay.0.request.take();
+        self.advance().is_pending() && self.sender.is_ready()
     }
 
     /// Waits until `at`. Nearly all deadlines are met, so the timer is only moved when it is too early.

@@ -119,11 +119,7 @@ struct Download {
 impl Download {
     fn poll(&mut self, context: &mut Context<'_>) -> Polled {
         let Some(link) = &mut self.link else { return Poll::Ready(None) };
-        let mut polled = Pin::new(&mut self.body).poll_frame(context);
-        if polled.is_pending() {
-            _ = link.drive(context);
-            polled = Pin::new(&mut self.body).poll_frame(context);
-        }
+        let polled = link.poll_part(context, |quiet| Pin::new(&mut self.body).poll_frame(quiet));
         let Poll::Ready(frame) = polled else {
             let at =
                 *self.deadline.get_or_insert_with(|| Instant::now() + self.server.transport.read);
