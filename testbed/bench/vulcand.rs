@@ -103,7 +103,8 @@ impl Site<'_> {
     }
 
     fn put(&self, path: &str, value: &serde_json::Value) -> Result<(), LabError> {
-        self.store.set(&format!("/vulcand/{path}"), &value.to_string()).map(drop)
+        // It becomes the field of a form.
+        self.store.set(&format!("/vulcand/{path}"), &value.to_string().replace('&', "%26"))
     }
 
     fn add_server(&self, id: &str, port: u16) -> Result<(), LabError> {
