@@ -65,6 +65,19 @@ impl BadEncoding {
     }
 }
 
+/// Returns the first letter and its length. An invalid byte is U+FFFD of length 1; the end has length 0.
+pub fn first_letter(text: &[u8]) -> (char, usize) {
+    match text.first() {
+        None => (char::REPLACEMENT_CHARACTER, 0),
+        Some(byte) if byte.is_ascii() => (char::from(*byte), 1),
+        Some(_) => {
+            let chunk = text[..text.len().min(4)].utf8_chunks().next();
+            let letter = chunk.and_then(|chunk| chunk.valid().chars().next());
+            letter.map_or((char::REPLACEMENT_CHARACTER, 1), |letter| (letter, letter.len_utf8()))
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

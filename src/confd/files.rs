@@ -4,8 +4,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::template::glob::Glob;
 use base::file_error::{FileError, failed};
+use base::glob::Glob;
 use base::host::{Host as _, Linux};
 
 /// Largest number of entries in a searched folder and below it. More suggest a wrong folder.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use toml_edit::Item;
 
 use crate::files;
-use crate::template::glob::Glob;
 use crate::template::{Template, TemplateError, numbers};
 use crate::toml::{Table, TomlError};
 use base::file_error::FileError;
+use base::glob::Glob;
 use base::go_path;
 
 /// Permissions, with the bits for set-user-id, set-group-id and sticky.

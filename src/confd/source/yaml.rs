@@ -11,9 +11,9 @@ use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 
 use super::Tree;
 use crate::files;
-use crate::template::glob::Glob;
 use crate::template::numbers;
 use base::file_error::{FileError, failed};
+use base::glob::Glob;
 use base::go_path;
 
 /// Deepest nesting of a file.

@@ -5,9 +5,9 @@
 use bytes::Bytes;
 
 use super::call::{Outcome, Resources};
-use super::glob::Glob;
 use super::value::{ItemType, Value};
 use super::{functions, quote};
+use base::glob::Glob;
 use base::go_path;
 
 type Pair = (Bytes, Bytes);

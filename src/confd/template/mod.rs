@@ -3,7 +3,7 @@
 //! ```text
 //!   source ─▶ lex ─▶ parse ─▶ tree ─▶ execute ─▶ output
 //!                                        ├─▶ builtins: those of Go ─▶ printf ─▶ numbers, quote
-//!                                        ├─▶ functions: those of confd ─▶ keys ─▶ glob
+//!                                        ├─▶ functions: those of confd ─▶ keys
 //!                                        └─▶ time: the methods of `datetime`
 //! ```
 //! Texts are bytes, as in Go, so a template can write a binary file. Error messages have Go's wording.
@@ -16,7 +16,6 @@ mod builtins;
 mod call;
 mod execute;
 mod functions;
-pub(crate) mod glob;
 mod keys;
 mod lex;
 mod literal;

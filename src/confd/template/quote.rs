@@ -1,24 +1,13 @@
 //! Letters in bytes, and their escaped forms for Go, HTML, JavaScript and URLs.
 
+pub(super) use base::text::first_letter;
+
 /// Control characters with their letters after a backslash.
 pub(super) const ESCAPES: [(u8, u8); 7] =
     [(7, b'a'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't'), (11, b'v')];
 
 /// Longest part of a template or of a value in a message, in letters.
 const EXCERPT_LETTERS_MAX: usize = 120;
-
-/// Returns the first letter and its length. An invalid byte is U+FFFD of length 1; the end has length 0.
-pub(super) fn first_letter(text: &[u8]) -> (char, usize) {
-    match text.first() {
-        None => (char::REPLACEMENT_CHARACTER, 0),
-        Some(byte) if byte.is_ascii() => (char::from(*byte), 1),
-        Some(_) => {
-            let chunk = text[..text.len().min(4)].utf8_chunks().next();
-            let letter = chunk.and_then(|chunk| chunk.valid().chars().next());
-            letter.map_or((char::REPLACEMENT_CHARACTER, 1), |letter| (letter, letter.len_utf8()))
-        }
-    }
-}
 
 /// Returns each letter with its bytes.
 pub(super) fn letters(mut text: &[u8]) -> impl Iterator<Item = (char, &[u8])> {

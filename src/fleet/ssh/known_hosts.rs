@@ -10,7 +10,7 @@ use russh::keys::ssh_key::known_hosts::{Entry, HostPatterns, Marker};
 use russh::keys::{Algorithm, HashAlg, PublicKey};
 
 use crate::ssh::{Server, SshError};
-use crate::wire::glob;
+use base::glob;
 use base::text;
 
 /// Lines of a file that name one server.

@@ -1,7 +1,7 @@
 //! fleet's formats: unit files, unit names, requirements, registry keys and the HTTP API.
 //!
 //! ```text
-//!  unit_file ─▶ requirements ─▶ (the engine decides)     names, glob: used by all
+//!  unit_file ─▶ requirements ─▶ (the engine decides)     names: used by all
 //!      │
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
@@ -11,7 +11,6 @@
 //! **Not here:** decisions and I/O; `daemon` has them.
 
 pub mod api;
-pub mod glob;
 pub mod names;
 pub mod registry;
 pub mod requirements;

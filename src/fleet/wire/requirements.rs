@@ -7,9 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::wire::glob;
 use crate::wire::names::UnitName;
 use crate::wire::unit_file::{FLEET_SECTION, UnitFile};
+use base::glob;
 
 /// Keys of the section. The deprecated ones are last.
 pub const KEYS: [&str; 11] = [

@@ -1,10 +1,18 @@
 //! Patterns for paths, as in Go's `path.Match`: `*`, `?`, `[a-z]`, `[^a-z]` and `\`.
 
-use super::quote::first_letter;
+use crate::text::first_letter;
+
+/// Returns `true` if `pattern` matches the whole of `name`. An invalid pattern matches nothing.
+pub fn matches(pattern: &str, name: &str) -> bool {
+    // Most names differ before the first special character, and need no parsed pattern.
+    let literal = pattern.find(['*', '?', '[', '\\']).unwrap_or(pattern.len());
+    name.starts_with(&pattern[..literal])
+        && Glob::parse(pattern.as_bytes()).is_some_and(|glob| glob.matches(name.as_bytes()))
+}
 
 /// Parsed pattern.
 #[derive(Debug, Clone)]
-pub(crate) struct Glob(Vec<Piece>);
+pub struct Glob(Vec<Piece>);
 
 #[derive(Debug, Clone)]
 enum Piece {
@@ -21,7 +29,7 @@ enum Piece {
 
 impl Glob {
     /// Parses a pattern; `None` if it is malformed.
-    pub(crate) fn parse(mut pattern: &[u8]) -> Option<Self> {
+    pub fn parse(mut pattern: &[u8]) -> Option<Self> {
         let mut pieces = Vec::new();
         while let Some(first) = pattern.split_off_first() {
             match first {
@@ -41,17 +49,18 @@ impl Glob {
     }
 
     /// Creates a pattern for all names with this end.
-    pub(crate) fn ending_with(end: &str) -> Self {
+    pub fn ending_with(end: &str) -> Self {
         Self(vec![Piece::Star, Piece::Literal(end.into())])
     }
 
     /// Returns the text with which all matches begin.
-    pub(crate) fn prefix(&self) -> &[u8] {
+    pub fn prefix(&self) -> &[u8] {
         if let Some(Piece::Literal(text)) = self.0.first() { text } else { &[] }
     }
 
-    /// Returns `true` if the pattern matches the whole path.
-    pub(crate) fn matches(&self, mut path: &[u8]) -> bool {
+    /// Returns `true` if the pattern matches the whole path. The time is at most proportional to the product
+    /// of both lengths.
+    pub fn matches(&self, mut path: &[u8]) -> bool {
         let mut pieces = &self.0[..];
         // Pieces and path after the last star. A longer match of an earlier star cannot help.
         let mut retry = None;
@@ -88,7 +97,7 @@ impl Piece {
             Self::Class { is_negated, ranges } => {
                 ranges.iter().any(|(low, high)| (*low..=*high).contains(&letter)) != *is_negated
             }
-            _ => letter != '/',
+            Self::Literal(_) | Self::Star | Self::One => letter != '/',
         };
         (fits && length > 0).then_some(length)
     }
@@ -113,4 +122,57 @@ fn bound(pattern: &mut &[u8]) -> Option<char> {
 
 fn skip(pattern: &mut &[u8], byte: u8) -> bool {
     pattern.first() == Some(&byte) && pattern.split_off_first().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn patterns_match_as_in_go() {
+        for (pattern, name, fits) in [
+            ("abc", "abc", true),
+            ("*", "abc", true),
+            ("*c", "abc", true),
+            ("a*/b", "abc/b", true),
+            ("a*/b", "a/c/b", false),
+            ("a*b*c*d*e*/f", "axbxcxdxe/f", true),
+            ("a*b?c*x", "abxbbxdbxebxczzx", true),
+            ("a*b?c*x", "abxbbxdbxebxczzy", false),
+            ("ab[b-d]", "abc", true),
+            ("ab[e-g]", "abc", false),
+            ("ab[^c]", "abc", false),
+            ("ab[^e-g]", "abc", true),
+            ("a\\*b", "a*b", true),
+            ("a\\*b", "ab", false),
+            ("a?b", "a/b", false),
+            ("a*b", "a/b", false),
+            ("[]a]", "a", false),
+            ("[-]", "-", false),
+            ("[x-]", "x", false),
+            ("[", "a", false),
+            ("a[", "a", false),
+            ("\\", "\\", false),
+            ("*x", "xxx", true),
+            ("", "", true),
+            ("", "a", false),
+            ("example@*.service", "example@1.service", true),
+            ("example@*.service", "example@.service", true),
+            ("example@*.service", "other@1.service", false),
+        ] {
+            assert_eq!(matches(pattern, name), fits, "`{pattern}` on `{name}`");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn name_matches_itself_with_a_star_inserted(name in "[a-z@.0-9]{0,20}", at in 0usize..20) {
+            let at = at.min(name.len());
+            let pattern = format!("{}*{}", &name[..at], &name[at..]);
+            prop_assert!(matches(&name, &name));
+            prop_assert!(matches(&pattern, &name));
+        }
+    }
 }
