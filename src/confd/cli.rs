@@ -169,8 +169,7 @@ fn open(
 
 /// Returns the members, and a network with the certificates for them.
 fn reach(access: &StoreAccess) -> io::Result<(Arc<dyn Net>, Vec<Url>)> {
-    let local =
-        LocalStore::read(["ETCDCTL_ENDPOINTS", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"]);
+    let local = LocalStore::of_etcdctl();
     let parse = |list: &str| endpoints::parse(list).map_err(io::Error::other);
     let endpoints = match &access.nodes {
         Nodes::Listed(urls) => urls.clone(),

@@ -7,7 +7,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use base::clock::{Clock as _, SystemClock};
@@ -18,6 +18,7 @@ use testbed::error::LabError;
 use testbed::etcd::{Member, TestEnv};
 use testbed::lab::LabFolders;
 use testbed::process::{Lifetime, Program, RunningProgram};
+use testbed::store::Store;
 use testbed::{proc, wait};
 
 use crate::figures::{Figures, median};
@@ -103,8 +104,7 @@ impl Site<'_> {
     }
 
     fn put(&self, path: &str, value: &serde_json::Value) -> Result<(), LabError> {
-        // It becomes the field of a form.
-        self.store.set(&format!("/vulcand/{path}"), &value.to_string().replace('&', "%26"))
+        Store::on_this_host(self.store.client).set(&format!("/vulcand/{path}"), &value.to_string())
     }
 
     fn add_server(&self, id: &str, port: u16) -> Result<(), LabError> {
@@ -255,7 +255,7 @@ impl Site<'_> {
             let (proxy, port) = self.proxy(name)?;
             let connections =
                 (0..IDLE).map(|_| get(port, "h0.example")).collect::<Result<Vec<_>, _>>()?;
-            pause(Duration::from_secs(3));
+            sleep(Duration::from_secs(3));
             all.push(proc::memory(proxy.id())?);
             figures.add(
                 &format!("{} idle connections: {name}", connections.len()),
@@ -300,7 +300,7 @@ impl Site<'_> {
                     if kills.is_multiple_of(2) { "0" } else { "1" },
                     &format!("<{kills}>.example"),
                 )?;
-                pause(Duration::from_millis(100));
+                sleep(Duration::from_millis(100));
                 server.kill();
                 kills += 1;
             }
@@ -347,11 +347,6 @@ impl Site<'_> {
 fn beside() -> Program {
     let last = std::thread::available_parallelism().map_or(0, |count| count.get() - 1);
     Program::line(&format!("taskset -c {}-{last}", last.min(1)))
-}
-
-fn pause(time: Duration) {
-    let (_timer, never) = mpsc::channel::<()>();
-    never.recv_timeout(time).ok();
 }
 
 /// Asks for the small page, and returns the connection.

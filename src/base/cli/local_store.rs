@@ -41,6 +41,11 @@ impl LocalStore {
         Self { endpoints, tls: TlsFiles { authorities, certificate, key } }
     }
 
+    /// Reads the defaults of `etcdctl`, for a program that has no variables of its own.
+    pub fn of_etcdctl() -> Self {
+        Self::read(["ETCDCTL_ENDPOINTS", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"])
+    }
+
     /// Adds the machine's files to those of the user, if `endpoints` are of the machine's cluster.
     /// It may connect to them, so call it outside of a runtime.
     pub fn complete(&self, given: TlsFiles, endpoints: &[Url]) -> TlsFiles {

@@ -15,6 +15,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use crate::go_path;
 use crate::route::expression::{Call, Constant, Expression};
 use crate::route::pattern::Pattern;
 pub use crate::route::pattern::regex;
@@ -77,18 +78,11 @@ fn normal_path(path: &str) -> Cow<'_, str> {
             None => plain.extend(["%", part]),
         }
     }
-    let mut segments = Vec::new();
-    for segment in plain.split('/') {
-        match segment {
-            "" | "." => {}
-            ".." => drop(segments.pop()),
-            _ => segments.push(segment),
-        }
+    let mut clean = go_path::clean(&plain);
+    if clean != "/" && matches!(plain.rsplit('/').next(), Some("" | "." | "..")) {
+        clean.push('/');
     }
-    if matches!(plain.rsplit('/').next(), Some("" | "." | "..")) {
-        segments.push("");
-    }
-    format!("/{}", segments.join("/")).into()
+    clean.into()
 }
 
 /// Escapes spaces and all that is not ASCII, as clients do in a path.
@@ -246,6 +240,8 @@ mod tests {
             ("PathRegexp(`^/admin/`)", "a", "/public/../%61dmin//x", true),
             ("PathRegexp(`^/public/`)", "a", "/public/%2e%2e%2fadmin", false),
             ("Path(`/a%20b/.well`)", "a", "/a%20b/.well", true),
+            ("Path(`/`)", "a", "/x/..", true),
+            ("Path(`/x/`)", "a", "/x//y/..", true),
             ("Path(`/café au%2dlait`) && Method(`get`)", "a", "/caf%c3%A9%20au-lait", true),
         ] {
             let found = Route::parse(route).unwrap().matches(&Target::of(&head(host, path)));

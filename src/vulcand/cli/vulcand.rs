@@ -32,8 +32,6 @@ const ABOUT: &str = "Balance HTTP requests as the keys of the store say";
 pub const APPLET: Applet =
     Applet { name: "vulcand", about: ABOUT, command: Flags::command, run: main, ..Applet::PLAIN };
 
-/// Variables with the defaults of a machine with `tls-secret`. Those of `etcdctl` are there anyway.
-const LOCAL: [&str; 4] = ["ETCDCTL_ENDPOINTS", "ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
 /// Most connections of clients, whatever the descriptors allow.
 const CONNECTIONS_MAX: u64 = 1 << 18;
 
@@ -228,7 +226,7 @@ impl Flags {
 
     /// Checks the way to the store. The result makes the clients, inside of the runtime.
     fn world(&self) -> Result<impl FnOnce() -> World + use<>, String> {
-        let local = LocalStore::read(LOCAL);
+        let local = LocalStore::of_etcdctl();
         let named = Some(self.etcd.join(","))
             .filter(|it| !it.is_empty())
             .or_else(|| local.endpoints.clone());
@@ -249,17 +247,17 @@ impl Flags {
         let secured = tls.secure(net.clone(), trust).map_err(|error| error.to_string())?;
         let password =
             self.etcd_password.clone().or_else(|| environment::variable("VULCAND_ETCD_PASSWORD"));
-        let user = self.etcd_username.clone().map(|name| (name, password.unwrap_or_default()));
+        let login = self
+            .etcd_username
+            .clone()
+            .map(|user| Login::Password { user, password: password.unwrap_or_default() });
         let (is_v3, has_services) = (self.etcd_api_ver == 3, self.services);
         Ok(move || {
-            let mut http = HttpClient::new(secured.clone());
-            if let Some((name, password)) = &user {
-                http = http.with_user(name, password);
-            }
+            let http = HttpClient::new(secured.clone()).with_login(login.as_ref());
             let v2: Arc<dyn Keys> = Arc::new(KeysClient::new(http, urls.clone()));
             let keys = if is_v3 {
                 let list = urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-                let login = user.map(|(user, password)| Login::Password { user, password });
+
                 let settings = v3::Settings { login, ..v3::Settings::of(urls) };
                 Arc::new(KeysV3::new(v3::Client::new(secured, Tasks::default(), settings), list))
             } else {

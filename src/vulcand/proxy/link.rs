@@ -18,8 +18,9 @@ use crate::proxy::upload::Upload;
 use crate::settings::Settings;
 use crate::wire::BackendSettings;
 use base::go_duration;
+use base::http::dial;
 use base::net::tls::{Authorities, ClientTls, ClientTlsOptions};
-use base::net::{Alpn, Io, Net, dial, within};
+use base::net::{Alpn, Io, Net, within};
 use base::url::{Origin, Url};
 
 /// Default of `MaxIdleConnsPerHost`.
@@ -83,10 +84,7 @@ pub(super) async fn reach(
     origin: &Origin,
     patience: Duration,
 ) -> io::Result<Box<dyn Io>> {
-    let Origin::Tcp { host, port, .. } = origin else {
-        return Err(io::ErrorKind::Unsupported.into());
-    };
-    dial(net, host, *port, Some(Instant::now() + patience)).await
+    dial::connect(net, &origin.without_tls(), Alpn::Unnamed, Some(Instant::now() + patience)).await
 }
 
 /// Waker of a driver. It passes wakes on to the request that holds the link.
