@@ -260,7 +260,7 @@ impl Api {
     }
 
     async fn delete(&self, key: &Key) -> Result<String, Refusal> {
-        // What a service of fleet implies stays, with the middlewares and servers that were added to it.
+        // An object of a service of fleet stays, with the middlewares and servers that were added to it.
         let (is_implied, is_own) = lock(&self.follower.config).sources(key);
         if is_implied && !is_own {
             return Err(bad(format!("'{}' stays, because a service of fleet has it", key.id)));

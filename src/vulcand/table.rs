@@ -1,4 +1,4 @@
-//! What requests look up: frontends by route, backends by id, and certificates by name.
+//! Lookup table for requests: frontends by route, backends by id, and certificates by name.
 //!
 //! A change replaces only the objects that it concerns. Servers keep their connections, middlewares their
 //! counts, and a request keeps what it has found.

@@ -31,7 +31,7 @@ const CONNECT: Duration = Duration::from_secs(1);
 const RESPONSE: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What the clients have seen.
+/// Results of the clients' requests.
 #[derive(Debug, Default)]
 pub struct Counts {
     /// Number of pages, by their text.

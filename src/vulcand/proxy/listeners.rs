@@ -52,7 +52,7 @@ pub(super) struct Door {
     pub(super) tls: Option<TlsAcceptor>,
 }
 
-/// What the connections of a listener share.
+/// Shared state of the connections of a listener.
 pub(super) struct Entrance {
     pub(super) proxy: Arc<Proxy>,
     pub(super) door: watch::Receiver<Door>,

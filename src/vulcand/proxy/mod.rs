@@ -44,7 +44,7 @@ pub(crate) use port::Port;
 use crate::settings::Settings;
 use crate::table::SharedTable;
 
-/// What all requests share.
+/// Shared state of all requests.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     pub(crate) settings: Arc<Settings>,
