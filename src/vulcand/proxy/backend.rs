@@ -43,13 +43,18 @@ impl Backend {
 
     /// Returns the next server that is not among the `tried`. One that is left out comes only if there is
     /// no other.
-    pub(super) fn pick(&self, tried: &[Origin], now: Instant) -> Option<Arc<Server>> {
+    pub(super) fn pick(
+        &self,
+        tried: &[Origin],
+        now: Instant,
+        proxy: &Proxy,
+    ) -> Option<Arc<Server>> {
         let count = self.servers.len();
         let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(count)?;
         let in_turn = (0..count).map(|step| (step, &self.servers[(first + step) % count]));
         let mut untried = in_turn.filter(|(_, server)| !tried.contains(&server.origin));
         let (skipped, server) =
-            untried.clone().find(|(_, it)| it.takes_turn(now)).or_else(|| untried.next())?;
+            untried.clone().find(|(_, it)| it.takes_turn(now, proxy)).or_else(|| untried.next())?;
         if skipped > 0 {
             self.turn.fetch_add(skipped, Ordering::Relaxed);
         }
@@ -66,6 +71,8 @@ pub(crate) struct Health {
     probed_at: Option<Instant>,
     /// Time at which a probe found no machine.
     vanished_at: Option<Instant>,
+    /// `true` while its machine does not answer at all. A request would wait for the time limit of the dial.
+    is_lost: bool,
 }
 
 /// Server of a backend. A request holds it until its response has ended.
@@ -94,21 +101,27 @@ impl Server {
         Self { id: id.to_owned(), origin, transport, health, host, idle, _use: used }
     }
 
-    /// Returns `false` while it is left out. After the pause, one request at a time tries it.
-    fn takes_turn(&self, now: Instant) -> bool {
-        let Some((until, _)) = &mut lock(&self.health).pause else { return true };
-        let is_over = now >= *until;
-        if is_over {
-            *until = now + PAUSE_MIN;
+    /// Returns `false` while it is left out. After the pause, one request at a time tries it; a lost machine has
+    /// to answer a probe first.
+    fn takes_turn(self: &Arc<Self>, now: Instant, proxy: &Proxy) -> bool {
+        let Health { pause: Some((until, _)), is_lost, .. } = &mut *lock(&self.health) else {
+            return true;
+        };
+        if now < *until {
+            return false;
         }
-        is_over
+        *until = now + if *is_lost { PROBE_INTERVAL } else { PAUSE_MIN };
+        if *is_lost {
+            self.probe(proxy);
+        }
+        !*is_lost
     }
 
     pub(super) fn record(&self, outcome: &Outcome) {
         let mut health = lock(&self.health);
         health.stats.record(outcome);
         if !outcome.is_network_error {
-            health.answered_at = Some(outcome.at);
+            (health.answered_at, health.is_lost) = (Some(outcome.at), false);
             if health.pause.take().is_some() {
                 tracing::info!(server = %self.origin, "server answers again");
             }
@@ -125,6 +138,12 @@ impl Server {
         *pause = Some((Instant::now() + time, time));
     }
 
+    /// Leaves it out after a failed dial.
+    pub(super) fn pause_unreached(&self, error: &io::Error) {
+        lock(&self.health).is_lost = is_silence(error);
+        self.pause(error);
+    }
+
     /// Returns `true` if its machine has vanished after `since`. Nothing ends the connections to a machine
     /// that has lost its power, so a silent server is probed with a new one.
     pub(super) fn has_vanished(self: &Arc<Self>, since: Instant, proxy: &Proxy) -> bool {
@@ -132,19 +151,27 @@ impl Server {
         let is_older = |at: Option<Instant>, time| at.is_none_or(|at| now - at >= time);
         if is_older(health.answered_at, SILENCE) && is_older(health.probed_at, PROBE_INTERVAL) {
             health.probed_at = Some(now);
-            let (server, net) = (self.clone(), proxy.net.clone());
-            proxy.tasks.spawn_short(async move {
-                // A server that refuses may be finishing its last requests.
-                let refused = |error: &io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
-                let failure = reach(&*net, &server.origin, PROBE_DEADLINE).await.err();
-                if let Some(error) = failure.filter(|it| !refused(it)) {
-                    lock(&server.idle).clear();
-                    lock(&server.health).vanished_at = Some(Instant::now());
-                    server.pause(&error);
-                }
-            });
+            self.probe(proxy);
         }
         health.vanished_at.is_some_and(|at| at > since)
+    }
+
+    /// Dials it in the background.
+    fn probe(self: &Arc<Self>, proxy: &Proxy) {
+        let (server, net) = (self.clone(), proxy.net.clone());
+        proxy.tasks.spawn_short(async move {
+            let failure = reach(&*net, &server.origin, PROBE_DEADLINE).await.err();
+            // A server that refuses may be finishing its last requests.
+            if let Some(error) = failure.filter(is_silence) {
+                lock(&server.idle).clear();
+                lock(&server.health).vanished_at = Some(Instant::now());
+                server.pause_unreached(&error);
+            } else if let Health { pause: Some((until, _)), is_lost: is_lost @ true, .. } =
+                &mut *lock(&server.health)
+            {
+                (*until, *is_lost) = (Instant::now(), false);
+            }
+        });
     }
 
     /// Returns the idle connection that was used last.
@@ -168,4 +195,8 @@ impl Server {
     pub(crate) fn sweep(&self, now: Instant) {
         lock(&self.idle).retain_mut(|link| now - link.used_at < IDLE_TIME_MAX && link.is_usable());
     }
+}
+
+fn is_silence(error: &io::Error) -> bool {
+    error.kind() != io::ErrorKind::ConnectionRefused
 }

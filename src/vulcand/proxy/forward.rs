@@ -98,7 +98,7 @@ pub(super) async fn forward(
                 let empty = Request::new(Upload::Kept(bytes::Bytes::new()));
                 (spare, repeats) = (Some(std::mem::replace(&mut **unsent, empty)), true);
                 if !is_stale {
-                    server.pause(error);
+                    server.pause_unreached(error);
                 }
             }
             Err(Failure::Broken(error)) if !is_stale && !error.is_parse() => server.pause(error),
@@ -115,7 +115,7 @@ pub(super) async fn forward(
             (spare.is_some() && attempts <= ATTEMPTS_MAX)
                 .then(|| {
                     tried.push(server.origin.clone());
-                    proxy.table.read().backends.get(&policy.backend)?.pick(&tried, at)
+                    proxy.table.read().backends.get(&policy.backend)?.pick(&tried, at, proxy)
                 })
                 .flatten()
         };

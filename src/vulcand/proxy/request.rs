@@ -189,7 +189,8 @@ async fn pass_on(
             Upload::streamed(body, policy.body_bytes_max)
         }
     };
-    let server = proxy.table.read().backends.get(&policy.backend).and_then(|it| it.pick(&[], now));
+    let server =
+        proxy.table.read().backends.get(&policy.backend).and_then(|it| it.pick(&[], now, proxy));
     let server = server.ok_or_else(|| {
         Answer::error(StatusCode::INTERNAL_SERVER_ERROR, "the backend has no server")
     })?;

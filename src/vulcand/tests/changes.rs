@@ -93,9 +93,17 @@ async fn vanished_machine_is_left_out_until_it_is_back() {
         metrics.contains("vulcand_frontend_responses_total{frontend=\"f\",code=\"200\"} 6\n"),
         "{metrics}"
     );
+    for _ in 0..20 {
+        sleep(Duration::from_secs(2)).await;
+        let began = Instant::now();
+        assert_eq!(two().await, ["a", "a"]);
+        assert!(began.elapsed() < Duration::from_secs(1), "a request waited for the machine");
+    }
     is_off.store(false, Ordering::Relaxed);
-    sleep(Duration::from_secs(2)).await;
-    assert_eq!(two().await, ["back", "a"]);
+    sleep(Duration::from_secs(20)).await;
+    two().await;
+    settle().await;
+    assert!(two().await.iter().any(|name| name == "back"));
 }
 
 #[tokio::test(start_paused = true)]
