@@ -11,9 +11,19 @@ use base::env_file;
 use base::host::Host;
 use base::net::tls::TlsFiles;
 
-/// Files with settings. The first one belongs to the machine, the others to the system.
-const FILES: [&str; 3] =
-    ["/etc/coreos/update.conf", "/usr/share/coreos/update.conf", "/usr/share/coreos/release"];
+/// Files with settings. The first two belong to the machine, the others to the system.
+const FILES: [&str; 4] = [
+    "/etc/coreos/update.conf",
+    FLATCAR,
+    "/usr/share/coreos/update.conf",
+    "/usr/share/coreos/release",
+];
+
+/// File that configs for Flatcar write. Its server has the updates of that system.
+const FLATCAR: &str = "/etc/flatcar/update.conf";
+
+/// Domains of the public update servers of other systems.
+const OTHER_SYSTEMS: [&str; 3] = [".flatcar-linux.net", ".flatcar.org", ".core-os.net"];
 
 /// Description of the system, for images without a file `release`.
 const OS_RELEASE: &str = "/usr/lib/os-release";
@@ -96,7 +106,22 @@ impl Config {
 
 /// Returns all settings by their names, also those for other programs.
 pub fn settings(host: &dyn Host) -> BTreeMap<String, String> {
-    merged(host, &FILES)
+    let of_file = |path: &&str| {
+        let mut settings = merged(host, &[path]);
+        if has_foreign_server(path, &settings) {
+            settings.retain(|name, _| name != "SERVER" && !name.starts_with("DOWNLOAD_"));
+        }
+        settings
+    };
+    FILES.iter().rev().flat_map(of_file).collect()
+}
+
+fn has_foreign_server(path: &str, settings: &BTreeMap<String, String>) -> bool {
+    settings.get("SERVER").is_some_and(|url| {
+        let host = url.split(['/', ':']).nth(3).unwrap_or_default();
+        url != DISABLED
+            && (path == FLATCAR || OTHER_SYSTEMS.iter().any(|domain| host.ends_with(domain)))
+    })
 }
 
 fn merged(host: &dyn Host, paths: &[&str]) -> BTreeMap<String, String> {
@@ -104,12 +129,20 @@ fn merged(host: &dyn Host, paths: &[&str]) -> BTreeMap<String, String> {
     paths.iter().rev().flat_map(|path| env_file::parse(&text(path))).collect()
 }
 
-/// Warns of a line in the machine's file that sets nothing.
+/// Warns of the lines in the machine's files that set nothing.
 pub fn warn_of_bad_line(host: &dyn Host) {
-    if let Some(line) =
-        env_file::first_bad_line(&host.read(Path::new(FILES[0])).unwrap_or_default())
-    {
-        tracing::warn!("{} line {line} is ignored: it is not `NAME=VALUE`", FILES[0]);
+    for path in &FILES[..2] {
+        if let Some(line) =
+            env_file::first_bad_line(&host.read(Path::new(path)).unwrap_or_default())
+        {
+            tracing::warn!("{path} line {line} is ignored: it is not `NAME=VALUE`");
+        }
+        if has_foreign_server(path, &merged(host, &[path])) {
+            tracing::warn!(
+                "SERVER of {path} is for another system, and is not asked; name yours in {}",
+                FILES[0]
+            );
+        }
     }
 }
 
@@ -145,8 +178,8 @@ mod tests {
     fn first_file_with_a_setting_counts() {
         let host = MemoryHost::default();
         host.write(FILES[0], "\u{feff}GROUP = beta  # ours\r\nREBOOT_STRATEGY=off\n".as_bytes());
-        host.write(FILES[1], b"GROUP=stable\nSERVER='https://update.example/v1/update/'\n");
-        host.write(FILES[2], b"COREOS_RELEASE_VERSION=0.2.0\nSERVER=http://other/\n");
+        host.write(FILES[2], b"GROUP=stable\nSERVER='https://update.example/v1/update/'\n");
+        host.write(FILES[3], b"COREOS_RELEASE_VERSION=0.2.0\nSERVER=http://other/\n");
         host.write(OEM_FILES[1], b"ID=qemu\nVERSION_ID=0.1\n");
         let config = Config::read(&host);
         assert_eq!(config.group, "beta");
@@ -167,5 +200,22 @@ mod tests {
         trusted_keys(&host).unwrap();
         host.write(KEY_FILES[0], b"");
         assert!(matches!(trusted_keys(&host), Err(NoKeys::Bad { .. })));
+    }
+
+    #[test]
+    fn file_of_flatcar_is_read_and_its_server_never_asked() {
+        let host = MemoryHost::named("a");
+        let server = |path, url| {
+            host.write(path, format!("GROUP=beta\nSERVER={url}\nDOWNLOAD_USER=u\n").as_bytes());
+            let config = Config::read(&host);
+            assert_eq!(config.group, "beta");
+            config.server.zip(Some(config.login.is_some()))
+        };
+        host.write(FILES[2], b"SERVER=http://ours/\n");
+        let ours = Some(("http://ours/".to_owned(), false));
+        assert_eq!(server(FLATCAR, DISABLED), None);
+        assert_eq!(server(FLATCAR, "https://nebraska.example/v1/update/"), ours);
+        assert_eq!(server(FILES[0], "https://public.update.flatcar-linux.net/v1/update/"), ours);
+        assert_eq!(server(FILES[0], "http://own/"), Some(("http://own/".to_owned(), true)));
     }
 }
