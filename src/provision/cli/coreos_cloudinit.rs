@@ -11,8 +11,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use rustix::fs::OFlags;
 use tokio::time::Instant;
 
-use crate::cli::{cloudinit_plan, cloudinit_try};
-use crate::cloudinit::claims::KEY_SET;
+use crate::cli::{cloudinit_plan, cloudinit_try, ignition};
+use crate::cloudinit::claims::{KEY_SET, WORKSPACE};
 use crate::cloudinit::fetch::client::HttpFetch;
 use crate::cloudinit::rollback::{Rollback, RollbackError, TryResult};
 use crate::cloudinit::run::{self, Options, Outcome};
@@ -180,10 +180,7 @@ fn command() -> Command {
                 .requires("convert-netconf")
                 .conflicts_with_all(["plan", "try", "validate"]),
         )
-        .arg(
-            value("workspace", "DIR", "Keep scripts and records here")
-                .default_value("/var/lib/coreos-cloudinit"),
-        )
+        .arg(value("workspace", "DIR", "Keep scripts and records here").default_value(WORKSPACE))
         .arg(
             value("ssh-key-name", "NAME", "Name the set of keys that user-data gives")
                 .default_value(KEY_SET),
@@ -253,7 +250,13 @@ async fn provision(request: &Request, in_unit: bool) -> Exit {
         match request.task {
             Task::Apply => {
                 let mut consoles = Consoles::open(in_unit);
-                exit_of(request, run::run(&request.options, &machine, &mut consoles).await)
+                match run::run(&request.options, &machine, &mut consoles).await {
+                    Ok(Outcome::ForIgnition { config, has_failures }) => {
+                        let exit = ignition::apply(&machine, &config, in_unit).await;
+                        if has_failures { Exit::Failure } else { exit }
+                    }
+                    result => exit_of(request, result),
+                }
             }
             Task::Network => exit_of(request, run::network_only(&request.options, &machine).await),
             Task::Plan => plan(request, &machine).await,
@@ -322,6 +325,12 @@ async fn plan(request: &Request, machine: &Machine) -> Exit {
             .complain("hint: only root sees all keys, passwords and files that are there already");
     }
     let preview = run::dry_run(&request.options, machine, &mut io::sink()).await;
+    if let Ok((_, Outcome::ForIgnition { config, .. })) = &preview {
+        return ignition::plan(&ignition::this_machine(), config).await.unwrap_or_else(|why| {
+            output.complain(why);
+            Exit::Failure
+        });
+    }
     let result = preview.map(|(lines, outcome)| {
         cloudinit_plan::show(&lines, &mut output);
         outcome
@@ -332,7 +341,7 @@ async fn plan(request: &Request, machine: &Machine) -> Exit {
 fn exit_of(request: &Request, result: Result<Outcome, run::RunError>) -> Exit {
     match result {
         Err(error) => log_failure(&error),
-        Ok(Outcome::Ignition) => Exit::Ok,
+        Ok(Outcome::Ignition | Outcome::ForIgnition { .. }) => Exit::Ok,
         Ok(Outcome::Applied { refused, mistakes, failures }) => {
             let malformed = (refused.is_some() || mistakes > 0) && !request.ignore_failure;
             if malformed || !failures.is_empty() { Exit::Failure } else { Exit::Ok }
@@ -341,10 +350,10 @@ fn exit_of(request: &Request, result: Result<Outcome, run::RunError>) -> Exit {
 }
 
 /// All consoles of the machine at boot. A person reads standard error instead.
-struct Consoles(Vec<File>);
+pub(super) struct Consoles(Vec<File>);
 
 impl Consoles {
-    fn open(in_unit: bool) -> Self {
+    pub(super) fn open(in_unit: bool) -> Self {
         let active = std::fs::read_to_string("/sys/class/tty/console/active").unwrap_or_default();
         // The last one is `/dev/console`, which a container has too.
         let names = active.split_whitespace().rev().skip(1).chain(["console"]).filter(|_| in_unit);

@@ -18,9 +18,12 @@ use base::durable_file::{Attributes, replace};
 /// Name of the key set of the first source that has keys.
 pub const KEY_SET: &str = "coreos-cloudinit";
 
+/// Folder for scripts and records, unless a flag names another one.
+pub const WORKSPACE: &str = "/var/lib/coreos-cloudinit";
+
 /// Claims of one source.
 #[derive(Debug)]
-pub(super) struct Claims {
+pub(crate) struct Claims {
     /// Folder with the files.
     pub(super) workspace: PathBuf,
     /// Id of the source.
@@ -40,6 +43,13 @@ struct GivenName {
 }
 
 impl Claims {
+    /// Records a host name that something other than a source has given.
+    pub(crate) fn claim_hostname(id: &str, name: &str, machine: &Machine) {
+        let claims =
+            Self { workspace: machine.root.at(WORKSPACE), id: id.to_owned(), mode: Mode::Apply };
+        claims.hostname(name, &mut String::new(), &Source::File(id.into()), machine);
+    }
+
     /// Returns the name of this source's key set.
     pub(super) fn key_set(&self) -> String {
         let link = self.workspace.join("key-set");

@@ -23,7 +23,7 @@ const MODE_BITS: u32 = 0o7777;
 /// Entry of the file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum FsEntry {
+pub(crate) enum FsEntry {
     /// No entry.
     Nothing,
     /// Regular file.
@@ -36,20 +36,20 @@ pub(super) enum FsEntry {
 
 /// Regular file with the attributes that a cloud-config can set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct File {
+pub(crate) struct File {
     /// Content.
     #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
     pub(super) content: Vec<u8>,
     /// Permission bits.
-    pub(super) mode: u32,
+    pub(crate) mode: u32,
     /// Owner.
-    pub(super) owner: Owner,
+    pub(crate) owner: Owner,
 }
 
 /// Owner of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Owner {
+pub(crate) enum Owner {
     /// User that runs the provisioning.
     #[serde(rename = "ours")]
     CurrentUser,
@@ -142,7 +142,7 @@ impl FsEntry {
     }
 
     /// Reads the entry at `path`, without following links.
-    pub(super) fn at(path: &Path) -> Self {
+    pub(crate) fn at(path: &Path) -> Self {
         let found = match fs::symlink_metadata(path) {
             Ok(found) => found,
             Err(error) => {

@@ -49,13 +49,13 @@ pub enum LineKind {
 }
 
 /// Looks up the names of users and groups.
-pub(super) trait OwnerNames {
+pub(crate) trait OwnerNames {
     /// Returns `user:group`. An unknown id stays a number.
     fn of(&self, uid: u32, gid: u32) -> String;
 }
 
 /// Renders changes. Several changes of one file become one diff.
-pub(super) fn lines(changes: &[Change], names: &dyn OwnerNames) -> Vec<PreviewLine> {
+pub(crate) fn lines(changes: &[Change], names: &dyn OwnerNames) -> Vec<PreviewLine> {
     let mut renderer = Renderer { names, lines: Vec::new() };
     let mut files: BTreeMap<&Path, (&FsEntry, &FsEntry)> = BTreeMap::new();
     for change in changes {

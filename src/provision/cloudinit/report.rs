@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::path::PathBuf;
 
 use tracing::{error, info, warn};
 
@@ -18,8 +17,9 @@ use base::http::guard::LOGIN_MESSAGES;
 const FINDINGS_MAX: usize = 20;
 
 /// Problems of one run.
-pub(super) struct Report<'a> {
+pub(crate) struct Report<'a> {
     console: &'a mut (dyn Write + Send),
+    program: &'static str,
     lines: Vec<String>,
 }
 
@@ -30,12 +30,17 @@ impl std::fmt::Debug for Report<'_> {
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(console: &'a mut (dyn Write + Send)) -> Self {
-        Self { console, lines: Vec::new() }
+    pub(crate) fn new(console: &'a mut (dyn Write + Send)) -> Self {
+        Self { console, program: "coreos-cloudinit", lines: Vec::new() }
+    }
+
+    /// Names another program on the console.
+    pub(crate) fn of_program(self, program: &'static str) -> Self {
+        Self { program, ..self }
     }
 
     /// Reports an error everywhere.
-    pub(super) fn error(&mut self, words: &str) {
+    pub(crate) fn error(&mut self, words: &str) {
         error!("{words}");
         self.show(words);
     }
@@ -61,15 +66,20 @@ impl<'a> Report<'a> {
     }
 
     /// Reports a problem on the console and in the login message.
-    pub(super) fn show(&mut self, words: &str) {
+    pub(crate) fn show(&mut self, words: &str) {
         // The machine may have no console.
-        self.console.write_all(format!("coreos-cloudinit: {words}\r\n").as_bytes()).ok();
+        self.console.write_all(format!("{}: {words}\r\n", self.program).as_bytes()).ok();
         self.lines.push(words.to_owned());
     }
 
     /// Replaces the login message that the last run with the same sources wrote.
     pub(super) fn write_login_message(self, sources: &[Source], root: &Root) {
-        let path = root.at(path(sources));
+        self.write_login_message_as(&name_of(sources), root);
+    }
+
+    /// Replaces the login message with this name.
+    pub(crate) fn write_login_message_as(self, name: &str, root: &Root) {
+        let path = root.at(LOGIN_MESSAGES).join(format!("50-{name}"));
         let left = if self.lines.is_empty() {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.to_string()),
@@ -86,15 +96,15 @@ impl<'a> Report<'a> {
     }
 }
 
-/// Returns the login message file for these sources. A boot has several runs, each with its own
+/// Returns the name of the login message for these sources. A boot has several runs, each with its own
 /// file.
-fn path(sources: &[Source]) -> PathBuf {
+fn name_of(sources: &[Source]) -> String {
     let names: Vec<_> = sources.iter().map(Source::to_string).collect();
     let name = names.join(" ");
     let words = name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     let mut name = words.collect::<Vec<_>>().join("-");
     name.truncate(100);
-    PathBuf::from(LOGIN_MESSAGES).join(format!("50-cloudinit-{name}"))
+    format!("cloudinit-{name}")
 }
 
 #[cfg(test)]

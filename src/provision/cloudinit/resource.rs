@@ -11,7 +11,7 @@ use base::systemd::Lasting;
 /// Resource of the machine, with its value before or after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Resource {
+pub(crate) enum Resource {
     /// Host name.
     Hostname(String),
     /// Password of a user.
@@ -69,7 +69,7 @@ impl Resource {
 
 /// Difference between the machine and a step.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Change {
+pub(crate) enum Change {
     /// Create a user.
     CreateUser {
         /// User, with only the groups that exist.

@@ -22,6 +22,8 @@ use super::rollback::{Rollback, RollbackError};
 use super::sources::{self, RawUserData, ReadError, SelectError, Source, SourceData};
 use super::steps::Step;
 use super::user_data::{self, Contents, ParsedUserData, UserDataError};
+use crate::ignition::boot::grow_root;
+use crate::ignition::{self, IMAGE_ETC};
 use crate::wire::cloud_config::config::{CloudConfig, User};
 use crate::wire::cloud_config::finding::{Finding, Kind};
 use crate::wire::cloud_config::metadata::Metadata;
@@ -60,13 +62,16 @@ pub enum RunError {
     /// Rollback cannot be prepared.
     #[error(transparent)]
     Try(#[from] RollbackError),
+    /// The config is for Ignition.
+    #[error("a config of Ignition cannot be taken back; `--plan` shows what it would do")]
+    TryOfIgnition,
 }
 
 impl Hint for RunError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Try(error) => error.hint(),
-            Self::Select(_) | Self::UserData(_) => None,
+            Self::Select(_) | Self::UserData(_) | Self::TryOfIgnition => None,
         }
     }
 }
@@ -74,8 +79,15 @@ impl Hint for RunError {
 /// Result of a run.
 #[derive(Debug)]
 pub enum Outcome {
-    /// User-data is an Ignition config; nothing was done.
+    /// User-data is an Ignition config, and this system is not the image; nothing was done.
     Ignition,
+    /// User-data is Ignition or Butane. Only the metadata was applied.
+    ForIgnition {
+        /// Text of the config.
+        config: String,
+        /// `true` if a step for the metadata has failed.
+        has_failures: bool,
+    },
     /// User-data was applied as far as possible.
     Applied {
         /// Error that made most of user-data unusable.
@@ -124,7 +136,13 @@ pub async fn network_only(options: &Options, machine: &Machine) -> Result<Outcom
         }
         Err(failure) => vec![failure],
     };
-    let request = Request { plan: Plan::of(Vec::new()), refused: None, mistakes: 0, failures };
+    let request = Request {
+        plan: Plan::of(Vec::new()),
+        refused: None,
+        mistakes: 0,
+        failures,
+        for_ignition: None,
+    };
     Ok(request.finish(Vec::new(), &mut Report::new(&mut std::io::sink())))
 }
 
@@ -161,6 +179,9 @@ pub async fn run_with_rollback(
     let mut report = Report::new(console);
     let request = read_request(options, machine, Mode::DryRun, &mut report).await?;
     let Some(request) = request else { return Ok(None) };
+    if request.for_ignition.is_some() {
+        return Err(RunError::TryOfIgnition);
+    }
     let plan = &request.plan;
     let simulated = plan.execute(machine, &options.workspace, Mode::DryRun).await;
     if preview::lines(&simulated.done, &HostNames(&*machine.host)).is_empty() {
@@ -179,6 +200,7 @@ struct Request {
     refused: Option<UserDataError>,
     mistakes: usize,
     failures: Vec<ApplyError>,
+    for_ignition: Option<String>,
 }
 
 impl Request {
@@ -187,6 +209,9 @@ impl Request {
         all.extend(failures);
         for failure in &all {
             report.error(&chain(failure));
+        }
+        if let Some(config) = self.for_ignition {
+            return Outcome::ForIgnition { config, has_failures: !all.is_empty() };
         }
         Outcome::Applied { refused: self.refused, mistakes: self.mistakes, failures: all }
     }
@@ -213,7 +238,11 @@ async fn read_request(
             failures.extend(ready.send(machine).await.err().map(ApplyError::Metadata));
         }
     }
-    let user_data = download(user_data, machine).await;
+    let mut user_data = download(user_data, machine).await;
+    let for_ignition = take_ignition(&mut user_data, machine);
+    if mode == Mode::Apply && user_data.as_ref().is_ok_and(|bytes| !bytes.is_empty()) {
+        grow_root(&*machine.host, &machine.root.at("/")).await;
+    }
     let addresses = metadata.addresses.clone().or(options.environment.clone());
     let ParsedUserData { mut contents, mut variants, findings, refused } =
         user_data::read(user_data, &addresses);
@@ -259,7 +288,15 @@ async fn read_request(
     steps.extend(refusals);
     let plan = Plan { steps: without_overwritten(steps), is_complete, record_file };
     let mistakes = findings.iter().filter(|finding| finding.kind == Kind::Error).count();
-    Ok(Some(Request { plan, refused, mistakes, failures }))
+    Ok(Some(Request { plan, refused, mistakes, failures, for_ignition }))
+}
+
+/// Takes user-data away if it is for Ignition, which has no `$private_ipv4`.
+fn take_ignition(user_data: &mut Result<Vec<u8>, ReadError>, machine: &Machine) -> Option<String> {
+    let bytes = user_data.as_mut().ok().filter(|_| machine.root.at(IMAGE_ETC).exists())?;
+    let text = crate::wire::ignition::text(bytes).ok().filter(|text| ignition::is_config(text))?;
+    bytes.clear();
+    Some(text)
 }
 
 /// Names of users and groups from the machine's own files.
@@ -278,7 +315,10 @@ impl preview::OwnerNames for HostNames<'_> {
 /// Checks user-data without applying it, and returns one line for each finding.
 pub async fn validate(options: &Options, machine: &Machine) -> Result<Vec<String>, RunError> {
     let (_, reader) = sources::select(&options.sources, machine).await?;
-    let user_data = download(reader.await.user_data, machine).await;
+    let mut user_data = download(reader.await.user_data, machine).await;
+    if let Some(text) = take_ignition(&mut user_data, machine) {
+        return Ok(ignition::read(&text).report.errors());
+    }
     let text = user_data::text(user_data).map_err(RunError::UserData)?;
     Ok(validate::user_data(&text).iter().map(ToString::to_string).collect())
 }

@@ -29,6 +29,9 @@ const VAR: &str = "/var/lib/extensions";
 const DOCKER: &str = "docker";
 const BUILT_IN: &str = "/run/corebox/docker";
 
+/// Link to `/dev/null` with which a config for Flatcar turns Docker off.
+const FLATCAR_DOCKER: &str = "/etc/extensions/docker-flatcar.raw";
+
 /// Lists of the merged extensions, which systemd writes.
 const MERGED: [&str; 2] = ["/usr/.systemd-sysext/extensions", "/opt/.systemd-sysext/extensions"];
 
@@ -49,7 +52,10 @@ impl Store {
             wanted.extend(self.current(&name).map(|image| (self.link_of(&name), image)));
         }
         let is_replaced = wanted.contains_key(&self.link_of(DOCKER)) || self.has_own_docker();
-        if !is_replaced && !self.0.at(NO_DOCKER).exists() {
+        let is_off = self.0.at(NO_DOCKER).exists()
+            || fs::read_link(self.0.at(FLATCAR_DOCKER))
+                .is_ok_and(|it| it == Path::new("/dev/null"));
+        if !is_replaced && !is_off {
             wanted.insert(self.0.at(RUN).join(DOCKER), self.0.at(BUILT_IN));
         }
         let mut is_changed = false;

@@ -13,7 +13,8 @@ pub const OLD: &str = "old_authorized_keys";
 pub const FRAGMENT_BYTES_MAX: usize = 1 << 20;
 
 /// First line of `authorized_keys`.
-const HEADER: &str = "# made by update-ssh-keys from authorized_keys.d, which is what to change\n";
+pub(crate) const HEADER: &str =
+    "# made by update-ssh-keys from authorized_keys.d, which is what to change\n";
 
 /// Name of a fragment, which is also its file name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

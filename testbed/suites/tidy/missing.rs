@@ -23,7 +23,7 @@ fn stale_and_missing_lines_are_found() {
     let lines = lines.collect::<Vec<_>>().concat();
     let readme =
         |more: &str| format!("## Not supported yet\n\n{lines}{more}\n## Next\n- **x**: y\n");
-    assert_eq!(differences(&readme("- **Ignition**: no `ignition`\n")), [""; 0]);
+    assert_eq!(differences(&readme("- **Mail**: no `sendmail`\n")), [""; 0]);
     assert_eq!(differences(&readme("- **Old**: no `etcdctl`\n")).len(), 1);
     assert_eq!(differences("## Not supported yet\n").len(), Feature::ALL.len());
 }

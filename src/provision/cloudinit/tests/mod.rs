@@ -238,7 +238,9 @@ pub(super) fn name(unit: &str) -> UnitName {
 
 pub(super) fn split(outcome: Outcome) -> (Option<String>, Vec<String>) {
     match outcome {
-        Outcome::Ignition => (Some("ignition".to_owned()), Vec::new()),
+        Outcome::Ignition | Outcome::ForIgnition { .. } => {
+            (Some("ignition".to_owned()), Vec::new())
+        }
         Outcome::Applied { refused, mistakes: _, failures } => {
             (refused.map(|error| chain(&error)), failures.iter().map(|f| chain(f)).collect())
         }

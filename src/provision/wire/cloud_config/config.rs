@@ -181,7 +181,7 @@ pub struct WriteFile {
 }
 
 /// No-break space. YAML treats it as part of a word.
-pub(super) const NO_BREAK_SPACE: char = '\u{a0}';
+pub(crate) const NO_BREAK_SPACE: char = '\u{a0}';
 
 /// Default mode of a file.
 pub const FILE_MODE: u32 = 0o644;

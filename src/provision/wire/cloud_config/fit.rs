@@ -31,7 +31,7 @@ pub fn fit(tree: &Node) -> Fitted {
     let mut fitting = Fitting::default();
     let value = fitting.map(tree.entries(), schema::CLOUD_CONFIG);
     let Fitting { structure, values, unfilled } = fitting;
-    let tree_fitted = Node { line: tree.line, value };
+    let tree_fitted = Node { value, ..*tree };
     Fitted { tree: tree_fitted, structure, values, misplaced: misplaced(tree), unfilled }
 }
 
@@ -70,7 +70,7 @@ impl Fitting {
                 self.structure.push(Finding::deprecated(entry.line, message));
             }
             if let Some(node) = self.entry(entry, field) {
-                let entry = Entry { key: field.name.to_owned(), line: entry.line, node };
+                let entry = Entry { key: field.name.to_owned(), node, ..*entry };
                 self.join(&mut fitted, entry);
             }
         }
@@ -120,7 +120,7 @@ impl Fitting {
                 convert(node, kind)?
             }
         };
-        Some(Node { line: node.line, value })
+        Some(Node { value, ..*node })
     }
 
     fn list(&mut self, list: &[Node], position: &KeyPosition, kind: Type) -> Value {
@@ -149,7 +149,7 @@ impl Fitting {
                 let message = format!("\"{}\" is not an ssh key", position.key);
                 self.values.push(Finding::error(element.line, message));
             }
-            let quoted = |key: &str| Node { line: element.line, value: Value::Quoted(key.into()) };
+            let quoted = |key: &str| Node { value: Value::Quoted(key.into()), ..*element };
             keys.extend(parsed.keys.into_iter().map(quoted));
         }
         Value::List(keys)
@@ -221,7 +221,7 @@ fn convert(node: &Node, kind: Type) -> Option<Value> {
         }
         (Type::Keys, Value::Plain(text) | Value::Quoted(text)) => {
             let keys = ssh_keys::parse(text).keys;
-            let quoted = |key: &str| Node { line: node.line, value: Value::Quoted(key.into()) };
+            let quoted = |key: &str| Node { value: Value::Quoted(key.into()), ..*node };
             (!keys.is_empty()).then(|| Value::List(keys.into_iter().map(quoted).collect()))
         }
         _ => None,

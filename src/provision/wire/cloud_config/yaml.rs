@@ -37,6 +37,8 @@ pub struct YamlError {
 pub struct Node {
     /// First line, from 1.
     pub line: usize,
+    /// First column, from 1.
+    pub column: usize,
     /// The value.
     pub value: Value,
 }
@@ -65,6 +67,8 @@ pub struct Entry {
     pub key: String,
     /// Line of the key, from 1.
     pub line: usize,
+    /// Column of the key, from 1.
+    pub column: usize,
     /// Value of the key.
     pub node: Node,
 }
@@ -204,7 +208,7 @@ impl<'a> Builder<'a> {
             match event {
                 Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
                 Event::StreamEnd | Event::DocumentEnd => {
-                    return Ok(Node { line: 1, value: Value::Null });
+                    return Ok(Node { line: 1, column: 1, value: Value::Null });
                 }
                 other @ (Event::Alias(_)
                 | Event::Scalar(..)
@@ -258,7 +262,7 @@ impl<'a> Builder<'a> {
             | Event::SequenceEnd
             | Event::MappingEnd => (Value::Null, 0),
         };
-        let node = Node { line, value };
+        let node = Node { line, column: span.start.col() + 1, value };
         if anchor > 0 {
             self.anchors.push((anchor, node.clone(), self.nodes - before + 1));
         }
@@ -299,12 +303,13 @@ impl<'a> Builder<'a> {
                     merged.extend(from.iter().flat_map(|map| map.entries().to_vec()));
                 }
                 (Value::Plain(text) | Value::Quoted(text), value) => {
-                    let node = Node { line: node.line, value };
-                    entries.push(Entry { key: text, line: key.line, node });
+                    let node = Node { value, ..node };
+                    entries.push(Entry { key: text, line: key.line, column: key.column, node });
                 }
                 (Value::Map(_), Value::Null) => {
-                    let node = Node { line: key.line, value: Value::Null };
-                    entries.push(Entry { key: PLACEHOLDER.to_owned(), line: key.line, node });
+                    let (line, column) = (key.line, key.column);
+                    let node = Node { line, column, value: Value::Null };
+                    entries.push(Entry { key: PLACEHOLDER.to_owned(), line, column, node });
                 }
                 (Value::Null | Value::Binary(_) | Value::List(_) | Value::Map(_), _) => {
                     let message = "a key must be a word".to_owned();

@@ -1,0 +1,124 @@
+//! Input and output of the programs that read configs of Ignition, Butane and `ct`.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use crate::wire::butane::{LocalFiles, TreeEntry};
+use crate::wire::ignition::fit::{Dialect, Ordered};
+use crate::wire::ignition::schema::{Field, Kind};
+use crate::wire::ignition::{self, CONFIG_BYTES_MAX};
+
+/// Reads a file of limited length. Without a path, or for `-`, it is standard input.
+fn bytes(path: Option<&Path>) -> Result<Vec<u8>, String> {
+    let path = path.filter(|path| *path != Path::new("-"));
+    let failed = |error: io::Error| {
+        format!("cannot read `{}`: {error}", path.unwrap_or("-".as_ref()).display())
+    };
+    let file: Box<dyn io::Read> = match path {
+        Some(path) => Box::new(File::open(path).map_err(failed)?),
+        None => Box::new(io::stdin().lock()),
+    };
+    let mut bytes = Vec::new();
+    file.take(CONFIG_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(failed)?;
+    Ok(bytes)
+}
+
+pub(super) fn text(path: Option<&Path>) -> Result<String, String> {
+    ignition::text(&bytes(path)?)
+}
+
+pub(super) fn json(
+    config: &serde_json::Value,
+    fields: &'static [Field],
+    is_pretty: bool,
+) -> String {
+    let ordered = Ordered(config, Kind::Map(fields), Dialect::Json);
+    let text = if is_pretty {
+        serde_json::to_string_pretty(&ordered)
+    } else {
+        serde_json::to_string(&ordered)
+    };
+    text.unwrap_or_default() + "\n"
+}
+
+/// Writes a result to a file, or else to standard output.
+pub(super) fn write(text: &str, path: Option<&Path>) -> Result<(), String> {
+    let Some(path) = path else {
+        return io::Write::write_all(&mut io::stdout().lock(), text.as_bytes())
+            .map_err(|error| format!("cannot write the result: {error}"));
+    };
+    fs::write(path, text).map_err(|error| format!("cannot write `{}`: {error}", path.display()))
+}
+
+/// Folder with the local files of a config, if one is given.
+#[derive(Debug)]
+pub(super) struct FilesDir<'a>(pub(super) Option<&'a Path>);
+
+impl FilesDir<'_> {
+    fn at(&self, path: &str) -> Result<PathBuf, String> {
+        let folder = self.0.ok_or("local file paths are relative to a files directory that must be specified with -d/--files-dir")?;
+        let path = Path::new(path.trim_start_matches('/'));
+        let step = |depth: usize, it: Component<'_>| match it {
+            Component::ParentDir => depth.checked_sub(1),
+            Component::Normal(_) => Some(depth + 1),
+            Component::Prefix(_) | Component::RootDir | Component::CurDir => Some(depth),
+        };
+        if path.components().try_fold(0, step).is_none() {
+            return Err("local file path traverses outside the files directory".to_owned());
+        }
+        Ok(folder.join(path))
+    }
+}
+
+impl LocalFiles for FilesDir<'_> {
+    fn read(&self, path: &str) -> Result<Vec<u8>, String> {
+        let content = bytes(Some(&self.at(path)?))?;
+        if content.len() > CONFIG_BYTES_MAX {
+            return Err(format!(
+                "`{path}` is longer than {} MiB; give it by URL",
+                CONFIG_BYTES_MAX >> 20
+            ));
+        }
+        Ok(content)
+    }
+
+    fn tree(&self, path: &str) -> Result<Vec<(String, TreeEntry)>, String> {
+        let (top, mut entries) = (self.at(path)?, vec![(String::new(), TreeEntry::Folder)]);
+        if top.exists() && !top.is_dir() {
+            return Err("root of tree must be a directory".to_owned());
+        }
+        walk(&top, "", &mut entries)
+            .map_err(|error| format!("cannot read the tree `{}`: {error}", top.display()))?;
+        Ok(entries)
+    }
+}
+
+fn walk(folder: &Path, prefix: &str, entries: &mut Vec<(String, TreeEntry)>) -> io::Result<()> {
+    let mut children = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+    children.sort_by_key(fs::DirEntry::file_name);
+    for child in children {
+        let (name, found) =
+            (format!("{prefix}{}", child.file_name().to_string_lossy()), child.metadata()?);
+        if found.is_dir() {
+            entries.push((name.clone(), TreeEntry::Folder));
+            walk(&child.path(), &format!("{name}/"), entries)?;
+        } else if found.is_symlink() {
+            entries.push((
+                name,
+                TreeEntry::Link(fs::read_link(child.path())?.to_string_lossy().into()),
+            ));
+        } else if found.is_file() {
+            entries.push((
+                name,
+                TreeEntry::File { is_executable: found.permissions().mode() & 0o111 != 0 },
+            ));
+        } else {
+            return Err(io::Error::other(
+                "trees may only contain files, directories, and symlinks",
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,300 @@
+//! Users and groups. The programs of `shadow` change a copy of the files, so they judge a config before it is applied.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::error::{IgnitionError, at, refuse};
+use super::nodes::are_equal;
+use super::staging::Staging;
+use super::tree::{Content, Folders, NULL, Rights, Tree};
+use super::{Target, valued};
+use crate::wire::ignition::config::{Group, Owner, Passwd, User};
+use base::file_error::failed;
+use base::host::User as Account;
+use base::host::users::{group_in, group_name_in, user_in};
+
+/// Files in `/etc` that the programs change, in the order in which they are replaced, and those that they read.
+const CHANGED: [&str; 6] = ["gshadow", "group", "shadow", "passwd", "subuid", "subgid"];
+const READ: [&str; 2] = ["login.defs", "default/useradd"];
+
+/// File with which each boot restores the user `core` and its groups.
+const CORE: &str = "sysusers.d/corebox-core.conf";
+
+/// Users and groups after the config.
+#[derive(Debug)]
+pub(super) struct Accounts {
+    /// Root of the copies.
+    prefix: PathBuf,
+    /// Text of `/etc/passwd` before the config.
+    old_users: String,
+    pub(super) users: String,
+    pub(super) groups: String,
+}
+
+impl Accounts {
+    pub(super) async fn prepare(
+        target: &Target,
+        passwd: &Passwd,
+        staging: &Staging,
+    ) -> Result<Self, IgnitionError> {
+        let (tree, prefix) = (
+            Tree::new(&target.root, &Folders::new(), staging),
+            staging.name_for(Path::new("/etc")),
+        );
+        let text = |name| tree.text(format!("/etc/{name}")).map(Option::unwrap_or_default);
+        let mut it = Self {
+            prefix,
+            old_users: text("passwd")?,
+            users: text("passwd")?,
+            groups: text("group")?,
+        };
+        // A user with only keys needs no program, and so no root for a preview.
+        let has_settings = |user: &&User| {
+            let keys = user.ssh_authorized_keys.clone();
+            **user != User { name: user.name.clone(), ssh_authorized_keys: keys, ..User::default() }
+                || it.user(&user.name).is_none()
+        };
+        let users: Vec<_> = passwd.users.iter().filter(has_settings).collect();
+        if users.is_empty() && passwd.groups.is_empty() {
+            return Ok(it);
+        }
+        fs::create_dir_all(it.copy("default")).map_err(failed("create", &it.prefix))?;
+        for name in CHANGED.iter().chain(&READ) {
+            if let Some(text) = tree.text(format!("/etc/{name}"))? {
+                fs::write(it.copy(name), text).map_err(failed("write", &it.copy(name)))?;
+            }
+        }
+        let (removed, groups): (Vec<_>, Vec<_>) =
+            passwd.groups.iter().partition(|it| it.should_exist == Some(false));
+        for group in groups {
+            it.run(target, it.group_command(group), &group.name)
+                .await
+                .map_err(at("group", &group.name))?;
+        }
+        for user in users {
+            it.run(target, it.user_command(user), &user.name)
+                .await
+                .map_err(at("user", &user.name))?;
+        }
+        for group in removed {
+            it.run(target, it.group_command(group), &group.name)
+                .await
+                .map_err(at("group", &group.name))?;
+        }
+        Ok(it)
+    }
+
+    pub(super) fn user(&self, name: &str) -> Option<Account> {
+        user_in(&self.users, name)
+    }
+
+    pub(super) fn old_user(&self, name: &str) -> Option<Account> {
+        user_in(&self.old_users, name)
+    }
+
+    pub(super) fn uid(&self, owner: &Owner) -> Result<Option<u32>, IgnitionError> {
+        id(owner, "user", || Some(self.user(&owner.name)?.uid))
+    }
+
+    pub(super) fn gid(&self, owner: &Owner) -> Result<Option<u32>, IgnitionError> {
+        id(owner, "group", || group_in(&self.groups, &owner.name))
+    }
+
+    fn copy(&self, name: &str) -> PathBuf {
+        self.prefix.join("etc").join(name)
+    }
+
+    /// Runs a command on the copies. One without options that is no creation or removal has nothing to do.
+    async fn run(
+        &mut self,
+        target: &Target,
+        mut words: Vec<String>,
+        name: &str,
+    ) -> Result<(), IgnitionError> {
+        if words.is_empty() || words.len() == 1 && words[0].ends_with("mod") {
+            return Ok(());
+        }
+        words.extend(["--prefix", &self.prefix.to_string_lossy(), "--", name].map(str::to_owned));
+        target.run(&words, "").await?;
+        let read =
+            |name| fs::read_to_string(self.copy(name)).map_err(failed("read", &self.copy(name)));
+        (self.users, self.groups) = (read("passwd")?, read("group")?);
+        Ok(())
+    }
+
+    fn group_command(&self, group: &Group) -> Vec<String> {
+        let gid = group.gid.map(|gid| gid.to_string()).unwrap_or_default();
+        let options = valued(&[("--gid", &gid), ("--password", &group.password_hash)]);
+        let is_free = gid.parse().is_ok_and(|gid| group_name_in(&self.groups, gid).is_none());
+        let words = match (group.should_exist, group_in(&self.groups, &group.name)) {
+            (Some(false), None) => Vec::new(),
+            (Some(false), Some(_)) => vec!["groupdel"],
+            // Older versions look for the id among the groups of the running system.
+            (_, Some(_)) if is_free => [vec!["groupmod", "--non-unique"], options].concat(),
+            (_, Some(_)) => [vec!["groupmod"], options].concat(),
+            (_, None) => ["groupadd"]
+                .into_iter()
+                .chain(options)
+                .chain(group.system.then_some("--system"))
+                .collect(),
+        };
+        words.into_iter().map(str::to_owned).collect()
+    }
+
+    fn user_command(&self, user: &User) -> Vec<String> {
+        let is_new = self.user(&user.name).is_none();
+        let (uid, groups) =
+            (user.uid.map(|uid| uid.to_string()).unwrap_or_default(), user.groups.join(","));
+        // An empty hash would let everybody in.
+        let password = user
+            .password_hash
+            .as_deref()
+            .or(is_new.then_some(""))
+            .map(|it| if it.is_empty() { "*" } else { it });
+        // A group with the user's name may be one of the config.
+        let has_own_group =
+            is_new && !user.no_user_group && group_in(&self.groups, &user.name).is_some();
+        let options = valued(&[
+            ("--password", password.unwrap_or_default()),
+            ("--uid", &uid),
+            ("--comment", &user.gecos),
+            ("--home", &user.home_dir),
+            (
+                "--gid",
+                if user.primary_group.is_empty() && has_own_group {
+                    &user.name
+                } else {
+                    &user.primary_group
+                },
+            ),
+            ("--groups", &groups),
+            ("--shell", if user.shell.is_empty() && is_new { "/bin/bash" } else { &user.shell }),
+        ]);
+        let flags = [("--no-user-group", user.no_user_group), ("--system", user.system)];
+        let flags = flags.into_iter().filter(|it| it.1).map(|it| it.0).collect();
+        let words = match (user.should_exist, is_new) {
+            (Some(false), true) => Vec::new(),
+            (Some(false), false) => vec!["userdel"],
+            (_, false) => [vec!["usermod"], options].concat(),
+            (_, true) => {
+                [vec!["useradd", "--no-create-home", "--no-log-init"], options, flags].concat()
+            }
+        };
+        words.into_iter().map(str::to_owned).collect()
+    }
+
+    /// Plans the changed files, and the homes.
+    pub(super) fn plan(&self, passwd: &Passwd, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
+        for name in CHANGED.into_iter().filter(|name| self.copy(name).exists()) {
+            let path = tree.follow(Path::new("/etc").join(name))?;
+            match tree.look(&path)? {
+                Some((Content::File(old), _)) if are_equal(&old, &self.copy(name)) => {}
+                old => tree.put(
+                    &path,
+                    Content::File(self.copy(name)),
+                    old.map_or(Rights::ours(0o600), |it| it.1),
+                )?,
+            }
+        }
+        for user in &passwd.users {
+            self.home(user, tree).map_err(at("user", &user.name))?;
+            let is_changed = user.should_exist == Some(false) || !user.groups.is_empty();
+            if user.name == "core"
+                && is_changed
+                && tree.look(&Path::new("/usr/lib").join(CORE))?.is_some()
+            {
+                tree.link(Path::new("/etc").join(CORE), NULL)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn home(&self, user: &User, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
+        let own_home = |account: Account| -> Result<_, IgnitionError> {
+            let home = tree.follow(&account.home)?;
+            let is_own =
+                account.uid != 0 && tree.look(&home)?.is_some_and(|it| it.1.uid == account.uid);
+            Ok(is_own.then_some((account, home)))
+        };
+        let old = self.old_user(&user.name).map(own_home).transpose()?.flatten();
+        let Some(new) = self.user(&user.name) else {
+            return old.map_or(Ok(()), |(_, home)| tree.remove(&home));
+        };
+        let home = tree.follow(&new.home)?;
+        let is_wanted = !user.no_create_home
+            && (self.old_user(&user.name).is_none() || !user.ssh_authorized_keys.is_empty());
+        match (&old, tree.look(&home)?) {
+            (Some((_, from)), None) if !home.starts_with(from) => tree.rename(from, &home)?,
+            (_, None) if is_wanted => {
+                let rules = tree.text("/etc/login.defs")?.unwrap_or_default();
+                let mode = rules.lines().find_map(|line| {
+                    u32::from_str_radix(line.strip_prefix("HOME_MODE")?.trim(), 8).ok()
+                });
+                tree.put(
+                    &home,
+                    Content::Folder,
+                    Rights { mode: mode.unwrap_or(0o755), uid: new.uid, gid: new.gid },
+                )?;
+                copy(&tree.follow("/etc/skel")?, &home, &new, tree)?;
+            }
+            _ => {}
+        }
+        old.filter(|(old, _)| (old.uid, old.gid) != (new.uid, new.gid))
+            .map_or(Ok(()), |(old, _)| hand_over(&home, &old, &new, tree))
+    }
+}
+
+fn id(
+    owner: &Owner,
+    kind: &str,
+    find: impl Fn() -> Option<u32>,
+) -> Result<Option<u32>, IgnitionError> {
+    let found = match owner.id {
+        None if owner.name.is_empty() => return Ok(None),
+        None => find(),
+        Some(id) => u32::try_from(id).ok().filter(|id| *id < u32::MAX),
+    };
+    let name = owner.id.map_or_else(|| owner.name.clone(), |id| id.to_string());
+    found.map_or_else(|| refuse(format!("there is no {kind} `{name}`")), |id| Ok(Some(id)))
+}
+
+/// Copies the contents of a folder for a user.
+fn copy(from: &Path, to: &Path, user: &Account, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
+    for path in tree.children(from) {
+        let Some((mut content, rights)) = tree.look(&path)?.filter(|it| it.0 != Content::Other)
+        else {
+            continue;
+        };
+        let new = to.join(path.file_name().unwrap_or_default());
+        if let Content::File(real) = &mut content {
+            *real = tree.joined(&new, &[real])?;
+        }
+        tree.put(&new, content.clone(), Rights { uid: user.uid, gid: user.gid, ..rights })?;
+        if content == Content::Folder {
+            copy(&path, &new, user, tree)?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a user's files the new ids.
+fn hand_over(
+    path: &Path,
+    old: &Account,
+    new: &Account,
+    tree: &mut Tree<'_>,
+) -> Result<(), IgnitionError> {
+    let Some((content, rights)) = tree.look(path)?.filter(|it| it.1.uid == old.uid) else {
+        return Ok(());
+    };
+    tree.adjust(
+        path,
+        Rights {
+            uid: new.uid,
+            gid: if rights.gid == old.gid { new.gid } else { rights.gid },
+            ..rights
+        },
+    )?;
+    let children = tree.children(path).into_iter().filter(|_| content == Content::Folder);
+    children.collect::<Vec<_>>().iter().try_for_each(|child| hand_over(child, old, new, tree))
+}

@@ -1,0 +1,103 @@
+//! Kernel arguments of a config, which `corebox boot options` keeps.
+
+use std::fs;
+use std::path::Path;
+
+use super::Target;
+use super::error::{IgnitionError, refuse};
+use super::mounts::{Mount, Mounts};
+use super::staging::Staging;
+use crate::wire::ignition::config::KernelArguments;
+use base::cli::BINARY;
+use base::file_error::failed;
+
+/// Link to the first partition of the boot disk.
+const ESP: &str = "/run/corebox/esp";
+
+fn words(list: &[String]) -> impl Iterator<Item = &str> {
+    list.iter().flat_map(|it| it.split_whitespace())
+}
+
+/// Returns `true` if the running kernel has other arguments than the config asks for.
+pub(super) fn differ(target: &Target, wanted: &KernelArguments) -> bool {
+    let line = target.host.kernel_command_line().unwrap_or_default();
+    let has = |word: &str| line.split_whitespace().any(|it| it == word);
+    !words(&wanted.should_exist).all(has) || words(&wanted.should_not_exist).any(has)
+}
+
+/// Tries the change on an empty folder.
+pub(super) async fn check(
+    target: &Target,
+    wanted: &KernelArguments,
+    staging: &Staging,
+) -> Result<(), IgnitionError> {
+    if *wanted == KernelArguments::default() {
+        return Ok(());
+    }
+    if !target.at(ESP).exists() {
+        return refuse("`kernelArguments` need a system that has booted from a disk");
+    }
+    let own = options(target, &[]).await?;
+    let line = target.host.kernel_command_line().unwrap_or_default();
+    let is_fixed = |word: &&str| {
+        line.split_whitespace().any(|it| it == *word) && !own.iter().any(|it| it == word)
+    };
+    if let Some(word) = words(&wanted.should_not_exist).find(is_fixed) {
+        return refuse(format!(
+            "the kernel argument `{word}` belongs to the image, and cannot be removed"
+        ));
+    }
+    let folder = staging.name_for(Path::new("/"));
+    fs::create_dir_all(folder.join("EFI/Linux")).map_err(failed("create", &folder))?;
+    let flags: Vec<_> = own
+        .iter()
+        .map(String::as_str)
+        .chain(words(&wanted.should_exist))
+        .map(|it| format!("--add={it}"))
+        .collect();
+    run(target, &folder, &flags).await.map(drop)
+}
+
+pub(super) async fn apply(target: &Target, wanted: &KernelArguments) -> Result<(), IgnitionError> {
+    if *wanted == KernelArguments::default() {
+        return Ok(());
+    }
+    let own = options(target, &[]).await?;
+    let removed = words(&wanted.should_not_exist).filter(|word| own.iter().any(|it| it == word));
+    let added = words(&wanted.should_exist).map(|word| format!("--add={word}"));
+    options(
+        target,
+        &removed.map(|word| format!("--remove={word}")).chain(added).collect::<Vec<_>>(),
+    )
+    .await
+    .map(drop)
+}
+
+/// Changes the options of the boot disk, and returns them. `/boot` is mounted only at the end of a boot.
+async fn options(target: &Target, flags: &[String]) -> Result<Vec<String>, IgnitionError> {
+    let (device, format) = (ESP.to_owned(), "vfat".to_owned());
+    let options = vec!["umask=0077".to_owned()];
+    let esp = Mount {
+        path: "/boot".into(),
+        device,
+        uuid: String::new(),
+        format,
+        options,
+        is_there: true,
+        is_of_this_boot: true,
+    };
+    let mounts = Mounts::open(target, &[esp]).await?;
+    let folder = mounts.folders.values().flatten().next().cloned().unwrap_or_default();
+    let printed = run(target, &folder, flags).await;
+    mounts.close(target).await.and(printed)
+}
+
+async fn run(target: &Target, esp: &Path, flags: &[String]) -> Result<Vec<String>, IgnitionError> {
+    let head = [BINARY, "boot", "options", "--esp", &esp.to_string_lossy()].map(str::to_owned);
+    Ok(target
+        .run(&[&head, flags].concat(), "")
+        .await?
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect())
+}

@@ -1,0 +1,272 @@
+//! Sets up a machine once from a config of Ignition or Butane: all of it, or nothing.
+//!
+//! ```text
+//!   children ─▶ merged config ─▶ disks, kernel: look and decide
+//!                             ─▶ fetch ─▶ staging: all contents, verified
+//!                             ─▶ accounts, nodes, keys, units ─▶ tree: the changes of files
+//!   ────────────────────────── nothing has changed so far ──────────────────────────
+//!   kernel, disks: act ─▶ journal: written, replayed, removed ─▶ result
+//! ```
+//! After a loss of power, the disks are decided anew and a journal is replayed. [`boot`] adds what a running
+//! machine needs: keys after a failure, and a start of the units or a restart.
+//!
+//! **Not here:** the formats (`wire::ignition`, `wire::butane`), and the sources of user-data (`cloudinit`).
+
+mod accounts;
+pub(crate) mod boot;
+mod children;
+mod disks;
+mod error;
+mod fetch;
+mod journal;
+mod kernel;
+mod keys;
+mod mounts;
+mod nodes;
+mod preview;
+mod services;
+mod staging;
+#[cfg(test)]
+mod tests;
+mod tree;
+mod units;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tracing::{info, warn};
+
+use crate::cloudinit::preview::PreviewLine;
+use crate::wire::ignition::config::{Config, KernelArguments, Node};
+use accounts::Accounts;
+use base::host::{Host, Program, ProgramOutput};
+use base::net::Net;
+pub(crate) use children::{is_config, read};
+use disks::DiskPlan;
+pub(crate) use error::IgnitionError;
+use fetch::Fetcher;
+use journal::Journal;
+pub(crate) use journal::RESULT;
+use mounts::Mounts;
+use nodes::Downloads;
+use staging::Staging;
+use tree::Tree;
+
+/// Lower layer of `/etc`. Only the image has it.
+pub(crate) const IMAGE_ETC: &str = "/usr/share/corebox/etc";
+
+/// Time limit for a program. The slowest one formats a large disk.
+const PROGRAM_DEADLINE: Duration = Duration::from_mins(10);
+
+/// Treatment of disks, file systems and kernel arguments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Hardware {
+    /// They are those of this machine.
+    Own,
+    /// The root is a folder, so a config that has them is refused.
+    Refused,
+    /// They are left out.
+    Ignored,
+}
+
+/// File system that is set up, and the seams to the outside.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) root: PathBuf,
+    pub(crate) hardware: Hardware,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) net: Arc<dyn Net>,
+}
+
+/// All that is known before the first change.
+struct Prepared {
+    disks: DiskPlan,
+    downloads: Downloads,
+    accounts: Accounts,
+}
+
+impl Target {
+    /// Applies a config, and returns the changes of files. `merged` gets the config as far as it could be read.
+    async fn apply(&self, text: &str, merged: &mut Value) -> Result<Journal, IgnitionError> {
+        let staging = Staging::within(&self.root)?;
+        let applied = async {
+            let mut fetcher = Fetcher::new(self.net.clone(), &staging);
+            children::resolve(text, &self.root, &mut fetcher, merged).await?;
+            let mut journal =
+                self.stage(&self.supported(Config::of(merged))?, &fetcher, &staging).await?;
+            journal.result = Some(journal::result(self));
+            journal.commit(self, &staging).await.map(|()| journal)
+        };
+        let applied = applied.await;
+        staging.remove();
+        applied
+    }
+
+    /// Applies a config to a folder, or ends a run that was cut off.
+    pub(crate) async fn apply_to_folder(&self, text: &str) -> Result<(), IgnitionError> {
+        let _lock = staging::lock(&self.root)?;
+        if self.at(RESULT).exists() {
+            warn!("a config has been applied to this folder before");
+        }
+        if !Journal::resume(self).await? {
+            self.apply(text, &mut Value::Null).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the changes that a config would make. It fetches and verifies all, as a run does.
+    pub(crate) async fn preview(&self, text: &str) -> Result<Vec<PreviewLine>, IgnitionError> {
+        let staging = Staging::apart()?;
+        let lines = async {
+            let (mut fetcher, mut merged) = (Fetcher::new(self.net.clone(), &staging), Value::Null);
+            children::resolve(text, &self.root, &mut fetcher, &mut merged).await?;
+            let config = self.supported(Config::of(&merged))?;
+            let disks = disks::plan(self, &config.storage, &staging).await?;
+            let prepared = self.prepare(&config, disks, &fetcher, &staging).await?;
+            let mounts = Mounts::look(self, &prepared.disks.mounts).await?;
+            let tree = self.plan(&config, &prepared, &mounts, &staging);
+            let lines = tree.map(|tree| preview::lines(&config, &prepared, &tree));
+            mounts.close(self).await.and(lines)
+        };
+        let lines = lines.await;
+        staging.remove();
+        lines
+    }
+
+    /// Checks everything, changes the disks, and returns the changes of files.
+    async fn stage(
+        &self,
+        config: &Config,
+        fetcher: &Fetcher<'_>,
+        staging: &Staging,
+    ) -> Result<Journal, IgnitionError> {
+        let disks = disks::plan(self, &config.storage, staging).await?;
+        if !disks.changes_boot_disk() {
+            self.grow_root().await;
+        }
+        let prepared = self.prepare(config, disks, fetcher, staging).await?;
+        let plan = async |mounts: Mounts| {
+            let tree = self.plan(config, &prepared, &mounts, staging);
+            let journal = tree.and_then(|tree| Journal::of(tree, &mounts));
+            mounts.close(self).await.and(journal)
+        };
+        let mut journal = plan(Mounts::look(self, &prepared.disks.mounts).await?).await?;
+        kernel::apply(self, &config.kernel_arguments).await?;
+        prepared.disks.execute(self, staging).await?;
+        if !prepared.disks.mounts.is_empty() {
+            journal = plan(Mounts::open(self, &prepared.disks.mounts).await?).await?;
+        }
+        self.grow_root().await;
+        Ok(journal)
+    }
+
+    async fn prepare(
+        &self,
+        config: &Config,
+        disks: DiskPlan,
+        fetcher: &Fetcher<'_>,
+        staging: &Staging,
+    ) -> Result<Prepared, IgnitionError> {
+        kernel::check(self, &config.kernel_arguments, staging).await?;
+        let accounts = Accounts::prepare(self, &config.passwd, staging).await?;
+        let downloads = nodes::download(&config.storage, fetcher).await?;
+        Ok(Prepared { disks, downloads, accounts })
+    }
+
+    fn plan<'a>(
+        &self,
+        config: &Config,
+        prepared: &Prepared,
+        mounts: &Mounts,
+        staging: &'a Staging,
+    ) -> Result<Tree<'a>, IgnitionError> {
+        let mut tree = Tree::new(&self.root, &mounts.folders, staging);
+        prepared.accounts.plan(&config.passwd, &mut tree)?;
+        keys::make_folders(&config.passwd, &prepared.accounts, &mut tree)?;
+        nodes::plan(&config.storage, &prepared.downloads, &prepared.accounts, &mut tree)?;
+        keys::plan(&config.passwd, &prepared.accounts, &mut tree)?;
+        units::plan(&config.systemd.units, &mut tree)?;
+        services::check(&config.systemd.units, &tree)?;
+        Ok(tree)
+    }
+
+    /// Refuses by name all that cannot be applied.
+    fn supported(&self, mut config: Config) -> Result<Config, IgnitionError> {
+        let (storage, arguments) = (&mut config.storage, &mut config.kernel_arguments);
+        let has_hardware = storage.disks.len() + storage.filesystems.len() > 0
+            || *arguments != KernelArguments::default();
+        let mut missing = Vec::new();
+        missing.extend(storage.luks.iter().map(|it| format!("LUKS (`storage.luks`, {})", it.name)));
+        missing.extend(storage.raid.iter().map(|it| format!("RAID (`storage.raid`, {})", it.name)));
+        let resources = storage.files.iter().flat_map(Node::resources);
+        missing.extend(resources.filter_map(|it| fetch::check_scheme(it).err()));
+        if let Some(what) = missing.into_iter().next() {
+            return Err(IgnitionError::Unsupported(what));
+        }
+        match self.hardware {
+            Hardware::Refused if has_hardware => {
+                let why = "a folder has no disks, file systems or kernel arguments; `--ignore-unsupported` leaves them out";
+                return Err(IgnitionError::Refused(why.to_owned()));
+            }
+            Hardware::Ignored if has_hardware => {
+                warn!("disks, file systems and kernel arguments are left out");
+                (storage.disks, storage.filesystems, *arguments) = Default::default();
+            }
+            Hardware::Own | Hardware::Refused | Hardware::Ignored => {}
+        }
+        Ok(config)
+    }
+
+    async fn grow_root(&self) {
+        if self.hardware == Hardware::Own {
+            boot::grow_root(&*self.host, &self.root).await;
+        }
+    }
+
+    fn at(&self, path: &str) -> PathBuf {
+        self.root.join(path.trim_start_matches('/'))
+    }
+
+    /// Runs a program, whatever its exit code is.
+    async fn call(
+        &self,
+        words: &[impl AsRef<str>],
+        input: &str,
+    ) -> Result<ProgramOutput, IgnitionError> {
+        let (name, arguments) =
+            (words[0].as_ref(), words[1..].iter().map(|it| OsString::from(it.as_ref())));
+        let program = Program {
+            path: name.into(),
+            arguments: arguments.collect(),
+            input: input.into(),
+            deadline: PROGRAM_DEADLINE,
+        };
+        boot::ask_for_time();
+        let output = self.host.run(&program).await;
+        output.map_err(|error| IgnitionError::Program {
+            name: name.to_owned(),
+            why: error.to_string(),
+        })
+    }
+
+    /// Runs a program that must succeed, and returns its output.
+    async fn run(&self, words: &[impl AsRef<str>], input: &str) -> Result<String, IgnitionError> {
+        let output = self.call(words, input).await?;
+        if output.code == Some(0) {
+            return Ok(String::from_utf8_lossy(&output.output).into_owned());
+        }
+        let errors = String::from_utf8_lossy(&output.errors);
+        info!(program = words[0].as_ref(), %errors, "program failed");
+        let why =
+            errors.lines().find(|line| !line.trim().is_empty()).unwrap_or("it gives no reason");
+        Err(IgnitionError::Program { name: words[0].as_ref().to_owned(), why: why.to_owned() })
+    }
+}
+
+/// Returns the options whose values are not empty, each followed by its value.
+fn valued<'a>(options: &[(&'a str, &'a str)]) -> Vec<&'a str> {
+    options.iter().filter(|it| !it.1.is_empty()).flat_map(|it| [it.0, it.1]).collect()
+}

@@ -1,0 +1,105 @@
+//! Mounts the file systems of a config apart from the running system. Its own units mount them for good.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::Target;
+use super::error::{IgnitionError, at};
+use super::tree::Folders;
+use base::file_error::failed;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Mount {
+    /// Path at which the machine sees it, without links.
+    pub(super) path: PathBuf,
+    pub(super) device: String,
+    /// Name that finds the device after a restart too. It may be empty.
+    pub(super) uuid: String,
+    pub(super) format: String,
+    pub(super) options: Vec<String>,
+    /// `true` if its files can be seen before the disks are changed.
+    #[serde(skip)]
+    pub(super) is_there: bool,
+    /// `false` if it was read from a journal, so that the name of the device may be outdated.
+    #[serde(skip)]
+    pub(super) is_of_this_boot: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Mounts {
+    pub(super) list: Vec<Mount>,
+    pub(super) folders: Folders,
+}
+
+impl Mounts {
+    /// Mounts those that are there for reading. The others are empty.
+    pub(super) async fn look(target: &Target, list: &[Mount]) -> Result<Self, IgnitionError> {
+        Self::mount(target, list, false).await
+    }
+
+    pub(super) async fn open(target: &Target, list: &[Mount]) -> Result<Self, IgnitionError> {
+        Self::mount(target, list, true).await
+    }
+
+    async fn mount(
+        target: &Target,
+        list: &[Mount],
+        is_writable: bool,
+    ) -> Result<Self, IgnitionError> {
+        let mut mounts = Self { list: list.to_vec(), folders: Folders::new() };
+        for (number, it) in list.iter().enumerate() {
+            let folder =
+                std::env::temp_dir().join(format!("ignition-{}-{number}", std::process::id()));
+            let mounted = async {
+                fs::create_dir(&folder).map_err(failed("create", &folder))?;
+                let device = if it.is_of_this_boot || it.uuid.is_empty() {
+                    it.device.clone()
+                } else {
+                    format!("UUID={}", it.uuid)
+                };
+                // FAT has no owners, and would refuse them.
+                let own =
+                    [(!is_writable).then_some("ro"), (it.format == "vfat").then_some("quiet")];
+                let options: Vec<_> = it
+                    .options
+                    .iter()
+                    .map(String::as_str)
+                    .chain(own.into_iter().flatten())
+                    .collect();
+                let words = [
+                    "mount",
+                    "-t",
+                    &it.format,
+                    "-o",
+                    &options.join(","),
+                    &device,
+                    &folder.to_string_lossy(),
+                ];
+                let mounted = target.run(&words, "").await;
+                mounted.inspect_err(|_| drop(fs::remove_dir(&folder)))
+            };
+            let real = match if is_writable || it.is_there { Some(mounted.await) } else { None } {
+                None => None,
+                Some(Ok(_)) => Some(folder.clone()),
+                Some(Err(error)) => {
+                    return mounts
+                        .close(target)
+                        .await
+                        .and(Err(at("file system", &it.device)(error)));
+                }
+            };
+            mounts.folders.insert(it.path.clone(), real);
+        }
+        Ok(mounts)
+    }
+
+    pub(super) async fn close(self, target: &Target) -> Result<(), IgnitionError> {
+        for folder in self.folders.values().flatten() {
+            target.run(&["umount", &folder.to_string_lossy()], "").await?;
+            fs::remove_dir(folder).ok();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! Place for contents until they are committed. A commit links them, so they are on the file system of their paths.
+
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use base::file_error::{FileError, failed};
+use base::random::Random;
+
+/// Folder for the state of a run. It is not below `/var`, which a config may move to another disk.
+pub(super) const STATE: &str = ".ignition";
+
+/// Folders for contents. `/etc` is a mount of its own.
+const STAGED: [&str; 2] = [".ignition/staged", "etc/.ignition"];
+
+#[derive(Debug)]
+pub(super) struct Staging {
+    pub(super) state: PathBuf,
+    folders: [PathBuf; 2],
+    next: AtomicUsize,
+}
+
+/// Waits until no other run changes `root`. The lock lasts as long as the file.
+pub(super) fn lock(root: &Path) -> Result<File, FileError> {
+    let file = File::open(root).map_err(failed("open", root))?;
+    file.lock().map(|()| file).map_err(failed("lock", root))
+}
+
+impl Staging {
+    /// Returns the folders in a root, as they are.
+    pub(super) fn of(root: &Path) -> Self {
+        // A link could lead out of the root.
+        let has_etc = root.join("etc").symlink_metadata().is_ok_and(|it| it.is_dir());
+        let folders = [0, usize::from(has_etc)].map(|at| root.join(STAGED[at]));
+        Self { state: root.join(STATE), folders, next: AtomicUsize::new(0) }
+    }
+
+    /// Makes empty folders in a root.
+    pub(super) fn within(root: &Path) -> Result<Self, FileError> {
+        let staging = Self::of(root);
+        for folder in &staging.folders {
+            fs::remove_dir_all(folder).ok();
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(folder)
+                .map_err(failed("create", folder))?;
+        }
+        Ok(staging)
+    }
+
+    /// Makes a temporary folder, for a run that changes nothing.
+    pub(super) fn apart() -> Result<Self, FileError> {
+        let state =
+            std::env::temp_dir().join(format!("ignition-{}", Random::from_system().hex(16)));
+        DirBuilder::new().mode(0o700).create(&state).map_err(failed("create", &state))?;
+        Ok(Self { folders: [state.clone(), state.clone()], state, next: AtomicUsize::new(0) })
+    }
+
+    /// Returns a new name for something that goes to `path`.
+    pub(super) fn name_for(&self, path: &Path) -> PathBuf {
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        self.folders[usize::from(path.starts_with("/etc"))].join(number.to_string())
+    }
+
+    pub(super) fn put(&self, path: &Path, content: &[u8]) -> Result<PathBuf, FileError> {
+        let staged = self.name_for(path);
+        fs::write(&staged, content).map_err(failed("write", &staged)).map(|()| staged)
+    }
+
+    pub(super) fn journal(&self) -> PathBuf {
+        self.state.join("journal.json")
+    }
+
+    /// Removes the contents, unless a journal needs them.
+    pub(super) fn remove(&self) {
+        if !self.journal().exists() {
+            self.folders.iter().for_each(|folder| drop(fs::remove_dir_all(folder)));
+            fs::remove_dir(&self.state).ok();
+        }
+    }
+}
