@@ -16,6 +16,7 @@ const DEBIAN_PROGRAMS: &[&str] = &[
     "containerd",
     "dockerd",
     "fsck.fat",
+    "install",
     "sh",
     "ssh-keygen",
     "systemctl",
@@ -54,8 +55,9 @@ fn words<'a>(text: &'a str, key: &str) -> Vec<&'a str> {
 
 #[test]
 fn no_unit_waits_for_user_config() {
-    // This one only asks for a start after the cloud-config, which has no reason to start it.
-    for (name, text) in texts().into_iter().filter(|(name, _)| name != "docker-resume.service") {
+    // A cloud-config has no reason to start these.
+    let late = ["corebox-grow-root.service", "docker-resume.service"];
+    for (name, text) in texts().into_iter().filter(|(name, _)| !late.contains(&&**name)) {
         let waits = ["After", "Requires", "Requisite", "BindsTo"]
             .iter()
             .any(|key| words(&text, key).contains(&"user-config.target"));

@@ -63,7 +63,10 @@ impl Findings {
             let (name, terminal) = word.split_once('=').unwrap_or((word, ""));
             let is_terminal =
                 terminal.is_empty() || ["tty", "hvc"].iter().any(|kind| terminal.starts_with(kind));
-            if name == "coreos.autologin" && is_terminal && !terminal.contains('/') {
+            if ["coreos.autologin", "flatcar.autologin"].contains(&name)
+                && is_terminal
+                && !terminal.contains('/')
+            {
                 self.files.extend(["getty", "serial-getty"].map(|unit| {
                     (
                         format!(

@@ -53,9 +53,9 @@ pub(super) async fn all() -> Vec<Area> {
                 .is_ok_and(|all| all.get(unit).is_some_and(|it| it.active != "inactive"))
     };
     let access = ClusterAccess::of_this_machine();
-    let has_store = is_on("etcd.service")
-        || is_on("etcd2.service")
-        || access.as_ref().is_ok_and(|it| it.is_remote);
+    let has_store =
+        ["etcd.service", "etcd2.service", "etcd-member.service"].into_iter().any(&is_on)
+            || access.as_ref().is_ok_and(|it| it.is_remote);
     let ([store, backup], [system, updates], [machines, services], network) = tokio::join!(
         store(has_store.then_some(&access)),
         system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),

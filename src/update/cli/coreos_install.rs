@@ -11,7 +11,7 @@ use crate::engine::config::{NoKeys, trusted_keys};
 use crate::engine::daemon::Seams;
 use crate::engine::download::Download;
 use crate::installer::{
-    ConfigError, Image, ImageError, OpenError, Target, TargetError, add_cloud_config,
+    ConfigError, Image, ImageError, OpenError, Target, TargetError, add_cloud_config, add_ignition,
     add_kernel_options, read_partitions, write,
 };
 use crate::wire::boot_files::KernelOptions;
@@ -64,6 +64,10 @@ struct Cli {
     /// Cloud-config that each boot applies
     #[arg(short, value_name = "CLOUD-CONFIG")]
     cloud_config: Option<PathBuf>,
+
+    /// Config of Ignition or Butane that the first boot applies
+    #[arg(short, value_name = "IGNITION")]
+    ignition: Option<PathBuf>,
 
     /// Options that each boot adds to the kernel command line
     #[arg(long, value_name = "OPTIONS", value_parser = KernelOptions::parse)]
@@ -168,6 +172,7 @@ async fn install(
     let device_path = std::fs::canonicalize(&cli.device).unwrap_or_else(|_| cli.device.clone());
     let target = Target::examine(disk, host, &device_path)?;
     let config = cli.cloud_config.as_deref().map(read).transpose()?;
+    let ignition = cli.ignition.as_deref().map(read).transpose()?;
     let Image { mut source, signature } = open(&cli, seams, stop).await?;
     let keys = match (&signature, &cli.key) {
         (None, _) => TrustedKeys::default(),
@@ -197,6 +202,9 @@ async fn install(
     let partitions = || Target::examine(disk, host, &device_path).map(|target| target.partitions);
     if let Some(config) = config {
         add_cloud_config(host, &partitions()?, &config).await?;
+    }
+    if let Some(config) = ignition {
+        add_ignition(host, &partitions()?, &config).await?;
     }
     if let Some(options) = &cli.kernel_options {
         add_kernel_options(host, &partitions()?, options).await?;

@@ -12,6 +12,8 @@ mod target;
 mod writer;
 
 pub use image::{Image, OpenError};
-pub use settings::{ConfigError, add_cloud_config, add_kernel_options, read_partitions};
+pub use settings::{
+    ConfigError, add_cloud_config, add_ignition, add_kernel_options, read_partitions,
+};
 pub use target::{Target, TargetError};
 pub use writer::{ImageError, write};

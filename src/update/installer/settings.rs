@@ -1,4 +1,4 @@
-//! Puts a cloud-config and kernel options on the new disk, for its first and all later boots.
+//! Puts configs and kernel options on the new disk, for its first and all later boots.
 
 use std::ffi::OsString;
 use std::io;
@@ -49,6 +49,15 @@ pub async fn add_cloud_config(
     config: &[u8],
 ) -> Result<(), ConfigError> {
     add_file(host, partitions, ("ROOT", CLOUD_CONFIG), config).await
+}
+
+/// Writes a config of Ignition to the partition OEM, where it outlasts a reset.
+pub async fn add_ignition(
+    host: &dyn Host,
+    partitions: &[(PathBuf, String)],
+    config: &[u8],
+) -> Result<(), ConfigError> {
+    add_file(host, partitions, ("OEM", "config.ign"), config).await
 }
 
 /// Writes kernel options to the EFI system partition.

@@ -312,7 +312,8 @@ impl Machine for LocalMachine {
 
     fn has_store(&self) -> Call<'_, bool> {
         Box::pin(async {
-            let states = self.active(["etcd.service", "etcd2.service"]).await?;
+            let states =
+                self.active(["etcd.service", "etcd2.service", "etcd-member.service"]).await?;
             Ok(states.iter().any(|state| !["inactive", "not-found", ""].contains(&state.as_str())))
         })
     }
