@@ -8,6 +8,7 @@ mod faults;
 mod figures;
 mod flannel;
 mod fleet;
+mod ignition;
 mod leaders;
 mod omahad;
 mod security;
@@ -38,6 +39,8 @@ enum Benchmark {
     Cloudinit,
     /// Time from a key to its file, and templates over many keys, compared with confd
     Confd(confd::Options),
+    /// Many files and a large download by Ignition, and a first boot
+    Ignition,
     /// Speed and memory of the store, compared with etcd
     Etcd(etcd::Options),
     /// Effect of misbehaving clients on the latency of others and on memory
@@ -76,6 +79,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Boot { times } => boot::run(*times),
         Benchmark::Cloudinit => cloudinit::run(),
         Benchmark::Confd(options) => confd::run(options),
+        Benchmark::Ignition => ignition::run(),
         Benchmark::Etcd(options) => etcd::run(options),
         Benchmark::Faults(options) => faults::run(options),
         Benchmark::Flannel(options) => flannel::run(options),

@@ -2,7 +2,7 @@
 //!
 //! | machine | its cloud-config is on | also shows |
 //! |---|---|---|
-//! | 1 | a CD-ROM | most of the schema; the leader's loss of power; a trial by UEFI |
+//! | 1 | a CD-ROM, inside Butane | a second disk for Docker; most of the schema; the leader's loss of power; a trial by UEFI |
 //! | 2 | its installed disk | BIOS and `DigitalOcean`; the page about its installation; an extension; an update, and one that fails |
 //! | 3 | the metadata service of EC2 | mistakes in user-data |
 //!
@@ -26,8 +26,8 @@ use super::load::{has_page, start_service, under_load};
 use super::rolling::{lock_is, runs};
 use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
 use super::{
-    BOOT, CHANGE, THREE, clouds, console_has, docker, each_is_healthy, full, operator, ready,
-    values_are_shared,
+    BOOT, CHANGE, THREE, clouds, console_has, docker, each_is_healthy, full, ignition, operator,
+    ready, values_are_shared,
 };
 use crate::manual;
 
@@ -119,7 +119,7 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
     for spec in [
         Spec {
             drive: Drive::Cdrom,
-            ..Spec::new(FROM_CDROM, &with_common(&full::config(&discovery)))
+            ..ignition::machine(cluster, FROM_CDROM, &with_common(&full::config(&discovery)))
         },
         Spec {
             firmware: Firmware::Bios,
@@ -230,6 +230,7 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     });
     steps.step("its container comes back", || {
         docker::address(cluster.machine(FROM_CDROM).ssh(), "steady");
+        ignition::has_docker_on_its_disk(cluster.machine(FROM_CDROM).ssh());
     });
 }
 

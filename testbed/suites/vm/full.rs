@@ -14,7 +14,7 @@ use super::updates::server_url;
 use super::{BOOT, CHANGE, cloudinit_has_ended, extensions};
 
 /// Unit that applies the config drive.
-const UNIT: &str = "user-configdrive.service";
+const UNIT: &str = "corebox-cloud-config.service";
 
 /// Returns the cloud-config of machine 1, which finds its cluster at a discovery URL.
 pub(super) fn config(discovery: &str) -> String {

@@ -18,7 +18,7 @@ use super::{BOOT, CHANGE, console_has, file_has, mock, ready};
 const DISK_BYTES: u64 = 4_000_000_000;
 const MESSAGE: &str = "This system runs from memory, and does not update itself.";
 
-fn built(name: &str) -> PathBuf {
+pub(super) fn built(name: &str) -> PathBuf {
     image_folder().unwrap().with_file_name("live").join(name)
 }
 

@@ -152,6 +152,7 @@ failure says with which words here it is told again.",
   cargo xtask bench faults [OPTIONS]   what those who put notice of clients that do wrong
   cargo xtask bench flannel [OPTIONS]  speed of the container network, and of its repairs
   cargo xtask bench fleet [OPTIONS]    time to start, list and move units; a thousand machines
+  cargo xtask bench ignition           many files, a large download and a first boot by Ignition
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost

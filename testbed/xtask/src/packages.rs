@@ -33,6 +33,8 @@ pub(crate) enum Need {
     Plugins,
     /// Dropped packets and failing system calls.
     Faults,
+    /// Peers of Ignition: its programs, a server with TLS, and a measure of memory.
+    Ignition,
     /// Package managers for the third-party etcd clients.
     Clients,
 }
@@ -96,6 +98,11 @@ impl Need {
                 ("iptables", "/usr/sbin/iptables-nft"),
             ],
             Self::Faults => &[("nftables", "/usr/sbin/nft"), ("strace", "/usr/bin/strace")],
+            Self::Ignition => &[
+                ("ignition", "/usr/bin/ignition-validate"),
+                ("openssl", "/usr/bin/openssl"),
+                ("time", "/usr/bin/time"),
+            ],
             Self::Clients => &[
                 // Serves the SRV records of a cluster.
                 ("dnsmasq-base", "/usr/sbin/dnsmasq"),

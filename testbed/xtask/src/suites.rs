@@ -65,7 +65,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "netns",
-        needs: &[Need::Network, Need::Plugins, Need::Faults],
+        needs: &[Need::Network, Need::Plugins, Need::Faults, Need::Ignition],
         turn: Foreground,
         run: |cases| quick("netns", cases),
     },
