@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::coreos_cloudinit::{Consoles, machine};
 use crate::cli::{cloudinit_plan, config_file};
 use crate::cloudinit::Machine;
-use crate::ignition::{Hardware, IMAGE_ETC, RESULT, Target, boot};
+use crate::ignition::{self, Hardware, IMAGE_ETC, RESULT, Target, boot};
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::runtime::on_this_thread;
@@ -41,6 +41,7 @@ const INSTALLED: &str = "/oem/config.ign";
 /// A machine does this by itself at its first boot, with the config of its user-data. It may then restart once.
 #[derive(Debug, Parser)]
 #[command(name = NAME, version)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 struct Cli {
     /// File or URL of the config, or `-` for standard input
     #[arg(value_name = "CONFIG", required_unless_present = "boot")]
@@ -57,6 +58,10 @@ struct Cli {
     /// Fetch and check everything, show what would change, and change nothing
     #[arg(long)]
     plan: bool,
+
+    /// Only check what needs neither a machine nor a download: its form, and that CoreBox supports it
+    #[arg(long, conflicts_with_all = ["plan", "root", "boot"])]
+    check: bool,
 
     /// Take the config that `ignition.config.url` of the kernel names, or else /oem/config.ign
     #[arg(long, conflicts_with_all = ["config", "root"])]
@@ -78,6 +83,9 @@ fn run(cli: &Cli) -> Exit {
 async fn act(cli: &Cli, in_unit: bool) -> Result<Exit, String> {
     let machine = machine(&Tasks::default());
     let text = text(cli.config.clone().or_else(|| url_of_kernel(&*machine.host)).as_deref())?;
+    if cli.check {
+        return ignition::check(&text).map(|()| Exit::Ok).map_err(|error| chain(&error));
+    }
     let target = match &cli.root {
         Some(root) => {
             let root = root

@@ -40,7 +40,10 @@ use serde_json::Value;
 use tracing::{info, warn};
 
 use crate::cloudinit::preview::PreviewLine;
+use crate::wire::butane::from_cloud_config::CLOUD_CONFIG;
+use crate::wire::cloud_config::content;
 use crate::wire::ignition::config::{Config, KernelArguments, Node};
+use crate::wire::ignition::{CONFIG_BYTES_MAX, Reading, data_url};
 use accounts::Accounts;
 use base::host::{Host, Program, ProgramOutput};
 use base::net::Net;
@@ -195,17 +198,10 @@ impl Target {
 
     /// Refuses by name all that cannot be applied.
     fn supported(&self, mut config: Config) -> Result<Config, IgnitionError> {
+        check_support(&config)?;
         let (storage, arguments) = (&mut config.storage, &mut config.kernel_arguments);
         let has_hardware = storage.disks.len() + storage.filesystems.len() > 0
             || *arguments != KernelArguments::default();
-        let mut missing = Vec::new();
-        missing.extend(storage.luks.iter().map(|it| format!("LUKS (`storage.luks`, {})", it.name)));
-        missing.extend(storage.raid.iter().map(|it| format!("RAID (`storage.raid`, {})", it.name)));
-        let resources = storage.files.iter().flat_map(Node::resources);
-        missing.extend(resources.filter_map(|it| fetch::check_scheme(it).err()));
-        if let Some(what) = missing.into_iter().next() {
-            return Err(IgnitionError::Unsupported(what));
-        }
         match self.hardware {
             Hardware::Refused if has_hardware => {
                 let why = "a folder has no disks, file systems or kernel arguments; `--ignore-unsupported` leaves them out";
@@ -264,6 +260,47 @@ impl Target {
             errors.lines().find(|line| !line.trim().is_empty()).unwrap_or("it gives no reason");
         Err(IgnitionError::Program { name: words[0].as_ref().to_owned(), why: why.to_owned() })
     }
+}
+
+/// Makes the checks that need neither the machine nor a download.
+pub(crate) fn check(text: &str) -> Result<(), IgnitionError> {
+    let Reading { config, report } = read(text);
+    if !report.is_valid() {
+        return Err(IgnitionError::Invalid(report.errors()));
+    }
+    let config = Config::of(&config);
+    check_support(&config)?;
+    if let Some(text) = inline_cloud_config(&config) {
+        services::cloud_config(&text, &config.systemd.units)
+            .map_err(error::at("file", CLOUD_CONFIG))?;
+    }
+    let storage = &config.storage;
+    let nodes = storage.files.iter().chain(&storage.directories).chain(&storage.links);
+    let in_usr = nodes
+        .map(|it| &it.path)
+        .find(|path| path.starts_with("/usr/") && !path.starts_with("/usr/share/oem"));
+    let btrfs =
+        storage.filesystems.iter().find(|it| it.format == "btrfs" && !it.device.ends_with("/OEM"));
+    let missing = in_usr.map(|path| format!("a file in the read-only /usr (`{path}`)"));
+    missing
+        .or(btrfs.map(|_| "btrfs".to_owned()))
+        .map_or(Ok(()), |what| Err(IgnitionError::Unsupported(what)))
+}
+
+/// Returns the cloud-config inside a config, unless it must be downloaded.
+pub(crate) fn inline_cloud_config(config: &Config) -> Option<String> {
+    let contents = &config.storage.files.iter().find(|file| file.path == CLOUD_CONFIG)?.contents;
+    let bytes = data_url::decode(contents.url()).ok()?;
+    String::from_utf8(content::gunzip(&bytes, CONFIG_BYTES_MAX as u64).unwrap_or(bytes)).ok()
+}
+
+fn check_support(Config { storage, .. }: &Config) -> Result<(), IgnitionError> {
+    let mut missing = Vec::new();
+    missing.extend(storage.luks.iter().map(|it| format!("LUKS (`storage.luks`, {})", it.name)));
+    missing.extend(storage.raid.iter().map(|it| format!("RAID (`storage.raid`, {})", it.name)));
+    let resources = storage.files.iter().flat_map(Node::resources);
+    missing.extend(resources.filter_map(|it| fetch::check_scheme(it).err()));
+    missing.into_iter().next().map_or(Ok(()), |what| Err(IgnitionError::Unsupported(what)))
 }
 
 /// Returns the options whose values are not empty, each followed by its value.

@@ -32,7 +32,7 @@ pub(super) fn check(units: &[Unit], tree: &Tree<'_>) -> Result<(), IgnitionError
         .map_err(at("file", CLOUD_CONFIG))
 }
 
-fn cloud_config(text: &str, units: &[Unit]) -> Result<(), IgnitionError> {
+pub(super) fn cloud_config(text: &str, units: &[Unit]) -> Result<(), IgnitionError> {
     let [private_ipv4, public_ipv4, private_ipv6, public_ipv6] =
         ["192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2"].map(str::to_owned);
     let examples = Addresses { private_ipv4, private_ipv6, public_ipv4, public_ipv6 };

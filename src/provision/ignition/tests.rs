@@ -334,7 +334,9 @@ fn cloud_config_is_converted_and_the_rest_is_named() {
     );
     assert!(notes.iter().any(|note| note.contains("`etcd2` needs addresses")), "{notes:?}");
     assert!(file("/etc/coreos/update.conf").contains("REBOOT_STRATEGY="));
-    assert!(config.systemd.units.iter().any(|unit| unit.enabled == Some(true)));
+    assert!(config.systemd.units.iter().any(|unit| unit.name == "lab-beat.service"));
+    let alone = "#cloud-config\ncoreos: {units: [{name: a.service, command: start}]}\n";
+    assert!(from_cloud_config::convert(alone).unwrap().0.contains("enabled: true"));
 }
 
 /// Each parser gets the recorded configs with pieces of them moved, doubled and dropped.

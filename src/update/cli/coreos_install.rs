@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{ArgGroup, CommandFactory as _, FromArgMatches as _, Parser};
 use tokio_util::sync::CancellationToken;
@@ -17,9 +18,10 @@ use crate::installer::{
 use crate::wire::boot_files::KernelOptions;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::cli::applet::Applet;
-use base::cli::daemon;
 use base::cli::output::Output;
+use base::cli::{BINARY, daemon};
 use base::exit::{Exit, Hint, report};
+use base::host::{Host, Program};
 use base::image::LIVE;
 use base::tasks::blocking;
 
@@ -36,6 +38,9 @@ const NAME: &str = "coreos-install";
 
 /// File name of the image below a base URL.
 const IMAGE: &str = "corebox.img.zst";
+
+/// Time limit for the check of a config.
+const CHECK_DEADLINE: Duration = Duration::from_mins(1);
 
 /// Install the operating system on a disk
 ///
@@ -119,6 +124,8 @@ enum Failure {
     Read { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Open(#[from] OpenError),
+    #[error("no machine could apply `{}`:\n{why}", path.display())]
+    Ignition { path: PathBuf, why: String },
     #[error("the disk is not erased")]
     Declined,
 }
@@ -136,6 +143,7 @@ impl Hint for Failure {
             Self::Target(_)
             | Self::Image(_)
             | Self::Config(_)
+            | Self::Ignition { .. }
             | Self::Key { .. }
             | Self::Read { .. }
             | Self::Open(_) => return None,
@@ -173,6 +181,19 @@ async fn install(
     let target = Target::examine(disk, host, &device_path)?;
     let config = cli.cloud_config.as_deref().map(read).transpose()?;
     let ignition = cli.ignition.as_deref().map(read).transpose()?;
+    if let Some(config) = &config
+        && let Some(why) =
+            findings(host, &["coreos-cloudinit", "-validate", "-from-file=/dev/stdin"], config)
+                .await
+    {
+        // A machine applies the valid parts.
+        output.complain(format_args!("warning: the cloud-config has findings:\n{why}"));
+    }
+    if let Some((config, path)) = ignition.as_ref().zip(cli.ignition.clone())
+        && let Some(why) = findings(host, &["ignition", "--check", "-"], config).await
+    {
+        return Err(Failure::Ignition { path, why });
+    }
     let Image { mut source, signature } = open(&cli, seams, stop).await?;
     let keys = match (&signature, &cli.key) {
         (None, _) => TrustedKeys::default(),
@@ -211,6 +232,23 @@ async fn install(
     }
     output.line(format_args!("{} boots CoreBox now", cli.device.display()));
     Ok(())
+}
+
+/// Gives a config to the applet that checks it. Returns its messages unless it succeeds.
+async fn findings(host: &dyn Host, words: &[&str], config: &[u8]) -> Option<String> {
+    let program = Program {
+        path: std::env::current_exe().unwrap_or_else(|_| BINARY.into()),
+        arguments: words.iter().map(Into::into).collect(),
+        input: config.to_vec(),
+        deadline: CHECK_DEADLINE,
+    };
+    match host.run(&program).await {
+        Ok(ended) if ended.code == Some(0) => None,
+        Ok(ended) => {
+            Some(String::from_utf8_lossy(&[ended.output, ended.errors].concat()).trim().to_owned())
+        }
+        Err(error) => Some(format!("it cannot be checked: {error}")),
+    }
 }
 
 async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Image, OpenError> {

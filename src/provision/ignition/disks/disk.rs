@@ -129,7 +129,7 @@ impl Disk {
             }
         });
         self.is_wiped
-            .then(|| format!("erase the partition table of {node}"))
+            .then(|| format!("give {node} a new, empty partition table"))
             .into_iter()
             .chain(edits)
             .collect()

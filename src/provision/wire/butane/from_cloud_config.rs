@@ -215,7 +215,7 @@ impl Converter {
         let sections: Vec<_> = SERVICES
             .iter()
             .map(|it| it.0)
-            .chain(["tls_secret"])
+            .chain(["tls_secret", "kubernetes"])
             .filter_map(|it| tree.entry(it))
             .collect();
         let stays = sections
@@ -273,6 +273,10 @@ impl Converter {
                     node,
                     &format!("{name} needs settings that each boot finds anew"),
                 );
+            } else if !unit.command.is_empty() && (stays || self.rest.get("write_files").is_some())
+            {
+                let why = format!("{name} must start after the parts that stay");
+                self.keep(&["coreos", "units", "*"], node, &why);
             } else if !["", "start", "restart"].contains(&&*unit.command) && !unit.mask {
                 self.keep(
                     &["coreos", "units", "*"],
@@ -319,5 +323,20 @@ impl Converter {
             .filter(|it| it.1 != "" && it.1 != false)
             .for_each(|(key, value)| it[key] = value);
         self.add(("systemd", "units"), it);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unit_starts_after_the_files_that_stay() {
+        let text = "#cloud-config\nwrite_files: [{path: /run/a.env}]\ncoreos: {units: [{name: a.service, command: start}]}\n";
+        let (butane, notes) = convert(text).unwrap();
+        assert!(
+            !butane.contains("enabled") && notes[1].contains("a.service must start after"),
+            "{butane}"
+        );
     }
 }

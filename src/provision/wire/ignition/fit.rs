@@ -140,7 +140,8 @@ fn found(node: &Node) -> &'static str {
         _ if node.is_placeholder() => "a placeholder that nothing has replaced",
         yaml::Value::Plain(text) => match resolve(text) {
             Scalar::Bool(_) => "true or false",
-            Scalar::Integer(_) | Scalar::Float(_) => "a number",
+            Scalar::Integer(_) => "a number",
+            Scalar::Float(_) => "a number with a fraction",
             Scalar::Null | Scalar::Text => "a text",
         },
         yaml::Value::Quoted(_) => "a text in quotes",
