@@ -74,6 +74,9 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
     }
     for version in files::names(&root.join("usr/lib/modules"))? {
         modules::keep(&lines(KEPT_MODULES), &root.join("usr"), &version)?;
+        // kubeadm checks the kernel by it.
+        let config = parts.tree.join(format!("boot/config-{version}"));
+        files::copy(&config, &root.join(format!("usr/lib/modules/{version}/config")), 0o644)?;
     }
     files::folder(&root.join("usr/share/corebox"))?;
     let moved = [root.join("etc"), root.join(ETC)];
@@ -162,6 +165,11 @@ fn add_users(root: &Path) -> Result<(), UsrError> {
     }
     made?;
     let table = |name| files::read_text(&root.join(ETC).join(name));
+    // An sshd without PAM takes `!` for a locked account, and refuses its keys too.
+    files::write(
+        &root.join(ETC).join("shadow"),
+        table("shadow")?.replace("\ncore:!*:", "\ncore:*:"),
+    )?;
     ids::unpinned(&table("passwd")?, &table("group")?)
         .map_or(Ok(()), |name| Err(UsrError::Id(name)))
 }

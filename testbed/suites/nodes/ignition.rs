@@ -18,6 +18,9 @@ flannel: {network_config: '{"Network": "10.1.0.0/16", "Backend": {"Type": "host-
 storage:
   files:
     - {path: /etc/hostname, contents: {inline: own-name}}
+    - {path: /etc/ssh/sshd_config, contents: {inline: "Include /etc/ssh/sshd_config.d/*.conf\n"}}
+    - {path: /etc/ssh/sshd_config.d/custom.conf, contents: {inline: "PermitRootLogin no\n"}}
+    - {path: /etc/profile.env, contents: {inline: "export LAB=set\n"}}
     - {path: /opt/bin/tool, contents: {remote: {url: "http://127.0.0.1:2/tool"}}}
 systemd:
   units:
@@ -72,6 +75,8 @@ fn failed_config_sets_only_keys_and_is_tried_again() {
         "node1\ninactive\n"
     );
 
+    assert!(ssh.attempt("corebox status", BOOT).unwrap().stdout.contains("config    has errors"));
+
     ssh.put("/home/core/new", config.replace("http://127.0.0.1:2/tool", "data:,tool").as_bytes())
         .unwrap();
     ssh.root("cp /home/core/new /var/lib/coreos-install/user_data").unwrap();
@@ -92,4 +97,6 @@ fn failed_config_sets_only_keys_and_is_tried_again() {
          nc 127.0.0.1 222 </dev/null -N | head -c 7",
     );
     assert_eq!(seen.unwrap(), "running\ntoolown-name\n1\nname=own-name\nSSH-2.0");
+    let seen = ssh.run("sudo sshd -T | grep permitrootlogin; bash -lc 'echo $LAB'");
+    assert_eq!(seen.unwrap(), "permitrootlogin no\nset\n");
 }
