@@ -216,16 +216,20 @@ impl Authority {
 
     /// Issues a certificate with a new key.
     pub fn issue(&self, subject: &Subject, validity: Validity) -> io::Result<Issued> {
-        self.issue_for(&Key::new()?, subject, validity)
+        self.issue_for(&Key::new()?, subject, None, validity)
     }
 
     pub(super) fn issue_for(
         &self,
         key: &Key,
         subject: &Subject,
+        organization: Option<&str>,
         validity: Validity,
     ) -> io::Result<Issued> {
         let mut params = subject.params(validity)?;
+        if let Some(organization) = organization {
+            params.distinguished_name.push(DnType::OrganizationName, organization);
+        }
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(key, &self.0).map_err(invalid)?;
         Ok(Issued { certificate: certificate.pem(), key: key.pem()? })

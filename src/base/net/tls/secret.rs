@@ -40,9 +40,38 @@ impl Secret {
         Authority::with_key(self.key("authority", &[])?, AUTHORITY, VALIDITY)
     }
 
+    /// Makes a further authority. It has a key of its own, so it vouches for nothing of the others.
+    pub fn named_authority(&self, name: &str) -> io::Result<(Authority, Issued)> {
+        Authority::with_key(self.key("authority", &[name.to_owned()])?, name, VALIDITY)
+    }
+
     /// Issues a certificate of the authority.
     pub fn issue(&self, authority: &Authority, subject: &Subject) -> io::Result<Issued> {
-        authority.issue_for(&self.key(&subject.name, &subject.hosts)?, subject, VALIDITY)
+        self.issue_in(None, authority, subject)
+    }
+
+    /// Issues a certificate whose holder may belong to an organization. Kubernetes takes that for a group.
+    pub fn issue_in(
+        &self,
+        organization: Option<&str>,
+        authority: &Authority,
+        subject: &Subject,
+    ) -> io::Result<Issued> {
+        let key = self.key(&subject.name, &subject.hosts)?;
+        authority.issue_for(&key, subject, organization, VALIDITY)
+    }
+
+    /// Returns bytes for a purpose. They tell nothing about the secret or its keys.
+    pub fn bytes(&self, purpose: &str) -> [u8; 32] {
+        // The purpose of a key is never empty.
+        self.expand(&[b"\0", purpose.as_bytes()])
+    }
+
+    fn expand(&self, parts: &[&[u8]]) -> [u8; 32] {
+        let mut bytes = [0; 32];
+        let filled = self.0.expand(parts, hkdf::HKDF_SHA256).and_then(|all| all.fill(&mut bytes));
+        filled.expect("SHA-256 has 32 bytes");
+        bytes
     }
 
     /// Returns the key for a purpose.
@@ -51,9 +80,7 @@ impl Secret {
         // One of 2^32 numbers is no key on the curve; the next attempt then is.
         let key = (0..=u8::MAX).find_map(|attempt| {
             let parts = [purpose.as_bytes(), b"\0", hosts.as_bytes(), &[0, attempt]];
-            let mut scalar = [0; 32];
-            self.0.expand(&parts, hkdf::HKDF_SHA256).ok()?.fill(&mut scalar).ok()?;
-            EcdsaKey::from_slice(&scalar).ok()
+            EcdsaKey::from_slice(&self.expand(&parts)).ok()
         });
         let key = key.ok_or_else(|| invalid("no key follows from the secret"))?;
         let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
