@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::wire::SubnetEnv;
 use crate::wire::cni::{CniConfig, CniConfigError, Code};
-use crate::wire::subnet_env::BadSubnetEnv;
+use crate::wire::subnet_env::{BadSubnetEnv, Half, SHARED};
 use base::durable_file::{self, Attributes, WriteError};
 use base::host::{Host, Program};
 
@@ -185,10 +185,16 @@ fn remove(path: PathBuf) -> Result<(), CniError> {
     std::fs::remove_file(&path).map_err(|source| CniError::Kept { path, source })
 }
 
-fn subnet_env(path: &Path) -> Result<SubnetEnv, CniError> {
+/// Reads the part of the node's network that is for CNI.
+pub(crate) fn subnet_env(path: &Path) -> Result<SubnetEnv, CniError> {
     let text = std::fs::read(path);
     let text = text.map_err(|source| CniError::NoSubnet { path: path.to_owned(), source })?;
-    SubnetEnv::parse(&text).map_err(|source| CniError::Subnet { path: path.to_owned(), source })
+    let env = SubnetEnv::parse(&text);
+    let mut env = env.map_err(|source| CniError::Subnet { path: path.to_owned(), source })?;
+    if path.with_file_name(SHARED).exists() {
+        env.v4 = env.v4.map(|(network, address)| (network, Half::Upper.of(address)));
+    }
+    Ok(env)
 }
 
 /// Kept configuration of a container.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{ArgAction, Args as _, Command, FromArgMatches as _, Parser};
 
 use crate::wire::docker_opts::{self, BadIpMasq, Form, OPTION_PREFIX};
+use crate::wire::subnet_env::{Half, SHARED};
 use base::cli::applet::Applet;
 use base::cli::environment;
 use base::cli::output::Output;
@@ -86,9 +87,15 @@ fn run(cli: &Cli) -> Exit {
 }
 
 fn write(cli: &Cli) -> Result<(), Failure> {
-    let text = read(&cli.from)?;
+    let mut subnet_env = env_file::parse(&read(&cli.from)?);
+    if cli.from.with_file_name(SHARED).exists()
+        && let Some(subnet) = subnet_env.get_mut("FLANNEL_SUBNET")
+        && let Ok(address) = subnet.parse()
+    {
+        *subnet = Half::Lower.of(address).to_string();
+    }
     let others = environment::with_prefix(OPTION_PREFIX);
-    let options = docker_opts::options(&env_file::parse(&text), others, !cli.no_masquerade)?;
+    let options = docker_opts::options(&subnet_env, others, !cli.no_masquerade)?;
     let form = match (cli.individual, cli.combined) {
         (true, false) => Form::Individual,
         (false, true) => Form::Combined,
@@ -129,5 +136,18 @@ mod tests {
         write(&Cli { from, to: link.clone(), ..Cli::parse_from([NAME]) }).unwrap();
         assert!(link.is_symlink());
         assert!(std::fs::read_to_string(file).unwrap().contains("--mtu=1450"));
+    }
+
+    #[test]
+    fn docker_and_cni_share_a_subnet_by_halves() {
+        let folder = tempfile::tempdir().unwrap();
+        let [from, to, shared] = ["from", "to", SHARED].map(|name| folder.path().join(name));
+        let text = "FLANNEL_NETWORK=10.42.0.0/16\nFLANNEL_SUBNET=10.42.7.1/24\nFLANNEL_MTU=1450\n";
+        std::fs::write(&from, text).unwrap();
+        std::fs::write(shared, "").unwrap();
+        let (_, of_cni) = crate::cni::subnet_env(&from).unwrap().v4.unwrap();
+        assert_eq!(of_cni.to_string(), "10.42.7.129/25");
+        write(&Cli { from, to: to.clone(), ..Cli::parse_from([NAME]) }).unwrap();
+        assert!(std::fs::read_to_string(to).unwrap().contains("--bip=10.42.7.1/25"));
     }
 }

@@ -17,6 +17,27 @@ const IPV6_SUBNET: &str = "FLANNEL_IPV6_SUBNET";
 const MTU: &str = "FLANNEL_MTU";
 const IPMASQ: &str = "FLANNEL_IPMASQ";
 
+/// File beside `subnet.env` on a node with both Docker and CNI. Each has a bridge and gives out addresses by itself,
+/// so each gets a [`Half`] of the IPv4 subnet.
+pub const SHARED: &str = "shared";
+
+/// Part of a subnet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Half {
+    /// For Docker.
+    Lower,
+    /// For CNI.
+    Upper,
+}
+
+impl Half {
+    /// Returns the first address in this half of the subnet of `address`.
+    pub fn of(self, address: Ipv4Net) -> Ipv4Net {
+        let halves = address.trunc().subnets(address.prefix_len() + 1);
+        halves.ok().and_then(|mut halves| halves.nth(self as usize)).map_or(address, first_v4)
+    }
+}
+
 /// Content of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubnetEnv {
