@@ -13,10 +13,14 @@ const UNITS: &str = "rootfs/usr/lib/systemd/system";
 
 /// Debian programs that the units may call.
 const DEBIAN_PROGRAMS: &[&str] = &[
+    "bash",
     "containerd",
     "dockerd",
+    "env",
     "fsck.fat",
     "install",
+    "mkdir",
+    "modprobe",
     "sh",
     "ssh-keygen",
     "systemctl",

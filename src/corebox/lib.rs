@@ -17,7 +17,7 @@ use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::{Exit, report};
 use etcd::cli::certs;
-use provision::cli::extensions;
+use provision::cli::{extensions, kubeconfig, kubernetes};
 use update::cli::boot;
 
 mod install;
@@ -67,7 +67,7 @@ pub fn command(applets: &[Applet]) -> Command {
     let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
     Command::new(BINARY)
         .about("A cluster's operating system in one binary")
-        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox kubeconfig [--server HOST] [--secret-from FILE]\n       corebox kubernetes drain|resume\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
         .version(env!("CARGO_PKG_VERSION"))
         .arg(list.action(ArgAction::SetTrue))
         .arg(folder("install", "Link every applet into this folder"))
@@ -76,6 +76,8 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(boot::command())
         .subcommand(certs::command())
         .subcommand(extensions::command())
+        .subcommand(kubeconfig::command())
+        .subcommand(kubernetes::command())
         .subcommand(reset::command())
         .subcommand(status::command())
         .after_help(format!("Applets:\n{}", list_of(applets)))
@@ -91,6 +93,8 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((boot::NAME, matches)) => return boot::run(matches, output),
         Some((certs::NAME, matches)) => return certs::run(matches, output),
         Some((extensions::NAME, matches)) => return extensions::run(matches, output),
+        Some((kubeconfig::NAME, matches)) => return kubeconfig::run(matches, output),
+        Some((kubernetes::NAME, matches)) => return kubernetes::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some((status::NAME, matches)) => return status::run(matches, output),
         Some(_) | None => {}

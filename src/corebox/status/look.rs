@@ -20,6 +20,7 @@ use base::url::{Origin, Url};
 use flannel::wire::status::STATUS_SOCKET;
 use fleet::client::{FleetClient, FleetError, StateFilter};
 use fleet::wire::api::SOCKET;
+use provision::kubernetes::health::Health;
 use rpc::keys::Read;
 use rpc::wire::keys_v2::Code;
 use update::cli::locksmith::ClusterAccess;
@@ -56,26 +57,28 @@ pub(super) async fn all() -> Vec<Area> {
     let has_store =
         ["etcd.service", "etcd2.service", "etcd-member.service"].into_iter().any(&is_on)
             || access.as_ref().is_ok_and(|it| it.is_remote);
-    let ([store, backup], [system, updates], [machines, services], network) = tokio::join!(
+    let ([store, backup], [system, updates], [machines, services], network, kubernetes) = tokio::join!(
         store(has_store.then_some(&access)),
         system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),
         fleet(is_on("fleet.service")),
         network(is_on("flanneld.service")),
+        kubernetes(),
     );
     let units = listed
         .as_ref()
         .map_or_else(|why| Area::unknown("units", why, "systemctl status"), areas::units);
-    vec![
-        system,
-        units,
-        areas::config(&messages()),
-        store,
-        machines,
-        services,
-        network,
-        updates,
-        backup,
-    ]
+    let config = areas::config(&messages());
+    let areas = [system, units, config, store, machines, services, network].into_iter();
+    areas.chain(kubernetes).chain([updates, backup]).collect()
+}
+
+async fn kubernetes() -> Option<Area> {
+    let Health { summary, problems } = Health::look(SystemClock.now()).await?;
+    let mut area = Area::new("kubernetes", summary);
+    for (text, command) in problems {
+        area.problem(text, command);
+    }
+    Some(area)
 }
 
 async fn within<T>(ask: impl Future<Output = Result<T, String>>) -> Result<T, String> {
@@ -86,13 +89,14 @@ fn http() -> HttpClient {
     HttpClient::new(Arc::new(TokioNet::default()))
 }
 
-/// Returns the login messages of `coreos-cloudinit`, by their paths.
+/// Returns the login messages about the config, by their paths.
 fn messages() -> BTreeMap<String, String> {
     let paths =
         std::fs::read_dir(LOGIN_MESSAGES).into_iter().flatten().flatten().map(|entry| entry.path());
     let texts = paths
         .filter_map(|path| Some((path.display().to_string(), std::fs::read_to_string(path).ok()?)));
-    texts.filter(|(path, _)| path.contains("cloudinit") || path.contains("extension")).collect()
+    let writers = ["cloudinit", "extension", "ignition"];
+    texts.filter(|(path, _)| writers.iter().any(|name| path.contains(name))).collect()
 }
 
 async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {

@@ -114,7 +114,7 @@ fn screen(areas: &[Area]) -> String {
     }
     text.push_str(if text.is_empty() { "All is well.\n\n" } else { "\n" });
     for Area { name, summary, .. } in areas {
-        writeln!(text, "{name:<10}{summary}").ok();
+        writeln!(text, "{name:<9} {summary}").ok();
     }
     text
 }

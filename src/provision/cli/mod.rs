@@ -1,4 +1,4 @@
-//! Command lines of the applets of this crate, and of `corebox extensions`. No decisions here.
+//! Command lines of the applets of this crate, and of its commands of `corebox`. No decisions here.
 
 pub mod butane;
 mod cloudinit_plan;
@@ -11,4 +11,6 @@ pub mod ct;
 pub mod extensions;
 pub mod ignition;
 pub mod ignition_validate;
+pub mod kubeconfig;
+pub mod kubernetes;
 pub mod update_ssh_keys;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::cluster_tls;
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::unusable_secret::{block_services, without_services};
+use super::{cluster_tls, kubernetes};
 use crate::wire::cloud_config::config::{
     CloudConfig, CoreOs, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
 };
@@ -71,7 +71,9 @@ pub fn plan(input: PlanInput<'_>) -> Vec<Step> {
     let secured = match &input.config.coreos.tls_secret {
         TlsSecret::Absent => return steps(input),
         TlsSecret::Given(secret) => {
-            cluster_tls::secured(input.config, secret, &hostname, input.addresses)
+            let mut config = input.config.clone();
+            kubernetes::expand(&mut config, secret, &hostname, input.addresses);
+            cluster_tls::secured(&config, secret, &hostname, input.addresses)
                 .map_err(|error| format!("no certificates follow from `tls-secret` ({error})"))
         }
         TlsSecret::Unusable => Err("user-data has no usable `tls-secret`".to_owned()),

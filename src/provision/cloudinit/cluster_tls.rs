@@ -114,14 +114,14 @@ fn encrypt(settings: &mut Vec<Setting>, variable: &str, otherwise: &str) {
 }
 
 /// Sets a variable, unless the cloud-config does.
-fn set(settings: &mut Vec<Setting>, variable: &str, value: &str) {
+pub(super) fn set(settings: &mut Vec<Setting>, variable: &str, value: &str) {
     if settings.iter().all(|setting| setting.variable != variable) {
         settings.push(Setting { variable: variable.to_owned(), value: value.to_owned() });
     }
 }
 
 /// Returns the names and addresses for the certificate of the member.
-fn hosts(coreos: &CoreOs, hostname: &str, addresses: &Addresses) -> Vec<String> {
+pub(super) fn hosts(coreos: &CoreOs, hostname: &str, addresses: &Addresses) -> Vec<String> {
     let local = ["localhost", "127.0.0.1", "::1", hostname].into_iter();
     let known = local.chain(addresses.each().map(|(_, _, address)| address));
     let mut hosts: Vec<_> = known.filter(|host| !host.is_empty()).map(str::to_owned).collect();
@@ -153,7 +153,7 @@ fn files(secret: &str, hosts: Vec<String>) -> io::Result<Vec<WriteFile>> {
     ])
 }
 
-fn file(path: &str, content: String, owner: &str, mode: u32) -> WriteFile {
+pub(super) fn file(path: &str, content: String, owner: &str, mode: u32) -> WriteFile {
     let (path, owner) = (path.to_owned(), owner.to_owned());
     WriteFile { path, content: content.into_bytes(), owner, mode, line: 0 }
 }

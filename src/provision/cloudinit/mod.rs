@@ -36,6 +36,7 @@ mod cluster_tls;
 pub mod error;
 pub mod fetch;
 pub(crate) mod files;
+mod kubernetes;
 mod machine_state;
 mod missing_addresses;
 mod network;

@@ -21,6 +21,7 @@ use super::report::Report;
 use super::rollback::{Rollback, RollbackError};
 use super::sources::{self, RawUserData, ReadError, SelectError, Source, SourceData};
 use super::steps::Step;
+use super::units::UnitError;
 use super::user_data::{self, Contents, ParsedUserData, UserDataError};
 use crate::ignition::boot::grow_root;
 use crate::ignition::{self, IMAGE_ETC};
@@ -30,10 +31,11 @@ use crate::wire::cloud_config::metadata::Metadata;
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::cloud_config::validate;
 use crate::wire::network::NetworkKind;
-use crate::wire::ssh_keys;
+use crate::wire::{extension, ssh_keys};
 use base::exit::{Hint, chain};
 use base::host::Host;
 use base::host::users::group_name_in;
+use base::systemd::SystemdError;
 
 /// Settings of a run.
 #[derive(Debug, Clone)]
@@ -208,7 +210,13 @@ impl Request {
         let mut all = self.failures;
         all.extend(failures);
         for failure in &all {
-            report.error(&chain(failure));
+            // That unit names its cause at login, and takes it back after a later success.
+            if matches!(failure, ApplyError::Unit { unit, source: UnitError::Systemd(SystemdError::Job { .. }) } if unit == extension::UNIT)
+            {
+                tracing::error!("{}", chain(failure));
+            } else {
+                report.error(&chain(failure));
+            }
         }
         if let Some(config) = self.for_ignition {
             return Outcome::ForIgnition { config, has_failures: !all.is_empty() };

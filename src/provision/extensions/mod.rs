@@ -131,12 +131,16 @@ impl Extensions {
         if !image.exists() {
             download::download(&self.web, extension, &image).await?;
         }
+        if self.store.is_held(name) && self.store.is_merged(name) {
+            info!(name, "extension fetched; a restart will switch to it");
+            return Ok(());
+        }
         *is_changed = true;
         self.store.try_out(extension)?;
         let why = match self.refresh().await {
             Ok(()) if self.store.is_merged(name) => {
                 info!(name, "extension merged");
-                return Ok(self.store.make_current(extension)?);
+                return Ok(self.store.switch(name, &extension.sha256)?);
             }
             Ok(()) => format!(
                 "it needs the file usr/lib/extension-release.d/extension-release.{name} with `ID=_any`"

@@ -10,6 +10,7 @@ use tracing::info;
 
 use crate::cloudinit::Root;
 use crate::wire::extension::{BadExtension, Extension, LIST, NO_DOCKER};
+use base::durable_file::{self, Attributes};
 use base::env_file;
 use base::file_error::{FileError, failed};
 use base::http::guard::LOGIN_MESSAGES;
@@ -19,6 +20,9 @@ const KEPT: &str = "/var/lib/corebox/extensions";
 
 /// Link to the folder of the last image that systemd has merged.
 const CURRENT: &str = "current";
+
+/// File beside it. While it exists, a new image is only fetched, and [`Store::switch`] makes it the current one.
+const HELD: &str = "held";
 
 /// Folders in which systemd looks for extensions, by priority. Our links are in [`RUN`].
 const ETC: &str = "/etc/extensions";
@@ -130,11 +134,40 @@ impl Store {
         set_link(&self.link_of(&extension.name), &self.image(extension))
     }
 
-    pub(super) fn make_current(&self, extension: &Extension) -> Result<(), FileError> {
-        set_link(&self.0.at(KEPT).join(&extension.name).join(CURRENT), extension.sha256.as_ref())
+    /// Makes an image the one for the next boot.
+    pub(crate) fn switch(&self, name: &str, sha256: &str) -> Result<(), FileError> {
+        let folder = self.0.at(KEPT).join(name);
+        let image = folder.join(sha256).join(format!("{name}.raw"));
+        image.metadata().map_err(failed("find", &image))?;
+        set_link(&folder.join(CURRENT), sha256.as_ref())
     }
 
-    pub(super) fn is_merged(&self, name: &str) -> bool {
+    pub(crate) fn current_sha256(&self, name: &str) -> Option<String> {
+        Some(self.current(name)?.parent()?.file_name()?.to_str()?.to_owned())
+    }
+
+    /// Returns SHA-256 and path of the listed image, if it is here and is not the current one.
+    pub(crate) fn waiting(&self, name: &str) -> Option<(String, PathBuf)> {
+        let text = fs::read(self.0.at(format!("{LIST}/{name}.conf"))).ok()?;
+        let listed = Extension::parse(name, &text).ok().filter(|it| !self.is_current(it))?;
+        let image = self.image(&listed);
+        image.exists().then_some((listed.sha256, image))
+    }
+
+    pub(crate) fn is_held(&self, name: &str) -> bool {
+        self.0.at(KEPT).join(name).join(HELD).exists()
+    }
+
+    pub(crate) fn hold(&self, name: &str, is_held: bool) -> Result<(), FileError> {
+        let path = self.0.at(KEPT).join(name).join(HELD);
+        if !is_held {
+            return remove(&path);
+        }
+        let written = durable_file::replace(&path, b"", Attributes::default());
+        written.map_err(|error| failed("write", &path)(error.source))
+    }
+
+    pub(crate) fn is_merged(&self, name: &str) -> bool {
         let mut lists = MERGED.iter().filter_map(|path| fs::read_to_string(self.0.at(path)).ok());
         lists.any(|list| list.lines().any(|merged| merged == name))
     }
@@ -181,7 +214,8 @@ impl Store {
             };
             let used = [self.current(&name), extension.as_ref().ok().map(|it| self.image(it))];
             for (entry, path) in entries(&folder)? {
-                if entry != CURRENT && !used.iter().flatten().any(|image| image.starts_with(&path))
+                if ![CURRENT, HELD].contains(&&*entry)
+                    && !used.iter().flatten().any(|image| image.starts_with(&path))
                 {
                     remove(&path)?;
                 }

@@ -5,5 +5,6 @@ pub mod cloud_config;
 pub mod container_linux;
 pub mod extension;
 pub mod ignition;
+pub mod kubernetes;
 pub mod network;
 pub mod ssh_keys;

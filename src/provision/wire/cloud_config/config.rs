@@ -10,6 +10,7 @@ use super::schema::{self, Field, Type};
 use super::tls_secret::TlsSecret;
 use super::yaml::{self, Node, Value, YamlError};
 use crate::wire::extension::{BadExtension, Extension};
+use crate::wire::kubernetes::Kubernetes;
 
 /// Cloud-config. Missing texts are empty.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -43,6 +44,8 @@ pub struct CoreOs {
     pub flannel: Vec<Setting>,
     /// Settings of fleet.
     pub fleet: Vec<Setting>,
+    /// Kubernetes on this cluster.
+    pub kubernetes: Kubernetes,
     /// Settings of locksmith.
     pub locksmith: Vec<Setting>,
     /// Vendor that adapted the image to its cloud.
@@ -193,7 +196,7 @@ pub struct Decoded {
     pub config: CloudConfig,
     /// Syntax tree that it was decoded from.
     pub fitted: Fitted,
-    /// Findings for files and extensions that were dropped, because they cannot be decoded.
+    /// Findings for files, extensions and sections that were dropped, because they cannot be decoded.
     pub undecodable: Vec<Finding>,
     /// Finding about `tls-secret`.
     pub secret: Option<Finding>,
@@ -217,7 +220,8 @@ impl CloudConfig {
         let mut fitted = fit(&tree);
         fitted.structure.extend(spaces);
         let (tls_secret, secret) = TlsSecret::read(&tree, &fitted.tree);
-        let mut undecodable = Vec::new();
+        let (mut kubernetes, refusal) = Kubernetes::read(&tree, &fitted.tree, &tls_secret);
+        let mut undecodable = Vec::from_iter(refusal);
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
         let mut section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
@@ -228,10 +232,11 @@ impl CloudConfig {
             section
                 .units
                 .retain(|unit| unit.name != "etcd.service" && unit.name != "etcd2.service");
+            kubernetes = Kubernetes::Absent;
         }
         let config = Self {
             ssh_authorized_keys: texts(tree, "ssh_authorized_keys"),
-            coreos: CoreOs { tls_secret, ..section.unwrap_or_default() },
+            coreos: CoreOs { kubernetes, tls_secret, ..section.unwrap_or_default() },
             write_files: files
                 .filter_map(|file| write_file(file).map_err(|found| undecodable.push(found)).ok())
                 .collect(),
@@ -270,6 +275,9 @@ impl CloudConfig {
             settings.extend(others);
         }
         coreos.tls_secret.add(other.tls_secret);
+        if other.kubernetes != Kubernetes::Absent {
+            coreos.kubernetes = other.kubernetes;
+        }
         if !other.oem.id.is_empty() {
             coreos.oem = other.oem;
         }
@@ -323,6 +331,7 @@ fn coreos(node: &Node, findings: &mut Vec<Finding>) -> CoreOs {
         etcd2: of("etcd2", schema::ETCD2, "ETCD_"),
         flannel: of("flannel", schema::FLANNEL, "FLANNELD_"),
         fleet: of("fleet", schema::FLEET, "FLEET_"),
+        kubernetes: Kubernetes::Absent,
         locksmith: of("locksmith", schema::LOCKSMITH, "LOCKSMITHD_"),
         oem: node.get("oem").map(oem).unwrap_or_default(),
         tls_secret: TlsSecret::Absent,

@@ -113,6 +113,7 @@ pub const COREOS: &[Field] = &[
     Field::new("extensions", Type::Structs(EXTENSIONS)),
     Field::new("flannel", Type::Struct(FLANNEL)),
     Field::new("fleet", Type::Struct(FLEET)),
+    Field::new("kubernetes", Type::Struct(KUBERNETES)),
     Field::new("locksmith", Type::Struct(LOCKSMITH)),
     Field::new("oem", Type::Struct(OEM)),
     Field::new("tls_secret", Type::Text),
@@ -263,6 +264,26 @@ pub const FLANNEL: &[Field] = &[
     Field::new("interface", Type::Text).variable("FLANNELD_IFACE"),
     Field::new("public_ip", Type::Text),
     Field::new("network", Type::Text).accepts(patterns::network),
+];
+
+/// `coreos.kubernetes`. [`crate::wire::kubernetes`] checks the values.
+pub const KUBERNETES: &[Field] = &[
+    Field::new("extension", Type::Text),
+    Field::new("sha256", Type::Text),
+    Field::new("address", Type::Text),
+    Field::new("service_network", Type::Text),
+    Field::new("pod_network", Type::Text),
+    Field::new("cni", Type::Text),
+    Field::new("domain", Type::Text),
+    Field::new("former_tls_secret", Type::Text),
+    Field::new("names", Type::Texts),
+    Field::new("labels", Type::Texts),
+    Field::new("taints", Type::Texts),
+    Field::new("apiserver_flags", Type::Texts),
+    Field::new("controller_manager_flags", Type::Texts),
+    Field::new("scheduler_flags", Type::Texts),
+    Field::new("kubelet_flags", Type::Texts),
+    Field::new("proxy_flags", Type::Texts),
 ];
 
 /// `coreos.locksmith`, in the order of the generated drop-in.

@@ -1,0 +1,144 @@
+//! `corebox kubeconfig`: prints the file of an administrator of Kubernetes.
+
+use std::net::Ipv6Addr;
+use std::path::Path;
+
+use clap::{Arg, ArgMatches, Command};
+
+use crate::cli::config_file;
+use crate::ignition;
+use crate::kubernetes::pki::portable_kubeconfig;
+use crate::kubernetes::state::State;
+use crate::kubernetes::{API_PORT, FOLDER, Secrets};
+use crate::wire::cloud_config::config::CloudConfig;
+use crate::wire::cloud_config::tls_secret::TlsSecret;
+use crate::wire::ignition::config::Config;
+use base::cli::BINARY;
+use base::cli::output::Output;
+use base::exit::Exit;
+use base::net::tls::Issued;
+use base::url::Url;
+
+/// Name of the command.
+pub const NAME: &str = "kubeconfig";
+
+/// Returns the command line.
+pub fn command() -> Command {
+    let server = Arg::new("server").long("server").value_name("HOST[:PORT]");
+    let secret = Arg::new("secret").long("secret-from").value_name("FILE").requires("server");
+    Command::new(NAME)
+        .about("Print the file of an administrator for kubectl")
+        .arg(server.help(
+            "Address of a member, or of a balancer before them [default: this member, or one that is ready]",
+        ))
+        .arg(secret.help(
+            "Config with `tls-secret`, or a file with only the secret; `-` is standard input",
+        ))
+}
+
+/// Runs the command.
+pub fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
+    let value = |name| matches.get_one::<String>(name).map(String::as_str);
+    match kubeconfig(value("server"), value("secret")) {
+        Ok(text) => {
+            output.text(text);
+            Exit::Ok
+        }
+        Err(why) => {
+            output.complain(format_args!("{BINARY}: {why}"));
+            Exit::Failure
+        }
+    }
+}
+
+fn kubeconfig(server: Option<&str>, secret_file: Option<&str>) -> Result<String, String> {
+    const NO_NODE: &str =
+        "Kubernetes does not run on this machine; name `--secret-from` and `--server`";
+    let member = || {
+        let State { address, view, .. } = State::read()?;
+        // A store of one machine may name only loopback.
+        let other = view.apiservers.into_iter().min_by_key(|it| !it.is_ready()).map(|it| it.host);
+        if view.is_member == Some(true) { Some(address) } else { other }
+    };
+    let server = url(&server.map(str::to_owned).or_else(member).ok_or(NO_NODE)?)?;
+    if let Some(file) = secret_file {
+        let text = config_file::text(Some(Path::new(file)))?;
+        let secrets = Secrets::of(&secret(&text).map_err(|why| format!("`{file}` {why}"))?, None);
+        let made = secrets.authority().and_then(|authority| authority.admin_kubeconfig(&server));
+        return made.map_err(|error| error.to_string());
+    }
+    let read = |name| {
+        std::fs::read_to_string(Path::new(FOLDER).join("admin").join(name)).map_err(|error| {
+            if error.kind() == std::io::ErrorKind::NotFound {
+                return NO_NODE.to_owned();
+            }
+            format!("only root and the group `sudo` may read the certificate: {error}")
+        })
+    };
+    let admin = Issued { certificate: read("cert.pem")?, key: read("key.pem")? };
+    Ok(portable_kubeconfig(&server, &read("ca.pem")?, &admin))
+}
+
+/// Completes a host to the URL of its apiserver. A whole URL stays as it is.
+fn url(server: &str) -> Result<String, String> {
+    let url = match server {
+        _ if server.contains("://") => server.to_owned(),
+        _ if server.parse::<Ipv6Addr>().is_ok() => format!("https://[{server}]:{API_PORT}"),
+        _ if server.contains(':') && !server.ends_with(']') => format!("https://{server}"),
+        _ => format!("https://{server}:{API_PORT}"),
+    };
+    let is_valid = url.starts_with("https://") && url.parse::<Url>().is_ok();
+    is_valid
+        .then_some(url)
+        .ok_or_else(|| format!("`{server}` is neither a host nor a URL with https://"))
+}
+
+/// Returns the secret of a cloud-config, which may be inside Ignition or Butane, or the only word of another text.
+fn secret(text: &str) -> Result<String, String> {
+    let inner = ignition::is_config(text).then(|| Config::of(&ignition::read(text).config));
+    let inner = inner.map(|config| ignition::inline_cloud_config(&config).unwrap_or_default());
+    let text = inner.as_deref().unwrap_or(text).trim();
+    if !text.is_empty() && !text.contains(char::is_whitespace) && !text.starts_with(['{', '#']) {
+        return Ok(text.to_owned());
+    }
+    let config = CloudConfig::parse(text).map_err(|error| {
+        format!("is neither a secret nor a cloud-config; see line {}", error.line)
+    })?;
+    match config.coreos.tls_secret {
+        TlsSecret::Given(secret) => Ok(secret),
+        TlsSecret::Absent | TlsSecret::Unusable => Err("has no usable `tls-secret`".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_is_completed() {
+        let urls = ["a", "a:443", "::1", "https://a"].map(|server| url(server).unwrap());
+        assert_eq!(urls, ["https://a:6443", "https://a:443", "https://[::1]:6443", "https://a"]);
+        url("http://a").unwrap_err();
+    }
+
+    #[test]
+    fn secret_is_in_a_cloud_config_or_alone() {
+        assert_eq!(secret("#cloud-config\r\ncoreos:\r\n  tls-secret: abc\r\n").unwrap(), "abc");
+        assert_eq!(secret("abc\r\n").unwrap(), "abc");
+        let file = r#"{path: /etc/corebox/cloud-config.yml, contents: {inline: "coreos: {tls-secret: abc}"}}"#;
+        assert_eq!(
+            secret(&format!("variant: flatcar\nversion: 1.1.0\nstorage: {{files: [{file}]}}"))
+                .unwrap(),
+            "abc"
+        );
+        for text in [
+            "",
+            r#"{"ignition":{"version":"3.3.0"}}"#,
+            "ssh-ed25519 AAAA",
+            "tls-secret: abc",
+            "#cloud-config\nhostname: a\n",
+        ] {
+            secret(text).unwrap_err();
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Applies CoreDNS, the role of locksmith and the user's files, when they have changed and the API is ready.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::info;
+
+use super::FOLDER;
+use super::files::APISERVER;
+use crate::wire::kubernetes::Settings;
+use base::backoff::Backoff;
+use base::host::{Host, Program};
+
+/// Folder with the user's files.
+const ADDONS: &str = "/etc/kubernetes/addons";
+/// Endings of the files that kubectl reads.
+const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
+/// Deepest folder. A link may lead in a circle.
+const DEPTH_MAX: usize = 8;
+
+const ROLES: &str = include_str!("roles.yaml");
+const COREDNS: &str = include_str!("coredns.yaml");
+
+/// Time between two looks at the files.
+const INTERVAL: Duration = Duration::from_secs(5);
+const LONGEST_PAUSE: Duration = Duration::from_mins(5);
+const DEADLINE: Duration = Duration::from_mins(10);
+
+/// Applies the addons while `settings` has a value. `problem` has the reason of the last failure.
+pub(super) async fn follow(
+    host: &dyn Host,
+    settings: watch::Receiver<Option<Settings>>,
+    problem: watch::Sender<Option<String>>,
+) {
+    let mut backoff = Backoff::new(INTERVAL, LONGEST_PAUSE);
+    let (mut tried, mut pause) = (None, None::<Duration>);
+    loop {
+        let own = settings.borrow().as_ref().map(built_in);
+        let files = files(Path::new(ADDONS), DEPTH_MAX);
+        let stamp =
+            |path: &PathBuf| (path.clone(), path.metadata().and_then(|it| it.modified()).ok());
+        let now = (own.clone(), files.iter().map(stamp).collect::<Vec<_>>());
+        pause = pause.map(|left| left.saturating_sub(INTERVAL));
+        if let Some(own) = own
+            && (tried.as_ref() != Some(&now) || pause == Some(Duration::ZERO))
+        {
+            let failure = apply(host, own, &files).await.err();
+            if failure.is_none() {
+                info!(files = files.len(), "addons applied");
+                backoff.reset();
+            }
+            (tried, pause) = (Some(now), failure.as_ref().map(|_| backoff.next_wait()));
+            problem.send_replace(
+                failure.map(|why| format!("the addons of Kubernetes are not applied: {why}")),
+            );
+        }
+        sleep(INTERVAL).await;
+    }
+}
+
+fn built_in(settings: &Settings) -> String {
+    if Path::new(ADDONS).join("coredns.yaml").exists() {
+        return ROLES.to_owned();
+    }
+    let address = settings.service_address(10).to_string();
+    let dns = COREDNS.replace("$DOMAIN", &settings.domain).replace("$ADDRESS", &address);
+    format!("{ROLES}---\n{dns}")
+}
+
+/// Returns the manifests below a folder, in the order of their names. Empty files are left out.
+fn files(folder: &Path, depth: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
+    paths.sort();
+    let below = |path: PathBuf| {
+        if path.is_dir() {
+            return depth.checked_sub(1).map(|depth| files(&path, depth)).unwrap_or_default();
+        }
+        let is_manifest =
+            ENDINGS.iter().any(|ending| path.extension().is_some_and(|it| it == *ending));
+        let has_text = path.metadata().is_ok_and(|it| it.len() > 0);
+        Vec::from_iter((is_manifest && has_text).then_some(path))
+    };
+    paths.into_iter().flat_map(below).collect()
+}
+
+/// kubectl goes on after a bad object. An object that needs a later one, such as its namespace, works the next time.
+async fn apply(host: &dyn Host, own: String, files: &[PathBuf]) -> Result<(), String> {
+    let words = format!(
+        "apply --kubeconfig={FOLDER}/admin/kubeconfig --cache-dir={FOLDER}/{APISERVER}/cache --server-side \
+         --force-conflicts --field-manager=corebox --filename=-"
+    );
+    let mut arguments: Vec<_> = words.split_whitespace().map(Into::into).collect();
+    // The flag is a list in the format of CSV.
+    let quoted =
+        |path: &PathBuf| format!("--filename=\"{}\"", path.to_string_lossy().replace('"', "\"\""));
+    arguments.extend(files.iter().map(|path| quoted(path).into()));
+    let program =
+        Program { path: "kubectl".into(), arguments, input: own.into(), deadline: DEADLINE };
+    let ended = host.run(&program).await.map_err(|error| format!("kubectl: {error}"))?;
+    if ended.code == Some(0) {
+        return Ok(());
+    }
+    let errors = String::from_utf8_lossy(&ended.errors);
+    Err(errors
+        .lines()
+        .find(|line| !line.starts_with("Warning"))
+        .unwrap_or("kubectl failed")
+        .to_owned())
+}

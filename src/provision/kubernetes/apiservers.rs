@@ -1,0 +1,118 @@
+//! Follows the members of the store, and asks the apiserver of each if it is ready.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::info;
+
+use super::api::{Api, text};
+use super::version::Version;
+use base::http::client::{HttpClient, Request};
+use base::url::Url;
+use rpc::members_http::{Member, MembersClient};
+
+/// Time between two looks. A thousand nodes ask each apiserver a hundred times a second.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The same while this machine waits for an apiserver.
+const WAITING_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit for the store, and for an apiserver.
+const DEADLINE: Duration = Duration::from_secs(10);
+/// Path that only a proxy of the store answers.
+const PROXY: &str = "/v2/config/local/proxy";
+
+/// Apiserver of one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Apiserver {
+    pub(crate) host: String,
+    /// Client URL of its member.
+    pub(super) store: String,
+    /// Its version while it is ready.
+    pub(super) version: Option<Version>,
+    /// `true` if it was not ready at the last two looks.
+    pub(super) is_lost: bool,
+}
+
+/// The control plane as this machine sees it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct View {
+    /// `true` if this machine is a member. Unknown until the store has answered.
+    pub(crate) is_member: Option<bool>,
+    /// `true` if its own apiserver is ready.
+    pub(super) is_serving: bool,
+    pub(crate) apiservers: Vec<Apiserver>,
+}
+
+impl Apiserver {
+    pub(crate) const fn is_ready(&self) -> bool {
+        self.version.is_some()
+    }
+}
+
+impl View {
+    /// Returns the client URLs of the members.
+    pub(super) fn stores(&self) -> Vec<Url> {
+        self.apiservers.iter().filter_map(|it| it.store.parse().ok()).collect()
+    }
+
+    pub(super) fn has_api(&self) -> bool {
+        self.apiservers.iter().any(Apiserver::is_ready)
+    }
+}
+
+/// Keeps `view` current. While the store is away, the last list of members counts.
+pub(crate) async fn follow(store: HttpClient, local: Url, api: Api, view: watch::Sender<View>) {
+    let members = MembersClient::new(store.clone(), DEADLINE);
+    loop {
+        let last = view.borrow().clone();
+        let answer = store.call(&local.origin, Request::get(PROXY).within(DEADLINE)).await;
+        let is_member = match answer.map(|answer| answer.status) {
+            Ok(StatusCode::OK) => Some(false),
+            Ok(StatusCode::NOT_FOUND) => Some(true),
+            Ok(_) | Err(_) => last.is_member,
+        };
+        let stores: Vec<Url> = match members.list(std::slice::from_ref(&local)).await {
+            Ok(members) => members.iter().filter_map(client_url).collect(),
+            Err(_) => last.stores(),
+        };
+        let each = stores.into_iter().map(async |store| {
+            let host = store.origin.server_name().to_owned();
+            let version = probe(&api, &host).await;
+            let before =
+                last.apiservers.iter().find(|it| it.host == host).and_then(|it| it.version);
+            if before.is_some() != version.is_some() {
+                info!(host, is_ready = version.is_some(), "apiserver");
+            }
+            Apiserver {
+                host,
+                store: store.to_string(),
+                version,
+                is_lost: before.or(version).is_none(),
+            }
+        });
+        let own = async { is_member == Some(true) && probe(&api, "127.0.0.1").await.is_some() };
+        let (apiservers, is_serving) = tokio::join!(biased; join_all(each), own);
+        let now = View { is_member, is_serving, apiservers };
+        let is_waiting = !now.has_api() || (is_member == Some(true) && !is_serving);
+        view.send_if_modified(|view| std::mem::replace(view, now) != *view);
+        sleep(if is_waiting { WAITING_INTERVAL } else { INTERVAL }).await;
+    }
+}
+
+/// Returns the URL by which others reach a member. One that has not started has none.
+fn client_url(member: &Member) -> Option<Url> {
+    let urls = member.client_urls.iter().filter_map(|url| url.parse::<Url>().ok());
+    urls.min_by_key(|url| url.origin.is_loopback())
+}
+
+async fn probe(api: &Api, host: &str) -> Option<Version> {
+    let api = api.at(host);
+    let asked = async {
+        api.get("/readyz").await.ok()?;
+        Version::parse(text(&api.get("/version").await.ok()?["gitVersion"]))
+    };
+    timeout(DEADLINE, asked).await.ok()?
+}

@@ -1,0 +1,261 @@
+//! Flags, certificates and configuration of each program, in a folder with its name. Pure.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+
+use serde_json::json;
+
+use super::pki::{Issuer, MASTERS, Secrets, kubeconfig};
+use super::{API_PORT, FOLDER, GATEWAY_PORT};
+use crate::wire::kubernetes::Settings;
+use base::cli::local_store::TLS_FOLDER;
+use base::net::tls::Issued;
+
+pub(super) const APISERVER: &str = "kube-apiserver";
+pub(super) const CONTROLLER_MANAGER: &str = "kube-controller-manager";
+pub(super) const SCHEDULER: &str = "kube-scheduler";
+pub(super) const KUBELET: &str = "kubelet";
+pub(super) const PROXY: &str = "kube-proxy";
+/// Folder for root and the group `sudo`.
+pub(super) const ADMIN: &str = "admin";
+/// Folder of the identity that drains this node.
+pub(super) const LOCKSMITH: &str = "locksmith";
+
+const VOLUME_PLUGINS: &str = "/var/lib/kubelet/volumeplugins";
+
+/// All that the files depend on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Node {
+    pub(super) name: String,
+    pub(super) address: Ipv4Addr,
+    pub(super) is_member: bool,
+    pub(super) settings: Settings,
+    pub(super) secrets: Secrets,
+}
+
+/// Folder below [`FOLDER`].
+#[derive(Debug)]
+pub(super) struct Folder {
+    pub(super) name: &'static str,
+    pub(super) files: BTreeMap<String, String>,
+    flags: Vec<String>,
+}
+
+impl Folder {
+    /// Begins a folder whose owner has this certificate.
+    fn new(name: &'static str, authority: &Issuer, own: &Issued) -> Self {
+        let mut folder = Self { name, files: BTreeMap::new(), flags: Vec::new() };
+        folder.add("ca.pem", &authority.own.certificate);
+        folder.add("cert.pem", &own.certificate);
+        folder.add("key.pem", &own.key);
+        folder
+    }
+
+    fn path(&self, file: &str) -> String {
+        format!("{FOLDER}/{}/{file}", self.name)
+    }
+
+    /// Adds a file, and returns its path.
+    fn add(&mut self, file: &str, text: &str) -> String {
+        self.files.insert(file.to_owned(), text.to_owned());
+        self.path(file)
+    }
+
+    /// Adds a file, and the flag that names it.
+    fn pass(&mut self, flag: &str, file: &str, text: &str) {
+        let path = self.add(file, text);
+        self.flags.push(format!("--{flag}={path}"));
+    }
+
+    /// Adds flags that have no blanks in them.
+    fn flags(&mut self, words: &str) {
+        self.flags.extend(words.split_whitespace().map(str::to_owned));
+    }
+
+    fn client_of(mut self, port: u16) -> Self {
+        let server = format!("https://127.0.0.1:{port}");
+        let cluster = json!({"server": server, "certificate-authority": self.path("ca.pem")});
+        let user = json!({"client-certificate": self.path("cert.pem"), "client-key": self.path("key.pem")});
+        self.pass("kubeconfig", "kubeconfig", &kubeconfig(&cluster, &user));
+        self
+    }
+}
+
+impl Node {
+    pub(super) fn folders(&self) -> io::Result<Vec<Folder>> {
+        let authority = self.secrets.authority()?;
+        let mut programs = vec![self.kubelet(&authority)?, self.proxy(&authority)?];
+        if self.is_member {
+            programs.extend(self.control_plane(&authority)?);
+        }
+        for folder in &mut programs {
+            let own = self.settings.flags.get(folder.name).map_or(&[][..], Vec::as_slice);
+            let stays = |flag: &&String| !own.iter().any(|own| replaces(own, flag));
+            let flags = folder.flags.iter().filter(stays).chain(own);
+            let lines: Vec<_> = flags.map(String::as_str).chain([""]).collect();
+            folder.files.insert("flags".to_owned(), lines.join("\n"));
+        }
+        programs.push(Folder::new(ADMIN, &authority, &authority.admin()?).client_of(GATEWAY_PORT));
+        programs.push(client(LOCKSMITH, "corebox:locksmith", &authority, GATEWAY_PORT)?);
+        Ok(programs)
+    }
+
+    /// The controllers use the apiserver of their machine, which is never older than they are.
+    fn control_plane(&self, authority: &Issuer) -> io::Result<[Folder; 3]> {
+        let tokens = self.secrets.named_authority("service-accounts")?.own;
+        let user = "system:kube-controller-manager";
+        let mut controllers = client(CONTROLLER_MANAGER, user, authority, API_PORT)?;
+        controllers.pass("service-account-private-key-file", "tokens-key.pem", &tokens.key);
+        controllers.pass("cluster-signing-key-file", "ca-key.pem", &authority.own.key);
+        let ca = controllers.path("ca.pem");
+        controllers.flags(&format!(
+            "--cluster-signing-cert-file={ca} --root-ca-file={ca} --use-service-account-credentials \
+             --secure-port=0 --flex-volume-plugin-dir={VOLUME_PLUGINS}"
+        ));
+        if let Some(pods) =
+            self.settings.pod_network.as_ref().filter(|_| !self.settings.has_flannel)
+        {
+            controllers.flags(&format!("--allocate-node-cidrs --cluster-cidr={pods}"));
+        }
+        let mut scheduler = client(SCHEDULER, "system:kube-scheduler", authority, API_PORT)?;
+        scheduler.flags("--secure-port=0");
+        Ok([self.apiserver(authority, &tokens)?, controllers, scheduler])
+    }
+
+    fn apiserver(&self, authority: &Issuer, tokens: &Issued) -> io::Result<Folder> {
+        let Self { address, settings: Settings { domain, service_network, .. }, .. } = self;
+        let service = format!("kubernetes.default.svc.{domain}");
+        let mut hosts = self.settings.names.clone();
+        hosts.extend(
+            ["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned),
+        );
+        hosts.extend(
+            [Ipv4Addr::LOCALHOST, *address, self.settings.service_address(1)]
+                .map(|it| it.to_string()),
+        );
+        hosts.extend([self.name.clone(), service.clone()]);
+        hosts.sort();
+        hosts.dedup();
+        let mut folder =
+            Folder::new(APISERVER, authority, &authority.issue(APISERVER, None, &hosts)?);
+        let [ca, certificate, key] =
+            ["ca.pem", "cert.pem", "key.pem"].map(|file| folder.path(file));
+        folder.flags(&format!(
+            "--advertise-address={address} --secure-port={API_PORT} --service-cluster-ip-range={service_network} \
+             --etcd-servers=https://127.0.0.1:2379 --etcd-cafile={TLS_FOLDER}/ca.pem \
+             --etcd-certfile={TLS_FOLDER}/client.pem --etcd-keyfile={TLS_FOLDER}/client-key.pem \
+             --tls-cert-file={certificate} --tls-private-key-file={key} --client-ca-file={ca} \
+             --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged \
+             --kubelet-certificate-authority={ca} --kubelet-preferred-address-types=InternalIP \
+             --service-account-issuer=https://{service} --shutdown-watch-termination-grace-period=3s \
+             --requestheader-allowed-names=front-proxy-client --requestheader-username-headers=X-Remote-User \
+             --requestheader-group-headers=X-Remote-Group --requestheader-extra-headers-prefix=X-Remote-Extra-"
+        ));
+        let of_kubelets = authority.issue("kube-apiserver-kubelet-client", Some(MASTERS), &[])?;
+        folder.pass("kubelet-client-certificate", "kubelet-client.pem", &of_kubelets.certificate);
+        folder.pass("kubelet-client-key", "kubelet-client-key.pem", &of_kubelets.key);
+        folder.pass("service-account-key-file", "tokens.pem", &tokens.certificate);
+        folder.pass("service-account-signing-key-file", "tokens-key.pem", &tokens.key);
+        let front = self.secrets.named_authority("front-proxy")?;
+        let of_front = front.issue("front-proxy-client", None, &[])?;
+        folder.pass("requestheader-client-ca-file", "front-proxy-ca.pem", &front.own.certificate);
+        folder.pass("proxy-client-cert-file", "front-proxy.pem", &of_front.certificate);
+        folder.pass("proxy-client-key-file", "front-proxy-key.pem", &of_front.key);
+        let keys = self.secrets.encryption_keys().into_iter();
+        let keys: Vec<_> =
+            keys.map(|(name, secret)| json!({"name": name, "secret": secret})).collect();
+        let encryption = json!({
+            "apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": "EncryptionConfiguration",
+            "resources": [{"resources": ["secrets"], "providers": [{"secretbox": {"keys": keys}}, {"identity": {}}]}],
+        });
+        folder.pass("encryption-provider-config", "encryption.json", &format!("{encryption:#}"));
+        Ok(folder)
+    }
+
+    fn kubelet(&self, authority: &Issuer) -> io::Result<Folder> {
+        let Self { name, address, settings, .. } = self;
+        let hosts = [name.clone(), address.to_string()];
+        let own = authority.issue(&format!("system:node:{name}"), Some("system:nodes"), &hosts)?;
+        let mut folder = Folder::new(KUBELET, authority, &own).client_of(GATEWAY_PORT);
+        let config = json!({
+            "apiVersion": "kubelet.config.k8s.io/v1beta1",
+            "kind": "KubeletConfiguration",
+            "authentication": {"x509": {"clientCAFile": folder.path("ca.pem")}},
+            "tlsCertFile": folder.path("cert.pem"),
+            "tlsPrivateKeyFile": folder.path("key.pem"),
+            "cgroupDriver": "systemd",
+            "clusterDNS": [settings.service_address(10)],
+            "clusterDomain": settings.domain,
+            "resolvConf": "/run/systemd/resolve/resolv.conf",
+            "staticPodPath": "/etc/kubernetes/manifests",
+            "volumePluginDir": VOLUME_PLUGINS,
+            "registerWithTaints": settings.taints,
+            "failSwapOn": false,
+            "shutdownGracePeriod": "30s",
+            "shutdownGracePeriodCriticalPods": "10s",
+            // Pods must not take the memory of the store and the control plane.
+            "systemReserved": {"memory": if self.is_member { "768Mi" } else { "256Mi" }},
+        });
+        // In the YAML of Kubernetes, a taint's `yes` would be no text.
+        folder.pass("config", "config.json", &format!("{config:#}"));
+        folder.flags(&format!("--hostname-override={name} --node-ip={address}"));
+        Ok(folder)
+    }
+
+    fn proxy(&self, authority: &Issuer) -> io::Result<Folder> {
+        let mut folder = client(PROXY, "system:kube-proxy", authority, GATEWAY_PORT)?;
+        let name = &self.name;
+        folder.flags(&format!(
+            "--hostname-override={name} --proxy-mode=nftables --nodeport-addresses=0.0.0.0/0"
+        ));
+        if self.settings.has_flannel {
+            folder.flags("--detect-local-mode=BridgeInterface --pod-bridge-interface=cni0");
+        } else if let Some(pods) = &self.settings.pod_network {
+            folder.flags(&format!("--cluster-cidr={pods}"));
+        }
+        Ok(folder)
+    }
+}
+
+/// Returns `true` if a flag of the user takes the place of a built-in one. A second flag with a list would add to the
+/// first, which is right only for the admission plugins.
+fn replaces(own: &str, built_in: &str) -> bool {
+    match [own, built_in].map(|flag| flag.split('=').next().unwrap_or_default()) {
+        ["--authorization-config", "--authorization-mode"] => true,
+        [own, built_in] => own == built_in && own != "--enable-admission-plugins",
+    }
+}
+
+fn client(folder: &'static str, user: &str, authority: &Issuer, port: u16) -> io::Result<Folder> {
+    Ok(Folder::new(folder, authority, &authority.issue(user, None, &[])?).client_of(port))
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::wire::kubernetes::tests::settings;
+
+    pub(in crate::kubernetes) fn node(is_member: bool, more: &str) -> Node {
+        let (address, secrets) = (Ipv4Addr::new(192, 0, 2, 7), Secrets::of("secret", None));
+        Node { name: "one".to_owned(), address, is_member, settings: settings(more), secrets }
+    }
+
+    #[test]
+    fn worker_gets_no_control_plane_and_flags_of_the_user_are_last() {
+        let folders =
+            node(false, "proxy-flags: ['--proxy-mode=iptables', '--a=b c']").folders().unwrap();
+        let names: Vec<_> = folders.iter().map(|folder| folder.name).collect();
+        assert_eq!(names, [KUBELET, PROXY, ADMIN, LOCKSMITH]);
+        assert!(folders[1].files["flags"].ends_with("=cni0\n--proxy-mode=iptables\n--a=b c\n"));
+        assert!(!folders[1].files["flags"].contains("nftables"));
+    }
+
+    #[test]
+    fn second_run_makes_the_same_files() {
+        let files =
+            || node(true, "").folders().unwrap().into_iter().map(|it| it.files).collect::<Vec<_>>();
+        assert_eq!(files(), files());
+    }
+}

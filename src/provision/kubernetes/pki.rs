@@ -1,0 +1,143 @@
+//! Certificates and keys of Kubernetes, which all follow from `tls-secret`. Pure.
+//!
+//! The authorities are apart from the store's, so no certificate of one works for the other.
+
+use std::io;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use base::hex::hex;
+use base::net::tls::{Authority, Issued, Secret, Subject};
+
+/// Group that may do everything.
+pub(super) const MASTERS: &str = "system:masters";
+
+/// Secrets of Kubernetes. `tls-secret` does not follow from them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Secrets {
+    secret: String,
+    former_secret: Option<String>,
+}
+
+impl std::fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Secrets")
+    }
+}
+
+impl Secrets {
+    pub(crate) fn of(tls_secret: &str, former: Option<&str>) -> Self {
+        let derive = |text: &str| hex(&Secret::new(text).bytes("kubernetes"));
+        Self { secret: derive(tls_secret), former_secret: former.map(derive) }
+    }
+
+    /// Returns the names and keys that decrypt Secrets in the store. The first one encrypts.
+    pub(super) fn encryption_keys(&self) -> Vec<(String, String)> {
+        let key = |text: &String| {
+            let secret = Secret::new(text);
+            (
+                hex(&secret.bytes("name of the key")[..8]),
+                STANDARD.encode(secret.bytes("encryption")),
+            )
+        };
+        let former = self.former_secret.iter().filter(|former| **former != self.secret);
+        [&self.secret].into_iter().chain(former).map(key).collect()
+    }
+
+    /// Returns the authority of the cluster's programs and people.
+    pub(crate) fn authority(&self) -> io::Result<Issuer> {
+        self.named_authority("kubernetes")
+    }
+
+    pub(super) fn named_authority(&self, name: &str) -> io::Result<Issuer> {
+        let secret = Secret::new(&self.secret);
+        let (authority, own) = secret.named_authority(name)?;
+        Ok(Issuer { secret, authority, own })
+    }
+}
+
+/// Authority with its own certificate.
+#[derive(Debug)]
+pub(crate) struct Issuer {
+    secret: Secret,
+    authority: Authority,
+    pub(super) own: Issued,
+}
+
+impl Issuer {
+    pub(super) fn issue(
+        &self,
+        name: &str,
+        group: Option<&str>,
+        hosts: &[String],
+    ) -> io::Result<Issued> {
+        let subject = Subject { name: name.to_owned(), hosts: hosts.to_vec() };
+        self.secret.issue_in(group, &self.authority, &subject)
+    }
+
+    pub(super) fn admin(&self) -> io::Result<Issued> {
+        self.issue("admin", Some(MASTERS), &[])
+    }
+
+    /// Returns the file of an administrator that needs no other files.
+    pub(crate) fn admin_kubeconfig(&self, server: &str) -> io::Result<String> {
+        Ok(portable_kubeconfig(server, &self.own.certificate, &self.admin()?))
+    }
+}
+
+/// Returns a kubeconfig with its certificates inside. It works with any address of an apiserver, also through a
+/// tunnel, because it asks for a name that each of them has.
+pub(crate) fn portable_kubeconfig(server: &str, authority: &str, user: &Issued) -> String {
+    let cluster = json!({
+        "server": server,
+        "tls-server-name": "kubernetes",
+        "certificate-authority-data": STANDARD.encode(authority),
+    });
+    let user = json!({
+        "client-certificate-data": STANDARD.encode(&user.certificate),
+        "client-key-data": STANDARD.encode(&user.key),
+    });
+    kubeconfig(&cluster, &user)
+}
+
+pub(super) fn kubeconfig(cluster: &Value, user: &Value) -> String {
+    let config = json!({
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": "corebox", "cluster": cluster}],
+        "users": [{"name": "corebox", "user": user}],
+        "contexts": [{"name": "corebox", "context": {"cluster": "corebox", "user": "corebox"}}],
+        "current-context": "corebox",
+    });
+    serde_yaml::to_string(&config).expect("JSON is YAML")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clusters depend on these bytes: other ones make their stored Secrets unreadable.
+    #[test]
+    fn encryption_key_never_changes() {
+        let keys = Secrets::of("new", Some("old")).encryption_keys();
+        assert_eq!(
+            (&*keys[0].0, &*keys[0].1),
+            ("2669e4773bedf5da", "2LbxP0S/tXrw1jf7Eaq8H//pTPF8aWqZZgRv7UPaNYA=")
+        );
+        assert_eq!(keys[1..], Secrets::of("old", Some("old")).encryption_keys());
+    }
+
+    #[test]
+    fn authorities_have_keys_of_their_own() {
+        let secrets = Secrets::of("secret", None);
+        let keys = std::collections::BTreeSet::from([
+            Secret::new("secret").authority().unwrap().1.key,
+            secrets.authority().unwrap().own.key,
+            secrets.named_authority("front-proxy").unwrap().own.key,
+        ]);
+        assert_eq!(keys.len(), 3);
+    }
+}

@@ -1,0 +1,36 @@
+//! State of the agent, for the other commands on its machine.
+
+use serde::{Deserialize, Serialize};
+
+use super::apiservers::View;
+use super::version::Version;
+
+/// File with the state. systemd removes it when the agent stops.
+pub(super) const FILE: &str = "/run/corebox-kubernetes/state.json";
+
+/// State of the agent.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// Name of the node.
+    pub(super) name: String,
+    /// Its address.
+    pub(crate) address: String,
+    /// Version of the programs, once they may run.
+    pub(super) version: Option<Version>,
+    /// SHA-256 of the extension that the next restart switches to.
+    pub(super) next: Option<String>,
+    /// What the agent waits for.
+    pub(super) waits_for: Option<String>,
+    /// Units that should run and do not.
+    pub(super) failing: Vec<String>,
+    /// Sentences for the operator.
+    pub(super) problems: Vec<String>,
+    pub(crate) view: View,
+}
+
+impl State {
+    /// Reads the state. There is none while the agent does not run.
+    pub(crate) fn read() -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(FILE).ok()?).ok()
+    }
+}
