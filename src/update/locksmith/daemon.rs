@@ -174,9 +174,21 @@ impl Daemon {
         }
     }
 
-    /// Gives back the lock from before the boot, once that is complete.
+    /// Gives back the lock from before the boot, once that is complete and the machine takes pods.
     pub async fn end_restart(&self) -> Result<(), MachineError> {
         self.machine.booted().await?;
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        while let Err(why) = self.machine.resume().await {
+            error!("{why}; this machine keeps its lock, if it has one");
+            if let Ok(Some(holder)) = self.turn.holder().await
+                && after_boot(Some(&holder), &self.identity) != AfterBoot::Keep
+            {
+                let holder = Holder { problem: format!("is back, but {why}"), ..holder };
+                // The lock stays with this machine, also without its reason.
+                self.turn.describe(&holder).await.ok();
+            }
+            sleep(backoff.next_wait()).await;
+        }
         self.release(after_boot).await;
         Ok(())
     }

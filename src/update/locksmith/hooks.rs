@@ -13,10 +13,8 @@ use base::host::{Host, Program};
 const FOLDER: &str = "/etc/corebox/reboot.d";
 /// Time limit for each of them.
 const DEADLINE: Duration = Duration::from_mins(5);
-/// Command that runs a program in a unit, with our output and its exit code. The unit ends soon after the
-/// time limit.
-const RUN: [&str; 6] =
-    ["--quiet", "--collect", "--wait", "--pipe", "--property=RuntimeMaxSec=310", "--"];
+/// Options of `systemd-run` for a program with our output and its exit code.
+const RUN: [&str; 4] = ["--quiet", "--collect", "--wait", "--pipe"];
 /// Runs a program, but not a note or a backup beside the programs.
 const IF_EXECUTABLE: &str = r#"if [ -f "$0" ] && [ -x "$0" ]; then exec "$0"; fi"#;
 
@@ -31,12 +29,23 @@ pub(super) async fn run(host: &dyn Host, disk: &dyn Disk) -> Result<(), MachineE
 
 async fn run_one(host: &dyn Host, path: PathBuf) -> Result<(), MachineError> {
     let hook = path.to_string_lossy().into_owned();
-    let script = ["/bin/sh", "-c", IF_EXECUTABLE, &hook];
+    let ran = in_unit(host, &["/bin/sh", "-c", IF_EXECUTABLE, &hook], DEADLINE).await;
+    ran.map_err(|why| MachineError::Hook { path, why })
+}
+
+/// Runs a command in a unit, which ends soon after `deadline`. The error is its last line, or its exit code.
+pub(super) async fn in_unit(
+    host: &dyn Host,
+    command: &[&str],
+    deadline: Duration,
+) -> Result<(), String> {
+    let limit = format!("--property=RuntimeMaxSec={}", deadline.as_secs() + 10);
+    let words = [&RUN[..], &[&limit, "--"], command].concat();
     let program = Program {
         path: "systemd-run".into(),
-        arguments: RUN.into_iter().chain(script).map(Into::into).collect(),
+        arguments: words.into_iter().map(Into::into).collect(),
         input: Vec::new(),
-        deadline: DEADLINE,
+        deadline,
     };
     let why = match host.run(&program).await {
         Ok(output) if output.code == Some(0) => return Ok(()),
@@ -50,7 +59,7 @@ async fn run_one(host: &dyn Host, path: PathBuf) -> Result<(), MachineError> {
         }
         Err(error) => error.to_string(),
     };
-    Err(MachineError::Hook { path, why })
+    Err(why)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! This machine, as far as a restart for an update concerns it.
 //!
 //! ```text
-//!   daemon, locksmithctl ──▶ Machine ──┬─▶ LocalMachine: update engine, logind, systemd, fleet, hooks
+//!   daemon, locksmithctl ──▶ Machine ──┬─▶ LocalMachine: update engine, logind, systemd, fleet, Kubernetes, hooks
 //!                                      └─▶ MemoryMachine: a state that tests set
 //! ```
 
@@ -39,6 +39,10 @@ const FAILURE_DEADLINE: Duration = Duration::from_secs(30);
 const SYNCHRONIZED: &str = "/run/systemd/timesync/synchronized";
 /// Folder with the terminals of remote sessions.
 const PSEUDO_TERMINALS: &str = "/dev/pts";
+/// File of a machine whose cloud-config has the section `kubernetes`.
+const KUBERNETES: &str = "/etc/corebox/kubernetes.json";
+/// Time limit for `corebox kubernetes`, which gives up a little earlier by itself.
+const KUBERNETES_DEADLINE: Duration = Duration::from_mins(13);
 
 /// Future of a call.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, MachineError>> + Send + 'a>>;
@@ -87,6 +91,9 @@ pub enum MachineError {
     /// A unit of the cluster would be lost.
     #[error("the units of this machine do not allow a restart: {0}")]
     Units(String),
+    /// Pods cannot leave the machine, or cannot come back.
+    #[error("{0}")]
+    Kubernetes(String),
     /// A hook refuses.
     #[error("`{}` does not allow a restart: {why}", path.display())]
     Hook {
@@ -130,11 +137,14 @@ pub trait Machine: fmt::Debug + Send + Sync {
     /// Writes a message to all terminals with a user. Returns their number.
     fn tell_people<'a>(&'a self, message: &'a str) -> Call<'a, usize>;
 
-    /// Runs the hooks, and moves the units of the cluster to other machines.
+    /// Runs the hooks, and moves the units and pods of the cluster to other machines.
     fn prepare(&self) -> Call<'_, ()>;
 
-    /// Lets the machine have units again, after a restart that failed.
+    /// Lets the machine have units and pods again, after a restart that failed.
     fn stay(&self) -> Call<'_, ()>;
+
+    /// Lets the machine have pods again, once it is ready for them. It is an error if that takes too long.
+    fn resume(&self) -> Call<'_, ()>;
 
     /// Restarts the machine.
     fn restart(&self) -> Call<'_, ()>;
@@ -223,6 +233,23 @@ impl LocalMachine {
             let state = names.next().and_then(|name| states.remove(name)).unwrap_or_default();
             if state.load == "not-found" { state.load } else { state.active }
         }))
+    }
+
+    /// Runs a verb of `corebox kubernetes` if this machine is a node.
+    async fn kubernetes(&self, verb: &str) -> Result<(), MachineError> {
+        if self.host.read(Path::new(KUBERNETES)).is_err() {
+            return Ok(());
+        }
+        let command = ["/usr/bin/corebox", "kubernetes", verb];
+        let ran = hooks::in_unit(&*self.host, &command, KUBERNETES_DEADLINE).await;
+        ran.map_err(|why| MachineError::Kubernetes(why.trim_start_matches("corebox: ").to_owned()))
+    }
+
+    async fn take_units(&self) {
+        let Ok(id) = self.host.machine_id() else { return };
+        if let Err(error) = drain::end(&self.fleet, &id).await {
+            tracing::warn!(why = %error, "this machine gets no units until `fleetctl undrain`");
+        }
     }
 
     async fn move_units(&self) -> Result<(), MachineError> {
@@ -363,18 +390,28 @@ impl Machine for LocalMachine {
     fn prepare(&self) -> Call<'_, ()> {
         Box::pin(async {
             hooks::run(&*self.host, &*self.disk).await?;
-            self.move_units().await
+            self.move_units().await?;
+            // After a refusal, the node has its pods again.
+            let drained = self.kubernetes("drain").await;
+            if drained.is_err() {
+                self.take_units().await;
+            }
+            drained
         })
     }
 
     fn stay(&self) -> Call<'_, ()> {
         Box::pin(async {
-            let Ok(id) = self.host.machine_id() else { return Ok(()) };
-            if let Err(error) = drain::end(&self.fleet, &id).await {
-                tracing::warn!(why = %error, "this machine gets no units until `fleetctl undrain`");
+            self.take_units().await;
+            if let Err(why) = self.resume().await {
+                tracing::warn!(%why, "this machine gets no pods until `corebox kubernetes resume`");
             }
             Ok(())
         })
+    }
+
+    fn resume(&self) -> Call<'_, ()> {
+        Box::pin(self.kubernetes("resume"))
     }
 
     fn restart(&self) -> Call<'_, ()> {

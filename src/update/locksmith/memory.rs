@@ -28,6 +28,8 @@ pub struct MachineState {
     pub people: usize,
     /// Hook that refuses a restart.
     pub hook: Option<String>,
+    /// Reason for which the machine is not ready for pods.
+    pub no_pods: Option<String>,
     /// Number of restarts.
     pub restarts: u32,
 }
@@ -122,6 +124,11 @@ impl Machine for MemoryMachine {
 
     fn stay(&self) -> Call<'_, ()> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn resume(&self) -> Call<'_, ()> {
+        let refusal = self.state().no_pods.map(MachineError::Kubernetes);
+        Box::pin(std::future::ready(refusal.map_or(Ok(()), Err)))
     }
 
     fn restart(&self) -> Call<'_, ()> {

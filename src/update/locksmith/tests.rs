@@ -168,6 +168,26 @@ async fn machine_that_falls_back_stops_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn machine_keeps_the_lock_until_it_takes_pods() {
+    let (cluster, here) = (Cluster::new(), machine(None));
+    cluster.lock_by_hand("a").await;
+    here.change(|state| state.no_pods = Some("its kubelet is silent".to_owned()));
+    let operator = async {
+        sleep(Duration::from_mins(30)).await;
+        let holder = cluster.lock().holders().await.unwrap().remove("a").unwrap();
+        assert_eq!(holder.problem, "is back, but its kubelet is silent");
+        here.change(|state| state.no_pods = None);
+        sleep(Duration::from_mins(6)).await;
+        assert!(cluster.holders().await.is_empty());
+    };
+    tokio::select! {
+        biased;
+        _ = cluster.run(cluster.daemon("a", 2, "1.0.0", &here)) => unreachable!(),
+        () = operator => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn restart_waits_for_everybody() {
     let cluster = Cluster::new();
     let here = machine(Some("2.0.0"));

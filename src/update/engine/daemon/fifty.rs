@@ -281,6 +281,10 @@ impl Machine for Booted {
         answer(0)
     }
 
+    fn resume(&self) -> Call<'_, ()> {
+        self.stay()
+    }
+
     fn stay(&self) -> Call<'_, ()> {
         answer(())
     }
