@@ -13,6 +13,7 @@
 //! the journals of ROOT and OEM. `docs/formats/image.md` describes the partitions.
 //!
 //! [`live`] packs the disk for PXE and as an ISO. [`debian`] makes a Debian package of the program alone.
+//! [`kubernetes`] builds an extension that is not part of the image.
 //!
 //! **Not here:** building the programs (`xtask`), update payloads, signing.
 
@@ -27,6 +28,7 @@ pub mod grub;
 mod ids;
 pub mod image;
 pub mod initrd;
+pub mod kubernetes;
 pub mod layout;
 pub mod live;
 pub mod lock;

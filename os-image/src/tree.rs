@@ -73,6 +73,8 @@ pub struct Tree {
     pub docker: PathBuf,
     /// Root folder of GRUB's packages.
     pub grub: PathBuf,
+    /// File with the sources of packages.
+    pub sources: PathBuf,
     /// Packages of all three.
     pub lock: Lock,
 }
@@ -112,6 +114,7 @@ fn open(folder: &Path) -> Result<Tree, TreeError> {
         root: folder.join("tree"),
         docker: folder.join(DOCKER),
         grub: folder.join(GRUB),
+        sources: folder.join("sources"),
         lock,
     })
 }
