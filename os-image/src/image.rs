@@ -44,15 +44,29 @@ impl Flavour {
         }
     }
 
-    /// Returns the kernel options. The last console is that of programs. The lab adds a clock that stays
-    /// accurate on a slow emulator.
-    fn kernel_options(self) -> String {
-        let clock = match self {
-            Self::Lab => " tsc=unstable clocksource=hpet no_timer_check",
-            Self::Production => "",
+    /// Returns the kernel options. The last console is that of programs. The lab adds options for an emulator, on
+    /// the processor of `cpuinfo`: an accurate clock, and programs at fixed addresses, which are translated only once.
+    fn kernel_options(self, cpuinfo: &str) -> String {
+        const EMULATED: &str = " no_timer_check norandmaps";
+        let clock = match (self, counter_khz(cpuinfo)) {
+            // A guest reads the counter of its host, but on a busy host it measures a wrong frequency.
+            (Self::Lab, Some(khz)) => format!(" tsc=reliable tsc_early_khz={khz}{EMULATED}"),
+            // This clock takes a hundred times as long to read.
+            (Self::Lab, None) => format!(" tsc=unstable clocksource=hpet{EMULATED}"),
+            (Self::Production, _) => String::new(),
         };
         format!("panic=1 quiet console=tty0 console=ttyS0,115200n8{clock}")
     }
+}
+
+/// Returns the frequency of the time stamp counter, if it is constant. The kernel shows twice of it as `bogomips`.
+fn counter_khz(cpuinfo: &str) -> Option<u64> {
+    let field = |name: &str| {
+        cpuinfo.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'))
+    };
+    field("flags")?.split(' ').find(|flag| *flag == "constant_tsc")?;
+    let hundredths: u64 = field("bogomips")?.trim().replace('.', "").parse().ok()?;
+    Some(hundredths * 5)
 }
 
 /// Selection of the Debian packages.
@@ -234,7 +248,8 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     let tree = build.packages()?;
     let hash = build.usr(&tree)?;
     let (modules, init) = (build.kernel(&tree)?, build.init()?);
-    let options = request.flavour.kernel_options();
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let options = request.flavour.kernel_options(&cpuinfo);
     let cmdline = format!("usrhash={hash} {options}");
     build.uki(&tree, &modules, &init, &cmdline)?;
     build.disk(&tree, &hash)?;
@@ -481,9 +496,14 @@ mod tests {
     }
 
     #[test]
-    fn lab_adds_only_options_of_the_clock() {
-        let lab = Flavour::Lab.kernel_options();
-        let added = lab.strip_prefix(&Flavour::Production.kernel_options()).unwrap();
-        assert_eq!(added, " tsc=unstable clocksource=hpet no_timer_check");
+    fn lab_adds_only_options_for_the_emulator() {
+        let added = |cpuinfo| {
+            let production = Flavour::Production.kernel_options(cpuinfo);
+            Flavour::Lab.kernel_options(cpuinfo).strip_prefix(&production).unwrap().to_owned()
+        };
+        let constant = added("flags\t\t: fpu constant_tsc\nbogomips\t: 4890.80\n");
+        assert_eq!(constant, " tsc=reliable tsc_early_khz=2445400 no_timer_check norandmaps");
+        let other = added("flags\t\t: fpu\nbogomips\t: 4890.80\n");
+        assert_eq!(other, " tsc=unstable clocksource=hpet no_timer_check norandmaps");
     }
 }

@@ -171,9 +171,11 @@ impl Vm {
             Boot::Kernel { .. } => ("", "romfile="),
         };
         let mut program = Program::line(
-            "qemu-system-x86_64 -M q35 -accel tcg,thread=multi,tb-size=256 -cpu qemu64 \
+            "qemu-system-x86_64 -M q35 -cpu qemu64 \
              -nodefaults -no-user-config -display none -device virtio-rng-pci",
         )
+        // A full cache of translated code is emptied. Large machines run large programs.
+        .args(["-accel", &format!("tcg,thread=multi,tb-size={}", self.spec.memory * 2 / 3)])
         .args(["-name", &self.name, "-m", &self.spec.memory.to_string()])
         .args(["-smp", &self.spec.processors.to_string()])
         .args(["-pidfile", &at("qemu.pid")])

@@ -54,6 +54,16 @@ const HAS_OPTION: &str = "grep -w consoleblank=0 /proc/cmdline";
 
 #[test]
 fn cluster_with_everything_on_survives_a_failure_and_an_update() {
+    live(false);
+}
+
+#[test]
+fn soak_everything_also_survives_restarts_of_daemons_and_a_bad_version() {
+    live(true);
+}
+
+/// The steps of a soak take as long as half of the others.
+fn live(is_soak: bool) {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::encrypted(&cluster));
@@ -66,15 +76,22 @@ fn cluster_with_everything_on_survives_a_failure_and_an_update() {
     steps.step("a container finds a service by its name", || {
         docker::names_are_answered(&cluster, &ids);
     });
-    steps.step("also after restarts of Docker and flanneld, in either order", || {
-        docker::restart_daemons(&cluster, &ids);
-    });
+    if is_soak {
+        steps.step("also after restarts of Docker and flanneld, in either order", || {
+            docker::restart_daemons(&cluster, &ids);
+        });
+    }
     leader_loses_power(&steps, &mut cluster, &ids);
     steps.step("the units with containers, which cost the next steps much time, end", || {
         docker::remove(&cluster);
     });
     steps.step("vulcand serves a container on all machines", || balance(&cluster));
     update(&steps, &cluster, &server, &ids[&FROM_DISK]);
+    if is_soak {
+        // locksmithd must not restart the machine before its defect is in place.
+        hold_lock(&cluster, "lock");
+        updates::survive(&steps, cluster.machine(FROM_DISK).ssh(), &server, Defect::FailingCheck);
+    }
     steps.step("roll-out.md: a second update server knows the updated machine", || {
         let ssh = cluster.machine(FROM_CLOUD).ssh();
         manual::run(ssh, "roll-out.md", "machine", BOOT);
@@ -258,7 +275,7 @@ fn is_balancing(cluster: &Cluster, number: u8) {
     wait::until("the page through vulcand", BOOT, page).unwrap();
 }
 
-/// Updates the second machine, which has this id. Then it tries a version that fails its health check.
+/// Updates the second machine, which has this id.
 fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
     let (ssh, new) = (cluster.machine(FROM_DISK).ssh(), &server.versions[1]);
     steps.step("one machine updates under the lock while clients write", || {
@@ -278,9 +295,6 @@ fn update(steps: &Steps, cluster: &Cluster, server: &Server, id: &str) {
         ssh.run("systemctl is-active tool.timer").unwrap();
         ssh.run(HAS_OPTION).unwrap();
     });
-    // locksmithd must not restart the machine before its defect is in place.
-    hold_lock(cluster, "lock");
-    updates::survive(steps, ssh, server, Defect::FailingCheck);
 }
 
 /// Runs `lock` or `unlock` for the holder `lab`, until the lock shows it. A busy store may answer too late.
