@@ -9,6 +9,7 @@ mod figures;
 mod flannel;
 mod fleet;
 mod ignition;
+mod kubernetes;
 mod leaders;
 mod omahad;
 mod security;
@@ -49,6 +50,8 @@ enum Benchmark {
     Flannel(flannel::Options),
     /// Time to start, list and move units, and the cost of a large cluster
     Fleet(fleet::Options),
+    /// Time of a real apiserver in the store, compared with etcd
+    Kubernetes(kubernetes::Options),
     /// Time without writes after the leader is killed or moved, compared with etcd
     Leaders(leaders::Options),
     /// Update checks of many machines
@@ -84,6 +87,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Faults(options) => faults::run(options),
         Benchmark::Flannel(options) => flannel::run(options),
         Benchmark::Fleet(options) => fleet::run(options),
+        Benchmark::Kubernetes(options) => kubernetes::run(options),
         Benchmark::Leaders(options) => leaders::run(options),
         Benchmark::Omahad(options) => omahad::run(options),
         Benchmark::Security(options) => security::run(options),

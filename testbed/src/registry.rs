@@ -1,6 +1,6 @@
 //! Container registry of a lab: Debian's `docker-registry`, which the machines use as a mirror of Docker Hub.
 //!
-//! Its only image is [`IMAGE`]: the system's busybox, which serves the example page on port 80.
+//! It has [`IMAGE`]: the system's busybox, which serves the example page on port 80. Kubernetes needs two more.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ pub fn daemon_json_of_a_node() -> String {
         .to_string()
 }
 
-fn url() -> String {
+pub(crate) fn url() -> String {
     format!("http://{}:{PORT}", Net::host())
 }
 
@@ -61,43 +61,70 @@ pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
             running.check().and_then(|()| curl(lab).arg(format!("{}/v2/", url())).run(STEP));
         answer.map_err(|error| chain(&error))
     })?;
-    push_image(lab, &dir)?;
+    let example =
+        "cp -r \"$0/share/corebox/example\" www && mkdir bin && cp \"$0/bin/busybox\" bin &&
+                   for name in cat httpd sh wget; do ln -s busybox bin/$name; done";
+    let settings = json!({
+        "Cmd": ["httpd", "-f", "-p", "80", "-h", "/www"],
+        "ExposedPorts": { "80/tcp": {} },
+        // As process 1, httpd does not end on SIGTERM.
+        "StopSignal": "SIGKILL",
+    });
+    push_image(lab, (IMAGE, "latest"), (example, &crate::nodes::usr::unpacked()?), &settings)?;
     Ok(running)
 }
 
-fn push_image(lab: &Lab, dir: &Path) -> Result<(), LabError> {
-    let layer = dir.join("layer.tar");
-    let pack = r#"mkdir -p box/bin && cp "$0/bin/busybox" box/bin && cp -r "$0/share/corebox/example" box/www &&
-                  for name in cat httpd sh wget; do ln -s busybox box/bin/$name; done && tar -C box -cf layer.tar ."#;
+/// Pushes stand-ins for the images that each node of Kubernetes pulls: containerd's sandbox, and CoreDNS.
+pub(crate) fn push_kubernetes(lab: &Lab, coredns: &Path) -> Result<(), LabError> {
     let usr = crate::nodes::usr::unpacked()?;
-    Program::line("sh -c").arg(format!("cd \"$1\" && {pack}")).args([&usr, dir]).run(STEP)?;
-    let layer = push_blob(lab, &layer, "layer.v1.tar")?;
+    // As process 1, a program ends on SIGTERM only by itself.
+    let pause = json!({"Entrypoint": ["/sh", "-c", "trap exit TERM; /sleep inf & wait"]});
+    push_image(
+        lab,
+        ("pause", "3.8"),
+        ("cp \"$0/bin/busybox\" sh && ln -s sh sleep", &usr),
+        &pause,
+    )?;
+    push_image(
+        lab,
+        ("coredns/coredns", "1.12.1"),
+        ("cp \"$0\" .", coredns),
+        &json!({"Entrypoint": ["/coredns"]}),
+    )
+}
+
+/// Pushes an image with one layer. A script fills that, and gets a path as `$0`.
+fn push_image(
+    lab: &Lab,
+    (name, tag): (&str, &str),
+    (fill, source): (&str, &Path),
+    settings: &Value,
+) -> Result<(), LabError> {
+    let dir = &lab.folder(&format!("registry/{name}"))?;
+    let pack = format!("mkdir \"$1/box\" && cd \"$1/box\" && {fill} && tar -cf ../layer.tar .");
+    Program::line("sh -c").arg(pack).args([source, dir]).run(STEP)?;
+    let layer = push_blob(lab, name, &dir.join("layer.tar"), "layer.v1.tar")?;
     let config = json!({
         "architecture": "amd64",
         "os": "linux",
         "rootfs": { "type": "layers", "diff_ids": [layer["digest"]] },
-        "config": {
-            "Cmd": ["httpd", "-f", "-p", "80", "-h", "/www"],
-            "ExposedPorts": { "80/tcp": {} },
-            // As process 1, httpd does not end on SIGTERM.
-            "StopSignal": "SIGKILL",
-        },
+        "config": settings,
     });
-    let config = push_blob(lab, &write(dir, "config.json", &config)?, "config.v1+json")?;
+    let config = push_blob(lab, name, &write(dir, "config.json", &config)?, "config.v1+json")?;
     let kind = format!("{OCI}.manifest.v1+json");
     let manifest =
         json!({ "schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer] });
     let put = curl(lab).args(["--header", &format!("Content-Type: {kind}"), "--upload-file"]);
     let put = put.arg(write(dir, "manifest.json", &manifest)?);
-    put.arg(format!("{}/v2/{IMAGE}/manifests/latest", url())).run(STEP).map(drop)
+    put.arg(format!("{}/v2/{name}/manifests/{tag}", url())).run(STEP).map(drop)
 }
 
 /// Uploads a file, and returns its descriptor.
-fn push_blob(lab: &Lab, path: &Path, kind: &str) -> Result<Value, LabError> {
+fn push_blob(lab: &Lab, name: &str, path: &Path, kind: &str) -> Result<Value, LabError> {
     let bytes = fs::read(path).map_err(LabError::file("read", path))?;
     let digest = format!("sha256:{}", hex(&Sha256::digest(&bytes)));
     let begin = curl(lab).args(["--request", "POST", "--write-out", "%header{location}"]);
-    let location = begin.arg(format!("{}/v2/{IMAGE}/blobs/uploads/", url())).run(STEP)?;
+    let location = begin.arg(format!("{}/v2/{name}/blobs/uploads/", url())).run(STEP)?;
     curl(lab)
         .arg("--upload-file")
         .arg(path)

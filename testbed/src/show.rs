@@ -19,7 +19,7 @@ pub(crate) fn status() -> Result<(), LabError> {
     let status = running.view().status(&running.nodes)?;
     testbed::progress::print(&format!("lab {}\n{}\n", running.id, tables(&status)))?;
     match &running.kind {
-        LabKind::Machines(_) => Ok(()),
+        LabKind::Machines(..) => Ok(()),
         LabKind::Local(layout) => testbed::progress::print(&format!(
             "\nTo use it from a shell, run `. {}`, which sets\n\n{}",
             lab::environment().display(),

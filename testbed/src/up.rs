@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize};
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::{LabError, chain};
 use testbed::examples::{self, Examples};
-use testbed::http;
 use testbed::lab::{self, Lab};
 use testbed::local::LocalLayout;
 use testbed::process::Lifetime;
 use testbed::progress::{Steps, say};
+use testbed::tls::Credentials;
 use testbed::view::ClusterView;
 use testbed::wait;
+use testbed::{http, kubernetes};
 
 use crate::show;
 
@@ -39,6 +40,9 @@ pub(crate) struct LabRecord {
     /// Addresses and paths of its nodes if they run in one process.
     #[serde(default)]
     pub(crate) local: Option<LocalLayout>,
+    /// `true` if its machines have `tls-secret`.
+    #[serde(default)]
+    pub(crate) has_secret: bool,
 }
 
 impl LabRecord {
@@ -75,7 +79,7 @@ pub(crate) struct RunningLab {
 #[derive(Debug)]
 pub(crate) enum LabKind {
     /// Machines on a network of their own.
-    Machines(Lab),
+    Machines(Lab, Option<Credentials>),
     /// Nodes inside one process.
     Local(LocalLayout),
 }
@@ -87,10 +91,11 @@ impl RunningLab {
             let text = "no lab is running; `cargo xtask up` starts one";
             return Err(LabError::Missing(text.to_owned()));
         };
-        let LabRecord { nodes, local } = LabRecord::read(&id)?;
+        let LabRecord { nodes, local, has_secret } = LabRecord::read(&id)?;
+        let credentials = has_secret.then(kubernetes::credentials).transpose()?;
         let kind = match local {
             Some(layout) => LabKind::Local(layout),
-            None => LabKind::Machines(Lab::existing(&id)?),
+            None => LabKind::Machines(Lab::existing(&id)?, credentials),
         };
         Ok(Self { id, nodes, kind })
     }
@@ -98,7 +103,9 @@ impl RunningLab {
     /// View of the cluster's state.
     pub(crate) fn view(&self) -> ClusterView<'_> {
         match &self.kind {
-            LabKind::Machines(lab) => ClusterView::Lab(lab.net(), None),
+            LabKind::Machines(lab, credentials) => {
+                ClusterView::Lab(lab.net(), credentials.as_ref())
+            }
             LabKind::Local(layout) => ClusterView::Local(layout),
         }
     }
@@ -125,6 +132,8 @@ pub(crate) fn refuse_second_lab() -> Result<(), LabError> {
 pub(crate) trait Start {
     /// Commands to mention after the start.
     const HINT: &str;
+    /// Name of the step that submits the examples.
+    const SUBMITTED: &str = "example units submitted to fleet";
 
     /// Waits until the store and fleet have all nodes.
     fn wait_until_ready(&mut self, steps: &Steps) -> Result<(), LabError>;
@@ -153,8 +162,8 @@ pub(crate) fn start<C: Start>(cluster: &mut C, steps: &Steps) -> Result<(), LabE
         return Err(error);
     }
     let units = steps
-        .step("example units submitted to fleet", || {
-            retry("fleet to take the example units", || cluster.submit_examples())
+        .step(C::SUBMITTED, || {
+            retry("the cluster to take the examples", || cluster.submit_examples())
         })
         .and_then(|()| steps.step("example units run", || cluster.wait_for_examples()));
     let shown = retry("the state of the cluster", || cluster.show());
@@ -168,6 +177,13 @@ pub(crate) fn start<C: Start>(cluster: &mut C, steps: &Steps) -> Result<(), LabE
 /// Repeats requests until they succeed, since they may time out on a busy computer.
 fn retry(what: &str, mut requests: impl FnMut() -> Result<(), LabError>) -> Result<(), LabError> {
     Ok(wait::until(what, REQUEST, || requests().map_err(|error| chain(&error)))?)
+}
+
+/// Saves the logs of a cluster, and removes everything else.
+pub(crate) fn take_down(cluster: &mut Cluster) {
+    let kept = cluster.keep_logs();
+    say(&format!("the machines' logs are in {}", kept.display()));
+    lab::take_down(cluster.lab().id());
 }
 
 /// Boots a cluster, starts the example units, shows its state and leaves it running.
@@ -209,14 +225,13 @@ impl Start for Machines {
 
     fn detach(&mut self) -> Result<(), LabError> {
         let lab = self.cluster.lab();
-        LabRecord { nodes: (1..=self.size).collect(), local: None }.write(lab.dir())?;
+        LabRecord { nodes: (1..=self.size).collect(), local: None, has_secret: false }
+            .write(lab.dir())?;
         lab.leave()
     }
 
     fn take_down(&mut self) {
-        let kept = self.cluster.keep_logs();
-        say(&format!("the machines' logs are in {}", kept.display()));
-        lab::take_down(self.cluster.lab().id());
+        take_down(&mut self.cluster);
     }
 
     fn submit_examples(&mut self) -> Result<(), LabError> {

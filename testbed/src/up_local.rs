@@ -23,7 +23,7 @@ const COMMAND: Duration = Duration::from_mins(1);
 pub(crate) fn up(size: u8) -> Result<(), LabError> {
     up::refuse_second_lab()?;
     let layout = LocalLayout::find(&LabFolders::create()?, size)?;
-    LabRecord { nodes: layout.numbers().collect(), local: Some(layout.clone()) }
+    LabRecord { nodes: layout.numbers().collect(), local: Some(layout.clone()), has_secret: false }
         .write(layout.dir())?;
     let process = spawn_server(&layout)?;
     up::start(&mut Local { layout, process, size }, &Steps::default())
@@ -127,7 +127,7 @@ fn send(node: &str, command: impl FnOnce(u8) -> PowerCommand) -> Result<(), LabE
     let number = running.number(node)?;
     match &running.kind {
         LabKind::Local(layout) => control::send(&layout.control_socket(), command(number)),
-        LabKind::Machines(_) => Err(LabError::Missing(format!(
+        LabKind::Machines(..) => Err(LabError::Missing(format!(
             "only nodes of a local cluster can be powered off; \
              `cargo xtask ssh node{number} sudo systemctl poweroff --force --force` comes close"
         ))),

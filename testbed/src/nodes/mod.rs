@@ -37,8 +37,8 @@ pub struct Node {
     number: u8,
     dir: PathBuf,
     usr: PathBuf,
-    /// Files of Docker, if the node has it.
-    docker: Option<PathBuf>,
+    /// Files of its extensions.
+    extensions: Vec<PathBuf>,
     lab: LabContext,
     nspawn: Option<(RunningProgram, Cgroup)>,
     ssh: Ssh,
@@ -69,12 +69,27 @@ impl Node {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
             .map_err(LabError::file("protect", &path))?;
         let ssh = lab.ssh(number);
-        Ok(Self { name, number, dir, usr, docker: None, lab: lab.shared(), nspawn: None, ssh })
+        Ok(Self {
+            name,
+            number,
+            dir,
+            usr,
+            extensions: Vec::new(),
+            lab: lab.shared(),
+            nspawn: None,
+            ssh,
+        })
     }
 
     /// Adds Docker. Its containers must use the node's network: see [`crate::registry::daemon_json_of_a_node`].
-    pub fn with_docker(mut self) -> Result<Self, LabError> {
-        self.docker = Some(usr::docker(&self.usr)?);
+    pub fn with_docker(self) -> Result<Self, LabError> {
+        let docker = self.usr.join("share/corebox/extensions/docker.raw");
+        self.with_extension(&docker)
+    }
+
+    /// Adds the files of an extension to `/usr`.
+    pub fn with_extension(mut self, image: &Path) -> Result<Self, LabError> {
+        self.extensions.push(usr::extension(&self.usr, image)?);
         Ok(self)
     }
 
@@ -82,6 +97,8 @@ impl Node {
         let root = self.dir.join("root");
         let lower = self.usr.join("share/corebox/etc");
         let upper = self.dir.join("etc-upper");
+        let layers = [&self.usr].into_iter().chain(&self.extensions);
+        let layers: Vec<_> = layers.map(|folder| folder.display().to_string()).collect();
         let enter = format!("{} && exec \"$@\"", cgroup.enter());
         Program::new("sh")
             .args(["-c", &enter, "sh", "systemd-nspawn"])
@@ -93,11 +110,9 @@ impl Node {
             .arg(format!("--uuid={}", machine_id(self.lab.namespace(), self.number)))
             .arg(format!("--network-namespace-path=/run/netns/{namespace}"))
             .arg(format!("--directory={}", root.display()))
-            .arg(match &self.docker {
-                Some(docker) => {
-                    format!("--overlay-ro={}:{}:/usr", self.usr.display(), docker.display())
-                }
-                None => format!("--bind-ro={}:/usr", self.usr.display()),
+            .arg(match &layers[..] {
+                [usr] => format!("--bind-ro={usr}:/usr"),
+                _ => format!("--overlay-ro={}:/usr", layers.join(":")),
             })
             .arg(format!("--overlay={}:{}:/etc", lower.display(), upper.display()))
             .arg("systemd.show_status=1")

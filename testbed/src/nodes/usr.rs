@@ -1,6 +1,7 @@
 //! The image's `/usr` as a folder, unpacked once for each image.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -47,14 +48,15 @@ pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
     Ok(ready)
 }
 
-/// Returns the folder with the `/usr` of Docker's extension, which a container cannot mount itself.
-pub(super) fn docker(usr: &Path) -> Result<PathBuf, LabError> {
-    let extension = usr.join("share/corebox/extensions/docker.raw");
-    let (ready, partial) = (usr.with_extension("docker"), usr.with_extension("partial"));
-    let lock = fs::File::open(&extension).map_err(LabError::file("open", &extension))?;
-    lock.lock().map_err(LabError::file("lock", &extension))?;
+/// Returns the folder with the `/usr` of an extension, which a container cannot mount itself.
+pub(super) fn extension(usr: &Path, extension: &Path) -> Result<PathBuf, LabError> {
+    let found = extension.metadata().map_err(LabError::file("find", extension))?;
+    let ready = usr.with_extension(format!("{}-{}", found.ino(), found.mtime()));
+    let partial = ready.with_added_extension("partial");
+    let lock = fs::File::open(extension).map_err(LabError::file("open", extension))?;
+    lock.lock().map_err(LabError::file("lock", extension))?;
     if !ready.exists() {
-        Program::line("unsquashfs -force -dest").args([&partial, &extension]).run(UNPACK)?;
+        Program::line("unsquashfs -force -dest").args([&*partial, extension]).run(UNPACK)?;
         fs::rename(&partial, &ready).map_err(LabError::file("rename", &partial))?;
     }
     Ok(ready.join("usr"))

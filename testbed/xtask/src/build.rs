@@ -20,6 +20,9 @@ pub(crate) const UPDATE_KEY: &str = "target/update-key.pem";
 /// Version of [`next_image`], later than all others.
 const NEXT_VERSION: &str = "999.0.0";
 
+/// Version of Kubernetes in the lab, and the one before it. `testbed::kubernetes` has the same.
+pub(crate) const KUBERNETES: [&str; 2] = ["1.34.3", "1.33.4"];
+
 /// Build profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Build {
@@ -111,6 +114,17 @@ pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
     let step =
         image_of(build, "lab", &image_folder().with_file_name("next"), &root().join(UPDATE_KEY));
     step.args(["--os-version", NEXT_VERSION]).run()
+}
+
+/// Builds the extension with Kubernetes, with these arguments.
+pub(crate) fn kubernetes(words: &[&str]) -> Result<(), Failure> {
+    programs(&["os-image"])?;
+    Invocation::program(Build::Dev.program("os-image")).args(["kubernetes"]).args(words).run()
+}
+
+/// Builds the extension of the lab for one of [`KUBERNETES`].
+pub(crate) fn lab_kubernetes(version: &str) -> Result<(), Failure> {
+    kubernetes(&["--from", &peers::kubernetes(version)?.to_string_lossy()])
 }
 
 /// Builds the image again, with the files for PXE and the ISO.

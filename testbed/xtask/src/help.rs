@@ -25,11 +25,12 @@ impl Verb {
 pub(crate) const VERBS: &[Verb] = &[
     Verb {
         name: "up",
-        usage: "[--nodes N] [--containers | --local] | NODE",
+        usage: "[--nodes N] [--containers | --kubernetes | --local] | NODE",
         about: "Build the image, boot a cluster of it, start the example units, and leave it running",
         more: "\
   --nodes N      how many nodes, 1 to 9: each is a member of the store [default: 3]
   --containers   containers on the image's /usr instead of virtual machines: seconds, not a minute
+  --kubernetes   Kubernetes on two machines, of which the first is the only member; needs micromamba
   --local        nodes inside one process, on loopback: no image, no root, a simulated systemd
   NODE           put the plug of one node of a running local cluster back
 
@@ -91,11 +92,23 @@ The packages are fetched once and kept in target/os-tree; after a change of a li
 the last steps are done again.",
     },
     Verb {
+        name: "extension",
+        usage: "kubernetes [VERSION] [--from DIR] [--mirror URL] [--out DIR]",
+        about: "Build the extension with Kubernetes into target/extensions, and print its SHA-256",
+        more: "\
+  VERSION        download this release, such as 1.34.3, and check its published SHA-256
+  --from DIR     take the programs that this folder has instead, and its containerd if it has one
+  --mirror URL   another server of the releases
+  --out DIR      another folder for the result
+
+It needs root, like the image. docs/operate/kubernetes.md says how machines get the file.",
+    },
+    Verb {
         name: "test",
         usage: "[SUITE… | --soak] [-- FILTER…]",
         about: "Run the test suites, or those that are named",
         more: "\
-Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes vm soak
+Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes kubernetes vm soak
 
   cargo xtask test                      all but soak; what .ci/run does
   cargo xtask test --soak               all of them
@@ -153,6 +166,7 @@ failure says with which words here it is told again.",
   cargo xtask bench flannel [OPTIONS]  speed of the container network, and of its repairs
   cargo xtask bench fleet [OPTIONS]    time to start, list and move units; a thousand machines
   cargo xtask bench ignition           many files, a large download and a first boot by Ignition
+  cargo xtask bench kubernetes         time of a real apiserver in the store, beside etcd
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost

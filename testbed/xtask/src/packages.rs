@@ -35,6 +35,8 @@ pub(crate) enum Need {
     Faults,
     /// Peers of Ignition: its programs, a server with TLS, and a measure of memory.
     Ignition,
+    /// Downloads of Kubernetes. Those of the lab also need micromamba, which Debian does not have.
+    Kubernetes,
     /// Package managers for the third-party etcd clients.
     Clients,
 }
@@ -103,6 +105,7 @@ impl Need {
                 ("openssl", "/usr/bin/openssl"),
                 ("time", "/usr/bin/time"),
             ],
+            Self::Kubernetes => &[("curl", "/usr/bin/curl")],
             Self::Clients => &[
                 // Serves the SRV records of a cluster.
                 ("dnsmasq-base", "/usr/sbin/dnsmasq"),
@@ -152,6 +155,9 @@ pub(crate) fn unmet(needs: &[Need]) -> Option<String> {
     }
     if !is_root() {
         return Some("it needs root, for network namespaces".to_owned());
+    }
+    if needs.contains(&Need::Kubernetes) && !Invocation::line("micromamba --version").silently() {
+        return Some("it needs `micromamba`, which fetches Kubernetes from conda-forge".to_owned());
     }
     if needs.contains(&Need::Machines) && !Path::new("/dev/net/tun").exists() {
         return Some("it needs /dev/net/tun, for the machines' network".to_owned());

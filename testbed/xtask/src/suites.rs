@@ -69,6 +69,12 @@ const SUITES: &[Suite] = &[
         turn: Foreground,
         run: |cases| quick("netns", cases),
     },
+    Suite {
+        name: "kubernetes",
+        needs: &[Need::Network, Need::Nodes, Need::Image, Need::Kubernetes],
+        turn: Alone,
+        run: kubernetes,
+    },
     Suite { name: "vm", needs: MACHINES, turn: Alone, run: machines },
     Suite { name: SOAK, needs: MACHINES, turn: Alone, run: soak },
 ];
@@ -260,9 +266,9 @@ fn table(rows: &[Row]) -> String {
             SuiteResult::Failed(_) => "FAILED",
             SuiteResult::Impossible => "CANNOT RUN",
         };
-        format!("\n{name:<9} {verdict:<12} {:>8.1}", took.as_secs_f64())
+        format!("\n{name:<10} {verdict:<12} {:>8.1}", took.as_secs_f64())
     });
-    let head = format!("\n{:<9} {:<12} {:>8}", "STEP", "RESULT", "SECONDS");
+    let head = format!("\n{:<10} {:<12} {:>8}", "STEP", "RESULT", "SECONDS");
     std::iter::once(head).chain(lines).collect()
 }
 
@@ -299,7 +305,13 @@ fn nodes(cases: &[&str]) -> Result<(), Failure> {
     peers::registry()?;
     build::image(Build::Dev)?;
     build::package()?;
-    quick("nodes", cases)
+    nextest("--test nodes --filterset !test(kubernetes::)", cases)
+}
+
+fn kubernetes(cases: &[&str]) -> Result<(), Failure> {
+    build::image(Build::Dev)?;
+    build::lab_kubernetes(build::KUBERNETES[0])?;
+    nextest("--test nodes --filterset test(kubernetes::)", cases)
 }
 
 fn machines(cases: &[&str]) -> Result<(), Failure> {
@@ -325,6 +337,10 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     }
     if selected.contains("soak_platform") || selected.contains("soak_live") {
         packages::ensure(&[Need::Platforms])?;
+    }
+    if selected.contains("soak_kubernetes") {
+        packages::unmet(&[Need::Kubernetes]).map_or(Ok(()), |why| Err(Failure::First(why)))?;
+        build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
     }
     if selected.contains("soak_live") {
         build::live_image()?;
@@ -399,7 +415,7 @@ mod tests {
     fn failed_suite_is_named() {
         let rows = [("cli", SuiteResult::Failed(String::new()), Duration::ZERO)];
         assert_eq!(check_results(&rows, false).unwrap_err().to_string(), "failed: cli");
-        assert!(table(&rows).contains("cli       FAILED"));
+        assert!(table(&rows).contains("cli        FAILED"));
     }
 
     #[test]
