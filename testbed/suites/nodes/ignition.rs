@@ -93,7 +93,7 @@ fn failed_config_sets_only_keys_and_is_tried_again() {
     wait::until("the container network", BOOT, has_subnet).unwrap();
     let seen = ssh.run(
         "systemctl is-system-running --wait; cat /opt/bin/tool; hostname; ls /run/motd.d/50-* 2>/dev/null; \
-         grep -c PRIVATE_IPV4 /run/metadata/flatcar; etcdctl member list | grep -o name=own-name; \
+         grep -c PRIVATE_IPV4 /run/metadata/flatcar; ETCDCTL_API=2 etcdctl member list | grep -o name=own-name; \
          nc 127.0.0.1 222 </dev/null -N | head -c 7",
     );
     assert_eq!(seen.unwrap(), "running\ntoolown-name\n1\nname=own-name\nSSH-2.0");
