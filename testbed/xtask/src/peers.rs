@@ -76,7 +76,7 @@ pub(crate) fn unpack() -> Result<(), Failure> {
     PEERS.iter().filter(|peer| !peer.program().exists()).try_for_each(Peer::download)
 }
 
-/// Installs a version of Kubernetes and CoreDNS from conda-forge if they are missing. Returns the folder of the programs.
+/// Installs a version of Kubernetes and `coredns` from conda-forge if they are missing. Returns the folder of the programs.
 pub(crate) fn kubernetes(version: &str) -> Result<PathBuf, Failure> {
     let prefix = folder().join(format!("kubernetes-{version}"));
     let installed = prefix.join("installed");
