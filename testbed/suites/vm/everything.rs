@@ -167,6 +167,12 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
             );
             console_has(machine, &format!(": {} ", machine.address()));
             console_has(machine, "ssh host key: SHA256:");
+            let late_card = "rm /run/issue.d/corebox.issue; udevadm trigger -c add -s net";
+            machine.ssh().root(late_card).unwrap();
+            wait::until("the prompt to name a card that came late", CHANGE, || {
+                machine.ssh().run("grep ^en /run/issue.d/corebox.issue")
+            })
+            .unwrap();
         },
     );
     steps.step("platforms.md: two machines get a kernel option", || {
