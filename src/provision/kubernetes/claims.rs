@@ -1,4 +1,4 @@
-//! What the nodes agree on through the store: each name belongs to one machine, and some settings never change.
+//! Agreements of the nodes, kept in the store: each name belongs to one machine, and some settings never change.
 
 use std::time::Duration;
 

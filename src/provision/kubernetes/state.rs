@@ -19,7 +19,7 @@ pub(crate) struct State {
     pub(super) version: Option<Version>,
     /// SHA-256 of the extension that the next restart switches to.
     pub(super) next: Option<String>,
-    /// What the agent waits for.
+    /// Cause of the agent's wait.
     pub(super) waits_for: Option<String>,
     /// Units that should run and do not.
     pub(super) failing: Vec<String>,

@@ -158,6 +158,13 @@ fn drains(ssh: &Ssh) {
 }
 
 fn mistakes(cluster: &mut Cluster, extension: &Extension, discovery: &str) {
+    // Meanwhile, a node that runs has settings that it refuses.
+    let (settings, name) = ("/etc/corebox/kubernetes.json", "/_corebox/kubernetes/names/node2");
+    let damage = format!(
+        "cp {settings} /run/good; echo > {settings}; \
+         until grep -s 'runs on' /run/motd.d/45-kubernetes; do sleep 0.2; done; etcdctl rm {name}"
+    );
+    cluster.machine(2).ssh().root(&damage).unwrap();
     let wrong = Extension { sha256: "0".repeat(64), ..extension.clone() };
     let config = |more: &str| wrong.config(discovery, more);
     cluster.add(FAULTY, &config("")).unwrap();
@@ -200,6 +207,10 @@ fn mistakes(cluster: &mut Cluster, extension: &Extension, discovery: &str) {
         "Kubernetes does not start: this machine has 400 MiB of memory, and a worker needs 600",
     );
     cluster.remove(FAULTY);
+    let ssh = cluster.machine(2).ssh();
+    wait::until("its name to be renewed", BOOT, || ssh.root(&format!("etcdctl get {name}")))
+        .unwrap();
+    ssh.root(&format!("cat /run/good > {settings}")).unwrap();
 }
 
 fn restore(cluster: &Cluster) {

@@ -82,7 +82,7 @@ pub(crate) struct Agent {
     pub(crate) view: watch::Receiver<View>,
 }
 
-/// What earlier rounds have done.
+/// Results of earlier rounds.
 #[derive(Debug, Default)]
 struct Done {
     /// Node whose files are written, and the time of its last claim.
@@ -138,6 +138,8 @@ impl Agent {
     }
 
     async fn round(&self, done: &mut Done, state: &mut State) -> Result<(), Halt> {
+        // A node that runs on under a refused config keeps its name.
+        self.renew_name(done).await?;
         let node = self.node(&state.view)?;
         let is_known = done.installed.as_ref().is_some_and(|(installed, _)| *installed == node);
         if !is_known {
@@ -146,7 +148,6 @@ impl Agent {
             (done.installed, done.is_marked) = (Some((node.clone(), Instant::now())), false);
             (state.name, state.address) = (node.name.clone(), node.address.to_string());
         }
-        self.renew_name(&node, done).await?;
         let version = self.programs(&state.view)?;
         state.failing = self.run_units(&node, &state.view, done).await.map_err(Halt::Refused)?;
         state.version = Some(version);
@@ -199,8 +200,8 @@ impl Agent {
     }
 
     /// Keeps the node's name. If another machine took it while this one was cut off, the kubelet stops.
-    async fn renew_name(&self, node: &Node, done: &mut Done) -> Result<(), Halt> {
-        let Some((_, claimed)) =
+    async fn renew_name(&self, done: &mut Done) -> Result<(), Halt> {
+        let Some((node, claimed)) =
             done.installed.as_mut().filter(|(_, at)| at.elapsed() >= claims::RENEWAL)
         else {
             return Ok(());

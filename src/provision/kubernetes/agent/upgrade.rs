@@ -18,13 +18,15 @@ pub(super) const FOREIGN: &str = "its extension is not one of `cargo xtask exten
 
 /// Time between two requests. A locksmithd that starts or is busy misses one.
 const ASK_INTERVAL: Duration = Duration::from_secs(30);
+/// Time until an image without a version is mounted again. The mount may have failed for a passing reason.
+const READ_INTERVAL: Duration = Duration::from_mins(10);
 const PROGRAM_DEADLINE: Duration = Duration::from_mins(1);
 
-/// What earlier rounds have done.
+/// Results of earlier rounds.
 #[derive(Debug, Default)]
 pub(super) struct Done {
-    /// SHA-256 and version of the last image that was read.
-    read: Option<(String, Version)>,
+    /// SHA-256 of the last image that was read, and its version or the time of the failure.
+    read: Option<(String, Result<Version, Instant>)>,
     /// Time and result of the last request.
     asked: Option<(Instant, String)>,
 }
@@ -34,10 +36,13 @@ impl Agent {
         let announced = state.next.take();
         let Some((sha256, image)) = self.extensions.waiting(NAME) else { return };
         let is_announced = announced.as_ref() == Some(&sha256);
-        if done.read.as_ref().is_none_or(|(read, _)| *read != sha256) {
-            done.read = self.version_in(&image).await.map(|version| (sha256.clone(), version));
+        if done.read.as_ref().is_none_or(|(read, version)| {
+            *read != sha256 || version.is_err_and(|failed| failed.elapsed() >= READ_INTERVAL)
+        }) {
+            let version = self.version_in(&image).await.ok_or_else(Instant::now);
+            done.read = Some((sha256.clone(), version));
         }
-        let Some((_, new)) = done.read else {
+        let Some((_, Ok(new))) = done.read else {
             return state.problems.push(format!("the new Kubernetes is refused: {FOREIGN}"));
         };
         // An apiserver that misses one look must not cost a restart that has begun.
