@@ -13,6 +13,7 @@ pub mod go_flags;
 pub mod local_store;
 pub mod output;
 pub mod runtime;
+pub mod tabs;
 
 /// Name of the binary.
 pub const BINARY: &str = "corebox";

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::cli::fleetctl::table::aligned;
 use crate::wire::api::{Machine, Unit, UnitState};
 use crate::wire::registry::HealthReport;
 use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::{Requirements, UnitFile, UnitName};
+use base::cli::tabs::aligned;
 
 /// Text of an empty cell.
 const EMPTY_CELL: &str = "-";

@@ -3,7 +3,7 @@
 //! ```text
 //!   command_line, settings ─▶ connect ─▶ session ─┬─▶ content: source of a unit's text
 //!                                                 ├─▶ waiting, why: progress and obstacles
-//!                                                 ├─▶ listings, columns, table ─▶ output
+//!                                                 ├─▶ listings, columns ─▶ output
 //!                                                 ├─▶ remote ─▶ shells ─▶ ssh
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
@@ -37,7 +37,6 @@ mod remote;
 mod session;
 mod settings;
 mod shells;
-mod table;
 mod terminal;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,11 +1,11 @@
-//! Tables whose columns are padded with tabs, as in fleetctl 1.0.0, so that `cut` and `awk` keep
+//! Tables whose columns are padded with tabs, as Go's programs print them, so that `cut` and `awk` keep
 //! working.
 
 /// Distance of tab stops.
 const TAB: usize = 8;
 
 /// Formats rows with the same number of cells. The last cell of a row is not padded.
-pub(super) fn aligned(rows: &[Vec<String>]) -> String {
+pub fn aligned(rows: &[Vec<String>]) -> String {
     let columns = rows.first().map_or(0, Vec::len);
     let widths: Vec<usize> = (0..columns)
         .map(|column| rows.iter().map(|row| padded_width(&row[column])).max())
