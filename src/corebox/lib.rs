@@ -47,6 +47,8 @@ pub const APPLETS: &[Applet] = &[
     flannel::cli::flanneld::APPLET,
     flannel::cli::flannel::APPLET,
     flannel::cli::mk_docker_opts::APPLET,
+    rkt::cli::rkt::APPLET,
+    rkt::cli::toolbox::APPLET,
     confd::APPLET,
     vulcand::cli::vulcand::APPLET,
     vulcand::cli::vctl::APPLET,

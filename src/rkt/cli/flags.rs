@@ -1,0 +1,518 @@
+//! The flags of `run` and `prepare`. A flag of an app belongs to the image before it.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Component, Path, PathBuf};
+
+use clap::{Arg, ArgAction, ArgMatches};
+
+use super::rkt::{option, switch};
+use crate::error::{Result, failure};
+use crate::files;
+use crate::pod::isolation::{Filter, capabilities};
+use crate::pod::plan::{AppFlags, NOTIFIES, PodFlags};
+use crate::pod::{Port, Volume};
+use base::cli::environment;
+use base::env_file;
+
+/// Name, value and help of a flag. A switch has no value, and a flag without help is hidden.
+type Row = (&'static str, &'static str, &'static str);
+
+const OF_POD: &[Row] = &[
+    ("net", "NAME", "`default`, `default-restricted`, `host`, `none` or `flannel`"),
+    ("port", "NAME:[ADDRESS:]PORT", "Forward a port of the machine, such as `80-tcp:8080`"),
+    (
+        "volume",
+        "NAME,kind=host|empty,…",
+        "Define a volume, with `source`, `readOnly`, `recursive`, `mode`, `uid`, `gid`",
+    ),
+    (
+        "mount",
+        "volume=NAME,target=PATH",
+        "Mount a volume into the app before it, or else into all apps",
+    ),
+    ("set-env", "NAME=VALUE", "Set a variable of all apps"),
+    ("set-env-file", "FILE", "Set the variables of a file"),
+    ("inherit-env", "", "Pass on the variables that the image does not set"),
+    ("hostname", "NAME", "Host name; `rkt-UUID` without it"),
+    ("dns", "ADDRESS", "Name server; `none` keeps the file of the image"),
+    ("dns-search", "DOMAIN", "Search domain"),
+    ("dns-opt", "OPTION", "Option of the resolver"),
+    ("dns-domain", "DOMAIN", "Local domain"),
+    ("hosts-entry", "ADDRESS=NAME", "Line of /etc/hosts; `host` for those of the machine"),
+    ("ipc", "MODE", "`private`, or `parent` for that of the machine"),
+    ("interactive", "", "Connect standard input, and the terminal if there is one"),
+    ("stage1-from-dir", "FILE", "`stage1-fly.aci` runs the app in a plain chroot"),
+    ("stage1-name", "NAME", ""),
+    ("stage1-path", "FILE", ""),
+    ("stage1-url", "URL", ""),
+    ("stage1-hash", "ID", ""),
+    ("pod-manifest", "FILE", ""),
+    ("signature", "FILE", ""),
+    ("mds-register", "", ""),
+    ("private-users", "", ""),
+    ("no-overlay", "", ""),
+];
+
+const OF_APP: &[Row] = &[
+    ("name", "NAME", "Name of the app; the last word of the image's name without it"),
+    ("exec", "PROGRAM", "Run this instead of the image's entry point and command"),
+    ("environment", "NAME=VALUE", "Set a variable"),
+    ("working-dir", "DIR", "Working directory"),
+    ("user", "USER", "User, by name or number"),
+    ("group", "GROUP", "Group, by name or number"),
+    ("supplementary-gids", "LIST", "Numbers of further groups"),
+    ("readonly-rootfs", "", "Make the image read-only"),
+    ("memory", "BYTES", "Limit of memory, such as `64Mi` or `1G`"),
+    ("cpu", "CORES", "Limit of processor time, such as `500m` or `2`"),
+    ("cpu-shares", "WEIGHT", "Share of the processors; 1024 is usual"),
+    (
+        "oom-score-adj",
+        "NUMBER",
+        "From -1000 to 1000: the higher, the sooner a lack of memory ends the app",
+    ),
+    ("caps-retain", "LIST", "Have only these capabilities"),
+    ("caps-remove", "LIST", "Lack these capabilities"),
+    ("seccomp", "mode=remove|retain,…", "Change the filter of system calls"),
+    (
+        "annotation",
+        "NAME=VALUE",
+        "`appc.io/executor/supports-systemd-notify=true`: the app says when it is ready",
+    ),
+    ("user-annotation", "NAME=VALUE", "Note for `rkt status --format=json`"),
+    ("user-label", "NAME=VALUE", "Label for `rkt status --format=json`"),
+    (ARGUMENT, "WORD", ""),
+];
+
+const IMAGE: &str = "image";
+const ARGUMENT: &str = "app-argument";
+
+pub(super) fn arguments() -> Vec<Arg> {
+    let flags = |rows: &'static [Row], heading| {
+        rows.iter().map(move |&(name, value, help)| {
+            let flag = match (name, value) {
+                (_, "") => switch(name, help),
+                ("net", _) => option(name, value, help)
+                    .num_args(0..=1)
+                    .require_equals(true)
+                    .default_missing_value("default"),
+                _ => option(name, value, help).allow_hyphen_values(true),
+            };
+            flag.action(ArgAction::Append).hide(help.is_empty()).help_heading(heading)
+        })
+    };
+    let image = Arg::new(IMAGE).value_name("IMAGE").action(ArgAction::Append);
+    let image = image.help("Name, id or file. Arguments for its app follow `--`, and end at `---`");
+    flags(OF_POD, "Options of the pod")
+        .chain(flags(OF_APP, "Options of the image before them"))
+        .chain([image])
+        .collect()
+}
+
+/// Turns each word between `--` and `---` into a flag.
+pub(super) fn mark_arguments(words: &[OsString]) -> Vec<OsString> {
+    let (mut marked, mut is_argument) = (Vec::new(), false);
+    for word in words {
+        if word == "---" || word == "--" && !is_argument {
+            is_argument = word == "--";
+        } else {
+            let mut flag =
+                OsString::from(if is_argument { format!("--{ARGUMENT}=") } else { String::new() });
+            flag.push(word);
+            marked.push(flag);
+        }
+    }
+    marked
+}
+
+/// Adds the flags of a command, in their order.
+pub(super) fn read(matches: &ArgMatches, mut flags: PodFlags) -> Result<PodFlags> {
+    let mut words = BTreeMap::new();
+    let rows = OF_POD.iter().chain(OF_APP).chain(&[(IMAGE, IMAGE, "")]);
+    for (name, value, _) in rows.filter(|row| matches.ids().any(|id| id == row.0)) {
+        let values: Vec<String> = match *value {
+            "" => matches
+                .get_many::<bool>(name)
+                .into_iter()
+                .flatten()
+                .map(ToString::to_string)
+                .collect(),
+            _ => matches.get_many(name).into_iter().flatten().cloned().collect(),
+        };
+        words.extend(
+            matches
+                .indices_of(name)
+                .into_iter()
+                .flatten()
+                .zip(values.into_iter().map(|value| (*name, value))),
+        );
+    }
+    let mut set = BTreeMap::new();
+    for (name, value) in words.into_values() {
+        let done = match (name, flags.apps.last_mut()) {
+            (IMAGE, _)
+                if ["host", "none", "flannel"].contains(&&*value)
+                    && flags.network.as_deref() == Some("default") =>
+            {
+                return Err(failure!("write `--net={value}`, with `=`"));
+            }
+            (IMAGE, _) => {
+                flags.apps.push(AppFlags { image: value, ..AppFlags::default() });
+                continue;
+            }
+            (ARGUMENT, None) => return Err(failure!("`--` must follow an image")),
+            ("mount", Some(app)) => mount(&value, &mut app.mounts),
+            // It wins over the file in any order.
+            ("set-env", _) => pair(&value, &mut set),
+            (_, app) if OF_APP.iter().any(|row| row.0 == name) => app.map_or_else(
+                || Err(format!("--{name} must follow an image")),
+                |app| of_app(app, name, &value),
+            ),
+            _ => of_pod(&mut flags, name, &value),
+        };
+        // A variable may be a secret.
+        let shown = if ["set-env", "environment"].contains(&name) { "…" } else { &value };
+        done.map_err(|why| failure!("invalid argument {shown:?} for --{name}: {why}"))?;
+    }
+    flags.environment.extend(set);
+    Ok(flags)
+}
+
+fn of_pod(flags: &mut PodFlags, name: &str, value: &str) -> Result<(), String> {
+    let (pod, list) = (&mut flags.pod, || value.split(',').map(word));
+    match name {
+        "net"
+            if value.contains([',', ':'])
+                || flags.network.as_ref().is_some_and(|other| other != value) =>
+        {
+            return Err("a pod has one network, without arguments".to_owned());
+        }
+        "net" => flags.network = Some(value.to_owned()),
+        "port" => pod.ports.push(port(value)?),
+        "volume" => volume(value, flags)?,
+        "mount" => mount(value, &mut flags.mounts)?,
+        "set-env-file" => flags.environment.extend(variables(Path::new(value))?),
+        "inherit-env" => {
+            flags.inherited = if value == "true" { inherited() } else { BTreeMap::new() }
+        }
+        "hostname" if value.len() > 64 => return Err("it has more than 64 letters".to_owned()),
+        "hostname" => pod.hostname = if value.is_empty() { None } else { Some(word(value)?) },
+        "dns" if ["host", "none"].contains(&value) => pod.dns.servers.push(value.to_owned()),
+        "dns" => {
+            pod.dns.servers.extend(value.split(',').map(address).collect::<Result<Vec<_>, _>>()?)
+        }
+        "dns-search" => pod.dns.search.extend(list().collect::<Result<Vec<_>, _>>()?),
+        "dns-opt" => pod.dns.options.extend(list().collect::<Result<Vec<_>, _>>()?),
+        "dns-domain" => pod.dns.domain = Some(word(value)?),
+        "hosts-entry" if value == "host" => pod.hosts.push(value.to_owned()),
+        "hosts-entry" => {
+            for entry in value.split(',') {
+                let (ip, name) = entry.split_once('=').ok_or("write ADDRESS=NAME")?;
+                pod.hosts.push(format!("{} {}", address(ip)?, word(name)?));
+            }
+        }
+        "ipc" if ["", "auto", "private", "parent"].contains(&value) => {
+            pod.shares_ipc_with_host = value == "parent"
+        }
+        "ipc" => return Err("write `private` or `parent`".to_owned()),
+        "interactive" => pod.is_interactive = value == "true",
+        "stage1-from-dir" | "stage1-name" | "stage1-path" | "stage1-url" => {
+            let is = |kind: &str| value.contains(&format!("stage1-{kind}"));
+            if !["fly", "coreos", "host", "src"].into_iter().any(is) {
+                return Err("only stage1-coreos and stage1-fly are supported".to_owned());
+            }
+            pod.is_fly = is("fly");
+        }
+        // The app cannot tell a copy from an overlay.
+        "no-overlay" => {}
+        _ if value == "false" => {}
+        _ => return Err(format!("`--{name}` is not supported")),
+    }
+    Ok(())
+}
+
+fn of_app(app: &mut AppFlags, name: &str, value: &str) -> Result<(), String> {
+    let mut limit = |property: &str, value: String| app.limits.insert(property.to_owned(), value);
+    match name {
+        ARGUMENT => app.arguments.push(value.to_owned()),
+        "name" => app.name = Some(plain(value)?),
+        "exec" => app.exec = Some(value.to_owned()).filter(|program| !program.is_empty()),
+        "environment" => pair(value, &mut app.environment)?,
+        "working-dir" => app.working_dir = Some(absolute(value)?),
+        "user" => value.clone_into(&mut app.user.user),
+        "group" => value.clone_into(&mut app.user.group),
+        "supplementary-gids" => app
+            .user
+            .more_groups
+            .extend(value.split(',').map(number::<u32>).collect::<Result<Vec<_>, _>>()?),
+        "readonly-rootfs" => app.is_read_only = value == "true",
+        "memory" => {
+            // crun needs about this much.
+            let bytes = Some(quantity(value)?)
+                .filter(|bytes| *bytes >= 4e6)
+                .ok_or("the least limit is 4M")?;
+            limit("MemoryMax", format!("{bytes:.0}"));
+            limit("MemorySwapMax", "0".to_owned());
+        }
+        "cpu" => {
+            let cores = Some(quantity(value)?)
+                .filter(|cores| (0.001..1e4).contains(cores))
+                .ok_or("write 1m or more")?;
+            limit("CPUQuota", format!("{:.1}%", cores * 100.0));
+        }
+        "cpu-shares" => drop(limit(
+            "CPUWeight",
+            (u64::from(number::<u32>(value)?) * 100 / 1024).clamp(1, 10_000).to_string(),
+        )),
+        "oom-score-adj" => {
+            app.oom_score_adj = Some(
+                Some(number(value)?)
+                    .filter(|score| (-1000..=1000).contains(score))
+                    .ok_or("write -1000 to 1000")?,
+            )
+        }
+        "caps-retain" => app.retained.get_or_insert_default().extend(capabilities(value)?),
+        "caps-remove" => app.removed.extend(capabilities(value)?),
+        "seccomp" => app.filter = Some(Filter::parse(value)?),
+        "annotation" if !value.starts_with(NOTIFIES) => pair(value, &mut app.user_annotations)?,
+        "annotation" => pair(value, &mut app.annotations)?,
+        "user-annotation" => pair(value, &mut app.user_annotations)?,
+        _ => pair(value, &mut app.user_labels)?,
+    }
+    Ok(())
+}
+
+fn volume(text: &str, flags: &mut PodFlags) -> Result<(), String> {
+    let (name, fields) = text.split_once(',').unwrap_or((text, ""));
+    let (mut volume, mut kind, mut is_recursive) =
+        (Volume { mode: 0o755, ..Volume::default() }, "", None);
+    let mut has_owner = false;
+    for field in fields.split(',').filter(|field| !field.is_empty()) {
+        let (key, value) = field.split_once('=').unwrap_or((field, ""));
+        has_owner |= ["mode", "uid", "gid"].contains(&key);
+        match key {
+            "kind" => kind = value,
+            "source" => {
+                volume.source = Some(
+                    absolute(value).map_err(|_| "source for host volume must be absolute path")?,
+                )
+            }
+            "readOnly" => volume.is_read_only = truth(value)?,
+            "recursive" => is_recursive = Some(truth(value)?),
+            "mode" => {
+                volume.mode = u32::from_str_radix(value, 8)
+                    .ok()
+                    .filter(|mode| *mode <= 0o7777)
+                    .ok_or("write a mode such as 0755")?
+            }
+            "uid" => volume.uid = number(value)?,
+            "gid" => volume.gid = number(value)?,
+            _ => return Err(format!("unknown volume parameter {key:?}")),
+        }
+    }
+    match (kind, &volume.source) {
+        ("host", Some(_)) if has_owner => {
+            Err("only an empty volume has `mode`, `uid` and `gid`".to_owned())
+        }
+        ("host", Some(_)) | ("empty", None) => {
+            match flags.volumes.insert(plain(name)?, (volume.clone(), is_recursive)) {
+                Some(other) if other != (volume, is_recursive) => {
+                    Err("another volume has this name".to_owned())
+                }
+                Some(_) | None => Ok(()),
+            }
+        }
+        _ => Err("write `kind=host,source=PATH` or `kind=empty`".to_owned()),
+    }
+}
+
+fn mount(text: &str, mounts: &mut BTreeMap<PathBuf, String>) -> Result<(), String> {
+    let field = |key| text.split(',').find_map(|field| field.strip_prefix(key));
+    let (name, target) = field("volume=")
+        .zip(field("target="))
+        .filter(|_| text.split(',').count() == 2)
+        .ok_or("write `volume=NAME,target=PATH`")?;
+    let target = absolute(target)?;
+    if target.parent().is_none() || target.components().any(|part| part == Component::ParentDir) {
+        return Err("the target must be below `/`".to_owned());
+    }
+    mounts.insert(target, name.to_owned());
+    Ok(())
+}
+
+fn port(text: &str) -> Result<Port, String> {
+    let (name, address, of_host) = match text.split(':').collect::<Vec<_>>()[..] {
+        [name, port] => (name, Ipv4Addr::UNSPECIFIED, port),
+        [name, address, port] => {
+            (name, address.parse().map_err(|_| format!("`{address}` is no address of IPv4"))?, port)
+        }
+        _ => return Err("write NAME:PORT or NAME:ADDRESS:PORT".to_owned()),
+    };
+    let parse = |text| number::<std::num::NonZeroU16>(text).map(Into::into);
+    match name.split_once('-') {
+        Some((of_pod, protocol @ ("tcp" | "udp"))) => Ok(Port {
+            is_udp: protocol == "udp",
+            of_pod: parse(of_pod)?,
+            address,
+            of_host: parse(of_host)?,
+        }),
+        _ => Err(format!(
+            "port name {name:?} could not be found in any apps; those of OCI images are like `80-tcp`"
+        )),
+    }
+}
+
+fn variables(path: &Path) -> Result<BTreeMap<String, String>, String> {
+    let text =
+        files::read_text(path).map_err(|failure| failure.to_string())?.ok_or("no such file")?;
+    match env_file::first_bad_line(text.as_bytes()) {
+        Some(line) => Err(format!("line {line} is not NAME=VALUE")),
+        None => Ok(env_file::parse(text.as_bytes())),
+    }
+}
+
+fn inherited() -> BTreeMap<String, String> {
+    let mut all = environment::with_prefix("");
+    // These mean this process; the stage1 decides about them.
+    all.retain(|name, _| {
+        !["NOTIFY_SOCKET", "WATCHDOG_PID", "LISTEN_PID", "LISTEN_FDS", "JOURNAL_STREAM"]
+            .contains(&&**name)
+    });
+    all
+}
+
+/// Parses a quantity as Kubernetes writes it.
+fn quantity(text: &str) -> Result<f64, String> {
+    let digits = text.trim_end_matches(char::is_alphabetic);
+    let factor = match &text[digits.len()..] {
+        "m" => 1e-3,
+        "" => 1.0,
+        "k" | "K" => 1e3,
+        "M" => 1e6,
+        "G" => 1e9,
+        "T" => 1e12,
+        "Ki" => 1024.0,
+        "Mi" => 1024_f64.powi(2),
+        "Gi" => 1024_f64.powi(3),
+        "Ti" => 1024_f64.powi(4),
+        unit => return Err(format!("`{unit}` is none of the units m, K, M, G, T, Ki, Mi, Gi, Ti")),
+    };
+    Some(number::<f64>(digits)? * factor)
+        .filter(|value| *value < 1e18)
+        .ok_or_else(|| "it is too large".to_owned())
+}
+
+fn pair(text: &str, map: &mut BTreeMap<String, String>) -> Result<(), String> {
+    let (name, value) =
+        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write NAME=VALUE")?;
+    map.insert(name.to_owned(), value.to_owned());
+    Ok(())
+}
+
+fn plain(name: &str) -> Result<String, String> {
+    let is_part = |part: &str| {
+        !part.is_empty()
+            && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
+    };
+    if name.len() > 128 || !name.split('-').all(is_part) {
+        return Err(
+            "ACName must contain only lower case alphanumeric characters plus \"-\"".to_owned()
+        );
+    }
+    Ok(name.to_owned())
+}
+
+fn word(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.contains(char::is_whitespace) {
+        Err("write one word".to_owned())
+    } else {
+        Ok(text.to_owned())
+    }
+}
+
+fn address(text: &str) -> Result<String, String> {
+    text.parse::<IpAddr>()
+        .map(|_| text.to_owned())
+        .map_err(|_| format!("`{text}` is no IP address"))
+}
+
+fn absolute(path: &str) -> Result<PathBuf, String> {
+    if path.starts_with('/') {
+        Ok(path.into())
+    } else {
+        Err(format!("`{path}` is no absolute path"))
+    }
+}
+
+fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("`{text}` is not a valid number"))
+}
+
+fn truth(text: &str) -> Result<bool, String> {
+    match &*text.to_lowercase() {
+        "true" | "t" | "1" => Ok(true),
+        "false" | "f" | "0" => Ok(false),
+        _ => Err(format!("`{text}` is neither `true` nor `false`")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::{OF_APP, OF_POD};
+    use crate::cli::rkt::flags_of;
+
+    #[test]
+    fn flags_and_arguments_belong_to_the_image_before_them() {
+        let line = "--volume v,kind=empty a --exec x --memory=64Mi -- --help -- --net --- \
+            b --cpu 250m --mount target=/v,volume=v --net=host --readonly-rootfs=true --- c -- z";
+        let flags = flags_of(line).unwrap();
+        let [a, b, c] = &flags.apps[..] else { panic!("{flags:?}") };
+        assert_eq!(
+            (a.arguments.join(" "), &*a.limits["MemoryMax"], a.mounts.len()),
+            ("--help -- --net".to_owned(), "67108864", 0)
+        );
+        assert_eq!(
+            (&*b.limits["CPUQuota"], b.mounts.len(), b.is_read_only, &b.exec),
+            ("25.0%", 1, true, &None)
+        );
+        assert_eq!(
+            (&c.arguments[..], flags.network.as_deref()),
+            (&["z".to_owned()][..], Some("host"))
+        );
+    }
+
+    #[test]
+    fn setting_that_would_have_no_effect_is_refused() {
+        for (line, why) in [
+            ("--stage1-from-dir=stage1-fly.aci a --memory=1G", "fly has no limits"),
+            ("--stage1-name=example.com/stage1-kvm a", "only stage1-coreos and stage1-fly"),
+            ("--private-users a", "is not supported"),
+            ("--net=host --net=default a", "one network"),
+            ("a --memory=512m", "the least limit"),
+            ("a --caps-retain=CAP_ALL", "no capability"),
+            ("a --seccomp=mode=retain,read", "mode=remove"),
+            ("--volume=v,kind=host,source=/a,readonly=true a", "unknown volume parameter"),
+            ("--set-env=secret a", "invalid argument \"…\""),
+        ] {
+            let failure = flags_of(line).unwrap_err().to_string();
+            assert!(failure.contains(why), "{line}: {failure}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), cases: 300, ..Default::default() })]
+
+        #[test]
+        fn any_value_is_taken_or_refused_by_its_flag(
+            row in prop::sample::select([OF_POD, OF_APP].concat()),
+            value in "(kind=|mode=|80-tcp|target=/|[aé1.,:=-]|Mi|1e99){1,5}",
+        ) {
+            if let Err(failure) = flags_of(&format!("a --{}={value}", row.0)) {
+                prop_assert!(failure.to_string().contains(row.0), "{failure}");
+            }
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! The command lines of `rkt` and `toolbox`.
+//!
+//! ```text
+//!   rkt ─┬─▶ run ─▶ flags   run, prepare, run-prepared, enter
+//!        ├─▶ pods           list, status, stop, rm, gc
+//!        └─▶ images         fetch, image …, trust
+//! ```
+//!
+//! **Not here:** the work, which `image` and `pod` do.
+
+mod flags;
+mod images;
+mod pods;
+pub mod rkt;
+mod run;
+mod show;
+pub mod toolbox;

@@ -1,0 +1,202 @@
+//! Settings of all commands, and the files of the configuration folders.
+
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use crate::error::{Result, failure};
+use crate::files;
+use crate::image::reference::{HUB, host_of};
+
+/// Check that `--insecure-options` turns off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Insecure {
+    Image,
+    Tls,
+    Http,
+    Capabilities,
+    Paths,
+    Seccomp,
+}
+
+impl Insecure {
+    /// Parses a list with commas.
+    pub(crate) fn parse(list: &str) -> Result<Vec<Self>, String> {
+        const ALL: [Insecure; 6] = {
+            use Insecure::{Capabilities, Http, Image, Paths, Seccomp, Tls};
+            [Image, Tls, Http, Capabilities, Paths, Seccomp]
+        };
+        let mut checks = Vec::new();
+        for word in list.split(',') {
+            checks.extend(match &*word.trim().to_lowercase() {
+                // These two name checks that do not exist here.
+                "" | "none" | "ondisk" | "pubkey" => &[],
+                "image" => &ALL[..1],
+                "tls" => &ALL[1..2],
+                "http" => &ALL[2..3],
+                "capabilities" => &ALL[3..4],
+                "paths" => &ALL[4..5],
+                "seccomp" => &ALL[5..],
+                "all-fetch" => &ALL[..3],
+                "all-run" => &ALL[3..],
+                "all" => &ALL[..],
+                _ => return Err(format!("unknown option `{word}`")),
+            });
+        }
+        Ok(checks)
+    }
+}
+
+/// Global flags.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Config {
+    /// Data directory.
+    pub(crate) dir: PathBuf,
+    /// Configuration folders. Later ones win.
+    pub(crate) folders: Vec<PathBuf>,
+    /// Docker's configuration folder, whose mirrors and authorities count too.
+    pub(crate) docker: PathBuf,
+    pub(crate) insecure: Vec<Insecure>,
+    /// `true` if the TLS certificate of a registry is proof enough of its images.
+    pub(crate) trusts_https: bool,
+}
+
+/// User and password for a registry.
+#[derive(Clone, Deserialize)]
+pub(crate) struct Credentials {
+    pub(crate) user: String,
+    pub(crate) password: String,
+}
+
+/// File of `auth.d` or `mirrors.d`.
+#[derive(Deserialize)]
+struct Entry {
+    registries: Vec<String>,
+    credentials: Option<Credentials>,
+    mirrors: Option<Vec<String>>,
+}
+
+impl Config {
+    pub(crate) fn allows(&self, check: Insecure) -> bool {
+        self.insecure.contains(&check)
+    }
+
+    pub(crate) fn credentials(&self, host: &str) -> Result<Option<Credentials>> {
+        self.setting("auth.d", "dockerAuth", host, |entry| entry.credentials)
+    }
+
+    /// Returns the URLs of the servers that are asked before a registry.
+    pub(crate) fn mirrors(&self, host: &str) -> Result<Vec<String>> {
+        #[derive(Deserialize)]
+        struct Daemon {
+            #[serde(default, rename = "registry-mirrors")]
+            mirrors: Vec<String>,
+        }
+        let own = self.setting("mirrors.d", "mirrors", host, |entry| entry.mirrors)?;
+        if own.is_some() || host != HUB {
+            return Ok(own.unwrap_or_default());
+        }
+        let path = self.docker.join("daemon.json");
+        // Docker takes an empty file.
+        if files::read_text(&path)?.is_none_or(|text| text.trim().is_empty()) {
+            return Ok(Vec::new());
+        }
+        Ok(files::read_json::<Daemon>(&path)?.map(|daemon| daemon.mirrors).unwrap_or_default())
+    }
+
+    /// Returns the file with the authority of a registry.
+    pub(crate) fn authority(&self, host: &str) -> Option<PathBuf> {
+        let folders = self.folders.iter().rev().chain([&self.docker]);
+        folders
+            .map(|folder| folder.join("certs.d").join(host).join("ca.crt"))
+            .find(|file| file.exists())
+    }
+
+    fn setting<T>(
+        &self,
+        folder: &str,
+        kind: &str,
+        host: &str,
+        field: fn(Entry) -> Option<T>,
+    ) -> Result<Option<T>> {
+        let mut found = None;
+        for base in &self.folders {
+            let paths = files::list(&base.join(folder))?;
+            for path in
+                paths.iter().filter(|path| path.extension().is_some_and(|end| end == "json"))
+            {
+                let Some(entry) = read(path, kind)? else { continue };
+                if entry.registries.iter().any(|name| host_of(name) == host) {
+                    let lacks = || failure!("`{}` lacks the setting of its kind", path.display());
+                    found = Some(field(entry).ok_or_else(lacks)?);
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Reads a file of a kind. The kind `auth` is for servers of ACI images, and is passed over.
+fn read(path: &Path, kind: &str) -> Result<Option<Entry>> {
+    let Some(value) = files::read_json::<serde_json::Value>(path)? else { return Ok(None) };
+    match value["rktKind"].as_str() {
+        Some("auth") => Ok(None),
+        // The message of the parser could quote a password.
+        Some(found) if found == kind => serde_json::from_value(value).map_err(|_| {
+            failure!("`{}` does not have the fields of the kind `{kind}`", path.display())
+        }),
+        _ => Err(failure!("`{}` must have `\"rktKind\": \"{kind}\"`", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(files: &[(&str, &str)]) -> (tempfile::TempDir, Config) {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = dir.path().join(name);
+            files::make_folder(path.parent().unwrap(), 0o700).unwrap();
+            files::write(&path, text).unwrap();
+        }
+        let folders = ["system", "local"].map(|name| dir.path().join(name)).into();
+        let config = Config { folders, docker: dir.path().join("docker"), ..Config::default() };
+        (dir, config)
+    }
+
+    fn auth(registry: &str, password: &str) -> String {
+        format!(
+            r#"{{"rktKind":"dockerAuth","registries":["{registry}"],"credentials":{{"user":"ann","password":{password}}}}}"#
+        )
+    }
+
+    #[test]
+    fn later_password_wins_under_any_name_of_the_hub() {
+        let (_dir, config) = config(&[
+            ("system/auth.d/a.json", &auth("docker.io", "\"old\"")),
+            (
+                "local/auth.d/a.json",
+                &format!("\u{feff}{}", auth("https://index.docker.io/v1/", "\"new\"")),
+            ),
+            ("local/auth.d/b.json", r#"{"rktKind":"auth"}"#),
+        ]);
+        assert_eq!(config.credentials(HUB).unwrap().unwrap().password, "new");
+        assert!(config.credentials("example.com").unwrap().is_none());
+    }
+
+    #[test]
+    fn message_about_a_file_has_no_password() {
+        let (_dir, config) = config(&[("local/auth.d/a.json", &auth("a.example", "271828"))]);
+        let message = config.credentials("a.example").err().unwrap().to_string();
+        assert!(message.contains("a.json") && !message.contains("271828"), "{message}");
+    }
+
+    #[test]
+    fn mirrors_of_docker_are_for_the_hub_only() {
+        let (_dir, config) =
+            config(&[("docker/daemon.json", r#"{"registry-mirrors":["http://m"]}"#)]);
+        assert_eq!(config.mirrors(HUB).unwrap(), ["http://m"]);
+        assert!(config.mirrors("example.com").unwrap().is_empty());
+    }
+}

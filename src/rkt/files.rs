@@ -1,0 +1,141 @@
+//! Files: documents, listings, paths within an image, and locks.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags, ResolveFlags, Timespec};
+use rustix::io::Errno;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use crate::error::{Cannot as _, Result, failure};
+use base::file_error::failed;
+
+/// Longest manifest, config or key. Registries refuse longer manifests.
+pub(crate) const DOCUMENT_BYTES_MAX: usize = 4 << 20;
+
+/// Reads a document.
+pub(crate) fn read_all(file: impl io::Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > DOCUMENT_BYTES_MAX {
+        return Err(io::Error::other("it has more than 4 MiB"));
+    }
+    Ok(bytes)
+}
+
+/// Reads a document. Returns `None` if it does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>> {
+    match File::open(path).and_then(read_all) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        bytes => Ok(Some(bytes.map_err(failed("read", path))?)),
+    }
+}
+
+/// Reads a text in any usual encoding. Returns `None` if it does not exist.
+pub(crate) fn read_text(path: &Path) -> Result<Option<String>> {
+    let text = read(path)?.map(|bytes| base::text::decode(&bytes)).transpose();
+    text.cannot(format_args!("read `{}`", path.display()))
+}
+
+/// Reads JSON. Returns `None` if the file does not exist.
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let value = read_text(path)?.map(|text| serde_json::from_str(&text)).transpose();
+    value.cannot(format_args!("read `{}`", path.display()))
+}
+
+/// Writes a file that appears whole, without the wait for the disk.
+pub(crate) fn write(path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+    let new = path.with_added_extension(format!("{}.new", std::process::id()));
+    Ok(fs::write(&new, bytes)
+        .and_then(|()| fs::rename(&new, path))
+        .map_err(failed("write", path))?)
+}
+
+/// Returns the sorted entries of a folder; none if it does not exist.
+pub(crate) fn list(folder: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(failed("read", folder))?,
+    };
+    let paths: io::Result<Vec<_>> = entries.map(|entry| Ok(entry?.path())).collect();
+    let mut paths = paths.map_err(failed("read", folder))?;
+    paths.sort();
+    Ok(paths)
+}
+
+/// Returns the last part of a path.
+pub(crate) fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Creates a folder and its parents.
+pub(crate) fn make_folder(path: &Path, mode: u32) -> Result<()> {
+    Ok(DirBuilder::new().recursive(true).mode(mode).create(path).map_err(failed("create", path))?)
+}
+
+/// Removes a file or a tree, if it exists.
+pub(crate) fn remove(path: &Path) -> Result<()> {
+    let removed = match path.symlink_metadata() {
+        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        Ok(_) | Err(_) => fs::remove_file(path),
+    };
+    match removed {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => Ok(removed.map_err(failed("remove", path))?),
+    }
+}
+
+/// Opens a path as a process would whose root is `root`.
+pub(crate) fn open_within(root: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, Errno> {
+    /// The kernel asks for another attempt if anything is renamed or mounted while it follows `..`.
+    const ATTEMPTS: usize = 100;
+    let (path, resolve) =
+        (Path::new("/").join(path), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS);
+    let open = || rustix::fs::openat2(root, &path, flags | OFlags::CLOEXEC, Mode::empty(), resolve);
+    std::iter::repeat_with(open)
+        .take(ATTEMPTS)
+        .find(|opened| !matches!(opened, Err(Errno::AGAIN)))
+        .unwrap_or(Err(Errno::AGAIN))
+}
+
+/// Returns a path for the calls that take no folder.
+pub(crate) fn path_of(folder: &OwnedFd, name: impl AsRef<Path>) -> PathBuf {
+    Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name)
+}
+
+/// Kind of a lock.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Access {
+    Shared,
+    Exclusive,
+}
+
+/// Locks a file or a folder until the result is dropped or this process ends.
+pub(crate) fn lock(path: &Path, access: Access, limit: Duration) -> Result<File> {
+    let file = File::open(path).map_err(failed("open", path))?;
+    let (start, mut pause) = (Instant::now(), 1_000_000);
+    loop {
+        let locked = match access {
+            Access::Shared => file.try_lock_shared(),
+            Access::Exclusive => file.try_lock(),
+        };
+        match locked {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(failed("lock", path)(error).into()),
+            Err(TryLockError::WouldBlock) if start.elapsed() >= limit => {
+                let (path, limit) = (path.display(), limit.as_secs());
+                return Err(failure!("another rkt has used `{path}` for more than {limit} s"));
+            }
+            Err(TryLockError::WouldBlock) => {
+                let _interrupted =
+                    rustix::thread::nanosleep(&Timespec { tv_sec: 0, tv_nsec: pause });
+                pause = (2 * pause).min(50_000_000);
+            }
+        }
+    }
+}

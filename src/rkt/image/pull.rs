@@ -1,0 +1,286 @@
+//! Fetches an image from a registry or its mirrors.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::fs::OpenOptions;
+use std::io::{self, Seek as _, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use tokio::time::{Instant, interval_at, sleep, timeout};
+
+use super::cosign;
+use super::oci::{self, Descriptor, Digest, Manifest, Settings};
+use super::reference::{Reference, host_of};
+use super::registry::{Registry, STALL};
+use super::room::Room;
+use super::store::{Image, Store};
+use super::trust::Keys;
+use crate::config::{Config, Insecure};
+use crate::error::{Cannot as _, Failure, Result, failure};
+use crate::files;
+use base::cli::output::Output;
+use base::file_error::failed;
+use base::http::proxy::Proxies;
+use base::http::web::{WebClient, WebError};
+use base::net::Net;
+use base::net::tls::{Authorities, ClientTls, ClientTlsOptions};
+use base::sha256::Sha256;
+use base::tasks::blocking;
+
+/// Layers that are fetched or unpacked at once.
+const PARALLEL: usize = 4;
+/// Attempts in a row that may bring no byte of a layer, and the time between them.
+const ATTEMPTS: u32 = 3;
+const PAUSE: Duration = Duration::from_secs(1);
+/// Indexes may point to indexes.
+const DEPTH_MAX: usize = 4;
+/// Time between two reports of progress on a terminal, and their number for each line in a log.
+const TICK: Duration = Duration::from_millis(200);
+const TICKS_PER_LINE: u64 = 50;
+
+/// Everything that a pull needs.
+pub(crate) struct Puller<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) store: &'a Store,
+    pub(crate) net: Arc<dyn Net>,
+    pub(crate) proxies: Proxies,
+}
+
+/// End of an attempt to download.
+enum Break {
+    /// The next attempt may go on from here.
+    Passing(Failure),
+    Final(Failure),
+}
+
+impl Puller<'_> {
+    pub(crate) async fn pull(
+        &self,
+        name: &Reference,
+        keys: &Keys,
+        output: &mut Output,
+    ) -> Result<Image> {
+        let needs_tls =
+            keys.is_empty() && name.digest.is_none() && !self.config.allows(Insecure::Image);
+        for mirror in self.config.mirrors(&name.host)? {
+            let server = if mirror.contains("://") { mirror } else { format!("https://{mirror}") };
+            let registry = self.registry(server.trim_end_matches('/'), name)?;
+            let pulled = if needs_tls && !server.starts_with("https:") {
+                Err(failure!("`--trust-keys-from-https` trusts no server without TLS"))
+            } else {
+                self.pull_from(&registry, name, keys, output).await
+            };
+            match pulled {
+                Ok(image) => return Ok(image),
+                Err(failure) => {
+                    output.complain(failure.within(format_args!("mirror {}", registry.name())))
+                }
+            }
+        }
+        let mut registry = self.registry(&format!("https://{}", name.host), name)?;
+        if self.config.allows(Insecure::Http) && !registry.answers().await {
+            let plain = self.registry(&format!("http://{}", name.host), name)?;
+            registry = if plain.answers().await { plain } else { registry };
+        }
+        let pulled = self.pull_from(&registry, name, keys, output).await;
+        pulled.map_err(|failure| failure.within(format_args!("cannot fetch `{name}`")))
+    }
+
+    fn registry(&self, server: &str, name: &Reference) -> Result<Registry> {
+        let host = host_of(server);
+        let authorities = match self.config.authority(&host) {
+            _ if self.config.allows(Insecure::Tls) => Authorities::Anybody,
+            Some(file) => Authorities::SystemAnd(file),
+            None => Authorities::System,
+        };
+        let tls = ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
+        let web = WebClient::new(self.net.clone(), super::USER_AGENT);
+        Ok(Registry {
+            web: web.with_proxies(self.proxies.clone()).with_tls(tls),
+            server: server.to_owned(),
+            repository: name.repository.clone(),
+            credentials: self.config.credentials(&host)?,
+            authorization: RefCell::default(),
+            challenge: OnceCell::new(),
+        })
+    }
+
+    async fn pull_from(
+        &self,
+        registry: &Registry,
+        name: &Reference,
+        keys: &Keys,
+        output: &mut Output,
+    ) -> Result<Image> {
+        let bytes = registry.document(&format!("manifests/{}", name.version())).await?;
+        let mut bytes =
+            bytes.ok_or_else(|| failure!("{} has no such image or tag", registry.name()))?;
+        let mut digests = vec![Digest::of(&bytes)];
+        name.digest.map_or(Ok(()), |digest| digest.expect(digests[0]))?;
+        let mut manifest: Manifest = oci::parse(&bytes, "manifest")?;
+        while let Some(digest) = manifest.for_this_machine()?.filter(|_| digests.len() < DEPTH_MAX)
+        {
+            bytes = registry.by_digest("manifests", digest).await?;
+            manifest = oci::parse(&bytes, "manifest")?;
+            digests.push(digest);
+        }
+        let signer =
+            if keys.is_empty() { None } else { cosign::signer(registry, keys, &digests).await? };
+        if !keys.admit(signer.as_deref()) {
+            return Err(keys.refusal(name));
+        }
+        let config = registry.by_digest("blobs", manifest.checked_config()?.digest).await?;
+        Settings::parse(&config)?;
+        self.layers(registry, name, &manifest.layers, output).await?;
+        self.store.add(name, (&bytes, &config), digests[0], signer)
+    }
+
+    async fn layers(
+        &self,
+        registry: &Registry,
+        name: &Reference,
+        layers: &[Descriptor],
+        output: &mut Output,
+    ) -> Result<()> {
+        let mut missing: Vec<_> =
+            layers.iter().filter(|layer| !self.store.has_layer(layer.digest)).collect();
+        // The longest one takes longest.
+        missing.sort_by_key(|layer| (std::cmp::Reverse(layer.size), layer.digest));
+        missing.dedup_by_key(|layer| layer.digest);
+        let total = missing.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
+        let (done, failure) = (Cell::new(0), RefCell::new(None));
+        // After a failure, the layers that have begun come to their end, so that none stays half-done.
+        let all = stream::iter(missing).for_each_concurrent(PARALLEL, async |layer| {
+            if failure.borrow().is_none()
+                && let Err(why) = self.layer(registry, layer, &done).await
+            {
+                failure
+                    .borrow_mut()
+                    .get_or_insert(why.within(format_args!("layer {}", layer.digest.short())));
+            }
+        });
+        let report = async {
+            let mut ticks = interval_at(Instant::now() + TICK, TICK);
+            for count in 1.. {
+                ticks.tick().await;
+                let text = format!("{name}: {} of {} MiB", done.get() >> 20, total >> 20);
+                if count % TICKS_PER_LINE == 0 && !io::IsTerminal::is_terminal(&io::stderr()) {
+                    output.complain(&text);
+                }
+                output.progress(text);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = all => {}
+            () = report => {}
+        }
+        output.progress("");
+        failure.take().map_or(Ok(()), Err)
+    }
+
+    async fn layer(&self, registry: &Registry, layer: &Descriptor, done: &Cell<u64>) -> Result<()> {
+        let (store, digest) = (self.store.clone(), layer.digest);
+        let Some(claim) = blocking(move || store.claim(digest)).await? else { return Ok(()) };
+        let path = claim.blob();
+        let file = OpenOptions::new().read(true).append(true).create(true).open(&path);
+        let mut part = Part {
+            file: file.map_err(failed("open", &path))?,
+            hash: Sha256::default(),
+            bytes: 0,
+            done,
+        };
+        part.bytes = io::copy(&mut part.file, &mut part.hash).map_err(failed("read", &path))?;
+        done.set(done.get() + part.bytes);
+        let mut is_resumed = part.bytes > 0;
+        loop {
+            if let Err(why) = part.fill(registry, layer).await {
+                return Err(match why {
+                    Break::Passing(failure) => failure,
+                    Break::Final(failure) => files::remove(&path).err().unwrap_or(failure),
+                });
+            }
+            let checked = digest.expect(Digest(part.hash.clone().finalize()));
+            // A loss of power may have damaged the earlier part.
+            if checked.is_err() && std::mem::take(&mut is_resumed) {
+                part.empty()?;
+                continue;
+            }
+            return blocking(move || claim.finish(checked)).await;
+        }
+    }
+}
+
+/// Download of a layer.
+struct Part<'a> {
+    file: std::fs::File,
+    hash: Sha256,
+    bytes: u64,
+    /// Bytes of all layers.
+    done: &'a Cell<u64>,
+}
+
+impl Part<'_> {
+    fn empty(&mut self) -> Result<()> {
+        self.done.set(self.done.get() - self.bytes);
+        (self.hash, self.bytes) = (Sha256::default(), 0);
+        self.file.set_len(0).and_then(|()| self.file.rewind()).cannot("empty its file")
+    }
+
+    async fn fill(&mut self, registry: &Registry, layer: &Descriptor) -> Result<(), Break> {
+        let (mut attempts, mut most) = (0, self.bytes);
+        while self.bytes < layer.size {
+            match self.attempt(registry, layer).await {
+                Ok(()) => {}
+                Err(Break::Passing(failure)) => {
+                    attempts = if self.bytes > most { 1 } else { attempts + 1 };
+                    most = most.max(self.bytes);
+                    if attempts == ATTEMPTS {
+                        return Err(Break::Passing(failure));
+                    }
+                    sleep(PAUSE).await;
+                }
+                Err(end) => return Err(end),
+            }
+        }
+        Ok(())
+    }
+
+    async fn attempt(&mut self, registry: &Registry, layer: &Descriptor) -> Result<(), Break> {
+        let mut room = Room::new(&self.file).map_err(Break::Final)?;
+        room.expect(layer.size - self.bytes).map_err(Break::Final)?;
+        let mut response = registry.blob(layer.digest, self.bytes).await.map_err(Break::Passing)?;
+        match response.status.as_u16() {
+            206 if self.bytes > 0 => {}
+            200 => self.empty().map_err(Break::Final)?,
+            401 | 408 | 429 | 500.. => {
+                return Err(Break::Passing(registry.refusal(response).await));
+            }
+            _ => return Err(Break::Final(registry.refusal(response).await)),
+        }
+        loop {
+            let chunk = timeout(STALL, response.chunk()).await;
+            let chunk = chunk.map_err(|_| Break::Passing(registry.stalled()))?;
+            let chunk = chunk
+                .map_err(|error| Break::Passing(WebError::of(&registry.server, error).into()))?;
+            let length = chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+            let Some(chunk) = chunk.filter(|_| self.bytes + length <= layer.size) else {
+                return match (length, self.bytes == layer.size) {
+                    (0, true) => Ok(()),
+                    (0, false) => Err(Break::Passing(failure!(
+                        "it ends after {} of {} bytes",
+                        self.bytes,
+                        layer.size
+                    ))),
+                    _ => Err(Break::Final(failure!("it has more than its {} bytes", layer.size))),
+                };
+            };
+            room.take(length).map_err(Break::Final)?;
+            self.file.write_all(&chunk).cannot("write it").map_err(Break::Final)?;
+            self.hash.update(&chunk);
+            self.bytes += length;
+            self.done.set(self.done.get() + length);
+        }
+    }
+}

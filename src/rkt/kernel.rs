@@ -1,0 +1,79 @@
+//! The calls of the kernel that no safe library has, and the start of programs.
+
+#![expect(unsafe_code, reason = "the seam to the kernel")]
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use rustix::process::{self, Signal};
+use rustix::thread::UnshareFlags;
+
+/// Returns a command. Unlike one of `Host::run`, it can replace this process or run as long as a pod.
+#[expect(clippy::disallowed_methods, reason = "the only place that starts programs")]
+pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
+    Command::new(program)
+}
+
+/// Moves this thread into new namespaces.
+pub(crate) fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
+    // SAFETY: only `FILES` could make descriptors of other threads invalid.
+    Ok(unsafe { rustix::thread::unshare_unsafe(namespaces - UnshareFlags::FILES) }?)
+}
+
+/// Makes a tree of mounts read-only.
+pub(crate) fn make_read_only(tree: BorrowedFd<'_>) -> io::Result<()> {
+    let change = libc::mount_attr {
+        attr_set: libc::MOUNT_ATTR_RDONLY,
+        attr_clr: 0,
+        propagation: 0,
+        userns_fd: 0,
+    };
+    let (tree, flags) = (tree.as_raw_fd(), libc::AT_EMPTY_PATH | libc::AT_RECURSIVE);
+    let size = size_of_val(&change);
+    // SAFETY: the kernel only reads the path and `size` bytes of `change`, which outlive the call.
+    let result = unsafe {
+        libc::syscall(libc::SYS_mount_setattr, tree, c"".as_ptr(), flags, &raw const change, size)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Has the kernel kill the program when this thread ends.
+pub(crate) fn end_with_this_thread(command: &mut Command) {
+    let parent = process::getpid();
+    let arrange = move || {
+        process::set_parent_process_death_signal(Some(Signal::KILL))?;
+        if process::getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::NotFound.into())
+        }
+    };
+    // SAFETY: the closure makes two system calls, and neither allocates nor locks.
+    unsafe { command.pre_exec(arrange) };
+}
+
+/// Ends this process by `SIGTERM`. For systemd that is a clean stop, and the exit code 143 is a failure.
+pub(crate) fn end_as_terminated() {
+    // SAFETY: the default action runs no code of this process.
+    unsafe { libc::signal(libc::SIGTERM, libc::SIG_DFL) };
+    process::kill_process(process::getpid(), Signal::TERM).ok();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+
+    use super::*;
+
+    #[test]
+    fn program_ends_with_the_thread_that_started_it() {
+        let mut sleep = command("sleep");
+        end_with_this_thread(sleep.arg("30"));
+        let mut child =
+            std::thread::scope(|scope| scope.spawn(|| sleep.spawn()).join()).unwrap().unwrap();
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
+    }
+}

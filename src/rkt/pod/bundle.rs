@@ -1,0 +1,116 @@
+//! The `config.json` of an app, in the format of the OCI runtime specification. Pure.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde_json::{Value, json};
+
+use super::App;
+use super::user::Identity;
+
+/// Process 1 of an app, and its path there. It passes signals on, which a process 1 without a handler would ignore.
+pub(super) const INIT: &str = "/usr/bin/tini-static";
+const INIT_INSIDE: &str = "/dev/init";
+
+/// Parts of the kernel's file systems that tell about the machine, or change it.
+const MASKED: &str = "/proc/acpi /proc/asound /proc/kcore /proc/keys /proc/latency_stats /proc/scsi \
+    /proc/sched_debug /proc/timer_list /sys/devices/virtual/powercap /sys/firmware";
+const READ_ONLY: &str = "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger";
+
+/// Path of the machine that an app sees.
+pub(super) struct Bind {
+    pub(super) source: PathBuf,
+    pub(super) is_read_only: bool,
+    pub(super) is_recursive: bool,
+}
+
+impl Bind {
+    pub(super) fn of(source: impl Into<PathBuf>) -> Self {
+        Self { source: source.into(), is_read_only: false, is_recursive: false }
+    }
+}
+
+/// The parts of an app that are known only at its start.
+pub(super) struct Bundle<'a> {
+    pub(super) app: &'a App,
+    pub(super) root: PathBuf,
+    pub(super) identity: Identity,
+    pub(super) environment: BTreeMap<String, String>,
+    pub(super) has_terminal: bool,
+    /// Files of the namespaces of the pod, by their kinds.
+    pub(super) namespaces: &'a [(&'static str, PathBuf)],
+    /// By their targets.
+    pub(super) binds: BTreeMap<PathBuf, Bind>,
+}
+
+impl Bundle<'_> {
+    pub(super) fn config(&self) -> Value {
+        let isolation = &self.app.isolation;
+        let own = ["pid", "mount", "cgroup"].map(|kind| json!({"type": kind}));
+        let shared = self.namespaces.iter().map(|(kind, path)| json!({"type": kind, "path": path}));
+        let mut linux = json!({"namespaces": shared.chain(own).collect::<Vec<_>>(), "rootfsPropagation": "rslave"});
+        if let Some(filter) = &isolation.filter {
+            linux["seccomp"] = filter.rules(&isolation.capabilities);
+        }
+        if isolation.masks_paths {
+            linux["maskedPaths"] = MASKED.split_ascii_whitespace().collect();
+            linux["readonlyPaths"] = READ_ONLY.split(' ').collect();
+        }
+        json!({
+            "ociVersion": "1.0.2",
+            "root": {"path": self.root, "readonly": self.app.is_read_only},
+            "process": self.process(),
+            "mounts": self.mounts(),
+            "linux": linux,
+        })
+    }
+
+    fn process(&self) -> Value {
+        let Identity { uid, gid, groups, .. } = &self.identity;
+        let all: Vec<_> =
+            self.app.isolation.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
+        // With `-p`, the app ends if crun is killed.
+        let init = [INIT_INSIDE, "-p", "SIGKILL", "--"].map(str::to_owned);
+        let mut process = json!({
+            "terminal": self.has_terminal,
+            "user": {"uid": uid, "gid": gid, "additionalGids": groups},
+            "args": ([&init[..], &self.app.command].concat()),
+            "env": self.environment.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(),
+            "cwd": self.app.working_dir,
+            // Another user than root loses them with `exec`.
+            "capabilities": {"bounding": all, "permitted": all, "effective": all},
+        });
+        if let Some(score) = self.app.oom_score_adj {
+            process["oomScoreAdj"] = score.into();
+        }
+        process
+    }
+
+    fn mounts(&self) -> Vec<Value> {
+        let mount = |target: &str, kind: &str, options: &str| json!({"destination": target, "type": kind, "source": kind, "options": options.split(',').collect::<Vec<_>>()});
+        let of_sys = if self.app.isolation.masks_paths {
+            "nosuid,noexec,nodev,ro"
+        } else {
+            "nosuid,noexec,nodev"
+        };
+        let mut mounts = vec![
+            mount("/proc", "proc", "nosuid,noexec,nodev"),
+            mount("/dev", "tmpfs", "nosuid,mode=755,size=64m"),
+            mount("/dev/pts", "devpts", "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5"),
+            mount("/dev/mqueue", "mqueue", "nosuid,noexec,nodev"),
+            mount("/sys", "sysfs", of_sys),
+            mount("/sys/fs/cgroup", "cgroup2", of_sys),
+        ];
+        let init = Bind { is_read_only: true, ..Bind::of(INIT) };
+        for (target, bind) in self.binds.iter().chain([(&PathBuf::from(INIT_INSIDE), &init)]) {
+            let options = match (bind.is_recursive, bind.is_read_only) {
+                (true, true) => vec!["rbind", "ro", "rro"],
+                (true, false) => vec!["rbind"],
+                (false, true) => vec!["bind", "ro"],
+                (false, false) => vec!["bind"],
+            };
+            mounts.push(json!({"destination": target, "type": "bind", "source": bind.source, "options": options}));
+        }
+        mounts
+    }
+}

@@ -1,0 +1,136 @@
+//! The input of `ip` and `nft` for one address. Pure.
+
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use ipnet::Ipv4Net;
+
+use crate::pod::{Network, Pod, Port};
+
+pub(super) const LOOPBACK: &str = "link set lo up\n";
+
+/// Addresses for the pods of this machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Range {
+    pub(super) addresses: Ipv4Net,
+    /// Destinations that see the address of a pod.
+    pub(super) network: Ipv4Net,
+    pub(super) mtu: u32,
+}
+
+impl Range {
+    pub(super) const DEFAULT: Self = {
+        let network = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 28, 0), 24);
+        Self { addresses: network, network, mtu: 1500 }
+    };
+
+    pub(super) fn gateway(self) -> Ipv4Addr {
+        Ipv4Addr::from_bits(self.addresses.network().to_bits() + 1)
+    }
+}
+
+/// Link of one pod.
+#[derive(Debug, Clone)]
+pub(super) struct Link {
+    pub(super) address: Ipv4Addr,
+    pub(super) range: Range,
+}
+
+/// Returns the name on the machine. networkd leaves `veth*` alone.
+pub(super) fn link_name(address: Ipv4Addr) -> String {
+    format!("vethrk{:08x}", address.to_bits())
+}
+
+fn table(address: Ipv4Addr) -> String {
+    format!("rkt-{address}")
+}
+
+impl Link {
+    pub(super) fn on_machine(&self, namespace: &Path) -> String {
+        let (address, name, gateway) =
+            (self.address, link_name(self.address), self.range.gateway());
+        // With an address of its own, udev gives it no other one while the pod starts to use it.
+        let [a, b, c, d] = address.octets();
+        format!(
+            "link add {name} address 02:72:{a:02x}:{b:02x}:{c:02x}:{d:02x} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {}\n\
+             address add {gateway}/32 dev {name}\nlink set {name} up\nroute replace {address}/32 dev {name}\n",
+            namespace.display(),
+            mtu = self.range.mtu,
+        )
+    }
+
+    pub(super) fn in_pod(&self) -> String {
+        let (address, gateway) = (self.address, self.range.gateway());
+        format!(
+            "{LOOPBACK}address add {address}/32 dev eth0\nlink set eth0 up\n\
+             route add {gateway}/32 dev eth0\nroute add default via {gateway}\n"
+        )
+    }
+
+    /// Returns the rules. `drops` is set if iptables drops forwarded packets, as it does once Docker has started.
+    pub(super) fn rules(&self, pod: &Pod, drops: bool) -> String {
+        let (address, name, table) = (self.address, link_name(self.address), table(self.address));
+        let mut text = format!("add table ip {table}\n");
+        let mut chain = |chain: &str, hook: &str, rules: &[String]| {
+            let _ = writeln!(text, "add chain ip {table} {chain} {{ type {hook}; }}");
+            for rule in rules {
+                let _ = writeln!(text, "add rule ip {table} {chain} {rule}");
+            }
+        };
+        let guard = [
+            format!("iifname {name} ip saddr != {address} drop"),
+            format!("iifname {name} ip daddr 127.0.0.0/8 drop"),
+        ];
+        chain("guard", "filter hook prerouting priority -300", &guard);
+        let leaving = [
+            format!("ip saddr {address} ip daddr != {} masquerade", self.range.network),
+            format!("oifname {name} ip saddr 127.0.0.0/8 masquerade"),
+            format!("oifname {name} ip saddr {address} masquerade"),
+        ];
+        chain("leaving", "nat hook postrouting priority 100", &leaving);
+        if pod.network == Network::DefaultRestricted {
+            chain(
+                "restricted",
+                "filter hook forward priority 0",
+                &[format!("iifname {name} ct state new drop")],
+            );
+        }
+        let forwards: Vec<_> = pod.ports.iter().map(|port| self.forward(port)).collect();
+        if !forwards.is_empty() {
+            // A neighbour could send a packet for 127.0.0.1.
+            let outside: Vec<_> =
+                forwards.iter().map(|rule| format!("ip daddr != 127.0.0.0/8 {rule}")).collect();
+            chain("arriving", "nat hook prerouting priority -100", &outside);
+            chain("from-here", "nat hook output priority -100", &forwards);
+        }
+        for direction in ["iifname", "oifname"].into_iter().filter(|_| drops) {
+            let _ = writeln!(text, "add rule ip filter FORWARD {direction} {name} accept");
+        }
+        text
+    }
+
+    fn forward(&self, port: &Port) -> String {
+        let to = if port.address.is_unspecified() {
+            "fib daddr type local".to_owned()
+        } else {
+            format!("ip daddr {}", port.address)
+        };
+        let protocol = if port.is_udp { "udp" } else { "tcp" };
+        format!("{to} {protocol} dport {} dnat to {}:{}", port.of_host, self.address, port.of_pod)
+    }
+}
+
+/// Returns the removal of all rules of an address. `forward` lists the chain of iptables, with handles.
+pub(super) fn removal(address: Ipv4Addr, forward: &str) -> String {
+    let (table, name) = (table(address), link_name(address));
+    let mut text = format!("add table ip {table}\ndelete table ip {table}\n");
+    for (_, handle) in forward
+        .lines()
+        .filter(|rule| rule.contains(&name))
+        .filter_map(|rule| rule.rsplit_once("# handle "))
+    {
+        let _ = writeln!(text, "delete rule ip filter FORWARD handle {handle}");
+    }
+    text
+}
