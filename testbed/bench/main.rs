@@ -12,6 +12,7 @@ mod ignition;
 mod kubernetes;
 mod leaders;
 mod omahad;
+mod rkt;
 mod security;
 mod update;
 mod vulcand;
@@ -42,6 +43,8 @@ enum Benchmark {
     Confd(confd::Options),
     /// Many files and a large download by Ignition, and a first boot
     Ignition,
+    /// Starts, pulls and memory of rkt, compared with podman
+    Rkt,
     /// Speed and memory of the store, compared with etcd
     Etcd(etcd::Options),
     /// Effect of misbehaving clients on the latency of others and on memory
@@ -83,6 +86,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Cloudinit => cloudinit::run(),
         Benchmark::Confd(options) => confd::run(options),
         Benchmark::Ignition => ignition::run(),
+        Benchmark::Rkt => rkt::run(),
         Benchmark::Etcd(options) => etcd::run(options),
         Benchmark::Faults(options) => faults::run(options),
         Benchmark::Flannel(options) => flannel::run(options),

@@ -42,6 +42,13 @@ pub(crate) fn url() -> String {
     format!("http://{}:{PORT}", Net::host())
 }
 
+/// Returns the path of the registry's program.
+#[must_use]
+pub fn program() -> PathBuf {
+    PathBuf::from(std::env::var_os("COREBOX_PEERS").unwrap_or_default())
+        .join("registry/docker-registry")
+}
+
 /// Starts the registry, and pushes the image.
 pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
     let dir = lab.folder("registry")?;
@@ -50,8 +57,7 @@ pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
         "http": { "addr": format!("{}:{PORT}", Net::host()) },
         "storage": { "filesystem": { "rootdirectory": dir.join("data") } },
     });
-    let peers = std::env::var_os("COREBOX_PEERS").map(PathBuf::from).unwrap_or_default();
-    let mut running = Program::new(peers.join("registry/docker-registry"))
+    let mut running = Program::new(program())
         .arg("serve")
         .arg(write(&dir, "config.yml", &config)?)
         .inside(lab.id())

@@ -38,7 +38,7 @@ pub(super) fn start_containers(steps: &Steps, cluster: &mut Cluster, ids: &BTree
         let mirror = registry::daemon_json();
         on_each(cluster, |ssh| {
             ssh.run("! pgrep 'dockerd|containerd'").unwrap();
-            ssh.root(&format!("mkdir /etc/docker && echo '{mirror}' > /etc/docker/daemon.json"))
+            ssh.root(&format!("touch /run/flannel/shared && mkdir /etc/docker && echo '{mirror}' > /etc/docker/daemon.json"))
                 .unwrap();
         });
     });
@@ -114,7 +114,7 @@ pub(super) fn places(cluster: &Cluster) -> [String; 2] {
 }
 
 /// Returns the machines of both instances.
-fn hosts<'a>(cluster: &'a Cluster, ids: &BTreeMap<u8, String>) -> [&'a Ssh; 2] {
+pub(super) fn hosts<'a>(cluster: &'a Cluster, ids: &BTreeMap<u8, String>) -> [&'a Ssh; 2] {
     places(cluster).map(|id| {
         let (number, _) = ids.iter().find(|(_, own)| **own == id).unwrap();
         cluster.machine(*number).ssh()
@@ -170,6 +170,33 @@ pub(super) fn pages_are_served(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
         })
         .unwrap();
     }
+}
+
+/// A pod of rkt and a container on another machine fetch each other's page. A second pod takes too much memory.
+pub(super) fn meet_rkt(cluster: &Cluster, ids: &BTreeMap<u8, String>) {
+    let [one, two] = hosts(cluster, ids);
+    let on_one = |command: &str| one.run_within(&format!("sudo {command}"), BOOT).unwrap();
+    let (run, container) =
+        ("rkt run --insecure-options=image coreos/example", address(two, "pod-2"));
+    on_one(&format!(
+        "systemd-run --unit pod --service-type notify {run} --net=flannel --uuid-file-save=/run/pod"
+    ));
+    let pod = on_one("rkt status --uuid-file=/run/pod | sed -n 's/^networks=flannel:ip4=//p'");
+    let fetch = format!("docker exec pod-2 wget -q -O - http://{}/ | grep '{PAGE}'", pod.trim());
+    wait::until("the page of the pod", BOOT, || two.run_within(&fetch, CHANGE)).unwrap();
+    let fetch = format!("wget -q -O - http://{container}/");
+    assert!(on_one(&format!("rkt enter $(cat /run/pod) {fetch}")).contains(PAGE));
+    on_one("systemctl stop pod");
+    // This one has the default network.
+    let script = format!(
+        "{fetch}; busybox nslookup -type=a lab.service.cluster; exec busybox tail /dev/zero"
+    );
+    let printed =
+        on_one(&format!("{run} --memory=16Mi --exec=sh -- -c '{script}'; echo ended with $?"));
+    assert!(
+        [PAGE, "192.0.2.7", "ended with 137"].iter().all(|part| printed.contains(part)),
+        "{printed}"
+    );
 }
 
 /// Removes the units with containers.

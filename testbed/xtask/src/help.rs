@@ -166,6 +166,7 @@ failure says with which words here it is told again.",
   cargo xtask bench flannel [OPTIONS]  speed of the container network, and of its repairs
   cargo xtask bench fleet [OPTIONS]    time to start, list and move units; a thousand machines
   cargo xtask bench ignition           many files, a large download and a first boot by Ignition
+  cargo xtask bench rkt                starts, pulls and memory of rkt, compared with podman
   cargo xtask bench kubernetes         time of a real apiserver in the store, beside etcd
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines

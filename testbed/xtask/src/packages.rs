@@ -35,6 +35,8 @@ pub(crate) enum Need {
     Faults,
     /// Peers of Ignition: its programs, a server with TLS, and a measure of memory.
     Ignition,
+    /// The peer of rkt, and the programs that both call.
+    Podman,
     /// Downloads of Kubernetes. Those of the lab also need micromamba, which Debian does not have.
     Kubernetes,
     /// Package managers for the third-party etcd clients.
@@ -70,8 +72,10 @@ impl Need {
             Self::Nodes => &[
                 ("systemd-container", "/usr/bin/systemd-nspawn"),
                 ("erofs-utils", "/usr/bin/fsck.erofs"),
-                // Fills the registry.
+                // These fill the registries.
                 ("curl", "/usr/bin/curl"),
+                ("skopeo", "/usr/bin/skopeo"),
+                ("openssl", "/usr/bin/openssl"),
             ],
             Self::Image => &[
                 ("mmdebstrap", "/usr/bin/mmdebstrap"),
@@ -104,6 +108,11 @@ impl Need {
                 ("ignition", "/usr/bin/ignition-validate"),
                 ("openssl", "/usr/bin/openssl"),
                 ("time", "/usr/bin/time"),
+            ],
+            Self::Podman => &[
+                ("podman", "/usr/bin/podman"),
+                ("crun", "/usr/bin/crun"),
+                ("tini", "/usr/bin/tini-static"),
             ],
             Self::Kubernetes => &[("curl", "/usr/bin/curl")],
             Self::Clients => &[

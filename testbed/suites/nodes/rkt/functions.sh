@@ -1,0 +1,40 @@
+# Names and functions for the commands of testbed/golden/rkt*.txt.
+cd /run/w
+export LC_ALL=C
+I=docker://127.0.0.1:5000/lib/box
+V=docker://127.0.0.1:5000/lib/volume
+INS=--insecure-options=image,http
+RUN="rkt run $INS --stage1-path=stage1-fly.aci"
+POD="rkt run $INS"
+SH="$I --exec=/bin/sh -- -c"
+WEB="$I --exec=/bin/httpd -- -f -h /etc"
+
+# Waits until a command succeeds.
+await() {
+    local end=$((SECONDS + 60))
+    until "$@" > /dev/null 2>&1; do
+        ((SECONDS < end)) || { echo "still failing: $*"; return 1; }
+        sleep 0.02
+    done
+}
+
+fails() { ! "$@"; }
+
+# Starts a unit, and returns when it is ready.
+unit() {
+    systemd-run --quiet --unit "$1" --service-type notify --property KillMode=mixed --same-dir "${@:2}"
+}
+
+log() { journalctl --sync && journalctl --output cat --unit "$1"; }
+
+address() { rkt status --uuid-file="$1" | sed -n 's/^networks=.*=//p'; }
+
+# Prints all that pods have left behind.
+leftovers() {
+    grep -e /var/lib/rkt -e /run/rkt /proc/self/mountinfo
+    nft list ruleset | grep -e rkt- -e vethrk
+    await fails grep -q vethrk /proc/net/dev
+    await fails pgrep -f '^/dev/init|^/usr/bin/crun|^/bin/httpd'
+    find /var/lib/rkt/pods /run/rkt/pods /run/rkt/leases -mindepth 1 2> /dev/null
+    true
+}
