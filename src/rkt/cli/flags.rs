@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
 use clap::{Arg, ArgAction, ArgMatches};
 
 use super::rkt::{option, switch};
+use super::values::{
+    absolute, address, inherited, mount, number, pair, plain, port, quantity, variables, volume,
+    word,
+};
 use crate::error::{Result, failure};
-use crate::files;
 use crate::pod::isolation::{Filter, capabilities};
 use crate::pod::plan::{AppFlags, NOTIFIES, PodFlags};
-use crate::pod::{Port, Volume};
-use base::cli::environment;
-use base::env_file;
 
 /// Name, value and help of a flag. A switch has no value, and a flag without help is hidden.
 type Row = (&'static str, &'static str, &'static str);
@@ -200,7 +199,7 @@ fn of_pod(flags: &mut PodFlags, name: &str, value: &str) -> Result<(), String> {
         "hostname" => pod.hostname = if value.is_empty() { None } else { Some(word(value)?) },
         "dns" if ["host", "none"].contains(&value) => pod.dns.servers.push(value.to_owned()),
         "dns" => {
-            pod.dns.servers.extend(value.split(',').map(address).collect::<Result<Vec<_>, _>>()?)
+            pod.dns.servers.extend(value.split(',').map(address).collect::<Result<Vec<_>, _>>()?);
         }
         "dns-search" => pod.dns.search.extend(list().collect::<Result<Vec<_>, _>>()?),
         "dns-opt" => pod.dns.options.extend(list().collect::<Result<Vec<_>, _>>()?),
@@ -213,7 +212,7 @@ fn of_pod(flags: &mut PodFlags, name: &str, value: &str) -> Result<(), String> {
             }
         }
         "ipc" if ["", "auto", "private", "parent"].contains(&value) => {
-            pod.shares_ipc_with_host = value == "parent"
+            pod.shares_ipc_with_host = value == "parent";
         }
         "ipc" => return Err("write `private` or `parent`".to_owned()),
         "interactive" => pod.is_interactive = value == "true",
@@ -270,7 +269,7 @@ fn of_app(app: &mut AppFlags, name: &str, value: &str) -> Result<(), String> {
                 Some(number(value)?)
                     .filter(|score| (-1000..=1000).contains(score))
                     .ok_or("write -1000 to 1000")?,
-            )
+            );
         }
         "caps-retain" => app.retained.get_or_insert_default().extend(capabilities(value)?),
         "caps-remove" => app.removed.extend(capabilities(value)?),
@@ -281,180 +280,6 @@ fn of_app(app: &mut AppFlags, name: &str, value: &str) -> Result<(), String> {
         _ => pair(value, &mut app.user_labels)?,
     }
     Ok(())
-}
-
-fn volume(text: &str, flags: &mut PodFlags) -> Result<(), String> {
-    let (name, fields) = text.split_once(',').unwrap_or((text, ""));
-    let (mut volume, mut kind, mut is_recursive) =
-        (Volume { mode: 0o755, ..Volume::default() }, "", None);
-    let mut has_owner = false;
-    for field in fields.split(',').filter(|field| !field.is_empty()) {
-        let (key, value) = field.split_once('=').unwrap_or((field, ""));
-        has_owner |= ["mode", "uid", "gid"].contains(&key);
-        match key {
-            "kind" => kind = value,
-            "source" => {
-                volume.source = Some(
-                    absolute(value).map_err(|_| "source for host volume must be absolute path")?,
-                )
-            }
-            "readOnly" => volume.is_read_only = truth(value)?,
-            "recursive" => is_recursive = Some(truth(value)?),
-            "mode" => {
-                volume.mode = u32::from_str_radix(value, 8)
-                    .ok()
-                    .filter(|mode| *mode <= 0o7777)
-                    .ok_or("write a mode such as 0755")?
-            }
-            "uid" => volume.uid = number(value)?,
-            "gid" => volume.gid = number(value)?,
-            _ => return Err(format!("unknown volume parameter {key:?}")),
-        }
-    }
-    match (kind, &volume.source) {
-        ("host", Some(_)) if has_owner => {
-            Err("only an empty volume has `mode`, `uid` and `gid`".to_owned())
-        }
-        ("host", Some(_)) | ("empty", None) => {
-            match flags.volumes.insert(plain(name)?, (volume.clone(), is_recursive)) {
-                Some(other) if other != (volume, is_recursive) => {
-                    Err("another volume has this name".to_owned())
-                }
-                Some(_) | None => Ok(()),
-            }
-        }
-        _ => Err("write `kind=host,source=PATH` or `kind=empty`".to_owned()),
-    }
-}
-
-fn mount(text: &str, mounts: &mut BTreeMap<PathBuf, String>) -> Result<(), String> {
-    let field = |key| text.split(',').find_map(|field| field.strip_prefix(key));
-    let (name, target) = field("volume=")
-        .zip(field("target="))
-        .filter(|_| text.split(',').count() == 2)
-        .ok_or("write `volume=NAME,target=PATH`")?;
-    let target = absolute(target)?;
-    if target.parent().is_none() || target.components().any(|part| part == Component::ParentDir) {
-        return Err("the target must be below `/`".to_owned());
-    }
-    mounts.insert(target, name.to_owned());
-    Ok(())
-}
-
-fn port(text: &str) -> Result<Port, String> {
-    let (name, address, of_host) = match text.split(':').collect::<Vec<_>>()[..] {
-        [name, port] => (name, Ipv4Addr::UNSPECIFIED, port),
-        [name, address, port] => {
-            (name, address.parse().map_err(|_| format!("`{address}` is no address of IPv4"))?, port)
-        }
-        _ => return Err("write NAME:PORT or NAME:ADDRESS:PORT".to_owned()),
-    };
-    let parse = |text| number::<std::num::NonZeroU16>(text).map(Into::into);
-    match name.split_once('-') {
-        Some((of_pod, protocol @ ("tcp" | "udp"))) => Ok(Port {
-            is_udp: protocol == "udp",
-            of_pod: parse(of_pod)?,
-            address,
-            of_host: parse(of_host)?,
-        }),
-        _ => Err(format!(
-            "port name {name:?} could not be found in any apps; those of OCI images are like `80-tcp`"
-        )),
-    }
-}
-
-fn variables(path: &Path) -> Result<BTreeMap<String, String>, String> {
-    let text =
-        files::read_text(path).map_err(|failure| failure.to_string())?.ok_or("no such file")?;
-    match env_file::first_bad_line(text.as_bytes()) {
-        Some(line) => Err(format!("line {line} is not NAME=VALUE")),
-        None => Ok(env_file::parse(text.as_bytes())),
-    }
-}
-
-fn inherited() -> BTreeMap<String, String> {
-    let mut all = environment::with_prefix("");
-    // These mean this process; the stage1 decides about them.
-    all.retain(|name, _| {
-        !["NOTIFY_SOCKET", "WATCHDOG_PID", "LISTEN_PID", "LISTEN_FDS", "JOURNAL_STREAM"]
-            .contains(&&**name)
-    });
-    all
-}
-
-/// Parses a quantity as Kubernetes writes it.
-fn quantity(text: &str) -> Result<f64, String> {
-    let digits = text.trim_end_matches(char::is_alphabetic);
-    let factor = match &text[digits.len()..] {
-        "m" => 1e-3,
-        "" => 1.0,
-        "k" | "K" => 1e3,
-        "M" => 1e6,
-        "G" => 1e9,
-        "T" => 1e12,
-        "Ki" => 1024.0,
-        "Mi" => 1024_f64.powi(2),
-        "Gi" => 1024_f64.powi(3),
-        "Ti" => 1024_f64.powi(4),
-        unit => return Err(format!("`{unit}` is none of the units m, K, M, G, T, Ki, Mi, Gi, Ti")),
-    };
-    Some(number::<f64>(digits)? * factor)
-        .filter(|value| *value < 1e18)
-        .ok_or_else(|| "it is too large".to_owned())
-}
-
-fn pair(text: &str, map: &mut BTreeMap<String, String>) -> Result<(), String> {
-    let (name, value) =
-        text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write NAME=VALUE")?;
-    map.insert(name.to_owned(), value.to_owned());
-    Ok(())
-}
-
-fn plain(name: &str) -> Result<String, String> {
-    let is_part = |part: &str| {
-        !part.is_empty()
-            && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
-    };
-    if name.len() > 128 || !name.split('-').all(is_part) {
-        return Err(
-            "ACName must contain only lower case alphanumeric characters plus \"-\"".to_owned()
-        );
-    }
-    Ok(name.to_owned())
-}
-
-fn word(text: &str) -> Result<String, String> {
-    if text.is_empty() || text.contains(char::is_whitespace) {
-        Err("write one word".to_owned())
-    } else {
-        Ok(text.to_owned())
-    }
-}
-
-fn address(text: &str) -> Result<String, String> {
-    text.parse::<IpAddr>()
-        .map(|_| text.to_owned())
-        .map_err(|_| format!("`{text}` is no IP address"))
-}
-
-fn absolute(path: &str) -> Result<PathBuf, String> {
-    if path.starts_with('/') {
-        Ok(path.into())
-    } else {
-        Err(format!("`{path}` is no absolute path"))
-    }
-}
-
-fn number<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("`{text}` is not a valid number"))
-}
-
-fn truth(text: &str) -> Result<bool, String> {
-    match &*text.to_lowercase() {
-        "true" | "t" | "1" => Ok(true),
-        "false" | "f" | "0" => Ok(false),
-        _ => Err(format!("`{text}` is neither `true` nor `false`")),
-    }
 }
 
 #[cfg(test)]

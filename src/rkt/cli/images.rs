@@ -302,9 +302,8 @@ pub(super) fn trust(call: &mut Invocation<'_>) -> Result<()> {
         redacted(source),
         key.fingerprint
     ));
-    if !call.is_on("skip-fingerprint-review")
-        && !(call.config.trusts_https && source.starts_with("https://"))
-    {
+    let is_vouched = call.config.trusts_https && source.starts_with("https://");
+    if !is_vouched && !call.is_on("skip-fingerprint-review") {
         call.output.prompt("Are you sure you want to trust this key (yes/no)? ");
         let mut answer = String::new();
         io::stdin().lock().take(100).read_line(&mut answer).cannot("read the answer")?;

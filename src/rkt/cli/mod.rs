@@ -1,9 +1,9 @@
 //! The command lines of `rkt` and `toolbox`.
 //!
 //! ```text
-//!   rkt ─┬─▶ run ─▶ flags   run, prepare, run-prepared, enter
-//!        ├─▶ pods           list, status, stop, rm, gc
-//!        └─▶ images         fetch, image …, trust
+//!   rkt ─┬─▶ run ─▶ flags ─▶ values   run, prepare, run-prepared, enter
+//!        ├─▶ pods                     list, status, stop, rm, gc
+//!        └─▶ images                   fetch, image …, trust
 //! ```
 //!
 //! **Not here:** the work, which `image` and `pod` do.
@@ -15,3 +15,4 @@ pub mod rkt;
 mod run;
 mod show;
 pub mod toolbox;
+mod values;

@@ -265,9 +265,12 @@ pub(super) fn remove(call: &mut Invocation<'_>) -> Result<()> {
         call.output.complain(failure.within("rm"));
         failed.clone()
     })?;
-    let failures = each(call, "rm", &uuids, |folder| match folder.remove(|_| true)? {
-        true => Ok(format!("{:?}", folder.uuid())),
-        false => Err(failure!("pod {:?} is currently running", folder.uuid())),
+    let failures = each(call, "rm", &uuids, |folder| {
+        if folder.remove(|_| true)? {
+            Ok(format!("{:?}", folder.uuid()))
+        } else {
+            Err(failure!("pod {:?} is currently running", folder.uuid()))
+        }
     });
     network::collect()?;
     if failures == 0 { Ok(()) } else { Err(failed) }

@@ -99,6 +99,8 @@ impl Folder<'_> {
                     ));
                 }
             };
+        // Whoever names a digest must get that image, whatever a file has claimed.
+        let name = Reference { digest: None, ..name };
         let keys = Keys::of(config, &name)?;
         if !keys.is_empty() {
             return Err(keys.refusal(&name));
@@ -151,9 +153,10 @@ impl Folder<'_> {
             let is_packed =
                 io::Read::read_exact(&mut file, &mut magic).is_ok() && magic == [0x1f, 0x8b];
             // The config has the digests of plain layers.
-            let (digest, kind) = match is_packed {
-                true => (json!(digest_of(self.open(layer)?)?), "layer.v1.tar+gzip"),
-                false => (listed[number].clone(), "layer.v1.tar"),
+            let (digest, kind) = if is_packed {
+                (json!(digest_of(self.open(layer)?)?), "layer.v1.tar+gzip")
+            } else {
+                (listed[number].clone(), "layer.v1.tar")
             };
             descriptors.push(descriptor(
                 kind,

@@ -73,6 +73,9 @@ pub(crate) fn find(
         Some(image) => (Reference::parse(&image.name)?, Policy::Never),
         None => (Reference::parse(word)?, policy),
     };
+    // A digest means the same image for ever.
+    let policy =
+        if policy == Policy::Update && reference.digest.is_some() { Policy::New } else { policy };
     let keys = Keys::of(config, &reference)?;
     let stored = store.named(&reference)?;
     match (stored, policy) {

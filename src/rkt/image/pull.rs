@@ -74,7 +74,7 @@ impl Puller<'_> {
             match pulled {
                 Ok(image) => return Ok(image),
                 Err(failure) => {
-                    output.complain(failure.within(format_args!("mirror {}", registry.name())))
+                    output.complain(failure.within(format_args!("mirror {}", registry.name())));
                 }
             }
         }

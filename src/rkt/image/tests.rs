@@ -99,7 +99,7 @@ impl Site {
             servers.push(
                 ScriptedServer::start(
                     &net,
-                    &Origin::tcp(&format!("10.0.0.{number}"), 80),
+                    &Origin::tcp(format!("10.0.0.{number}"), 80),
                     &tasks,
                     replies,
                 )
@@ -108,14 +108,14 @@ impl Site {
         }
         let (config, (mut output, kept)) = (self.config(), Output::kept());
         let store = Store::open(&config.dir).unwrap();
-        let puller = Puller {
+        let client = Puller {
             config: &config,
             store: &store,
             net: Arc::new(net),
             proxies: Proxies::default(),
         };
         let pulled =
-            puller.pull(&Reference::parse("10.0.0.9/a").unwrap(), &self.keys, &mut output).await;
+            client.pull(&Reference::parse("10.0.0.9/a").unwrap(), &self.keys, &mut output).await;
         (pulled.map_err(|_| kept.err()), servers.iter().map(ScriptedServer::requests).collect())
     }
 }

@@ -194,7 +194,7 @@ impl Tree {
                     .map_err(|failure| io::Error::other(failure.to_string()))?;
                 Ok(make()?)
             }
-            made => Ok(made?),
+            result => Ok(result?),
         }
     }
 

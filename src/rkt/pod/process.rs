@@ -79,10 +79,9 @@ mod tests {
     fn other_process_with_the_same_id_is_left_alone() {
         let mut child = crate::kernel::command("sleep").arg("30").spawn().unwrap();
         let process = Process::with(child.id().cast_signed()).unwrap();
-        for earlier in [
-            Process { start: 1, ..process.clone() },
-            Process { boot: String::new(), ..process.clone() },
-        ] {
+        for earlier in
+            [Process { start: 1, ..process.clone() }, Process { boot: String::new(), ..process }]
+        {
             assert!(earlier.end(Signal::KILL, Duration::from_secs(10)) && process.runs());
         }
         assert!(process.end(Signal::TERM, Duration::from_secs(10)) && !process.runs());
