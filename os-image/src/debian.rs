@@ -109,6 +109,15 @@ fn assemble(corebox: &Path, root: &Path) -> Result<(), PackageError> {
         files::copy(&completions.join(&name), &root.join(completion_path(&name)), 0o644)?;
     }
     files::remove(&completions)?;
+    // Debian's podman-toolbox has these files. `corebox toolbox` still works.
+    let of_shells = ["toolbox.bash", "toolbox.fish", "_toolbox"].map(completion_path);
+    for path in of_shells
+        .iter()
+        .map(String::as_str)
+        .chain(["usr/bin/toolbox", "usr/share/man/man1/toolbox.1.gz"])
+    {
+        files::remove(&root.join(path))?;
+    }
     Ok(())
 }
 

@@ -16,7 +16,7 @@ const SCRIPT: &str = r#"
 # The tree of the image goes without manuals.
 rm /etc/dpkg/dpkg.cfg.d/*
 dpkg --install /mnt/corebox_*.deb
-for command in $(corebox --list | cut -d' ' -f1); do
+for command in $(corebox --list | cut -d' ' -f1 | grep -vx toolbox); do
     test -x /usr/bin/$command
     test -s /usr/share/man/man1/$command.1.gz
     test -s /usr/share/bash-completion/completions/$command
