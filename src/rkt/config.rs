@@ -143,7 +143,8 @@ fn read(path: &Path, kind: &str) -> Result<Option<Entry>> {
         Some("auth") => Ok(None),
         // The message of the parser could quote a password.
         Some(found) if found == kind => serde_json::from_value(value).map_err(|_| {
-            failure!("`{}` does not have the fields of the kind `{kind}`", path.display())
+            let fields = "a list `registries`, and `credentials` with `user` and `password` or a list `mirrors`";
+            failure!("`{}` must have {fields}, all of texts", path.display())
         }),
         _ => Err(failure!("`{}` must have `\"rktKind\": \"{kind}\"`", path.display())),
     }

@@ -9,6 +9,7 @@ use super::rkt::{Invocation, option, switch};
 use super::{flags, images, pods};
 use crate::config::Config;
 use crate::error::{Cannot as _, Result, failure};
+use crate::image::oci::mount_point_name;
 use crate::image::store::{FORMAT, Store};
 use crate::pod::folder::{PodFolder, PodState};
 use crate::pod::plan::PodFlags;
@@ -86,6 +87,20 @@ pub(super) fn create(call: &mut Invocation<'_>, starts: bool) -> Result<Exit> {
     let (uuid, created) = (uuid::Uuid::new_v4().to_string(), SystemClock.now().as_nanos());
     let pod =
         Pod { format: FORMAT, uuid, created, ..flags.plan(network, found, &call.config.insecure)? };
+    for name in pod
+        .volumes
+        .keys()
+        .filter(|name| !pod.apps.iter().any(|app| app.mounts.values().any(|used| used == *name)))
+    {
+        let free = pod.apps.iter().flat_map(|app| &app.writable);
+        let free: Vec<_> = free.map(|path| mount_point_name(&path.to_string_lossy())).collect();
+        let more = if free.is_empty() {
+            String::new()
+        } else {
+            format!("; the image has {}", free.join(", "))
+        };
+        call.output.complain(format_args!("warning: no app mounts the volume {name:?}{more}"));
+    }
     let folder = PodFolder::create(&call.config.dir, &pod, starts)?;
     // From here on the pod keeps its layers.
     drop(store);

@@ -114,14 +114,22 @@ fn enter(owner: &str, matches: &ArgMatches, output: &mut Output) -> Result<Infal
             .flat_map(move |flags| flags.get_many::<String>(name).into_iter().flatten())
     };
     let (repository, tag) = (setting("DOCKER_IMAGE"), setting("DOCKER_TAG"));
-    let name = format!("{owner}-{repository}-{tag}")
+    let archive = setting("DOCKER_ARCHIVE");
+    let name = if archive.is_empty() {
+        format!("{owner}-{repository}-{tag}")
+    } else {
+        format!("{owner}-{archive}")
+    };
+    let name = name
         .replace(|letter: char| !letter.is_ascii_alphanumeric() && !"_.-".contains(letter), "_");
     let path = Path::new(&setting("DIRECTORY")).join(name);
     let has_version = repository.rsplit('/').next().is_some_and(|last| last.contains([':', '@']));
-    let image = match setting("DOCKER_ARCHIVE") {
-        file if !file.is_empty() => file,
-        _ if has_version => repository,
-        _ => format!("{repository}{}{tag}", if tag.starts_with("sha256:") { '@' } else { ':' }),
+    let joint = if tag.starts_with("sha256:") { '@' } else { ':' };
+    let named = if has_version { repository } else { format!("{repository}{joint}{tag}") };
+    let image = if archive.is_empty() {
+        named
+    } else {
+        format!("file://{}", archive.trim_start_matches("file://"))
     };
     copy(&image, &path, output)?;
     let mut binds = Binds::of_kernel()?;

@@ -198,10 +198,15 @@ impl Settings {
         })
     }
 
-    /// Returns the volumes under rkt's names, such as `volume-var-data`.
+    /// Returns the names and paths of the volumes.
     pub(crate) fn mount_points(&self) -> impl Iterator<Item = (String, &str)> {
-        self.volumes.keys().map(|path| (plain_name(&format!("volume/{path}")), path.as_str()))
+        self.volumes.keys().map(|path| (mount_point_name(path), path.as_str()))
     }
+}
+
+/// Returns rkt's name for a volume of an image, such as `volume-var-data`.
+pub(crate) fn mount_point_name(path: &str) -> String {
+    plain_name(&format!("volume/{path}"))
 }
 
 /// Converts a text into a name of rkt: small letters and digits, joined by `-`.

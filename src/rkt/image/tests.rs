@@ -258,6 +258,10 @@ fn key_covers_whole_parts_of_a_name_and_pgp_is_an_error() {
     add("example.com/team", &recorded("key"));
     add("docker.io/library", &recorded("key"));
     add("old.example", "-----BEGIN PGP PUBLIC KEY BLOCK-----");
+    let by_hand = site.dir.path().join("trustedkeys/prefix.d/coreos");
+    files::make_folder(&by_hand, 0o700)
+        .and_then(|()| files::write(&by_hand.join("key"), recorded("key")))
+        .unwrap();
     let is_free = |name| {
         Keys::of(&site.config(), &Reference::parse(name).unwrap()).map(|keys| keys.is_empty())
     };
@@ -265,6 +269,7 @@ fn key_covers_whole_parts_of_a_name_and_pgp_is_an_error() {
         ["example.com/team/a/b", "EXAMPLE.com/team", "busybox", "example.com/teams"].map(is_free),
         [Ok(false), Ok(false), Ok(false), Ok(true)]
     );
+    assert_eq!(is_free("coreos/example"), Ok(false));
     assert!(is_free("old.example/a").unwrap_err().to_string().contains("PGP key"));
 }
 

@@ -1,5 +1,6 @@
 //! Trusted keys. An image below the prefix of a key must have its signature, whatever the flags say.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
@@ -71,13 +72,20 @@ pub(crate) fn folder(prefix: Option<&str>) -> Result<PathBuf> {
 impl Keys {
     /// Reads the keys of all prefixes of a name. A file that is no key is an error.
     pub(crate) fn of(config: &Config, name: &Reference) -> Result<Self> {
-        // People who write these files by hand use any spelling of the host.
+        // People who write these files by hand spell a prefix as they spell an image.
         let mut paths = vec![name.path(), format!("{}/{}", name.host, name.repository)];
-        paths.extend((name.host == HUB).then(|| format!("docker.io/{}", name.repository)));
-        paths.dedup();
+        if name.host == HUB {
+            for repository in [&name.repository, name.repository.trim_start_matches("library/")] {
+                paths.extend(
+                    [HUB, "docker.io", "index.docker.io"]
+                        .map(|host| format!("{host}/{repository}")),
+                );
+                paths.push(repository.to_owned());
+            }
+        }
         let prefixes = paths.iter().flat_map(|path| Path::new(path).ancestors());
         let prefixes = prefixes.filter(|prefix| !prefix.as_os_str().is_empty());
-        let folders: Vec<_> = prefixes
+        let folders: BTreeSet<_> = prefixes
             .map(|prefix| Path::new("trustedkeys/prefix.d").join(prefix))
             .chain([folder(None)?])
             .collect();

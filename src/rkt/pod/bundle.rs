@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::App;
+use super::isolation::Filter;
 use super::user::Identity;
 
 /// Process 1 of an app, and its path there. It passes signals on, which a process 1 without a handler would ignore.
@@ -56,8 +57,10 @@ impl Bundle<'_> {
             linux["maskedPaths"] = MASKED.split_ascii_whitespace().collect();
             linux["readonlyPaths"] = READ_ONLY.split(' ').collect();
         }
+        let is_strict = isolation.filter.as_ref().is_some_and(Filter::is_strict);
         json!({
             "ociVersion": "1.0.2",
+            "annotations": {"run.oci.seccomp_fail_unknown_syscall": u8::from(is_strict).to_string()},
             "root": {"path": self.root, "readonly": self.app.is_read_only},
             "process": self.process(),
             "mounts": self.mounts(),

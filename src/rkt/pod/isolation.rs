@@ -98,6 +98,11 @@ impl Filter {
         }
     }
 
+    /// Returns `true` if the user has named calls to refuse. crun passes over unknown names unless it is told not to.
+    pub(super) fn is_strict(&self) -> bool {
+        !self.refused.is_empty()
+    }
+
     /// Returns the filter as the runtime specification writes it.
     pub(super) fn rules(&self, capabilities: &BTreeSet<String>) -> Value {
         let groups = REFUSED.iter().filter(|(needed, _)| !capabilities.contains(*needed));

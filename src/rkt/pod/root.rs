@@ -90,7 +90,7 @@ impl Root {
     pub(crate) fn write_names(&self, pod: &Pod, address: Option<Ipv4Addr>) -> Result<()> {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let upstream = read("/run/systemd/resolve/resolv.conf");
-        let has_resolver = !upstream.is_empty() && Path::new("/sys/class/net/names0").exists();
+        let has_resolver = !upstream.is_empty() && super::network::has_link("names0");
         let machine = Machine {
             resolv_conf: read("/etc/resolv.conf"),
             upstream,
@@ -149,9 +149,10 @@ impl Root {
         let program = &app.command[0];
         let folders = if program.contains('/') { "" } else { search };
         let mut paths = folders.split(':').map(|folder| app.working_dir.join(folder).join(program));
-        let exists = |path: &Path| open_within(&self.folder, path, OFlags::PATH).is_ok();
-        let is_link =
-            |path: &Path| open_within(&self.folder, path, OFlags::PATH | OFlags::NOFOLLOW).is_ok();
+        let opens =
+            |path: &Path, flags| open_within(&self.folder, path, OFlags::PATH | flags).is_ok();
+        let exists = |path: &Path| opens(path, OFlags::empty()) && !opens(path, OFlags::DIRECTORY);
+        let is_link = |path: &Path| opens(path, OFlags::NOFOLLOW);
         let is_mounted = |path: &Path| app.mounts.keys().any(|target| path.starts_with(target));
         // A link may lead into a volume.
         if paths.any(|path| {

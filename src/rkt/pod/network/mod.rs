@@ -13,6 +13,7 @@ mod scripts;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -139,14 +140,14 @@ fn turn_on(setting: &str) -> Result<()> {
 /// Makes sure that nobody else gives out the upper half of flannel's subnet.
 fn share_subnet() -> Result<()> {
     let exists = |path: &str| Path::new(path).exists();
-    if exists("/etc/corebox/kubernetes.json") || exists("/sys/class/net/cni0") {
+    if exists("/etc/corebox/kubernetes.json") || has_link("cni0") {
         return Err(failure!("the pods of Kubernetes have this machine's addresses of flannel")
             .with_hint("use the default network, from which the pod reaches all containers too"));
     }
     if exists(SHARED) || !exists(SUBNET_FILE) {
         return Ok(());
     }
-    if exists("/sys/class/net/docker0") {
+    if has_link("docker0") {
         return Err(failure!("Docker has all of this machine's addresses of flannel")
             .with_hint("create /run/flannel/shared, by which Docker restarts with half of them"));
     }
@@ -219,7 +220,7 @@ async fn release(address: Ipv4Addr) -> Result<()> {
 /// Deletes the link of an address. The kernel may be doing so just now.
 async fn delete_link(address: Ipv4Addr) -> Result<()> {
     let name = scripts::link_name(address);
-    let exists = || Path::new("/sys/class/net").join(&name).exists();
+    let exists = || has_link(&name);
     if exists()
         && let Err(failure) = run("ip -batch -", format!("link delete {name}\n")).await
         && exists()
@@ -227,6 +228,12 @@ async fn delete_link(address: Ipv4Addr) -> Result<()> {
         return Err(failure);
     }
     Ok(())
+}
+
+/// Returns `true` if the namespace of this thread has a link. `/sys` may be that of another one.
+pub(super) fn has_link(name: &str) -> bool {
+    let socket = UnixDatagram::unbound();
+    socket.is_ok_and(|socket| rustix::net::netdevice::name_to_index(socket, name).is_ok())
 }
 
 fn lease_file(address: Ipv4Addr) -> PathBuf {

@@ -93,7 +93,7 @@ impl Link {
             chain(
                 "restricted",
                 "filter hook forward priority 0",
-                &[format!("iifname {name} ct state new drop")],
+                &["ct status dnat accept".to_owned(), format!("iifname {name} ct state new drop")],
             );
         }
         let forwards: Vec<_> = pod.ports.iter().map(|port| self.forward(port)).collect();
