@@ -173,6 +173,11 @@ async fn unit_changes(
             let changed = reads.iter().any(|read| current.is_changed(read));
             if runs && !changed { Vec::new() } else { vec![job] }
         }
+        UnitStep::TryRestartIfChanged => {
+            let job = job(unit, "restart", current).await;
+            let runs = matches!(&job, Change::Job { active, .. } if ["active", "activating"].contains(&&**active));
+            if runs && current.is_changed(unit) { vec![job] } else { Vec::new() }
+        }
         UnitStep::Refuse(why) => return Err(UnitError::Refused(why.clone())),
     })
 }

@@ -244,6 +244,16 @@ fn units(config: &CloudConfig) -> Vec<Step> {
     steps.extend(
         commands.map(|unit| unit_step(unit_of(unit), UnitStep::Command(unit.command.clone()))),
     );
+    // It starts with the boot, before it has its settings.
+    let is_commanded = all
+        .iter()
+        .any(|unit| unit.name == LOCKSMITH && !unit.command.is_empty() && unit.command != "start");
+    if !config.coreos.locksmith.is_empty()
+        && config.coreos.update.reboot_strategy().is_none()
+        && !is_commanded
+    {
+        steps.push(unit_step(LOCKSMITH, UnitStep::TryRestartIfChanged));
+    }
     steps.extend(restarts(&config.coreos.update));
     steps
 }
@@ -404,6 +414,7 @@ mod tests {
                 UnitStep::Reload => "reload".to_owned(),
                 UnitStep::Command(command) => format!("{command} {unit}"),
                 UnitStep::RestartIfChanged { .. } => format!("restart {unit}"),
+                UnitStep::TryRestartIfChanged => format!("try-restart {unit}"),
                 UnitStep::StopWithout(path) => format!("stop {unit} without {}", path.display()),
                 UnitStep::Refuse(why) => format!("refuse {unit}: {why}"),
             })

@@ -95,6 +95,8 @@ pub enum UnitStep {
         /// Units and paths with its configuration.
         reads: Vec<String>,
     },
+    /// Restart the unit if it runs and this run has changed its files.
+    TryRestartIfChanged,
     /// Report an error, since the unit or drop-in has an invalid name.
     Refuse(String),
 }

@@ -62,6 +62,24 @@ async fn unusable_secret_blocks_services_and_keeps_access() {
 }
 
 #[tokio::test]
+async fn running_locksmithd_gets_the_certificates_without_a_strategy() {
+    let config = format!("#cloud-config\ncoreos: {{tls-secret: {GOOD}}}\n");
+    for (state, expected) in [("active", 1), ("inactive", 0)] {
+        let mut lab = lab();
+        lab.systemd.set_state(&name("locksmithd.service"), state, "running");
+        for _ in 0..2 {
+            assert_eq!(lab.apply(config.as_bytes()).await, NOTHING);
+        }
+        let log = lab.systemd.log();
+        assert_eq!(
+            log.iter().filter(|job| *job == "restart locksmithd.service").count(),
+            expected,
+            "{log:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn unusable_secret_leaves_encrypted_services_running() {
     let mut lab = lab();
     assert_eq!(lab.apply(&config(GOOD)).await, NOTHING);
