@@ -40,10 +40,31 @@ pub(crate) fn make_read_only(tree: BorrowedFd<'_>) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Has the kernel kill the program when this thread ends.
+// SAFETY: the C library calls this before all constructors, such as the allocator's. It only makes system calls.
+#[used]
+#[unsafe(link_section = ".preinit_array")]
+static BEFORE_THE_ALLOCATOR: extern "C" fn() = prepare_memory;
+
+/// Turns large pages off if the program is called as `rkt`. They would triple the memory that stays beside each pod.
+extern "C" fn prepare_memory() {
+    let mut name = [0_u8; 16];
+    // SAFETY: the kernel writes at most 16 bytes.
+    unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
+    if name.starts_with(b"rkt\0") {
+        base::host::process::use_small_pages().ok();
+    }
+}
+
+/// Undoes [`prepare_memory`], which an app would inherit.
+pub(crate) fn allow_large_pages() {
+    rustix::thread::disable_transparent_huge_pages(false).ok();
+}
+
+/// Has the kernel kill the program of an app when this thread ends.
 pub(crate) fn end_with_this_thread(command: &mut Command) {
     let parent = process::getpid();
     let arrange = move || {
+        allow_large_pages();
         process::set_parent_process_death_signal(Some(Signal::KILL))?;
         if process::getppid() == Some(parent) {
             Ok(())
@@ -51,7 +72,7 @@ pub(crate) fn end_with_this_thread(command: &mut Command) {
             Err(io::ErrorKind::NotFound.into())
         }
     };
-    // SAFETY: the closure makes two system calls, and neither allocates nor locks.
+    // SAFETY: the closure makes three system calls, and neither allocates nor locks.
     unsafe { command.pre_exec(arrange) };
 }
 

@@ -146,6 +146,7 @@ pub(crate) fn enter(uuid: &str, app: &str, command: &[String]) -> Result<Infalli
         .cannot("create a file")?;
     rustix::io::write(&file, process.to_string().as_bytes()).cannot("write a file")?;
     let path = format!("--process=/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
+    kernel::allow_large_pages();
     Err(kernel::command(CRUN).args(options(uuid)).args(["exec", &path, app]).exec())
         .cannot("run crun")
 }

@@ -213,6 +213,7 @@ pub(crate) fn execute(
         .and_then(|()| thread::set_thread_res_gid(gid, gid, gid))
         .and_then(|()| thread::set_thread_res_uid(uid, uid, uid))
         .cannot("change the user")?;
+    kernel::allow_large_pages();
     let error = kernel::command(&command[0])
         .args(&command[1..])
         .env_clear()
