@@ -309,7 +309,7 @@ pub(super) fn trust(call: &mut Invocation<'_>) -> Result<()> {
         io::stdin().lock().take(100).read_line(&mut answer).cannot("read the answer")?;
         if answer.trim() != "yes" {
             return Err(failure!("the key is not trusted")
-                .with_hint("answer `yes`, or use `--skip-fingerprint-review`"));
+                .with_hint("answer yes, or use `rkt trust --skip-fingerprint-review`"));
         }
     }
     let base = call.config.folders.get(1).ok_or_else(|| failure!("`--local-config` is empty"))?;

@@ -167,7 +167,7 @@ fn unanswered(error: WebError) -> Failure {
     match &error {
         // TLS has failed.
         WebError::NoAnswer { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => Failure::from(error)
-            .with_hint("a private authority goes into /etc/rkt/certs.d/HOST/ca.crt; a registry without TLS needs `--insecure-options=http`"),
+            .with_hint("a private authority goes into /etc/rkt/certs.d/HOST/ca.crt; a registry without TLS needs `rkt --insecure-options=http`"),
         WebError::NoAnswer { .. } | WebError::Address { .. } | WebError::Redirect(_) => error.into(),
     }
 }

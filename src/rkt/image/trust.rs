@@ -13,8 +13,7 @@ use crate::config::Config;
 use crate::error::{Failure, Result, failure};
 use crate::files;
 
-const HINT_COSIGN: &str =
-    "sign an OCI image with `cosign sign --key cosign.key`, and trust `cosign.pub`";
+const HINT_COSIGN: &str = "sign an OCI image with cosign, and trust its public key";
 
 /// Public key of a signer.
 pub(crate) struct Key {

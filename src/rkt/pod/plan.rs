@@ -124,7 +124,7 @@ impl PodFlags {
             let app = self.app(flags, image, &settings, insecure)?;
             if pod.apps.iter().any(|other| other.name == app.name) {
                 return Err(failure!("two apps have the name {:?}", app.name)
-                    .with_hint("give one of them another `--name`"));
+                    .with_hint("give one of them another with `rkt run IMAGE --name NAME`"));
             }
             pod.apps.push(app);
         }
@@ -144,9 +144,8 @@ impl PodFlags {
             .map_or_else(|| [&settings.entrypoint[..], &settings.cmd].concat(), |exec| vec![exec]);
         let command = [own, flags.arguments.clone()].concat();
         if command.is_empty() {
-            return Err(
-                failure!("`{}` names no program", flags.image).with_hint("name one with `--exec`")
-            );
+            return Err(failure!("`{}` names no program", flags.image)
+                .with_hint("name one with `rkt run IMAGE --exec PROGRAM`"));
         }
         let mut environment = self.inherited.clone();
         let of_image = settings.env.iter().filter_map(|line| line.split_once('='));
