@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -36,6 +38,8 @@ pub(crate) const FAILED: u8 = 254;
 /// Time between two looks at an app that starts, and at flannel's subnet.
 const START_INTERVAL: Duration = Duration::from_millis(5);
 const SUBNET_INTERVAL: Duration = Duration::from_secs(5);
+/// Time limit for systemd to take a message.
+const NOTIFY_TIME: Duration = Duration::from_secs(30);
 const SIGNALS: [Signal; 6] =
     [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 /// Path of the socket for `sd_notify` in an app, and the messages that reach systemd.
@@ -292,25 +296,19 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Sends a message to systemd, which also has a time limit for it.
+    /// Sends a message to systemd. If that fails, its own time limit ends the wait.
     fn tell(&self, message: &str) {
-        let Some((socket, path)) = self.notify.as_ref().filter(|_| !message.is_empty()) else {
-            return;
+        let Some((_, path)) = self.notify.as_ref().filter(|_| !message.is_empty()) else { return };
+        let send = || {
+            let to = path
+                .strip_prefix('@')
+                .map_or_else(|| SocketAddr::from_pathname(path), SocketAddr::from_abstract_name)?;
+            // Its queue may be full while many units start.
+            let socket = std::os::unix::net::UnixDatagram::unbound()?;
+            socket.set_write_timeout(Some(NOTIFY_TIME))?;
+            socket.send_to_addr(message.as_bytes(), &to)
         };
-        let address = match path.strip_prefix('@') {
-            Some(name) => rustix::net::SocketAddrUnix::new_abstract_name(name.as_bytes()),
-            None => rustix::net::SocketAddrUnix::new(Path::new(path)),
-        };
-        address
-            .and_then(|to| {
-                rustix::net::sendto(
-                    socket,
-                    message.as_bytes(),
-                    rustix::net::SendFlags::empty(),
-                    &to,
-                )
-            })
-            .ok();
+        send().ok();
     }
 }
 
