@@ -41,7 +41,7 @@ pub(super) fn run() -> Result<(), LabError> {
     for (name, value) in &samples {
         match *name {
             "memory" => {
-                figures.add("private memory beside the app", "MiB", Some(3.0), value / 1024.0)
+                figures.add("private memory beside the app", "MiB", Some(3.0), value / 1024.0);
             }
             _ => figures.add(name, "ms", None, value / 1e3),
         }

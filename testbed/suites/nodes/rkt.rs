@@ -135,9 +135,9 @@ fn sections(text: &'static str) -> Vec<(&'static str, Vec<Block>)> {
             _ if line == "(the job ended with 143)" => steps
                 .push(Block { says: Some("[143]".to_owned()), ..step("wait $job 2> /dev/null") }),
             (_, Some(last)) if is_open && line.starts_with("> ") => {
-                last.script += &format!("\n{}", &line[2..])
+                last.script.extend(["\n", &line[2..]]);
             }
-            (_, Some(Block { says: Some(says), .. })) if is_open => *says += &format!("{line}\n"),
+            (_, Some(Block { says: Some(says), .. })) if is_open => says.extend([line, "\n"]),
             _ => {}
         }
         let is_code = line

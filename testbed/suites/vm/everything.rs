@@ -77,10 +77,10 @@ fn live(is_soak: bool) {
         docker::names_are_answered(&cluster, &ids);
     });
     steps.step("so does a pod of rkt, until it takes too much memory", || {
-        docker::meet_rkt(&cluster, &ids)
+        docker::meet_rkt(&cluster, &ids);
     });
     steps.step("rkt.md", || {
-        manual::run(docker::hosts(&cluster, &ids)[0], "rkt.md", "machine", BOOT)
+        manual::run(docker::hosts(&cluster, &ids)[0], "rkt.md", "machine", BOOT);
     });
     if is_soak {
         steps.step("also after restarts of Docker and flanneld, in either order", || {
