@@ -33,6 +33,9 @@ pub(super) fn run() -> Result<(), LabError> {
     let (config, cloud_config) = configs();
     let path = dir.join("config.ign");
     fs::write(&path, config.to_string()).map_err(LabError::file("write", &path))?;
+    // Debian's Ignition ends by labelling its files for SELinux.
+    let tool = dir.join("setfiles");
+    std::os::unix::fs::symlink("/usr/bin/true", &tool).map_err(LabError::file("link", &tool))?;
     for round in 0..ROUNDS {
         let [ours, theirs] = ["ours", "theirs"].map(|name| dir.join(format!("{name}{round}")));
         let stages = "for stage in fetch files; do \
@@ -40,7 +43,8 @@ pub(super) fn run() -> Result<(), LabError> {
         let peer = Program::new("sh")
             .args(["-c", stages, PEER])
             .arg(&theirs)
-            .env("IGNITION_CONFIG_FILE", &path);
+            .env("IGNITION_CONFIG_FILE", &path)
+            .env("PATH", format!("{}:/usr/sbin:/usr/bin", dir.display()));
         let times = [timed(&ours, ignition(&ours).arg(&path))?, timed(&theirs, peer)?];
         figures.add("200 files and 20 units", "ms", None, times[0]);
         figures.add("the same by Debian's Ignition, which does not sync", "ms", None, times[1]);
@@ -91,7 +95,9 @@ fn ignition(root: &Path) -> Program {
 
 /// Runs a program on a new folder, and returns its time in milliseconds.
 fn timed(root: &Path, program: Program) -> Result<f64, LabError> {
-    fs::create_dir_all(root.join("etc")).map_err(LabError::file("make", root))?;
+    fs::create_dir_all(root.join("etc/selinux"))
+        .and_then(|()| fs::write(root.join("etc/selinux/config"), "SELINUXTYPE=none\n"))
+        .map_err(LabError::file("make", root))?;
     // Ours would write out what others have left.
     Program::new("sync").run(LIMIT)?;
     let began = Instant::now();
