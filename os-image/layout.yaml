@@ -1,6 +1,7 @@
 # Partitions of the disk, in order. The types are those of the Discoverable Partitions
 # Specification. docs/formats/image.md describes the purpose of each partition. ROOT is last,
-# because it grows. BIOS-BOOT is added in the space before the first one.
+# because it grows. BIOS-BOOT is added in the space before the first one. The first five
+# have the sizes of released disks, which each update must fit.
 - { label: EFI-SYSTEM,   mebibytes: 256, kind: c12a7328-f81f-11d2-ba4b-00a0c93ec93b }
 - { label: USR-A,        mebibytes: 512, kind: 8484680c-9521-48c6-9c11-b0720656f69e }
 - { label: USR-A-VERITY, mebibytes: 8,   kind: 77ff5f63-e7b6-4633-acf4-1565b864c0e6 }

@@ -9,6 +9,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::files::{self, FileError};
+use crate::filesystems::Compression;
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
 use crate::{SOURCES, program, usr};
@@ -54,6 +55,7 @@ pub fn build(
     corebox: &Path,
     version: &str,
     out: &Path,
+    compression: Compression,
     progress: &Progress,
 ) -> Result<PathBuf, PackageError> {
     program::check_static(corebox)?;
@@ -70,8 +72,12 @@ pub fn build(
         || -> Result<(), PackageError> {
             assemble(corebox, &root)?;
             describe(&version, &root)?;
+            let level = match compression {
+                Compression::Small => "-z6",
+                Compression::Fast => "-z0",
+            };
             // `tools` sets SOURCE_DATE_EPOCH, which limits the times of all files.
-            let words = ["--root-owner-group", "-Zxz", "--build"].map(PathBuf::from);
+            let words = ["--root-owner-group", "-Zxz", level, "--build"].map(PathBuf::from);
             tools::run("dpkg-deb", words.iter().chain([&root, &package]))?;
             files::remove(&root)?;
             Ok(())

@@ -18,6 +18,12 @@ const LOADER_CONF: &str = "timeout 0\nconsole-mode keep\neditor no\n";
 /// Volume id: the letters `CBOX`.
 const VOLUME: &str = "43424f58";
 
+/// Number of kernel images on a machine that has updated: one for each slot.
+const KERNEL_IMAGES: u64 = 2;
+
+/// Room for the tables of FAT32, the boot loaders and their settings.
+const OTHER_BYTES: u64 = 4 << 20;
+
 /// Error while the partition is created.
 #[derive(Debug, thiserror::Error)]
 pub enum EspError {
@@ -38,6 +44,11 @@ pub struct Contents<'a> {
     pub uki: &'a Path,
     /// Name of the kernel image under `EFI/Linux`.
     pub uki_name: &'a str,
+}
+
+/// Returns the size that the partition needs for updates between kernel images of this size.
+pub fn bytes_needed(kernel_image_bytes: u64) -> u64 {
+    KERNEL_IMAGES * kernel_image_bytes + OTHER_BYTES
 }
 
 /// Writes a partition of `bytes` to `out`. `scratch` is a folder for temporary files.

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use crate::apt::{self, AptError};
 use crate::files::{self, FileError};
-use crate::filesystems::{self, FilesystemError};
+use crate::filesystems::{self, Compression, FilesystemError};
 use crate::initrd::lines;
 use crate::lock::Locked;
 
@@ -55,7 +55,7 @@ pub(crate) fn build(
     let locked = apt::unpack(PACKAGES, tree, sources, &root)?;
     keep_usr(&root)?;
     files::write(&root.join(RELEASE), "ID=_any\n")?;
-    filesystems::compressed(&root, out)?;
+    filesystems::compressed(&root, out, Compression::Small)?;
     files::remove(&scratch)?;
     Ok(locked)
 }
@@ -70,7 +70,8 @@ pub(crate) fn placeholder(version: &str, scratch: &Path, out: &Path) -> Result<(
     let root = scratch.join("placeholder");
     let release = format!("ID=corebox\nVERSION_ID={version}\n");
     files::write(&root.join(format!("{RELEASE}-{version}")), release)?;
-    Ok(filesystems::compressed(&root, &out.join(format!("docker-{version}.raw")))?)
+    let file = out.join(format!("docker-{version}.raw"));
+    Ok(filesystems::compressed(&root, &file, Compression::Small)?)
 }
 
 /// Reduces unpacked packages to the needed parts below `/usr`.

@@ -2,9 +2,20 @@
 
 use std::path::Path;
 
+use clap::ValueEnum;
+
 use crate::files::{self, FileError};
 use crate::layout::{Partition, fixed_uuid};
 use crate::tools::{self, ToolError};
+
+/// Trade between the size of a compressed file and the time to make it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Compression {
+    /// For files that are distributed.
+    Small,
+    /// For tests.
+    Fast,
+}
 
 /// Error while a file system is created.
 #[derive(Debug, thiserror::Error)]
@@ -29,10 +40,18 @@ pub fn erofs(folder: &Path, out: &Path) -> Result<(), FilesystemError> {
 
 /// Creates a compressed read-only file system of a folder or a file. It is squashfs, because the `mkfs.erofs` of
 /// Debian 12 has only LZ4, which needs half as much room again.
-pub fn compressed(folder: &Path, out: &Path) -> Result<(), FilesystemError> {
+pub fn compressed(
+    folder: &Path,
+    out: &Path,
+    compression: Compression,
+) -> Result<(), FilesystemError> {
     files::remove(out)?;
     let paths = [out, folder].map(|path| path.display().to_string());
-    let options = "-quiet -no-progress -comp zstd -Xcompression-level 9".split(' ');
+    let level = match compression {
+        Compression::Small => "9",
+        Compression::Fast => "1",
+    };
+    let options = ["-quiet", "-no-progress", "-comp", "zstd", "-Xcompression-level", level];
     tools::run("mksquashfs", [paths[1].as_str(), &paths[0]].into_iter().chain(options))?;
     Ok(())
 }

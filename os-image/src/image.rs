@@ -11,6 +11,7 @@ use clap::ValueEnum;
 use update::wire::omaha::APP_ID;
 
 use crate::files::{self, FileError};
+use crate::filesystems::Compression;
 use crate::layout::{self, Layout, LayoutError};
 use crate::lock::{self, Lock, LockError};
 use crate::manifest::{self, Hashed, Manifest};
@@ -23,9 +24,6 @@ use crate::{
 
 /// Generation of the system: the number of installations on the disk.
 const GENERATION: u32 = 1;
-
-/// Limit of `/usr`. The slots of released disks have 512 MiB, and later versions need room to grow.
-const USR_BYTES_MAX: u64 = 420 << 20;
 
 /// Variant of the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -103,18 +101,8 @@ pub struct Request {
     pub trust: Vec<PathBuf>,
     /// `true` to add the files for PXE and the ISO.
     pub live: bool,
-}
-
-impl Request {
-    /// Refuses programs that cannot run in the image or do not belong into a release.
-    fn check_programs(&self) -> Result<(), program::ProgramError> {
-        let check = match self.flavour {
-            Flavour::Lab => program::check_static,
-            Flavour::Production => program::check_release,
-        };
-        check(&self.corebox)?;
-        check(&self.init)
-    }
+    /// Compression of these files.
+    pub compression: Compression,
 }
 
 /// Error of a build.
@@ -129,7 +117,7 @@ pub enum BuildError {
     /// A file operation failed.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The layout is invalid.
+    /// The layout is invalid, or a partition has no room for its content.
     #[error(transparent)]
     Layout(#[from] LayoutError),
     /// The Debian packages cannot be unpacked.
@@ -177,21 +165,6 @@ pub enum BuildError {
     /// The partition table cannot be written.
     #[error(transparent)]
     Table(#[from] table::TableError),
-    /// The content exceeds its partition.
-    #[error(
-        "{label} takes {bytes} bytes, but its partition has {room}: make it larger in layout.yaml"
-    )]
-    TooLarge {
-        /// Label of the partition.
-        label: &'static str,
-        /// Size of the content.
-        bytes: u64,
-        /// Size of the partition.
-        room: u64,
-    },
-    /// `/usr` exceeds its limit.
-    #[error("/usr takes {} MiB, and must stay below {} MiB: add to drop.list", .0 >> 20, USR_BYTES_MAX >> 20)]
-    UsrTooLarge(u64),
     /// The packages do not contain exactly one kernel.
     #[error("the packages hold {0} kernels, not one")]
     Kernels(usize),
@@ -240,7 +213,8 @@ pub fn renew_lock(tree_cache: &Path, progress: &Progress) -> Result<(), BuildErr
 /// Builds the image and the files beside it.
 pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     tools::check()?;
-    request.check_programs()?;
+    program::check_static(&request.corebox)?;
+    program::check_static(&request.init)?;
     let scratch = request.out.join("scratch");
     files::remove(&scratch)?;
     files::folder(&scratch)?;
@@ -260,6 +234,7 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
             init: &init,
             hash: &hash,
             options: &options,
+            compression: request.compression,
         };
         progress.step("PXE and ISO: the disk compressed into an initrd", || {
             live::make(&parts, &build.scratch, &request.out).map_err(BuildError::from)
@@ -276,10 +251,8 @@ impl Build<'_> {
         self.request.out.join(name)
     }
 
-    fn check_size(&self, label: &'static str, path: &Path) -> Result<(), BuildError> {
-        let bytes = manifest::describe(path, Hashed::No)?.bytes;
-        let room = self.layout.partition(label)?.bytes;
-        if bytes <= room { Ok(()) } else { Err(BuildError::TooLarge { label, bytes, room }) }
+    fn bytes(&self, name: &str) -> Result<u64, FileError> {
+        Ok(manifest::describe(&self.out(name), Hashed::No)?.bytes)
     }
 
     /// Gets the packages, and writes their lock beside the image.
@@ -333,15 +306,12 @@ impl Build<'_> {
         self.progress.step("/usr: file system made by mkfs.erofs", || {
             filesystems::erofs(&root.join("usr"), &image)
         })?;
-        let bytes = manifest::describe(&image, Hashed::No)?.bytes;
-        if bytes >= USR_BYTES_MAX {
-            return Err(BuildError::UsrTooLarge(bytes));
-        }
+        self.layout.partition("USR-A")?.check_room(self.bytes("usr.erofs")?)?;
         let hash = self.progress.step("/usr: hash tree made by veritysetup", || {
             files::remove(&hashes)?;
             verity::format(&image, &hashes).map_err(BuildError::from)
         })?;
-        self.check_size("USR-A-VERITY", &hashes)?;
+        self.layout.partition("USR-A-VERITY")?.check_room(self.bytes("usr.verity")?)?;
         Ok(hash)
     }
 
@@ -427,9 +397,10 @@ impl Build<'_> {
             uki: &self.out("corebox.efi"),
             uki_name: &name,
         };
-        let bytes = self.layout.partition("EFI-SYSTEM")?.bytes;
+        let partition = self.layout.partition("EFI-SYSTEM")?;
+        partition.check_room(esp::bytes_needed(self.bytes("corebox.efi")?))?;
         self.progress.step("ESP: systemd-boot and the UKI copied by mtools", || {
-            esp::make(&contents, bytes, &self.scratch, out).map_err(BuildError::from)
+            esp::make(&contents, partition.bytes, &self.scratch, out).map_err(BuildError::from)
         })
     }
 

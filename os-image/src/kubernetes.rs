@@ -13,7 +13,7 @@ use base::sha256::Sha256;
 
 use crate::apt::{self, AptError};
 use crate::files::{self, FileError};
-use crate::filesystems::{self, FilesystemError};
+use crate::filesystems::{self, Compression, FilesystemError};
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
 use crate::tree::Tree;
@@ -128,7 +128,9 @@ fn build_in(
     tools::run("chmod", [Path::new("-R"), Path::new("u=rwX,go=rX"), &root])?;
     let (partial, path) =
         (scratch.join("raw"), request.out.join(format!("kubernetes-{version}.raw")));
-    progress.step("Kubernetes: compressed", || filesystems::compressed(&root, &partial))?;
+    progress.step("Kubernetes: compressed", || {
+        filesystems::compressed(&root, &partial, Compression::Small)
+    })?;
     let sha256 = hex(&Sha256::digest(files::read(&partial)?));
     std::fs::rename(&partial, &path).map_err(files::failed("write", &path))?;
     Ok((path, sha256))

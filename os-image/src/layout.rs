@@ -49,7 +49,7 @@ pub struct Layout {
     pub bytes: u64,
 }
 
-/// Error for an invalid `layout.yaml`.
+/// Error for an invalid `layout.yaml`, or for content that does not fit.
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
     /// The file is not a list of partitions.
@@ -58,6 +58,19 @@ pub enum LayoutError {
     /// A partition that the build needs is missing.
     #[error("layout.yaml has no partition `{0}`")]
     Absent(&'static str),
+    /// The content exceeds its partition.
+    #[error(
+        "{label} needs {bytes} bytes, but has {room} on the disks of released versions\nhint: \
+         remove files by drop.list, usr-modules.list or modules.list"
+    )]
+    TooLarge {
+        /// Label of the partition.
+        label: String,
+        /// Size of the content.
+        bytes: u64,
+        /// Size of the partition.
+        room: u64,
+    },
 }
 
 /// Computes the layout from `layout.yaml`.
@@ -77,6 +90,17 @@ fn lay_out(plan: &str) -> Result<Layout, LayoutError> {
     let (label, bytes) = ("BIOS-BOOT".to_owned(), ALIGNMENT_BYTES - BIOS_OFFSET);
     partitions.push(Partition { label, kind: BIOS_KIND, offset: BIOS_OFFSET, bytes });
     Ok(Layout { partitions, bytes: offset + ALIGNMENT_BYTES })
+}
+
+impl Partition {
+    /// Refuses content that is larger than the partition.
+    pub fn check_room(&self, bytes: u64) -> Result<(), LayoutError> {
+        if bytes > self.bytes {
+            let label = self.label.clone();
+            return Err(LayoutError::TooLarge { label, bytes, room: self.bytes });
+        }
+        Ok(())
+    }
 }
 
 impl Layout {
@@ -118,6 +142,18 @@ mod tests {
         for (a, b) in [("USR-A", "USR-B"), ("USR-A-VERITY", "USR-B-VERITY")] {
             let (a, b) = (layout.partition(a).unwrap(), layout.partition(b).unwrap());
             assert_eq!((a.kind, a.bytes), (b.kind, b.bytes));
+        }
+    }
+
+    /// A larger partition would let the build make updates that no installed machine can take.
+    #[test]
+    fn content_must_fit_the_disks_of_released_versions() {
+        let layout = plan().unwrap();
+        for (label, mebibytes) in [("EFI-SYSTEM", 256), ("USR-A", 512), ("USR-A-VERITY", 8)] {
+            let partition = layout.partition(label).unwrap();
+            partition.check_room(mebibytes << 20).unwrap();
+            let refusal = partition.check_room((mebibytes << 20) + 1).unwrap_err();
+            assert!(refusal.to_string().starts_with(&format!("{label} needs ")), "{refusal}");
         }
     }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 use base::image::RootHash;
 
 use crate::files::{self, FileError};
-use crate::filesystems::{self, FilesystemError};
+use crate::filesystems::{self, Compression, FilesystemError};
 use crate::grub;
 use crate::initrd::{self, InitrdError};
 use crate::tools::{self, ToolError};
@@ -54,12 +54,14 @@ pub struct Parts<'a> {
     pub hash: &'a RootHash,
     /// Kernel options.
     pub options: &'a str,
+    /// Compression of the disk.
+    pub compression: Compression,
 }
 
 /// Adds the files to `out`, which has the disk image and the kernel.
 pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), LiveError> {
     let packed = scratch.join("disk.squashfs");
-    filesystems::compressed(&out.join("corebox.img"), &packed)?;
+    filesystems::compressed(&out.join("corebox.img"), &packed, parts.compression)?;
     // The hash is last, so that an initrd that is cut off has none.
     let hash = parts.hash.to_string();
     let live = [("disk.squashfs", &*files::read(&packed)?), ("usrhash", hash.as_bytes())];

@@ -1,5 +1,4 @@
-//! Checks of programs for the image. They must be linked statically, and those of a release must be
-//! stripped and small.
+//! Check of programs for the image, which must be linked statically.
 
 use std::fs::File;
 use std::io;
@@ -7,10 +6,7 @@ use std::path::{Path, PathBuf};
 
 use object::elf::{ET_DYN, FileHeader64, PT_INTERP};
 use object::read::elf::{ElfFile64, FileHeader as _, ProgramHeader as _};
-use object::{Endianness, Object as _, ReadCache};
-
-/// Largest program of a release in bytes. Later features must fit as well.
-pub const RELEASE_BYTES_MAX: u64 = 30 << 20;
+use object::{Endianness, ReadCache};
 
 /// Error for an unsuitable program.
 #[derive(Debug, thiserror::Error)]
@@ -47,44 +43,12 @@ pub enum ProgramError {
         /// Path of the file.
         path: PathBuf,
     },
-    /// The program has symbols.
-    #[error("`{}` is not stripped: build it with the profile `release`", path.display())]
-    Symbols {
-        /// Path of the file.
-        path: PathBuf,
-    },
-    /// The program is too large.
-    #[error("`{}` has {bytes} bytes, a release may have {RELEASE_BYTES_MAX}", path.display())]
-    TooLarge {
-        /// Path of the file.
-        path: PathBuf,
-        /// Size in bytes.
-        bytes: u64,
-    },
 }
 
 /// Refuses a program that is not a static PIE.
 pub fn check_static(path: &Path) -> Result<(), ProgramError> {
-    inspect(path).map(drop)
-}
-
-/// Refuses a program that does not belong into a release.
-pub fn check_release(path: &Path) -> Result<(), ProgramError> {
-    let (bytes, symbols) = inspect(path)?;
-    if symbols {
-        return Err(ProgramError::Symbols { path: path.to_owned() });
-    }
-    if bytes > RELEASE_BYTES_MAX {
-        return Err(ProgramError::TooLarge { path: path.to_owned(), bytes });
-    }
-    Ok(())
-}
-
-/// Returns the size in bytes, and `true` if the program has symbols.
-fn inspect(path: &Path) -> Result<(u64, bool), ProgramError> {
     let unreadable = |source| ProgramError::Read { path: path.to_owned(), source };
     let file = File::open(path).map_err(unreadable)?;
-    let bytes = file.metadata().map_err(unreadable)?.len();
     let cache = ReadCache::new(file);
     let not_elf = |source| ProgramError::NotElf { path: path.to_owned(), source };
     let elf: ElfFile64<'_, Endianness, _> = ElfFile64::parse(&cache).map_err(not_elf)?;
@@ -96,7 +60,7 @@ fn inspect(path: &Path) -> Result<(u64, bool), ProgramError> {
     if header.e_type(elf.endian()) != ET_DYN {
         return Err(ProgramError::Fixed { path: path.to_owned() });
     }
-    Ok((bytes, elf.symbols().next().is_some()))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -104,10 +68,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_program_is_static_but_not_a_release() {
-        let own = std::env::current_exe().unwrap();
-        check_static(&own).unwrap();
-        assert!(matches!(check_release(&own), Err(ProgramError::Symbols { .. })));
+    fn static_program_is_accepted() {
+        check_static(&std::env::current_exe().unwrap()).unwrap();
     }
 
     #[test]

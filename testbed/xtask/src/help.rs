@@ -108,7 +108,7 @@ It needs root, like the image. docs/operate/kubernetes.md says how machines get 
         usage: "[SUITE… | --soak] [-- FILTER…]",
         about: "Run the test suites, or those that are named",
         more: "\
-Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes kubernetes vm soak
+Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes dist kubernetes vm soak
 
   cargo xtask test                      all but soak; what .ci/run does
   cargo xtask test --soak               all of them
@@ -284,7 +284,7 @@ All of it is in target/dist:
   packages.lock                those packages, with versions and SHA-256
   manifest.json                the image's files, with sizes and SHA-256
 
-A program that is not a stripped static PIE of at most 30 MB is refused.",
+The build fails if the system does not fit the slots and the EFI system partition of released disks.",
     },
 ];
 
