@@ -68,13 +68,19 @@ impl Cluster {
 
     /// Adds the nodes of [`Self::found`]. They use the registry if it runs.
     pub fn add_founders(&mut self, size: u8) -> Result<(), LabError> {
+        let user_data = self.founding_config(size)?;
+        let processors = if size == 1 { 2 } else { 1 };
+        (1..=size).try_for_each(|number| self.add_with(number, &user_data, processors))
+    }
+
+    /// Returns the cloud-config of a new cluster with `size` members.
+    pub fn founding_config(&mut self, size: u8) -> Result<String, LabError> {
         let mut user_data = inputs::cluster(&self.discovery_url(usize::from(size))?);
         if self.registry.is_some() {
             user_data += "write_files:\n  - path: /etc/docker/daemon.json\n    content: |\n      ";
             user_data += &registry::daemon_json();
         }
-        let processors = if size == 1 { 2 } else { 1 };
-        (1..=size).try_for_each(|number| self.add_with(number, &user_data, processors))
+        Ok(user_data)
     }
 
     /// Starts the container registry of the lab.

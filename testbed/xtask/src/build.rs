@@ -42,6 +42,22 @@ impl Build {
         root().join(TARGET).join(folder).join(name)
     }
 
+    /// Returns the value of `--compression` for files that contain the programs.
+    fn compression(self) -> &'static str {
+        match self {
+            Self::Dev => "fast",
+            Self::Release => "small",
+        }
+    }
+
+    /// Returns the folder that gets the files for distribution.
+    pub(crate) fn dist_folder(self) -> PathBuf {
+        root().join(match self {
+            Self::Dev => "target/image/dist",
+            Self::Release => "target/dist",
+        })
+    }
+
     /// Sets the environment variables with the paths of the tested programs.
     pub(crate) fn environment(self, step: Invocation) -> Invocation {
         step.env("COREBOX_BIN", self.program("corebox"))
@@ -130,7 +146,9 @@ pub(crate) fn lab_kubernetes(version: &str) -> Result<(), Failure> {
 /// Builds the image again, with the files for PXE and the ISO.
 pub(crate) fn live_image() -> Result<(), Failure> {
     let out = image_folder().with_file_name("live");
-    image_of(Build::Dev, "lab", &out, &root().join(UPDATE_KEY)).args(["--live"]).run()
+    let image = image_of(Build::Dev, "lab", &out, &root().join(UPDATE_KEY));
+    // Boots by PXE are timed, and their time depends on the size.
+    image.args(["--live", "--compression", "small"]).run()
 }
 
 /// Builds the program for distribution. It is built alone, so that it has no features that only
@@ -161,7 +179,7 @@ fn trees() -> PathBuf {
 /// Returns the command that builds a Debian package with the program of `build`.
 pub(crate) fn package_of(build: Build, out: &Path) -> Invocation {
     Invocation::program(Build::Dev.program("os-image"))
-        .args(["package"])
+        .args(["package", "--compression", build.compression()])
         .args(["--corebox".into(), build.program("corebox")])
         .args(["--out".as_ref(), out])
 }
@@ -169,7 +187,7 @@ pub(crate) fn package_of(build: Build, out: &Path) -> Invocation {
 /// Returns the command that builds an image with the programs of `build`.
 pub(crate) fn image_of(build: Build, flavour: &str, out: &Path, key: &Path) -> Invocation {
     Invocation::program(Build::Dev.program("os-image"))
-        .args(["build", "--flavour", flavour])
+        .args(["build", "--flavour", flavour, "--compression", build.compression()])
         .args(["--corebox".into(), build.program("corebox")])
         .args(["--init".into(), build.program("corebox-init")])
         .args(["--out".as_ref(), out])

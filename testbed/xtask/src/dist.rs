@@ -43,26 +43,40 @@ impl Dist {
         Ok(Self { release: version.zip(key), ..dist })
     }
 
-    pub(crate) fn build(&self) -> Result<(), Failure> {
-        let out = root().join("target/dist");
+    /// Returns the flags for a development version in every format.
+    pub(crate) fn in_all_formats() -> Self {
+        Self { formats: Format::all(), ..Self::default() }
+    }
+
+    /// Writes the files to [`Build::dist_folder`]. With [`Build::Dev`] the steps are the same, but take the programs
+    /// and packages of the other suites, and compress fast.
+    pub(crate) fn build(&self, build: Build) -> Result<(), Failure> {
+        let out = build.dist_folder();
         let key =
             self.release.as_ref().map_or_else(|| root().join(UPDATE_KEY), |(_, key)| key.clone());
         let version = || self.release.iter().flat_map(|(version, _)| ["--os-version", version]);
         let trust = self.trust.iter().flat_map(|file| ["--trust".as_ref(), file.as_path()]);
-        build::released()?;
+        match build {
+            Build::Dev => build::programs(&["corebox", "corebox-init"])?,
+            Build::Release => build::released()?,
+        }
         build::programs(&["os-image"])?;
         // Files with the version in their names would stay.
         std::fs::remove_dir_all(&out).ok();
-        let packages = if self.locked { "locked" } else { "served" };
-        let image = build::image_of(Build::Release, "production", &out, &key);
+        let packages = match build {
+            Build::Dev => "kept",
+            Build::Release if self.locked => "locked",
+            Build::Release => "served",
+        };
+        let image = build::image_of(build, "production", &out, &key);
         image.args(["--live", "--packages", packages]).args(version()).args(trust).run()?;
-        build::package_of(Build::Release, &out).args(version()).run()?;
+        build::package_of(build, &out).args(version()).run()?;
         let program = out.join("corebox");
-        std::fs::copy(Build::Release.program("corebox"), &program)
+        std::fs::copy(build.program("corebox"), &program)
             .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
-        formats::write(&self.formats, &out)?;
+        formats::write(&self.formats, &out, build)?;
         formats::sign(&out, &program, &key)?;
-        say("the suite `cli` runs on the released program");
+        say("the suite `cli` runs on the program");
         Invocation::cargo("nextest run --profile ci --workspace --test cli")
             .env("COREBOX_BIN", &program)
             .run()?;

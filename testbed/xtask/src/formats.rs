@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::path::Path;
 
+use crate::build::Build;
 use crate::run::{Failure, Invocation};
 
 const IMAGE: &str = "corebox.img";
@@ -34,10 +35,14 @@ impl Format {
         ("gce", Self::Gce),
     ];
 
+    pub(crate) fn all() -> Vec<Self> {
+        Self::ALL.map(|(_, format)| format).into()
+    }
+
     /// Parses names that commas separate, or `all`.
     pub(crate) fn parse(names: &str) -> Result<Vec<Self>, Failure> {
         if names == "all" {
-            return Ok(Self::ALL.map(|(_, format)| format).into());
+            return Ok(Self::all());
         }
         let find = |name| {
             let found =
@@ -53,9 +58,16 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
 }
 
 /// Writes the image in `out` in these formats, and compressed as `coreos-install` fetches it.
-pub(crate) fn write(formats: &[Format], out: &Path) -> Result<(), Failure> {
+pub(crate) fn write(formats: &[Format], out: &Path, build: Build) -> Result<(), Failure> {
     let image = out.join(IMAGE);
-    Invocation::line("zstd -q -f -T0 -15 -o").args([&out.join("corebox.img.zst"), &image]).run()?;
+    let (zstd, qcow2, gzip) = match build {
+        Build::Dev => ("-1", "zstd", "gzip -1"),
+        // Older versions of QEMU read only zlib.
+        Build::Release => ("-15", "zlib", "gzip"),
+    };
+    Invocation::line(&format!("zstd -q -f -T0 {zstd} -o"))
+        .args([&out.join("corebox.img.zst"), &image])
+        .run()?;
     let convert = |options: &str, name: &str| {
         Invocation::line(&format!("qemu-img convert -f raw {options}"))
             .args([&image, &out.join(name)])
@@ -64,7 +76,9 @@ pub(crate) fn write(formats: &[Format], out: &Path) -> Result<(), Failure> {
     for format in if formats.is_empty() { &[Format::Qcow2] } else { formats } {
         match format {
             Format::Raw => {}
-            Format::Qcow2 => convert("-c -O qcow2", "corebox.qcow2")?,
+            Format::Qcow2 => {
+                convert(&format!("-c -O qcow2 -o compression_type={qcow2}"), "corebox.qcow2")?
+            }
             // Azure wants whole mebibytes, which the geometry of a VHD would round.
             Format::Vhd => convert("-O vpc -o subformat=fixed,force_size=on", "corebox.vhd")?,
             Format::Vmdk => convert(
@@ -78,7 +92,8 @@ pub(crate) fn write(formats: &[Format], out: &Path) -> Result<(), Failure> {
                 let grow =
                     |file: File| file.set_len(file.metadata()?.len().next_multiple_of(1 << 30));
                 File::options().write(true).open(&disk).and_then(grow).map_err(failed(&disk))?;
-                let tar = Invocation::line("tar --format=oldgnu --sparse -czf")
+                let tar = Invocation::line("tar --format=oldgnu --sparse")
+                    .args(["--use-compress-program", gzip, "-cf"])
                     .args([out.join("corebox-gce.tar.gz")]);
                 tar.args(["-C".as_ref(), out, "disk.raw".as_ref()]).run()?;
                 fs::remove_file(&disk).map_err(failed(&disk))?;

@@ -19,7 +19,7 @@ pub(crate) enum Need {
     Nodes,
     /// Image builder.
     Image,
-    /// Compressed images.
+    /// Compressed images, and a check of their signatures.
     Dist,
     /// Browser for pages.
     Browser,
@@ -90,7 +90,11 @@ impl Need {
                 ("xorriso", "/usr/bin/xorriso"),
                 ("xz-utils", "/usr/bin/xz"),
             ],
-            Self::Dist => &[("zstd", "/usr/bin/zstd"), ("qemu-utils", "/usr/bin/qemu-img")],
+            Self::Dist => &[
+                ("zstd", "/usr/bin/zstd"),
+                ("qemu-utils", "/usr/bin/qemu-img"),
+                ("openssl", "/usr/bin/openssl"),
+            ],
             Self::Browser => &[("chromium", "/usr/bin/chromium")],
             Self::Etcdctl => &[("etcd-client", "/usr/bin/etcdctl")],
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],

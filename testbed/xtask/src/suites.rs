@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use self::Turn::{Alone, Background, Beside, Foreground};
 use crate::build::{self, Build};
 use crate::clients;
+use crate::dist::Dist;
 use crate::operate;
 use crate::packages::{self, Need};
 use crate::peers;
@@ -69,6 +70,7 @@ const SUITES: &[Suite] = &[
         turn: Foreground,
         run: |cases| quick("netns", cases),
     },
+    Suite { name: "dist", needs: &[Need::Image, Need::Dist], turn: Background, run: dist },
     Suite {
         name: "kubernetes",
         needs: &[Need::Network, Need::Nodes, Need::Image, Need::Kubernetes],
@@ -308,6 +310,12 @@ fn nodes(cases: &[&str]) -> Result<(), Failure> {
     nextest("--test nodes --filterset !test(kubernetes::)", cases)
 }
 
+/// Takes the steps of `cargo xtask dist` with the build of the other suites, and checks the files.
+fn dist(cases: &[&str]) -> Result<(), Failure> {
+    Dist::in_all_formats().build(Build::Dev)?;
+    nextest("--test vm --filterset test(dist::files_)", cases)
+}
+
 fn kubernetes(cases: &[&str]) -> Result<(), Failure> {
     build::image(Build::Dev)?;
     build::lab_kubernetes(build::KUBERNETES[0])?;
@@ -316,7 +324,7 @@ fn kubernetes(cases: &[&str]) -> Result<(), Failure> {
 
 fn machines(cases: &[&str]) -> Result<(), Failure> {
     images()?;
-    quick("vm", cases)
+    nextest("--test vm --filterset !test(soak_)&!test(dist::)", cases)
 }
 
 fn soak(cases: &[&str]) -> Result<(), Failure> {
@@ -341,6 +349,10 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("soak_kubernetes") {
         packages::unmet(&[Need::Kubernetes]).map_or(Ok(()), |why| Err(Failure::First(why)))?;
         build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
+    }
+    if selected.contains("soak_production") || selected.contains("releases_are_made") {
+        packages::ensure(&[Need::Dist])?;
+        Dist::default().build(Build::Release)?;
     }
     if selected.contains("soak_live") {
         build::live_image()?;

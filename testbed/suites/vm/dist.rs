@@ -1,0 +1,88 @@
+//! The files of `cargo xtask dist`, and a cluster of the production image.
+
+use std::path::{Path, PathBuf};
+
+use testbed::cluster::{Cluster, Kind};
+use testbed::process::{Lifetime, Program};
+use testbed::progress::Steps;
+use testbed::vm::{Firmware, Spec, Vm};
+use testbed::{fleet, inputs};
+
+use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit};
+
+/// Script that checks the files in its directory. `$1` is an empty directory, `$2` the private key.
+const CHECK: &str = r#"
+grep -q '"flavour": "production"' manifest.json
+./corebox omahad key "$2" > "$1/key.pem"
+# A signature fits the listed checksum only if both are right.
+for file in SHA256SUMS corebox.{img.zst,qcow2,vhd,vmdk,iso} corebox-{gce.tar.gz,pxe.initrd} vmlinuz; do
+    sha256sum SHA256SUMS | cat - SHA256SUMS | grep " $file$" | cut -c -64 | tr a-f A-F | basenc --base16 -d > "$1/sum"
+    base64 -d $file.sig > "$1/signature"
+    openssl pkeyutl -verify -rawin -pubin -inkey "$1/key.pem" -in "$1/sum" -sigfile "$1/signature"
+done
+
+zstd -q -d corebox.img.zst -o "$1/installed.raw"
+tar -xzf corebox-gce.tar.gz -C "$1"
+[ $(($(stat -c %s "$1/disk.raw") % (1 << 30))) = 0 ]
+for disk in qcow2:corebox.qcow2 vpc:corebox.vhd vmdk:corebox.vmdk raw:"$1"/{installed,disk}.raw; do
+    qemu-img compare -q -f raw -F "${disk%%:*}" corebox.img "${disk#*:}"
+done
+
+for file in vmlinuz:vmlinuz initrd:corebox-pxe.initrd; do
+    grep -qw ${file#*:} corebox.ipxe
+    xorriso -osirrox on -indev corebox.iso -extract /corebox/${file%:*} "$1/${file%:*}" 2> /dev/null
+    cmp "$1/${file%:*}" ${file#*:}
+done
+dpkg-deb --extract corebox_*.deb "$1/package"
+[ "$("$1/package/usr/bin/corebox" --version)" = "$(./corebox --version)" ]
+"#;
+
+/// Returns a path below `target`.
+fn target(path: impl AsRef<Path>) -> PathBuf {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")).join(path).canonicalize().unwrap()
+}
+
+#[test]
+fn files_hold_the_same_system_and_are_signed() {
+    let scratch = tempfile::tempdir().unwrap();
+    let shell =
+        Program::line("env -C").arg(target("image/dist")).args(["bash", "-euxo", "pipefail"]);
+    let script = shell.args(["-c", CHECK, "bash"]).arg(scratch.path());
+    script.arg(target("update-key.pem")).run(BOOT * 2).unwrap();
+}
+
+#[test]
+fn soak_production_image_runs_containers_under_fleet() {
+    let steps = Steps::default();
+    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
+    cluster.start_registry().unwrap();
+    let config = cluster.founding_config(3).unwrap();
+    for (number, firmware) in
+        THREE.into_iter().zip([Firmware::Uefi, Firmware::Uefi, Firmware::Bios])
+    {
+        let disk = Some(target("dist/corebox.img"));
+        let spec = Spec { disk, firmware, ..Spec::new(number, &config) };
+        cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
+    }
+    steps.step("three machines boot, find each other and join fleet", || {
+        ready(&cluster, &THREE);
+        each_is_healthy(&cluster);
+    });
+    steps.step("a container runs on each, and serves", || {
+        let units = THREE.map(|instance| format!("example-docker@{instance}.service"));
+        submit(&cluster, inputs::EXAMPLE_DOCKER);
+        start(&cluster, &units.each_ref().map(String::as_str));
+        let all_run = |states: &[fleet::UnitState]| {
+            units.iter().all(|unit| fleet::runs_on(states, unit).len() == 1).then_some(())
+        };
+        cluster.states_until(1, "three containers", BOOT, all_run).unwrap();
+        pages_are_served(&cluster, &THREE);
+    });
+    steps.step("each has completed its boot, without the settings of the lab", || {
+        for ssh in cluster.machines().iter().map(|machine| machine.ssh()) {
+            let state = ssh.run_within("systemctl is-system-running --wait", BOOT).unwrap();
+            assert_eq!(state, "running\n");
+            ssh.run("! grep -q norandmaps /proc/cmdline").unwrap();
+        }
+    });
+}
