@@ -77,7 +77,7 @@ pub(crate) fn write(formats: &[Format], out: &Path, build: Build) -> Result<(), 
         match format {
             Format::Raw => {}
             Format::Qcow2 => {
-                convert(&format!("-c -O qcow2 -o compression_type={qcow2}"), "corebox.qcow2")?
+                convert(&format!("-c -O qcow2 -o compression_type={qcow2}"), "corebox.qcow2")?;
             }
             // Azure wants whole mebibytes, which the geometry of a VHD would round.
             Format::Vhd => convert("-O vpc -o subformat=fixed,force_size=on", "corebox.vhd")?,
