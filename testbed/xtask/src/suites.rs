@@ -347,7 +347,10 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::Platforms])?;
     }
     if selected.contains("soak_kubernetes") {
-        packages::unmet(&[Need::Kubernetes]).map_or(Ok(()), |why| Err(Failure::First(why)))?;
+        // The control plane of two cases is on a container node.
+        let needs = [Need::Kubernetes, Need::Nodes];
+        packages::unmet(&needs).map_or(Ok(()), |why| Err(Failure::First(why)))?;
+        packages::ensure(&needs)?;
         build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
     }
     if selected.contains("soak_production") || selected.contains("releases_are_made") {
