@@ -70,7 +70,7 @@ const SUITES: &[Suite] = &[
         turn: Foreground,
         run: |cases| quick("netns", cases),
     },
-    Suite { name: "dist", needs: &[Need::Image, Need::Dist], turn: Background, run: dist },
+    Suite { name: "dist", needs: &[Need::Image, Need::Dist], turn: Alone, run: dist },
     Suite {
         name: "kubernetes",
         needs: &[Need::Network, Need::Nodes, Need::Image, Need::Kubernetes],
