@@ -87,7 +87,7 @@ pub fn command(applets: &[Applet]) -> Command {
 
 /// Runs `corebox` with options of its own, or with none.
 fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
-    let matches = match command(applets).try_get_matches_from(args) {
+    let matches = match command(applets).args_override_self(true).try_get_matches_from(args) {
         Ok(matches) => matches,
         Err(error) => return multicall::print_clap_error(&error, Exit::Usage),
     };

@@ -55,7 +55,8 @@ fn pick<'a>(applets: &'a [Applet], args: &'a [OsString]) -> Pick<'a> {
 }
 
 fn run(applet: &Applet, args: &[OsString]) -> Exit {
-    let command = (applet.command)();
+    // Units and aliases append options, and the last one counts.
+    let command = (applet.command)().args_override_self(true);
     let args = (applet.rewrite)(&command, args);
     let ran = command.try_get_matches_from(args).and_then(|matches| (applet.run)(&matches));
     ran.unwrap_or_else(|error| print_clap_error(&error, applet.usage_error))

@@ -63,7 +63,11 @@ impl Target {
         variable: impl Fn(&str) -> Option<String>,
         api: Api,
     ) -> Result<Self, String> {
-        let flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
+        // The endpoints of the v3 client add up.
+        let flag = |name: &str| {
+            let values = matches.try_get_many::<String>(name).ok().flatten()?;
+            Some(values.cloned().collect::<Vec<_>>().join(","))
+        };
         let text = |names: &[&str]| {
             let typed = names.iter().find_map(|name| flag(name));
             let given =

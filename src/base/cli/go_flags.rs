@@ -29,7 +29,11 @@ pub fn rewrite(command: &Command, args: &[OsString]) -> Vec<OsString> {
             command = deeper;
             flags.extend(command.get_arguments());
         }
-        words.extend(rewritten(&flags, word));
+        match rewritten(&flags, word) {
+            Word::Keep(word) => words.push(word),
+            // The last value counts, and clap knows none for a switch.
+            Word::SwitchOff(flag) => words.retain(|earlier| !names(flag, earlier)),
+        }
         let Some(flag) = flags.iter().find(|flag| takes_next(flag, word)) else { continue };
         // In Go, a boolean flag without a value is `true`.
         let is_boolean = flag.get_value_names().is_some_and(|names| names == ["BOOL"]);
@@ -45,11 +49,15 @@ pub fn rewrite(command: &Command, args: &[OsString]) -> Vec<OsString> {
 
 /// Returns `true` if `word` is this flag and the next word is its value.
 fn takes_next(flag: &Arg, word: &OsStr) -> bool {
+    let one = flag.get_num_args().is_none_or(|count| count == ValueRange::SINGLE);
+    names(flag, word) && one && flag.get_action().takes_values()
+}
+
+/// Returns `true` if a word is a flag without a value.
+fn names(flag: &Arg, word: &OsStr) -> bool {
     let Some(dashed) = word.to_str().and_then(|text| text.strip_prefix('-')) else { return false };
     let is_short = flag.get_short().is_some_and(|letter| dashed == letter.to_string());
-    let is_it = is_short || has_name(flag, dashed.strip_prefix('-').unwrap_or(dashed));
-    let one = flag.get_num_args().is_none_or(|count| count == ValueRange::SINGLE);
-    is_it && one && flag.get_action().takes_values()
+    is_short || has_name(flag, dashed.strip_prefix('-').unwrap_or(dashed))
 }
 
 /// Adds the value of the last flag. A value that begins with a dash is joined to the flag.
@@ -63,9 +71,15 @@ fn take_value(words: &mut Vec<OsString>, value: Option<&OsString>) {
     }
 }
 
-/// Rewrites one word. Returns `None` for a switch with the value `false`.
-fn rewritten(flags: &[&Arg], word: &OsString) -> Option<OsString> {
-    let same = || Some(word.clone());
+/// Meaning of one word for clap.
+enum Word<'a> {
+    Keep(OsString),
+    /// A switch has the value `false`.
+    SwitchOff(&'a Arg),
+}
+
+fn rewritten<'a>(flags: &[&'a Arg], word: &OsString) -> Word<'a> {
+    let same = || Word::Keep(word.clone());
     let Some(text) = word.to_str() else { return same() };
     let Some(dashed) = text.strip_prefix('-') else { return same() };
     let name_and_value = dashed.strip_prefix('-').unwrap_or(dashed);
@@ -76,8 +90,9 @@ fn rewritten(flags: &[&Arg], word: &OsString) -> Option<OsString> {
     let Some(flag) = flags.iter().find(|flag| has_name(flag, name)) else { return same() };
     let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
     match value.and_then(boolean).filter(|_| is_switch) {
-        Some(is_set) => is_set.then(|| format!("--{name}").into()),
-        None => Some(format!("--{name_and_value}").into()),
+        Some(true) => Word::Keep(format!("--{name}").into()),
+        Some(false) => Word::SwitchOff(flag),
+        None => Word::Keep(format!("--{name_and_value}").into()),
     }
 }
 
@@ -118,6 +133,12 @@ mod tests {
         let rewritten: Vec<String> =
             rewrite(&command, &args).into_iter().map(|word| word.into_string().unwrap()).collect();
         assert_eq!(rewritten.join(" "), read);
+    }
+
+    #[test]
+    fn last_value_of_a_switch_counts() {
+        check("ctl -debug --peers -debug --debug=false", "ctl --peers=-debug");
+        check("ctl --debug=false -debug", "ctl --debug");
     }
 
     #[test]

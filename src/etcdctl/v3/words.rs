@@ -47,7 +47,8 @@ fn flags() -> Vec<Arg> {
             "Where the members serve, separated by commas [default: 127.0.0.1:2379]",
         )
         .aliases(["endpoint", "peers"])
-        .short('C'),
+        .short('C')
+        .action(clap::ArgAction::Append),
         value(
             "write-out",
             "FORMAT",
