@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `NAME.service.cluster`, `_NAME._tcp.service.cluster` | A, AAAA and SRV of all healthy instances |
 //! | `INSTANCE.NAME.service.cluster` | those of one |
+//! | `service.cluster` | SOA, which also comes with each answer that has no records |
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::SRV;
+use hickory_proto::rr::rdata::{SOA, SRV};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
@@ -120,11 +121,21 @@ impl NameServer {
             response.set_edns(edns);
         }
         response.metadata.response_code = match (&request.queries[..], request.metadata.op_code) {
+            _ if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) => {
+                ResponseCode::BADVERS
+            }
             ([query], OpCode::Query) => {
                 self.fill(query, &mut response).err().unwrap_or(ResponseCode::NoError)
             }
             _ => ResponseCode::NotImp,
         };
+        let is_settled = matches!(
+            response.metadata.response_code,
+            ResponseCode::NoError | ResponseCode::NXDomain
+        );
+        if is_settled && response.answers.is_empty() {
+            response.add_authority(start_of_authority()?);
+        }
         let answer = response.to_vec().ok()?;
         let fits =
             !is_datagram || answer.len() <= request.max_payload().min(DATAGRAM_BYTES_MAX).into();
@@ -134,10 +145,20 @@ impl NameServer {
     /// Adds the records. Their TTL is 0, so that no cache names an instance that has left.
     fn fill(&self, query: &Query, response: &mut Message) -> Result<(), ResponseCode> {
         let asked = query.name().to_ascii().to_ascii_lowercase();
+        if asked == DOMAIN {
+            response.add_answers(
+                start_of_authority().filter(|_| query.query_type() == RecordType::SOA),
+            );
+            return Ok(());
+        }
         let name = asked
             .strip_suffix(DOMAIN)
             .and_then(|name| name.strip_suffix('.'))
             .ok_or(ResponseCode::Refused)?;
+        // It has names below it, and NXDOMAIN would deny those too (RFC 8020).
+        if name == "_tcp" {
+            return Ok(());
+        }
         let name =
             name.strip_suffix("._tcp").and_then(|name| name.strip_prefix('_')).unwrap_or(name);
         let mut addresses = BTreeSet::new();
@@ -178,6 +199,13 @@ impl NameServer {
     }
 }
 
+/// Returns the record of the zone. Its times are 0, so that no cache keeps a denial (RFC 2308).
+fn start_of_authority() -> Option<Record> {
+    let (zone, mailbox) =
+        (Name::from_ascii(DOMAIN).ok()?, Name::from_ascii(format!("hostmaster.{DOMAIN}")).ok()?);
+    Some(Record::from_rdata(zone.clone(), 0, RData::SOA(SOA::new(zone, mailbox, 1, 0, 0, 0, 0))))
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::sync::mpsc;
@@ -208,13 +236,17 @@ mod tests {
         let server =
             server(&["10.0.0.1", "10.0.0.2", "10.0.0.2", "fd00::4"].map(String::from)).await;
         let srv = "0 1 80 1.shop.service.cluster.";
+        let soa = "service.cluster. hostmaster.service.cluster. 1 0 0 0 0";
+        let (empty, denied) = (format!("NoError {soa}"), format!("NXDomain {soa}"));
         for (name, kind, expected) in [
             ("Shop.Service.Cluster.", RecordType::A, "NoError 10.0.0.1 10.0.0.2"),
             ("shop.service.cluster.", RecordType::A, "NoError 10.0.0.2 10.0.0.1"),
             ("shop.service.cluster.", RecordType::AAAA, "NoError fd00::4"),
-            ("shop.service.cluster.", RecordType::MX, "NoError"),
+            ("shop.service.cluster.", RecordType::MX, &empty),
+            ("_tcp.service.cluster.", RecordType::A, &empty),
+            ("service.cluster.", RecordType::SOA, &empty),
             ("1.shop.service.cluster.", RecordType::SRV, &format!("NoError {srv} 10.0.0.1")),
-            ("9.shop.service.cluster.", RecordType::A, "NXDomain"),
+            ("9.shop.service.cluster.", RecordType::A, &denied),
             ("shop.example.org.", RecordType::A, "Refused"),
         ] {
             let answer = ask(&server, name, kind, true);
@@ -237,6 +269,21 @@ mod tests {
             [true, false].map(|udp| ask(&server, "shop.service.cluster.", RecordType::SRV, udp));
         assert!(short.metadata.truncation && !whole.metadata.truncation);
         assert_eq!(whole.answers.len(), INSTANCES_MAX);
+    }
+
+    #[tokio::test]
+    async fn unknown_version_of_edns_is_refused() {
+        let (mut query, mut edns) = (Message::query(), Edns::new());
+        edns.set_version(1);
+        query.add_query(Query::query(
+            Name::from_ascii("shop.service.cluster.").unwrap(),
+            RecordType::A,
+        ));
+        query.set_edns(edns);
+        let answer = server(&["10.0.0.1".to_owned()]).await.answer(&query.to_vec().unwrap(), true);
+        let answer = Message::from_vec(&answer.unwrap()).unwrap();
+        assert_eq!(u16::from(answer.metadata.response_code), u16::from(ResponseCode::BADVERS));
+        assert_eq!(answer.all_sections().count(), 0);
     }
 
     #[test]
