@@ -8,7 +8,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method, StatusCode, header};
+use md5::{Digest as _, Md5};
 use percent_encoding::percent_decode_str;
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
@@ -78,6 +81,8 @@ pub struct S3Settings {
     /// Key and its secret.
     pub credentials: Credentials,
 }
+
+const CONTENT_MD5: &str = "content-md5";
 
 /// A bucket.
 #[derive(Debug)]
@@ -177,8 +182,14 @@ impl Bucket {
     async fn put_parts(&self, object: &str, id: &str, bytes: &[u8]) -> Result<(), S3Error> {
         let mut tags = Vec::new();
         for (number, bytes) in (1..=u16::MAX).zip(bytes.chunks(PART_BYTES)) {
-            let part = self.requests.upload_part(Some(&self.credentials), object, number, id);
-            let response = self.ask("store a part", Method::PUT, part, bytes.to_vec()).await?;
+            let mut part = self.requests.upload_part(Some(&self.credentials), object, number, id);
+            // A bucket with Object Lock takes no data without a checksum, and every store knows this one.
+            let sum = STANDARD.encode(Md5::digest(bytes));
+            let value = HeaderValue::try_from(&sum).map_err(|_| S3Error::Protocol)?;
+            part.headers_mut().insert(CONTENT_MD5, sum);
+            let request = Request { body: bytes.to_vec().into(), ..Request::new(Method::PUT, "") };
+            let request = request.with(header::HeaderName::from_static(CONTENT_MD5), value);
+            let response = checked("store a part", self.send(&part, request).await?)?;
             let tag = response.headers.get(header::ETAG).and_then(|tag| tag.to_str().ok());
             tags.push(tag.ok_or(S3Error::Protocol)?.to_owned());
         }

@@ -68,6 +68,13 @@ async fn serve(State(store): State<Shared>, request: http::Request<Body>) -> Ans
     if matches!(method, "POST" | "PUT") && !head.headers.contains_key(header::CONTENT_LENGTH) {
         return error(411, "MissingContentLength");
     }
+    // A bucket with Object Lock demands the checksum, and Amazon demands that it is signed.
+    let is_summed = || {
+        head.headers.get(CONTENT_MD5).is_some_and(|sum| *sum == STANDARD.encode(Md5::digest(&body)))
+    };
+    if method == "PUT" && !(is_summed() && query["X-Amz-SignedHeaders"].contains(CONTENT_MD5)) {
+        return error(400, "InvalidRequest");
+    }
     match (method, query.get("uploadId")) {
         (_, Some(id)) if id != UPLOAD || store.upload.is_none() => error(404, "NoSuchUpload"),
         ("POST", None) => {
