@@ -103,6 +103,15 @@ impl Images {
     }
 }
 
+/// Result of a publication.
+#[derive(Debug)]
+pub struct Published {
+    /// The new version.
+    pub package: Package,
+    /// Older versions that get no patch, each with the reason why its payload cannot be read.
+    pub without_patch: Vec<(String, PublishError)>,
+}
+
 /// Publishes the build in `folder`, and does not offer it yet. Blocks for minutes at a high `level`.
 pub fn publish(
     store: &Store,
@@ -111,7 +120,7 @@ pub fn publish(
     folder: &Path,
     key: &SigningKey,
     level: i32,
-) -> Result<Package, PublishError> {
+) -> Result<Published, PublishError> {
     let map = |name: &str| {
         let path = folder.join(name);
         disk.map(&path).map_err(|source| PublishError::Read { path, source })
@@ -143,9 +152,12 @@ pub fn publish(
     let new = new.system();
     let failed = |source| PublishError::Read { path: folder.to_owned(), source };
     let mut packer = Packer::new(&build.version, &new, level).map_err(failed)?;
+    let mut without_patch = Vec::new();
     for package in older.iter().take(PATCHES_MAX) {
-        let old = unpack_package(store, disk, package)?;
-        packer.add_patch(&old.system()).map_err(failed)?;
+        match unpack_package(store, disk, package) {
+            Ok(old) => packer.add_patch(&old.system()).map_err(failed)?,
+            Err(error) => without_patch.push((package.version.clone(), error)),
+        }
     }
     for name in EXTENSIONS {
         let file = format!("{name}-{}.raw", build.version);
@@ -155,7 +167,8 @@ pub fn publish(
         }
     }
     let published = clock.now().as_secs();
-    Ok(store.add(&build.version, published, |out| packer.finish(key, out))?)
+    let package = store.add(&build.version, published, |out| packer.finish(key, out))?;
+    Ok(Published { package, without_patch })
 }
 
 /// Returns the payload of a published version and its manifest. Another key may have signed it.
@@ -212,4 +225,45 @@ fn unpack_image(image: &Image, data: &[u8]) -> io::Result<Vec<u8>> {
         at = end;
     }
     Ok(unpacked)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::wire::payload::key::tests::pair;
+    use base::clock::SystemClock;
+    use base::disk::Files;
+
+    #[test]
+    fn missing_older_payload_costs_only_its_patch() {
+        let folder = tempfile::tempdir().unwrap();
+        let (store, build) = (Store::new(folder.path().join("data")), folder.path());
+        let published = |version: &str| {
+            let (usr, mut builder) = (version.repeat(4096), TreeBuilder::new(SALT));
+            builder.add(usr.as_bytes());
+            let tree = builder.finish();
+            let about =
+                serde_json::json!({"version": version, "root_hash": tree.root().to_string()})
+                    .to_string();
+            for (name, bytes) in [
+                ("usr.erofs", usr.as_bytes()),
+                ("usr.verity", tree.bytes()),
+                ("corebox.efi", b"kernel"),
+                ("manifest.json", about.as_bytes()),
+            ] {
+                fs::write(build.join(name), bytes).unwrap();
+            }
+            publish(&store, &Files, &SystemClock, build, &pair(1).0, 1).unwrap()
+        };
+        fs::remove_file(store.packages_folder().join(published("1.0.0").package.file_name()))
+            .unwrap();
+        let Published { package, without_patch } = published("1.1.0");
+        assert!(store.packages_folder().join(package.file_name()).exists());
+        assert_eq!(
+            without_patch.iter().map(|(version, _)| &**version).collect::<Vec<_>>(),
+            ["1.0.0"]
+        );
+    }
 }

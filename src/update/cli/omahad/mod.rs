@@ -292,7 +292,14 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
             let key = read_key(&key)?;
             let offers = !no_offer && !has_channels(place, output)?;
             output.complain(format_args!("packing `{}`; this takes a while", image.display()));
-            let package = publish::publish(store, &Files, &SystemClock, &image, &key, level)?;
+            let publish::Published { package, without_patch } =
+                publish::publish(store, &Files, &SystemClock, &image, &key, level)?;
+            for (version, error) in without_patch {
+                output.complain(format_args!(
+                    "warning: there is no patch from {version}: {}",
+                    chain(&error)
+                ));
+            }
             if offers {
                 store.offer(&package.version)?;
             }
