@@ -3,7 +3,7 @@
 //! Scalars keep their text, so that `0744`, `off` and `1.10` are not changed. [`resolve`] resolves
 //! the type of a plain scalar.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::alphabet;
@@ -18,6 +18,9 @@ pub const DEPTH_MAX: usize = 32;
 /// Largest number of nodes, including those repeated by aliases. A config of the largest size has
 /// fewer.
 pub const NODES_MAX: usize = 500_000;
+
+/// Largest size of all texts in bytes, including those repeated by aliases: four times the largest config.
+const TEXT_BYTES_MAX: usize = 64 << 20;
 
 /// Key that stands for the inner map of `{{ NAME }}`.
 const PLACEHOLDER: &str = "{{…}}";
@@ -182,7 +185,50 @@ pub fn parse(text: &str) -> Result<Node, YamlError> {
     }
     let parser = Parser::new_from_str(text);
     let end = text.chars().count();
-    Builder { text, end, parser, anchors: Vec::new(), nodes: 0 }.document()
+    Builder {
+        text,
+        end,
+        parser,
+        anchors: BTreeMap::new(),
+        size: Size::default(),
+        anchored: Size::default(),
+    }
+    .document()
+}
+
+/// Returns the first line of a second document that is not empty.
+pub fn second_document(text: &str) -> Option<usize> {
+    let events = Parser::new_from_str(text).map_while(Result::ok);
+    let mut later = events.skip_while(|(event, _)| *event != Event::DocumentEnd);
+    let (_, span) = later
+        .find(|(event, _)| matches!(event, Event::MappingStart(..) | Event::SequenceStart(..)))?;
+    Some(span.start.line())
+}
+
+/// Amount of memory that nodes take.
+#[derive(Debug, Clone, Copy, Default)]
+struct Size {
+    nodes: usize,
+    bytes: usize,
+}
+
+impl Size {
+    /// Adds to it, up to the limits.
+    fn add(&mut self, more: Self, line: usize) -> Result<(), YamlError> {
+        self.nodes += more.nodes;
+        self.bytes += more.bytes;
+        let limit = if self.nodes > NODES_MAX {
+            format!("{NODES_MAX} values")
+        } else if self.bytes > TEXT_BYTES_MAX {
+            format!("{} MiB of text", TEXT_BYTES_MAX >> 20)
+        } else {
+            return Ok(());
+        };
+        Err(YamlError {
+            line,
+            message: format!("more than {limit}, including those that aliases repeat"),
+        })
+    }
 }
 
 /// Returns the line of a tab in an otherwise blank text.
@@ -196,9 +242,11 @@ struct Builder<'a> {
     /// Length of the text in characters, as the parser counts.
     end: usize,
     parser: Parser<'a, StrInput<'a>>,
-    /// Anchored nodes: the parser's id, the node and its number of nodes.
-    anchors: Vec<(usize, Node, usize)>,
-    nodes: usize,
+    /// Anchored nodes by the parser's id.
+    anchors: BTreeMap<usize, (Node, Size)>,
+    /// Size of the tree, and of the copies in `anchors`.
+    size: Size,
+    anchored: Size,
 }
 
 impl<'a> Builder<'a> {
@@ -235,12 +283,13 @@ impl<'a> Builder<'a> {
 
     fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, YamlError> {
         let line = span.start.line();
-        self.count(1, line)?;
+        let before = self.size;
+        let bytes = if let Event::Scalar(text, ..) = &event { text.len() } else { 0 };
+        self.size.add(Size { nodes: 1, bytes }, line)?;
         if depth == 0 {
             let message = format!("nested deeper than {DEPTH_MAX} levels");
             return Err(YamlError { line, message });
         }
-        let before = self.nodes;
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let mut text = text.into_owned();
@@ -264,7 +313,12 @@ impl<'a> Builder<'a> {
         };
         let node = Node { line, column: span.start.col() + 1, value };
         if anchor > 0 {
-            self.anchors.push((anchor, node.clone(), self.nodes - before + 1));
+            let size = Size {
+                nodes: self.size.nodes - before.nodes,
+                bytes: self.size.bytes - before.bytes,
+            };
+            self.anchored.add(size, line)?;
+            self.anchors.insert(anchor, (node.clone(), size));
         }
         Ok(node)
     }
@@ -324,23 +378,12 @@ impl<'a> Builder<'a> {
     }
 
     fn resolve_alias(&mut self, number: usize, line: usize) -> Result<Node, YamlError> {
-        let found = self.anchors.iter().rev().find(|(anchor, _, _)| *anchor == number);
-        let Some((_, node, size)) = found.cloned() else {
+        let Some((node, size)) = self.anchors.get(&number) else {
             let message = "an alias refers to a value that contains it".to_owned();
             return Err(YamlError { line, message });
         };
-        self.count(size, line)?;
-        Ok(node)
-    }
-
-    fn count(&mut self, more: usize, line: usize) -> Result<(), YamlError> {
-        self.nodes += more;
-        if self.nodes > NODES_MAX {
-            let message =
-                format!("more than {NODES_MAX} values, including those that aliases repeat");
-            return Err(YamlError { line, message });
-        }
-        Ok(())
+        self.size.add(*size, line)?;
+        Ok(node.clone())
     }
 }
 
@@ -470,6 +513,8 @@ mod tests {
             writeln!(text, "a{level}: &a{level} [{below}]").unwrap();
         }
         assert!(fails(&text).contains("including those that aliases repeat"));
+        let long = text.replace("[x, x, x, x, x, x, x, x, x, x]", &"x".repeat(20_000));
+        assert!(fails(&long).starts_with("line 5: more than 64 MiB of text"));
         assert!(fails(&"[".repeat(100)).contains("nested deeper"));
     }
 
