@@ -22,6 +22,13 @@ const KEYS_BYTES_MAX: u64 = 1 << 20;
 /// File with the password hashes.
 const SHADOW: &str = "/etc/shadow";
 
+/// Returns the keys with which a user can log in.
+pub(super) fn authorized_keys(machine: &Machine, user: &str) -> Vec<String> {
+    let home = machine.host.user(user).ok().flatten().map(|user| user.home);
+    home.and_then(|home| keys_in(&machine.root.at(home.join(".ssh/authorized_keys"))))
+        .unwrap_or_default()
+}
+
 /// Machine with the changes of this run.
 #[derive(Debug)]
 pub(super) struct MachineState<'a> {

@@ -22,6 +22,9 @@ pub(super) fn read(
 ) -> Result<Option<Network>, ApplyError> {
     let Some(format) = format else { return Ok(None) };
     let named = described.iter().find_map(|data| data.read(format));
+    if format == NetworkKind::Ec2 {
+        return named.transpose().map_err(ApplyError::Network);
+    }
     let network = named.or_else(|| described.iter().find_map(|data| data.read(NetworkKind::Auto)));
     if network.is_none() && format != NetworkKind::Auto && !described.is_empty() {
         warn!("network data has another format; network unchanged");

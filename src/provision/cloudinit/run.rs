@@ -263,6 +263,7 @@ async fn read_request(
         warn!("host name, users and ssh keys are applied as far as they can be read");
     }
     report.findings(&findings);
+    keep_withdrawn_keys(&contents.config, &mut metadata, machine, report);
     remove_invalid_keys(&mut metadata);
     warn_about_host_names(&contents, &metadata);
     let workspace = machine.root.at(&options.workspace);
@@ -372,6 +373,34 @@ fn has_keys(config: &CloudConfig, metadata: &Metadata) -> bool {
     !config.ssh_authorized_keys.is_empty()
         || !metadata.ssh_keys.is_empty()
         || config.users.iter().any(has_own)
+}
+
+/// Keeps the keys that the machine had before OS Login was turned on. It has no OS Login, so they may be the only way in.
+fn keep_withdrawn_keys(
+    config: &CloudConfig,
+    metadata: &mut Metadata,
+    machine: &Machine,
+    report: &mut Report<'_>,
+) {
+    let has_own_keys = has_keys(config, metadata);
+    let Metadata { ssh_keys, withdrawn_keys, .. } = metadata;
+    if withdrawn_keys.is_empty() {
+        return;
+    }
+    let installed = super::machine_state::authorized_keys(machine, cloud_config::CORE);
+    let (kept, new): (Vec<_>, Vec<_>) =
+        withdrawn_keys.drain(..).partition(|key| installed.contains(key));
+    let words = if kept.is_empty() {
+        "OS Login is on, so ssh keys are no longer taken from the metadata; put them into the user-data"
+    } else {
+        "OS Login is on, but ssh keys that came from the metadata earlier still work; put keys into the user-data, \
+         then remove those"
+    };
+    warn!(kept = kept.len(), ignored = new.len(), "{words}");
+    if !kept.is_empty() || !has_own_keys {
+        report.show(words);
+    }
+    ssh_keys.extend(kept);
 }
 
 /// Removes invalid keys, since `update-ssh-keys` would refuse the whole set.

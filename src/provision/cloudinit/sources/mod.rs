@@ -116,6 +116,8 @@ pub enum NetworkData {
     OpenStack(serde_json::Value),
     /// Metadata of DigitalOcean.
     DigitalOcean(serde_json::Value),
+    /// Further cards of EC2, as a `network-config`.
+    Ec2(serde_json::Value),
 }
 
 impl NetworkData {
@@ -125,7 +127,10 @@ impl NetworkData {
             (Self::Debian(text), NetworkKind::Debian) => Some(network::debian(text)),
             (Self::Packet(json), NetworkKind::Packet) => Some(network::packet(json)),
             (Self::Vmware(settings), NetworkKind::Vmware) => Some(network::vmware(settings)),
-            (Self::CloudInit(json), NetworkKind::Auto) => Some(network::cloud_init(json)),
+            (Self::CloudInit(json), NetworkKind::Auto)
+            | (Self::Ec2(json), NetworkKind::Auto | NetworkKind::Ec2) => {
+                Some(network::cloud_init(json))
+            }
             (Self::OpenStack(json), NetworkKind::Auto) => Some(network::openstack(json)),
             (Self::DigitalOcean(json), NetworkKind::Auto) => Some(network::digitalocean(json)),
             _ => None,

@@ -28,7 +28,11 @@ pub const PRESETS: &[Preset] = &[
         sources: || vec![service(Cloud::DigitalOcean), drive()],
         network: AUTO,
     },
-    Preset { name: "ec2-compat", sources: || vec![service(Cloud::Ec2), drive()], network: None },
+    Preset {
+        name: "ec2-compat",
+        sources: || vec![service(Cloud::Ec2), drive()],
+        network: Some(NetworkKind::Ec2),
+    },
     Preset { name: "gce", sources: || vec![service(Cloud::Google)], network: None },
     Preset {
         name: "openstack",
@@ -88,6 +92,12 @@ const CLOUDS: &[(&str, &str, &str)] = &[
     ("sys_vendor", "DigitalOcean", "digitalocean"),
     ("product_name", "CloudSigma", "cloudsigma"),
     ("sys_vendor", "VMware", "vmware"),
+    // Some of these run on VMware, whose machines may have their config in the guestinfo.
+    ("chassis_asset_tag", "OpenStack ", "openstack"),
+    ("chassis_asset_tag", "OpenTelekomCloud", "openstack"),
+    ("chassis_asset_tag", "SAP CCloud VM", "openstack"),
+    ("chassis_asset_tag", "HUAWEICLOUD", "openstack"),
+    ("chassis_asset_tag", "Samsung Cloud Platform", "openstack"),
 ];
 
 /// Returns the preset for the cloud of `host`.
@@ -110,6 +120,8 @@ mod tests {
             ("sys_vendor", "Amazon EC2\n", Some("ec2-compat")),
             ("bios_version", "4.11.amazon\n", Some("ec2-compat")),
             ("product_name", "OpenStack Nova\n", Some("openstack")),
+            ("chassis_asset_tag", "OpenStack Compute\n", Some("openstack")),
+            ("chassis_asset_tag", "OpenTelekomCloud\n", Some("openstack")),
             ("sys_vendor", "Hetzner\n", Some("hetzner")),
             ("sys_vendor", "Microsoft Corporation\n", None),
             ("product_name", "Google Compute Engine\n", Some("gce")),

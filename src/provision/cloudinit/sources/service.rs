@@ -1,12 +1,13 @@
 //! Metadata services of clouds, over HTTP.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::Method;
 use tokio::join;
 use tokio::time::{sleep, timeout};
-use tracing::info;
+use tracing::{info, warn};
 
 use super::azure::{self, WIRE_SERVER};
 use super::{NetworkData, Probe, RawUserData, ReadError, SourceData, refused};
@@ -14,9 +15,10 @@ use crate::cloudinit::Machine;
 use crate::cloudinit::fetch::{self, Fetch, FetchError, FetchRequest, redacted};
 use crate::wire::cloud_config::content::decode;
 use crate::wire::cloud_config::metadata::{
-    self, BadMetadata, Metadata, digitalocean, google, hetzner, keys, no_cloud, object, packet,
+    self, BadMetadata, Metadata, digitalocean, ec2, google, hetzner, keys, no_cloud, object, packet,
 };
 use crate::wire::cloud_config::scalar::as_bool;
+use base::exit::chain;
 
 /// Time limit for one part of the metadata, with all retries.
 const PART_DEADLINE: Duration = Duration::from_mins(2);
@@ -33,6 +35,12 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// Most ssh keys of one machine; each takes a request.
 const KEYS_MAX: usize = 100;
+
+/// Most network cards of one machine; each takes four requests.
+const CARDS_MAX: usize = 32;
+
+/// Time limit for reading all of them.
+const CARDS_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Cloud with a metadata service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -170,7 +178,21 @@ impl Service {
     async fn read(&self, machine: &Machine) -> SourceData {
         let fetch = &*machine.fetch;
         match self.cloud {
-            Cloud::Ec2 => self.ec2(fetch).await,
+            Cloud::Ec2 => {
+                let cards = timeout(CARDS_DEADLINE, self.ec2_cards(fetch));
+                let (mut found, cards) = join!(self.ec2(fetch), cards);
+                // All else works without them, and clouds that imitate EC2 may refuse the path.
+                match cards {
+                    Ok(Ok(cards)) => found.network.extend(cards),
+                    Ok(Err(error)) => {
+                        warn!("further network cards are not set up: {}", chain(&error));
+                    }
+                    Err(_) => {
+                        warn!("further network cards are not set up: the service does not answer");
+                    }
+                }
+                found
+            }
             Cloud::OpenStack => {
                 let read =
                     |json: &[u8]| (!json.is_empty()).then(|| object(json, "OpenStack")).transpose();
@@ -308,6 +330,26 @@ impl Service {
         found
     }
 
+    /// Reads the network cards, if there are several.
+    async fn ec2_cards(&self, fetch: &dyn Fetch) -> Result<Option<NetworkData>, ReadError> {
+        const CARDS: &str = "latest/meta-data/network/interfaces/macs";
+        let listed = self.text(&format!("{CARDS}/"), fetch).await?;
+        let macs: Vec<_> = listed
+            .split_whitespace()
+            .map(|mac| mac.trim_end_matches('/'))
+            .take(CARDS_MAX)
+            .collect();
+        let mut cards = BTreeMap::new();
+        for mac in macs.iter().filter(|_| macs.len() > 1) {
+            let mut texts: [String; 4] = Default::default();
+            for (text, file) in texts.iter_mut().zip(ec2::CARD_FILES) {
+                *text = self.text(&format!("{CARDS}/{mac}/{file}"), fetch).await?;
+            }
+            cards.insert(*mac, texts);
+        }
+        Ok(ec2::network(&cards).map(NetworkData::Ec2))
+    }
+
     /// Reads the ssh keys from a list of `NUMBER=NAME` and one file for each number.
     async fn ec2_keys(&self, fetch: &dyn Fetch) -> Vec<Result<Vec<String>, ReadError>> {
         const KEYS: &str = "2009-04-04/meta-data/public-keys";
@@ -349,9 +391,7 @@ impl Service {
         found.metadata.addresses.public_ipv4 = found.or_default(public);
         // The older attribute `sshKeys` blocks the project's keys too. Without an answer they count as blocked.
         let is_open = old.as_ref().is_ok_and(String::is_empty)
-            && blocked
-                .as_ref()
-                .is_ok_and(|blocked| as_bool(blocked) != Some(true) && blocked != "1");
+            && blocked.as_ref().is_ok_and(|blocked| !is_on(blocked));
         found.or_default(blocked);
         let mut lists = vec![own, old];
         if is_open {
@@ -363,6 +403,19 @@ impl Service {
             let keys = google::ssh_keys(&found.or_default(list));
             found.metadata.ssh_keys.extend(keys);
         }
+        // The instance overrides its project. Without an answer, OS Login counts as on.
+        let os_login = match text("instance/attributes/enable-oslogin").await {
+            Ok(own) if own.is_empty() => text("project/attributes/enable-oslogin").await,
+            own => own,
+        };
+        if os_login.as_ref().map_or(true, |value| is_on(value)) {
+            found.metadata.withdrawn_keys = std::mem::take(&mut found.metadata.ssh_keys);
+        }
+        found.or_default(os_login);
         found
     }
+}
+
+fn is_on(attribute: &str) -> bool {
+    as_bool(attribute) == Some(true) || attribute == "1"
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{NetworkData, Probe, RawUserData, ReadError, SourceData, local};
 use crate::cloudinit::Machine;
 use crate::wire::cloud_config::metadata::vmware::{
-    self, CLOUD_INIT, Settings, USER_DATA, UserData, metadata, user_data,
+    self, CLOUD_INIT, IGNITION, Settings, USER_DATA, UserData, metadata, user_data,
 };
 
 /// Most elements of each list, such as interfaces or routes.
@@ -71,6 +71,7 @@ async fn variables(machine: &Machine) -> io::Result<Settings> {
     let mut reader = GuestinfoReader { machine, settings: Settings::new() };
     reader.read_all("", &USER_DATA).await?;
     reader.read_all("", &CLOUD_INIT).await?;
+    reader.read_all("", &IGNITION).await?;
     reader.read_all("", &["hostname"]).await?;
     for list in ["dns.server", "dns.domain"] {
         reader.read_list(list, &[""]).await?;

@@ -144,6 +144,32 @@ async fn google_instance_may_block_the_keys_of_its_project() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn os_login_leaves_only_keys_that_are_installed() {
+    for (own, installed, expected) in
+        [("", "", &[][..]), ("", ED25519, &[ED25519]), ("FALSE", "", &[ED25519, OTHER])]
+    {
+        let answers = [
+            ("", "instance/\n"),
+            ("instance/attributes/enable-oslogin", own),
+            ("project/attributes/enable-oslogin", "TRUE"),
+            ("project/attributes/ssh-keys", format!("ada:{ED25519}\nbo:{OTHER}\n").leak()),
+        ];
+        let named = |(path, text)| {
+            (
+                format!("{MOCK}computeMetadata/v1/{path} metadata-flavor: Google"),
+                vec![Some((200, text))],
+            )
+        };
+        let mut lab = lab(&answers.map(named), &[]);
+        lab.host.write("/etc/passwd", b"core:x:500:500::/home/core:/bin/sh\n");
+        fs::create_dir_all(lab.at("/home/core/.ssh")).unwrap();
+        fs::write(lab.at("/home/core/.ssh/authorized_keys"), installed).unwrap();
+        assert_eq!(split(lab.run(service(Cloud::Google)).await.unwrap()), NOTHING);
+        assert_eq!(keys(&lab), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn single_metadata_document_may_be_damaged() {
     let droplet = "{\"hostname\": \"web\", \"public_keys\": [\"KEY\"], \"interfaces\": {\"private\": \
         [{\"ipv4\": {\"ip_address\": \"10.0.0.5\"}}], \"public\": [{\"ipv4\": {\"ip_address\": \

@@ -43,6 +43,8 @@ fn version_1<'a>(network: &Part<'a>, links: &mut Links<'a>) -> Result<(), Networ
             other => return Err(entry.get("type").wrong(Mistake::value(other, KINDS))),
         };
         let mut setup = Setup { mtu_bytes: entry.read("mtu", number)?, ..Setup::default() };
+        // A value that cannot be read must not cost the machine its addresses.
+        setup.accepts_routers = entry.read("accept-ra", flag).unwrap_or_default();
         for subnet in entry.list("subnets") {
             add_subnet(&subnet, &mut setup)?;
         }
@@ -90,15 +92,16 @@ pub(super) fn add_subnet(subnet: &Part<'_>, setup: &mut Setup) -> Result<(), Net
         "ipv6_slaac" => Automatic::Routers,
         "manual" => Automatic::Nothing,
         "static" | "static6" | "ipv4" | "ipv6" | "" => {
-            let netmask = subnet.first(&["netmask", "prefix"]).scalar();
+            let netmask = subnet.text("netmask").or(subnet.text("prefix"));
             let address = subnet.first(&["address", "ip_address"]);
-            setup.addresses.push(address.required(|text| Cidr::parse(text, netmask.as_deref()))?);
+            setup.addresses.push(address.required(|text| own_address(text, netmask.as_deref()))?);
             add_gateway(setup, &subnet.get("gateway"))?;
             Automatic::Nothing
         }
         other => return Err(subnet.get("type").wrong(Mistake::value(other, "a type of subnet"))),
     };
     setup.automatic = setup.automatic.max(automatic);
+    setup.has_dhcp_ipv6 |= automatic == Automatic::DhcpIpv6;
     for entry in subnet.list("routes") {
         setup.routes.push(route(&entry)?);
     }
@@ -142,7 +145,7 @@ fn version_2<'a>(network: &Part<'a>, links: &mut Links<'a>) -> Result<(), Networ
 
 fn netplan_setup(entry: &Part<'_>) -> Result<Setup, NetworkError> {
     let mut setup = Setup { mtu_bytes: entry.read("mtu", number)?, ..Setup::default() };
-    let flag = |text: &str| as_bool(text).ok_or_else(|| Mistake::value(text, "`true` or `false`"));
+    setup.accepts_routers = entry.read("accept-ra", flag)?;
     for (key, automatic) in [
         ("accept-ra", Automatic::Routers),
         ("dhcp6", Automatic::DhcpIpv6),
@@ -150,6 +153,7 @@ fn netplan_setup(entry: &Part<'_>) -> Result<Setup, NetworkError> {
     ] {
         if entry.read(key, flag)? == Some(true) {
             setup.automatic = automatic;
+            setup.has_dhcp_ipv6 |= automatic == Automatic::DhcpIpv6;
         }
     }
     for address in entry.list("addresses") {
@@ -172,6 +176,17 @@ fn netplan_setup(entry: &Part<'_>) -> Result<Setup, NetworkError> {
     Ok(setup)
 }
 
+fn flag(text: &str) -> Result<bool, Mistake> {
+    // cloud-init also has the values of the kernel's `accept_ra`.
+    let numeric = ["0", "1", "2"].contains(&text).then(|| text != "0");
+    as_bool(text).or(numeric).ok_or_else(|| Mistake::value(text, "`true` or `false`"))
+}
+
+/// Parses the address of an interface. Without a netmask it has the one that cloud-init assumes.
+fn own_address(text: &str, netmask: Option<&str>) -> Result<Cidr, Mistake> {
+    Cidr::parse(text, netmask.or(Some(if text.contains(':') { "64" } else { "24" })))
+}
+
 /// Keys of netplan with those of systemd-networkd, which take the same values.
 const RULE_KEYS: &[(&str, &str)] = &[
     ("from", "From"),
@@ -179,6 +194,7 @@ const RULE_KEYS: &[(&str, &str)] = &[
     ("table", "Table"),
     ("priority", "Priority"),
     ("mark", "FirewallMark"),
+    ("suppress-prefix-length", "SuppressPrefixLength"),
     ("type-of-service", "TypeOfService"),
 ];
 const DHCP_KEYS: &[(&str, &str)] = &[

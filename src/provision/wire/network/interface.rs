@@ -86,6 +86,10 @@ pub(super) struct Setup {
     pub(super) domains: Vec<String>,
     pub(super) dns: Vec<IpAddr>,
     pub(super) automatic: Automatic,
+    /// Choice of the data about router advertisements. Without one, `automatic` decides.
+    pub(super) accepts_routers: Option<bool>,
+    /// `true` if the data asks for `DHCPv6` by name.
+    pub(super) has_dhcp_ipv6: bool,
     pub(super) addresses: Vec<Cidr>,
     pub(super) routes: Vec<Route>,
     /// Rules that choose a table of routes.

@@ -100,7 +100,7 @@ pub(super) fn add_gateway(setup: &mut Setup, gateway: &Part<'_>) -> Result<(), N
 /// Parses a route in the words of cloud-init, netplan or OpenStack.
 pub(super) fn route(part: &Part<'_>) -> Result<Route, NetworkError> {
     let gateway = part.first(&["gateway", "via"]).value(ip)?;
-    let netmask = part.first(&["netmask", "prefix"]).scalar();
+    let netmask = part.text("netmask").or(part.text("prefix"));
     let destination =
         part.first(&["destination", "network", "to"]).required(|text| match (text, gateway) {
             ("default", Some(gateway)) => Ok(Cidr::default_route(gateway)),

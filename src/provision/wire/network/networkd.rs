@@ -149,8 +149,10 @@ fn setup(setup: &Setup, text: &mut Text) {
         // Without this, a restart of systemd-networkd releases the lease and cuts connections.
         text.line("KeepConfiguration", "dhcp-on-stop");
     }
-    if setup.automatic >= Automatic::Routers {
-        text.line("IPv6AcceptRA", "true");
+    if let Some(accepts) =
+        setup.accepts_routers.or((setup.automatic >= Automatic::Routers).then_some(true))
+    {
+        text.line("IPv6AcceptRA", accepts);
     }
     for address in &setup.addresses {
         text.section("Address");
@@ -164,6 +166,11 @@ fn setup(setup: &Setup, text: &mut Text) {
         for (key, value) in rule {
             text.line(key, value);
         }
+    }
+    if setup.has_dhcp_ipv6 && setup.accepts_routers == Some(false) {
+        // Otherwise the client waits for an advertisement.
+        text.section("DHCPv6");
+        text.line("WithoutRA", "solicit");
     }
     if setup.automatic == Automatic::Dhcp {
         text.section("DHCPv4");

@@ -39,6 +39,12 @@ pub(super) fn parse(json: &Value) -> Result<Network, NetworkError> {
         let setup = &mut links.named(&network.get("link"))?.setup;
         add_subnet(&network, setup)?;
         add_servers(&network, setup)?;
+        // Advertisements are off for a static network of IPv6, unless another network of the link needs them.
+        match network.text("type").unwrap_or_default().as_str() {
+            "ipv6" => setup.accepts_routers = setup.accepts_routers.or(Some(false)),
+            kind if kind.starts_with("ipv6_") => setup.accepts_routers = Some(true),
+            _ => {}
+        }
     }
     links.finish(&data)
 }

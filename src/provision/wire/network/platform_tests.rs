@@ -200,3 +200,51 @@ fn changed_input_gives_an_error_or_plain_lines() {
     }
     assert!(accepted > 1000, "{accepted}");
 }
+
+#[test]
+fn advertisements_and_netmasks_are_read_as_by_cloud_init() {
+    let version_1 = |card: &str, subnet: &str| {
+        format!(
+            "{{version: 1, config: [{{type: physical, name: a, {card} subnets: [{{type: static, {subnet}}}]}}]}}"
+        )
+    };
+    let of_openstack = |networks: &str| {
+        format!(
+            "{{links: [{{id: a, ethernet_mac_address: '02:00:00:00:00:01'}}], networks: [{networks}]}}"
+        )
+    };
+    let fixed = "{link: a, type: ipv6, ip_address: '2001:db8::5'}";
+    for (parse, text, expected) in [
+        (
+            cloud_init as Parser,
+            version_1("accept-ra: false,", "address: 192.0.2.5"),
+            "IPv6AcceptRA=false Address=192.0.2.5/24",
+        ),
+        (
+            cloud_init,
+            version_1("", "address: 192.0.2.5, netmask: '', prefix: 25"),
+            "Name=a Address=192.0.2.5/25",
+        ),
+        (
+            cloud_init,
+            "{version: 2, ethernets: {a: {dhcp4: true, accept-ra: false}}}".to_owned(),
+            "IPv6AcceptRA=false",
+        ),
+        (cloud_init, version_1("accept-ra: 0,", "address: 192.0.2.5"), "IPv6AcceptRA=false"),
+        (cloud_init, version_1("accept-ra: maybe,", "address: 192.0.2.5"), "Address=192.0.2.5/24"),
+        (
+            cloud_init,
+            "{version: 2, ethernets: {a: {dhcp4: true, dhcp6: true, accept-ra: false}}}".to_owned(),
+            "WithoutRA=solicit",
+        ),
+        (openstack, of_openstack(fixed), "IPv6AcceptRA=false Address=2001:db8::5/64"),
+        (
+            openstack,
+            of_openstack(&format!("{{link: a, type: ipv6_slaac}}, {fixed}")),
+            "IPv6AcceptRA=true",
+        ),
+    ] {
+        let files = files(parse, &text).concat();
+        assert!(files.contains(expected), "{text}: {files}");
+    }
+}

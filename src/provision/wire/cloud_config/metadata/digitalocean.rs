@@ -17,6 +17,7 @@ pub fn metadata(json: &[u8]) -> Result<Metadata, BadMetadata> {
     Ok(Metadata {
         hostname: text(&droplet, "/hostname"),
         ssh_keys: keys(ssh_keys),
+        withdrawn_keys: Vec::new(),
         addresses: Addresses {
             private_ipv4: address("private", "ipv4"),
             private_ipv6: address("private", "ipv6"),

@@ -14,6 +14,7 @@ pub mod azure;
 pub mod cloudsigma;
 pub mod config_drive;
 pub mod digitalocean;
+pub mod ec2;
 pub mod google;
 pub mod hetzner;
 pub mod no_cloud;
@@ -28,6 +29,8 @@ pub struct Metadata {
     pub hostname: String,
     /// ssh keys for `core`, sorted by name.
     pub ssh_keys: Vec<String>,
+    /// Keys that the cloud has withdrawn by OS Login. A machine keeps those that it has, and gets no others.
+    pub withdrawn_keys: Vec<String>,
     /// Addresses of the machine.
     pub addresses: Addresses,
     /// Further values for `coreos-metadata`, by the ends of their variables' names.

@@ -18,6 +18,7 @@ pub fn metadata(json: &[u8]) -> Result<(Metadata, Option<Value>), BadMetadata> {
     let metadata = Metadata {
         hostname: text(&machine, "/hostname"),
         ssh_keys: keys(ssh_keys),
+        withdrawn_keys: Vec::new(),
         addresses: Addresses {
             private_ipv4: address(false, 4),
             private_ipv6: address(false, 6),

@@ -16,6 +16,9 @@ pub type Settings = BTreeMap<String, String>;
 pub const USER_DATA: [&str; 3] =
     ["coreos.config.data", "coreos.config.data.encoding", "coreos.config.url"];
 
+/// Settings with a config of Ignition, and its encoding.
+pub const IGNITION: [&str; 2] = ["ignition.config.data", "ignition.config.data.encoding"];
+
 /// Settings that cloud-init reads.
 pub const CLOUD_INIT: [&str; 4] =
     ["userdata", "userdata.encoding", "metadata", "metadata.encoding"];
@@ -81,7 +84,12 @@ pub fn user_data(settings: &Settings) -> Result<UserData, BadMetadata> {
         return Ok(UserData::Url(url));
     }
     if data.is_empty() {
-        return decoded(settings, "guestinfo.userdata").map(UserData::Inline);
+        // The user-data comes first, since a machine with both has been set up by it.
+        let for_cloud_init = decoded(settings, "guestinfo.userdata")?;
+        if for_cloud_init.is_empty() {
+            return decoded(settings, "guestinfo.ignition.config.data").map(UserData::Inline);
+        }
+        return Ok(UserData::Inline(for_cloud_init));
     }
     let decoded = decode(data.into_bytes(), &encoding);
     let decoded = decoded
@@ -109,7 +117,7 @@ pub fn cloud_init(settings: &Settings) -> Result<(Metadata, Option<Value>), BadM
     Ok((no_cloud::metadata(&data), Some(network).filter(|network| !network.is_null())))
 }
 
-/// Decodes a setting for cloud-init. `---` stands for an empty one, which VMware cannot store.
+/// Decodes a setting that has its encoding beside it. `---` stands for an empty one, which VMware cannot store.
 fn decoded(settings: &Settings, key: &'static str) -> Result<Vec<u8>, BadMetadata> {
     let name = key.trim_start_matches("guestinfo.");
     let text = settings.get(name).filter(|text| !["", "---"].contains(&text.trim()));
@@ -201,6 +209,10 @@ mod tests {
             (&[][..], here("")),
             (&[(data, "#!/bin/sh")], here("#!/bin/sh")),
             (&[(data, "YQ=="), (encoding, "base64"), ("coreos.config.url", "x")], here("a")),
+            (
+                &[("ignition.config.data", "e30="), ("ignition.config.data.encoding", "base64")],
+                here("{}"),
+            ),
             (&[("coreos.config.url", "http://a/")], UserData::Url("http://a/".to_owned())),
         ] {
             assert_eq!(user_data(&given(settings)).unwrap(), expected);
