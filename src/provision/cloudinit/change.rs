@@ -40,6 +40,10 @@ pub(super) async fn changes(
             set_keys(user, set, keys, current)
         }
         Step::WriteFile(file) => write_file(file, current)?,
+        Step::RemoveFile(file) => {
+            let is_ours = current.text(&file.path)?.is_some_and(|content| content == file.content);
+            if is_ours { put(&file.path, FsEntry::Nothing, current) } else { Vec::new() }
+        }
         Step::SetUpdateConf(update) => update_conf(update, current)?,
         Step::WriteHosts => {
             let text = outputs::hosts(&current.hostname()?);
@@ -217,6 +221,7 @@ fn replaced_path(step: &Step) -> Option<PathBuf> {
             Some(path.clone())
         }
         Step::WriteFile(_)
+        | Step::RemoveFile(_)
         | Step::Unit { .. }
         | Step::SetHostname(_)
         | Step::EnsureUser(_)

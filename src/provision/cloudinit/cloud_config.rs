@@ -97,6 +97,7 @@ fn steps(input: PlanInput<'_>) -> Vec<Step> {
     let keys = keys(input);
     steps.extend(users(input, &keys));
     steps.extend(imports(input, &keys));
+    steps.extend(kubernetes::outdated(input.config).map(Step::RemoveFile));
     steps.extend(files(input.config));
     steps.extend(environment(input));
     steps.extend(units(input.config));

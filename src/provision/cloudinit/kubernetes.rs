@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::cluster_tls::{file, hosts, set};
 use crate::kubernetes::{SECRETS, SETTINGS, Secrets, TARGET};
-use crate::wire::cloud_config::config::{CloudConfig, FILE_MODE, Unit};
+use crate::wire::cloud_config::config::{CloudConfig, FILE_MODE, Unit, WriteFile};
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::kubernetes::{Kubernetes, POD_NETWORK, Section};
 
@@ -40,24 +40,29 @@ pub(super) fn expand(
         let network = json!({"Network": network, "Backend": {"Type": "vxlan"}});
         set(&mut config.coreos.flannel, "FLANNELD_NETWORK", &network.to_string());
         start(config, &["flanneld.service"]);
-        // Without the gateway a pod has no route to Services. Without `forceAddress` none starts in a new subnet.
-        let bridge = json!({"hairpinMode": true, "isDefaultGateway": true, "forceAddress": true});
-        let plugins = json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [
-            {"type": "flannel", "delegate": bridge},
-            {"type": "portmap", "capabilities": {"portMappings": true}},
-        ]});
-        files.push(file(
-            "/etc/cni/net.d/10-flannel.conflist",
-            format!("{plugins:#}\n"),
-            "",
-            FILE_MODE,
-        ));
+        files.push(flannel_for_pods());
         let shared = "Docker has the lower half of the subnet, and pods have the upper one.\n";
         files.push(file("/run/flannel/shared", shared.to_owned(), "", FILE_MODE));
     }
     // The user's own files come later, and win.
     config.write_files.splice(0..0, files);
     start(config, &[TARGET]);
+}
+
+/// Returns flannel's file for CNI if the section has another CNI. containerd takes the first file by name.
+pub(super) fn outdated(config: &CloudConfig) -> Option<WriteFile> {
+    let Kubernetes::Given(section) = &config.coreos.kubernetes else { return None };
+    (!section.settings.has_flannel).then(flannel_for_pods)
+}
+
+fn flannel_for_pods() -> WriteFile {
+    // Without the gateway a pod has no route to Services. Without `forceAddress` none starts in a new subnet.
+    let bridge = json!({"hairpinMode": true, "isDefaultGateway": true, "forceAddress": true});
+    let plugins = json!({"cniVersion": "1.0.0", "name": "pods", "plugins": [
+        {"type": "flannel", "delegate": bridge},
+        {"type": "portmap", "capabilities": {"portMappings": true}},
+    ]});
+    file("/etc/cni/net.d/10-flannel.conflist", format!("{plugins:#}\n"), "", FILE_MODE)
 }
 
 /// Starts the first of these units, unless the config decides about one. The store comes before all other units.

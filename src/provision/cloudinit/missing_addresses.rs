@@ -137,7 +137,7 @@ fn target_of(step: &Step) -> String {
         Step::SetHostname(_) => "the host name".to_owned(),
         Step::EnsureUser(user) => format!("user `{}`", user.name),
         Step::SetKeys { user, .. } | Step::ImportKeys { user, .. } => format!("keys of `{user}`"),
-        Step::WriteFile(file) => format!("file `{}`", file.path),
+        Step::WriteFile(file) | Step::RemoveFile(file) => format!("file `{}`", file.path),
         Step::SetUpdateConf(_) => "file `/etc/coreos/update.conf`".to_owned(),
         Step::WriteHosts => "file `/etc/hosts`".to_owned(),
         Step::SetEnvironment(_) => "file `/etc/environment`".to_owned(),

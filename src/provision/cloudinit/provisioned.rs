@@ -223,7 +223,11 @@ pub(super) fn resources_of(steps: &[Step]) -> BTreeSet<ResourceId> {
             Some(ResourceId::Path(path.clone()))
         }
         Step::Unit { unit, step: UnitStep::Enable(_) } => Some(ResourceId::Enabled(unit.clone())),
-        Step::SetHostname(_) | Step::Unit { .. } | Step::RunScript(_) | Step::Refuse(_) => None,
+        Step::SetHostname(_)
+        | Step::RemoveFile(_)
+        | Step::Unit { .. }
+        | Step::RunScript(_)
+        | Step::Refuse(_) => None,
     };
     steps.iter().flat_map(|step| [id(step), password(step)]).flatten().collect()
 }

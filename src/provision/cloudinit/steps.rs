@@ -43,6 +43,8 @@ pub enum Step {
     },
     /// Write a file.
     WriteFile(WriteFile),
+    /// Remove a file of an earlier config if it still has this content.
+    RemoveFile(WriteFile),
     /// Change settings in `update.conf`.
     SetUpdateConf(Update),
     /// Write `/etc/hosts`.

@@ -22,6 +22,7 @@ const DEPTH_MAX: usize = 8;
 
 const ROLES: &str = include_str!("roles.yaml");
 const COREDNS: &str = include_str!("coredns.yaml");
+const COREFILE: &str = include_str!("corefile.yaml");
 
 /// Time between two looks at the files.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -60,13 +61,24 @@ pub(super) async fn follow(
     }
 }
 
-fn built_in(settings: &Settings) -> String {
+/// Manifests that CoreBox brings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct BuiltIn {
+    /// Objects that are restored after a change.
+    enforced: String,
+    /// Configuration of CoreDNS. It follows ours only until somebody edits it.
+    corefile: Option<String>,
+}
+
+fn built_in(settings: &Settings) -> BuiltIn {
     if Path::new(ADDONS).join("coredns.yaml").exists() {
-        return ROLES.to_owned();
+        return BuiltIn { enforced: ROLES.to_owned(), corefile: None };
     }
-    let address = settings.service_address(10).to_string();
-    let dns = COREDNS.replace("$DOMAIN", &settings.domain).replace("$ADDRESS", &address);
-    format!("{ROLES}---\n{dns}")
+    let dns = COREDNS.replace("$ADDRESS", &settings.service_address(10).to_string());
+    BuiltIn {
+        enforced: format!("{ROLES}---\n{dns}"),
+        corefile: Some(COREFILE.replace("$DOMAIN", &settings.domain)),
+    }
 }
 
 /// Returns the manifests below a folder, in the order of their names. Empty files are left out.
@@ -87,18 +99,30 @@ fn files(folder: &Path, depth: usize) -> Vec<PathBuf> {
 }
 
 /// kubectl goes on after a bad object. An object that needs a later one, such as its namespace, works the next time.
-async fn apply(host: &dyn Host, own: String, files: &[PathBuf]) -> Result<(), String> {
-    let words = format!(
-        "apply --kubeconfig={FOLDER}/admin/kubeconfig --cache-dir={FOLDER}/{APISERVER}/cache --server-side \
-         --force-conflicts --field-manager=corebox --filename=-"
-    );
-    let mut arguments: Vec<_> = words.split_whitespace().map(Into::into).collect();
+async fn apply(host: &dyn Host, own: BuiltIn, files: &[PathBuf]) -> Result<(), String> {
+    let mut of_corefile = Ok(());
+    if let Some(corefile) = own.corefile {
+        // An edit gives the field another manager, and so a conflict.
+        let applied = kubectl(host, corefile, Vec::new()).await;
+        of_corefile =
+            applied.or_else(|why| if why.contains("conflict") { Ok(()) } else { Err(why) });
+    }
     // The flag is a list in the format of CSV.
     let quoted =
         |path: &PathBuf| format!("--filename=\"{}\"", path.to_string_lossy().replace('"', "\"\""));
-    arguments.extend(files.iter().map(|path| quoted(path).into()));
+    let flags = files.iter().map(quoted).chain(["--force-conflicts".to_owned()]);
+    kubectl(host, own.enforced, flags.collect()).await.and(of_corefile)
+}
+
+async fn kubectl(host: &dyn Host, input: String, flags: Vec<String>) -> Result<(), String> {
+    let words = format!(
+        "apply --kubeconfig={FOLDER}/admin/kubeconfig --cache-dir={FOLDER}/{APISERVER}/cache --server-side \
+         --field-manager=corebox --filename=-"
+    );
+    let arguments =
+        words.split_whitespace().map(Into::into).chain(flags.into_iter().map(Into::into)).collect();
     let program =
-        Program { path: "kubectl".into(), arguments, input: own.into(), deadline: DEADLINE };
+        Program { path: "kubectl".into(), arguments, input: input.into(), deadline: DEADLINE };
     let ended = host.run(&program).await.map_err(|error| format!("kubectl: {error}"))?;
     if ended.code == Some(0) {
         return Ok(());

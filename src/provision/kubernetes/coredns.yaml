@@ -16,29 +16,6 @@ metadata: {name: "system:coredns"}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:coredns"}
 subjects: [{kind: ServiceAccount, name: coredns, namespace: kube-system}]
 ---
-apiVersion: v1
-kind: ConfigMap
-metadata: {name: coredns, namespace: kube-system}
-data:
-  # Other names go to the machine's resolver, which also knows the services of fleet.
-  Corefile: |
-    .:53 {
-        errors
-        health {
-            lameduck 5s
-        }
-        ready
-        kubernetes $DOMAIN in-addr.arpa ip6.arpa {
-            pods insecure
-            fallthrough in-addr.arpa ip6.arpa
-        }
-        prometheus :9153
-        forward . 169.254.53.53
-        cache 30
-        reload
-        loadbalance
-    }
----
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: coredns, namespace: kube-system, labels: {k8s-app: kube-dns}}

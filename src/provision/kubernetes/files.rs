@@ -6,9 +6,9 @@ use std::net::Ipv4Addr;
 
 use serde_json::json;
 
-use super::pki::{Issuer, MASTERS, Secrets, kubeconfig};
+use super::pki::{Issuer, Secrets, kubeconfig};
 use super::{API_PORT, FOLDER, GATEWAY_PORT};
-use crate::wire::kubernetes::Settings;
+use crate::wire::kubernetes::{Settings, flag_name};
 use base::cli::local_store::TLS_FOLDER;
 use base::net::tls::Issued;
 
@@ -23,6 +23,11 @@ pub(super) const ADMIN: &str = "admin";
 pub(super) const LOCKSMITH: &str = "locksmith";
 
 const VOLUME_PLUGINS: &str = "/var/lib/kubelet/volumeplugins";
+
+/// Audit log of at most 200 MiB: the current file and three older ones.
+const AUDIT_LOG: &str = "--audit-log-path=/var/log/kubernetes/audit.log --audit-log-maxsize=50 --audit-log-maxbackup=3 \
+                         --audit-log-maxage=30";
+const AUDIT_POLICY: &str = include_str!("audit-policy.yaml");
 
 /// All that the files depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -111,7 +116,7 @@ impl Node {
         let ca = controllers.path("ca.pem");
         controllers.flags(&format!(
             "--cluster-signing-cert-file={ca} --root-ca-file={ca} --use-service-account-credentials \
-             --secure-port=0 --flex-volume-plugin-dir={VOLUME_PLUGINS}"
+             --flex-volume-plugin-dir={VOLUME_PLUGINS}"
         ));
         if let Some(pods) =
             self.settings.pod_network.as_ref().filter(|_| !self.settings.has_flannel)
@@ -119,7 +124,13 @@ impl Node {
             controllers.flags(&format!("--allocate-node-cidrs --cluster-cidr={pods}"));
         }
         let mut scheduler = client(SCHEDULER, "system:kube-scheduler", authority, API_PORT)?;
-        scheduler.flags("--secure-port=0");
+        for folder in [&mut controllers, &mut scheduler] {
+            // With a port for metrics, they ask the apiserver who may read them.
+            let own = folder.path("kubeconfig");
+            folder.flags(&format!(
+                "--secure-port=0 --profiling=false --authentication-kubeconfig={own} --authorization-kubeconfig={own}"
+            ));
+        }
         Ok([self.apiserver(authority, &tokens)?, controllers, scheduler])
     }
 
@@ -146,13 +157,21 @@ impl Node {
              --etcd-servers=https://127.0.0.1:2379 --etcd-cafile={TLS_FOLDER}/ca.pem \
              --etcd-certfile={TLS_FOLDER}/client.pem --etcd-keyfile={TLS_FOLDER}/client-key.pem \
              --tls-cert-file={certificate} --tls-private-key-file={key} --client-ca-file={ca} \
-             --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged \
+             --authorization-mode=Node,RBAC --enable-admission-plugins=NodeRestriction --allow-privileged --profiling=false \
              --kubelet-certificate-authority={ca} --kubelet-preferred-address-types=InternalIP \
              --service-account-issuer=https://{service} --shutdown-watch-termination-grace-period=3s \
              --requestheader-allowed-names=front-proxy-client --requestheader-username-headers=X-Remote-User \
              --requestheader-group-headers=X-Remote-Group --requestheader-extra-headers-prefix=X-Remote-Extra-"
         ));
-        let of_kubelets = authority.issue("kube-apiserver-kubelet-client", Some(MASTERS), &[])?;
+        // The limits must not delete the user's own log, and a policy for a webhook may record secrets.
+        let own = self.settings.flags.get(APISERVER).map_or(&[][..], Vec::as_slice);
+        let destinations = ["--audit-log-path", "--audit-webhook-config-file"];
+        if !own.iter().any(|flag| destinations.contains(&&*flag_name(flag))) {
+            folder.flags(AUDIT_LOG);
+            folder.pass("audit-policy-file", "audit-policy.yaml", AUDIT_POLICY);
+        }
+        // `roles.yaml` gives it its rights.
+        let of_kubelets = authority.issue("kube-apiserver-kubelet-client", None, &[])?;
         folder.pass("kubelet-client-certificate", "kubelet-client.pem", &of_kubelets.certificate);
         folder.pass("kubelet-client-key", "kubelet-client-key.pem", &of_kubelets.key);
         folder.pass("service-account-key-file", "tokens.pem", &tokens.certificate);
@@ -222,7 +241,7 @@ impl Node {
 /// Returns `true` if a flag of the user takes the place of a built-in one. A second flag with a list would add to the
 /// first, which is right only for the admission plugins.
 fn replaces(own: &str, built_in: &str) -> bool {
-    match [own, built_in].map(|flag| flag.split('=').next().unwrap_or_default()) {
+    match [&*flag_name(own), &*flag_name(built_in)] {
         ["--authorization-config", "--authorization-mode"] => true,
         [own, built_in] => own == built_in && own != "--enable-admission-plugins",
     }
@@ -250,6 +269,26 @@ pub(super) mod tests {
         assert_eq!(names, [KUBELET, PROXY, ADMIN, LOCKSMITH]);
         assert!(folders[1].files["flags"].ends_with("=cni0\n--proxy-mode=iptables\n--a=b c\n"));
         assert!(!folders[1].files["flags"].contains("nftables"));
+    }
+
+    #[test]
+    fn control_plane_has_the_safe_defaults() {
+        let flags = |more: &str, name: &str| {
+            let folders = node(true, more).folders().unwrap();
+            folders.into_iter().find(|folder| folder.name == name).unwrap().files["flags"].clone()
+        };
+        for (name, flag) in [
+            (APISERVER, "--profiling=false"),
+            (APISERVER, "--audit-log-maxsize="),
+            (CONTROLLER_MANAGER, "--authorization-kubeconfig="),
+            (SCHEDULER, "--authentication-kubeconfig="),
+        ] {
+            assert!(flags("", name).contains(flag), "{name} lacks {flag}");
+        }
+        assert_eq!(
+            flags("apiserver-flags: [--audit_log_path=/a]", APISERVER).matches("--audit").count(),
+            1
+        );
     }
 
     #[test]

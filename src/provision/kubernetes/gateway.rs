@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::API_PORT;
-use super::apiservers::View;
+use super::apiservers::{Apiserver, View};
+use super::version::Version;
 use base::http::dial;
 use base::http::listen::{self, ConnectionLimit};
 use base::net::{Alpn, Incoming, Io, Net};
@@ -35,30 +36,44 @@ pub(crate) fn serve(
         &ConnectionLimit::new(CONNECTIONS_MAX),
         tasks,
         move |(client, _), stop| {
-            let (hosts, net, view) = (in_order(&view.borrow(), &random), net.clone(), view.clone());
+            let own = Version::installed();
+            let (hosts, net, view) =
+                (in_order(&view.borrow(), own, &random), net.clone(), view.clone());
             async move {
-                stop.run_until_cancelled(forward(client, hosts, &*net, view)).await;
+                stop.run_until_cancelled(forward(client, hosts, own, &*net, view)).await;
             }
         },
     );
 }
 
-/// Returns the hosts to try: the ready ones by chance, then the others.
-fn in_order(view: &View, random: &Random) -> Vec<String> {
+/// Returns `true` if the policy on version skew keeps programs of the version `own` from an apiserver.
+fn is_too_old(apiserver: &Apiserver, own: Option<Version>) -> bool {
+    apiserver.version.zip(own).is_some_and(|(served, own)| served.is_too_old_for(own))
+}
+
+/// Returns the hosts to try: the ready ones by chance, then those that are too old, then the others.
+fn in_order(view: &View, own: Option<Version>, random: &Random) -> Vec<String> {
     let mut all = view.apiservers.clone();
-    all.sort_by_cached_key(|it| (!it.is_ready(), random.next_u64()));
+    all.sort_by_cached_key(|it| (!it.is_ready(), is_too_old(it, own), random.next_u64()));
     all.into_iter().map(|it| it.host).collect()
 }
 
 /// Returns `true` if clients are better off with another apiserver. By themselves they notice a dead machine after
 /// a minute, and an apiserver that has lost its store never.
-fn is_left(view: &View, host: &str) -> bool {
-    view.has_api() && view.apiservers.iter().all(|it| it.host != host || it.is_lost)
+fn is_left(view: &View, host: &str, own: Option<Version>) -> bool {
+    let mut all = view.apiservers.iter();
+    match all.clone().find(|apiserver| apiserver.host == host && !apiserver.is_lost) {
+        None => view.has_api(),
+        Some(used) => {
+            is_too_old(used, own) && all.any(|other| other.is_ready() && !is_too_old(other, own))
+        }
+    }
 }
 
 async fn forward(
     mut client: Box<dyn Io>,
     hosts: Vec<String>,
+    own: Option<Version>,
     net: &dyn Net,
     mut view: watch::Receiver<View>,
 ) {
@@ -67,7 +82,7 @@ async fn forward(
         let Ok(mut server) = dial::connect(net, &origin, Alpn::Unnamed, Some(until)).await else {
             continue;
         };
-        let is_left = async { drop(view.wait_for(|view| is_left(view, &host)).await) };
+        let is_left = async { drop(view.wait_for(|view| is_left(view, &host, own)).await) };
         return tokio::select! {
             biased;
             _ = copy_bidirectional(&mut client, &mut server) => {}
@@ -85,15 +100,23 @@ mod tests {
     fn ready_apiservers_share_the_clients() {
         let (view, random) = (view(&["", "1.34.3", "1.34.3"]), Random::seeded(1));
         let orders: std::collections::BTreeSet<_> =
-            (0..20).map(|_| in_order(&view, &random).concat()).collect();
+            (0..20).map(|_| in_order(&view, None, &random).concat()).collect();
         assert_eq!(Vec::from_iter(orders), ["120", "210"]);
     }
 
     #[test]
+    fn older_apiserver_is_used_only_while_no_other_is_ready() {
+        let (mixed, own) = (view(&["1.33.4", "", "1.34.0"]), Version::parse("1.34.3"));
+        assert!((0..20).all(|seed| in_order(&mixed, own, &Random::seeded(seed)).concat() == "201"));
+        assert!(is_left(&mixed, "0", own) && !is_left(&mixed, "2", own));
+        assert!(!is_left(&view(&["1.33.4", ""]), "0", own));
+    }
+
+    #[test]
     fn lost_apiserver_is_left_only_for_a_ready_one() {
-        assert!(is_left(&view(&["", "1.34.3"]), "0"));
-        assert!(is_left(&view(&["1.34.3"]), "no member"));
-        assert!(!is_left(&view(&["", "1.34.3"]), "1"));
-        assert!(!is_left(&view(&["", ""]), "0"));
+        assert!(is_left(&view(&["", "1.34.3"]), "0", None));
+        assert!(is_left(&view(&["1.34.3"]), "no member", None));
+        assert!(!is_left(&view(&["", "1.34.3"]), "1", None));
+        assert!(!is_left(&view(&["", ""]), "0", None));
     }
 }

@@ -13,7 +13,7 @@ use base::hex::hex;
 use base::net::tls::{Authority, Issued, Secret, Subject};
 
 /// Group that may do everything.
-pub(super) const MASTERS: &str = "system:masters";
+const MASTERS: &str = "system:masters";
 
 /// Secrets of Kubernetes. `tls-secret` does not follow from them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

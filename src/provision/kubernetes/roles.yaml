@@ -12,3 +12,10 @@ kind: ClusterRoleBinding
 metadata: {name: "corebox:locksmith"}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "corebox:locksmith"}
 subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: "corebox:locksmith"}]
+---
+# The apiserver asks kubelets for logs, commands and forwarded ports.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {name: "corebox:kubelet-client"}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:kubelet-api-admin"}
+subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: kube-apiserver-kubelet-client}]

@@ -1,4 +1,4 @@
-//! Versions of Kubernetes, and the order in which machines may take a new one. Pure.
+//! Versions of Kubernetes, and the order in which machines may take a new one.
 
 use std::fmt;
 
@@ -19,6 +19,16 @@ impl Version {
         let mut numbers = text.trim().trim_start_matches('v').split(['.', '-', '+']);
         let mut next = || numbers.next()?.parse().ok();
         Some(Self(next()?, next()?, next()?))
+    }
+
+    /// Returns the version of this machine's programs.
+    pub(super) fn installed() -> Option<Self> {
+        Self::parse(&std::fs::read_to_string(FILE).ok()?)
+    }
+
+    /// Returns `true` if an apiserver of this version must not serve a kubelet of the other.
+    pub(super) fn is_too_old_for(self, kubelet: Self) -> bool {
+        (self.0, self.1) < (kubelet.0, kubelet.1)
     }
 
     const fn is_near(self, other: Self) -> bool {

@@ -40,6 +40,8 @@ const LOCAL_STORE: [&str; 4] =
     ["//0.0.0.0:2379", "//[::]:2379", "//127.0.0.1:2379", "//localhost:2379"];
 /// Flags of the apiserver that the gateway and the controllers depend on.
 const FIXED_FLAGS: [&str; 2] = ["--secure-port", "--bind-address"];
+/// Flag of the apiserver that `service-network` sets.
+const SERVICE_FLAG: &str = "--service-cluster-ip-range";
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// Wish of a cloud-config.
@@ -122,6 +124,22 @@ impl Settings {
         Ipv4Addr::from_bits(self.service_network.network().to_bits() + number)
     }
 
+    /// Returns a sentence about a flag that changes what the section itself sets. It still applies, since configs
+    /// with one have worked.
+    fn guarded_flag(&self) -> Option<String> {
+        let sentence = |flag: &String| match &*flag_name(flag) {
+            SERVICE_FLAG if flag.ends_with(&format!("={}", self.service_network)) => None,
+            SERVICE_FLAG => Some(format!(
+                "DNS and the certificates do not follow `{flag}`; set `service-network` instead"
+            )),
+            name => FIXED_FLAGS
+                .contains(&name)
+                .then(|| format!("with `{flag}` no node may find the apiserver")),
+        };
+        let sentences = self.flags.get("kube-apiserver")?.iter().filter_map(sentence);
+        sentences.reduce(|first, next| format!("{first}; {next}"))
+    }
+
     /// Returns a sentence if the Service network overlaps that of pods, or has the machine's address.
     pub fn overlap(&self, pods: Option<Ipv4Net>) -> Option<String> {
         let services = self.service_network;
@@ -171,7 +189,11 @@ impl Kubernetes {
             section.section(coreos)
         };
         match read() {
-            Ok(section) => (Self::Given(Box::new(section)), None),
+            Ok(section) => {
+                let warning =
+                    section.settings.guarded_flag().map(|why| Finding::deprecated(first.line, why));
+                (Self::Given(Box::new(section)), warning)
+            }
             Err(Finding { line, message, .. }) => {
                 let message = format!("the section `kubernetes` is not applied: {message}");
                 (Self::Unusable, Some(Finding::error(line, message)))
@@ -333,6 +355,11 @@ impl Reader<'_> {
     }
 }
 
+/// Returns the name of a flag as Kubernetes reads it, with `-` for `_`.
+pub fn flag_name(flag: &str) -> String {
+    flag.split('=').next().unwrap_or_default().replace('_', "-")
+}
+
 /// Returns an address for a variable. A machine replaces variables first, so only `-validate` sees one.
 fn example(text: &str) -> &str {
     let is_variable = Addresses::default()
@@ -454,6 +481,19 @@ pub(crate) mod tests {
             assert_eq!(config.coreos.kubernetes, Kubernetes::Unusable, "{text}");
             let is_told = findings.iter().any(|it| it.line == line && it.message.contains(words));
             assert!(is_told, "{text}: {findings:?}");
+        }
+    }
+
+    #[test]
+    fn other_ways_to_a_fixed_flag_apply_with_a_warning() {
+        for flag in ["--secure_port=443", "--service-cluster-ip-range=10.43.0.0/16"] {
+            let (config, findings) =
+                validate::read(&config(&format!("apiserver-flags: ['{flag}']"))).unwrap();
+            assert!(matches!(config.coreos.kubernetes, Kubernetes::Given(_)));
+            assert!(
+                findings.iter().any(|found| found.is_harmless() && found.message.contains(flag)),
+                "{findings:?}"
+            );
         }
     }
 

@@ -59,6 +59,9 @@ fn control_plane_runs_from_one_config() {
     });
     steps
         .step("`corebox kubeconfig` is the same from the secret", || kubeconfig(&cluster, &config));
+    steps.step("an edit of the Corefile stays, and the audit log has it", || {
+        keeps_corefile(&cluster);
+    });
     steps.step("a drain obeys the budget, and uncordons only what it cordoned", || drains(worker));
     steps.step("each mistake has one sentence at login", || {
         mistakes(&mut cluster, &extension, &discovery);
@@ -107,6 +110,33 @@ fn deploy(ssh: &Ssh) {
     })
     .unwrap();
     has_status(ssh, "3 of 3 apiservers and 1 of 1 nodes are ready");
+}
+
+fn keeps_corefile(cluster: &Cluster) {
+    let ssh = cluster.machine(1).ssh();
+    kubectl(ssh, r#"-n kube-system patch configmap coredns -p '{"data": {"Corefile": "edited"}}'"#)
+        .unwrap();
+    let addon = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "addon", "namespace": "default"}});
+    ssh.put("/tmp/addon.json", addon.to_string().as_bytes()).unwrap();
+    ssh.root("mv /tmp/addon.json /etc/kubernetes/addons").unwrap();
+    wait::until("the addons again", BOOT, || {
+        get(ssh, "/api/v1/namespaces/default/configmaps/addon")
+    })
+    .unwrap();
+    assert_eq!(
+        get(ssh, "/api/v1/namespaces/kube-system/configmaps/coredns").unwrap()["data"]["Corefile"],
+        "edited"
+    );
+    let is_logged = |number| {
+        cluster
+            .machine(number)
+            .ssh()
+            .root("grep -q kubectl-patch /var/log/kubernetes/audit.log")
+            .is_ok()
+    };
+    assert!(MEMBERS.into_iter().any(is_logged));
+    let access = "auth can-i create nodes --subresource proxy --as kube-apiserver-kubelet-client";
+    kubectl(ssh, access).unwrap();
 }
 
 fn keeps_secrets(ssh: &Ssh) {

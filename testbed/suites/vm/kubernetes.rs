@@ -67,6 +67,38 @@ fn soak_kubernetes_runs_on_one_machine_and_changes_its_version() {
 }
 
 #[test]
+fn soak_kubernetes_comes_up_by_the_command_of_the_readme() {
+    /// Removes the cluster, which would outlive a failed test.
+    struct Down;
+    impl Drop for Down {
+        fn drop(&mut self) {
+            xtask("down").run(SLOW).ok();
+        }
+    }
+    fn xtask(words: &str) -> Program {
+        Program::line("env -C")
+            .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+            .args(["cargo", "xtask"])
+            .args(words.split(' '))
+    }
+    assert!(include_str!("../../../README.md").contains("\ncargo xtask up --kubernetes "));
+    assert!(
+        xtask("status").run(SLOW).is_err(),
+        "a cluster is up; remove it with `cargo xtask down`"
+    );
+    let _down = Down;
+    let shown = xtask("up --kubernetes").run(SLOW * 3).unwrap();
+    for node in ["node1", "node2"] {
+        assert!(
+            shown.lines().any(|line| line.starts_with(node) && line.contains(" Ready ")),
+            "{shown}"
+        );
+    }
+    // The apiserver reaches a kubelet with the rights of its role.
+    xtask("ssh node1 kubectl exec deployment/example -- true").run(SLOW).unwrap();
+}
+
+#[test]
 fn soak_kubernetes_serves_through_an_update_of_the_system() {
     let steps = Steps::default();
     let Workers { cluster, server, pods, .. } = &Workers::start(&steps);

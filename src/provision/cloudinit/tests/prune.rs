@@ -135,3 +135,18 @@ async fn damaged_record_removes_nothing() {
     assert_eq!(lab.apply(poor().as_bytes()).await, NOTHING);
     assert_eq!(lab.text("/etc/a"), "a");
 }
+
+#[tokio::test(start_paused = true)]
+async fn other_cni_removes_only_our_file_for_flannel() {
+    const FILE: &str = "/etc/cni/net.d/10-flannel.conflist";
+    let config = crate::wire::kubernetes::tests::config;
+    let mut earlier = Lab::new().with_programs();
+    earlier.apply(config("").as_bytes()).await;
+    for (content, stays) in [(earlier.text(FILE), false), ("of an addon".to_owned(), true)] {
+        let mut lab = Lab::new().with_programs();
+        fs::create_dir_all(lab.at(FILE).parent().unwrap()).unwrap();
+        fs::write(lab.at(FILE), content).unwrap();
+        lab.apply(config("cni: other").as_bytes()).await;
+        assert_eq!(lab.at(FILE).exists(), stays);
+    }
+}

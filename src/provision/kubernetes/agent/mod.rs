@@ -216,8 +216,7 @@ impl Agent {
 
     /// Returns the version of the programs if they may run. From then on, a new extension waits for a restart.
     fn programs(&self, view: &View) -> Result<Version, Halt> {
-        let text = fs::read_to_string(version::FILE).unwrap_or_default();
-        let Some(version) = Version::parse(&text) else {
+        let Some(version) = Version::installed() else {
             refuse(self.extensions.is_merged(NAME).then(|| upgrade::FOREIGN.to_owned()))?;
             // `corebox extensions` tells why.
             return Err(waits("its extension"));
