@@ -50,7 +50,7 @@ pub struct Request {
     pub method: Method,
     /// Encoded path and query, beginning with `/`.
     pub target: String,
-    /// Headers, without `Host` and `Content-Length`.
+    /// Headers, without `Content-Length`. `Host` is that of the origin unless they have one.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// Body.
     pub body: Bytes,
@@ -98,9 +98,10 @@ impl Request {
         origin: &Origin,
         proxy: Option<&Proxy>,
     ) -> Result<http::Request<Full<Bytes>>, http::Error> {
-        let builder = http::Request::builder()
-            .method(self.method.clone())
-            .header(http::header::HOST, origin.host_header());
+        let mut builder = http::Request::builder().method(self.method.clone());
+        if self.headers.iter().all(|(name, _)| name != http::header::HOST) {
+            builder = builder.header(http::header::HOST, origin.host_header());
+        }
         let mut builder = match proxy {
             None => builder.uri(&self.target),
             Some(_) => builder.uri(format!("http://{}{}", origin.host_header(), self.target)),

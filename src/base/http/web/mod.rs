@@ -183,11 +183,16 @@ impl WebClient {
         if matches!(parsed.origin, Origin::Unix { .. }) {
             return Err(refused("only `http://` and `https://` are fetched".to_owned()));
         }
-        let mut http_request = Request::new(request.method.clone(), &parsed.target)
-            .with(USER_AGENT, HeaderValue::from_static(self.name))
-            .within(deadline);
-        if let Some(user) = user {
-            http_request = http_request.with(AUTHORIZATION, user);
+        let mut http_request =
+            Request::new(request.method.clone(), &parsed.target).within(deadline);
+        for (name, value) in
+            [(USER_AGENT, Some(HeaderValue::from_static(self.name))), (AUTHORIZATION, user)]
+        {
+            if let Some(value) =
+                value.filter(|_| request.headers.iter().all(|(given, _)| *given != name))
+            {
+                http_request = http_request.with(name, value);
+            }
         }
         for (name, value) in &request.headers {
             let mut value =
@@ -281,6 +286,22 @@ mod tests {
     use crate::tasks::Tasks;
 
     const SOON: Duration = Duration::from_secs(10);
+
+    #[tokio::test(start_paused = true)]
+    async fn given_headers_replace_ours() {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let server = ScriptedServer::start(&net, &origin(), &tasks, vec![Reply::ok("")]).await;
+        let mut request = WebRequest::get(format!("{}/", origin()));
+        request.headers =
+            vec![(USER_AGENT, "own".to_owned()), (http::header::HOST, "own".to_owned())];
+        WebClient::new(Arc::new(net), "test/1").call(&request, SOON, 1).await.unwrap();
+        assert!(
+            server.requests()[0]
+                .starts_with("GET / HTTP/1.1\r\nuser-agent: own\r\nhost: own\r\n\r\n"),
+            "{:?}",
+            server.requests()
+        );
+    }
 
     /// Fetches `url` from a server with a certificate for 127.0.0.1.
     async fn fetched(url: &str, port: u16, trusted: bool) -> Result<(u16, Bytes), WebError> {
