@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::error::{IgnitionError, at, refuse};
+use super::leftovers::Leftovers;
 use super::nodes::are_equal;
 use super::staging::Staging;
 use super::tree::{Content, Folders, NULL, Rights, Tree};
@@ -14,14 +15,17 @@ use base::host::User as Account;
 use base::host::users::{group_in, group_name_in, user_in};
 
 /// Files in `/etc` that the programs change, in the order in which they are replaced, and those that they read.
-const CHANGED: [&str; 6] = ["gshadow", "group", "shadow", "passwd", "subuid", "subgid"];
+pub(super) const CHANGED: [&str; 6] = ["gshadow", "group", "shadow", "passwd", "subuid", "subgid"];
 const READ: [&str; 2] = ["login.defs", "default/useradd"];
 
 /// File with which each boot restores the user `core` and its groups.
 const CORE: &str = "sysusers.d/corebox-core.conf";
 
+/// Mode of a home that root keeps for a user who has been taken back.
+pub(super) const LOCKED: u32 = 0o700;
+
 /// Users and groups after the config.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Accounts {
     /// Root of the copies.
     prefix: PathBuf,
@@ -32,9 +36,11 @@ pub(super) struct Accounts {
 }
 
 impl Accounts {
+    /// Begins with the users that the machine had before any failed run.
     pub(super) async fn prepare(
         target: &Target,
         passwd: &Passwd,
+        leftovers: &Leftovers,
         staging: &Staging,
     ) -> Result<Self, IgnitionError> {
         let (tree, prefix) = (
@@ -45,8 +51,8 @@ impl Accounts {
         let mut it = Self {
             prefix,
             old_users: text("passwd")?,
-            users: text("passwd")?,
-            groups: text("group")?,
+            users: leftovers.reverted("passwd", text("passwd")?),
+            groups: leftovers.reverted("group", text("group")?),
         };
         // A user with only keys needs no program, and so no root for a preview.
         let has_settings = |user: &&User| {
@@ -55,13 +61,14 @@ impl Accounts {
                 || it.user(&user.name).is_none()
         };
         let users: Vec<_> = passwd.users.iter().filter(has_settings).collect();
-        if users.is_empty() && passwd.groups.is_empty() {
+        if users.is_empty() && passwd.groups.is_empty() && !leftovers.has_accounts() {
             return Ok(it);
         }
         fs::create_dir_all(it.copy("default")).map_err(failed("create", &it.prefix))?;
         for name in CHANGED.iter().chain(&READ) {
             if let Some(text) = tree.text(format!("/etc/{name}"))? {
-                fs::write(it.copy(name), text).map_err(failed("write", &it.copy(name)))?;
+                fs::write(it.copy(name), leftovers.reverted(name, text))
+                    .map_err(failed("write", &it.copy(name)))?;
             }
         }
         let (removed, groups): (Vec<_>, Vec<_>) =
@@ -90,6 +97,11 @@ impl Accounts {
 
     pub(super) fn old_user(&self, name: &str) -> Option<Account> {
         user_in(&self.old_users, name)
+    }
+
+    /// Returns the users that the machine has now.
+    pub(super) fn old_users(&self) -> impl Iterator<Item = Account> {
+        self.old_users.lines().filter_map(|line| user_in(line, line.split(':').next()?))
     }
 
     pub(super) fn uid(&self, owner: &Owner) -> Result<Option<u32>, IgnitionError> {
@@ -175,7 +187,11 @@ impl Accounts {
         let words = match (user.should_exist, is_new) {
             (Some(false), true) => Vec::new(),
             (Some(false), false) => vec!["userdel"],
-            (_, false) => [vec!["usermod"], options].concat(),
+            (_, false) => ["usermod"]
+                .into_iter()
+                .chain(options)
+                .chain(user.keeps_groups.then_some("--append"))
+                .collect(),
             (_, true) => {
                 [vec!["useradd", "--no-create-home", "--no-log-init"], options, flags].concat()
             }
@@ -184,7 +200,12 @@ impl Accounts {
     }
 
     /// Plans the changed files, and the homes.
-    pub(super) fn plan(&self, passwd: &Passwd, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
+    pub(super) fn plan(
+        &self,
+        passwd: &Passwd,
+        leftovers: &Leftovers,
+        tree: &mut Tree<'_>,
+    ) -> Result<(), IgnitionError> {
         for name in CHANGED.into_iter().filter(|name| self.copy(name).exists()) {
             let path = tree.follow(Path::new("/etc").join(name))?;
             match tree.look(&path)? {
@@ -196,35 +217,54 @@ impl Accounts {
                 )?,
             }
         }
-        for user in &passwd.users {
+        // A mount can hide the home of the administrator, whom the config need not name.
+        let core = User { name: "core".to_owned(), ..User::default() };
+        let core = passwd.users.iter().all(|user| user.name != core.name).then_some(&core);
+        for user in passwd.users.iter().chain(core) {
             self.home(user, tree).map_err(at("user", &user.name))?;
-            let is_changed = user.should_exist == Some(false) || !user.groups.is_empty();
-            if user.name == "core"
-                && is_changed
-                && tree.look(&Path::new("/usr/lib").join(CORE))?.is_some()
-            {
-                tree.link(Path::new("/etc").join(CORE), NULL)?;
+            if user.name != "core" || tree.look(&Path::new("/usr/lib").join(CORE))?.is_none() {
+                continue;
+            }
+            let mask = Path::new("/etc").join(CORE);
+            if user.should_exist == Some(false) || !user.groups.is_empty() && !user.keeps_groups {
+                tree.link(mask, NULL)?;
+            } else if leftovers.written.contains(&mask) {
+                tree.remove(&mask)?;
             }
         }
         Ok(())
     }
 
     fn home(&self, user: &User, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
-        let own_home = |account: Account| -> Result<_, IgnitionError> {
+        let own_home = |tree: &Tree<'_>| -> Result<_, IgnitionError> {
+            let Some(account) = self.old_user(&user.name) else { return Ok(None) };
             let home = tree.follow(&account.home)?;
-            let is_own =
-                account.uid != 0 && tree.look(&home)?.is_some_and(|it| it.1.uid == account.uid);
+            let is_own = account.uid != 0
+                && tree.look(&home)?.is_some_and(|(_, rights)| rights.uid == account.uid);
             Ok(is_own.then_some((account, home)))
         };
-        let old = self.old_user(&user.name).map(own_home).transpose()?.flatten();
+        let old = own_home(tree)?;
         let Some(new) = self.user(&user.name) else {
             return old.map_or(Ok(()), |(_, home)| tree.remove(&home));
         };
         let home = tree.follow(&new.home)?;
         let is_wanted = !user.no_create_home
             && (self.old_user(&user.name).is_none() || !user.ssh_authorized_keys.is_empty());
-        match (&old, tree.look(&home)?) {
-            (Some((_, from)), None) if !home.starts_with(from) => tree.rename(from, &home)?,
+        let source = if old.is_some() { tree.unchanged() } else { tree.unmounted() };
+        match (own_home(&source)?, tree.look(&home)?) {
+            (Some((_, from)), None)
+                if old.is_some()
+                    && !home.starts_with(&from)
+                    && tree.is_one_file_system(&from, &home) =>
+            {
+                tree.rename(&from, &home)?;
+            }
+            // The old home is on another file system, and stays there.
+            (Some((_, from)), None) if !user.no_create_home => {
+                let mode = source.look(&from)?.map_or(0o700, |(_, rights)| rights.mode);
+                tree.put(&home, Content::Folder, Rights { mode, uid: new.uid, gid: new.gid })?;
+                copy((&source, &from), &home, &new, tree)?;
+            }
             (_, None) if is_wanted => {
                 let rules = tree.text("/etc/login.defs")?.unwrap_or_default();
                 let mode = rules.lines().find_map(|line| {
@@ -235,7 +275,16 @@ impl Accounts {
                     Content::Folder,
                     Rights { mode: mode.unwrap_or(0o755), uid: new.uid, gid: new.gid },
                 )?;
-                copy(&tree.follow("/etc/skel")?, &home, &new, tree)?;
+                copy((&source, &source.follow("/etc/skel")?), &home, &new, tree)?;
+            }
+            // It is from a failed run or an earlier installation, in which the user had another id.
+            (_, Some((Content::Folder, rights)))
+                if old.is_none()
+                    && home.ends_with(&new.name)
+                    && rights.uid != new.uid
+                    && (rights.uid != 0 || rights == Rights::ours(LOCKED)) =>
+            {
+                adopt(&home, rights, &new, tree)?;
             }
             _ => {}
         }
@@ -259,9 +308,14 @@ fn id(
 }
 
 /// Copies the contents of a folder for a user.
-fn copy(from: &Path, to: &Path, user: &Account, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
-    for path in tree.children(from) {
-        let Some((mut content, rights)) = tree.look(&path)?.filter(|it| it.0 != Content::Other)
+fn copy(
+    (source, from): (&Tree<'_>, &Path),
+    to: &Path,
+    user: &Account,
+    tree: &mut Tree<'_>,
+) -> Result<(), IgnitionError> {
+    for path in source.children(from) {
+        let Some((mut content, rights)) = source.look(&path)?.filter(|it| it.0 != Content::Other)
         else {
             continue;
         };
@@ -271,7 +325,23 @@ fn copy(from: &Path, to: &Path, user: &Account, tree: &mut Tree<'_>) -> Result<(
         }
         tree.put(&new, content.clone(), Rights { uid: user.uid, gid: user.gid, ..rights })?;
         if content == Content::Folder {
-            copy(&path, &new, user, tree)?;
+            copy((source, &path), &new, user, tree)?;
+        }
+    }
+    Ok(())
+}
+
+/// Gives a home to its user, with all in it that is not root's.
+fn adopt(
+    home: &Path,
+    rights: Rights,
+    user: &Account,
+    tree: &mut Tree<'_>,
+) -> Result<(), IgnitionError> {
+    tree.adjust(home, Rights { uid: user.uid, gid: user.gid, ..rights })?;
+    for child in tree.children(home) {
+        if let Some((_, Rights { uid: uid @ 1.., gid, .. })) = tree.look(&child)? {
+            hand_over(&child, &Account { uid, gid, ..user.clone() }, user, tree)?;
         }
     }
     Ok(())

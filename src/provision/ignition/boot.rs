@@ -11,17 +11,16 @@ use serde_json::Value;
 use tracing::{info, warn};
 
 use super::error::IgnitionError;
-use super::fetch::Fetcher;
 use super::journal::{self, Journal, RESULT};
 use super::staging::{self, STATE, Staging};
 use super::tree::{Content, Edit, NULL};
 use super::units::{DEPENDENCIES, EXTENSIONS};
-use super::{PROGRAM_DEADLINE, Target, children, kernel};
+use super::{PROGRAM_DEADLINE, Target, config_of, kernel, rescue, warnings};
 use crate::cloudinit::Machine;
 use crate::cloudinit::claims::Claims;
 use crate::cloudinit::report::Report;
 use crate::wire::butane::from_cloud_config::CLOUD_CONFIG;
-use crate::wire::ignition::config::{Config, Passwd, User, typed};
+use crate::wire::ignition::config::Config;
 use crate::wire::ignition::unit_file;
 use crate::wire::ignition::validate::UNITS;
 use base::exit::chain;
@@ -126,25 +125,42 @@ pub(crate) async fn run(
     console: &mut (dyn Write + Send),
 ) -> bool {
     let mut report = Report::new(console).of_program("ignition");
-    let result = once(target, machine, text).await;
+    let mut merged = Value::Null;
+    let result = once(target, machine, text, &mut merged).await;
     if let Err(error) = &result {
         chain(error).lines().take(20).for_each(|line| report.error(line));
-        report.show(if Staging::of(&target.root).journal().exists() {
-            "the next boot completes the config"
+        report.show(if target.at(RESULT).exists() {
+            "the config is applied; restart the machine to start its units"
         } else {
             "only the users with keys are set up; the next boot tries the config again"
         });
+    }
+    for warning in warnings::of(&Config::of(&merged)) {
+        report.show(&warning);
     }
     report.write_login_message_as("ignition", &machine.root);
     result.is_ok()
 }
 
-async fn once(target: &Target, machine: &Machine, text: &str) -> Result<(), IgnitionError> {
+async fn once(
+    target: &Target,
+    machine: &Machine,
+    text: &str,
+    merged: &mut Value,
+) -> Result<(), IgnitionError> {
     let _lock = staging::lock(&target.root)?;
     let state = target.root.join(STATE);
-    if Journal::resume(target).await? {
-        set_hostname(target, machine, None).await;
-        return restart(target, "an earlier boot was cut off").await;
+    match Journal::resume(target).await {
+        Ok(true) => {
+            set_hostname(target, machine, None).await;
+            return restart(target, "an earlier boot was cut off").await;
+        }
+        Ok(false) => {}
+        // Its changes are taken back, so this boot's config can be tried.
+        Err(error) if !text.is_empty() && !Staging::of(&target.root).journal().exists() => {
+            warn!("{}", chain(&error));
+        }
+        Err(error) => return Err(error),
     }
     if target.at(RESULT).exists() {
         info!(
@@ -160,11 +176,10 @@ async fn once(target: &Target, machine: &Machine, text: &str) -> Result<(), Igni
         result["userConfigProvided"] = false.into();
         return journal::write_result(target, &result);
     }
-    let mut merged = Value::Null;
-    let journal = match target.apply(text, &mut merged).await {
+    let journal = match target.apply(text, merged).await {
         Ok(journal) => journal,
         Err(error) => {
-            let_owner_in(target, text, &merged).await;
+            rescue::let_owner_in(target, config_of(text, merged)).await;
             // ROOT does not grow while the folder is there.
             fs::create_dir_all(&state).map_err(failed("create", &state))?;
             return Err(error);
@@ -172,7 +187,7 @@ async fn once(target: &Target, machine: &Machine, text: &str) -> Result<(), Igni
     };
     info!(changes = journal.edits.len(), "config applied");
     set_hostname(target, machine, Some(&journal)).await;
-    if kernel::differ(target, &Config::of(&merged).kernel_arguments) {
+    if kernel::differ(target, &Config::of(merged).kernel_arguments) {
         return restart(target, "the kernel arguments have changed").await;
     }
     let states =
@@ -198,69 +213,6 @@ async fn once(target: &Target, machine: &Machine, text: &str) -> Result<(), Igni
         target.run(&words, "").await.map_err(|error| warn!("{error}")).ok();
     }
     Ok(())
-}
-
-/// Creates the users with keys, or else sets the keys of those who exist.
-async fn let_owner_in(target: &Target, text: &str, merged: &Value) {
-    if Staging::of(&target.root).journal().exists() {
-        return;
-    }
-    let Passwd { groups, mut users } =
-        merged.get("passwd").map_or_else(|| typed(&salvaged(text)), typed);
-    users.retain(|it| {
-        it.should_exist != Some(false)
-            && (!it.ssh_authorized_keys.is_empty() || it.password_hash.is_some())
-    });
-    let exists = |user: &&User| target.host.user(&user.name).is_ok_and(|it| it.is_some());
-    let only_keys = |user: &User| User {
-        name: user.name.clone(),
-        ssh_authorized_keys: user.ssh_authorized_keys.clone(),
-        ..User::default()
-    };
-    let others = users.iter().map(only_keys).collect();
-    let present = users.iter().filter(exists).map(only_keys).collect();
-    let groups = groups
-        .into_iter()
-        .filter(|it| it.should_exist != Some(false) && !users.is_empty())
-        .collect();
-    for passwd in [
-        Passwd { groups, users },
-        Passwd { groups: Vec::new(), users: others },
-        Passwd { groups: Vec::new(), users: present },
-    ] {
-        let config = Config { passwd, ..Config::default() };
-        let Ok(staging) = Staging::within(&target.root) else { return };
-        let applied = async {
-            let prepared = target
-                .prepare(
-                    &config,
-                    super::DiskPlan::default(),
-                    &Fetcher::new(target.net.clone(), &staging),
-                    &staging,
-                )
-                .await?;
-            let mounts = super::Mounts::default();
-            Journal::of(target.plan(&config, &prepared, &mounts, &staging)?, &mounts)?
-                .commit(target, &staging)
-                .await
-        };
-        let applied = applied.await;
-        staging.remove();
-        if applied.is_ok() {
-            return;
-        }
-    }
-}
-
-/// Reads only the section `passwd` of Butane that has a mistake elsewhere.
-fn salvaged(text: &str) -> Value {
-    let mut lines = text.lines().skip_while(|line| !line.starts_with("passwd:"));
-    let head = lines.next();
-    let section: Vec<_> = head
-        .into_iter()
-        .chain(lines.take_while(|line| !line.starts_with(char::is_alphabetic)))
-        .collect();
-    children::read(&format!("variant: flatcar\nversion: 1.1.0\n{}", section.join("\n"))).config["passwd"].take()
 }
 
 /// Takes the name of `/etc/hostname`, and keeps the cloud from replacing it.

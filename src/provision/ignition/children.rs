@@ -30,7 +30,8 @@ pub(crate) fn is_config(text: &str) -> bool {
     match user_data::kind(text.to_owned()) {
         UserData::Ignition => true,
         UserData::Unrecognized(_) => {
-            is_json(text) && text.contains("\"ignition") || butane::is_butane(text)
+            (is_json(text) || has_comment_first(text)) && text.contains("\"ignition")
+                || butane::is_butane(text)
         }
         UserData::Empty | UserData::Script(_) | UserData::CloudConfig(_) => false,
     }
@@ -38,6 +39,15 @@ pub(crate) fn is_config(text: &str) -> bool {
 
 fn is_json(text: &str) -> bool {
     text.trim_start().starts_with('{')
+}
+
+/// Returns `true` for a line that is a comment in one of the usual languages.
+pub(super) fn is_comment(line: &str) -> bool {
+    ["#", "//", "/*", "*"].iter().any(|mark| line.trim_start().starts_with(mark))
+}
+
+fn has_comment_first(text: &str) -> bool {
+    text.lines().find(|line| !line.trim().is_empty() && !is_comment(line)).is_some_and(is_json)
 }
 
 /// Reads a config in either language.
@@ -51,6 +61,8 @@ pub(crate) fn read(text: &str) -> Reading {
                 "a machine has no local files; translate the config with `butane --files-dir`",
             ),
         )
+    } else if has_comment_first(text) {
+        Reading::failed("JSON cannot have comments; remove those before the first `{`")
     } else {
         Reading::failed(
             "this is neither JSON nor Butane with `variant`; `ct` translates a Container Linux Config",
@@ -99,6 +111,9 @@ impl Resolver<'_, '_> {
     async fn add(&mut self, text: &str) -> Result<(), IgnitionError> {
         let Reading { mut config, report } = read(text);
         report.findings.iter().filter(|it| !it.is_error).for_each(|it| warn!("{it}"));
+        if config.is_null() {
+            config = super::rescue::salvaged(text);
+        }
         let Children { merge: mut children, replace } = typed(&config["ignition"]["config"]);
         config.get_mut("ignition").map(|it| remove(it, "config"));
         let before = replace.source.is_some().then(|| self.merged.clone());

@@ -246,7 +246,7 @@ impl<'a> Fetcher<'a> {
 
     /// Returns a response with the content. The headers of the config do not follow a redirect.
     async fn open(&self, resource: &Resource) -> Result<StreamingResponse, Failure> {
-        let mut request = WebRequest::get(resource.url());
+        let mut request = WebRequest::get(resource.url().replace(' ', "%20"));
         for (name, value) in
             resource.http_headers.iter().filter_map(|it| Some((&it.name, it.value.clone()?)))
         {

@@ -11,6 +11,7 @@ use tracing::info;
 
 use super::Target;
 use super::error::{IgnitionError, refuse};
+use super::leftovers::Leftovers;
 use super::mounts::{Mount, Mounts};
 use super::staging::Staging;
 use super::tree::{Content, Edit, Folders, Rights, Tree, locate};
@@ -26,11 +27,17 @@ const FORMAT: u32 = 1;
 /// Name of an entry until it replaces another one.
 const NEW: &str = ".ignition-new";
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Journal {
     format: u32,
     mounts: Vec<Mount>,
     pub(super) edits: Vec<(PathBuf, Edit)>,
+    /// Edits of ROOT below the mounts. The stored journal has them among `edits`.
+    #[serde(skip)]
+    hidden_edits: Vec<(PathBuf, Edit)>,
+    /// Paths that the edits create. They are removed again if one of the edits fails.
+    #[serde(default)]
+    created: Vec<PathBuf>,
     /// Content of [`RESULT`]; `None` if the edits are only a part of a config.
     pub(super) result: Option<Value>,
 }
@@ -83,7 +90,31 @@ impl Journal {
                 ));
             }
         }
-        Ok(Self { format: FORMAT, mounts: mounts.list.clone(), edits: tree.edits, result: None })
+        let is_read_only = |mount: &&Mount| {
+            mount.options.iter().flat_map(|list| list.split(',')).any(|option| option == "ro")
+        };
+        for mount in mounts.list.iter().filter(is_read_only) {
+            let is_on_it = |path: &&PathBuf| tree.mount_of(path) == Some(&mount.path);
+            if let Some(path) = tree.edits.iter().map(|(path, _)| path).find(is_on_it) {
+                return refuse(format!(
+                    "`{}` is on a file system with the option `ro`",
+                    path.display()
+                ));
+            }
+        }
+        let is_new = |(path, edit): &&(PathBuf, Edit)| {
+            matches!(edit, Edit::Put(..) | Edit::HardLink(_))
+                && matches!(tree.before(path), Ok(None))
+        };
+        let created = tree.edits.iter().filter(is_new).map(|(path, _)| path.clone()).collect();
+        Ok(Self {
+            format: FORMAT,
+            mounts: mounts.list.clone(),
+            edits: tree.edits,
+            hidden_edits: tree.hidden_edits,
+            created,
+            result: None,
+        })
     }
 
     /// Ends a run that was cut off. Returns `false` if there is none.
@@ -102,23 +133,63 @@ impl Journal {
             ));
         };
         info!("an earlier run was cut off; its changes are completed");
-        journal.replay(target, &staging).await?;
+        let replayed = journal.replay(target, &staging).await;
         staging.remove();
-        Ok(journal.result.is_some())
+        replayed.map(|()| journal.result.is_some())
     }
 
+    /// Makes the edits. Those on data disks come first and are not written down: a run that ends among them has not
+    /// touched ROOT, and the next one may have another config or other disks.
     pub(super) async fn commit(
         &self,
         target: &Target,
         staging: &Staging,
     ) -> Result<(), IgnitionError> {
+        Leftovers::record(&target.root, &self.edits)?;
+        let is_on_root =
+            |path: &Path| !self.mounts.iter().any(|mount| path.starts_with(&mount.path));
+        let (edits, on_disks): (Vec<_>, _) =
+            self.edits.iter().cloned().partition(|(path, _)| is_on_root(path));
+        if !on_disks.is_empty() {
+            let mounts = self.mounts.clone();
+            Self { mounts, edits: on_disks, ..Self::default() }.edit(target).await?;
+        }
+        let created = self.created.iter().filter(|path| is_on_root(path)).cloned().collect();
+        let journal = Self {
+            format: FORMAT,
+            edits: [self.hidden_edits.clone(), edits].concat(),
+            created,
+            result: self.result.clone(),
+            ..Self::default()
+        };
         sync(&target.root)?;
-        let text = serde_json::to_vec(self).or_else(|error| refuse(error.to_string()))?;
+        let text = serde_json::to_vec(&journal).or_else(|error| refuse(error.to_string()))?;
         replace(&staging.journal(), &text, Attributes::mode(0o600))?;
-        self.replay(target, staging).await
+        journal.replay(target, staging).await
     }
 
+    /// Makes the edits, and removes the journal. One that fails would fail in each later boot too.
     async fn replay(&self, target: &Target, staging: &Staging) -> Result<(), IgnitionError> {
+        let edited = self.edit(target).await;
+        let done = edited.and_then(|()| {
+            self.result.as_ref().map_or(Ok(()), |result| write_result(target, result))
+        });
+        if done.is_err() {
+            for path in self.created.iter().rev().map(|path| target.at(&path.to_string_lossy())) {
+                fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)).ok();
+            }
+            sync(&target.root)?;
+        }
+        let removed = fs::remove_file(staging.journal())
+            .and_then(|()| File::open(&staging.state)?.sync_all());
+        removed.map_err(failed("remove", &staging.journal()))?;
+        if done.is_ok() && self.result.is_some() {
+            fs::remove_dir_all(&staging.state).ok();
+        }
+        done
+    }
+
+    async fn edit(&self, target: &Target) -> Result<(), IgnitionError> {
         let mounts = Mounts::open(target, &self.mounts).await?;
         let mut folders = mounts.folders.clone();
         folders.insert("/".into(), Some(target.root.clone()));
@@ -129,11 +200,7 @@ impl Journal {
         let synced =
             done.and_then(|()| folders.values().flatten().try_for_each(|folder| sync(folder)));
         mounts.close(target).await?;
-        synced?;
-        self.result.as_ref().map_or(Ok(()), |result| write_result(target, result))?;
-        let removed = fs::remove_file(staging.journal())
-            .and_then(|()| File::open(&staging.state)?.sync_all());
-        Ok(removed.map_err(failed("remove", &staging.journal()))?)
+        Ok(synced?)
     }
 }
 
@@ -160,7 +227,8 @@ pub(super) fn apply(path: &Path, edit: &Edit, real: &dyn Fn(&Path) -> PathBuf) -
             }
             remove(&new)?;
             if fs::hard_link(staged, &new).is_err() {
-                fs::copy(staged, &new).and_then(|_| adjust(&new, *rights))?;
+                fs::copy(staged, &new).and_then(|_| File::open(&new)?.sync_all())?;
+                adjust(&new, *rights)?;
             }
             put_in_place(&new, path)
         }
@@ -174,7 +242,7 @@ pub(super) fn apply(path: &Path, edit: &Edit, real: &dyn Fn(&Path) -> PathBuf) -
         Edit::HardLink(target) => remove(path).and_then(|()| fs::hard_link(real(target), path)),
         Edit::MoveFrom(_) if path.exists() => Ok(()),
         Edit::MoveFrom(from) => match fs::rename(real(from), path) {
-            // A new home on another file system begins empty.
+            // Only the journal of an earlier version moves a home to another file system.
             Err(error) if error.kind() == ErrorKind::CrossesDevices => {
                 let old = real(from).metadata()?;
                 fs::create_dir(path).and_then(|()| {

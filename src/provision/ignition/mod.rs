@@ -5,10 +5,10 @@
 //!                             ─▶ fetch ─▶ staging: all contents, verified
 //!                             ─▶ accounts, nodes, keys, units ─▶ tree: the changes of files
 //!   ────────────────────────── nothing has changed so far ──────────────────────────
-//!   kernel, disks: act ─▶ journal: written, replayed, removed ─▶ result
+//!   disks, kernel: act ─▶ files on data disks ─▶ journal: written, replayed, removed ─▶ result
 //! ```
-//! After a loss of power, the disks are decided anew and a journal is replayed. [`boot`] adds what a running
-//! machine needs: keys after a failure, and a start of the units or a restart.
+//! After a loss of power, the disks are decided anew and a journal is replayed. After a failure, [`rescue`] sets up the
+//! users, and [`leftovers`] lets the next config take that back. [`boot`] starts the units or restarts the machine.
 //!
 //! **Not here:** the formats (`wire::ignition`, `wire::butane`), and the sources of user-data (`cloudinit`).
 
@@ -21,15 +21,18 @@ mod fetch;
 mod journal;
 mod kernel;
 mod keys;
+mod leftovers;
 mod mounts;
 mod nodes;
 mod preview;
+mod rescue;
 mod services;
 mod staging;
 #[cfg(test)]
 mod tests;
 mod tree;
 mod units;
+mod warnings;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -40,7 +43,7 @@ use serde_json::Value;
 use tracing::{info, warn};
 
 use crate::cloudinit::preview::PreviewLine;
-use crate::wire::butane::from_cloud_config::CLOUD_CONFIG;
+use crate::wire::butane::{self, from_cloud_config::CLOUD_CONFIG};
 use crate::wire::cloud_config::content;
 use crate::wire::ignition::config::{Config, KernelArguments, Node};
 use crate::wire::ignition::{CONFIG_BYTES_MAX, Reading, data_url};
@@ -48,11 +51,12 @@ use accounts::Accounts;
 use base::host::{Host, Program, ProgramOutput};
 use base::net::Net;
 pub(crate) use children::{is_config, read};
-use disks::DiskPlan;
+use disks::{DiskPlan, Opened};
 pub(crate) use error::IgnitionError;
 use fetch::Fetcher;
 use journal::Journal;
 pub(crate) use journal::RESULT;
+use leftovers::Leftovers;
 use mounts::Mounts;
 use nodes::Downloads;
 use staging::Staging;
@@ -85,25 +89,30 @@ pub(crate) struct Target {
 }
 
 /// All that is known before the first change.
+#[derive(Default)]
 struct Prepared {
     disks: DiskPlan,
     downloads: Downloads,
     accounts: Accounts,
+    leftovers: Leftovers,
 }
 
 impl Target {
     /// Applies a config, and returns the changes of files. `merged` gets the config as far as it could be read.
     async fn apply(&self, text: &str, merged: &mut Value) -> Result<Journal, IgnitionError> {
-        let staging = Staging::within(&self.root)?;
+        let (staging, mut opened) = (Staging::within(&self.root)?, Opened::default());
         let applied = async {
             let mut fetcher = Fetcher::new(self.net.clone(), &staging);
             children::resolve(text, &self.root, &mut fetcher, merged).await?;
-            let mut journal =
-                self.stage(&self.supported(Config::of(merged))?, &fetcher, &staging).await?;
+            let config = self.supported(config_of(text, merged))?;
+            let mut journal = self.stage(&config, &fetcher, &mut opened, &staging).await?;
             journal.result = Some(journal::result(self));
             journal.commit(self, &staging).await.map(|()| journal)
         };
         let applied = applied.await;
+        if applied.is_err() {
+            opened.close(self).await;
+        }
         staging.remove();
         applied
     }
@@ -122,12 +131,13 @@ impl Target {
 
     /// Returns the changes that a config would make. It fetches and verifies all, as a run does.
     pub(crate) async fn preview(&self, text: &str) -> Result<Vec<PreviewLine>, IgnitionError> {
-        let staging = Staging::apart()?;
+        let (staging, mut opened) = (Staging::apart()?, Opened::default());
         let lines = async {
             let (mut fetcher, mut merged) = (Fetcher::new(self.net.clone(), &staging), Value::Null);
             children::resolve(text, &self.root, &mut fetcher, &mut merged).await?;
-            let config = self.supported(Config::of(&merged))?;
-            let disks = disks::plan(self, &config.storage, &staging).await?;
+            let config = self.supported(config_of(text, &merged))?;
+            let disks =
+                DiskPlan::new(self, &config.storage, &fetcher, (&mut opened, &staging)).await?;
             let prepared = self.prepare(&config, disks, &fetcher, &staging).await?;
             let mounts = Mounts::look(self, &prepared.disks.mounts).await?;
             let tree = self.plan(&config, &prepared, &mounts, &staging);
@@ -135,6 +145,7 @@ impl Target {
             mounts.close(self).await.and(lines)
         };
         let lines = lines.await;
+        opened.close(self).await;
         staging.remove();
         lines
     }
@@ -144,23 +155,33 @@ impl Target {
         &self,
         config: &Config,
         fetcher: &Fetcher<'_>,
+        opened: &mut Opened,
         staging: &Staging,
     ) -> Result<Journal, IgnitionError> {
-        let disks = disks::plan(self, &config.storage, staging).await?;
+        let disks = DiskPlan::new(self, &config.storage, fetcher, (opened, staging)).await?;
         if !disks.changes_boot_disk() {
             self.grow_root().await;
         }
-        let prepared = self.prepare(config, disks, fetcher, staging).await?;
-        let plan = async |mounts: Mounts| {
-            let tree = self.plan(config, &prepared, &mounts, staging);
-            let journal = tree.and_then(|tree| Journal::of(tree, &mounts));
-            mounts.close(self).await.and(journal)
+        let mut prepared = self.prepare(config, disks, fetcher, staging).await?;
+        let mounts = Mounts::look(self, &prepared.disks.mounts).await?;
+        let mut journal = self.journal(config, &prepared, mounts, staging).await?;
+        let reversible = async {
+            if prepared.disks.changes_tables() {
+                prepared.disks.partition(self, opened, staging).await?;
+                // Only now can the files on a partition be seen that the old table did not have.
+                let mounts = Mounts::look(self, &prepared.disks.mounts).await?;
+                journal = self.journal(config, &prepared, mounts, staging).await?;
+            }
+            kernel::apply(self, &config.kernel_arguments).await
         };
-        let mut journal = plan(Mounts::look(self, &prepared.disks.mounts).await?).await?;
-        kernel::apply(self, &config.kernel_arguments).await?;
-        prepared.disks.execute(self, staging).await?;
+        if let Err(error) = reversible.await {
+            prepared.disks.restore(self, opened).await;
+            return Err(error);
+        }
+        prepared.disks.format(self, opened).await?;
         if !prepared.disks.mounts.is_empty() {
-            journal = plan(Mounts::open(self, &prepared.disks.mounts).await?).await?;
+            let mounts = Mounts::open(self, &prepared.disks.mounts).await?;
+            journal = self.journal(config, &prepared, mounts, staging).await?;
         }
         self.grow_root().await;
         Ok(journal)
@@ -174,9 +195,23 @@ impl Target {
         staging: &Staging,
     ) -> Result<Prepared, IgnitionError> {
         kernel::check(self, &config.kernel_arguments, staging).await?;
-        let accounts = Accounts::prepare(self, &config.passwd, staging).await?;
+        let leftovers = Leftovers::read(&self.root);
+        let accounts = Accounts::prepare(self, &config.passwd, &leftovers, staging).await?;
         let downloads = nodes::download(&config.storage, fetcher).await?;
-        Ok(Prepared { disks, downloads, accounts })
+        Ok(Prepared { disks, downloads, accounts, leftovers })
+    }
+
+    /// Plans the changes of files, and closes the mounts.
+    async fn journal(
+        &self,
+        config: &Config,
+        prepared: &Prepared,
+        mounts: Mounts,
+        staging: &Staging,
+    ) -> Result<Journal, IgnitionError> {
+        let tree = self.plan(config, prepared, &mounts, staging);
+        let journal = tree.and_then(|tree| Journal::of(tree, &mounts));
+        mounts.close(self).await.and(journal)
     }
 
     fn plan<'a>(
@@ -187,10 +222,12 @@ impl Target {
         staging: &'a Staging,
     ) -> Result<Tree<'a>, IgnitionError> {
         let mut tree = Tree::new(&self.root, &mounts.folders, staging);
-        prepared.accounts.plan(&config.passwd, &mut tree)?;
+        tree.hidden_edits = keys::plan_old_homes(&config.passwd, prepared, &mut tree)?;
+        prepared.accounts.plan(&config.passwd, &prepared.leftovers, &mut tree)?;
         keys::make_folders(&config.passwd, &prepared.accounts, &mut tree)?;
-        nodes::plan(&config.storage, &prepared.downloads, &prepared.accounts, &mut tree)?;
-        keys::plan(&config.passwd, &prepared.accounts, &mut tree)?;
+        nodes::plan(config, prepared, &mut tree)?;
+        keys::plan(&config.passwd, prepared, &mut tree)?;
+        prepared.disks.plan_files(&mut tree)?;
         units::plan(&config.systemd.units, &mut tree)?;
         services::check(&config.systemd.units, &tree)?;
         Ok(tree)
@@ -198,10 +235,13 @@ impl Target {
 
     /// Refuses by name all that cannot be applied.
     fn supported(&self, mut config: Config) -> Result<Config, IgnitionError> {
-        check_support(&config)?;
+        warnings::log(&config);
         let (storage, arguments) = (&mut config.storage, &mut config.kernel_arguments);
-        let has_hardware = storage.disks.len() + storage.filesystems.len() > 0
-            || *arguments != KernelArguments::default();
+        let devices = storage.disks.len()
+            + storage.raid.len()
+            + storage.luks.len()
+            + storage.filesystems.len();
+        let has_hardware = devices > 0 || *arguments != KernelArguments::default();
         match self.hardware {
             Hardware::Refused if has_hardware => {
                 let why = "a folder has no disks, file systems or kernel arguments; `--ignore-unsupported` leaves them out";
@@ -209,10 +249,12 @@ impl Target {
             }
             Hardware::Ignored if has_hardware => {
                 warn!("disks, file systems and kernel arguments are left out");
-                (storage.disks, storage.filesystems, *arguments) = Default::default();
+                (storage.disks, storage.raid, storage.luks, storage.filesystems, *arguments) =
+                    Default::default();
             }
             Hardware::Own | Hardware::Refused | Hardware::Ignored => {}
         }
+        check_support(&config)?;
         Ok(config)
     }
 
@@ -262,13 +304,32 @@ impl Target {
     }
 }
 
-/// Makes the checks that need neither the machine nor a download.
+/// Returns the config that `text` has resulted in.
+fn config_of(text: &str, merged: &Value) -> Config {
+    let mut config = Config::of(merged);
+    // The base config of Fedora CoreOS has the groups of `core`, so those of a config are added to them.
+    let core = config
+        .passwd
+        .users
+        .iter_mut()
+        .filter(|user| user.name == "core" && !user.groups.is_empty());
+    core.for_each(|user| user.keeps_groups = butane::is_for_fedora(text));
+    config
+}
+
+/// Makes the checks that need neither the machine nor a download, and logs the warnings.
 pub(crate) fn check(text: &str) -> Result<(), IgnitionError> {
     let Reading { config, report } = read(text);
+    report
+        .findings
+        .iter()
+        .filter(|finding| !finding.is_error)
+        .for_each(|finding| warn!("{finding}"));
     if !report.is_valid() {
         return Err(IgnitionError::Invalid(report.errors()));
     }
     let config = Config::of(&config);
+    warnings::log(&config);
     check_support(&config)?;
     if let Some(text) = inline_cloud_config(&config) {
         services::cloud_config(&text, &config.systemd.units)
@@ -279,12 +340,9 @@ pub(crate) fn check(text: &str) -> Result<(), IgnitionError> {
     let in_usr = nodes
         .map(|it| &it.path)
         .find(|path| path.starts_with("/usr/") && !path.starts_with("/usr/share/oem"));
-    let btrfs =
-        storage.filesystems.iter().find(|it| it.format == "btrfs" && !it.device.ends_with("/OEM"));
-    let missing = in_usr.map(|path| format!("a file in the read-only /usr (`{path}`)"));
-    missing
-        .or(btrfs.map(|_| "btrfs".to_owned()))
-        .map_or(Ok(()), |what| Err(IgnitionError::Unsupported(what)))
+    in_usr.map_or(Ok(()), |path| {
+        Err(IgnitionError::Unsupported(format!("a file in the read-only /usr (`{path}`)")))
+    })
 }
 
 /// Returns the cloud-config inside a config, unless it must be downloaded.
@@ -295,12 +353,11 @@ pub(crate) fn inline_cloud_config(config: &Config) -> Option<String> {
 }
 
 fn check_support(Config { storage, .. }: &Config) -> Result<(), IgnitionError> {
-    let mut missing = Vec::new();
-    missing.extend(storage.luks.iter().map(|it| format!("LUKS (`storage.luks`, {})", it.name)));
-    missing.extend(storage.raid.iter().map(|it| format!("RAID (`storage.raid`, {})", it.name)));
-    let resources = storage.files.iter().flat_map(Node::resources);
-    missing.extend(resources.filter_map(|it| fetch::check_scheme(it).err()));
-    missing.into_iter().next().map_or(Ok(()), |what| Err(IgnitionError::Unsupported(what)))
+    disks::check_support(storage)?;
+    let keys = storage.luks.iter().map(|volume| &volume.key_file);
+    let mut resources = storage.files.iter().flat_map(Node::resources).chain(keys);
+    resources
+        .try_for_each(|resource| fetch::check_scheme(resource).map_err(IgnitionError::Unsupported))
 }
 
 /// Returns the options whose values are not empty, each followed by its value.

@@ -27,6 +27,30 @@ pub(super) struct Mount {
     pub(super) is_of_this_boot: bool,
 }
 
+impl Mount {
+    /// Returns the options for `mount`.
+    ///
+    /// A mount for reading would replay the journal of a machine that has lost power. That is a write, and it fails
+    /// on an array or a volume that is open for reading.
+    fn all_options(&self, is_writable: bool) -> String {
+        // ext4 refuses these if it does not load its journal.
+        let is_for_journal = |option: &&str| {
+            ["data=", "data_err=", "commit=", "journal_"].iter().any(|it| option.starts_with(it))
+        };
+        let own: &[&str] = match (&*self.format, is_writable) {
+            // FAT has no owners, and would refuse them.
+            ("vfat", true) => &["quiet"],
+            ("vfat", false) => &["ro", "quiet"],
+            (_, true) => &[],
+            ("btrfs", false) => &["ro", "rescue=nologreplay"],
+            (_, false) => &["ro", "norecovery"],
+        };
+        let given = self.options.iter().flat_map(|list| list.split(','));
+        let given = given.filter(|option| is_writable || !is_for_journal(option));
+        given.chain(own.iter().copied()).collect::<Vec<_>>().join(",")
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Mounts {
     pub(super) list: Vec<Mount>,
@@ -59,24 +83,9 @@ impl Mounts {
                 } else {
                     format!("UUID={}", it.uuid)
                 };
-                // FAT has no owners, and would refuse them.
-                let own =
-                    [(!is_writable).then_some("ro"), (it.format == "vfat").then_some("quiet")];
-                let options: Vec<_> = it
-                    .options
-                    .iter()
-                    .map(String::as_str)
-                    .chain(own.into_iter().flatten())
-                    .collect();
-                let words = [
-                    "mount",
-                    "-t",
-                    &it.format,
-                    "-o",
-                    &options.join(","),
-                    &device,
-                    &folder.to_string_lossy(),
-                ];
+                let options = it.all_options(is_writable);
+                let words =
+                    ["mount", "-t", &it.format, "-o", &options, &device, &folder.to_string_lossy()];
                 let mounted = target.run(&words, "").await;
                 mounted.inspect_err(|_| drop(fs::remove_dir(&folder)))
             };

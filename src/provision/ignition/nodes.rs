@@ -1,17 +1,19 @@
 //! Plans the files, folders and links of a config.
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use super::IMAGE_ETC;
+use tracing::warn;
+
 use super::accounts::Accounts;
 use super::error::{IgnitionError, at, refuse};
 use super::fetch::Fetcher;
 use super::keys;
 use super::tree::{Content, Entry, Rights, Tree};
-use crate::wire::ignition::config::{Node, Storage};
-use base::host::FILE_BYTES_MAX;
+use super::{IMAGE_ETC, Prepared};
+use crate::wire::ignition::config::{Config, Node, Storage};
 
 /// Files that the boot writes before it reads a config.
 const MADE_BY_BOOT: [&str; 3] = ["/etc/environment", "/etc/hostname", "/etc/machine-id"];
@@ -35,11 +37,12 @@ pub(super) async fn download(
 }
 
 pub(super) fn plan(
-    storage: &Storage,
-    downloads: &Downloads,
-    accounts: &Accounts,
+    config: &Config,
+    prepared: &Prepared,
     tree: &mut Tree<'_>,
 ) -> Result<(), IgnitionError> {
+    let (storage, Prepared { downloads, accounts, leftovers, .. }) = (&config.storage, prepared);
+    link_homes(storage, accounts, tree)?;
     let lists =
         [("folder", &storage.directories), ("file", &storage.files), ("link", &storage.links)];
     let mut all = Vec::new();
@@ -53,7 +56,8 @@ pub(super) fn plan(
     for (_, _, kind, node) in all {
         let mut plan = || {
             let path = tree.resolve(&node.path)?;
-            let planner = Planner { node, old: tree.look(&path)?, path, accounts };
+            let is_leftover = leftovers.written.contains(&path);
+            let planner = Planner { node, old: tree.look(&path)?, path, accounts, is_leftover };
             match kind {
                 "folder" => planner.folder(tree),
                 "file" => planner.file(&downloads[&node.path], tree),
@@ -66,11 +70,42 @@ pub(super) fn plan(
     Ok(())
 }
 
+/// Lets paths below `/var/home`, where Fedora CoreOS has the homes, lead to the homes of this system.
+fn link_homes(
+    storage: &Storage,
+    accounts: &Accounts,
+    tree: &mut Tree<'_>,
+) -> Result<(), IgnitionError> {
+    let paths = storage.nodes().into_iter().flat_map(|(_, nodes)| nodes).map(|node| &node.path);
+    let names: BTreeSet<_> = paths
+        .filter_map(|path| Some(path.strip_prefix("/var/home/")?.split_once('/')?.0))
+        .collect();
+    for user in names.into_iter().filter_map(|name| accounts.user(name)) {
+        let path = tree.resolve(format!("/var/home/{}", user.name))?;
+        let is_listed = storage
+            .nodes()
+            .iter()
+            .flat_map(|(_, nodes)| *nodes)
+            .any(|node| Path::new(&node.path) == path && node.overwrite);
+        if tree.follow(&path)? == tree.follow(&user.home)? {
+            continue;
+        }
+        if tree.look(&path)?.is_some() || is_listed {
+            warn!("`{}` is not the home of `{}`; set its `home_dir`", path.display(), user.name);
+        } else {
+            tree.link(path, &user.home)?;
+        }
+    }
+    Ok(())
+}
+
 struct Planner<'a> {
     node: &'a Node,
     path: PathBuf,
     old: Option<Entry>,
     accounts: &'a Accounts,
+    /// `true` if a failed run may have written the path.
+    is_leftover: bool,
 }
 
 impl Planner<'_> {
@@ -99,6 +134,7 @@ impl Planner<'_> {
             _ => false,
         };
         if is_image
+            || self.is_leftover && *old != Content::Folder
             || MADE_BY_BOOT.iter().any(|it| self.path == Path::new(it))
             || keys::is_generated(&self.path, tree)
         {
@@ -113,6 +149,14 @@ impl Planner<'_> {
     }
 
     fn folder(&self, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
+        // It may be a link of `link_homes`.
+        if matches!(self.old, Some((Content::Link(_), _)))
+            && self.path.parent() == Some(Path::new("/var/home"))
+            && !self.node.overwrite
+        {
+            let path = tree.follow(&self.path)?;
+            return Planner { old: tree.look(&path)?, path, ..*self }.folder(tree);
+        }
         if let Some((Content::Folder, kept)) = self.old.as_ref().filter(|_| !self.node.overwrite) {
             return tree.adjust(&self.path, self.rights(*kept)?);
         }
@@ -124,13 +168,19 @@ impl Planner<'_> {
         let (mut all, mut kept): (Vec<_>, _) = (parts.iter().collect(), Rights::ours(0o644));
         match &self.old {
             Some((Content::File(old), rights)) if self.node.contents.source.is_none() => {
-                if parts.is_empty() {
+                let is_appended =
+                    self.is_leftover && ends_with(old, &tree.joined(&self.path, &all)?);
+                if parts.is_empty() || is_appended {
                     return tree.adjust(&self.path, self.rights(*rights)?);
                 }
                 all.insert(0, old);
                 kept = *rights;
             }
-            Some((Content::File(old), _)) if matches!(parts, [new] if are_equal(old, new)) => {}
+            Some((Content::File(old), rights))
+                if !self.node.overwrite && matches!(parts, [new] if are_equal(old, new)) =>
+            {
+                return tree.adjust(&self.path, self.rights(*rights)?);
+            }
             Some(_) | None => self.check_free(tree)?,
         }
         let staged =
@@ -166,10 +216,29 @@ impl Planner<'_> {
     }
 }
 
-/// Returns `true` for two small files with the same bytes.
+/// Returns `true` for two files with the same bytes.
 pub(super) fn are_equal(one: &Path, other: &Path) -> bool {
-    let length =
-        |path| fs::metadata(path).ok().map(|it| it.len()).filter(|it| *it <= FILE_BYTES_MAX as u64);
-    length(one).is_some_and(|it| Some(it) == length(other))
-        && fs::read(one).is_ok_and(|it| fs::read(other).is_ok_and(|other| other == it))
+    let length = |path| fs::metadata(path).ok().map(|file| file.len());
+    length(one) == length(other) && ends_with(one, other)
+}
+
+/// Returns `true` if the last bytes of a file are those of another.
+fn ends_with(file: &Path, end: &Path) -> bool {
+    const CHUNK_BYTES: u64 = 1 << 20;
+    let compare = || -> io::Result<bool> {
+        let (mut file, end) = (File::open(file)?, File::open(end)?);
+        let Some(start) = file.metadata()?.len().checked_sub(end.metadata()?.len()) else {
+            return Ok(false);
+        };
+        file.seek(SeekFrom::Start(start))?;
+        loop {
+            let (mut own, mut other) = (Vec::new(), Vec::new());
+            (&file).take(CHUNK_BYTES).read_to_end(&mut own)?;
+            (&end).take(CHUNK_BYTES).read_to_end(&mut other)?;
+            if own != other || own.is_empty() {
+                return Ok(own == other);
+            }
+        }
+    };
+    compare().unwrap_or(false)
 }

@@ -14,6 +14,14 @@ pub(super) const STATE: &str = ".ignition";
 /// Folders for contents. `/etc` is a mount of its own.
 const STAGED: [&str; 2] = [".ignition/staged", "etc/.ignition"];
 
+/// Stands for the path of content that must not reach a disk.
+pub(super) const SECRET: &str = "secret";
+
+/// Returns the folder in memory for the secrets of this process.
+fn for_secrets() -> PathBuf {
+    format!("/run/ignition-{}", std::process::id()).into()
+}
+
 #[derive(Debug)]
 pub(super) struct Staging {
     pub(super) state: PathBuf,
@@ -61,6 +69,11 @@ impl Staging {
     /// Returns a new name for something that goes to `path`.
     pub(super) fn name_for(&self, path: &Path) -> PathBuf {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
+        if path == Path::new(SECRET) {
+            // A failure shows when the file is written.
+            DirBuilder::new().mode(0o700).create(for_secrets()).ok();
+            return for_secrets().join(number.to_string());
+        }
         self.folders[usize::from(path.starts_with("/etc"))].join(number.to_string())
     }
 
@@ -75,6 +88,7 @@ impl Staging {
 
     /// Removes the contents, unless a journal needs them.
     pub(super) fn remove(&self) {
+        fs::remove_dir_all(for_secrets()).ok();
         if !self.journal().exists() {
             self.folders.iter().for_each(|folder| drop(fs::remove_dir_all(folder)));
             fs::remove_dir(&self.state).ok();

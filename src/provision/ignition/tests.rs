@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use super::disks::Opened;
 use super::fetch::Fetcher;
 use super::staging::Staging;
 use super::tree::Edit;
@@ -88,6 +89,10 @@ impl Lab {
 
     /// Runs a boot, and returns its console and its calls of `systemctl`.
     async fn boot(&self, butane: &str) -> (String, Vec<String>) {
+        self.boot_with_text(&config(butane)).await
+    }
+
+    async fn boot_with_text(&self, text: &str) -> (String, Vec<String>) {
         let machine = Machine {
             host: self.target.host.clone(),
             systemd: Arc::new(MemorySystemd::below(&Tasks::default(), &self.target.root)),
@@ -96,7 +101,7 @@ impl Lab {
             random: Arc::new(Random::seeded(1)),
         };
         let (mut console, before) = (Vec::new(), self.host.ran().len());
-        let has_worked = boot::run(&self.target, &machine, &config(butane), &mut console).await;
+        let has_worked = boot::run(&self.target, &machine, text, &mut console).await;
         assert_eq!(has_worked, console.is_empty());
         let calls = self
             .host
@@ -155,7 +160,8 @@ async fn run_that_is_cut_off_anywhere_ends_like_a_whole_one() {
             Config::of(&children::read(&config(MANY)).config),
             Fetcher::new(lab.target.net.clone(), &staging),
         );
-        let mut journal = lab.target.stage(&config, &fetcher, &staging).await.unwrap();
+        let mut journal =
+            lab.target.stage(&config, &fetcher, &mut Opened::default(), &staging).await.unwrap();
         journal.result = Some(json!({}));
         let Some(done) = journal.edits.get(..cut) else { return assert!(cut > 15) };
         fs::write(staging.journal(), serde_json::to_vec(&journal).unwrap()).unwrap();
@@ -204,10 +210,7 @@ async fn bad_config_is_named_and_changes_nothing() {
             "storage: {directories: [{path: /etc, overwrite: true}]}".to_owned(),
             "cannot be replaced",
         ),
-        (
-            "storage: {luks: [{name: a, device: /dev/a}]}".to_owned(),
-            "LUKS (`storage.luks`, a) is not supported yet",
-        ),
+        ("storage: {luks: [{name: a, device: /dev/a}]}".to_owned(), "a folder has no disks"),
         ("systemd: {units: [{name: ../../a.service, mask: true}]}".to_owned(), "has a `/`"),
         (
             format!("ignition: {{config: {{merge: [{{source: '{bomb}', compression: gzip}}]}}}}"),
@@ -254,6 +257,138 @@ async fn boot_sets_keys_after_a_failure_and_applies_a_config_once() {
         );
         assert_eq!(lab.boot(MANY).await, (String::new(), Vec::new()));
         assert_eq!(lab.entries(), after);
+    }
+}
+
+#[tokio::test]
+async fn edit_that_fails_is_followed_by_the_corrected_config() {
+    let whole = Lab::new();
+    let corrected = MANY.replace('ü', "corrected");
+    whole.apply(&corrected).await.unwrap();
+    for failing in 0.. {
+        let lab = Lab::new();
+        let staging = Staging::within(&lab.target.root).unwrap();
+        let (config, fetcher) = (
+            Config::of(&children::read(&config(MANY)).config),
+            Fetcher::new(lab.target.net.clone(), &staging),
+        );
+        let mut journal =
+            lab.target.stage(&config, &fetcher, &mut Opened::default(), &staging).await.unwrap();
+        if failing > journal.edits.len() {
+            return assert!(failing > 15);
+        }
+        journal.edits.insert(failing, ("/failing".into(), Edit::HardLink("/absent".into())));
+        journal.commit(&lab.target, &staging).await.unwrap_err();
+        assert!(
+            !lab.entries().keys().any(|path| path.contains("a.service")),
+            "a unit is left after {failing} edits"
+        );
+        lab.apply(&corrected).await.unwrap();
+        assert_eq!(lab.entries(), whole.entries(), "after {failing} edits");
+    }
+}
+
+#[tokio::test]
+async fn keys_are_set_from_a_config_that_cannot_be_read() {
+    let passwd = json!({"users": [{"name": "core", "sshAuthorizedKeys": [KEY]}]});
+    let of = |version: &str, rest: &str| {
+        format!("{{\"ignition\": {{\"version\": \"{version}\"}},\n\"passwd\": {passwd}{rest}}}")
+    };
+    let as_file = format!(
+        "{HEAD}storage: {{files: [{{path: /home/core/.ssh/authorized_keys, contents: {{inline: {KEY}}}}}, {{path: a}}]}}"
+    );
+    for (text, why) in [
+        (of("3.4.0", ","), "a comma before a closing bracket"),
+        (of("3.4.0", "").replace("\"]", "\",]"), "a comma before a closing bracket"),
+        (of("3.7.0", ""), "unsupported config version"),
+        (format!("// mine\n{}", of("3.4.0", "")), "JSON cannot have comments"),
+        (
+            config(
+                "passwd: {users: [{name: core, ssh_authorized_keys: [KEY]}]}\nstorage:\u{a0}{}\n",
+            ),
+            "a no-break space follows the key",
+        ),
+        (as_file, "path not absolute"),
+    ] {
+        let lab = Lab::new();
+        assert!(children::is_config(&text), "{text}");
+        let (console, _) = lab.boot_with_text(&text).await;
+        assert!(console.contains(why), "{console}");
+        assert!(lab.entries()["/home/core/.ssh/authorized_keys"].contains(KEY), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn configs_of_other_systems_have_their_effect() {
+    let other = KEY.replace("bl a", "bm b");
+    let file = |rest: &str| format!("storage: {{files: [{{path: {rest}}}]}}");
+    let masked =
+        |more: &str| format!("systemd: {{units: [{{name: sshd.socket, mask: true}}{more}]}}");
+    let (keys, ssh) = ("/home/core/.ssh/authorized_keys", "/etc/systemd/system/ssh.service");
+    for (butane, path, expected) in [
+        (
+            file(&format!("{keys}, append: [{{inline: {other}}}]")),
+            keys,
+            Some(format!("{KEY}\n{other}\n")),
+        ),
+        (
+            format!(
+                "passwd: {{users: [{{name: core, ssh_authorized_keys: ['{}']}}]}}",
+                other.replace(' ', "\u{a0}")
+            ),
+            keys,
+            Some(other.clone() + "\n"),
+        ),
+        (file("/var/home/core/a, contents: {inline: b}"), "/home/core/a", Some("644 b".to_owned())),
+        (file("/etc/old, contents: {inline: old}"), "/etc/old", Some("600 old".to_owned())),
+        (masked(""), ssh, Some("/dev/null".to_owned())),
+        (masked(", {name: sshd.service, enabled: true}"), ssh, None),
+    ] {
+        let lab = Lab::new();
+        lab.write("/usr/lib/systemd/system/ssh.service", "");
+        lab.write("/home/core/.ssh/authorized_keys.d/cloud", KEY);
+        lab.write(keys, &format!("{}{KEY}\n", crate::ssh_keys::fragments::HEADER));
+        fs::set_permissions(lab.target.at("/etc/old"), fs::Permissions::from_mode(0o600)).unwrap();
+        lab.apply(&butane).await.unwrap();
+        let found = lab.entries().remove(path);
+        assert_eq!(found.is_some(), expected.is_some(), "{butane}");
+        assert!(
+            found.clone().unwrap_or_default().ends_with(&expected.unwrap_or_default()),
+            "{butane}: {found:?}"
+        );
+    }
+}
+
+#[test]
+fn rare_spellings_are_read_or_named() {
+    let binary = children::read(&config(
+        "storage: {files: [{path: /a, contents: {inline: !!binary /wA=}}]}",
+    ));
+    assert_eq!(
+        data_url::decode(Config::of(&binary.config).storage.files[0].contents.url()),
+        Ok(vec![0xff, 0])
+    );
+    let two = children::read(&config("---\nstorage: {}\n"));
+    assert_eq!(
+        two.report.findings[0].to_string(),
+        "warning at line 4 col 1: a second YAML document begins here, and is ignored"
+    );
+    let legacy = json!({"ignition": {"version": "2.2.0"}, "storage": {
+        "filesystems": [{"name": "OEM", "mount": {"device": "/dev/disk/by-label/OEM", "format": "ext4"}}],
+        "files": [{"filesystem": "OEM", "path": "/a"}],
+    }});
+    assert_eq!(
+        Config::of(&children::read(&legacy.to_string()).config).storage.files[0].path,
+        "/oem/a"
+    );
+    for (variant, keeps_groups) in [("flatcar", false), ("fcos", true)] {
+        let text = format!(
+            "variant: {variant}\nversion: 1.1.0\npasswd: {{users: [{{name: core, groups: [a]}}]}}"
+        );
+        assert_eq!(
+            super::config_of(&text, &children::read(&text).config).passwd.users[0].keeps_groups,
+            keeps_groups
+        );
     }
 }
 

@@ -82,6 +82,8 @@ pub(super) fn locate(folders: &Folders, path: &Path) -> Option<PathBuf> {
 #[derive(Debug)]
 pub(super) struct Tree<'a> {
     pub(super) edits: Vec<(PathBuf, Edit)>,
+    /// Edits of ROOT in the folders that the mounts hide.
+    pub(super) hidden_edits: Vec<(PathBuf, Edit)>,
     /// Mounts, before any edit.
     mounts: Folders,
     folders: Folders,
@@ -96,7 +98,52 @@ impl<'a> Tree<'a> {
         let tops = mounts.iter().filter(|it| it.1.is_none()).map(|it| it.0.as_path());
         let planned =
             tops.map(|top| (top.to_owned(), (Content::Folder, Rights::ours(0o755)))).collect();
-        Self { edits: Vec::new(), mounts: folders.clone(), folders, planned, staging }
+        Self {
+            edits: Vec::new(),
+            hidden_edits: Vec::new(),
+            mounts: folders.clone(),
+            folders,
+            planned,
+            staging,
+        }
+    }
+
+    /// Returns the files as they are now, with the mounts of the config.
+    pub(super) fn unchanged(&self) -> Self {
+        Self {
+            edits: Vec::new(),
+            hidden_edits: Vec::new(),
+            mounts: self.mounts.clone(),
+            folders: self.mounts.clone(),
+            planned: BTreeMap::new(),
+            staging: self.staging,
+        }
+    }
+
+    /// Returns the files as they are now, without the mounts of the config.
+    pub(super) fn unmounted(&self) -> Self {
+        Self::new(
+            &locate(&self.mounts, Path::new("/")).unwrap_or_default(),
+            &Folders::new(),
+            self.staging,
+        )
+    }
+
+    /// Returns the mount of the config that has a resolved path, or `/`.
+    pub(super) fn mount_of<'p>(&self, path: &'p Path) -> Option<&'p Path> {
+        path.ancestors().find(|above| self.mounts.contains_key(*above))
+    }
+
+    /// Returns `true` if a file can be moved or linked between two resolved paths.
+    pub(super) fn is_one_file_system(&self, one: &Path, other: &Path) -> bool {
+        let [one, other] = [one, other].map(|path| {
+            let folder = path.parent().unwrap_or(path);
+            (
+                self.mount_of(folder),
+                self.nearest(folder).and_then(|real| Some(real.symlink_metadata().ok()?.dev())),
+            )
+        });
+        one == other
     }
 
     /// Returns the entry at a resolved path.
@@ -253,12 +300,7 @@ impl<'a> Tree<'a> {
         target: &Path,
         entry: Entry,
     ) -> Result<(), IgnitionError> {
-        let mount = |path: &Path| {
-            let above =
-                path.ancestors().find(|it| self.mounts.contains_key(*it)).map(Path::to_owned);
-            (above, self.nearest(path).and_then(|real| Some(real.symlink_metadata().ok()?.dev())))
-        };
-        if mount(&path.with_file_name("")) != mount(&target.with_file_name("")) {
+        if !self.is_one_file_system(path, target) {
             return refuse(format!("`{}` is on another file system", target.display()));
         }
         self.remove(path)?;

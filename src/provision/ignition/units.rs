@@ -21,10 +21,17 @@ pub(super) const DEPENDENCIES: [(&str, &str); 3] =
 pub(super) const EXTENSIONS: [&str; 3] =
     ["/etc/extensions", "/var/lib/extensions", "/etc/corebox/extensions"];
 
+/// Unit of the ssh server, and its names on other systems.
+const SSH: &str = "ssh.service";
+const SSH_ALIASES: [&str; 2] = ["sshd.service", "sshd.socket"];
+
 /// Plans the units. Links come last, so that a unit starts only with all its files.
 pub(super) fn plan(units: &[Unit], tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
     for unit in units {
         files(unit, tree).map_err(at("unit", &unit.name))?;
+    }
+    if turns_ssh_off(units) && tree.look(&tree.resolve(Path::new(VENDOR).join(SSH))?)?.is_some() {
+        tree.link(Path::new(UNITS).join(SSH), NULL)?;
     }
     let mut seen = BTreeSet::new();
     for unit in units.iter().filter(|unit| unit.enabled == Some(true)) {
@@ -34,6 +41,14 @@ pub(super) fn plan(units: &[Unit], tree: &mut Tree<'_>) -> Result<(), IgnitionEr
         disable(&unit.name, tree).map_err(at("unit", &unit.name))?;
     }
     Ok(())
+}
+
+/// Returns `true` if a config masks one way to start the ssh server, and does not enable the other.
+fn turns_ssh_off(units: &[Unit]) -> bool {
+    let ways =
+        || units.iter().filter(|unit| unit.name == SSH || SSH_ALIASES.contains(&&*unit.name));
+    ways().any(|unit| unit.mask == Some(true))
+        && !ways().any(|unit| unit.enabled == Some(true) && unit.mask != Some(true))
 }
 
 fn files(unit: &Unit, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
@@ -48,11 +63,6 @@ fn files(unit: &Unit, tree: &mut Tree<'_>) -> Result<(), IgnitionError> {
     if *mask == Some(true) {
         tree.link(&path, NULL)
     } else if !contents.is_empty() {
-        if contents.contains("ConditionFirstBoot=") {
-            warn!(
-                "{name}: `ConditionFirstBoot` is never true here; test for a file that the unit creates"
-            );
-        }
         tree.write(&path, contents, Rights::ours(0o644))
     } else if *mask == Some(false) && is_mask(&path, tree)? {
         tree.remove(&path)

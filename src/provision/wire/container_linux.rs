@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::butane::{self, LocalFiles};
 use super::cloud_config::yaml::{self, Entry, Node};
-use super::ignition::fit::{Dialect, elements, elements_mut, fit, push, remove, visit};
+use super::ignition::fit::{
+    Dialect, elements, elements_mut, fit, inline_bytes, push, remove, visit,
+};
 use super::ignition::merge::DUPLICATE;
 use super::ignition::validate::validate;
 use super::ignition::{Reading, Report, Version, data_url, legacy};
@@ -96,6 +98,7 @@ pub fn translate(text: &str, platform: Option<&str>, files: &dyn LocalFiles) -> 
             yaml::Value::Map(entries.extract_if(.., |it| SECTIONS.contains(&&*it.key)).collect());
     }
     let mut report = Report::default();
+    butane::warn_of_second_document(text, &mut report);
     let mut config = fit(&tree, legacy::CONFIG, (Dialect::Yaml, VERSION), &mut report);
     if remove(&mut config, "version").as_i64().is_some_and(|version| version != 0) {
         report.error(".version", "Invalid version. Only version 0 is supported");
@@ -167,8 +170,8 @@ fn storage(config: &mut Value, files: &dyn LocalFiles, report: &mut Report) {
 
 fn contents(it: &mut Value, files: &dyn LocalFiles) -> Result<(), String> {
     let [inline, local, mut remote] = ["inline", "local", "remote"].map(|key| remove(it, key));
-    let source = match (inline.as_str(), local.as_str(), remove(&mut remote, "url")) {
-        (text, None, Value::Null) => data_url::escaped(text.unwrap_or_default().as_bytes()).into(),
+    let source = match (inline_bytes(&inline), local.as_str(), remove(&mut remote, "url")) {
+        (text, None, Value::Null) => data_url::escaped(&text.unwrap_or_default()).into(),
         (None, Some(file), Value::Null) => data_url::escaped(&files.read(file)?).into(),
         (None, None, url) => url,
         _ => {

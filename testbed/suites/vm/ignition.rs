@@ -59,7 +59,7 @@ const CHECK: &str = "systemctl is-system-running --wait; systemctl is-active lab
     lsblk -no SIZE /dev/disk/by-label/ROOT; df -BG --output=size / | tail -1; ls -d /.ignition /etc/.ignition 2>/dev/null; true";
 const SET_UP: &str = "running active a b precious once ann 7 1 consoleblank=0 2G 2G";
 
-fn empty_disk(cluster: &Cluster, name: &str, bytes: u64) -> PathBuf {
+pub(super) fn empty_disk(cluster: &Cluster, name: &str, bytes: u64) -> PathBuf {
     let disk = cluster.lab().dir().join(name);
     std::fs::File::create(&disk).unwrap().set_len(bytes).unwrap();
     disk
@@ -158,7 +158,7 @@ fn soak_live_system_is_set_up_by_ignition_from_a_url() {
     );
 }
 
-fn is_set_up(ssh: &Ssh, command: &str, expected: &str) {
+pub(super) fn is_set_up(ssh: &Ssh, command: &str, expected: &str) {
     wait::until_slowly("the whole config", BOOT, || {
         let seen = ssh
             .run_within(command, CHANGE)

@@ -21,6 +21,8 @@ pub(crate) enum Need {
     Image,
     /// Compressed images, and a check of their signatures.
     Dist,
+    /// TPM for virtual machines.
+    Tpm,
     /// Browser for pages.
     Browser,
     /// Debian's `etcdctl`.
@@ -33,7 +35,7 @@ pub(crate) enum Need {
     Plugins,
     /// Dropped packets and failing system calls.
     Faults,
-    /// Peers of Ignition: its programs, a server with TLS, and a measure of memory.
+    /// Peers of Ignition: its programs and their `sgdisk`, a server with TLS, and a measure of memory.
     Ignition,
     /// The peer of rkt, and the programs that both call.
     Podman,
@@ -95,6 +97,7 @@ impl Need {
                 ("qemu-utils", "/usr/bin/qemu-img"),
                 ("openssl", "/usr/bin/openssl"),
             ],
+            Self::Tpm => &[("swtpm", "/usr/bin/swtpm")],
             Self::Browser => &[("chromium", "/usr/bin/chromium")],
             Self::Etcdctl => &[("etcd-client", "/usr/bin/etcdctl")],
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],
@@ -112,6 +115,9 @@ impl Need {
                 ("ignition", "/usr/bin/ignition-validate"),
                 ("openssl", "/usr/bin/openssl"),
                 ("time", "/usr/bin/time"),
+                ("gdisk", "/usr/sbin/sgdisk"),
+                ("fdisk", "/usr/sbin/sfdisk"),
+                ("eatmydata", "/usr/bin/eatmydata"),
             ],
             Self::Podman => &[
                 ("podman", "/usr/bin/podman"),

@@ -1,124 +1,286 @@
-//! A block device: waits for it, reads its signatures and its table, and changes the table.
+//! A disk of the config: plans its partition table, writes it, reads it back and can restore the old one.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{FileExt as _, FileTypeExt as _, OpenOptionsExt as _};
-use std::time::Duration;
+use std::cmp::Ordering;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
 
-use rustix::fs::OFlags;
-use serde::Deserialize as _;
-use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tracing::warn;
 
-use super::block;
-use super::table::{MIB, Partition, Table, TableEdit};
+use super::block::{self, Extent};
+use super::gpt::{self, Damage, Patch, StoredTable};
+use super::probe::{self, LUKS, RAID_MEMBER};
+use super::table::{MIB, Order, Partition, Table, TableEdit};
+use super::unfinished::Unfinished;
+use super::uuid;
 use crate::ignition::Target;
 use crate::ignition::error::{IgnitionError, refuse};
-use crate::wire::ignition::config::Disk as Wanted;
+use crate::wire::ignition::config::{Disk as Wanted, Storage};
 use base::file_error::failed;
 
 /// Name that configs use for the disk that the system has booted from.
 const BOOT_DISK: &str = "/dev/disk/by-id/coreos-boot-disk";
 
-/// Link to a partition of that disk.
-const USR: &str = "/run/corebox/usr";
+const MBR_BYTES: usize = 512;
 
-/// Time limit for a device to appear, and the interval of the looks.
-const DEVICE_DEADLINE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-
-/// Findings of `blkid`, such as `TYPE`. They are empty only if it has read the device and found nothing.
-pub(super) type Signatures = BTreeMap<String, String>;
-
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Disk {
     /// Name in the config.
-    pub(super) name: String,
+    name: String,
     /// Name without links.
     pub(super) node: String,
+    /// Table before the edits, if there is one.
+    old: Option<Table>,
     /// Table after the edits.
     pub(super) table: Table,
-    pub(super) edits: Vec<TableEdit>,
+    edits: Vec<TableEdit>,
+    /// `true` if the config has `wipeTable`.
+    pub(super) may_wipe: bool,
+    /// `true` if the present table or content is removed.
     pub(super) is_wiped: bool,
-    has_table: bool,
+    /// `true` if a loss of power has interrupted an earlier write of the table.
+    is_unfinished: bool,
+    /// Former content of the sectors that have been written, in the order of the writes.
+    replaced: Vec<Patch>,
+}
+
+/// Returns `true` if a disk is the device of a file system, a volume or an array.
+fn is_used_whole(node: &str, Storage { filesystems, luks, raid, .. }: &Storage) -> bool {
+    let members = raid.iter().flat_map(|array| &array.devices);
+    let devices = filesystems.iter().map(|it| &it.device).chain(luks.iter().map(|it| &it.device));
+    devices.chain(members).any(|device| fs::canonicalize(device).is_ok_and(|own| own == *node))
 }
 
 impl Disk {
     /// Returns the boot disk as it is, if the system has one.
     pub(super) async fn of_boot(target: &Target) -> Result<Option<Self>, IgnitionError> {
-        let Some(device) = boot_node(target) else { return Ok(None) };
-        Self::plan(target, &Wanted { device, ..Wanted::default() }).await.map(Some)
+        let Some(device) = block::boot_disk(target) else { return Ok(None) };
+        let wanted = Wanted { device, ..Wanted::default() };
+        Self::plan(target, &wanted, &Storage::default()).await.map(Some)
     }
 
-    pub(super) async fn plan(target: &Target, wanted: &Wanted) -> Result<Self, IgnitionError> {
-        let boot = boot_node(target);
-        let node = wait_for(
-            boot.as_deref().filter(|_| wanted.device == BOOT_DISK).unwrap_or(&wanted.device),
-        )
-        .await?;
+    /// `storage` says what the partitions are expected to hold.
+    pub(super) async fn plan(
+        target: &Target,
+        wanted: &Wanted,
+        storage: &Storage,
+    ) -> Result<Self, IgnitionError> {
+        let boot = block::boot_disk(target);
+        let device =
+            boot.as_deref().filter(|_| wanted.device == BOOT_DISK).unwrap_or(&wanted.device);
+        let node = block::wait_for(device).await?;
         let is_boot_disk = boot.as_ref() == Some(&node);
-        if block(&node).join("partition").exists() {
+        if block::parent(&node).is_some() {
             return refuse("it is a partition, and cannot have a table");
         }
         if is_boot_disk && wanted.wipe_table {
             return refuse("the system runs from it, so `wipeTable` cannot be set");
         }
-        let sector_bytes = number(&node, "queue/logical_block_size")?;
-        let mut table = Table {
-            sector_bytes,
-            sectors: bytes_of(&node)? / sector_bytes,
-            is_boot_disk,
-            partitions: Vec::new(),
-        };
-        let found = signatures(target, &node, None).await?;
-        let has_table = found.get("PTTYPE").is_some_and(|kind| kind == "gpt") && !wanted.wipe_table;
-        if has_table {
-            table.partitions = partitions(&target.run(&["sfdisk", "--json", &node], "").await?)?;
-        } else if wanted.wipe_table {
-            check_unused(&node)?;
-        } else if let Some(kind) =
-            found.get("TYPE").or(found.get("PTTYPE")).filter(|_| !wanted.partitions.is_empty())
-        {
-            return refuse(format!("it has `{kind}` and no GPT, and `wipeTable` is not set"));
+        let found = probe::signature(target, &node, None).await?.unwrap_or_default();
+        // Other content may have left a copy of an earlier GPT.
+        let is_foreign = !found.kind.is_empty() && !["gpt", "PMBR"].contains(&&*found.table);
+        let StoredTable { table: old, damage } =
+            if is_foreign { StoredTable::default() } else { probe::table(&node)? };
+        if is_foreign && !wanted.wipe_table && !wanted.partitions.is_empty() {
+            return refuse(format!(
+                "it has `{}` and no GPT, and `wipeTable` is not set",
+                found.kind
+            ));
         }
-        let edits = table.change(&wanted.partitions).or_else(refuse)?;
-        let is_wiped = wanted.wipe_table && (found.contains_key("PTTYPE") || !edits.is_empty());
-        let disk = Self { name: wanted.device.clone(), node, table, edits, is_wiped, has_table };
-        for edit in &disk.edits {
-            if let TableEdit::Delete(number) = edit {
-                check_unused(&disk.node_of(*number))?;
+        let sector_bytes = block::sector_bytes(&node)?;
+        let empty =
+            Table::empty(sector_bytes, block::bytes_of(&node)? / sector_bytes, uuid::random());
+        let table = old.clone().filter(|_| !wanted.wipe_table).unwrap_or(empty);
+        // Content of the whole disk may have the remains of a table in its first sector.
+        let has_no_table =
+            found.table.is_empty() || found.kind != found.table && is_used_whole(&node, storage);
+        let disk = Self {
+            name: wanted.device.clone(),
+            is_unfinished: damage.is_some()
+                && Unfinished::of(&target.root).has(&uuid::text(table.guid)),
+            table: Table { is_boot_disk, ..table },
+            edits: Vec::new(),
+            may_wipe: wanted.wipe_table,
+            is_wiped: wanted.wipe_table && !(has_no_table && wanted.partitions.is_empty()),
+            replaced: Vec::new(),
+            node,
+            old,
+        };
+        let disk = disk.laid_out(target, wanted, storage).await;
+        match (damage.filter(|_| !wanted.wipe_table), &disk) {
+            (None, _) | (_, Ok(Self { is_unfinished: true, .. })) => {}
+            // The kernel reads such a table, so its partitions can be used.
+            (Some(damage), Ok(disk))
+                if disk.edits.is_empty()
+                    && (is_boot_disk || matches!(damage, Damage::Backup | Damage::Different)) =>
+            {
+                warn!("disk `{}`: {damage}", wanted.device);
+            }
+            (Some(damage), _) => {
+                return refuse(format!(
+                    "{damage}; repair it with `fdisk`, or set `wipeTable` to erase the disk"
+                ));
             }
         }
+        let disk = disk?;
+        disk.check_unused()?;
         Ok(disk)
     }
 
+    /// Places the partitions as Ignition does, unless the disk has its data where an earlier version of CoreBox put it.
+    async fn laid_out(
+        self,
+        target: &Target,
+        wanted: &Wanted,
+        storage: &Storage,
+    ) -> Result<Self, IgnitionError> {
+        let [listed, numbered] = [Order::AsListed, Order::ByNumber].map(|order| {
+            let mut disk = self.clone();
+            disk.table
+                .change(&wanted.partitions, order, &uuid::random)
+                .map(|edits| Self { edits, ..disk })
+        });
+        let (listed, numbered) = match (listed, numbered) {
+            (Ok(listed), Ok(numbered)) => (listed, numbered),
+            (Ok(listed), Err(_)) => return Ok(listed),
+            (Err(error), Err(_)) => return refuse(error.to_string()),
+            (Err(error), Ok(numbered)) => {
+                warn!(
+                    "disk `{}`: {error}; the partitions are placed in the order of their numbers",
+                    self.name
+                );
+                return Ok(numbered);
+            }
+        };
+        let for_listed = listed.evidence(&numbered, target, storage).await?;
+        match for_listed.cmp(&numbered.evidence(&listed, target, storage).await?) {
+            Ordering::Less => Ok(numbered),
+            Ordering::Equal if matches!(for_listed, (0, 1..)) => {
+                refuse("its data fits two orders of the partitions; give each of them a `startMiB`")
+            }
+            Ordering::Equal | Ordering::Greater => Ok(listed),
+        }
+    }
+
+    /// Counts the partitions that `other` places elsewhere: those that the old table has at our place, and those whose
+    /// expected content is there.
+    async fn evidence(
+        &self,
+        other: &Self,
+        target: &Target,
+        storage: &Storage,
+    ) -> Result<(u32, u32), IgnitionError> {
+        let (mut in_table, mut on_disk) = (0, 0);
+        for own in &self.table.partitions {
+            let is_own = |it: &Partition| {
+                it.start == own.start
+                    && it.name == own.name
+                    && (it.number == own.number || !own.name.is_empty())
+            };
+            if other.table.partitions.iter().any(is_own) || self.has_deleted(own) {
+                continue;
+            }
+            in_table += u32::from(self.old.iter().flat_map(|old| &old.partitions).any(is_own));
+            let Some(found) = probe::signature(target, &self.node, Some(self.extent(own))).await?
+            else {
+                continue;
+            };
+            let filesystems = storage
+                .filesystems
+                .iter()
+                .map(|it| (&it.device, &*it.format, &*it.label, &*it.uuid));
+            let volumes = storage.luks.iter().map(|it| (&it.device, LUKS, &*it.label, &*it.uuid));
+            let members = storage
+                .raid
+                .iter()
+                .flat_map(|it| &it.devices)
+                .map(|device| (device, RAID_MEMBER, "", ""));
+            let is_expected =
+                filesystems.chain(volumes).chain(members).any(|(device, kind, label, uuid)| {
+                    self.partition(device) == Some(own)
+                        && found.difference(kind, label, uuid).is_none()
+                });
+            // A file system fills the partition that it was made for. The last one may have grown with its disk.
+            let is_last = own.end() + self.table.per_mib() > self.table.usable_end();
+            let spare = self.extent(own).bytes.checked_sub(found.bytes);
+            let fills = spare.is_some_and(|spare| spare < MIB || is_last || found.bytes == 0);
+            on_disk += u32::from(is_expected && fills);
+        }
+        Ok((in_table, on_disk))
+    }
+
+    fn check_unused(&self) -> Result<(), IgnitionError> {
+        if self.is_wiped {
+            return block::check_unused(&self.node);
+        }
+        self.edits.iter().try_for_each(|edit| match edit {
+            TableEdit::Delete(Partition { number, .. })
+            | TableEdit::Renumber { from: number, .. } => {
+                block::check_unused(&self.node_of(*number))
+            }
+            TableEdit::Grow(_) | TableEdit::Create(_) => Ok(()),
+        })
+    }
+
+    pub(super) fn is_changed(&self) -> bool {
+        self.is_wiped || self.is_unfinished || !self.edits.is_empty()
+    }
+
     pub(super) fn node_of(&self, number: u32) -> String {
-        let joint = if self.node.ends_with(|it: char| it.is_ascii_digit()) { "p" } else { "" };
+        let joint = if self.node.ends_with(|last: char| last.is_ascii_digit()) { "p" } else { "" };
         format!("{}{joint}{number}", self.node)
+    }
+
+    pub(super) fn extent(&self, partition: &Partition) -> Extent {
+        let sector_bytes = self.table.sector_bytes;
+        Extent {
+            number: partition.number,
+            start: partition.start * sector_bytes,
+            bytes: partition.size * sector_bytes,
+        }
+    }
+
+    /// Returns the number in a name such as `/dev/vdb2` or `/dev/disk/by-id/…-part2`, if it is one of this disk.
+    pub(super) fn number_in(&self, device: &str) -> Option<u32> {
+        let stem = device.trim_end_matches(|last: char| last.is_ascii_digit());
+        let number = device[stem.len()..].parse().ok()?;
+        let is_own = |disk: &str| {
+            disk == self.name || fs::canonicalize(disk).is_ok_and(|node| node == *self.node)
+        };
+        (device == self.node_of(number) || stem.strip_suffix("-part").is_some_and(is_own))
+            .then_some(number)
     }
 
     /// Returns the partition that will have a name.
     pub(super) fn partition(&self, device: &str) -> Option<&Partition> {
-        self.table.partitions.iter().find(|it| {
-            let label = it.name.replace(' ', "\\x20");
-            let by_uuid = format!("/dev/disk/by-partuuid/{}", it.uuid.to_ascii_lowercase());
-            [
-                format!("/dev/disk/by-partlabel/{label}"),
-                by_uuid,
-                format!("{}-part{}", self.name, it.number),
-                self.node_of(it.number),
-            ]
-            .iter()
-            .any(|name| name == device)
+        let number = self.number_in(device);
+        self.table.partitions.iter().find(|partition| {
+            let label = partition.name.replace(' ', "\\x20");
+            number == Some(partition.number)
+                || device == format!("/dev/disk/by-partlabel/{label}")
+                || device == format!("/dev/disk/by-partuuid/{}", uuid::text(partition.uuid))
         })
     }
 
+    /// Returns `true` if the config has given up whatever is at the start of a partition.
+    pub(super) fn may_erase(&self, partition: &Partition) -> bool {
+        self.may_wipe || self.has_deleted(partition)
+    }
+
+    /// Returns `true` if a partition begins within one that the edits delete.
+    fn has_deleted(&self, partition: &Partition) -> bool {
+        let covers = |edit: &TableEdit| matches!(edit, TableEdit::Delete(old) if (old.start..old.end()).contains(&partition.start));
+        self.edits.iter().any(covers)
+    }
+
     pub(super) fn lines(&self) -> Vec<String> {
-        let (node, per_mib) = (&self.node, MIB / self.table.sector_bytes);
+        let (node, per_mib) = (&self.node, self.table.per_mib());
         let edits = self.edits.iter().map(|edit| match edit {
-            TableEdit::Delete(number) => format!("delete partition {number} of {node}"),
-            TableEdit::Grow(it) => {
-                format!("grow partition {} of {node} to {} MiB", it.number, it.size / per_mib)
+            TableEdit::Delete(old) => format!("delete partition {} of {node}", old.number),
+            TableEdit::Renumber { from, to } => {
+                format!("give partition {from} of {node} the number {to}")
+            }
+            TableEdit::Grow(new) => {
+                format!("grow partition {} of {node} to {} MiB", new.number, new.size / per_mib)
             }
             TableEdit::Create(Partition { number, name, start, size, .. }) => {
                 format!(
@@ -135,178 +297,92 @@ impl Disk {
             .collect()
     }
 
-    pub(super) async fn execute(&self, target: &Target) -> Result<(), IgnitionError> {
-        let node = &*self.node;
-        if self.is_wiped {
-            target.run(&["wipefs", "--all", "--force", node], "").await?;
-            target.call(&["partx", "--delete", node], "").await?;
+    /// Writes the table, and compares both the disk and the kernel's view of it with the plan. The content of the
+    /// partitions is not touched: it may be a file system that is to be kept.
+    pub(super) async fn write(&mut self, target: &Target) -> Result<(), IgnitionError> {
+        let patches = self.patches(target).await?;
+        for (offset, bytes) in &patches {
+            self.replaced.push((*offset, block::read(&self.node, *offset, bytes.len())?));
         }
-        if self.edits.is_empty() {
-            return Ok(());
+        let planned: Vec<_> =
+            self.table.partitions.iter().map(|partition| self.extent(partition)).collect();
+        let written = self.store(target, &patches, &planned);
+        Unfinished::of(&target.root).during(&uuid::text(self.table.guid), written).await?;
+        let StoredTable { table, damage } = probe::table(&self.node)?;
+        if damage.is_some()
+            || table.map(|table| table.partitions).unwrap_or_default() != self.table.partitions
+        {
+            return refuse("the partition table that it returns is not the one that was written");
         }
-        // Data at the place of a new partition stays: it may be a file system that is to be kept.
-        let sfdisk = [
-            "sfdisk",
-            "--quiet",
-            "--lock",
-            "--no-reread",
-            "--no-tell-kernel",
-            "--wipe=never",
-            "--wipe-partitions=never",
-        ];
-        if !self.has_table {
-            target.run(&[&sfdisk[..], &[node]].concat(), "label: gpt\n").await?;
+        if block::partitions(&self.node) != planned {
+            return refuse("the kernel has not taken the new partition table");
         }
-        for edit in &self.edits {
-            match edit {
-                TableEdit::Delete(number) => {
-                    target
-                        .run(&[&sfdisk[..], &["--delete", node, &number.to_string()]].concat(), "")
-                        .await
-                }
-                TableEdit::Grow(it) | TableEdit::Create(it) => {
-                    target
-                        .run(
-                            &[&sfdisk[..], &["-N", &it.number.to_string(), node]].concat(),
-                            &script(it),
-                        )
-                        .await
-                }
-            }?;
-        }
-        target.run(&["partx", "--update", node], "").await?;
-        // udev reads the table once more, and the partitions vanish meanwhile. Without udev there is no such program.
-        target.call(&["udevadm", "settle", "--timeout=30"], "").await.ok();
         Ok(())
     }
-}
 
-/// Returns the line of `sfdisk` for a partition.
-fn script(it: &Partition) -> String {
-    let escaped = |byte: u8| {
-        if byte.is_ascii_alphanumeric() {
-            char::from(byte).to_string()
-        } else {
-            format!("\\x{byte:02x}")
+    /// Takes back all that [`Self::write`] has written.
+    pub(super) async fn restore(&mut self, target: &Target) -> Result<(), IgnitionError> {
+        let patches: Vec<_> = self.replaced.drain(..).collect();
+        if patches.is_empty() {
+            return Ok(());
         }
-    };
-    let name: String = it.name.bytes().map(escaped).collect();
-    let given = [("name", name), ("uuid", it.uuid.clone()), ("type", it.kind.clone())];
-    let given: Vec<_> = given
-        .iter()
-        .filter(|it| !it.1.is_empty())
-        .map(|(key, value)| format!(", {key}=\"{value}\""))
-        .collect();
-    format!("start={}, size={}{}\n", it.start, it.size, given.concat())
-}
-
-fn partitions(json: &str) -> Result<Vec<Partition>, IgnitionError> {
-    // A remark about the table may come first.
-    let json = &json[json.find('{').unwrap_or_default()..];
-    let list = serde_json::from_str::<Value>(json)
-        .and_then(|it| Option::<Vec<Partition>>::deserialize(&it["partitiontable"]["partitions"]));
-    let mut list = list
-        .or_else(|error| refuse(format!("`sfdisk` gives no table: {error}")))?
-        .unwrap_or_default();
-    for it in &mut list {
-        it.number = it
-            .node
-            .rsplit(|it: char| !it.is_ascii_digit())
-            .next()
-            .and_then(|it| it.parse().ok())
-            .unwrap_or_default();
+        let old: Vec<_> =
+            self.old.iter().flat_map(|old| &old.partitions).map(|old| self.extent(old)).collect();
+        let unfinished = Unfinished::of(&target.root);
+        let guid = uuid::text(self.table.guid);
+        unfinished.add(&guid)?;
+        self.store(target, &patches, &old).await?;
+        if self.old.is_none() {
+            // It may have had an MBR.
+            target.call(&["partx", "--add", &self.node], "").await.ok();
+        }
+        if self.is_unfinished { Ok(()) } else { unfinished.remove(&guid) }
     }
-    Ok(list)
-}
 
-fn boot_node(target: &Target) -> Option<String> {
-    let partition = block(fs::canonicalize(target.at(USR)).ok()?.to_str()?).canonicalize().ok()?;
-    Some(format!("/dev/{}", partition.parent()?.file_name()?.to_str()?))
-}
-
-fn number(node: &str, name: &str) -> Result<u64, IgnitionError> {
-    let path = block(node).join(name);
-    let text = fs::read_to_string(&path).map_err(failed("read", &path))?;
-    text.trim().parse().ok().filter(|it| *it > 0).map_or_else(|| refuse("it has no medium"), Ok)
-}
-
-pub(super) fn bytes_of(node: &str) -> Result<u64, IgnitionError> {
-    // The kernel counts in 512 bytes for all devices.
-    Ok(number(node, "size")? * 512)
-}
-
-/// Waits for a block device, and returns its name without links.
-pub(super) async fn wait_for(device: &str) -> Result<String, IgnitionError> {
-    let until = Instant::now() + DEVICE_DEADLINE;
-    loop {
-        match fs::canonicalize(device) {
-            Ok(node) if node.metadata().is_ok_and(|it| it.file_type().is_block_device()) => {
-                return Ok(node.to_string_lossy().into());
+    async fn patches(&self, target: &Target) -> Result<Vec<Patch>, IgnitionError> {
+        if !self.is_wiped {
+            return Ok(gpt::encode(&self.table, &block::read(&self.node, 0, MBR_BYTES)?));
+        }
+        let mut patches = gpt::encode(&self.table, &[0; MBR_BYTES]);
+        if self.table.partitions.is_empty() {
+            for (_, bytes) in &mut patches {
+                bytes.fill(0);
             }
-            Ok(_) => return refuse("it is not a block device"),
-            Err(_) if Instant::now() >= until => {
-                return refuse(format!(
-                    "it has not appeared within {}s",
-                    DEVICE_DEADLINE.as_secs()
-                ));
-            }
-            Err(_) => sleep(LOOK_EVERY).await,
         }
-    }
-}
-
-/// Refuses a device that is mounted, or that has a mounted partition.
-pub(super) fn check_unused(node: &str) -> Result<(), IgnitionError> {
-    match OpenOptions::new().read(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(node) {
-        Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
-            refuse(format!("`{node}` is in use"))
+        if self.old.is_none() {
+            // Content of the whole disk may have signatures outside of the table.
+            let list = target
+                .run(&["wipefs", "--noheadings", "--output=OFFSET,LENGTH", &self.node], "")
+                .await?;
+            let zeros = list.lines().filter_map(|line| {
+                let (offset, length) = line.trim().strip_prefix("0x")?.split_once(' ')?;
+                Some((u64::from_str_radix(offset, 16).ok()?, vec![0; length.trim().parse().ok()?]))
+            });
+            patches.splice(0..0, zeros);
         }
-        Ok(_) | Err(_) => Ok(()),
+        Ok(patches)
     }
-}
 
-/// Looks at a device, or at a part of it that is given by its start and length in bytes.
-pub(super) async fn signatures(
-    target: &Target,
-    node: &str,
-    part: Option<(u64, u64)>,
-) -> Result<Signatures, IgnitionError> {
-    // `blkid` has one exit code for a device without signatures and for one that it cannot read.
-    let readable = File::open(node)
-        .and_then(|it| it.read_exact_at(&mut [0; 4096], part.unwrap_or_default().0));
-    readable.map_err(failed("read", node.as_ref()))?;
-    let mut words = ["blkid", "--probe", "--output=udev", node].map(str::to_owned).to_vec();
-    words.extend(
-        part.into_iter()
-            .flat_map(|(start, bytes)| [format!("--offset={start}"), format!("--size={bytes}")]),
-    );
-    let ended = target.call(&words, "").await?;
-    let text = String::from_utf8_lossy(&ended.output);
-    let named = |(key, value): (&str, &str)| match key {
-        "ID_FS_TYPE" | "ID_FS_AMBIVALENT" => Some(("TYPE".to_owned(), value.to_owned())),
-        "ID_FS_LABEL_ENC" => Some(("LABEL".to_owned(), unescaped(value))),
-        "ID_FS_UUID" => Some(("UUID".to_owned(), value.to_owned())),
-        "ID_PART_TABLE_TYPE" => Some(("PTTYPE".to_owned(), value.to_owned())),
-        _ => None,
-    };
-    let mut found: Signatures =
-        text.lines().filter_map(|line| named(line.split_once('=')?)).collect();
-    match ended.code {
-        Some(0 | 2) if ended.errors.is_empty() => {}
-        Some(8) => drop(found.insert("TYPE".to_owned(), "several file systems".to_owned())),
-        Some(_) | None => {
-            return refuse(format!(
-                "`blkid` cannot read `{node}`: {}",
-                String::from_utf8_lossy(&ended.errors).trim()
-            ));
+    /// Writes to the disk, and gives the kernel the partitions that result.
+    async fn store(
+        &self,
+        target: &Target,
+        patches: &[Patch],
+        partitions: &[Extent],
+    ) -> Result<(), IgnitionError> {
+        let node = &*self.node;
+        let file: File = block::open_locked(node).await?;
+        for (offset, bytes) in patches {
+            file.write_all_at(bytes, *offset)
+                .and_then(|()| file.sync_data())
+                .map_err(failed("write", node.as_ref()))?;
         }
+        // `partx --update` overlooks partitions behind a gap in the numbers, and gives up at one that has moved.
+        for words in block::updates(node, &block::partitions(node), partitions) {
+            target.run(&words, "").await?;
+        }
+        drop(file);
+        block::settle(target).await;
+        Ok(())
     }
-    Ok(found)
-}
-
-/// Reads the `\x20` of udev.
-fn unescaped(text: &str) -> String {
-    percent_encoding::percent_decode_str(&text.replace('%', "%25").replace("\\x", "%"))
-        .decode_utf8_lossy()
-        .into()
 }

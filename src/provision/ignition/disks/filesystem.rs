@@ -3,186 +3,165 @@
 use std::fs::{self, File};
 use std::path::Path;
 
-use super::disk::{Disk, Signatures, bytes_of, check_unused, signatures, wait_for};
-use super::table::{ROOT, TableEdit};
+use super::device::{Content, Device};
+use super::table::{MIB, ROOT};
+use super::{block, mount_options, uuid};
 use crate::ignition::error::{IgnitionError, refuse};
 use crate::ignition::mounts::Mount;
-use crate::ignition::staging::{STATE, Staging};
+use crate::ignition::staging::Staging;
 use crate::ignition::tree::{Folders, Tree};
 use crate::ignition::{Target, valued};
 use crate::wire::ignition::config::Filesystem;
-use base::durable_file::{Attributes, replace};
 use base::file_error::failed;
-use base::random::Random;
-
-/// File with the UUID of a file system that is being made. One that has it is not whole.
-const UNFINISHED: &str = "formatting";
 
 /// Largest file on which `mkfs` is tried, in bytes. It has no blocks.
 const TRIAL_BYTES_MAX: u64 = 1 << 40;
 
-/// Erasure of a device, and the new file system.
-#[derive(Debug)]
-pub(super) struct Formatting {
-    pub(super) wanted: Filesystem,
-    node: String,
-    uuid: String,
-    /// Type of the present content.
-    erases: Option<String>,
-}
+/// The same for FAT, which has no dry run and writes its tables.
+const FAT_TRIAL_BYTES_MAX: u64 = 1 << 30;
 
-impl std::fmt::Display for Formatting {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let erases =
-            self.erases.as_ref().map(|old| format!(", which erases its {old}")).unwrap_or_default();
-        write!(f, "format {} as {}{erases}", self.node, self.wanted.format)
-    }
+/// File system of the config on its device.
+#[derive(Debug)]
+pub(super) struct Placed {
+    pub(super) wanted: Filesystem,
+    device: Device,
+    pub(super) uuid: String,
+    pub(super) is_kept: bool,
 }
 
 /// Returns `true` if an entry asks for nothing, or for ROOT or OEM as they are. `system` is the label of its
 /// partition, once that is known.
-pub(super) fn is_done(it: &Filesystem, system: Option<&str>) -> Result<bool, IgnitionError> {
-    let named = ["/dev/disk/by-label/", "/dev/disk/by-partlabel/"]
-        .iter()
-        .find_map(|folder| it.device.strip_prefix(folder));
+pub(super) fn is_done(entry: &Filesystem, system: Option<&str>) -> Result<bool, IgnitionError> {
+    let unsupported = |what: &str| Err(IgnitionError::Unsupported(what.to_owned()));
     let is_root = |label: &str| label.eq_ignore_ascii_case(ROOT);
-    match system.or(named) {
-        _ if it.format.is_empty() => Ok(true),
+    let is_as_ours = entry.format == "ext4"
+        && entry.uuid.is_empty()
+        && (entry.label.is_empty() || is_root(&entry.label));
+    match system.or(entry.device_label()) {
+        _ if entry.format.is_empty() => Ok(true),
         Some("OEM") => Ok(true),
-        Some(label)
-            if is_root(label)
-                && it.format == "ext4"
-                && it.uuid.is_empty()
-                && (it.label.is_empty() || is_root(&it.label)) =>
-        {
-            Ok(true)
+        Some(label) if is_root(label) && is_as_ours => Ok(true),
+        Some(label) if is_root(label) => unsupported("a ROOT other than the present ext4"),
+        _ if is_root(&entry.label) || entry.path == "/" => unsupported("ROOT on another device"),
+        // `mkfs.btrfs` would format them unchecked.
+        _ if entry.format == "btrfs" && entry.options.iter().any(|it| it.contains("dev/")) => {
+            unsupported("btrfs on several devices")
         }
-        Some(label) if is_root(label) => {
-            Err(IgnitionError::Unsupported("a ROOT other than the present ext4".to_owned()))
-        }
-        _ if is_root(&it.label) || it.path == "/" => {
-            Err(IgnitionError::Unsupported("ROOT on another device".to_owned()))
-        }
-        _ if it.format == "btrfs" => Err(IgnitionError::Unsupported("btrfs".to_owned())),
         Some(_) | None => Ok(false),
     }
 }
 
 /// Returns `true` if the present content stays, and an error if it may neither stay nor go. Pure.
-fn is_kept(it: &Filesystem, found: &Signatures, unfinished: &str) -> Result<bool, IgnitionError> {
-    let own = |key| found.get(key).map_or("", String::as_str);
-    let kind = if own("TYPE").is_empty() { own("PTTYPE") } else { own("TYPE") };
-    let is_unfinished = !unfinished.is_empty() && digits(own("UUID")) == digits(unfinished);
-    if it.wipe_filesystem || kind.is_empty() || is_unfinished {
+fn is_kept(entry: &Filesystem, device: &Device) -> Result<bool, IgnitionError> {
+    let Some(found) = device.content.signature().filter(|_| !entry.wipe_filesystem) else {
         return Ok(false);
-    }
-    let difference = if kind != it.format {
-        format!("it has `{kind}`")
-    } else if !it.label.is_empty() && it.label != own("LABEL") {
-        format!("its label is `{}`", own("LABEL"))
-    } else if !it.uuid.is_empty() && digits(&it.uuid) != digits(own("UUID")) {
-        format!("its UUID is {}", own("UUID"))
-    } else {
-        return Ok(true);
+    };
+    let difference = match found.difference(&entry.format, &entry.label, &entry.uuid) {
+        Some(difference) => difference,
+        None if found.bytes <= device.bytes => return Ok(true),
+        // Swap space holds nothing of worth.
+        None if entry.format == "swap" => return Ok(false),
+        None => format!(
+            "its {} of {} MiB would be cut off at {} MiB",
+            found.kind,
+            found.bytes.div_ceil(MIB),
+            device.bytes / MIB
+        ),
     };
     refuse(format!("{difference}, and `wipeFilesystem` is not set"))
 }
 
-fn digits(uuid: &str) -> String {
-    uuid.replace('-', "").to_ascii_lowercase()
+/// Returns the UUID of a new file system, as `blkid` writes it.
+fn new_uuid(entry: &Filesystem) -> String {
+    let given = if entry.uuid.is_empty() { uuid::text(uuid::random()) } else { entry.uuid.clone() };
+    if entry.format != "vfat" {
+        return uuid::parse(&given).map_or(given, uuid::text);
+    }
+    let digits: Vec<_> = uuid::digits(&given).to_ascii_uppercase().chars().take(8).collect();
+    digits.chunks(4).map(String::from_iter).collect::<Vec<_>>().join("-")
 }
 
-/// Returns the device of an entry, its formatting and its mount, or `None` if there is nothing to do.
-pub(super) async fn decide(
-    target: &Target,
-    it: &Filesystem,
-    disks: &[Disk],
-    staging: &Staging,
-) -> Result<Option<(String, Option<Formatting>, Option<Mount>)>, IgnitionError> {
-    let planned = |name: &str| disks.iter().find_map(|disk| Some((disk, disk.partition(name)?)));
-    let node = match planned(&it.device) {
-        Some((disk, partition)) => disk.node_of(partition.number),
-        None => wait_for(&it.device).await?,
-    };
-    let (mut found, bytes, is_there) = if let Some((disk, partition)) = planned(&node) {
-        if disk.table.is_system(partition) {
-            return if is_done(it, Some(&partition.name))? {
+impl Placed {
+    /// Makes all checks of an entry. Returns `None` if there is nothing to do.
+    pub(super) async fn decide(
+        target: &Target,
+        entry: &Filesystem,
+        device: Device,
+        staging: &Staging,
+    ) -> Result<Option<Self>, IgnitionError> {
+        if let Some(label) = &device.system {
+            return if is_done(entry, Some(label))? {
                 Ok(None)
             } else {
-                refuse(format!("it is `{}` of the system", partition.name))
+                refuse(format!("it is `{label}` of the system"))
             };
         }
-        let (start, bytes) =
-            (partition.start * disk.table.sector_bytes, partition.size * disk.table.sector_bytes);
-        let is_new = disk
-            .edits
-            .iter()
-            .any(|edit| matches!(edit, TableEdit::Create(new) if new.number == partition.number));
-        (signatures(target, &disk.node, Some((start, bytes))).await?, bytes, !is_new)
-    } else if disks.iter().any(|disk| disk.node == node && !disk.table.partitions.is_empty()) {
-        return refuse("it has partitions; name one of them");
-    } else if disks.iter().any(|disk| {
-        node.strip_prefix(disk.node_of(0).trim_end_matches('0'))
-            .is_some_and(|it| it.parse::<u32>().is_ok())
-    }) {
-        return refuse("the config deletes this partition");
-    } else {
-        (signatures(target, &node, None).await?, bytes_of(&node)?, true)
-    };
-    if disks.iter().any(|disk| disk.node == node && disk.is_wiped) {
-        found.clear();
-    }
-    let unfinished =
-        fs::read_to_string(target.root.join(STATE).join(UNFINISHED)).unwrap_or_default();
-    let is_kept = is_kept(it, &found, &unfinished)?;
-    let uuid = if is_kept { found.remove("UUID").unwrap_or_default() } else { new_uuid(it) };
-    let erases = found.remove("TYPE").or(found.remove("PTTYPE"));
-    let formatting = (!is_kept).then(|| Formatting {
-        wanted: it.clone(),
-        node: node.clone(),
-        uuid: uuid.clone(),
-        erases,
-    });
-    if let Some(formatting) = &formatting {
-        check_unused(&node)?;
-        formatting.try_out(target, bytes, staging).await?;
-    }
-    let mut mount = None;
-    if !it.path.is_empty() && !["swap", "none"].contains(&&*it.format) {
-        let path = Tree::new(&target.root, &Folders::new(), staging).follow(&it.path)?;
-        if ["/etc", "/usr"].iter().any(|top| path == Path::new(top)) {
-            return refuse(format!("`{}` belongs to the system", it.path));
+        let is_kept = is_kept(entry, &device)?;
+        let kept = device.content.signature().filter(|_| is_kept);
+        let uuid = kept.map_or_else(|| new_uuid(entry), |found| found.uuid.clone());
+        let placed = Self { wanted: entry.clone(), device, uuid, is_kept };
+        if !is_kept {
+            placed.device.check_unused()?;
+            let mut options = entry.mount_options.iter().flat_map(|list| list.split(','));
+            if let Some(option) = options.find(|it| it.starts_with("subvol=") && *it != "subvol=/")
+            {
+                return refuse(format!("a new file system has no `{option}`"));
+            }
+            placed.try_out(target, staging).await?;
         }
-        // A mount of the running system cannot be opened a second time for reading only.
-        let is_there = is_kept && is_there && check_unused(&node).is_ok();
-        let (device, format, options) = (node.clone(), it.format.clone(), it.mount_options.clone());
-        mount =
-            Some(Mount { path, device, uuid, format, options, is_there, is_of_this_boot: true });
+        if entry.format != "swap" {
+            mount_options::check(&entry.format, &entry.mount_options)?;
+        }
+        Ok(Some(placed))
     }
-    Ok(Some((node, formatting, mount)))
-}
 
-/// Returns the UUID of a new file system, as `blkid` writes it.
-fn new_uuid(it: &Filesystem) -> String {
-    let digits = if it.uuid.is_empty() { Random::from_system().hex(32) } else { digits(&it.uuid) };
-    let lengths: &[usize] = if it.format == "vfat" { &[4, 4] } else { &[8, 4, 4, 4, 12] };
-    let mut rest = digits.chars();
-    let uuid = lengths
-        .iter()
-        .map(|length| rest.by_ref().take(*length).collect::<String>())
-        .collect::<Vec<_>>()
-        .join("-");
-    if it.format == "vfat" { uuid.to_ascii_uppercase() } else { uuid }
-}
+    /// Returns the mount through which the files of the config get onto it.
+    pub(super) fn mount(
+        &self,
+        target: &Target,
+        staging: &Staging,
+    ) -> Result<Option<Mount>, IgnitionError> {
+        let Filesystem { path, format, mount_options, .. } = &self.wanted;
+        if path.is_empty() || ["swap", "none"].contains(&&**format) {
+            return Ok(None);
+        }
+        let resolved = Tree::new(&target.root, &Folders::new(), staging).follow(path)?;
+        if ["/etc", "/usr"].iter().any(|top| resolved == Path::new(top)) {
+            return refuse(format!("`{path}` belongs to the system"));
+        }
+        Ok(Some(Mount {
+            path: resolved,
+            device: self.device.node.clone(),
+            uuid: self.uuid.clone(),
+            format: format.clone(),
+            options: mount_options.clone(),
+            // A mount of the running system cannot be opened a second time for reading only.
+            is_there: self.is_kept && self.device.is_present && self.device.check_unused().is_ok(),
+            is_of_this_boot: true,
+        }))
+    }
 
-impl Formatting {
+    pub(super) fn line(&self) -> String {
+        let (node, format) = (&self.device.node, &self.wanted.format);
+        match self.device.content {
+            _ if self.is_kept => format!("keep the {format} on {node}"),
+            Content::Hidden if !self.wanted.wipe_filesystem => {
+                format!("format {node} as {format}, if it is empty")
+            }
+            Content::Hidden | Content::Empty | Content::Found(_) => {
+                format!("format {node} as {format}{}", self.device.erasure())
+            }
+        }
+    }
+
     /// Returns the command without its device. It is empty for the format `none`.
     fn command(&self) -> Vec<String> {
         let (uuid, label) = (&*self.uuid, &*self.wanted.label);
-        let (of_xfs, of_fat) = (format!("uuid={uuid}"), digits(uuid));
+        let (of_xfs, of_fat) = (format!("uuid={uuid}"), uuid::digits(uuid));
         let (program, options) = match &*self.wanted.format {
             "ext4" => (["mkfs.ext4", "-Fq"], [("-U", uuid), ("-L", label)]),
             "xfs" => (["mkfs.xfs", "-fq"], [("-m", &*of_xfs), ("-L", label)]),
+            "btrfs" => (["mkfs.btrfs", "-fq"], [("-U", uuid), ("-L", label)]),
             "vfat" => (["mkfs.fat", "-I"], [("-i", &*of_fat), ("-n", label)]),
             "swap" => (["mkswap", "-f"], [("-U", uuid), ("-L", label)]),
             _ => return Vec::new(),
@@ -196,48 +175,42 @@ impl Formatting {
     }
 
     /// Lets `mkfs` judge the options and the size, on a file.
-    async fn try_out(
-        &self,
-        target: &Target,
-        bytes: u64,
-        staging: &Staging,
-    ) -> Result<(), IgnitionError> {
+    async fn try_out(&self, target: &Target, staging: &Staging) -> Result<(), IgnitionError> {
         let (mut words, path) = (self.command(), staging.name_for(Path::new("/")));
-        if words.is_empty() {
-            return Ok(());
-        }
-        // FAT has no dry run, and would write its tables.
-        let bytes = bytes.min(if self.wanted.format == "vfat" { 1 << 30 } else { TRIAL_BYTES_MAX });
-        File::create(&path).and_then(|it| it.set_len(bytes)).map_err(failed("create", &path))?;
-        words.extend(
-            [("ext4", "-n"), ("xfs", "-N")]
-                .iter()
-                .filter(|it| it.0 == self.wanted.format)
-                .map(|it| it.1.to_owned()),
-        );
+        let (dry_run, bytes_max) = match &*self.wanted.format {
+            "none" => return Ok(()),
+            "ext4" => (Some("-n"), TRIAL_BYTES_MAX),
+            "xfs" => (Some("-N"), TRIAL_BYTES_MAX),
+            "vfat" => (None, FAT_TRIAL_BYTES_MAX),
+            _ => (None, TRIAL_BYTES_MAX),
+        };
+        let bytes = self.device.bytes.min(bytes_max);
+        File::create(&path)
+            .and_then(|file| file.set_len(bytes))
+            .map_err(failed("create", &path))?;
+        words.extend(dry_run.map(str::to_owned));
         words.push(path.to_string_lossy().into());
         let tried = target.run(&words, "").await;
         fs::remove_file(&path).ok();
         tried.map(drop)
     }
 
-    pub(super) async fn execute(
-        &self,
-        target: &Target,
-        staging: &Staging,
-    ) -> Result<(), IgnitionError> {
-        let (node, mark) = (wait_for(&self.node).await?, staging.state.join(UNFINISHED));
-        target.run(&["wipefs", "--all", "--force", &node], "").await?;
-        let mut words = self.command();
-        if words.is_empty() {
+    pub(super) async fn execute(&self, target: &Target) -> Result<(), IgnitionError> {
+        if self.is_kept {
             return Ok(());
         }
-        replace(&mark, self.uuid.as_bytes(), Attributes::default())?;
+        if self.device.content == Content::Hidden && !self.wanted.wipe_filesystem {
+            return refuse("its content could not be checked");
+        }
+        let (mut words, node) = (self.command(), &self.device.node);
+        if words.is_empty() {
+            return self.device.erase(target).await;
+        }
         words.push(node.clone());
-        target.run(&words, "").await?;
-        File::open(&node).and_then(|it| it.sync_all()).map_err(failed("sync", node.as_ref()))?;
-        let removed = fs::remove_file(&mark).and_then(|()| File::open(&staging.state)?.sync_all());
-        Ok(removed.map_err(failed("remove", &mark))?)
+        let made = async { target.run(&words, "").await.and_then(|_| block::sync(node)) };
+        self.device.fill(target, &self.uuid, made).await?;
+        block::announce(target, node).await;
+        Ok(())
     }
 }
 
@@ -247,36 +220,37 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::ignition::disks::probe::Signature;
 
     #[test]
-    fn content_is_erased_only_if_asked_for_or_unfinished() {
-        let found = [("TYPE", "ext4"), ("LABEL", "a"), ("UUID", "ab-cd")]
-            .map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let of = |wanted, found: &[(String, String)], unfinished| {
-            let found = found.iter().cloned().collect();
-            is_kept(&Filesystem::deserialize(wanted).unwrap(), &found, unfinished)
+    fn content_is_erased_only_if_asked_for() {
+        let ext4 = Signature {
+            kind: "ext4".to_owned(),
+            label: "a".to_owned(),
+            uuid: "ab-cd".to_owned(),
+            bytes: 8 * MIB,
+            ..Signature::default()
+        };
+        let of = |wanted, content: &Content| {
+            let device = Device::planned(String::new(), 8 * MIB, content.clone());
+            is_kept(&Filesystem::deserialize(wanted).unwrap(), &device)
                 .map_err(|error| error.to_string())
         };
-        assert_eq!(
-            of(json!({"format": "ext4", "label": "a", "uuid": "ABCD"}), &found, "other"),
-            Ok(true)
-        );
-        assert_eq!(of(json!({"format": "ext4"}), &found, "ab-cd"), Ok(false));
-        assert_eq!(of(json!({"format": "ext4"}), &[], ""), Ok(false));
-        assert_eq!(of(json!({"format": "xfs", "wipeFilesystem": true}), &found, ""), Ok(false));
-        for (wanted, why) in [
-            (json!({"format": "xfs"}), "it has `ext4`"),
-            (json!({"format": "none"}), "it has `ext4`"),
-            (json!({"format": "ext4", "label": "b"}), "its label is `a`"),
-            (json!({"format": "ext4", "uuid": "ef"}), "its UUID is ab-cd"),
+        let found = Content::Found(ext4.clone());
+        assert_eq!(of(json!({"format": "ext4", "label": "a", "uuid": "ABCD"}), &found), Ok(true));
+        assert_eq!(of(json!({"format": "ext4"}), &Content::Empty), Ok(false));
+        assert_eq!(of(json!({"format": "xfs", "wipeFilesystem": true}), &found), Ok(false));
+        let larger = Content::Found(Signature { bytes: 8 * MIB + 4096, ..ext4 });
+        let table = Content::Found(Signature { kind: "dos".to_owned(), ..Signature::default() });
+        for (wanted, content, why) in [
+            (json!({"format": "xfs"}), &found, "it has `ext4`"),
+            (json!({"format": "none"}), &found, "it has `ext4`"),
+            (json!({"format": "ext4", "label": "b"}), &found, "its label is `a`"),
+            (json!({"format": "ext4", "uuid": "ef"}), &found, "its UUID is ab-cd"),
+            (json!({"format": "ext4"}), &larger, "its ext4 of 9 MiB would be cut off at 8 MiB"),
+            (json!({"format": "ext4"}), &table, "it has `dos`"),
         ] {
-            assert_eq!(
-                of(wanted, &found, ""),
-                Err(format!("{why}, and `wipeFilesystem` is not set"))
-            );
+            assert_eq!(of(wanted, content), Err(format!("{why}, and `wipeFilesystem` is not set")));
         }
-        assert!(
-            of(json!({"format": "ext4"}), &[("PTTYPE".to_owned(), "dos".to_owned())], "").is_err()
-        );
     }
 }

@@ -1,218 +1,393 @@
 //! Decides how a partition table changes. Pure.
 
-use serde::Deserialize;
-
+use super::gpt::ENTRY_BYTES;
+use super::uuid;
 use crate::wire::ignition::config::Partition as Wanted;
+use base::image::Uuid;
 
 pub(super) const MIB: u64 = 1 << 20;
 
-/// Number of entries of a table, and their size in bytes.
+/// Number of entries of a new table.
 const ENTRIES: u32 = 128;
-const ENTRIES_BYTES: u64 = 16 << 10;
+
+/// Type of a partition unless the config gives one: Linux file system.
+const DEFAULT_TYPE: &str = "0fc63daf-8483-4772-8e79-3d69d8477de4";
 
 /// Label of the last partition of the system. It is the only one that a config may change, by making it larger.
 pub(super) const ROOT: &str = "ROOT";
+
+/// Numbers of ROOT on Fedora CoreOS and on Flatcar.
+const ROOT_NUMBERS: [i64; 2] = [4, 9];
 
 /// Labels of the system's partitions on the boot disk.
 const SYSTEM: [&str; 8] =
     ["BIOS-BOOT", "EFI-SYSTEM", "USR-A", "USR-A-VERITY", "USR-B", "USR-B-VERITY", "OEM", ROOT];
 
-/// Partition, with the names of `sfdisk --json`. Positions are in sectors.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
+/// Partition. Positions are in sectors.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Partition {
-    pub(super) node: String,
-    #[serde(skip)]
     pub(super) number: u32,
     pub(super) start: u64,
     pub(super) size: u64,
     pub(super) name: String,
-    pub(super) uuid: String,
-    #[serde(rename = "type")]
-    pub(super) kind: String,
+    pub(super) uuid: Uuid,
+    pub(super) kind: Uuid,
+    pub(super) attributes: u64,
+}
+
+impl Partition {
+    /// Returns the first sector behind it.
+    pub(super) const fn end(&self) -> u64 {
+        self.start + self.size
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TableEdit {
-    Delete(u32),
+    Delete(Partition),
+    Renumber { from: u32, to: u32 },
     Grow(Partition),
     Create(Partition),
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// Order in which new partitions get their places.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    /// That of the config, as Ignition passes them to `sgdisk`.
+    AsListed,
+    /// That of their numbers. Disks that earlier versions of CoreBox have partitioned have it.
+    ByNumber,
+}
+
+/// Reason why an entry of the config cannot be followed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error("{difference}, and it is `{label}` of the system")]
+    System { difference: String, label: String },
+    #[error("{difference}, and `wipePartitionEntry` is not set")]
+    Differs { difference: String },
+    #[error("it does not fit: {free_mib} MiB are free at {start_mib} MiB")]
+    NoRoom { free_mib: u64, start_mib: u64 },
+    #[error("the table has the numbers 1 to {0}")]
+    NoNumber(u32),
+    #[error("no disk has {0} MiB")]
+    Size(i64),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("partition {name}: {conflict}")]
+pub(super) struct TableError {
+    name: String,
+    conflict: Conflict,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Table {
     pub(super) sector_bytes: u64,
     pub(super) sectors: u64,
+    pub(super) guid: Uuid,
+    pub(super) first_usable: u64,
+    /// Number of entries, and the first sector of their primary copy.
+    pub(super) entries: u32,
+    pub(super) entries_sector: u64,
     pub(super) is_boot_disk: bool,
+    /// In the order of their numbers.
     pub(super) partitions: Vec<Partition>,
 }
 
 impl Table {
+    pub(super) fn empty(sector_bytes: u64, sectors: u64, guid: Uuid) -> Self {
+        Self {
+            sector_bytes,
+            sectors,
+            guid,
+            first_usable: 2 + sectors_of_entries(ENTRIES, sector_bytes),
+            entries: ENTRIES,
+            entries_sector: 2,
+            is_boot_disk: false,
+            partitions: Vec::new(),
+        }
+    }
+
+    /// Returns the first sector of the backup copy.
+    pub(super) fn usable_end(&self) -> u64 {
+        self.sectors.saturating_sub(sectors_of_entries(self.entries, self.sector_bytes) + 1)
+    }
+
     pub(super) fn is_system(&self, partition: &Partition) -> bool {
         self.is_boot_disk && SYSTEM.contains(&&*partition.name)
     }
 
-    /// Changes the table as a config says, and returns the edits. A second call has none.
-    pub(super) fn change(&mut self, wanted: &[Wanted]) -> Result<Vec<TableEdit>, String> {
-        let (mut edits, mut wanted) = (Vec::new(), wanted.to_vec());
-        wanted.sort_by_key(|it| {
-            (it.should_exist != Some(false), !self.is_root(it), it.number == 0, it.number)
+    /// Changes the table as a config says, and returns the edits. A second call has none. The GUID of a new
+    /// partition is the next of `guids`, unless the config gives one.
+    pub(super) fn change(
+        &mut self,
+        wanted: &[Wanted],
+        order: Order,
+        guids: &dyn Fn() -> Uuid,
+    ) -> Result<Vec<TableEdit>, TableError> {
+        let of = |entry: &Wanted| {
+            let label = entry.label.as_ref().map(|label| format!("`{label}`"));
+            let name = label.unwrap_or_else(|| entry.number.to_string());
+            move |conflict| TableError { name, conflict }
+        };
+        let alignment = self.alignment();
+        let mut edits = self.renumber(wanted);
+        let mut wanted: Vec<_> = wanted.iter().collect();
+        wanted.sort_by_key(|entry| {
+            let number = if order == Order::ByNumber { entry.number } else { 0 };
+            (entry.should_exist != Some(false), !self.is_root(entry), entry.number == 0, number)
         });
         // The space of all replaced partitions is free before any gets its new place.
-        for it in &wanted {
-            let kept = self
-                .keep(it, &mut edits)
-                .map_err(|why| format!("partition {}: {why}", name_of(it)));
-            kept?;
+        for entry in &wanted {
+            edits.extend(self.delete(entry).map_err(of(entry))?);
         }
-        for it in wanted.iter().filter(|it| it.should_exist != Some(false)) {
-            let placed =
-                self.place(it).map_err(|why| format!("partition {}: {why}", name_of(it)))?;
-            if let Some(TableEdit::Create(new) | TableEdit::Grow(new)) = &placed {
-                self.partitions.retain(|old| old.number != new.number);
-                self.partitions.push(new.clone());
+        wanted.retain(|entry| entry.should_exist != Some(false));
+        for entry in &wanted {
+            let edit = match self.find(entry) {
+                Some(old) if entry.size_mib.is_some() && (entry.resize || self.is_system(old)) => {
+                    self.grow(entry)
+                }
+                Some(_) => Ok(None),
+                None => self.create(entry, alignment, guids()).map(Some),
+            };
+            edits.extend(edit.map_err(of(entry))?);
+        }
+        // An entry that may be replaced and has no size takes the space that the others have left behind it.
+        for entry in
+            wanted.iter().filter(|entry| entry.wipe_partition_entry && entry.size_mib.is_none())
+        {
+            if self.find(entry).is_some_and(|old| !self.is_system(old)) {
+                edits.extend(self.grow(entry).map_err(of(entry))?);
             }
-            edits.extend(placed);
         }
         Ok(edits)
     }
 
     /// Other systems have ROOT at other numbers, and Fedora CoreOS in lowercase.
-    fn is_root(&self, it: &Wanted) -> bool {
-        self.is_boot_disk && it.label.as_ref().is_some_and(|label| label.eq_ignore_ascii_case(ROOT))
+    fn is_root(&self, entry: &Wanted) -> bool {
+        let is_own =
+            |old: &Partition| i64::from(old.number) == entry.number && !self.is_system(old);
+        self.is_boot_disk
+            && match &entry.label {
+                Some(label) => label.eq_ignore_ascii_case(ROOT),
+                None => {
+                    entry.resize
+                        && ROOT_NUMBERS.contains(&entry.number)
+                        && !self.partitions.iter().any(is_own)
+                }
+            }
     }
 
-    fn find(&self, it: &Wanted) -> Option<&Partition> {
-        self.partitions.iter().find(|old| match it.number {
-            _ if self.is_root(it) => old.name == ROOT,
-            0 => Some(&old.name) == it.label.as_ref(),
+    fn find(&self, entry: &Wanted) -> Option<&Partition> {
+        self.partitions.iter().find(|old| match entry.number {
+            _ if self.is_root(entry) => old.name == ROOT,
+            0 => Some(&old.name) == entry.label.as_ref(),
             number => i64::from(old.number) == number,
         })
     }
 
+    /// Puts a partition into the table, in place of that with its number.
+    fn set(&mut self, new: &Partition) {
+        self.partitions.retain(|old| old.number != new.number);
+        self.partitions.push(new.clone());
+        self.partitions.sort_by_key(|partition| partition.number);
+    }
+
+    /// Corrects the numbers on a disk that an earlier version has partitioned with this config. That version gave
+    /// each new partition the first free number.
+    fn renumber(&mut self, wanted: &[Wanted]) -> Vec<TableEdit> {
+        let is_numbered = |entry: &&Wanted| {
+            entry.number != 0 && entry.should_exist != Some(false) && !self.is_root(entry)
+        };
+        let numbers_of = |entry: &Wanted| {
+            let mut all = self.partitions.iter().filter(|old| match &entry.label {
+                Some(label) => old.name == *label && !self.is_system(old),
+                None => i64::from(old.number) == entry.number,
+            });
+            let to = u32::try_from(entry.number).ok().filter(|to| *to <= self.entries)?;
+            let from = all.next()?.number;
+            let below = self.partitions.iter().filter(|old| old.number <= from).count();
+            let was_first_free = from < to && below == from as usize;
+            (all.next().is_none() && (from == to || was_first_free)).then_some((from, to))
+        };
+        let moves: Option<Vec<_>> = wanted.iter().filter(is_numbered).map(numbers_of).collect();
+        let mut moves = moves.unwrap_or_default();
+        moves.retain(|(from, to)| from != to);
+        let new_number =
+            |old: u32| moves.iter().find(|(from, _)| *from == old).map_or(old, |(_, to)| *to);
+        let mut partitions = self.partitions.clone();
+        for partition in &mut partitions {
+            partition.number = new_number(partition.number);
+        }
+        partitions.sort_by_key(|partition| partition.number);
+        let is_deleted = |(from, _): &(u32, u32)| {
+            wanted
+                .iter()
+                .any(|entry| entry.should_exist == Some(false) && entry.number == i64::from(*from))
+        };
+        if moves.iter().any(is_deleted)
+            || partitions.windows(2).any(|pair| pair[0].number == pair[1].number)
+        {
+            return Vec::new();
+        }
+        self.partitions = partitions;
+        moves.into_iter().map(|(from, to)| TableEdit::Renumber { from, to }).collect()
+    }
+
     /// Deletes the present partition of an entry, unless it can stay.
-    fn keep(&mut self, it: &Wanted, edits: &mut Vec<TableEdit>) -> Result<(), String> {
-        let Some(old) = self.find(it).cloned() else { return Ok(()) };
-        let Some(difference) = self.difference(it, &old)? else { return Ok(()) };
+    fn delete(&mut self, entry: &Wanted) -> Result<Option<TableEdit>, Conflict> {
+        let Some(old) = self.find(entry).cloned() else { return Ok(None) };
+        let Some(difference) = self.difference(entry, &old)? else { return Ok(None) };
         if self.is_system(&old) {
-            return Err(format!("{difference}, and it is `{}` of the system", old.name));
+            return Err(Conflict::System { difference, label: old.name });
         }
-        if !it.wipe_partition_entry {
-            return Err(format!("{difference}, and `wipePartitionEntry` is not set"));
+        if !entry.wipe_partition_entry {
+            return Err(Conflict::Differs { difference });
         }
-        self.partitions.retain(|it| it.number != old.number);
-        edits.push(TableEdit::Delete(old.number));
-        Ok(())
+        self.partitions.retain(|other| other.number != old.number);
+        Ok(Some(TableEdit::Delete(old)))
     }
 
     /// Returns the reason why a present partition cannot stay.
-    fn difference(&self, it: &Wanted, old: &Partition) -> Result<Option<String>, String> {
-        let per_mib = MIB / self.sector_bytes;
+    fn difference(&self, entry: &Wanted, old: &Partition) -> Result<Option<String>, Conflict> {
+        let per_mib = self.per_mib();
         let is_root = self.is_boot_disk && old.name == ROOT;
-        let is_other = |given: &str, own: &str| {
-            !given.is_empty() && !is_root && !given.eq_ignore_ascii_case(own)
+        let may_grow = entry.resize || is_root;
+        let is_other = |given: &str, own: Uuid| {
+            !is_root && uuid::parse(given).is_some_and(|given| given != own)
         };
-        let is_other_size = match self.sectors_of(it.size_mib)? {
-            Some(size) => size < old.size || size > old.size && !(it.resize || is_root),
-            // It may lack the rest of a MiB.
-            None => {
-                it.size_mib.is_some()
-                    && !(it.resize || is_root)
-                    && self.room_at(old.start, old.number) >= old.size + per_mib
-            }
+        let is_other_size = match self.sectors_of(entry.size_mib)? {
+            Some(size) => size < old.size || size > old.size && !may_grow,
+            None => entry.size_mib.is_some() && !may_grow && self.rest_for(old) > old.size,
         };
         Ok([
-            (it.should_exist == Some(false), "it exists".to_owned()),
+            (entry.should_exist == Some(false), "it exists".to_owned()),
             (
-                !is_root && it.label.as_ref().is_some_and(|label| *label != old.name),
+                !is_root && entry.label.as_ref().is_some_and(|label| *label != old.name),
                 format!("its label is `{}`", old.name),
             ),
             (
-                self.sectors_of(it.start_mib)?.is_some_and(|start| start != old.start),
+                self.sectors_of(entry.start_mib)?.is_some_and(|start| start != old.start),
                 format!("it starts at {} MiB", old.start / per_mib),
             ),
             (is_other_size, format!("it has {} MiB", old.size / per_mib)),
-            (is_other(&it.guid, &old.uuid), format!("its GUID is {}", old.uuid)),
-            (is_other(&it.type_guid, &old.kind), format!("its type is {}", old.kind)),
+            (is_other(&entry.guid, old.uuid), format!("its GUID is {}", uuid::text(old.uuid))),
+            (is_other(&entry.type_guid, old.kind), format!("its type is {}", uuid::text(old.kind))),
         ]
         .into_iter()
         .find_map(|(differs, why)| differs.then_some(why)))
     }
 
-    /// Creates a partition, or lets one grow.
-    fn place(&self, it: &Wanted) -> Result<Option<TableEdit>, String> {
-        let (old, per_mib) = (self.find(it), MIB / self.sector_bytes);
-        let free =
-            (1..=ENTRIES).find(|number| self.partitions.iter().all(|it| it.number != *number));
-        let given = (it.number != 0)
-            .then(|| u32::try_from(it.number).ok().filter(|number| *number <= ENTRIES));
-        let number = old
-            .map(|old| old.number)
-            .or(given.unwrap_or(free))
-            .ok_or("a table has the numbers 1 to 128")?;
-        let ends = self.partitions.iter().map(|it| (it.start + it.size).next_multiple_of(per_mib));
-        let largest =
-            ends.chain([per_mib]).max_by_key(|start| self.room_at(*start, 0)).unwrap_or(per_mib);
-        let start = old.map(|old| old.start).or(self.sectors_of(it.start_mib)?).unwrap_or(largest);
-        let room = self.room_at(start, number);
-        let size = self.sectors_of(it.size_mib)?.unwrap_or(room - room % per_mib);
-        match old {
-            Some(old)
-                if it.size_mib.is_none()
-                    || size <= old.size
-                    || !(it.resize || self.is_system(old)) =>
-            {
-                Ok(None)
-            }
-            _ if size > room || size == 0 => Err(format!(
-                "it does not fit: {} MiB are free at {} MiB",
-                room / per_mib,
-                start / per_mib
-            )),
-            Some(old) if self.is_system(old) && old.name != ROOT => {
-                Err(format!("it is `{}` of the system", old.name))
-            }
-            Some(old) => Ok(Some(TableEdit::Grow(Partition { size, ..old.clone() }))),
-            None => {
-                let (name, uuid, kind) =
-                    (it.label.clone().unwrap_or_default(), it.guid.clone(), it.type_guid.clone());
-                Ok(Some(TableEdit::Create(Partition {
-                    node: String::new(),
-                    number,
-                    start,
-                    size,
-                    name,
-                    uuid,
-                    kind,
-                })))
-            }
+    /// Returns the size with which a partition fills the space behind it. Less than a MiB does not count, since
+    /// earlier versions left it free.
+    fn rest_for(&self, old: &Partition) -> u64 {
+        let room = self.room_at(old.start, old.number);
+        if room >= old.size + self.per_mib() { room } else { old.size }
+    }
+
+    fn grow(&mut self, entry: &Wanted) -> Result<Option<TableEdit>, Conflict> {
+        let Some(old) = self.find(entry).cloned() else { return Ok(None) };
+        let size = self.sectors_of(entry.size_mib)?.unwrap_or_else(|| self.rest_for(&old));
+        if size <= old.size {
+            return Ok(None);
         }
+        self.check_room(old.start, size, old.number)?;
+        if self.is_system(&old) && old.name != ROOT {
+            return Err(Conflict::System {
+                difference: "it would grow".to_owned(),
+                label: old.name,
+            });
+        }
+        let new = Partition { size, ..old };
+        self.set(&new);
+        Ok(Some(TableEdit::Grow(new)))
+    }
+
+    fn create(
+        &mut self,
+        entry: &Wanted,
+        alignment: u64,
+        guid: Uuid,
+    ) -> Result<TableEdit, Conflict> {
+        let is_free = |number: &u32| self.partitions.iter().all(|old| old.number != *number);
+        let number = match entry.number {
+            0 => (1..=self.entries).find(is_free),
+            given => u32::try_from(given).ok().filter(|number| *number <= self.entries),
+        };
+        let number = number.ok_or(Conflict::NoNumber(self.entries))?;
+        let start = self.sectors_of(entry.start_mib)?;
+        let start = start.unwrap_or_else(|| self.largest_gap().next_multiple_of(alignment));
+        let size = self.sectors_of(entry.size_mib)?.unwrap_or_else(|| self.room_at(start, number));
+        self.check_room(start, size, number)?;
+        let kind = uuid::parse(&entry.type_guid).filter(|kind| kind.0 != [0; 16]);
+        let new = Partition {
+            number,
+            start,
+            size,
+            name: entry.label.clone().unwrap_or_default(),
+            uuid: uuid::parse(&entry.guid).unwrap_or(guid),
+            kind: kind.or(uuid::parse(DEFAULT_TYPE)).unwrap_or(guid),
+            attributes: 0,
+        };
+        self.set(&new);
+        Ok(TableEdit::Create(new))
+    }
+
+    fn check_room(&self, start: u64, size: u64, own: u32) -> Result<(), Conflict> {
+        let room = if start < self.first_usable { 0 } else { self.room_at(start, own) };
+        if size.max(self.per_mib()) > room {
+            return Err(Conflict::NoRoom {
+                free_mib: room / self.per_mib(),
+                start_mib: start / self.per_mib(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the multiple of sectors at which a new partition begins: a MiB, or less if a present one does not
+    /// keep to that. Only GRUB's partition on the boot disk does not count.
+    fn alignment(&self) -> u64 {
+        /// From this number of sectors on, `sgdisk` assumes physical sectors of eight logical ones.
+        const LARGE_DISK: u64 = 585_937_500;
+        let own = self.partitions.iter().filter(|old| !self.is_system(old));
+        let starts = own.fold(self.per_mib(), |bits, old| bits | old.start);
+        (1 << starts.trailing_zeros()).max(if self.sectors >= LARGE_DISK { 8 } else { 1 })
+    }
+
+    /// Returns the start of the largest free space, or of the first among equal ones.
+    fn largest_gap(&self) -> u64 {
+        let starts = self.partitions.iter().map(Partition::end).chain([self.first_usable]);
+        let largest =
+            starts.max_by_key(|start| (self.room_at(*start, 0), std::cmp::Reverse(*start)));
+        largest.unwrap_or(self.first_usable)
     }
 
     /// Returns the number of free sectors from `start` on, without the partition `own`.
     fn room_at(&self, start: u64, own: u32) -> u64 {
-        let end = self.sectors.saturating_sub(ENTRIES_BYTES / self.sector_bytes + 1);
-        let behind =
-            self.partitions.iter().filter(|it| it.number != own && it.start + it.size > start);
-        behind.map(|it| it.start).chain([end]).min().unwrap_or(end).saturating_sub(start)
+        let behind = self.partitions.iter().filter(|old| old.number != own && old.end() > start);
+        behind.map(|old| old.start).fold(self.usable_end(), u64::min).saturating_sub(start)
+    }
+
+    pub(super) const fn per_mib(&self) -> u64 {
+        MIB / self.sector_bytes
     }
 
     /// Converts a start or a size. Zero leaves the choice to us.
-    fn sectors_of(&self, mib: Option<i64>) -> Result<Option<u64>, String> {
+    fn sectors_of(&self, mib: Option<i64>) -> Result<Option<u64>, Conflict> {
         let convert =
             |mib: i64| Some(u64::try_from(mib).ok()?.checked_mul(MIB)? / self.sector_bytes);
-        mib.filter(|mib| *mib != 0)
-            .map(|mib| convert(mib).ok_or(format!("no disk has {mib} MiB")))
-            .transpose()
+        mib.filter(|mib| *mib != 0).map(|mib| convert(mib).ok_or(Conflict::Size(mib))).transpose()
     }
 }
 
-fn name_of(it: &Wanted) -> String {
-    it.label.as_ref().map_or_else(|| it.number.to_string(), |label| format!("`{label}`"))
+fn sectors_of_entries(entries: u32, sector_bytes: u64) -> u64 {
+    (u64::from(entries) * ENTRY_BYTES as u64).div_ceil(sector_bytes)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde::Deserialize as _;
     use serde_json::{Value, json};
 
     use super::*;
@@ -224,21 +399,29 @@ mod tests {
             name: name.to_owned(),
             start: start * 256,
             size: size * 256,
-            ..Partition::default()
+            uuid: Uuid([1; 16]),
+            kind: Uuid([2; 16]),
+            attributes: 0,
         };
-        let (is_boot_disk, partitions) =
-            (present.iter().any(|it| it.1 == ROOT), present.iter().map(partition).collect());
-        let mut table = Table { sector_bytes: 4096, sectors: 100 * 256, is_boot_disk, partitions };
+        let mut table = Table {
+            is_boot_disk: present.iter().any(|(_, name, ..)| *name == ROOT),
+            partitions: present.iter().map(partition).collect(),
+            ..Table::empty(4096, 100 * 256, Uuid([3; 16]))
+        };
         let wanted = Vec::<Wanted>::deserialize(wanted).unwrap();
-        let edits = match table.change(&wanted) {
+        let mut change = || table.change(&wanted, Order::AsListed, &|| Uuid([4; 16]));
+        let edits = match change() {
             Ok(edits) => edits,
-            Err(why) => return why,
+            Err(why) => return why.to_string(),
         };
-        assert_eq!(table.change(&wanted), Ok(Vec::new()), "a second run changes the table");
+        assert_eq!(change(), Ok(Vec::new()), "a second run changes the table");
         let shown = |edit: &TableEdit| match edit {
-            TableEdit::Delete(number) => format!("-{number}"),
-            TableEdit::Grow(it) => format!("~{} {}", it.number, it.size / 256),
-            TableEdit::Create(it) => format!("+{} {}+{}", it.number, it.start / 256, it.size / 256),
+            TableEdit::Delete(old) => format!("-{}", old.number),
+            TableEdit::Renumber { from, to } => format!("{from}>{to}"),
+            TableEdit::Grow(new) => format!("~{} {}", new.number, new.size / 256),
+            TableEdit::Create(new) => {
+                format!("+{} {}+{}", new.number, new.start / 256, new.size / 256)
+            }
         };
         edits.iter().map(shown).collect::<Vec<_>>().join(", ")
     }
@@ -255,6 +438,9 @@ mod tests {
             (json!({"number": 1, "shouldExist": false, "wipePartitionEntry": true}), "-1"),
             (json!({"number": 1, "label": "a", "sizeMiB": 10, "wipePartitionEntry": true}), ""),
             (json!({"label": "a"}), ""),
+            (json!({"number": 1, "wipePartitionEntry": true}), "~1 98"),
+            (json!({"number": 10, "label": "b", "sizeMiB": 5}), "+10 11+5"),
+            (json!({"number": 10, "label": "a"}), "1>10"),
             (
                 json!({"number": 1, "sizeMiB": 20}),
                 "partition 1: it has 10 MiB, and `wipePartitionEntry` is not set",
@@ -291,6 +477,11 @@ mod tests {
                 "~2 30, +3 41+58",
             ),
             (json!([{"label": "var", "startMiB": 50}]), "+3 50+49"),
+            (json!([{"number": 9, "sizeMiB": 30, "resize": true}]), "~2 30"),
+            (
+                json!([{"number": 11, "label": "b", "sizeMiB": 1}, {"number": 10, "label": "a"}]),
+                "+11 21+1, +10 22+77",
+            ),
             (
                 json!([{"label": "ROOT", "sizeMiB": 5}]),
                 "partition `ROOT`: it has 10 MiB, and it is `ROOT` of the system",

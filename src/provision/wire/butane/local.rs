@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::wire::ignition::fit::{elements, push, remove, visit};
+use crate::wire::ignition::fit::{elements, inline_bytes, push, remove, visit};
 use crate::wire::ignition::{self, Report, Version, data_url};
 use base::go_path;
 
@@ -100,7 +100,7 @@ impl Sources<'_> {
         }
         let content = match local.as_str() {
             Some(file) => self.read(file, &format!("{path}.local"))?,
-            None => inline.as_str()?.into(),
+            None => inline_bytes(&inline)?,
         };
         self.fill(it, &content);
         Some(content)

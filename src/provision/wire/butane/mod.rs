@@ -14,6 +14,7 @@ use crate::wire::cloud_config::yaml::{self, Node};
 use crate::wire::ignition::config::{Config, Filesystem};
 use crate::wire::ignition::fit::{Dialect, elements, elements_mut, fit, is_empty, push, remove};
 use crate::wire::ignition::merge::merge;
+use crate::wire::ignition::report::Finding;
 use crate::wire::ignition::unit_file::escaped_path;
 use crate::wire::ignition::validate::validate;
 use crate::wire::ignition::{self, Reading, Report, Version, schema};
@@ -48,6 +49,25 @@ pub fn is_butane(text: &str) -> bool {
     text.lines().any(is_key) || yaml::parse(text).is_ok_and(|tree| tree.get("variant").is_some())
 }
 
+/// Returns `true` for Butane that was written for Fedora CoreOS.
+pub(crate) fn is_for_fedora(text: &str) -> bool {
+    parse(text)
+        .is_ok_and(|tree| tree.get("variant").and_then(Node::text).as_deref() == Some("fcos"))
+}
+
+/// Returns the line of a key or a dash that a no-break space follows, and that YAML therefore takes for text.
+fn key_with_no_break_space(text: &str) -> Option<usize> {
+    let is_spoilt = |line: &str| {
+        let Some((before, _)) = line.trim_start().split_once(NO_BREAK_SPACE) else { return false };
+        let key = before.trim_start_matches(['-', ' ']).strip_suffix(':');
+        before == "-"
+            || key.is_some_and(|key| {
+                key.chars().all(|letter| letter.is_ascii_lowercase() || letter == '_')
+            })
+    };
+    text.lines().position(is_spoilt).map(|at| at + 1)
+}
+
 /// Parses YAML. No-break spaces at the start of a line come from a web page, and are read as spaces.
 pub(crate) fn parse(text: &str) -> Result<Node, String> {
     let is_copied = text.lines().any(|line| line.starts_with(NO_BREAK_SPACE));
@@ -58,6 +78,28 @@ pub(crate) fn parse(text: &str) -> Result<Node, String> {
 
 /// Translates and validates a config.
 pub fn translate(text: &str, files: &dyn LocalFiles) -> Reading {
+    let mut reading = translate_document(text, files);
+    if let Some(line) = key_with_no_break_space(text).filter(|_| !reading.report.is_valid()) {
+        let hint = "a no-break space follows the key; replace it with a space";
+        reading.report.syntax((line, 1), hint.to_owned());
+    }
+    warn_of_second_document(text, &mut reading.report);
+    reading
+}
+
+pub(crate) fn warn_of_second_document(text: &str, report: &mut Report) {
+    if let Some(line) = yaml::second_document(text) {
+        let message = "a second YAML document begins here, and is ignored".to_owned();
+        report.findings.push(Finding {
+            is_error: false,
+            path: String::new(),
+            place: Some((line, 1)),
+            message,
+        });
+    }
+}
+
+fn translate_document(text: &str, files: &dyn LocalFiles) -> Reading {
     let ((variant, version), mut tree) =
         match parse(text).and_then(|tree| Ok((variant_of(&tree)?, tree))) {
             Ok(parsed) => parsed,
@@ -87,7 +129,9 @@ pub(crate) fn read(text: &str, files: &dyn LocalFiles) -> Reading {
     let version =
         reading.config["ignition"]["version"].as_str().and_then(|it| Version::parse(it).ok());
     ignition::drop_special_modes(&mut reading.config, version.unwrap_or(Version::NEWEST));
-    reading.report.failure.take_if(|_| reading.report.findings.iter().any(|it| it.is_error));
+    reading.report.failure.take_if(|_| {
+        reading.report.findings.iter().any(|it| it.is_error) && !reading.config.is_null()
+    });
     reading
 }
 
@@ -199,14 +243,17 @@ fn mount_unit(Filesystem { device, format, path, mount_options, .. }: &Filesyste
     } else {
         format!("Options={}\n", mount_options.join(","))
     };
+    // With the original's `RequiredBy`, `nofail` has no effect.
+    let may_fail = mount_options.iter().flat_map(|list| list.split(',')).any(|it| it == "nofail");
+    let by = if may_fail { "WantedBy" } else { "RequiredBy" };
     let (name, text) = if format == "swap" {
-        let text = format!("[Swap]\nWhat={device}\n{options}\n[Install]\nRequiredBy=swap.target");
+        let text = format!("[Swap]\nWhat={device}\n{options}\n[Install]\n{by}=swap.target");
         (format!("{}.swap", escaped_path(device)), text)
     } else {
         let check = format!("systemd-fsck@{}.service", escaped_path(device));
         let text = format!(
             "[Unit]\nRequires={check}\nAfter={check}\n\n[Mount]\nWhere={path}\nWhat={device}\nType={format}\n{options}\n\
-             [Install]\nRequiredBy=local-fs.target"
+             [Install]\n{by}=local-fs.target"
         );
         (format!("{}.mount", escaped_path(path)), text)
     };

@@ -4,6 +4,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::wire::cloud_config::config::NO_BREAK_SPACE;
+
 /// Declares maps whose keys are all optional.
 macro_rules! maps {
     ($($(#[$attribute:meta])* $name:ident { $($(#[$rename:meta])* $field:ident: $kind:ty,)* })*) => {$(
@@ -53,6 +55,9 @@ maps! {
         groups: Vec<String>,
         home_dir: String,
         name: String,
+        /// `true` if `groups` are added to those that the user has.
+        #[serde(skip)]
+        keeps_groups: bool,
         no_create_home: bool,
         no_log_init: bool,
         no_user_group: bool,
@@ -112,10 +117,24 @@ maps! {
         uuid: String,
         wipe_filesystem: bool,
     }
-    Luks { clevis: Clevis, device: String, key_file: Resource, label: String, name: String, }
-    Clevis { tang: Vec<Tang>, }
+    Luks {
+        cex: Cex,
+        clevis: Clevis,
+        device: String,
+        discard: bool,
+        key_file: Resource,
+        label: String,
+        name: String,
+        open_options: Vec<String>,
+        options: Vec<String>,
+        uuid: String,
+        wipe_volume: bool,
+    }
+    Cex { enabled: bool, }
+    Clevis { custom: Custom, tang: Vec<Tang>, threshold: i64, tpm2: bool, }
+    Custom { pin: String, }
     Tang { thumbprint: String, url: String, }
-    Raid { devices: Vec<String>, level: String, name: String, spares: i64, }
+    Raid { devices: Vec<String>, level: String, name: String, options: Vec<String>, spares: i64, }
 
     Systemd { units: Vec<Unit>, }
     Unit {
@@ -139,6 +158,27 @@ impl Config {
     pub(crate) fn of(fitted: &Value) -> Self {
         typed(fitted)
     }
+}
+
+impl User {
+    /// Returns the ssh keys. A no-break space in one comes from a web page, and is read as a space.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = String> {
+        self.ssh_authorized_keys.iter().map(|key| key.replace(NO_BREAK_SPACE, " "))
+    }
+}
+
+impl Filesystem {
+    /// Returns the label by which the device is named.
+    pub(crate) fn device_label(&self) -> Option<&str> {
+        label_in(&self.device)
+    }
+}
+
+/// Returns the label of a file system or a partition in the name of a device.
+pub(crate) fn label_in(device: &str) -> Option<&str> {
+    ["/dev/disk/by-label/", "/dev/disk/by-partlabel/"]
+        .iter()
+        .find_map(|directory| device.strip_prefix(directory))
 }
 
 impl Storage {

@@ -2,14 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::ser::{Serialize, Serializer};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::Version;
 use super::report::{Finding, Report, snake_case};
 use super::schema::{Field, Kind};
 use crate::wire::cloud_config::scalar::{Scalar, resolve};
 use crate::wire::cloud_config::yaml::{self, Entry, Node};
+
+/// Key of the map that stands for an `inline` that is not text. Its value is base64.
+const BINARY: &str = "binary";
 
 /// Language of a config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +56,12 @@ impl Fitter<'_> {
             }
             (Kind::Text, yaml::Value::Binary(bytes), _) if str::from_utf8(bytes).is_ok() => {
                 node.text().map(Value::from)
+            }
+            // Only the content of a file may be other than UTF-8.
+            (Kind::Text, yaml::Value::Binary(bytes), _)
+                if path.rsplit('.').next() == Some("inline") =>
+            {
+                Some(json!({BINARY: STANDARD.encode(bytes)}))
             }
             (Kind::Flag, _, Scalar::Bool(flag)) => Some(flag.into()),
             (Kind::Number, _, Scalar::Integer(number)) => Some(number.into()),
@@ -149,6 +160,11 @@ fn found(node: &Node) -> &'static str {
         yaml::Value::List(_) => "a list",
         yaml::Value::Map(_) => "a map",
     }
+}
+
+/// Returns the content of a fitted `inline`.
+pub(crate) fn inline_bytes(inline: &Value) -> Option<Vec<u8>> {
+    inline.as_str().map(Vec::from).or_else(|| STANDARD.decode(inline[BINARY].as_str()?).ok())
 }
 
 /// Returns the elements of the list at a JSON pointer. A missing list has none.

@@ -7,7 +7,14 @@ use crate::wire::cloud_config::yaml::{DEPTH_MAX, Entry, NODES_MAX, Node, Value};
 
 pub(super) fn parse(text: &str, report: &mut Report) -> Option<Node> {
     if let Err(error) = serde_json::from_str::<IgnoredAny>(text) {
-        report.syntax((error.line(), error.column()), format!("invalid JSON: {}", cause(&error)));
+        // The parser names what it expected, and not the slip.
+        let cause = match serde_json::from_str::<serde_json::Value>(text) {
+            Err(error) if cause(&error) == "trailing comma" => {
+                "a comma before a closing bracket".to_owned()
+            }
+            Ok(_) | Err(_) => cause(&error),
+        };
+        report.syntax((error.line(), error.column()), format!("invalid JSON: {cause}"));
         return None;
     }
     let mut cursor = Cursor { rest: text, line: 1, column: 1, nodes: 0 };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
+use super::config::label_in;
 use super::data_url;
 use super::fit::Dialect::Json;
 use super::fit::{elements, elements_mut, push, remove};
@@ -234,8 +235,12 @@ fn filesystems(config: &mut Value, report: &mut Report) -> BTreeMap<String, Stri
                         mount[new] = value.clone();
                     }
                 }
-                let folder =
-                    folders.entry(name.to_owned()).or_insert(format!("/tmp/{name}-ign{}", at + 1));
+                let folder = match mount["device"].as_str().and_then(label_in) {
+                    Some("ROOT") => "/".to_owned(),
+                    Some("OEM") => "/oem".to_owned(),
+                    Some(_) | None => format!("/tmp/{name}-ign{}", at + 1),
+                };
+                let folder = folders.entry(name.to_owned()).or_insert(folder);
                 if !name.is_empty() && mount["format"] != "swap" {
                     mount["path"] = folder.as_str().into();
                 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::config::{Config, Ignition, Resource, Unit};
 use super::report::Report;
 use super::{Version, data_url, merge, schema, unit_file, validate_storage};
+use crate::wire::cloud_config::config::NO_BREAK_SPACE;
 
 /// Folder of the units of a config.
 pub(crate) const UNITS: &str = "/etc/systemd/system";
@@ -33,6 +34,14 @@ pub(crate) fn validate(fitted: &Value, version: Version, report: &mut Report) {
     ignition(&config.ignition, version, report);
     validate_storage::storage(&config.storage, version, report);
     units(&config.systemd.units, report);
+    for (path, user) in each(".passwd.users", &config.passwd.users) {
+        let list = format!("{path}.sshAuthorizedKeys");
+        for (path, _) in
+            each(&list, &user.ssh_authorized_keys).filter(|(_, key)| key.contains(NO_BREAK_SPACE))
+        {
+            report.warning(&path, "the key has a no-break space");
+        }
+    }
     merge::report_duplicates(fitted, schema::CONFIG, "", report);
 }
 

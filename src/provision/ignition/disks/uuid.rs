@@ -1,0 +1,27 @@
+//! UUIDs in the spellings of configs and of Debian's tools.
+
+use base::hex::{from_hex, hex};
+use base::image::Uuid;
+use base::random::secret;
+
+/// Returns the digits of a UUID in lowercase. `mdadm` separates them by colons.
+pub(super) fn digits(uuid: &str) -> String {
+    uuid.replace(['-', ':'], "").to_ascii_lowercase()
+}
+
+pub(super) fn parse(text: &str) -> Option<Uuid> {
+    from_hex(&digits(text)).map(Uuid)
+}
+
+pub(super) fn text(uuid: Uuid) -> String {
+    let bytes = uuid.0;
+    [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| hex(&bytes[part])).join("-")
+}
+
+/// Returns a UUID of version 4 (RFC 9562).
+pub(super) fn random() -> Uuid {
+    let mut bytes: [u8; 16] = secret();
+    bytes[6] = bytes[6] & 0x0f | 0x40;
+    bytes[8] = bytes[8] & 0x3f | 0x80;
+    Uuid(bytes)
+}
