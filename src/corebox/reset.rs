@@ -18,6 +18,9 @@ const REQUEST: &str = "/.corebox-reset";
 /// Folder that only a machine of the image has.
 const MACHINE: &str = "/run/corebox";
 
+/// Folder with the keys of encrypted data disks.
+const VOLUME_KEYS: &str = "/etc/luks";
+
 pub(super) fn command() -> Command {
     let keep = Arg::new("keep")
         .long("keep")
@@ -56,6 +59,7 @@ fn act(kept: &[PathBuf], cancel: bool) -> Result<&'static str, String> {
     }
     let text = request(kept)?;
     all_exist(kept)?;
+    spares_keys(Path::new(VOLUME_KEYS), kept)?;
     durable_file::replace(Path::new(REQUEST), text.as_bytes(), Attributes::mode(0o600))
         .map_err(|error| chain(&error))?;
     Ok("the next boot deletes everything else; `corebox reset --cancel` prevents it")
@@ -67,6 +71,18 @@ fn all_exist(kept: &[PathBuf]) -> Result<(), String> {
         let found = path.symlink_metadata().map(drop);
         found.map_err(|error| format!("cannot keep `{}`: {error}", path.display()))
     })
+}
+
+/// Refuses to delete the keys of other disks, which would be lost with them.
+fn spares_keys(folder: &Path, kept: &[PathBuf]) -> Result<(), String> {
+    let mut keys = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|key| key.path());
+    match keys.find(|key| !kept.iter().any(|path| key.starts_with(path))) {
+        None => Ok(()),
+        Some(key) => Err(format!(
+            "`{}` is the key of an encrypted volume; add `--keep {VOLUME_KEYS}`, or delete it first",
+            key.display()
+        )),
+    }
 }
 
 /// Returns the content of the request.
@@ -99,6 +115,16 @@ mod tests {
         all_exist(&["/".into()]).unwrap();
         let refused = all_exist(&["/".into(), "/no/such".into()]).unwrap_err();
         assert!(refused.starts_with("cannot keep `/no/such`: "), "{refused}");
+    }
+
+    #[test]
+    fn keys_of_volumes_must_be_kept() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+        assert!(
+            spares_keys(folder, &["/etc/ssh".into()]).unwrap_err().contains("--keep /etc/luks")
+        );
+        spares_keys(folder, &[folder.to_owned()]).unwrap();
+        spares_keys(&folder.join("absent"), &[]).unwrap();
     }
 
     #[test]
