@@ -1,6 +1,5 @@
 //! Tree of the unpacked Debian packages and the extension with Docker, cached for later builds.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::apt::{self, AptError};
@@ -80,11 +79,8 @@ pub struct Tree {
     pub lock: Lock,
 }
 
-/// Returns the tree in `cache`, or creates a new one. A second build waits for the tree of the first.
+/// Returns the tree in `cache`, or creates a new one.
 pub fn get(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
-    files::folder(cache)?;
-    let locked = File::open(cache).and_then(|folder| folder.lock().map(|()| folder));
-    let _lock = locked.map_err(files::failed("lock", cache))?;
     match cached(cache, progress)? {
         Some(tree) => Ok(tree),
         None => fetch(cache, progress),

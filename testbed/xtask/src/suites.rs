@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
-use self::Turn::{Alone, Background, Beside, Foreground};
+use self::Turn::{Alone, Background, Beside, Foreground, Late};
 use crate::build::{self, Build};
 use crate::clients;
 use crate::dist::Dist;
@@ -33,6 +33,8 @@ enum Turn {
     Beside,
     /// Its results do not depend on time, so it uses the processors while the next suites wait.
     Background,
+    /// It waits for the suites before it, and then runs beside the next one.
+    Late,
     /// It needs all processors, so it waits for the suites before it.
     Alone,
 }
@@ -70,11 +72,11 @@ const SUITES: &[Suite] = &[
         turn: Foreground,
         run: |cases| quick("netns", cases),
     },
-    Suite { name: "dist", needs: &[Need::Image, Need::Dist], turn: Alone, run: dist },
+    Suite { name: "dist", needs: &[Need::Image, Need::Dist], turn: Late, run: dist },
     Suite {
         name: "kubernetes",
         needs: &[Need::Network, Need::Nodes, Need::Image, Need::Kubernetes],
-        turn: Alone,
+        turn: Foreground,
         run: kubernetes,
     },
     Suite { name: "vm", needs: MACHINES, turn: Alone, run: machines },
@@ -162,10 +164,10 @@ fn run_all(suites: &[&'static Suite], cases: &[&str]) -> Result<Vec<Row>, Failur
     std::thread::scope(|scope| {
         let mut running = Vec::new();
         for suite in suites {
-            if suite.turn == Alone {
+            if [Late, Alone].contains(&suite.turn) {
                 rows.extend(running.drain(..).map(finish));
             }
-            if [Background, Beside].contains(&suite.turn) {
+            if [Background, Late, Beside].contains(&suite.turn) {
                 say(&format!("── {}: in the background, its output follows later ──", suite.name));
                 running.push(scope.spawn(move || in_background(suite, cases)));
             } else {
@@ -328,7 +330,7 @@ fn machines(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn soak(cases: &[&str]) -> Result<(), Failure> {
-    let what = "--test cluster --test sim --test vm --filterset test(soak_)";
+    let what = "--test cluster --test netns --test sim --test vm --filterset test(soak_)";
     let list = Invocation::cargo(&format!("nextest list --profile ci --workspace {what}"));
     let selected = list.args(cases).text()?;
     if selected.contains("released_disk") {
@@ -336,6 +338,9 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     }
     if selected.contains("members_are_updated") {
         released::programs()?;
+    }
+    if selected.contains("soak_disks") {
+        packages::ensure(&[Need::Ignition, Need::Tpm])?;
     }
     if selected.contains("page_fits") {
         packages::ensure(&[Need::Browser])?;
