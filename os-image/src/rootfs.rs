@@ -21,6 +21,7 @@ const DEBIAN_PROGRAMS: &[&str] = &[
     "install",
     "mkdir",
     "modprobe",
+    "rm",
     "sh",
     "ssh-keygen",
     "systemctl",
