@@ -45,7 +45,7 @@ use tracing::{info, warn};
 use crate::cloudinit::preview::PreviewLine;
 use crate::wire::butane::{self, from_cloud_config::CLOUD_CONFIG};
 use crate::wire::cloud_config::content;
-use crate::wire::ignition::config::{Config, KernelArguments, Node};
+use crate::wire::ignition::config::{Config, Ignition, KernelArguments, Node};
 use crate::wire::ignition::{CONFIG_BYTES_MAX, Reading, data_url};
 use accounts::Accounts;
 use base::host::{Host, Program, ProgramOutput};
@@ -331,6 +331,7 @@ pub(crate) fn check(text: &str) -> Result<(), IgnitionError> {
     let config = Config::of(&config);
     warnings::log(&config);
     check_support(&config)?;
+    check_includes(&config.ignition)?;
     if let Some(text) = inline_cloud_config(&config) {
         services::cloud_config(&text, &config.systemd.units)
             .map_err(error::at("file", CLOUD_CONFIG))?;
@@ -350,6 +351,14 @@ pub(crate) fn inline_cloud_config(config: &Config) -> Option<String> {
     let contents = &config.storage.files.iter().find(|file| file.path == CLOUD_CONFIG)?.contents;
     let bytes = data_url::decode(contents.url()).ok()?;
     String::from_utf8(content::gunzip(&bytes, CONFIG_BYTES_MAX as u64).unwrap_or(bytes)).ok()
+}
+
+/// Refuses included configs and CA certificates that a boot could not fetch.
+fn check_includes(Ignition { config, security, .. }: &Ignition) -> Result<(), IgnitionError> {
+    let merged = config.merge.iter().filter(|_| config.replace.source.is_none());
+    let mut resources =
+        merged.chain([&config.replace]).chain(&security.tls.certificate_authorities);
+    resources.try_for_each(fetch::check_scheme).map_err(IgnitionError::Unsupported)
 }
 
 fn check_support(Config { storage, .. }: &Config) -> Result<(), IgnitionError> {

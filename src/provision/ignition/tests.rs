@@ -226,6 +226,22 @@ async fn bad_config_is_named_and_changes_nothing() {
     }
 }
 
+#[test]
+fn check_refuses_includes_that_a_boot_cannot_fetch() {
+    for place in [
+        "config: {replace: @}",
+        "config: {merge: [@]}",
+        "security: {tls: {certificate_authorities: [@]}}",
+    ] {
+        let check = |url: &str| {
+            let place = place.replace('@', &format!("{{source: '{url}'}}"));
+            super::check(&config(&format!("ignition: {{{place}}}")))
+        };
+        check("https://b/k").unwrap();
+        assert!(chain(&check("s3://b/k").unwrap_err()).contains("the scheme `s3`"), "{place}");
+    }
+}
+
 #[tokio::test]
 async fn links_do_not_lead_out_of_the_root() {
     let lab = Lab::new();
