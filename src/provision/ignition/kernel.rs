@@ -18,11 +18,17 @@ fn words(list: &[String]) -> impl Iterator<Item = &str> {
     list.iter().flat_map(|it| it.split_whitespace())
 }
 
+/// Returns the arguments that must go. Guides remove all `console=` arguments and add some back in one entry, to set their order.
+fn unwanted(wanted: &KernelArguments) -> impl Iterator<Item = &str> {
+    words(&wanted.should_not_exist)
+        .filter(|word| !words(&wanted.should_exist).any(|kept| kept == *word))
+}
+
 /// Returns `true` if the running kernel has other arguments than the config asks for.
 pub(super) fn differ(target: &Target, wanted: &KernelArguments) -> bool {
     let line = target.host.kernel_command_line().unwrap_or_default();
     let has = |word: &str| line.split_whitespace().any(|it| it == word);
-    !words(&wanted.should_exist).all(has) || words(&wanted.should_not_exist).any(has)
+    !words(&wanted.should_exist).all(has) || unwanted(wanted).any(has)
 }
 
 /// Tries the change on an empty folder.
@@ -42,7 +48,7 @@ pub(super) async fn check(
     let is_fixed = |word: &&str| {
         line.split_whitespace().any(|it| it == *word) && !own.iter().any(|it| it == word)
     };
-    if let Some(word) = words(&wanted.should_not_exist).find(is_fixed) {
+    if let Some(word) = unwanted(wanted).find(is_fixed) {
         return refuse(format!(
             "the kernel argument `{word}` belongs to the image, and cannot be removed"
         ));
@@ -100,4 +106,18 @@ async fn run(target: &Target, esp: &Path, flags: &[String]) -> Result<Vec<String
         .split_whitespace()
         .map(str::to_owned)
         .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn argument_that_is_added_back_may_stay() {
+        let wanted = KernelArguments {
+            should_exist: vec!["console=tty0 console=ttyS0".to_owned()],
+            should_not_exist: ["console=hvc0", "console=tty0"].map(str::to_owned).into(),
+        };
+        assert_eq!(unwanted(&wanted).collect::<Vec<_>>(), ["console=hvc0"]);
+    }
 }
