@@ -1,7 +1,7 @@
 //! File operations of the build: overlay of `rootfs/` on a tree, and copies into a sparse disk.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read as _};
+use std::io::Read as _;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _, symlink};
 use std::path::Path;
 
@@ -44,13 +44,7 @@ fn folder_of(path: &Path) -> Result<(), FileError> {
 
 /// Removes a file or a folder with its content. A missing one is accepted.
 pub fn remove(path: &Path) -> Result<(), FileError> {
-    let removed = match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(absent) if absent.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(other) => Err(other),
-    };
-    removed.map_err(failed("remove", path))
+    base::file_tree::remove(path).map_err(failed("remove", path))
 }
 
 /// Returns the names in a folder, sorted.

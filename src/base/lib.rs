@@ -20,6 +20,7 @@ pub mod durable_file;
 pub mod env_file;
 pub mod exit;
 pub mod file_error;
+pub mod file_tree;
 pub mod glob;
 pub mod go_duration;
 pub mod go_path;

@@ -360,7 +360,7 @@ mod tests {
         let saved = issued(&certificates, "ann");
         std::fs::copy(path("ann.pem"), path("ann.pem.bak")).unwrap();
         let last = issued(&certificates, "ann");
-        std::fs::remove_dir_all(path(ISSUED)).unwrap();
+        base::file_tree::remove(&path(ISSUED)).unwrap();
         let new = issued(&certificates, "ann");
         assert_eq!(certificates.revoke("ann").unwrap().incomplete, Some(path(ISSUED)));
         assert_eq!(certificates.revoked().unwrap(), [saved, last, new].into());

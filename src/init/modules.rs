@@ -107,7 +107,7 @@ impl<'a> Modules<'a> {
 
 /// Removes the files to free their memory. Loaded modules stay in the kernel.
 pub(crate) fn delete_files() {
-    fs::remove_dir_all(FOLDER).ok();
+    base::file_tree::remove(FOLDER.as_ref()).ok();
 }
 
 impl Driver {

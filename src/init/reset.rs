@@ -38,7 +38,7 @@ fn empty(folder: &Path, kept: &[PathBuf]) -> io::Result<()> {
         } else if kept.iter().any(|kept| kept.starts_with(&path)) {
             empty(&path, kept)?;
         } else {
-            fs::remove_dir_all(&path)?;
+            base::file_tree::remove(&path)?;
         }
     }
     Ok(())

@@ -80,14 +80,7 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> Result<()> {
 
 /// Removes a file or a tree, if it exists.
 pub(crate) fn remove(path: &Path) -> Result<()> {
-    let removed = match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) | Err(_) => fs::remove_file(path),
-    };
-    match removed {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => Ok(removed.map_err(failed("remove", path))?),
-    }
+    Ok(base::file_tree::remove(path).map_err(failed("remove", path))?)
 }
 
 /// Opens a path as a process would whose root is `root`.
@@ -117,6 +110,14 @@ pub(crate) enum Access {
 
 /// Locks a file or a folder until the result is dropped or this process ends.
 pub(crate) fn lock(path: &Path, access: Access, limit: Duration) -> Result<File> {
+    let busy = || {
+        failure!("another rkt has used `{}` for more than {} s", path.display(), limit.as_secs())
+    };
+    try_lock(path, access, limit)?.ok_or_else(busy)
+}
+
+/// Like [`lock`], but returns `None` after the time limit.
+pub(crate) fn try_lock(path: &Path, access: Access, limit: Duration) -> Result<Option<File>> {
     let file = File::open(path).map_err(failed("open", path))?;
     let (start, mut pause) = (Instant::now(), 1_000_000);
     loop {
@@ -125,12 +126,9 @@ pub(crate) fn lock(path: &Path, access: Access, limit: Duration) -> Result<File>
             Access::Exclusive => file.try_lock(),
         };
         match locked {
-            Ok(()) => return Ok(file),
+            Ok(()) => return Ok(Some(file)),
             Err(TryLockError::Error(error)) => return Err(failed("lock", path)(error).into()),
-            Err(TryLockError::WouldBlock) if start.elapsed() >= limit => {
-                let (path, limit) = (path.display(), limit.as_secs());
-                return Err(failure!("another rkt has used `{path}` for more than {limit} s"));
-            }
+            Err(TryLockError::WouldBlock) if start.elapsed() >= limit => return Ok(None),
             Err(TryLockError::WouldBlock) => {
                 let _interrupted =
                     rustix::thread::nanosleep(&Timespec { tv_sec: 0, tv_nsec: pause });

@@ -249,10 +249,10 @@ fn entries(folder: &Path) -> Result<BTreeMap<String, PathBuf>, FileError> {
 
 /// Removes a file or a folder, if it exists.
 fn remove(path: &Path) -> Result<(), FileError> {
-    let Ok(found) = path.symlink_metadata() else { return Ok(()) };
-    info!(path = %path.display(), "removed");
-    let removed = if found.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    removed.map_err(failed("remove", path))
+    if path.symlink_metadata().is_ok() {
+        info!(path = %path.display(), "removed");
+    }
+    base::file_tree::remove(path).map_err(failed("remove", path))
 }
 
 /// Creates or replaces a link in one step.

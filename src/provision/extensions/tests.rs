@@ -31,7 +31,7 @@ impl Machine {
     }
 
     fn boot(&self) {
-        fs::remove_dir_all(self.root.at("/run")).ok();
+        base::file_tree::remove(&self.root.at("/run")).ok();
         self.write("/run/corebox/docker", "built in");
         Store(self.root.clone()).link().unwrap();
         assert_eq!(merge(&self.root).unwrap().code, Some(0));

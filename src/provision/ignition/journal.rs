@@ -18,6 +18,7 @@ use super::tree::{Content, Edit, Folders, Rights, Tree, locate};
 use base::clock::{Clock as _, SystemClock};
 use base::durable_file::{Attributes, replace};
 use base::file_error::{FileError, failed};
+use base::file_tree::remove;
 
 /// File that says that a config has been applied.
 pub(crate) const RESULT: &str = "/etc/.ignition-result.json";
@@ -184,7 +185,7 @@ impl Journal {
             .and_then(|()| File::open(&staging.state)?.sync_all());
         removed.map_err(failed("remove", &staging.journal()))?;
         if done.is_ok() && self.result.is_some() {
-            fs::remove_dir_all(&staging.state).ok();
+            remove(&staging.state).ok();
         }
         done
     }
@@ -263,17 +264,6 @@ fn put_in_place(new: &Path, path: &Path) -> io::Result<()> {
     }
     // If both names are one file, the kernel leaves both.
     fs::rename(new, path).and_then(|()| remove(new))
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
-            Ok(())
-        }
-        Err(error) => Err(error),
-    }
 }
 
 fn adjust(path: &Path, rights: Rights) -> io::Result<()> {

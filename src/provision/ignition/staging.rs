@@ -48,7 +48,7 @@ impl Staging {
     pub(super) fn within(root: &Path) -> Result<Self, FileError> {
         let staging = Self::of(root);
         for folder in &staging.folders {
-            fs::remove_dir_all(folder).ok();
+            base::file_tree::remove(folder).ok();
             DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)
@@ -88,9 +88,9 @@ impl Staging {
 
     /// Removes the contents, unless a journal needs them.
     pub(super) fn remove(&self) {
-        fs::remove_dir_all(for_secrets()).ok();
+        base::file_tree::remove(&for_secrets()).ok();
         if !self.journal().exists() {
-            self.folders.iter().for_each(|folder| drop(fs::remove_dir_all(folder)));
+            self.folders.iter().for_each(|folder| drop(base::file_tree::remove(folder)));
             fs::remove_dir(&self.state).ok();
         }
     }

@@ -9,7 +9,7 @@ async fn removed_unit_file_is_written_again() {
     let node = nodes(&cluster, 1).await.remove(0);
     node.start("web.service", PLAIN).await;
     cluster.wait("web", || node.running() == ["web.service"]).await;
-    std::fs::remove_dir_all(&node.config.units_directory).unwrap();
+    base::file_tree::remove(&node.config.units_directory).unwrap();
     cluster.wait("the file", || node.config.units_directory.join("web.service").exists()).await;
     assert_eq!(node.calls("stop"), [""; 0]);
 }

@@ -125,7 +125,7 @@ impl Agent {
             }
         }
         self.extensions.hold(NAME, false).ok();
-        fs::remove_dir_all(FOLDER).ok();
+        base::file_tree::remove(FOLDER.as_ref()).ok();
         fs::remove_file(restart::RECORD).ok();
     }
 }
