@@ -1,7 +1,7 @@
 //! HTTP clients and servers on the seam `net`.
 //!
 //! ```text
-//!  web: URLs with redirects ─▶ client: HTTP/1.1 ─▶ dial
+//!  download: retries ─▶ web: URLs with redirects ─▶ client: HTTP/1.1 ─▶ dial
 //!
 //!  Incoming ─▶ listen ─▶ protocol ─┬─▶ HTTP/1.1: one request at a time, with deadlines
 //!                                  └─▶ HTTP/2: authority ─▶ connection_task, one task for all requests
@@ -18,6 +18,7 @@ pub mod client;
 mod connection_task;
 mod deadlines;
 pub mod dial;
+pub mod download;
 pub mod guard;
 pub mod listen;
 pub mod protocol;

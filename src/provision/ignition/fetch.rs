@@ -7,21 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flate2::write::MultiGzDecoder;
-use http::header::{ACCEPT, CONTENT_LENGTH, HeaderName, LOCATION};
+use http::header::{ACCEPT, HeaderName, LOCATION};
 use ring::digest::{Context, SHA256, SHA512};
-use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tokio::time::{Instant, timeout};
+use tracing::info;
 
 use super::boot::ask_for_time;
 use super::error::{IgnitionError, at, refuse};
 use super::staging::Staging;
 use crate::wire::ignition::config::{Ignition, Resource};
 use crate::wire::ignition::{CONFIG_BYTES_MAX, data_url};
-use base::backoff::Backoff;
 use base::exit::chain;
 use base::file_error::failed;
 use base::hex::hex;
 use base::http::client::StreamingResponse;
+use base::http::download::{DownloadError, Retries, RetryPolicy, Transfer, Transient, download};
 use base::http::proxy::Proxies;
 use base::http::web::{WebClient, WebError, WebRequest, redacted, redirect};
 use base::net::Net;
@@ -34,8 +34,8 @@ const ACCEPTED: &str = "application/vnd.coreos.ignition+json;version=3.6.0, */*;
 
 /// Time limit for the headers, unless the config has one.
 const HEADERS_DEADLINE: Duration = Duration::from_secs(10);
-/// Time limit for each piece of a body.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// Timeout for progress of a body.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which a failed download is not tried again, unless the config has `httpTotal`.
 const PATIENCE: Duration = Duration::from_mins(5);
 /// Longest time limit that a config can set.
@@ -47,15 +47,23 @@ const LONGEST_WAIT: Duration = Duration::from_secs(5);
 const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Failed attempt.
+#[derive(Debug, thiserror::Error)]
 enum Failure {
-    Passing(String),
+    #[error(transparent)]
+    Server(#[from] DownloadError),
+    #[error("{0}")]
     Final(String),
+}
+
+impl Transient for Failure {
+    fn is_transient(&self) -> bool {
+        matches!(self, Self::Server(error) if error.is_transient())
+    }
 }
 
 impl From<WebError> for Failure {
     fn from(error: WebError) -> Self {
-        let is_passing = matches!(error, WebError::NoAnswer { .. });
-        if is_passing { Self::Passing(chain(&error)) } else { Self::Final(chain(&error)) }
+        Self::Server(error.into())
     }
 }
 
@@ -118,7 +126,8 @@ impl<'a> Fetcher<'a> {
             let place = format!("ignition.security.tls.certificateAuthorities.{number}");
             bundle.extend(self.bytes(resource).await.map_err(at("authority", &place))?);
             bundle.push(b'\n');
-            let authorities = Authorities::SystemAnd(self.staging.put(Path::new("/"), &bundle)?);
+            let authorities =
+                Authorities::SystemAnd(self.staging.put(Path::new("/"), &bundle)?);
             let tls =
                 ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
             if tls.check().is_err() {
@@ -143,109 +152,43 @@ impl<'a> Fetcher<'a> {
         bytes_max: u64,
     ) -> Result<PathBuf, IgnitionError> {
         check_scheme(resource).map_err(IgnitionError::Unsupported)?;
-        let (staged, began) = (self.staging.name_for(path), Instant::now());
+        let staged = self.staging.name_for(path);
         let total = seconds(self.settings.timeouts.http_total);
-        let (mut backoff, mut last) = (Backoff::new(FIRST_WAIT, LONGEST_WAIT), String::new());
-        let attempts = async {
-            loop {
-                match self.attempt(resource, &staged, bytes_max).await {
-                    Ok(()) => return Ok(()),
-                    Err(Failure::Passing(why)) if total.is_some() || began.elapsed() < PATIENCE => {
-                        if std::mem::replace(&mut last, why) != last {
-                            warn!(why = last, "download failed; retrying");
-                        }
-                        sleep(backoff.next_wait()).await;
-                    }
-                    Err(Failure::Passing(why) | Failure::Final(why)) => return refuse(why),
+        let mut retries = Retries::new(RetryPolicy {
+            attempts_max: u32::MAX,
+            patience: if total.is_some() { Duration::MAX } else { PATIENCE },
+            first_wait: FIRST_WAIT,
+            longest_wait: LONGEST_WAIT,
+        });
+        let fetch = async {
+            let mut content = Content::create(self, resource, &staged, bytes_max)?;
+            match &*resource.scheme() {
+                "" => content.finish(),
+                "data" => {
+                    let bytes = data_url::decode(resource.url());
+                    content.write(&bytes.map_err(|why| Failure::Final(why.to_owned()))?)?;
+                    content.finish()
                 }
+                _ => download(&mut content, &mut retries, STALL_TIMEOUT).await,
             }
         };
-        match timeout(total.unwrap_or(DEADLINE_MAX), attempts).await {
-            Ok(fetched) => fetched.map(|()| staged),
-            Err(_) if last.is_empty() => {
+        let fetched = timeout(total.unwrap_or(DEADLINE_MAX), Box::pin(fetch)).await;
+        match (fetched, retries.last_cause()) {
+            (Ok(Ok(())), _) => Ok(staged),
+            (Ok(Err(failure)), _) => refuse(chain(&failure)),
+            (Err(_), Some(cause)) => refuse(format!("`httpTotal` has passed: {cause}")),
+            (Err(_), None) => {
                 refuse(format!("`{}` takes longer than `httpTotal`", redacted(resource.url())))
             }
-            Err(_) => refuse(format!("`httpTotal` has passed: {last}")),
         }
     }
 
-    async fn attempt(
+    /// Returns the response after all redirects. The headers of the config do not follow them.
+    async fn open(
         &self,
         resource: &Resource,
-        staged: &Path,
-        bytes_max: u64,
-    ) -> Result<(), Failure> {
-        let file = File::create(staged)?;
-        let disk = rustix::fs::fstatvfs(&file).map_err(io::Error::from)?;
-        let free = disk.f_bavail * disk.f_frsize;
-        let room = bytes_max.min(free - RESERVE_BYTES.min(free / 2));
-        let expected = resource.verification.hash.as_deref().and_then(|hash| hash.split_once('-'));
-        let hash = expected.map(|(function, _)| {
-            Context::new(if function == "sha256" { &SHA256 } else { &SHA512 })
-        });
-        let mut sink = Sink { file, hash, bytes: 0, room };
-        if resource.compression == "gzip" {
-            let mut gunzip = MultiGzDecoder::new(&mut sink);
-            self.copy(resource, &mut gunzip, room).await?;
-            gunzip.try_finish()?;
-        } else {
-            self.copy(resource, &mut sink, room).await?;
-        }
-        match sink.hash.map(|hash| hex(hash.finish().as_ref())).zip(expected) {
-            Some((found, (function, sum))) if !found.eq_ignore_ascii_case(sum) => {
-                Err(Failure::Final(format!(
-                    "the content has the hash {function}-{found}, which is not the one of the config"
-                )))
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
-
-    async fn copy(
-        &self,
-        resource: &Resource,
-        to: &mut impl Write,
-        room: u64,
-    ) -> Result<(), Failure> {
-        let url = resource.url();
-        match &*resource.scheme() {
-            "" => return Ok(()),
-            "data" => {
-                return Ok(to.write_all(
-                    &data_url::decode(url).map_err(|why| Failure::Final(why.to_owned()))?,
-                )?);
-            }
-            _ => {}
-        }
-        let mut response = self.open(resource).await?;
-        let length = response
-            .headers
-            .get(CONTENT_LENGTH)
-            .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
-        info!(url = redacted(url), bytes = length, "download started");
-        if length.is_some_and(|length| length > room) {
-            return Err(too_large(room).into());
-        }
-        let (silent, mut asked) = (
-            |_| Failure::Passing(format!("`{}` has fallen silent", redacted(url))),
-            Instant::now(),
-        );
-        while let Some(chunk) = timeout(SILENCE_MAX, response.chunk())
-            .await
-            .map_err(silent)?
-            .map_err(|it| WebError::of(url, it))?
-        {
-            to.write_all(&chunk)?;
-            if asked.elapsed() > SILENCE_MAX {
-                asked = Instant::now();
-                ask_for_time();
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns a response with the content. The headers of the config do not follow a redirect.
-    async fn open(&self, resource: &Resource) -> Result<StreamingResponse, Failure> {
+        range: Option<(HeaderName, String)>,
+    ) -> Result<StreamingResponse, Failure> {
         let mut request = WebRequest::get(resource.url().replace(' ', "%20"));
         for (name, value) in
             resource.http_headers.iter().filter_map(|it| Some((&it.name, it.value.clone()?)))
@@ -262,24 +205,18 @@ impl<'a> Fetcher<'a> {
             if request.headers.iter().all(|(name, _)| name != ACCEPT) {
                 request.headers.push((ACCEPT, ACCEPTED.to_owned()));
             }
+            request.headers.extend(range.clone());
             ask_for_time();
             let response = self.web.open(&request, deadline).await?;
             let location = response.headers.get(LOCATION).and_then(|it| it.to_str().ok());
-            let refusal = format!(
-                "`{}` answers with status {}",
-                redacted(&request.url),
-                response.status.as_u16()
-            );
             match (response.status.as_u16(), location) {
-                (200 | 204, _) => return Ok(response),
                 (301..=303 | 307 | 308, Some(location)) => {
                     redirects += 1;
                     request = WebRequest::get(
                         redirect(&request.url, location, redirects).map_err(WebError::from)?.url,
                     );
                 }
-                (429 | 500.., _) => return Err(Failure::Passing(refusal)),
-                _ => return Err(Failure::Final(refusal)),
+                _ => return Ok(response),
             }
         }
     }
@@ -296,6 +233,126 @@ fn too_large(room: u64) -> io::Error {
         "the content is larger than the {} MiB that there is room for",
         room >> 20
     ))
+}
+
+/// Content of a resource on its way into a staged file.
+struct Content<'a> {
+    fetcher: &'a Fetcher<'a>,
+    resource: &'a Resource,
+    staged: &'a Path,
+    bytes_max: u64,
+    writer: Writer,
+    /// Number of bytes before they are unpacked.
+    received: u64,
+    /// Last request to systemd for more time.
+    asked: Instant,
+}
+
+enum Writer {
+    Plain(Box<Sink>),
+    Gunzip(Box<MultiGzDecoder<Sink>>),
+}
+
+impl<'a> Content<'a> {
+    fn create(
+        fetcher: &'a Fetcher<'a>,
+        resource: &'a Resource,
+        staged: &'a Path,
+        bytes_max: u64,
+    ) -> io::Result<Self> {
+        // A new inode, because the decoder of an earlier attempt still writes when it is dropped.
+        base::file_tree::remove(staged)?;
+        let file = File::create(staged)?;
+        let disk = rustix::fs::fstatvfs(&file)?;
+        let free = disk.f_bavail * disk.f_frsize;
+        let room = bytes_max.min(free - RESERVE_BYTES.min(free / 2));
+        let hash = expected_hash(resource).map(|(function, _)| {
+            Context::new(if function == "sha256" { &SHA256 } else { &SHA512 })
+        });
+        let sink = Sink { file, hash, bytes: 0, room };
+        let writer = match &*resource.compression {
+            "gzip" => Writer::Gunzip(Box::new(MultiGzDecoder::new(sink))),
+            _ => Writer::Plain(Box::new(sink)),
+        };
+        Ok(Self {
+            fetcher,
+            resource,
+            staged,
+            bytes_max,
+            writer,
+            received: 0,
+            asked: Instant::now(),
+        })
+    }
+
+    fn sink(&self) -> &Sink {
+        match &self.writer {
+            Writer::Plain(sink) => sink,
+            Writer::Gunzip(decoder) => decoder.get_ref(),
+        }
+    }
+}
+
+impl Transfer for Content<'_> {
+    type Error = Failure;
+
+    fn url(&self) -> &str {
+        self.resource.url()
+    }
+
+    async fn request(
+        &self,
+        range: Option<(HeaderName, String)>,
+    ) -> Result<StreamingResponse, Failure> {
+        self.fetcher.open(self.resource, range).await
+    }
+
+    fn resumes_at(&self) -> u64 {
+        if self.sink().hash.is_some() { self.received } else { 0 }
+    }
+
+    fn restart(&mut self, bytes: Option<u64>) -> Result<(), Failure> {
+        info!(url = redacted(self.url()), bytes, "download started");
+        if self.received > 0 {
+            // The space of the old file counts as free.
+            self.sink().file.set_len(0)?;
+            *self = Self::create(self.fetcher, self.resource, self.staged, self.bytes_max)?;
+        }
+        let room = self.sink().room;
+        if bytes.is_some_and(|bytes| bytes > room) { Err(too_large(room).into()) } else { Ok(()) }
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        if self.asked.elapsed() > STALL_TIMEOUT {
+            self.asked = Instant::now();
+            ask_for_time();
+        }
+        self.received += bytes.len() as u64;
+        Ok(match &mut self.writer {
+            Writer::Plain(sink) => sink.write_all(bytes),
+            Writer::Gunzip(decoder) => decoder.write_all(bytes),
+        }?)
+    }
+
+    fn finish(&mut self) -> Result<(), Failure> {
+        if let Writer::Gunzip(decoder) = &mut self.writer {
+            decoder.try_finish()?;
+        }
+        let found = self.sink().hash.clone().map(|hash| hex(hash.finish().as_ref()));
+        match found.zip(expected_hash(self.resource)) {
+            Some((found, (function, sum))) if !found.eq_ignore_ascii_case(sum) => {
+                Err(Failure::Final(format!(
+                    "the content has the hash {function}-{found}, which is not the one of the config"
+                )))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Returns the hash function and the sum of the config.
+fn expected_hash(resource: &Resource) -> Option<(&str, &str)> {
+    resource.verification.hash.as_deref()?.split_once('-')
 }
 
 /// File that counts and hashes its bytes.
@@ -318,5 +375,42 @@ impl Write for Sink {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize as _;
+    use serde_json::json;
+
+    use super::*;
+    use base::http::scripted::{Reply, ScriptedServer, origin};
+    use base::net::MemoryNet;
+    use base::sha256::Sha256;
+    use base::tasks::Tasks;
+
+    #[tokio::test(start_paused = true)]
+    async fn download_resumes_only_if_a_hash_is_verified() {
+        let verified = json!({"hash": format!("sha256-{}", hex(&Sha256::digest("abcd")))});
+        for (verification, rest, has_range) in [
+            (&verified, Reply::status(206, "", "cd"), true),
+            (&verified, Reply::ok("abcd"), true),
+            (&json!({}), Reply::ok("abcd"), false),
+        ] {
+            let (net, tasks, root) =
+                (MemoryNet::default(), Tasks::default(), tempfile::tempdir().unwrap());
+            let cut = Reply::RawLast("HTTP/1.1 200 X\r\nContent-Length: 4\r\n\r\nab".to_owned());
+            let server = ScriptedServer::start(&net, &origin(), &tasks, vec![cut, rest]).await;
+            let staging = Staging::within(root.path()).unwrap();
+            let mut fetcher = Fetcher::new(Arc::new(net), &staging);
+            fetcher.web = fetcher.web.with_proxies(Proxies::default());
+            let resource =
+                json!({"source": "http://10.0.0.1:2379/a", "verification": verification});
+            assert_eq!(
+                fetcher.bytes(&Resource::deserialize(resource).unwrap()).await.unwrap(),
+                b"abcd"
+            );
+            assert_eq!(server.requests()[1].contains("range: bytes=2-"), has_range);
+        }
     }
 }

@@ -12,15 +12,15 @@ use bytes::Bytes;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, CONTENT_RANGE, RANGE};
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::engine::source::{Source, TransferError};
-use base::backoff::Backoff;
 use base::exit::chain;
-use base::http::client::StreamingResponse;
-use base::http::web::{WebClient, WebError, WebRequest, redacted};
+use base::http::download::{
+    Body, DownloadError, Retries, RetryPolicy, Transient, is_transient_status,
+};
+use base::http::web::{WebClient, WebRequest, redacted};
 
 /// Time limit for a connection and the response headers, as in CoreOS.
 const HEADERS_DEADLINE: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ pub struct WebSource {
 /// Response that is being read.
 #[derive(Debug)]
 struct OpenResponse {
-    response: StreamingResponse,
+    body: Body,
     /// Offset of the next byte.
     at: u64,
     /// Data that arrived.
@@ -77,28 +77,23 @@ struct OpenResponse {
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
-    Web(#[from] WebError),
+    Server(#[from] DownloadError),
     #[error("the server answered with status {0}")]
     Status(StatusCode),
     #[error("the server cannot send a part of a file")]
     NoRanges,
     #[error("the file has another size than the update server announced")]
     Size,
-    #[error("no data for {} s", STALL_DEADLINE.as_secs())]
-    Stalled,
     #[error("the response ended too early")]
     Ended,
 }
 
-impl Failure {
-    /// Returns `true` if the same URL may work later.
+impl Transient for Failure {
     fn is_transient(&self) -> bool {
         match self {
-            Self::Web(error) => matches!(error, WebError::NoAnswer { .. }),
-            Self::Status(status) => {
-                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
-            }
-            Self::Stalled | Self::Ended => true,
+            Self::Server(error) => error.is_transient(),
+            Self::Status(status) => is_transient_status(status.as_u16()),
+            Self::Ended => true,
             Self::NoRanges | Self::Size => false,
         }
     }
@@ -112,27 +107,29 @@ impl WebSource {
     }
 
     async fn fetch(&mut self, at: u64, bytes: usize) -> Result<Vec<u8>, TransferError> {
-        let failures_max = match self.download.failures_per_url_max {
+        let attempts_max = match self.download.failures_per_url_max {
             0 => FAILURES_PER_URL_MAX,
             max => max,
         };
         let mut data = Vec::with_capacity(bytes);
-        let mut failures = 0;
-        let mut pauses = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let policy = RetryPolicy {
+            attempts_max,
+            patience: Duration::MAX,
+            first_wait: FIRST_PAUSE,
+            longest_wait: LONGEST_PAUSE,
+        };
+        let mut retries = Retries::new(policy);
         loop {
-            let before = data.len();
             let Err(failure) = self.read_part(at, bytes, &mut data).await else { return Ok(data) };
-            failures = if data.len() > before { 1 } else { failures + 1 };
+            retries.note_progress(data.len() as u64);
+            let Err(failure) = retries.wait_after(failure).await else { continue };
             let url = redacted(&self.download.urls[0]);
-            warn!(url, failures, why = chain(&failure), "the download was interrupted");
-            if failure.is_transient() && failures < failures_max {
-                sleep(pauses.next_wait()).await;
-            } else if self.download.urls.len() > 1 {
-                self.download.urls.remove(0);
-                failures = 0;
-            } else {
+            if self.download.urls.len() == 1 {
                 return Err(TransferError::Server { url, source: io::Error::other(failure) });
             }
+            warn!(url, why = chain(&failure), "download failed; trying the next URL");
+            self.download.urls.remove(0);
+            retries = Retries::new(policy);
         }
     }
 
@@ -151,7 +148,7 @@ impl WebSource {
         };
         while data.len() < bytes {
             if open.chunk.is_empty() {
-                open.chunk = self.chunk(&mut open.response).await?.ok_or(Failure::Ended)?;
+                open.chunk = self.chunk(&mut open.body).await?.ok_or(Failure::Ended)?;
             }
             let taken = open.chunk.split_to(open.chunk.len().min(bytes - data.len()));
             open.at += taken.len() as u64;
@@ -160,17 +157,15 @@ impl WebSource {
         if self.in_order {
             self.open = Some(open);
         } else if open.is_part
-            && (!open.chunk.is_empty() || self.chunk(&mut open.response).await?.is_some())
+            && (!open.chunk.is_empty() || self.chunk(&mut open.body).await?.is_some())
         {
             return Err(Failure::Size);
         }
         Ok(())
     }
 
-    async fn chunk(&mut self, response: &mut StreamingResponse) -> Result<Option<Bytes>, Failure> {
-        let chunk = timeout(STALL_DEADLINE, response.chunk()).await;
-        let chunk = chunk.map_err(|_| Failure::Stalled)?;
-        let chunk = chunk.map_err(|error| WebError::of(&self.download.urls[0], error))?;
+    async fn chunk(&mut self, body: &mut Body) -> Result<Option<Bytes>, Failure> {
+        let chunk = body.chunk().await?;
         self.read_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
         Ok(chunk)
     }
@@ -180,7 +175,8 @@ impl WebSource {
         let mut request =
             login(WebRequest::get(&self.download.urls[0]), self.download.login.as_ref());
         request.headers.push((RANGE, range));
-        let response = self.web.follow(&request, HEADERS_DEADLINE).await?;
+        let response =
+            self.web.follow(&request, HEADERS_DEADLINE).await.map_err(DownloadError::Web)?;
         let is_part = match response.status {
             StatusCode::PARTIAL_CONTENT => {
                 let part = format!("bytes {from}-{}/{}", to - 1, self.download.size_bytes);
@@ -194,7 +190,8 @@ impl WebSource {
             StatusCode::RANGE_NOT_SATISFIABLE => return Err(Failure::Size),
             status => return Err(Failure::Status(status)),
         };
-        Ok(OpenResponse { response, at: from, chunk: Bytes::new(), is_part })
+        let body = Body::new(response, &request.url, STALL_DEADLINE);
+        Ok(OpenResponse { body, at: from, chunk: Bytes::new(), is_part })
     }
 }
 

@@ -1,6 +1,6 @@
 //! HTTP client for the URLs of people: `http://` and `https://`, with a user if needed.
 //!
-//! **Not here:** retries after a failure, because each caller has its own rules.
+//! **Not here:** retries after a failure, which are in `download`.
 
 mod redirect;
 
@@ -205,6 +205,8 @@ impl WebClient {
             http_request.body = body.clone();
         }
         let response = client.open(&parsed.origin, http_request).await;
+        let status = response.as_ref().ok().map(|response| response.status.as_u16());
+        tracing::debug!(method = %request.method, url = redacted(url), status, "request sent");
         response.map_err(|error| WebError::of(url, error))
     }
 

@@ -7,11 +7,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use http::Method;
-use tokio::time::{sleep, timeout};
-use tracing::{info, warn};
+use tokio::time::timeout;
+use tracing::info;
 
-use base::backoff::Backoff;
-use base::exit::chain;
+use base::http::download::{RetryPolicy, Transient, is_transient_status, retry};
 pub use base::http::web::redacted;
 use base::http::web::{RefusedRedirect, redirect};
 
@@ -20,11 +19,13 @@ pub mod client;
 /// Time limit for one request, as in CoreOS's coreos-cloudinit, for which clouds were built.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Most tries for one file. With the waits between, they take a little over a minute.
-pub const TRIES_MAX: usize = 15;
-
-const FIRST_WAIT: Duration = Duration::from_millis(50);
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// Attempts for one file. With the waits between, they take a little over a minute.
+const RETRIES: RetryPolicy = RetryPolicy {
+    attempts_max: 15,
+    patience: Duration::MAX,
+    first_wait: Duration::from_millis(50),
+    longest_wait: Duration::from_secs(5),
+};
 
 /// Future that [`Fetch::send`] returns.
 pub type Call<'a> = Pin<Box<dyn Future<Output = Result<FetchResponse, FetchError>> + Send + 'a>>;
@@ -80,9 +81,8 @@ pub enum FetchError {
     },
 }
 
-impl FetchError {
-    /// Returns `true` if a retry may help.
-    pub const fn is_transient(&self) -> bool {
+impl Transient for FetchError {
+    fn is_transient(&self) -> bool {
         matches!(self, Self::NoAnswer { .. })
     }
 }
@@ -127,7 +127,9 @@ pub async fn download(
     let mut redirects = 0;
     loop {
         let url = &request.url;
-        let location = match send_with_retries(fetch, &request).await? {
+        let attempt =
+            || async { interpret(url, timeout(REQUEST_DEADLINE, fetch.send(&request)).await) };
+        let location = match Box::pin(retry(RETRIES, attempt)).await? {
             Verdict::Found(body) => return Ok(Some(body)),
             Verdict::NotFound => return Ok(None),
             Verdict::Redirect(location) => location,
@@ -150,26 +152,6 @@ enum Verdict {
     Redirect(String),
 }
 
-async fn send_with_retries(
-    fetch: &dyn Fetch,
-    request: &FetchRequest,
-) -> Result<Verdict, FetchError> {
-    let url = &request.url;
-    let mut backoff = Backoff::new(FIRST_WAIT, LONGEST_WAIT);
-    let mut tries = 1;
-    loop {
-        match interpret(url, timeout(REQUEST_DEADLINE, fetch.send(request)).await) {
-            Err(error) if error.is_transient() && tries < TRIES_MAX => {
-                let why = chain(&error);
-                warn!(url = redacted(url), tries, why, "request failed; retrying");
-            }
-            settled => return settled,
-        }
-        tries += 1;
-        sleep(backoff.next_wait()).await;
-    }
-}
-
 fn interpret(
     url: &str,
     asked: Result<Result<FetchResponse, FetchError>, tokio::time::error::Elapsed>,
@@ -180,7 +162,7 @@ fn interpret(
         (200..=299, _) => Ok(Verdict::Found(reply.body)),
         (301 | 302 | 303 | 307 | 308, Some(location)) => Ok(Verdict::Redirect(location)),
         // Azure answers 410 while it updates its service.
-        (status @ (408 | 410 | 429 | 500..=599), _) => {
+        (status, _) if status == 410 || is_transient_status(status) => {
             Err(no_answer(io::Error::other(format!("it has status {status}"))))
         }
         (404, _) => Ok(Verdict::NotFound),
@@ -314,7 +296,7 @@ mod tests {
         let (got, asked, took) = got(&[None]).await;
         let error = got.unwrap_err();
         assert_eq!(error.to_string(), format!("no answer from `{URL}`"));
-        assert_eq!(asked, TRIES_MAX);
+        assert_eq!(asked, 15);
         // 50 ms doubling seven times, then 5 s seven times.
         assert_eq!(took.as_millis(), 50 + 100 + 200 + 400 + 800 + 1600 + 3200 + 7 * 5000);
     }

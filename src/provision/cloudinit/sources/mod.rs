@@ -28,6 +28,7 @@ use crate::wire::network::{self, Network, NetworkError, NetworkKind};
 use base::backoff::Backoff;
 use base::durable_file::WriteError;
 use base::exit::chain;
+use base::http::download::Transient as _;
 use base::limits::CLOUD_CONFIG_BYTES_MAX;
 
 mod azure;
