@@ -7,6 +7,8 @@ use serde::Deserialize;
 use crate::error::{Result, failure};
 use crate::files;
 use crate::image::reference::{HUB, host_of};
+use base::cli::output::Output;
+use base::net::tls::{Authorities, ClientTls, ClientTlsOptions, KeyPair};
 
 /// Check that `--insecure-options` turns off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,12 +106,36 @@ impl Config {
         Ok(files::read_json::<Daemon>(&path)?.map(|daemon| daemon.mirrors).unwrap_or_default())
     }
 
-    /// Returns the file with the authority of a registry.
-    pub(crate) fn authority(&self, host: &str) -> Option<PathBuf> {
-        let folders = self.folders.iter().rev().chain([&self.docker]);
-        folders
-            .map(|folder| folder.join("certs.d").join(host).join("ca.crt"))
-            .find(|file| file.exists())
+    /// Reads `certs.d/HOST`: each `*.crt` is a CA, and the first `NAME.cert` with `NAME.key` is the client's certificate.
+    pub(crate) fn tls(&self, host: &str, output: &mut Output) -> Result<ClientTlsOptions> {
+        let options = |authorities, identity| ClientTlsOptions {
+            authorities,
+            identity,
+            ..ClientTlsOptions::default()
+        };
+        let mut is_usable = |options| {
+            let checked = ClientTls::new(options).check();
+            checked.inspect_err(|error| output.complain(format_args!("warning: {error}"))).is_ok()
+        };
+        let (mut trusted, mut identity) = (Vec::new(), None);
+        for folder in self.folders.iter().rev().chain([&self.docker]) {
+            for path in files::list(&folder.join("certs.d").join(host))? {
+                let kind = path.extension().unwrap_or_default();
+                if kind == "crt" && is_usable(options(Authorities::File(path.clone()), None)) {
+                    trusted.push(path);
+                } else if kind == "cert" && identity.is_none() {
+                    let pair = KeyPair { key: path.with_extension("key"), certificate: path };
+                    identity = is_usable(options(Authorities::Anybody, Some(pair.clone())))
+                        .then_some(pair);
+                }
+            }
+        }
+        let authorities = match trusted.len() {
+            _ if self.allows(Insecure::Tls) => Authorities::Anybody,
+            0 => Authorities::System,
+            _ => Authorities::SystemAnd(trusted),
+        };
+        Ok(options(authorities, identity))
     }
 
     fn setting<T>(
@@ -191,6 +217,29 @@ mod tests {
         let (_dir, config) = config(&[("local/auth.d/a.json", &auth("a.example", "271828"))]);
         let message = config.credentials("a.example").err().unwrap().to_string();
         assert!(message.contains("a.json") && !message.contains("271828"), "{message}");
+    }
+
+    #[test]
+    fn certs_directory_is_read_as_docker_reads_it() {
+        let read = |name| {
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testbed/golden/openssl");
+            std::fs::read_to_string(path.join(name)).unwrap()
+        };
+        let (certificate, key) = (read("server.pem"), read("p256.key"));
+        let (dir, config) = config(&[
+            ("local/certs.d/a/company.crt", &certificate),
+            ("docker/certs.d/a/ca.crt", &certificate),
+            ("docker/certs.d/a/junk.crt", ""),
+            ("docker/certs.d/a/alone.cert", &certificate),
+            ("docker/certs.d/a/client.cert", &certificate),
+            ("docker/certs.d/a/client.key", &key),
+        ]);
+        let (mut output, kept) = Output::kept();
+        let (tls, at) = (config.tls("a", &mut output).unwrap(), |name| dir.path().join(name));
+        let files = ["local/certs.d/a/company.crt", "docker/certs.d/a/ca.crt"].map(at);
+        assert_eq!(tls.authorities, Authorities::SystemAnd(files.into()));
+        assert_eq!(tls.identity.unwrap().key, at("docker/certs.d/a/client.key"));
+        assert!(kept.err().contains("junk.crt") && kept.err().contains("alone.key"));
     }
 
     #[test]

@@ -6,15 +6,17 @@ use std::fmt;
 use base::durable_file::WriteError;
 use base::exit::{chain, with_hint};
 use base::file_error::FileError;
+use base::http::download::{DownloadError, Transient};
 use base::http::web::WebError;
 
 pub(crate) type Result<T, E = Failure> = std::result::Result<T, E>;
 
-/// Failed command. No caller tells failures apart, so this is text.
+/// Failed command. Callers ask only whether a retry may help, so this is text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     sentence: String,
     hint: Option<&'static str>,
+    is_transient: bool,
 }
 
 /// Makes a [`Failure`] from a format string.
@@ -26,6 +28,10 @@ pub(crate) use failure;
 impl Failure {
     pub(crate) fn with_hint(self, hint: &'static str) -> Self {
         Self { hint: Some(hint), ..self }
+    }
+
+    pub(crate) fn transient_if(self, is_transient: bool) -> Self {
+        Self { is_transient, ..self }
     }
 
     /// Puts the name of the larger task before the sentence.
@@ -40,10 +46,18 @@ impl fmt::Display for Failure {
     }
 }
 
+impl Error for Failure {}
+
+impl Transient for Failure {
+    fn is_transient(&self) -> bool {
+        self.is_transient
+    }
+}
+
 impl From<String> for Failure {
     fn from(sentence: String) -> Self {
         // Registries and images choose parts of it.
-        Self { sentence: sentence.replace(char::is_control, " "), hint: None }
+        Self { sentence: sentence.replace(char::is_control, " "), hint: None, is_transient: false }
     }
 }
 
@@ -61,7 +75,13 @@ impl From<WriteError> for Failure {
 
 impl From<WebError> for Failure {
     fn from(error: WebError) -> Self {
-        chain(&error).into()
+        DownloadError::from(error).into()
+    }
+}
+
+impl From<DownloadError> for Failure {
+    fn from(error: DownloadError) -> Self {
+        Self::from(chain(&error)).transient_if(error.is_transient())
     }
 }
 

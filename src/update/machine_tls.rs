@@ -28,8 +28,10 @@ pub(crate) fn client(
     };
     let identity = identity
         .map(|(certificate, key)| KeyPair { certificate: certificate.into(), key: key.into() });
-    let authorities =
-        given.authorities.or_else(|| own("ca.pem")).map(|path| Authorities::SystemAnd(path.into()));
+    let authorities = given
+        .authorities
+        .or_else(|| own("ca.pem"))
+        .map(|path| Authorities::SystemAnd(vec![path.into()]));
     if identity.is_none() && authorities.is_none() {
         return Ok(web.clone());
     }

@@ -127,7 +127,7 @@ impl<'a> Fetcher<'a> {
             bundle.extend(self.bytes(resource).await.map_err(at("authority", &place))?);
             bundle.push(b'\n');
             let authorities =
-                Authorities::SystemAnd(self.staging.put(Path::new("/"), &bundle)?);
+                Authorities::SystemAnd(vec![self.staging.put(Path::new("/"), &bundle)?]);
             let tls =
                 ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
             if tls.check().is_err() {

@@ -8,12 +8,14 @@
 //! **Not here:** the root of an app, which `pod` mounts from the layers.
 
 pub(crate) mod archive;
+mod challenge;
 mod cosign;
+mod headers;
 pub(crate) mod oci;
 pub(crate) mod pull;
 pub(crate) mod reference;
 mod registry;
-mod room;
+pub(crate) mod room;
 pub(crate) mod store;
 #[cfg(test)]
 mod tests;

@@ -172,6 +172,9 @@ pub(crate) struct Settings {
     pub(crate) labels: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     pub(crate) stop_signal: String,
+    /// `true` if a layer has systemd. Only the store knows that.
+    #[serde(skip)]
+    pub(crate) has_systemd: bool,
 }
 
 impl Settings {

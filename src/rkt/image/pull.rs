@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{Instant, interval_at, sleep, timeout};
+use http::HeaderName;
+use tokio::time::{Instant, interval_at};
 
 use super::cosign;
 use super::oci::{self, Descriptor, Digest, Manifest, Settings};
 use super::reference::{Reference, host_of};
-use super::registry::{Registry, STALL};
+use super::registry::{RETRIES, Registry, STALL};
 use super::room::Room;
 use super::store::{Image, Store};
 use super::trust::Keys;
@@ -21,18 +22,17 @@ use crate::error::{Cannot as _, Failure, Result, failure};
 use crate::files;
 use base::cli::output::Output;
 use base::file_error::failed;
+use base::http::client::StreamingResponse;
+use base::http::download::{Retries, Transfer, Transient as _, download};
 use base::http::proxy::Proxies;
-use base::http::web::{WebClient, WebError};
+use base::http::web::WebClient;
 use base::net::Net;
-use base::net::tls::{Authorities, ClientTls, ClientTlsOptions};
+use base::net::tls::ClientTls;
 use base::sha256::Sha256;
 use base::tasks::blocking;
 
 /// Layers that are fetched or unpacked at once.
 const PARALLEL: usize = 4;
-/// Attempts in a row that may bring no byte of a layer, and the time between them.
-const ATTEMPTS: u32 = 3;
-const PAUSE: Duration = Duration::from_secs(1);
 /// Indexes may point to indexes.
 const DEPTH_MAX: usize = 4;
 /// Time between two reports of progress on a terminal, and their number for each line in a log.
@@ -47,13 +47,6 @@ pub(crate) struct Puller<'a> {
     pub(crate) proxies: Proxies,
 }
 
-/// End of an attempt to download.
-enum Break {
-    /// The next attempt may go on from here.
-    Passing(Failure),
-    Final(Failure),
-}
-
 impl Puller<'_> {
     pub(crate) async fn pull(
         &self,
@@ -65,7 +58,9 @@ impl Puller<'_> {
             keys.is_empty() && name.digest.is_none() && !self.config.allows(Insecure::Image);
         for mirror in self.config.mirrors(&name.host)? {
             let server = if mirror.contains("://") { mirror } else { format!("https://{mirror}") };
-            let registry = self.registry(server.trim_end_matches('/'), name)?;
+            let mut registry = self.registry(server.trim_end_matches('/'), name, output)?;
+            // After a timeout the next server has the better chance.
+            registry.retries.patience = STALL;
             let pulled = if needs_tls && !server.starts_with("https:") {
                 Err(failure!("`--trust-keys-from-https` trusts no server without TLS"))
             } else {
@@ -78,28 +73,24 @@ impl Puller<'_> {
                 }
             }
         }
-        let mut registry = self.registry(&format!("https://{}", name.host), name)?;
+        let mut registry = self.registry(&format!("https://{}", name.host), name, output)?;
         if self.config.allows(Insecure::Http) && !registry.answers().await {
-            let plain = self.registry(&format!("http://{}", name.host), name)?;
+            let plain = self.registry(&format!("http://{}", name.host), name, output)?;
             registry = if plain.answers().await { plain } else { registry };
         }
         let pulled = self.pull_from(&registry, name, keys, output).await;
         pulled.map_err(|failure| failure.within(format_args!("cannot fetch `{name}`")))
     }
 
-    fn registry(&self, server: &str, name: &Reference) -> Result<Registry> {
+    fn registry(&self, server: &str, name: &Reference, output: &mut Output) -> Result<Registry> {
         let host = host_of(server);
-        let authorities = match self.config.authority(&host) {
-            _ if self.config.allows(Insecure::Tls) => Authorities::Anybody,
-            Some(file) => Authorities::SystemAnd(file),
-            None => Authorities::System,
-        };
-        let tls = ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
+        let tls = ClientTls::new(self.config.tls(&host, output)?);
         let web = WebClient::new(self.net.clone(), super::USER_AGENT);
         Ok(Registry {
             web: web.with_proxies(self.proxies.clone()).with_tls(tls),
             server: server.to_owned(),
             repository: name.repository.clone(),
+            retries: RETRIES,
             credentials: self.config.credentials(&host)?,
             authorization: RefCell::default(),
             challenge: OnceCell::new(),
@@ -185,26 +176,26 @@ impl Puller<'_> {
         let Some(claim) = blocking(move || store.claim(digest)).await? else { return Ok(()) };
         let path = claim.blob();
         let file = OpenOptions::new().read(true).append(true).create(true).open(&path);
-        let mut part = Part {
-            file: file.map_err(failed("open", &path))?,
-            hash: Sha256::default(),
-            bytes: 0,
-            done,
-        };
+        let file = file.map_err(failed("open", &path))?;
+        let (room, hash) = (Room::new(&file)?, Sha256::default());
+        let mut part = Part { registry, layer, file, room, hash, bytes: 0, done };
         part.bytes = io::copy(&mut part.file, &mut part.hash).map_err(failed("read", &path))?;
         done.set(done.get() + part.bytes);
         let mut is_resumed = part.bytes > 0;
         loop {
-            if let Err(why) = part.fill(registry, layer).await {
-                return Err(match why {
-                    Break::Passing(failure) => failure,
-                    Break::Final(failure) => files::remove(&path).err().unwrap_or(failure),
-                });
+            if part.bytes < layer.size
+                && let Err(failure) = download(&mut part, &mut Retries::new(RETRIES), STALL).await
+            {
+                // Otherwise the next pull resumes it.
+                if !failure.is_transient() {
+                    files::remove(&path)?;
+                }
+                return Err(failure);
             }
             let checked = digest.expect(Digest(part.hash.clone().finalize()));
             // A loss of power may have damaged the earlier part.
             if checked.is_err() && std::mem::take(&mut is_resumed) {
-                part.empty()?;
+                part.restart(None)?;
                 continue;
             }
             return blocking(move || claim.finish(checked)).await;
@@ -214,73 +205,56 @@ impl Puller<'_> {
 
 /// Download of a layer.
 struct Part<'a> {
+    registry: &'a Registry,
+    layer: &'a Descriptor,
     file: std::fs::File,
+    room: Room,
     hash: Sha256,
     bytes: u64,
     /// Bytes of all layers.
     done: &'a Cell<u64>,
 }
 
-impl Part<'_> {
-    fn empty(&mut self) -> Result<()> {
+impl Transfer for Part<'_> {
+    type Error = Failure;
+
+    fn url(&self) -> &str {
+        &self.registry.server
+    }
+
+    async fn request(&self, range: Option<(HeaderName, String)>) -> Result<StreamingResponse> {
+        self.room.expect(self.layer.size - self.bytes)?;
+        self.registry.blob(self.layer.digest, range).await
+    }
+
+    fn resumes_at(&self) -> u64 {
+        self.bytes
+    }
+
+    fn restart(&mut self, _: Option<u64>) -> Result<()> {
         self.done.set(self.done.get() - self.bytes);
         (self.hash, self.bytes) = (Sha256::default(), 0);
         self.file.set_len(0).and_then(|()| self.file.rewind()).cannot("empty its file")
     }
 
-    async fn fill(&mut self, registry: &Registry, layer: &Descriptor) -> Result<(), Break> {
-        let (mut attempts, mut most) = (0, self.bytes);
-        while self.bytes < layer.size {
-            match self.attempt(registry, layer).await {
-                Ok(()) => {}
-                Err(Break::Passing(failure)) => {
-                    attempts = if self.bytes > most { 1 } else { attempts + 1 };
-                    most = most.max(self.bytes);
-                    if attempts == ATTEMPTS {
-                        return Err(Break::Passing(failure));
-                    }
-                    sleep(PAUSE).await;
-                }
-                Err(end) => return Err(end),
-            }
+    fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        let length = bytes.len() as u64;
+        if self.bytes + length > self.layer.size {
+            return Err(failure!("it has more than its {} bytes", self.layer.size));
         }
+        self.room.take(length)?;
+        self.file.write_all(bytes).cannot("write it")?;
+        self.hash.update(bytes);
+        self.bytes += length;
+        self.done.set(self.done.get() + length);
         Ok(())
     }
 
-    async fn attempt(&mut self, registry: &Registry, layer: &Descriptor) -> Result<(), Break> {
-        let mut room = Room::new(&self.file).map_err(Break::Final)?;
-        room.expect(layer.size - self.bytes).map_err(Break::Final)?;
-        let mut response = registry.blob(layer.digest, self.bytes).await.map_err(Break::Passing)?;
-        match response.status.as_u16() {
-            206 if self.bytes > 0 => {}
-            200 => self.empty().map_err(Break::Final)?,
-            401 | 408 | 429 | 500.. => {
-                return Err(Break::Passing(registry.refusal(response).await));
-            }
-            _ => return Err(Break::Final(registry.refusal(response).await)),
+    fn finish(&mut self) -> Result<()> {
+        let (bytes, size) = (self.bytes, self.layer.size);
+        if bytes < size {
+            return Err(failure!("it ends after {bytes} of {size} bytes").transient_if(true));
         }
-        loop {
-            let chunk = timeout(STALL, response.chunk()).await;
-            let chunk = chunk.map_err(|_| Break::Passing(registry.stalled()))?;
-            let chunk = chunk
-                .map_err(|error| Break::Passing(WebError::of(&registry.server, error).into()))?;
-            let length = chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
-            let Some(chunk) = chunk.filter(|_| self.bytes + length <= layer.size) else {
-                return match (length, self.bytes == layer.size) {
-                    (0, true) => Ok(()),
-                    (0, false) => Err(Break::Passing(failure!(
-                        "it ends after {} of {} bytes",
-                        self.bytes,
-                        layer.size
-                    ))),
-                    _ => Err(Break::Final(failure!("it has more than its {} bytes", layer.size))),
-                };
-            };
-            room.take(length).map_err(Break::Final)?;
-            self.file.write_all(&chunk).cannot("write it").map_err(Break::Final)?;
-            self.hash.update(&chunk);
-            self.bytes += length;
-            self.done.set(self.done.get() + length);
-        }
+        Ok(())
     }
 }

@@ -5,19 +5,29 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::header::{ACCEPT, AUTHORIZATION, HeaderName, RANGE, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, AUTHORIZATION, HeaderName, WWW_AUTHENTICATE};
 use serde_json::Value;
 use tokio::time::timeout;
 
+use super::challenge::{self, Challenge};
 use super::oci::{self, Digest};
 use crate::config::Credentials;
 use crate::error::{Failure, Result, failure};
 use crate::files::DOCUMENT_BYTES_MAX;
 use base::http::client::StreamingResponse;
+use base::http::download::{RetryPolicy, is_transient_status, retry};
 use base::http::web::{WebClient, WebError, WebRequest, redacted};
 
 /// Time limit for an answer to begin, and for each further part of it.
 pub(super) const STALL: Duration = Duration::from_secs(30);
+
+/// Attempts for each document and layer.
+pub(super) const RETRIES: RetryPolicy = RetryPolicy {
+    attempts_max: 3,
+    patience: Duration::MAX,
+    first_wait: Duration::from_secs(1),
+    longest_wait: Duration::from_secs(2),
+};
 
 /// Repository in a registry.
 pub(super) struct Registry {
@@ -25,11 +35,13 @@ pub(super) struct Registry {
     /// Scheme and host.
     pub(super) server: String,
     pub(super) repository: String,
+    /// Attempts for documents.
+    pub(super) retries: RetryPolicy,
     pub(super) credentials: Option<Credentials>,
     /// Value of the header, once the registry has asked for one.
     pub(super) authorization: RefCell<Option<String>>,
     /// The challenge to a request for a manifest. Blobs come from other servers, whose challenges get no password.
-    pub(super) challenge: OnceCell<String>,
+    pub(super) challenge: OnceCell<Challenge>,
 }
 
 impl Registry {
@@ -40,6 +52,10 @@ impl Registry {
 
     /// Returns the document at a path below the repository; `None` if there is none.
     pub(super) async fn document(&self, path: &str) -> Result<Option<Vec<u8>>> {
+        retry(self.retries, || self.document_once(path)).await
+    }
+
+    async fn document_once(&self, path: &str) -> Result<Option<Vec<u8>>> {
         let mut response = self.get(path, (ACCEPT, oci::ACCEPTED.to_owned())).await?;
         match response.status.as_u16() {
             200 => Ok(Some(self.body(&mut response).await?)),
@@ -56,13 +72,20 @@ impl Registry {
         Ok(bytes)
     }
 
-    /// Asks for a blob from an offset on. The status is the caller's to judge.
-    pub(super) async fn blob(&self, digest: Digest, offset: u64) -> Result<StreamingResponse> {
-        let header = match offset {
-            0 => (ACCEPT, "*/*".to_owned()),
-            _ => (RANGE, format!("bytes={offset}-")),
-        };
-        self.get(&format!("blobs/{digest}"), header).await
+    /// Asks for a blob, or for a range of it.
+    pub(super) async fn blob(
+        &self,
+        digest: Digest,
+        range: Option<(HeaderName, String)>,
+    ) -> Result<StreamingResponse> {
+        let header = range.unwrap_or_else(|| (ACCEPT, "*/*".to_owned()));
+        let response = self.get(&format!("blobs/{digest}"), header).await?;
+        match response.status.as_u16() {
+            200 | 206 | 416 => Ok(response),
+            // The next attempt logs in again.
+            401 => Err(self.refusal(response).await.transient_if(true)),
+            _ => Err(self.refusal(response).await),
+        }
     }
 
     /// Returns the server for messages.
@@ -71,12 +94,13 @@ impl Registry {
     }
 
     /// Describes an answer with an error.
-    pub(super) async fn refusal(&self, mut response: StreamingResponse) -> Failure {
+    async fn refusal(&self, mut response: StreamingResponse) -> Failure {
         let body = self.body(&mut response).await.unwrap_or_default();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         let said = body["errors"][0]["message"].as_str().map(|text| format!(" ({text:.200})"));
         let (server, status, said) = (self.name(), response.status, said.unwrap_or_default());
-        let failure = failure!("{server} answers {status}{said}");
+        let failure = failure!("{server} answers {status}{said}")
+            .transient_if(is_transient_status(status.as_u16()));
         match status.as_u16() {
             401 | 403 if self.credentials.is_some() => failure
                 .with_hint("check the name of the image, and the password in /etc/rkt/auth.d"),
@@ -98,32 +122,32 @@ impl Registry {
             self.web.follow(&request, STALL).await.map_err(unanswered)
         };
         let response = send().await?;
-        let challenge =
-            response.headers.get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
         // A token also expires during a pull.
-        match challenge.filter(|_| response.status == 401) {
-            Some(challenge) => {
-                if path.starts_with("manifests/") {
-                    self.challenge.get_or_init(|| challenge.to_owned());
-                }
-                let Some(value) = self.log_in(challenge).await? else { return Ok(response) };
-                self.authorization.replace(Some(value));
-                Ok(send().await?)
-            }
-            None => Ok(response),
+        if response.status != 401 || !response.headers.contains_key(WWW_AUTHENTICATE) {
+            return Ok(response);
         }
+        let headers = response.headers.get_all(WWW_AUTHENTICATE).into_iter();
+        let mut offered =
+            headers.filter_map(|value| value.to_str().ok()).flat_map(challenge::parse);
+        let usable = offered.find(|offer| *offer != Challenge::Basic || self.credentials.is_some());
+        // Some servers take a password without offering that.
+        let challenge = usable.unwrap_or(Challenge::Basic);
+        if path.starts_with("manifests/") {
+            self.challenge.get_or_init(|| challenge.clone());
+        }
+        let Some(value) = self.log_in(&challenge).await? else { return Ok(response) };
+        self.authorization.replace(Some(value));
+        send().await
     }
 
     /// Returns the `Authorization` that answers a challenge.
-    async fn log_in(&self, challenge: &str) -> Result<Option<String>> {
+    async fn log_in(&self, challenge: &Challenge) -> Result<Option<String>> {
         let credentials = self.challenge.get().and(self.credentials.as_ref());
-        let challenge = self.challenge.get().map_or(challenge, String::as_str);
+        let challenge = self.challenge.get().unwrap_or(challenge);
         let basic = credentials.map(|Credentials { user, password }| {
             format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
         });
-        let is_bearer =
-            challenge.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer"));
-        let Some(realm) = parameter(challenge, "realm").filter(|_| is_bearer) else {
+        let Challenge::Bearer { realm, service } = challenge else {
             return Ok(basic);
         };
         if self.server.starts_with("https:") && !realm.starts_with("https:") {
@@ -134,7 +158,7 @@ impl Registry {
             ));
         }
         let mut query = form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(parameter(challenge, "service").map(|service| ("service", service)));
+        query.extend_pairs(service.as_ref().map(|service| ("service", service)));
         query.append_pair("scope", &format!("repository:{}:pull", self.repository));
         let joint = if realm.contains('?') { '&' } else { '?' };
         let mut request = WebRequest::get(format!("{realm}{joint}{}", query.finish()));
@@ -158,8 +182,9 @@ impl Registry {
         Ok(body.map_err(|error| WebError::of(&self.server, error))?.into())
     }
 
-    pub(super) fn stalled(&self) -> Failure {
-        failure!("{} has sent nothing for {} s", self.name(), STALL.as_secs())
+    fn stalled(&self) -> Failure {
+        failure!("{} has not finished its answer in {} s", self.name(), STALL.as_secs())
+            .transient_if(true)
     }
 }
 
@@ -167,23 +192,8 @@ fn unanswered(error: WebError) -> Failure {
     match &error {
         // TLS has failed.
         WebError::NoAnswer { source, .. } if source.kind() == std::io::ErrorKind::InvalidData => Failure::from(error)
+            .transient_if(false)
             .with_hint("a private authority goes into /etc/rkt/certs.d/HOST/ca.crt; a registry without TLS needs `rkt --insecure-options=http`"),
         WebError::NoAnswer { .. } | WebError::Address { .. } | WebError::Redirect(_) => error.into(),
-    }
-}
-
-/// Returns a parameter of a challenge (RFC 9110, 11.2).
-fn parameter<'a>(challenge: &'a str, name: &str) -> Option<&'a str> {
-    let mut rest = challenge.split_once(' ')?.1;
-    loop {
-        let (key, after) = rest.split_once('=')?;
-        let (value, after) = match after.trim_start().strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"')?,
-            None => after.split_once(',').unwrap_or((after, "")),
-        };
-        if key.trim_matches([' ', ',']).eq_ignore_ascii_case(name) {
-            return Some(value.trim());
-        }
-        rest = after;
     }
 }

@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW};
+use rustix::fs::{AtFlags, CWD, OFlags, RenameFlags, Timespec, Timestamps, UTIME_NOW};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::oci::{self, Digest, Manifest, Settings};
@@ -25,8 +27,15 @@ use base::hex::hex;
 
 /// Time limit for another rkt to fetch a layer, or to sweep.
 const PULL_TIME: Duration = Duration::from_hours(1);
+/// A pull waits for another one that gets this many bytes of the same layer in each interval.
+const PROGRESS_BYTES: u64 = 256 << 10;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Names of a packed and an unpacked layer, while it is added.
+const BLOB: &str = "blob";
+const TREE: &str = "tree";
 /// Time that a sweep waits for other users.
 const SWEEP_WAIT: Duration = Duration::from_mins(1);
+const SYSTEMD: [&str; 2] = ["/usr/lib/systemd/systemd", "/lib/systemd/systemd"];
 const ID_PREFIX: &str = "sha512-";
 /// Version of the records of images and pods.
 pub(crate) const FORMAT: u32 = 1;
@@ -157,7 +166,17 @@ impl Store {
     }
 
     pub(crate) fn settings(&self, image: &Image) -> Result<Settings> {
-        Settings::parse(&self.document(image.config)?)
+        let mut layers = image
+            .layers
+            .iter()
+            .filter_map(|layer| File::open(self.layer(*layer)).ok())
+            .map(OwnedFd::from);
+        let has_systemd = layers.any(|layer| {
+            SYSTEMD
+                .iter()
+                .any(|path| files::open_within(&layer, path.as_ref(), OFlags::PATH).is_ok())
+        });
+        Ok(Settings { has_systemd, ..Settings::parse(&self.document(image.config)?)? })
     }
 
     pub(crate) fn last_use(&self, image: &Image) -> Timestamp {
@@ -175,10 +194,19 @@ impl Store {
 
     /// Takes the right to add a layer. Returns `None` if the store has it, also if another rkt has just added it.
     pub(crate) fn claim(&self, digest: Digest) -> Result<Option<Claim>> {
-        let folder = self.scratch(&digest.hex());
-        files::make_folder(&folder, 0o700)?;
-        let lock = files::lock(&folder, Access::Exclusive, PULL_TIME)?;
-        Ok((!self.has_layer(digest)).then(|| Claim { store: self.clone(), digest, folder, lock }))
+        let (mut folder, mut slow_pulls) = (self.scratch(&digest.hex()), 0);
+        while !self.has_layer(digest) {
+            files::make_folder(&folder, 0o700)?;
+            if let Some(lock) = lock_unless_slow(&folder)? {
+                files::remove(&folder.join(TREE))?;
+                let claim = Claim { store: self.clone(), digest, folder, lock };
+                return Ok((!self.has_layer(digest)).then_some(claim));
+            }
+            tracing::debug!(layer = digest.short(), "another pull is slow; fetching beside it");
+            slow_pulls += 1;
+            folder.set_extension(slow_pulls.to_string());
+        }
+        Ok(None)
     }
 
     /// Adds an image whose layers are stored. It replaces an image of that name.
@@ -232,17 +260,31 @@ impl Store {
                 .filter(|path| !used.contains(&files::name_of(path)))
                 .collect())
         };
-        let empty =
-            || files::list(&dir.join("tmp"))?.iter().try_for_each(|path| files::remove(path));
-        empty()?;
+        // These come first, because a rename may need free space.
+        for path in [files::list(&dir.join("tmp"))?, unused("blobs")?].concat() {
+            files::remove(&path)?;
+        }
         // Half a layer must not stay under its name.
         for path in unused("layers")? {
-            fs::rename(&path, store.scratch(&files::name_of(&path)))
-                .map_err(failed("remove", &path))?;
+            let moved = store.scratch(&files::name_of(&path));
+            fs::rename(&path, &moved).map_err(failed("remove", &path))?;
+            files::remove(&moved)?;
         }
-        unused("blobs")?.iter().try_for_each(|path| files::remove(path))?;
-        empty()
+        Ok(())
     }
+}
+
+/// Locks the folder of a layer. Returns `None` if its holder neither downloads at a useful rate nor unpacks.
+fn lock_unless_slow(folder: &Path) -> Result<Option<File>> {
+    let bytes = || folder.join(BLOB).metadata().map_or(0, |blob| blob.len());
+    for _ in 0..PULL_TIME.as_secs() / PROGRESS_INTERVAL.as_secs() {
+        let before = bytes();
+        let lock = files::try_lock(folder, Access::Exclusive, PROGRESS_INTERVAL)?;
+        if lock.is_some() || bytes() < before + PROGRESS_BYTES && !folder.join(TREE).exists() {
+            return Ok(lock);
+        }
+    }
+    Ok(None)
 }
 
 fn read(path: &Path) -> Result<Option<Image>> {
@@ -265,20 +307,23 @@ pub(crate) struct Claim {
 impl Claim {
     /// Returns the file for the packed layer. It may have the beginning from an earlier attempt.
     pub(crate) fn blob(&self) -> PathBuf {
-        self.folder.join("blob")
+        self.folder.join(BLOB)
     }
 
     /// Unpacks the file into the store if its check has passed. Nothing stays behind after a failure.
     pub(crate) fn finish(self, checked: Result<()>) -> Result<()> {
-        let (blob, tree) = (self.blob(), self.folder.join("tree"));
+        let (blob, tree) = (self.blob(), self.folder.join(TREE));
         let added = checked.and_then(|()| {
-            files::remove(&tree)?;
             files::make_folder(&tree, 0o700)?;
             unpack(File::open(&blob).and_then(decompressed).cannot("read it")?, &tree)?;
             rustix::fs::syncfs(&self.lock).cannot("write it to the disk")?;
             fs::rename(&blob, self.store.blob(self.digest)).cannot("store it")?;
             let layer = self.store.layer(self.digest);
-            if layer.exists() { Ok(()) } else { fs::rename(&tree, layer).cannot("store it") }
+            // Another rkt may have been faster, and its pod may use that folder.
+            match rustix::fs::renameat_with(CWD, &tree, CWD, layer, RenameFlags::NOREPLACE) {
+                Err(Errno::EXIST) => Ok(()),
+                renamed => renamed.cannot("store it"),
+            }
         });
         added.and(files::remove(&blob)).and(files::remove(&tree))
     }

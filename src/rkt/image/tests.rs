@@ -152,7 +152,7 @@ async fn password_goes_to_the_login_and_to_no_server_of_blobs() {
 async fn stalled_download_ends_and_the_next_one_resumes_it() {
     let site = Site::new();
     let (pulled, _) = site.pull([image_and(vec![Reply::Raw(beginning(600)); 3])]).await;
-    assert!(pulled.unwrap_err().ends_with("http://10.0.0.1 has sent nothing for 30 s\n"));
+    assert!(pulled.unwrap_err().contains("`http://10.0.0.1` has stalled"));
     assert_eq!(Store::at(&site.config().dir).images().unwrap(), []);
     let (pulled, requests) =
         site.pull([image_and([Reply::status(206, "", &layer()[600..])])]).await;
@@ -189,6 +189,33 @@ async fn busy_registry_is_waited_for_but_not_for_ever() {
         ),
         "{failure}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn pull_survives_one_error_at_each_step() {
+    let offers =
+        "WWW-Authenticate: Negotiate\r\nWWW-Authenticate: Bearer realm=\"http://10.0.0.2/t\"\r\n";
+    for error in
+        [Reply::status(503, "", ""), Reply::status(408, "", ""), Reply::RawLast(beginning(0))]
+    {
+        let steps =
+            image_and([Reply::ok(&layer())]).into_iter().flat_map(|reply| [error.clone(), reply]);
+        let registry = vec![Reply::status(401, offers, ""); 2].into_iter().chain(steps).collect();
+        let login = vec![error, Reply::ok(r#"{"token":"t"}"#)];
+        Site::new().pull([registry, login]).await.0.unwrap();
+    }
+}
+
+#[test]
+fn stalled_pull_does_not_block_another_of_the_same_layer() {
+    let site = Site::new();
+    let (store, digest) = (Store::open(&site.config().dir).unwrap(), Digest::of(layer()));
+    let [stalled, healthy] = [(); 2].map(|()| store.claim(digest).unwrap().unwrap());
+    for claim in [healthy, stalled] {
+        fs::write(claim.blob(), layer()).unwrap();
+        claim.finish(Ok(())).unwrap();
+        assert_eq!(fs::read(store.layer(digest).join("bin/a")).unwrap(), b"text");
+    }
 }
 
 fn recorded(name: &str) -> String {
@@ -310,6 +337,37 @@ fn layer_keeps_modes_times_and_links() {
     );
     assert_eq!(fs::read(dir.path().join("b")).unwrap(), b"new");
     assert!(!dir.path().join("disk").exists());
+}
+
+#[test]
+fn unusual_layers_unpack_as_under_podman() {
+    let dir = tempfile::tempdir().unwrap();
+    let bytes = tar(&[
+        (EntryType::Char, "null", ""),
+        (EntryType::Link, "same", "./null"),
+        (EntryType::Regular, ".wh..wh.plnk/1", &"a".repeat(2 << 20)),
+        (EntryType::Regular, "www/../file", "last"),
+    ]);
+    let without_padding = &bytes[..=bytes.iter().rposition(|byte| *byte != 0).unwrap()];
+    unpack(without_padding, dir.path()).unwrap();
+    assert_eq!(files::list(dir.path()).unwrap(), [dir.path().join("file")]);
+    assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"last");
+}
+
+/// Returns a layer whose second entry has line feeds in its PAX records.
+fn layer_with_pax() -> Vec<u8> {
+    let mut builder = tar::Builder::new(layer().as_bytes()[..1024].to_vec());
+    let records = [("SCHILY.xattr.user.a", &b"\n\0\n"[..]), ("path", b"two\nlines")];
+    builder.append_pax_extensions(records).unwrap();
+    [builder.get_ref(), layer().as_bytes()].concat()
+}
+
+#[test]
+fn pax_values_may_have_line_feeds() {
+    let (dir, mut value) = (tempfile::tempdir().unwrap(), [0; 8]);
+    unpack(&*layer_with_pax(), dir.path()).unwrap();
+    let length = rustix::fs::getxattr(dir.path().join("two\nlines"), "user.a", &mut value).unwrap();
+    assert_eq!(&value[..length], b"\n\0\n");
 }
 
 #[test]

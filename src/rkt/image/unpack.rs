@@ -2,7 +2,7 @@
 //!
 //! The kernel resolves every path with that folder as its root, so no link leads out of it.
 
-use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
@@ -15,14 +15,15 @@ use rustix::fs::{AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType};
 
+use super::headers::{HeaderTap, PaxRecords};
 use super::room::Room;
 use crate::error::{Cannot as _, Result, failure};
-use crate::files::{self, open_within, path_of};
+use crate::files::{open_within, path_of};
 use base::file_error::failed;
 
 const BUFFER_BYTES: usize = 256 << 10;
-/// Longest header, with its long names and attributes.
-const HEADER_BYTES_MAX: u64 = 1 << 20;
+/// Memory for the paths that are remembered until the end of a layer: those of a million directories.
+const REMEMBERED_BYTES_MAX: usize = 256 << 20;
 /// Space of an entry without its content.
 const ENTRY_BYTES: u64 = 4096;
 const WHITEOUT: &[u8] = b".wh.";
@@ -46,19 +47,28 @@ pub(super) fn unpack(tar: impl Read, folder: &Path) -> Result<()> {
     let root = OwnedFd::from(File::open(folder).map_err(failed("open", folder))?);
     rustix::fs::fchmod(&root, Mode::from(0o755)).cannot("open it to all")?;
     let space = Room::new(&root)?;
-    let mut tree =
-        Tree { root, room: space, last: None, later: Vec::new(), buffer: vec![0; BUFFER_BYTES] };
-    let allowed = Cell::new(HEADER_BYTES_MAX);
-    let mut archive = Archive::new(Limited { tar, allowed: &allowed });
-    for entry in archive.entries().cannot("read it")? {
+    let mut tree = Tree {
+        root,
+        room: space,
+        last: None,
+        later: Vec::new(),
+        devices: BTreeSet::new(),
+        remembered_bytes: 0,
+        buffer: vec![0; BUFFER_BYTES],
+    };
+    let tap = HeaderTap::new(tar);
+    for entry in Archive::new(&tap).entries().cannot("read it")? {
         let mut entry = entry.cannot("read it")?;
-        allowed.set(u64::MAX);
-        let path = inside(&entry.path_bytes())?;
+        let pax = tap.begin_content();
+        let path = match pax.get(&b"path"[..]) {
+            Some(name) if !name.is_empty() => inside(name),
+            Some(_) | None => inside(&entry.path_bytes()),
+        }?;
         tree.room.take(ENTRY_BYTES)?;
-        tree.add(&path, &mut entry).map_err(|failure| {
-            failure.within(format_args!("`{:.200}`", path.display().to_string()))
-        })?;
-        allowed.set(HEADER_BYTES_MAX);
+        tree.add(&path, &mut entry, &pax).and_then(|()| tree.skip_rest(&mut entry)).map_err(
+            |failure| failure.within(format_args!("`{:.200}`", path.display().to_string())),
+        )?;
+        tap.end_content();
     }
     for (path, step) in std::mem::take(&mut tree.later) {
         tree.finish(&path, &step).cannot(format_args!("finish `{}`", path.display()))?;
@@ -66,31 +76,18 @@ pub(super) fn unpack(tar: impl Read, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reader that ends a header of any length. The library keeps it in memory.
-struct Limited<'a, R> {
-    tar: R,
-    allowed: &'a Cell<u64>,
-}
-
-impl<R: Read> Read for Limited<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.tar.read(buffer)?;
-        let rest = self.allowed.get().checked_sub(count as u64);
-        self.allowed.set(rest.ok_or_else(|| io::Error::other("a header has more than 1 MiB"))?);
-        Ok(count)
-    }
-}
-
-/// Returns a name as a path below the root.
+/// Returns a name as a path below the root. As in Docker, `..` removes the name before it, even that of a link.
 fn inside(name: &[u8]) -> Result<PathBuf> {
-    let path = Path::new(OsStr::from_bytes(name));
-    if path.components().any(|part| part == Component::ParentDir) {
-        return Err(failure!(
-            "the path `{:.200}` has `..`, and could leave the image",
-            path.display().to_string()
-        ));
+    let (path, mut clean) = (Path::new(OsStr::from_bytes(name)), PathBuf::new());
+    for part in path.components() {
+        if let Component::Normal(name) = part {
+            clean.push(name);
+        } else if part == Component::ParentDir && !clean.pop() {
+            let path = path.display().to_string();
+            return Err(failure!("the path `{path:.200}` has `..`, and could leave the image"));
+        }
     }
-    Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
+    Ok(clean)
 }
 
 /// Step that waits for the end of the layer.
@@ -107,11 +104,19 @@ struct Tree {
     /// Folder of the last entry.
     last: Option<(PathBuf, Rc<OwnedFd>)>,
     later: Vec<(PathBuf, Later)>,
+    /// Devices that were left out, and their hard links.
+    devices: BTreeSet<PathBuf>,
+    remembered_bytes: usize,
     buffer: Vec<u8>,
 }
 
 impl Tree {
-    fn add(&mut self, path: &Path, entry: &mut Entry<'_, impl Read>) -> Result<()> {
+    fn add(
+        &mut self,
+        path: &Path,
+        entry: &mut Entry<'_, impl Read>,
+        pax: &PaxRecords,
+    ) -> Result<()> {
         let kind = entry.header().entry_type();
         let name = path.file_name().unwrap_or_else(|| OsStr::new("."));
         // Folders of AUFS begin like this.
@@ -130,14 +135,21 @@ impl Tree {
                 return Err(failure!("it deletes no file"));
             }
             self.later.push((parent.join(OsStr::from_bytes(deleted)), Later::Delete));
-            return Ok(());
+            return self.count_remembered(path);
         }
-        let link = entry.link_name_bytes().unwrap_or_default().into_owned();
+        let link = pax.get(&b"linkpath"[..]).filter(|link| !link.is_empty()).cloned();
+        let link = link.unwrap_or_else(|| entry.link_name_bytes().unwrap_or_default().into_owned());
+        // An app has no filter for devices, so it gets only those of its `/dev`.
+        if matches!(kind, EntryType::Char | EntryType::Block)
+            || kind == EntryType::Link && self.devices.contains(&inside(&link)?)
+        {
+            self.devices.insert(path.to_owned());
+            return self.count_remembered(path);
+        }
+        self.devices.remove(path);
         let mode = Mode::from(0o700);
         #[expect(clippy::wildcard_enum_match_arm, reason = "the library hides a variant")]
         match kind {
-            // An app has no filter for devices, so it gets only those of its `/dev`.
-            EntryType::Char | EntryType::Block => return Ok(()),
             EntryType::Link => {
                 let target = inside(&link)?;
                 let from = self.open(target.parent().unwrap_or(&target));
@@ -171,13 +183,32 @@ impl Tree {
             }
         }
         .cannot("create it")?;
-        let times = describe(&folder, name, entry).cannot("set its owner, mode or attributes")?;
+        let times = describe(&folder, name, entry.header(), pax)
+            .cannot("set its owner, mode or attributes")?;
         if kind == EntryType::Directory {
             self.later.push((path.to_owned(), Later::Time(times)));
-            return Ok(());
+            return self.count_remembered(path);
         }
         rustix::fs::utimensat(&*folder, name, &times, AtFlags::SYMLINK_NOFOLLOW)
             .cannot("set its time")
+    }
+
+    fn count_remembered(&mut self, path: &Path) -> Result<()> {
+        self.remembered_bytes += path.as_os_str().len() + size_of::<(PathBuf, Later)>();
+        if self.remembered_bytes > REMEMBERED_BYTES_MAX {
+            return Err(failure!("the layer has too many directories, whiteouts and devices"));
+        }
+        Ok(())
+    }
+
+    /// Reads the content of an entry that is no file.
+    fn skip_rest(&mut self, entry: &mut Entry<'_, impl Read>) -> Result<()> {
+        if entry.read(&mut self.buffer).cannot("read it")? > 0 {
+            // A sparse entry can announce any length.
+            self.room.expect(entry.size())?;
+            io::copy(entry, &mut io::sink()).cannot("read it")?;
+        }
+        Ok(())
     }
 
     /// Creates an entry. It replaces an earlier one of this layer.
@@ -190,8 +221,7 @@ impl Tree {
         match make() {
             Err(Errno::EXIST) if name != "." => {
                 self.last = None;
-                files::remove(&path_of(folder, name))
-                    .map_err(|failure| io::Error::other(failure.to_string()))?;
+                base::file_tree::remove(&path_of(folder, name))?;
                 Ok(make()?)
             }
             result => Ok(result?),
@@ -281,33 +311,33 @@ impl Tree {
 fn describe(
     folder: &OwnedFd,
     name: &OsStr,
-    entry: &mut Entry<'_, impl Read>,
+    header: &tar::Header,
+    pax: &PaxRecords,
 ) -> io::Result<Timestamps> {
-    let header = entry.header();
     // Some writers leave these fields empty.
-    let id = |id: io::Result<u64>| {
-        u32::try_from(id.unwrap_or(0)).ok().filter(|id| *id < u32::MAX).ok_or(Errno::INVAL)
+    let id = |key: &[u8], id: io::Result<u64>| {
+        let long = pax.get(key).and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        u32::try_from(long.or(id.ok()).unwrap_or(0))
+            .ok()
+            .filter(|id| *id < u32::MAX)
+            .ok_or(Errno::INVAL)
     };
-    let (uid, gid) = (Uid::from_raw(id(header.uid())?), Gid::from_raw(id(header.gid())?));
+    let (uid, gid) =
+        (Uid::from_raw(id(b"uid", header.uid())?), Gid::from_raw(id(b"gid", header.gid())?));
     rustix::fs::chownat(folder, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
     if header.entry_type() != EntryType::Symlink {
         rustix::fs::chmodat(folder, name, Mode::from(header.mode()? & 0o7777), AtFlags::empty())?;
     }
     let time = Timespec { tv_sec: header.mtime().unwrap_or(0).cast_signed(), tv_nsec: 0 };
-    for extension in entry.pax_extensions()?.into_iter().flatten().flatten() {
+    for (key, value) in pax {
         // Those of overlayfs could point to files of other layers.
-        let key = extension.key_bytes().strip_prefix(b"SCHILY.xattr.").filter(|key| {
+        let key = key.strip_prefix(b"SCHILY.xattr.").filter(|key| {
             *key == b"security.capability"
                 || key.starts_with(b"user.")
                 || key.starts_with(b"system.posix_acl")
         });
         let Some(key) = key else { continue };
-        match rustix::fs::lsetxattr(
-            path_of(folder, name),
-            key,
-            extension.value_bytes(),
-            XattrFlags::empty(),
-        ) {
+        match rustix::fs::lsetxattr(path_of(folder, name), key, value, XattrFlags::empty()) {
             // Links have no attributes of users.
             Ok(()) | Err(Errno::NOTSUP | Errno::PERM) => {}
             Err(error) => return Err(error.into()),

@@ -55,6 +55,12 @@ impl Trusted {
             .map_err(|error| invalid(format!("cannot use `{}`: {error}", path.display())))
     }
 
+    /// Trusts the certificates of several files.
+    pub(super) fn read_all(paths: &[impl AsRef<Path>]) -> io::Result<Self> {
+        let named = paths.iter().map(|path| Ok(Self::read(path.as_ref())?.named));
+        Self::of(named.collect::<io::Result<Vec<_>>>()?.concat())
+    }
+
     /// Trusts these certificates.
     pub(super) fn of(named: Vec<CertificateDer<'static>>) -> io::Result<Self> {
         let mut trusted = Self::default();

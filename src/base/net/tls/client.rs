@@ -27,8 +27,8 @@ pub enum Authorities {
     System,
     /// Those of a file. A server may also use one of these certificates itself.
     File(PathBuf),
-    /// Those of this machine and of a file.
-    SystemAnd(PathBuf),
+    /// Those of this machine and of some files.
+    SystemAnd(Vec<PathBuf>),
     /// These certificates.
     Known(Vec<CertificateDer<'static>>),
     /// Every server is trusted: the connection is encrypted, but may be to somebody else.
@@ -95,19 +95,20 @@ impl ClientTls {
 
     fn paths(&self) -> impl Iterator<Item = &Path> {
         let authorities = match &self.options.authorities {
-            Authorities::File(path) | Authorities::SystemAnd(path) => Some(path.as_path()),
-            Authorities::System | Authorities::Known(_) | Authorities::Anybody => None,
+            Authorities::File(path) => std::slice::from_ref(path),
+            Authorities::SystemAnd(paths) => paths,
+            Authorities::System | Authorities::Known(_) | Authorities::Anybody => &[],
         };
         let identity = self.options.identity.iter();
         let identity = identity.flat_map(|pair| [pair.certificate.as_path(), pair.key.as_path()]);
-        authorities.into_iter().chain(identity)
+        authorities.iter().map(PathBuf::as_path).chain(identity)
     }
 
     fn load(&self) -> io::Result<ClientConfig> {
         let verifier = KnownServers(match &self.options.authorities {
             Authorities::System => Some(Trusted::of_system()?),
             Authorities::File(path) => Some(Trusted::read(path)?),
-            Authorities::SystemAnd(path) => Some(Trusted::read(path)?.with_system()),
+            Authorities::SystemAnd(paths) => Some(Trusted::read_all(paths)?.with_system()),
             Authorities::Known(known) => Some(Trusted::of(known.clone())?),
             Authorities::Anybody => None,
         });
