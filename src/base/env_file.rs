@@ -67,7 +67,7 @@ pub fn first_bad_line(text: &[u8]) -> Option<usize> {
 }
 
 /// Returns the lines that are neither empty nor comments, with their numbers.
-fn meaningful(text: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+pub fn meaningful(text: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let numbered = (1..).zip(lines(text).map(<[u8]>::trim_ascii));
     numbered.filter(|(_, line)| !matches!(line.first(), None | Some(b'#' | b';')))

@@ -2,19 +2,52 @@
 
 #![expect(unsafe_code, reason = "the seam to the kernel")]
 
+use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::time::Duration;
 
-use rustix::process::{self, Signal};
+use rustix::process::{self, Pid, Signal};
 use rustix::thread::UnshareFlags;
+
+use crate::error::{Cannot as _, Result, failure};
+use base::host::{Host as _, Linux, Program, ProgramOutput};
+
+/// Timeout for `ip`, `nft` and `crun delete`.
+const PROGRAM_TIME: Duration = Duration::from_mins(1);
+
+/// Runs a program to its end, whatever its exit code is.
+pub(crate) async fn run(path: &str, arguments: &[&str], input: &str) -> Result<ProgramOutput> {
+    tracing::debug!(program = path, ?arguments, input, "running");
+    let arguments = arguments.iter().map(Into::into).collect();
+    let program =
+        Program { path: path.into(), arguments, input: input.into(), deadline: PROGRAM_TIME };
+    Linux::default().run(&program).await.cannot(format_args!("run `{path}`"))
+}
+
+/// Sends any signal, also a real-time one. A process that has just ended is no error.
+pub(crate) fn send_signal(process: Pid, signal: i32) {
+    // SAFETY: the call takes only numbers, and the signal goes to another process.
+    unsafe { libc::kill(process.as_raw_pid(), signal) };
+}
 
 /// Returns a command. Unlike one of `Host::run`, it can replace this process or run as long as a pod.
 #[expect(clippy::disallowed_methods, reason = "the only place that starts programs")]
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     Command::new(program)
+}
+
+/// Replaces this process by the program of an app.
+pub(crate) fn execute(command: &mut Command) -> Result<Infallible> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    // Its arguments and variables may be secrets.
+    tracing::debug!(program, "running");
+    allow_large_pages();
+    let why = command.exec().to_string().to_lowercase();
+    Err(failure!("can't execute {program:?}: {}", why.split(" (").next().unwrap_or_default()))
 }
 
 /// Moves this thread into new namespaces.
@@ -88,6 +121,13 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
 
     use super::*;
+
+    #[test]
+    fn real_time_signal_arrives() {
+        let mut child = command("sleep").arg("30").spawn().unwrap();
+        send_signal(Pid::from_child(&child), 37);
+        assert_eq!(child.wait().unwrap().signal(), Some(37));
+    }
 
     #[test]
     fn program_ends_with_the_thread_that_started_it() {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::path::Path;
 
 use clap::{Arg, ArgAction, ArgMatches};
 
+use super::env_files;
 use super::rkt::{option, switch};
 use super::values::{
-    absolute, address, inherited, mount, number, pair, plain, port, quantity, variables, volume,
+    absolute, address, file_text, inherited, mount, number, pair, plain, port, quantity, volume,
     word,
 };
 use crate::error::{Result, failure};
@@ -32,7 +32,8 @@ const OF_POD: &[Row] = &[
         "Mount a volume into the app before it, or else into all apps",
     ),
     ("set-env", "NAME=VALUE", "Set a variable of all apps"),
-    ("set-env-file", "FILE", "Set the variables of a file"),
+    ("env-file", "FILE", "Set the variables of a file, each line as it is written, like Docker"),
+    ("set-env-file", "FILE", "The same for a file with quotes, and comments after values"),
     ("inherit-env", "", "Pass on the variables that the image does not set"),
     ("hostname", "NAME", "Host name; `rkt-UUID` without it"),
     ("dns", "ADDRESS", "Name server; `none` keeps the file of the image"),
@@ -57,6 +58,11 @@ const OF_POD: &[Row] = &[
 const OF_APP: &[Row] = &[
     ("name", "NAME", "Name of the app; the last word of the image's name without it"),
     ("exec", "PROGRAM", "Run this instead of the image's entry point and command"),
+    (
+        "init",
+        "",
+        "`--init=false` makes the program process 1 instead of tini; systemd and s6 are recognized",
+    ),
     ("environment", "NAME=VALUE", "Set a variable"),
     ("working-dir", "DIR", "Working directory"),
     ("user", "USER", "User, by name or number"),
@@ -191,7 +197,16 @@ fn of_pod(flags: &mut PodFlags, name: &str, value: &str) -> Result<(), String> {
         "port" => pod.ports.push(port(value)?),
         "volume" => volume(value, flags)?,
         "mount" => mount(value, &mut flags.mounts)?,
-        "set-env-file" => flags.environment.extend(variables(Path::new(value))?),
+        "env-file" => {
+            flags.environment.extend(env_files::literal(&file_text(value)?, &inherited())?);
+        }
+        "set-env-file" => {
+            let (variables, cut) = env_files::quoted(&file_text(value)?)?;
+            flags.environment.extend(variables);
+            flags.warnings.extend(cut.iter().map(|line| {
+                format!("the value in line {line} of `{value}` ends at ` #`; quote it, or use `--env-file`")
+            }));
+        }
         "inherit-env" => {
             flags.inherited = if value == "true" { inherited() } else { BTreeMap::new() }
         }
@@ -237,6 +252,7 @@ fn of_app(app: &mut AppFlags, name: &str, value: &str) -> Result<(), String> {
         ARGUMENT => app.arguments.push(value.to_owned()),
         "name" => app.name = Some(plain(value)?),
         "exec" => app.exec = Some(value.to_owned()).filter(|program| !program.is_empty()),
+        "init" => app.init = Some(value == "true"),
         "environment" => pair(value, &mut app.environment)?,
         "working-dir" => app.working_dir = Some(absolute(value)?),
         "user" => value.clone_into(&mut app.user.user),

@@ -8,8 +8,10 @@
 //!
 //! **Not here:** the work, which `image` and `pod` do.
 
+mod env_files;
 mod flags;
 mod images;
+mod networks;
 mod pods;
 pub mod rkt;
 mod run;

@@ -11,6 +11,7 @@ use super::rkt::{Invocation, duration, option, switch};
 use super::show::{self, ago, date};
 use crate::error::{Result, failure};
 use crate::files;
+use crate::image::room;
 use crate::pod::folder::{PodFolder, PodState};
 use crate::pod::supervisor::STOP_TIME;
 use crate::pod::{Network, Pod, crun, network};
@@ -277,9 +278,14 @@ pub(super) fn remove(call: &mut Invocation<'_>) -> Result<()> {
 }
 
 pub(super) fn collect(call: &mut Invocation<'_>) -> Result<()> {
+    let mut grace = call.duration("grace-period");
+    if !grace.is_zero() && !call.is_on("mark-only") && room::is_full(&call.config.dir) {
+        call.output.complain("gc: the disk is full, so ended pods get no grace period");
+        grace = Duration::ZERO;
+    }
     let mut failures = Vec::from_iter(network::collect().err());
     for folder in PodFolder::all(&call.config.dir)? {
-        failures.extend(collect_one(call, &folder).err());
+        failures.extend(collect_one(call, &folder, grace).err());
     }
     let last = failures.pop();
     for failure in failures {
@@ -288,8 +294,8 @@ pub(super) fn collect(call: &mut Invocation<'_>) -> Result<()> {
     last.map_or(Ok(()), Err)
 }
 
-fn collect_one(call: &mut Invocation<'_>, folder: &PodFolder) -> Result<()> {
-    let (grace, expiry) = (call.duration("grace-period"), call.duration("expire-prepared"));
+fn collect_one(call: &mut Invocation<'_>, folder: &PodFolder, grace: Duration) -> Result<()> {
+    let expiry = call.duration("expire-prepared");
     let (uuid, now) = (folder.uuid(), SystemClock.now());
     let created = folder.pod()?.map(|pod| Timestamp::from_nanos(pod.created));
     if folder.state() == PodState::Exited {

@@ -13,6 +13,7 @@ use crate::pod::supervisor::FAILED;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::exit::Exit;
+use base::journal;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {
@@ -104,7 +105,7 @@ fn command() -> Command {
         folder("system-config", "Configuration of the system").default_value("/usr/lib/rkt"),
         folder("local-config", "Configuration of this machine, which wins").default_value("/etc/rkt"),
         folder("user-config", "Further configuration, which wins over both"),
-        switch("debug", "Has no effect").hide(true),
+        switch("debug", "Log registry requests, mounts and each program that is called"),
     ];
     let missing = MISSING.map(|name| {
         Command::new(name).hide(true).arg(Arg::new("any").num_args(0..).allow_hyphen_values(true))
@@ -154,6 +155,9 @@ fn run(mut matches: &ArgMatches) -> Exit {
         matches = inner;
     }
     let mut call = Invocation { matches, config: config(matches), output: Output::of_process() };
+    if call.is_on("debug") {
+        journal::start("rkt=debug,base=debug", journal::Format::Terminal);
+    }
     dispatch(&path.join(" "), &mut call).unwrap_or_else(|failure| {
         call.output.complain(failure.within(path.last().unwrap_or(&"rkt")));
         Exit::Code(FAILED)

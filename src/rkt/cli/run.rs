@@ -6,16 +6,15 @@ use std::path::Path;
 use clap::{Arg, Command};
 
 use super::rkt::{Invocation, option, switch};
-use super::{flags, images, pods};
+use super::{flags, images, networks, pods};
 use crate::config::Config;
 use crate::error::{Cannot as _, Result, failure};
-use crate::files;
 use crate::image::oci::mount_point_name;
 use crate::image::store::{FORMAT, Store};
 use crate::kernel;
 use crate::pod::folder::{PodFolder, PodState};
 use crate::pod::plan::PodFlags;
-use crate::pod::{Network, Pod, crun, fly, supervisor};
+use crate::pod::{Pod, crun, fly, supervisor};
 use base::clock::{Clock as _, SystemClock};
 use base::exit::Exit;
 use base::file_error::failed;
@@ -71,9 +70,9 @@ pub(super) fn commands() -> [Command; 4] {
 
 /// Creates a pod, and runs it if `starts` is set.
 pub(super) fn create(call: &mut Invocation<'_>, starts: bool) -> Result<Exit> {
-    let flags = flags::read(call.matches, PodFlags::default())?;
+    let mut flags = flags::read(call.matches, PodFlags::default())?;
     flags.check()?;
-    let network = network(&call.config, &flags)?;
+    choose_network(call, &mut flags)?;
     for source in flags.volumes.values().filter_map(|(volume, _)| volume.source.as_ref()) {
         source.metadata().cannot(format_args!("use the host path {}", source.display()))?;
     }
@@ -86,8 +85,7 @@ pub(super) fn create(call: &mut Invocation<'_>, starts: bool) -> Result<Exit> {
         found.push((image.clone(), store.settings(&image)?));
     }
     let (uuid, created) = (uuid::Uuid::new_v4().to_string(), SystemClock.now().as_nanos());
-    let pod =
-        Pod { format: FORMAT, uuid, created, ..flags.plan(network, found, &call.config.insecure)? };
+    let pod = Pod { format: FORMAT, uuid, created, ..flags.plan(found, &call.config.insecure)? };
     for name in pod
         .volumes
         .keys()
@@ -120,6 +118,7 @@ pub(super) fn create(call: &mut Invocation<'_>, starts: bool) -> Result<Exit> {
             .arg0("rkt")
             .args(["run-prepared", &pod.uuid, "--dir"])
             .arg(&call.config.dir)
+            .args(call.is_on("debug").then_some("--debug"))
             .exec();
         return Err(error).cannot("run the pod");
     }
@@ -132,7 +131,7 @@ pub(super) fn run_prepared(call: &mut Invocation<'_>) -> Result<Exit> {
         flags::read(call.matches, PodFlags { pod: folder.whole_pod()?, ..PodFlags::default() })?;
     flags.check()?;
     if flags.network.is_some() {
-        flags.pod.network = network(&call.config, &flags)?;
+        choose_network(call, &mut flags)?;
     }
     folder.claim(&flags.pod)?;
     start(&call.config, &folder, &flags.pod)
@@ -146,35 +145,13 @@ fn start(config: &Config, folder: &PodFolder, pod: &Pod) -> Result<Exit> {
     supervisor::run(&store, folder, pod).map(Exit::Code)
 }
 
-/// Returns the network of `--net`. A file of `net.d` can give flannel another name.
-fn network(config: &Config, flags: &PodFlags) -> Result<Network> {
-    let name = match flags.network.as_deref() {
-        _ if flags.pod.is_fly => return Ok(Network::Host),
-        Some("default") | None => return Ok(Network::Default),
-        Some("default-restricted") => return Ok(Network::DefaultRestricted),
-        Some("host") => return Ok(Network::Host),
-        Some("none") => return Ok(Network::None),
-        Some(name) => name,
-    };
-    let mut kind = (name == "flannel").then(|| "flannel".to_owned());
-    for folder in &config.folders {
-        for path in files::list(&folder.join("net.d"))?
-            .iter()
-            .filter(|path| path.extension().is_some_and(|end| end == "conf"))
-        {
-            let file: serde_json::Value = files::read_json(path)?.unwrap_or_default();
-            kind =
-                if file["name"] == name { file["type"].as_str().map(str::to_owned) } else { kind };
-        }
+/// Also prints all warnings so far, which may explain a failure.
+fn choose_network(call: &mut Invocation<'_>, flags: &mut PodFlags) -> Result<()> {
+    let chosen = networks::choose(&call.config, flags);
+    for warning in &flags.warnings {
+        call.output.complain(format_args!("warning: {warning}"));
     }
-    match kind.as_deref() {
-        Some("flannel") => Ok(Network::Flannel(name.to_owned())),
-        Some(kind) => {
-            Err(failure!("the network {name:?} has the type `{kind}`, which is not supported"))
-        }
-        None => Err(failure!("there is no network {name:?}")
-            .with_hint("use `default`, `host`, `none` or `flannel`")),
-    }
+    chosen
 }
 
 pub(super) fn enter(call: &mut Invocation<'_>) -> Result<()> {

@@ -8,7 +8,6 @@ use crate::files;
 use crate::pod::plan::PodFlags;
 use crate::pod::{Port, Volume};
 use base::cli::environment;
-use base::env_file;
 
 pub(super) fn volume(text: &str, flags: &mut PodFlags) -> Result<(), String> {
     let (name, fields) = text.split_once(',').unwrap_or((text, ""));
@@ -90,13 +89,10 @@ pub(super) fn port(text: &str) -> Result<Port, String> {
     }
 }
 
-pub(super) fn variables(path: &Path) -> Result<BTreeMap<String, String>, String> {
-    let text =
-        files::read_text(path).map_err(|failure| failure.to_string())?.ok_or("no such file")?;
-    match env_file::first_bad_line(text.as_bytes()) {
-        Some(line) => Err(format!("line {line} is not NAME=VALUE")),
-        None => Ok(env_file::parse(text.as_bytes())),
-    }
+pub(super) fn file_text(path: &str) -> Result<String, String> {
+    Ok(files::read_text(Path::new(path))
+        .map_err(|failure| failure.to_string())?
+        .ok_or("no such file")?)
 }
 
 pub(super) fn inherited() -> BTreeMap<String, String> {

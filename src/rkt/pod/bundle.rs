@@ -6,12 +6,9 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::App;
+use super::init::Init;
 use super::isolation::Filter;
 use super::user::Identity;
-
-/// Process 1 of an app, and its path there. It passes signals on, which a process 1 without a handler would ignore.
-pub(super) const INIT: &str = "/usr/bin/tini-static";
-const INIT_INSIDE: &str = "/dev/init";
 
 /// Parts of the kernel's file systems that tell about the machine, or change it.
 const MASKED: &str = "/proc/acpi /proc/asound /proc/kcore /proc/keys /proc/latency_stats /proc/scsi \
@@ -72,12 +69,17 @@ impl Bundle<'_> {
         let Identity { uid, gid, groups, .. } = &self.identity;
         let all: Vec<_> =
             self.app.isolation.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
-        // With `-p`, the app ends if crun is killed.
-        let init = [INIT_INSIDE, "-p", "SIGKILL", "--"].map(str::to_owned);
+        let args = self
+            .app
+            .init
+            .prefix()
+            .iter()
+            .copied()
+            .chain(self.app.command.iter().map(String::as_str));
         let mut process = json!({
             "terminal": self.has_terminal,
             "user": {"uid": uid, "gid": gid, "additionalGids": groups},
-            "args": ([&init[..], &self.app.command].concat()),
+            "args": args.collect::<Vec<_>>(),
             "env": self.environment.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(),
             "cwd": self.app.working_dir,
             // Another user than root loses them with `exec`.
@@ -102,10 +104,16 @@ impl Bundle<'_> {
             mount("/dev/pts", "devpts", "nosuid,noexec,newinstance,ptmxmode=0666,mode=0620,gid=5"),
             mount("/dev/mqueue", "mqueue", "nosuid,noexec,nodev"),
             mount("/sys", "sysfs", of_sys),
-            mount("/sys/fs/cgroup", "cgroup2", of_sys),
         ];
-        let init = Bind { is_read_only: true, ..Bind::of(INIT) };
-        for (target, bind) in self.binds.iter().chain([(&PathBuf::from(INIT_INSIDE), &init)]) {
+        if self.app.init == Init::Systemd {
+            mounts.push(mount("/sys/fs/cgroup", "cgroup2", "nosuid,noexec,nodev"));
+            mounts.push(mount("/run", "tmpfs", "nosuid,nodev,mode=755,tmpcopyup"));
+            mounts.push(mount("/run/lock", "tmpfs", "nosuid,nodev,mode=1777"));
+            mounts.push(mount("/tmp", "tmpfs", "nosuid,nodev,mode=1777,tmpcopyup"));
+        } else {
+            mounts.push(mount("/sys/fs/cgroup", "cgroup2", of_sys));
+        }
+        for (target, bind) in &self.binds {
             let options = match (bind.is_recursive, bind.is_read_only) {
                 (true, true) => vec!["rbind", "ro", "rro"],
                 (true, false) => vec!["rbind"],

@@ -1,35 +1,60 @@
 //! Calls of `crun`, and their files in `/run`.
 
 use std::convert::Infallible;
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, IsTerminal as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
-use super::App;
-use super::bundle::{Bundle, INIT};
+use super::bundle::Bundle;
+use super::init::{Init, TINI};
+use super::isolation::Filter;
+use super::{App, Pod};
 use crate::error::{Cannot as _, Result, failure};
-use crate::files;
+use crate::files::{self, Access};
 use crate::kernel;
+use base::cli::runtime::on_this_thread;
 
 const CRUN: &str = "/usr/bin/crun";
 const RUNTIME: &str = "/run/rkt/pods";
+/// Compiled seccomp filters of all pods. crun looks for them in `.cache` of its state.
+const CACHE: &str = "/run/rkt/cache";
+const GUARD: &str = "guard.sh";
+const NO_CGROUPS: &str = "--cgroup-manager=disabled";
 
 /// Returns the folder of a pod that ends with the boot.
 pub(super) fn folder(uuid: &str) -> PathBuf {
     Path::new(RUNTIME).join(uuid)
 }
 
+/// Creates the folder of a pod. Apps without tini are killed once the returned lock is released.
+pub(super) fn prepare(pod: &Pod) -> Result<File> {
+    let state = folder(&pod.uuid).join("state");
+    files::make_folder(&state, 0o700)?;
+    // Filters with the user's own refusals stay private.
+    if !pod.apps.iter().any(|app| app.isolation.filter.as_ref().is_some_and(Filter::is_strict)) {
+        files::make_folder(Path::new(CACHE), 0o700)?;
+        std::os::unix::fs::symlink(CACHE, state.join(".cache")).cannot("link the cache of crun")?;
+    }
+    files::lock(&folder(&pod.uuid), Access::Exclusive, Duration::ZERO)
+}
+
 /// Refuses an app that this machine cannot run as it is described.
 pub(super) fn check(app: &App) -> Result<()> {
-    if let Some(missing) = [CRUN, INIT].into_iter().find(|path| !Path::new(path).exists()) {
+    if let Some(missing) = [CRUN, TINI].into_iter().find(|path| !Path::new(path).exists()) {
         return Err(
             failure!("`{missing}` is missing").with_hint("install the packages crun and tini")
         );
+    }
+    if app.init == Init::Systemd && !Path::new("/run/systemd/system").exists() {
+        return Err(failure!(
+            "systemd in an app needs a control group from the machine's systemd, which does not run"
+        ));
     }
     // systemd passes over a limit that the kernel does not have.
     for (property, controller) in
@@ -47,20 +72,25 @@ pub(super) fn check(app: &App) -> Result<()> {
 
 /// Returns the arguments before a verb. The app stays in the control group of its caller.
 fn options(uuid: &str) -> [String; 2] {
-    [
-        "--cgroup-manager=disabled".to_owned(),
-        format!("--root={}", folder(uuid).join("state").display()),
-    ]
+    [NO_CGROUPS.to_owned(), format!("--root={}", folder(uuid).join("state").display())]
 }
 
 /// Writes the bundle of an app. Returns the command that runs it to its end.
 pub(super) fn run(uuid: &str, bundle: &Bundle<'_>) -> Result<Command> {
-    let App { name, limits, .. } = bundle.app;
+    let App { name, limits, init, .. } = bundle.app;
     let dir = folder(uuid).join("apps").join(name);
     files::make_folder(&dir, 0o700)?;
     files::write(&dir.join("config.json"), bundle.config().to_string())?;
-    let mut command = kernel::command(CRUN);
-    if !limits.is_empty() {
+    let mut start = &[CRUN][..];
+    if *init != Init::Tini {
+        files::write(&dir.join(GUARD), include_str!("guard.sh"))?;
+        start = &["/bin/sh", GUARD, CRUN];
+    }
+    let mut command = kernel::command(start[0]);
+    for (target, bind) in &bundle.binds {
+        tracing::debug!(app = name, source = ?bind.source, ?target, read_only = bind.is_read_only, "mounting");
+    }
+    if !limits.is_empty() || *init == Init::Systemd {
         // The program becomes crun. The end of the scope is the supervisor's to decide, also at a shutdown.
         command = kernel::command("systemd-run");
         command.args([
@@ -75,14 +105,17 @@ pub(super) fn run(uuid: &str, bundle: &Bundle<'_>) -> Result<Command> {
             format!("--description=App {name} of rkt"),
         ]);
         command
+            .args((*init == Init::Systemd).then_some("--property=Delegate=yes"))
             .args(limits.iter().map(|(property, value)| format!("--property={property}={value}")))
-            .arg(CRUN);
+            .arg(start[0]);
     }
     command
+        .args(&start[1..])
         .args(options(uuid))
         .args(["run", "--pid-file=pid", name])
         .current_dir(dir)
         .env_remove("NOTIFY_SOCKET");
+    tracing::debug!(?command, "running");
     kernel::end_with_this_thread(&mut command);
     Ok(command)
 }
@@ -102,15 +135,36 @@ pub(super) fn has_started(uuid: &str, app: &str) -> bool {
     pid(uuid, app).is_some()
 }
 
-/// Returns process 1 of an app, once it passes signals on. Until then they would be lost.
-pub(super) fn init(uuid: &str, app: &str) -> Option<Pid> {
-    let pid = pid(uuid, app)?;
-    let program = fs::read_to_string(format!("/proc/{}/comm", pid.as_raw_pid())).ok()?;
-    let waits = || {
-        fs::read_to_string(format!("/proc/{}/status", pid.as_raw_pid()))
-            .is_ok_and(|status| status.contains("State:\tS"))
+/// Returns process 1 of an app, once its program waits for the first time. Until then signals would be lost.
+pub(super) fn init(uuid: &str, app: &App) -> Option<Pid> {
+    let pid = pid(uuid, &app.name)?;
+    let read = |name: &str| {
+        let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_pid())).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
     };
-    (program == "init\n" && waits()).then_some(pid)
+    let words = read("cmdline");
+    let is_crun = words.split('\0').nth(1) == Some(NO_CGROUPS);
+    let has_begun = !words.is_empty() && !is_crun;
+    // A program that only computes has had its chance after a tenth of a second.
+    let stat = read("stat");
+    let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    let ticks: u64 = fields.get(11..13)?.iter().filter_map(|field| field.parse::<u64>().ok()).sum();
+    (has_begun && (fields[0] == "S" || app.init != Init::Tini && ticks > 10)).then_some(pid)
+}
+
+/// Sends a signal to an app. Returns `false` if the app cannot take it yet.
+pub(super) fn signal(uuid: &str, app: &App, signal: i32) -> bool {
+    let found = if signal == libc::SIGKILL { pid(uuid, &app.name) } else { init(uuid, app) };
+    let Some(init) = found else { return false };
+    let first_child = || {
+        let list = fs::read_to_string(format!("/proc/{0}/task/{0}/children", init.as_raw_pid()));
+        Pid::from_raw(list.ok()?.split(' ').next()?.parse().ok()?)
+    };
+    kernel::send_signal(
+        app.init.swallows(signal).then(first_child).flatten().unwrap_or(init),
+        signal,
+    );
+    true
 }
 
 /// Kills what a killed crun has left, and removes the files.
@@ -118,14 +172,9 @@ pub(crate) fn forget(uuid: &str) -> Result<()> {
     for state in files::list(&folder(uuid).join("state"))? {
         let name = files::name_of(&state);
         if !name.starts_with('.') {
-            let mut delete = kernel::command(CRUN);
+            let [cgroups, root] = options(uuid);
             // It refuses a state that is incomplete. The process of such a state has ended with crun.
-            delete
-                .args(options(uuid))
-                .args(["delete", "--force", &name])
-                .stderr(Stdio::null())
-                .status()
-                .cannot("run crun")?;
+            on_this_thread(kernel::run(CRUN, &[&cgroups, &root, "delete", "--force", &name], ""))?;
         }
     }
     files::remove(&folder(uuid))

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Gid, Uid};
@@ -14,7 +13,7 @@ use rustix::thread::{self, CapabilitySet, ThreadNameSpaceType, UnshareFlags};
 
 use super::folder::PodFolder;
 use super::process::Process;
-use super::root::{Root, hide_mounts};
+use super::root::{Root, hide_mounts, use_usual_umask};
 use super::user::{Identity, Spec};
 use super::{App, Pod};
 use crate::error::{Cannot as _, Result, failure};
@@ -61,6 +60,7 @@ impl Binds {
         is_recursive: bool,
         sharing: Sharing,
     ) -> Result<()> {
+        tracing::debug!(?source, ?target, "mounting");
         let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
         flags.set(OpenTreeFlags::AT_RECURSIVE, is_recursive);
         let tree = rustix::mount::open_tree(CWD, source, flags)
@@ -141,7 +141,10 @@ pub(crate) fn run(store: &Store, folder: &PodFolder, pod: &Pod) -> Result<Infall
     }
     for (target, name) in &app.mounts {
         let volume = &pod.volumes[name];
-        binds.add(&folder.source(name, volume), target, volume.is_recursive, Sharing::BothWays)?;
+        // A mount in an empty volume would outlive the pod, in the folder that `gc` removes.
+        let sharing =
+            if volume.source.is_some() { Sharing::BothWays } else { Sharing::FromMachine };
+        binds.add(&folder.source(name, volume), target, volume.is_recursive, sharing)?;
         if volume.is_read_only {
             binds.make_read_only(target)?;
         }
@@ -151,6 +154,7 @@ pub(crate) fn run(store: &Store, folder: &PodFolder, pod: &Pod) -> Result<Infall
         rustix::system::sethostname(hostname.as_bytes()).cannot("set the host name")?;
     }
     hide_mounts()?;
+    let umask = use_usual_umask();
     let root = Root::of_app(store, (folder, pod), app, None)?;
     let identity = root.identity(&app.user)?;
     if let Some(score) = app.oom_score_adj {
@@ -167,6 +171,7 @@ pub(crate) fn run(store: &Store, folder: &PodFolder, pod: &Pod) -> Result<Infall
         rustix::mount::mount_remount("/", flags, "").cannot("make the root read-only")?;
     }
     drop_capabilities(app)?;
+    rustix::process::umask(umask);
     own.extend(app.environment.clone());
     execute(&identity, &app.working_dir, &own, &app.command)
 }
@@ -213,12 +218,10 @@ pub(crate) fn execute(
         .and_then(|()| thread::set_thread_res_gid(gid, gid, gid))
         .and_then(|()| thread::set_thread_res_uid(uid, uid, uid))
         .cannot("change the user")?;
-    kernel::allow_large_pages();
-    let error = kernel::command(&command[0])
-        .args(&command[1..])
-        .env_clear()
-        .envs(identity.environment(variables))
-        .exec();
-    let why = error.to_string().to_lowercase();
-    Err(failure!("can't execute {:?}: {}", command[0], why.split(" (").next().unwrap_or_default()))
+    kernel::execute(
+        kernel::command(&command[0])
+            .args(&command[1..])
+            .env_clear()
+            .envs(identity.environment(variables)),
+    )
 }

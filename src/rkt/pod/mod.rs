@@ -11,6 +11,7 @@ mod bundle;
 pub(crate) mod crun;
 pub(crate) mod fly;
 pub(crate) mod folder;
+mod init;
 pub(crate) mod isolation;
 mod names;
 pub(crate) mod network;
@@ -42,6 +43,8 @@ pub(crate) struct Pod {
     pub(crate) shares_ipc_with_host: bool,
     pub(crate) hostname: Option<String>,
     pub(crate) network: Network,
+    #[serde(default)]
+    pub(crate) addressing: Addressing,
     pub(crate) ports: Vec<Port>,
     pub(crate) dns: Dns,
     /// Lines of `/etc/hosts`. The word `host` stands for those of the machine.
@@ -63,6 +66,14 @@ pub(crate) enum Network {
     None,
     /// An address of flannel's subnet, under this name.
     Flannel(String),
+}
+
+/// Changes that a file of `net.d` makes to the default network.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Addressing {
+    /// Address and prefix length.
+    pub(crate) subnet: Option<(Ipv4Addr, u8)>,
+    pub(crate) mtu: Option<u16>,
 }
 
 /// Port of the machine that leads to a pod.
@@ -116,6 +127,8 @@ pub(crate) struct App {
     /// Properties of systemd.
     pub(crate) limits: BTreeMap<String, String>,
     pub(crate) oom_score_adj: Option<i32>,
+    #[serde(default)]
+    pub(crate) init: init::Init,
     pub(crate) stop_signal: i32,
     /// `true` if the app tells systemd when it is ready.
     pub(crate) notifies: bool,

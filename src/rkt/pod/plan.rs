@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use super::init::Init;
 use super::isolation::{self, Filter, Isolation};
 use super::user::Spec;
-use super::{App, Network, Pod, Volume};
+use super::{App, Pod, Volume};
 use crate::config::Insecure;
 use crate::error::{Result, failure};
 use crate::image::oci::{Settings, plain_name};
@@ -28,6 +29,7 @@ pub(crate) struct PodFlags {
     pub(crate) inherited: BTreeMap<String, String>,
     pub(crate) environment: BTreeMap<String, String>,
     pub(crate) apps: Vec<AppFlags>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The flags that follow an image.
@@ -36,6 +38,7 @@ pub(crate) struct AppFlags {
     pub(crate) image: String,
     pub(crate) name: Option<String>,
     pub(crate) exec: Option<String>,
+    pub(crate) init: Option<bool>,
     pub(crate) arguments: Vec<String>,
     pub(crate) environment: BTreeMap<String, String>,
     pub(crate) working_dir: Option<PathBuf>,
@@ -99,6 +102,10 @@ impl PodFlags {
                 pod.is_fly && any(|app| matches!(app.filter, Some(Some(_)))),
                 "fly has no filter of system calls",
             ),
+            (
+                pod.is_fly && any(|app| app.init.is_some()),
+                "fly has no process 1 of its own, so it has no `--init`",
+            ),
         ];
         refusals
             .iter()
@@ -107,13 +114,8 @@ impl PodFlags {
     }
 
     /// Returns the pod, without its UUID and time. `images` has one entry for each app.
-    pub(crate) fn plan(
-        self,
-        network: Network,
-        images: Vec<(Image, Settings)>,
-        insecure: &[Insecure],
-    ) -> Result<Pod> {
-        let mut pod = Pod { network, ..self.pod.clone() };
+    pub(crate) fn plan(self, images: Vec<(Image, Settings)>, insecure: &[Insecure]) -> Result<Pod> {
+        let mut pod = self.pod.clone();
         for (name, (volume, is_recursive)) in &self.volumes {
             pod.volumes.insert(
                 name.clone(),
@@ -165,6 +167,7 @@ impl PodFlags {
         let last_word =
             image.name.rsplit('/').next().and_then(|last| last.split(['@', ':']).next());
         let says_it_notifies = flags.annotations.get(NOTIFIES).or(settings.labels.get(NOTIFIES));
+        let init = Init::choose(flags.init, &command[0], settings);
         Ok(App {
             name: flags
                 .name
@@ -184,7 +187,8 @@ impl PodFlags {
             isolation: rights(flags, self.pod.is_fly, insecure),
             limits: flags.limits.clone(),
             oom_score_adj: flags.oom_score_adj,
-            stop_signal: signal(&settings.stop_signal).ok_or_else(|| {
+            init,
+            stop_signal: init.stop_signal(&settings.stop_signal).ok_or_else(|| {
                 failure!(
                     "the stop signal `{}` of `{}` is not supported",
                     settings.stop_signal,
@@ -227,25 +231,4 @@ fn rights(flags: &AppFlags, is_fly: bool, insecure: &[Insecure]) -> Isolation {
             .filter(|_| !insecure.contains(&Insecure::Seccomp)),
         masks_paths: !insecure.contains(&Insecure::Paths),
     }
-}
-
-/// Returns the number of an image's stop signal. Those of real time, which only systemd wants, become `SIGTERM`.
-fn signal(name: &str) -> Option<i32> {
-    use libc::{SIGHUP, SIGINT, SIGKILL, SIGPWR, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
-    Some(match name.to_uppercase().trim_start_matches("SIG") {
-        "HUP" => SIGHUP,
-        "INT" => SIGINT,
-        "QUIT" => SIGQUIT,
-        "KILL" => SIGKILL,
-        "USR1" => SIGUSR1,
-        "USR2" => SIGUSR2,
-        "WINCH" => SIGWINCH,
-        "PWR" => SIGPWR,
-        "" | "TERM" => SIGTERM,
-        name if name.starts_with("RTM") => SIGTERM,
-        number => number
-            .parse()
-            .ok()
-            .map(|number| if (1..32).contains(&number) { number } else { SIGTERM })?,
-    })
 }

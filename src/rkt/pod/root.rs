@@ -22,11 +22,19 @@ use crate::image::store::{Image, Store};
 use crate::kernel;
 use base::file_error::failed;
 
+/// Most missing directories and dangling links in one path of an app.
+const NEW_LEVELS_MAX: u32 = 256;
+
 /// Moves this thread into a mount namespace whose mounts the machine never sees.
 pub(crate) fn hide_mounts() -> Result<()> {
     kernel::unshare(UnshareFlags::NEWNS).cannot("create a mount namespace")?;
     let flags = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     rustix::mount::mount_change("/", flags).cannot("keep mounts from the machine")
+}
+
+/// Lets every user of an app enter the directories that are created for it. Returns the unit's umask.
+pub(super) fn use_usual_umask() -> Mode {
+    rustix::process::umask(Mode::WGRP | Mode::WOTH)
 }
 
 /// Folder that will be the root of a process.
@@ -67,6 +75,7 @@ impl Root {
             name(upper)?,
             name(work)?
         );
+        tracing::debug!(image = image.name, layers = lower.len(), target = ?root, "mounting");
         let options = std::ffi::CString::new(options).cannot("mount the image")?;
         rustix::mount::mount("overlay", &root, "overlay", MountFlags::NODEV, &*options)
             .cannot("mount the image")?;
@@ -83,6 +92,8 @@ impl Root {
         let root = Self::mount(store, &app.image, &folder.of_app(&app.name))?;
         root.write_names(pod, address)?;
         app.writable.iter().try_for_each(|path| root.make_folder(path).map(drop))?;
+        // crun follows no link that leads nowhere. A failure is its to report, since a volume may cover the path.
+        root.make_folder(&app.working_dir).ok();
         Ok(root)
     }
 
@@ -118,15 +129,26 @@ impl Root {
     }
 
     fn make_folder(&self, path: &Path) -> Result<OwnedFd> {
-        let open = |path: &Path| open_within(&self.folder, path, OFlags::PATH | OFlags::DIRECTORY);
-        let made = match (open(path), path.parent().zip(path.file_name())) {
-            (Err(Errno::NOENT), Some((parent, name))) => {
-                rustix::fs::mkdirat(self.make_folder(parent)?, name, Mode::from(0o755))
-                    .and_then(|()| open(path))
-            }
-            (opened, _) => opened,
+        self.open_or_create(path, NEW_LEVELS_MAX)
+            .cannot(format_args!("create `{}` in the image", path.display()))
+    }
+
+    /// Creates missing parents too, and the targets of links that lead nowhere.
+    fn open_or_create(&self, path: &Path, levels: u32) -> io::Result<OwnedFd> {
+        let open = || open_within(&self.folder, path, OFlags::PATH | OFlags::DIRECTORY);
+        let parent = match (open(), path.parent()) {
+            (Err(Errno::NOENT), Some(parent)) if levels > 0 => parent,
+            (opened, _) => return Ok(opened?),
         };
-        made.cannot(format_args!("create `{}` in the image", path.display()))
+        let folder = self.open_or_create(parent, levels - 1)?;
+        // With its parent it may exist, or turn out to be a loop.
+        if let (Err(Errno::NOENT), Some(name)) = (open(), path.file_name()) {
+            match fs::read_link(path_of(&folder, name)) {
+                Ok(target) => drop(self.open_or_create(&parent.join(target), levels - 1)?),
+                Err(_) => rustix::fs::mkdirat(&folder, name, Mode::from(0o755))?,
+            }
+        }
+        Ok(open()?)
     }
 
     /// Returns the path of a folder of the image on the machine, without links.
@@ -152,14 +174,16 @@ impl Root {
         let opens =
             |path: &Path, flags| open_within(&self.folder, path, OFlags::PATH | flags).is_ok();
         let exists = |path: &Path| opens(path, OFlags::empty()) && !opens(path, OFlags::DIRECTORY);
-        let is_link = |path: &Path| opens(path, OFlags::NOFOLLOW);
+        let is_link = |path: &Path| opens(path, OFlags::NOFOLLOW) && !opens(path, OFlags::empty());
         let is_mounted = |path: &Path| app.mounts.keys().any(|target| path.starts_with(target));
         // A link may lead into a volume.
-        if paths.any(|path| {
+        if paths.clone().any(|path| {
             exists(&path) || is_mounted(&path) || !app.mounts.is_empty() && is_link(&path)
         }) {
             return Ok(());
         }
-        Err(failure!("can't execute {program:?}: no such file or directory"))
+        let is_directory = paths.any(|path| opens(&path, OFlags::DIRECTORY));
+        let why = if is_directory { "is a directory" } else { "no such file or directory" };
+        Err(failure!("can't execute {program:?}: {why}"))
     }
 }

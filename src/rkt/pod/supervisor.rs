@@ -20,8 +20,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bundle::{Bind, Bundle};
 use super::folder::PodFolder;
+use super::init::{Init, TINI, TINI_INSIDE};
 use super::network::Attachment;
-use super::root::{Root, hide_mounts};
+use super::root::{Root, hide_mounts, use_usual_umask};
 use super::streams::Streams;
 use super::{App, Network, Pod, crun};
 use crate::error::{Cannot as _, Result, failure};
@@ -35,9 +36,9 @@ use base::cli::runtime::on_this_thread;
 pub(crate) const STOP_TIME: Duration = Duration::from_secs(90);
 /// Exit code of rkt's own errors.
 pub(crate) const FAILED: u8 = 254;
-/// Time between two looks at an app that starts, and at flannel's subnet.
+/// Time between two looks at an app that starts, and at the pod's network.
 const START_INTERVAL: Duration = Duration::from_millis(5);
-const SUBNET_INTERVAL: Duration = Duration::from_secs(5);
+const NETWORK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for systemd to take a message.
 const NOTIFY_TIME: Duration = Duration::from_secs(30);
 const SIGNALS: [Signal; 6] =
@@ -54,6 +55,7 @@ pub(crate) fn run(store: &Store, folder: &PodFolder, pod: &Pod) -> Result<u8> {
     }
     pod.apps.iter().try_for_each(crun::check)?;
     let mut streams = Streams::open(pod.is_interactive).cannot("create pipes")?;
+    let _lock = crun::prepare(pod)?;
     let mut network = None;
     let ended = on_this_thread(Supervisor::run(store, (folder, pod), &mut network, &mut streams));
     let cleaned = crun::forget(&pod.uuid).and(network.map_or(Ok(()), Attachment::detach));
@@ -69,7 +71,7 @@ pub(crate) fn run(store: &Store, folder: &PodFolder, pod: &Pod) -> Result<u8> {
 struct Supervisor<'a> {
     pod: &'a Pod,
     /// The apps that run by their names, with the signals that each has yet to get.
-    running: BTreeMap<&'a str, Vec<Signal>>,
+    running: BTreeMap<&'a str, Vec<i32>>,
     /// Apps that are not ready, if systemd waits.
     starting: Vec<&'a App>,
     /// Socket for the messages of the apps, and that of systemd.
@@ -94,7 +96,6 @@ impl<'a> Supervisor<'a> {
                 stream::poll_fn(move |context| source.poll_recv(context)).map(move |()| kind),
             );
         }
-        files::make_folder(&crun::folder(&pod.uuid), 0o700)?;
         let mut this = Self {
             pod,
             running: BTreeMap::new(),
@@ -122,9 +123,10 @@ impl<'a> Supervisor<'a> {
             this.running.insert(&app.name, Vec::new());
             this.starting.extend(this.notify.as_ref().map(|_| app));
         }
-        let (mut result, mut has_sigterm, mut moved, mut message) =
+        let (mut result, mut has_sigterm, mut broken, mut message) =
             ((0, false), false, None, [0; 4096]);
-        let mut looks = tokio::time::interval(SUBNET_INTERVAL);
+        let mut looks =
+            tokio::time::interval_at(Instant::now() + NETWORK_INTERVAL, NETWORK_INTERVAL);
         while !apps.is_empty() {
             let is_busy = this.look();
             tokio::select! {
@@ -144,14 +146,14 @@ impl<'a> Supervisor<'a> {
                     this.send(Signal::KILL);
                     this.kill_at = Some(Instant::now() + STOP_TIME);
                 }
-                _ = looks.tick(), if matches!(pod.network, Network::Flannel(_)) && moved.is_none() => {
-                    moved = network.and_then(|network| network.check().err()).inspect(|_| this.stop());
+                Some(network) = async { looks.tick().await; network }, if broken.is_none() => {
+                    broken = network.maintain(pod).await.err().inspect(|_| this.stop());
                 }
                 () = sleep(START_INTERVAL), if is_busy => {}
                 Some(count) = this.receive(&mut message) => this.pass_on(&String::from_utf8_lossy(&message[..count])),
             }
         }
-        moved.map_or(Ok(result), Err)
+        broken.map_or(Ok(result), Err)
     }
 
     /// Creates the namespaces and the roots. Returns the command of each app.
@@ -167,6 +169,7 @@ impl<'a> Supervisor<'a> {
         let mut namespaces = vec![("uts", own("uts"))];
         namespaces.extend(network.map(|network| ("network", network.namespace())));
         hide_mounts()?;
+        use_usual_umask();
         kernel::unshare(UnshareFlags::NEWUTS).cannot("create a namespace")?;
         let hostname = pod.hostname.clone().unwrap_or_else(|| format!("rkt-{}", pod.uuid));
         rustix::system::sethostname(hostname.as_bytes()).cannot("set the host name")?;
@@ -189,6 +192,11 @@ impl<'a> Supervisor<'a> {
             environment.entry("HOSTNAME".to_owned()).or_insert_with(|| hostname.clone());
             root.check_program(app, &environment["PATH"])?;
             let mut binds = BTreeMap::from([("/dev/shm".into(), Bind::of(&shared_memory))]);
+            if app.init == Init::Tini {
+                binds.insert(TINI_INSIDE.into(), Bind { is_read_only: true, ..Bind::of(TINI) });
+            } else if app.init == Init::Systemd {
+                environment.entry("container".to_owned()).or_insert_with(|| "rkt".to_owned());
+            }
             if self.notify.is_some() {
                 binds.insert(NOTIFY_SOCKET.into(), Bind::of(runtime.join("notify")));
                 environment.insert("NOTIFY_SOCKET".to_owned(), NOTIFY_SOCKET.to_owned());
@@ -224,24 +232,25 @@ impl<'a> Supervisor<'a> {
 
     /// Delivers signals, and notes the apps that have started. Returns `true` if some of that must wait.
     fn look(&mut self) -> bool {
-        for (name, signals) in self.running.iter_mut().filter(|(_, signals)| !signals.is_empty()) {
-            let Some(init) = crun::init(&self.pod.uuid, name) else { continue };
-            for signal in signals.drain(..) {
-                // It fails if the app has just ended.
-                rustix::process::kill_process(init, signal).ok();
+        let uuid = &self.pod.uuid;
+        for app in &self.pod.apps {
+            if let Some(signals) = self.running.get_mut(&*app.name) {
+                signals.retain(|signal| !crun::signal(uuid, app, *signal));
             }
         }
-        let uuid = &self.pod.uuid;
-        self.note_ready(|app| !app.notifies && crun::init(uuid, &app.name).is_some());
+        self.note_ready(|app| !app.notifies && crun::init(uuid, app).is_some());
         self.running.values().any(|signals| !signals.is_empty())
             || self.starting.iter().any(|app| !app.notifies)
     }
 
     fn send(&mut self, signal: Signal) {
         for app in &self.pod.apps {
-            let own = Signal::from_named_raw(app.stop_signal).filter(|_| signal == Signal::TERM);
             if let Some(signals) = self.running.get_mut(&*app.name) {
-                signals.push(own.unwrap_or(signal));
+                signals.push(if signal == Signal::TERM {
+                    app.stop_signal
+                } else {
+                    signal.as_raw()
+                });
             }
         }
     }

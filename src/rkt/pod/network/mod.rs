@@ -8,10 +8,11 @@
 //!
 //! **Not here:** plugins of CNI.
 
+mod netfilter;
 mod scripts;
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -25,17 +26,19 @@ use super::{Network, Pod, Port};
 use crate::error::{Cannot as _, Result, failure};
 use crate::files::{self, Access};
 use crate::kernel;
+use base::cli::output::Output;
 use base::cli::runtime::on_this_thread;
 use base::env_file;
-use base::host::{Host as _, Linux, Program};
 use scripts::{Link, Range};
 
 const LEASES: &str = "/run/rkt/leases";
+/// File that exists if rkt has turned IP forwarding on.
+const FORWARDING: &str = "/run/rkt/forwarding";
+const SETTINGS: &str = "/proc/sys/net/ipv4";
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 /// File that limits Docker to the lower half of flannel's subnet.
 const SHARED: &str = "/run/flannel/shared";
-/// Time limit for `ip` and `nft`, and for all pods that start before this one.
-const PROGRAM_TIME: Duration = Duration::from_mins(1);
+/// Time limit for all pods that start before this one.
 const LOCK_TIME: Duration = Duration::from_mins(5);
 
 /// Network namespace of a pod.
@@ -73,17 +76,18 @@ impl Attachment {
     pub(super) async fn connect(&mut self, pod: &Pod) -> Result<()> {
         let range = match &pod.network {
             Network::Host | Network::None => return self.inside(scripts::LOOPBACK).await,
-            Network::Default | Network::DefaultRestricted => Range::DEFAULT,
+            Network::Default | Network::DefaultRestricted => {
+                apart_from_lan(Range::default_with(pod.addressing))?
+            }
             Network::Flannel(_) => share_subnet().and_then(|()| range_of_flannel())?,
         };
         self.held = pod.ports.iter().map(hold).collect::<Result<_>>()?;
         let link = self.link.insert(Link { address: lease(range).await?, range }).clone();
-        turn_on("ip_forward")?;
         delete_link(link.address).await?;
         run("ip -batch -", link.on_machine(&self.namespace())).await?;
         self.inside(&link.in_pod()).await?;
-        let drops = forward_chain().await.contains("policy drop");
-        run("nft -f -", link.rules(pod, drops)).await?;
+        turn_on_forwarding().await?;
+        add_rules(&link, pod).await?;
         // The rules keep the pod from the machine's loopback by now.
         if pod.ports.is_empty() {
             Ok(())
@@ -98,13 +102,27 @@ impl Attachment {
         enter(&self.of_machine).and(ran).map(drop)
     }
 
-    /// Refuses an address that flannel does not route any more.
-    pub(super) fn check(&self) -> Result<()> {
-        match (range_of_flannel(), &self.link) {
-            (Ok(range), Some(link)) if range != link.range => {
-                Err(failure!("flannel has another subnet or MTU now"))
-            }
-            _ => Ok(()),
+    /// Restores the rules after a firewall reload. After an error the pod must end: it is unprotected, or flannel no
+    /// longer routes its address.
+    pub(super) async fn maintain(&self, pod: &Pod) -> Result<()> {
+        let Some(link) = &self.link else { return Ok(()) };
+        if matches!(pod.network, Network::Flannel(_))
+            && range_of_flannel().is_ok_and(|range| range != link.range)
+        {
+            return Err(failure!("flannel has another subnet or MTU now"));
+        }
+        // If the kernel cannot say, the next look decides.
+        if netfilter::has_rules(&scripts::table(link.address), &scripts::link_name(link.address))
+            .unwrap_or(true)
+        {
+            return Ok(());
+        }
+        match add_rules(link, pod).await {
+            // The reload may have deleted a chain between the listing and the transaction.
+            Err(_) => add_rules(link, pod)
+                .await
+                .map_err(|failure| failure.within("cannot restore the pod's firewall rules")),
+            added => added,
         }
     }
 
@@ -124,14 +142,85 @@ fn hold(port: &Port) -> Result<OwnedFd> {
     let socket = if port.is_udp {
         UdpSocket::bind(address).map(Into::into)
     } else {
-        TcpListener::bind(address).map(Into::into)
+        TcpListener::bind(address).and_then(|listener| {
+            // It keeps the port but refuses connections, which arrive here whenever the rules are missing.
+            rustix::net::sockopt::set_socket_reuseaddr(&listener, false)?;
+            rustix::net::shutdown(&listener, rustix::net::Shutdown::Read)?;
+            Ok(listener.into())
+        })
     };
     socket.cannot(format_args!("use port {} of this machine", port.of_host))
 }
 
+/// Replaces the rules of a pod in one transaction.
+async fn add_rules(link: &Link, pod: &Pod) -> Result<()> {
+    let forward = forward_chain().await;
+    // A flush takes the policy away, and leaves forwarding on.
+    let has_lost_policy = forward.is_empty() && Path::new(FORWARDING).exists();
+    let policy = if has_lost_policy { scripts::drop_by_default("") } else { String::new() };
+    let rules = link.rules(pod, has_lost_policy || forward.contains("policy drop"));
+    run("nft -f -", policy + &scripts::removal(link.address, &forward) + &rules).await?;
+    let udp_ports = || pod.ports.iter().filter(|port| port.is_udp);
+    if udp_ports().next().is_none() {
+        return Ok(());
+    }
+    // Only an address of this machine can be bound.
+    let is_stale = |to: SocketAddrV4| {
+        udp_ports().any(|port| port.of_host == to.port()) && UdpSocket::bind((*to.ip(), 0)).is_ok()
+    };
+    // New clients do not need this, so a kernel that lacks the module is no reason to fail.
+    if let Err(error) = netfilter::forget_udp_flows(is_stale) {
+        Output::of_process()
+            .complain(format_args!("warning: cannot redirect earlier UDP clients: {error}"));
+    }
+    Ok(())
+}
+
+/// Like Docker, makes a machine that has forwarded nothing drop all that no rule accepts.
+async fn turn_on_forwarding() -> Result<()> {
+    if !is_on("ip_forward") {
+        files::write(Path::new(FORWARDING), "")?;
+        run("nft -f -", scripts::drop_by_default(&forward_chain().await)).await?;
+    }
+    turn_on("ip_forward")
+}
+
+/// Refuses a range with the address of a router, which this machine would lose, and warns of one within a LAN.
+fn apart_from_lan(range: Range) -> Result<Range> {
+    const HINT: &str = "give the default network another subnet in /etc/rkt/net.d";
+    let pods = range.addresses;
+    for line in fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default().lines() {
+        let fields: Vec<_> = line.split('\t').collect();
+        let address = |at: usize| {
+            Some(Ipv4Addr::from(u32::from_str_radix(fields.get(at)?, 16).ok()?.to_ne_bytes()))
+        };
+        let [Some(destination), Some(router), Some(mask)] = [1, 2, 7].map(address) else {
+            continue;
+        };
+        if pods.contains(&router) {
+            return Err(failure!("the pod subnet {pods} contains this machine's router {router}")
+                .with_hint(HINT));
+        }
+        if let Ok(lan) = Ipv4Net::with_netmask(destination, mask)
+            && router.is_unspecified()
+            && (8..32).contains(&lan.prefix_len())
+            && (lan.contains(&pods) || pods.contains(&lan))
+        {
+            let warning =
+                failure!("warning: the pod subnet {pods} overlaps {lan} on {}", fields[0]);
+            Output::of_process().complain(warning.with_hint(HINT));
+        }
+    }
+    Ok(range)
+}
+
+fn is_on(setting: &str) -> bool {
+    fs::read(Path::new(SETTINGS).join(setting)).is_ok_and(|value| value == b"1\n")
+}
+
 fn turn_on(setting: &str) -> Result<()> {
-    let path = Path::new("/proc/sys/net/ipv4").join(setting);
-    if fs::read(&path).is_ok_and(|value| value == b"1\n") {
+    let path = Path::new(SETTINGS).join(setting);
+    if is_on(setting) {
         return Ok(());
     }
     fs::write(&path, "1").cannot(format_args!("set `{}`", path.display()))
@@ -248,9 +337,8 @@ async fn forward_chain() -> String {
 async fn run(line: &str, input: String) -> Result<String> {
     let mut words = line.split(' ');
     let name = words.next().unwrap_or_default();
-    let (path, arguments) = (Path::new("/usr/sbin").join(name), words.map(Into::into).collect());
-    let program = Program { path, arguments, input: input.into(), deadline: PROGRAM_TIME };
-    let ended = Linux::default().run(&program).await.cannot(format_args!("run `{name}`"))?;
+    let ended =
+        kernel::run(&format!("/usr/sbin/{name}"), &words.collect::<Vec<_>>(), &input).await?;
     if ended.code != Some(0) {
         let said = String::from_utf8_lossy(&ended.errors);
         return Err(failure!("`{name}` has failed: {}", said.lines().next().unwrap_or_default()));

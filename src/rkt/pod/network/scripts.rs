@@ -6,9 +6,12 @@ use std::path::Path;
 
 use ipnet::Ipv4Net;
 
-use crate::pod::{Network, Pod, Port};
+use crate::pod::{Addressing, Network, Pod, Port};
 
 pub(super) const LOOPBACK: &str = "link set lo up\n";
+const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 28, 0), 24);
+/// Interfaces of this machine's pods and containers, which may connect to any port of a pod.
+const LOCAL_LINKS: [&str; 3] = ["vethrk*", "docker0", "cni0"];
 
 /// Addresses for the pods of this machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,10 +23,12 @@ pub(super) struct Range {
 }
 
 impl Range {
-    pub(super) const DEFAULT: Self = {
-        let network = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 28, 0), 24);
-        Self { addresses: network, network, mtu: 1500 }
-    };
+    pub(super) fn default_with(Addressing { subnet, mtu }: Addressing) -> Self {
+        let network = subnet
+            .and_then(|(address, length)| Ipv4Net::new(address, length).ok())
+            .unwrap_or(DEFAULT_SUBNET);
+        Self { addresses: network, network, mtu: mtu.map_or(1500, Into::into) }
+    }
 
     pub(super) fn gateway(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.addresses.network().to_bits() + 1)
@@ -42,7 +47,7 @@ pub(super) fn link_name(address: Ipv4Addr) -> String {
     format!("vethrk{:08x}", address.to_bits())
 }
 
-fn table(address: Ipv4Addr) -> String {
+pub(super) fn table(address: Ipv4Addr) -> String {
     format!("rkt-{address}")
 }
 
@@ -89,6 +94,16 @@ impl Link {
             format!("oifname {name} ip saddr {address} masquerade"),
         ];
         chain("leaving", "nat hook postrouting priority 100", &leaving);
+        if !matches!(pod.network, Network::Flannel(_)) {
+            let mut closed = vec![
+                format!("oifname != {name} accept"),
+                "ct state established,related accept".to_owned(),
+                "ct status dnat accept".to_owned(),
+            ];
+            closed.extend(LOCAL_LINKS.map(|link| format!("iifname \"{link}\" accept")));
+            closed.push("drop".to_owned());
+            chain("closed", "filter hook forward priority 0", &closed);
+        }
         if pod.network == Network::DefaultRestricted {
             chain(
                 "restricted",
@@ -119,6 +134,13 @@ impl Link {
         let protocol = if port.is_udp { "udp" } else { "tcp" };
         format!("{to} {protocol} dport {} dnat to {}:{}", port.of_host, self.address, port.of_pod)
     }
+}
+
+/// Returns the equivalent of `iptables -P FORWARD DROP`. Docker, flanneld and kube-proxy add their exceptions to that
+/// chain, which `forward` lists.
+pub(super) fn drop_by_default(forward: &str) -> String {
+    let hook = if forward.is_empty() { "type filter hook forward priority 0;" } else { "" };
+    format!("add table ip filter\nadd chain ip filter FORWARD {{ {hook} policy drop; }}\n")
 }
 
 /// Returns the removal of all rules of an address. `forward` lists the chain of iptables, with handles.

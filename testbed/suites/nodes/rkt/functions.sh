@@ -29,6 +29,14 @@ log() { journalctl --sync && journalctl --output cat --unit "$1"; }
 
 address() { rkt status --uuid-file="$1" | sed -n 's/^networks=.*=//p'; }
 
+# Adds a machine at NET.2, in the network namespace NAME, whose router is this machine.
+neighbour() {
+    ip netns add "$1" && ip link add "veth$1" up type veth peer name eth0 netns "$1" && ip address add "$2.1/24" dev "veth$1"
+    printf 'link set eth0 up\naddress add %s.2/24 dev eth0\nroute add default via %s.1\n' "$2" "$2" | on "$1" ip -batch -
+}
+
+on() { nsenter --net="/run/netns/$1" "${@:2}"; }
+
 # Prints all that pods have left behind.
 leftovers() {
     grep -e /var/lib/rkt -e /run/rkt /proc/self/mountinfo

@@ -60,6 +60,8 @@ push private:latest --format v2s2
 push library/tools:latest
 push signed/box:unsigned
 image lib/volume:latest amd64 "$box"',"Volumes":{"/var/data":{}}' one.tar two.tar
+mkdir -p three/var && ln -s ../run/elsewhere three/var/run && tar -C three -cf three.tar .
+image lib/unusual:latest amd64 '"WorkingDir":"/var/run/app","StopSignal":"SIGABRT"' one.tar three.tar
 image lib/arm:latest arm64 "$box" one.tar
 L=layouts/index
 echo '{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":['"$(manifest arm64 "$box" one.tar),$(manifest amd64 "$box" one.tar two.tar)"']}' > index
