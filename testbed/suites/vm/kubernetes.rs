@@ -95,7 +95,8 @@ fn soak_kubernetes_comes_up_by_the_command_of_the_readme() {
         );
     }
     // The apiserver reaches a kubelet with the rights of its role.
-    xtask("ssh node1 kubectl exec deployment/example -- true").run(SLOW).unwrap();
+    let exec = xtask("ssh node1 kubectl exec deployment/example -- cat /www/index.html");
+    assert!(exec.run(SLOW).unwrap().contains(PAGE));
 }
 
 #[test]
