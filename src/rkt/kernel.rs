@@ -2,7 +2,6 @@
 
 #![expect(unsafe_code, reason = "the seam to the kernel")]
 
-use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
@@ -13,7 +12,7 @@ use std::time::Duration;
 use rustix::process::{self, Pid, Signal};
 use rustix::thread::UnshareFlags;
 
-use crate::error::{Cannot as _, Result, failure};
+use crate::error::{Cannot as _, Result};
 use base::host::{Host as _, Linux, Program, ProgramOutput};
 
 /// Timeout for `ip`, `nft` and `crun delete`.
@@ -38,16 +37,6 @@ pub(crate) fn send_signal(process: Pid, signal: i32) {
 #[expect(clippy::disallowed_methods, reason = "the only place that starts programs")]
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     Command::new(program)
-}
-
-/// Replaces this process by the program of an app.
-pub(crate) fn execute(command: &mut Command) -> Result<Infallible> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    // Its arguments and variables may be secrets.
-    tracing::debug!(program, "running");
-    allow_large_pages();
-    let why = command.exec().to_string().to_lowercase();
-    Err(failure!("can't execute {program:?}: {}", why.split(" (").next().unwrap_or_default()))
 }
 
 /// Moves this thread into new namespaces.

@@ -27,7 +27,8 @@ pub(super) fn literal(text: &str, inherited: &Variables) -> Result<Variables, St
 /// Parses a file of `--set-env-file`, which may have quotes, `export` and comments after values. Also returns the
 /// numbers of the lines whose unquoted value ends at a comment.
 pub(super) fn quoted(text: &str) -> Result<(Variables, Vec<usize>), String> {
-    let (mut variables, mut cut) = (Variables::new(), Vec::new());
+    let mut variables = Variables::new();
+    let mut cut = Vec::new();
     for (number, line) in env_file::meaningful(text.as_bytes()) {
         let line = String::from_utf8_lossy(line);
         let (name, written) = line.split_once('=').ok_or_else(|| bad_line(number))?;

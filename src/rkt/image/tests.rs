@@ -152,7 +152,11 @@ async fn password_goes_to_the_login_and_to_no_server_of_blobs() {
 async fn stalled_download_ends_and_the_next_one_resumes_it() {
     let site = Site::new();
     let (pulled, _) = site.pull([image_and(vec![Reply::Raw(beginning(600)); 3])]).await;
-    assert!(pulled.unwrap_err().contains("`http://10.0.0.1` has stalled"));
+    assert!(
+        pulled
+            .unwrap_err()
+            .ends_with("`http://10.0.0.1` has stalled: it has sent less than 1 KiB in 30 s\n")
+    );
     assert_eq!(Store::at(&site.config().dir).images().unwrap(), []);
     let (pulled, requests) =
         site.pull([image_and([Reply::status(206, "", &layer()[600..])])]).await;

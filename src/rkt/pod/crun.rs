@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::bundle::Bundle;
 use super::init::{Init, TINI};
 use super::isolation::Filter;
+use super::process::Stat;
 use super::{App, Pod};
 use crate::error::{Cannot as _, Result, failure};
 use crate::files::{self, Access};
@@ -24,6 +25,8 @@ const CRUN: &str = "/usr/bin/crun";
 const RUNTIME: &str = "/run/rkt/pods";
 /// Compiled seccomp filters of all pods. crun looks for them in `.cache` of its state.
 const CACHE: &str = "/run/rkt/cache";
+/// CPU time after which a program that never waits counts as started: a tenth of a second.
+const STARTUP_TICKS: u64 = 10;
 const GUARD: &str = "guard.sh";
 const NO_CGROUPS: &str = "--cgroup-manager=disabled";
 
@@ -138,18 +141,12 @@ pub(super) fn has_started(uuid: &str, app: &str) -> bool {
 /// Returns process 1 of an app, once its program waits for the first time. Until then signals would be lost.
 pub(super) fn init(uuid: &str, app: &App) -> Option<Pid> {
     let pid = pid(uuid, &app.name)?;
-    let read = |name: &str| {
-        let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_pid())).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).into_owned()
-    };
-    let words = read("cmdline");
-    let is_crun = words.split('\0').nth(1) == Some(NO_CGROUPS);
+    let words = fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).ok()?;
+    let is_crun = words.split(|byte| *byte == 0).nth(1) == Some(NO_CGROUPS.as_bytes());
     let has_begun = !words.is_empty() && !is_crun;
-    // A program that only computes has had its chance after a tenth of a second.
-    let stat = read("stat");
-    let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let ticks: u64 = fields.get(11..13)?.iter().filter_map(|field| field.parse::<u64>().ok()).sum();
-    (has_begun && (fields[0] == "S" || app.init != Init::Tini && ticks > 10)).then_some(pid)
+    let stat = Stat::of(pid.as_raw_pid())?;
+    let only_computes = app.init != Init::Tini && stat.cpu_ticks > STARTUP_TICKS;
+    (has_begun && (stat.state == 'S' || only_computes)).then_some(pid)
 }
 
 /// Sends a signal to an app. Returns `false` if the app cannot take it yet.

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, Gid, Uid};
@@ -218,10 +219,14 @@ pub(crate) fn execute(
         .and_then(|()| thread::set_thread_res_gid(gid, gid, gid))
         .and_then(|()| thread::set_thread_res_uid(uid, uid, uid))
         .cannot("change the user")?;
-    kernel::execute(
-        kernel::command(&command[0])
-            .args(&command[1..])
-            .env_clear()
-            .envs(identity.environment(variables)),
-    )
+    // Its arguments and variables may be secrets.
+    tracing::debug!(program = command[0], "running");
+    kernel::allow_large_pages();
+    let error = kernel::command(&command[0])
+        .args(&command[1..])
+        .env_clear()
+        .envs(identity.environment(variables))
+        .exec();
+    let why = error.to_string().to_lowercase();
+    Err(failure!("can't execute {:?}: {}", command[0], why.split(" (").next().unwrap_or_default()))
 }

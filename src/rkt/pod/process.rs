@@ -31,14 +31,9 @@ impl Process {
 
     /// Returns the process that runs with an id.
     fn with(pid: i32) -> Option<Self> {
-        // Its name may have any bytes.
-        let line = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let line = String::from_utf8_lossy(&line);
-        let fields: Vec<_> = line.rsplit_once(") ")?.1.split(' ').collect();
+        let Stat { state, threads, start, .. } = Stat::of(pid)?;
         // The first thread may end before the others.
-        let has_ended =
-            ["Z", "X"].contains(fields.first()?) && ["0", "1"].contains(fields.get(17)?);
-        let start = fields.get(19)?.parse().ok()?;
+        let has_ended = ['Z', 'X'].contains(&state) && threads <= 1;
         (!has_ended).then(|| Self { pid, start, boot: BOOT.trim().to_owned() })
     }
 
@@ -68,6 +63,31 @@ impl Process {
             rustix::io::retry_on_intr(wait).ok();
         }
         !self.runs()
+    }
+}
+
+/// Fields of `/proc/PID/stat`.
+pub(super) struct Stat {
+    pub(super) state: char,
+    /// CPU time in user and kernel mode, in clock ticks.
+    pub(super) cpu_ticks: u64,
+    threads: u64,
+    start: u64,
+}
+
+impl Stat {
+    pub(super) fn of(pid: i32) -> Option<Self> {
+        // Its name may have any bytes.
+        let line = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let line = String::from_utf8_lossy(&line);
+        let fields: Vec<_> = line.rsplit_once(") ")?.1.split(' ').collect();
+        let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
+        Some(Self {
+            state: fields.first()?.parse().ok()?,
+            cpu_ticks: number(11)? + number(12)?,
+            threads: number(17)?,
+            start: number(19)?,
+        })
     }
 }
 
