@@ -260,8 +260,6 @@ impl<'a> Content<'a> {
         staged: &'a Path,
         bytes_max: u64,
     ) -> io::Result<Self> {
-        // A new inode, because the decoder of an earlier attempt still writes when it is dropped.
-        base::file_tree::remove(staged)?;
         let file = File::create(staged)?;
         let disk = rustix::fs::fstatvfs(&file)?;
         let free = disk.f_bavail * disk.f_frsize;
@@ -316,6 +314,8 @@ impl Transfer for Content<'_> {
         if self.received > 0 {
             // The space of the old file counts as free.
             self.sink().file.set_len(0)?;
+            // A new inode, because the old decoder still writes when it is dropped.
+            std::fs::remove_file(self.staged)?;
             *self = Self::create(self.fetcher, self.resource, self.staged, self.bytes_max)?;
         }
         let room = self.sink().room;
