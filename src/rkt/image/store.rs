@@ -153,7 +153,7 @@ impl Store {
     pub(crate) fn images(&self) -> Result<Vec<Image>> {
         let mut images = Vec::new();
         for path in files::list(&self.dir.join("images"))? {
-            if !files::name_of(&path).starts_with('.') {
+            if !is_unfinished(&path) {
                 images.extend(read(&path)?);
             }
         }
@@ -260,8 +260,10 @@ impl Store {
                 .filter(|path| !used.contains(&files::name_of(path)))
                 .collect())
         };
+        let mut unfinished = files::list(&dir.join("images"))?;
+        unfinished.retain(|path| is_unfinished(path));
         // These come first, because a rename may need free space.
-        for path in [files::list(&dir.join("tmp"))?, unused("blobs")?].concat() {
+        for path in [files::list(&dir.join("tmp"))?, unfinished, unused("blobs")?].concat() {
             files::remove(&path)?;
         }
         // Half a layer must not stay under its name.
@@ -285,6 +287,11 @@ fn lock_unless_slow(folder: &Path) -> Result<Option<File>> {
         }
     }
     Ok(None)
+}
+
+/// Returns `true` for a record that is being written, or whose writer was killed.
+fn is_unfinished(record: &Path) -> bool {
+    files::name_of(record).starts_with('.')
 }
 
 fn read(path: &Path) -> Result<Option<Image>> {

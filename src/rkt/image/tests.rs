@@ -321,6 +321,20 @@ async fn exported_image_is_imported_and_swept() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn sweep_removes_the_unfinished_files_of_a_killed_pull() {
+    let site = Site::new();
+    let image = site.pull([image_and([Reply::ok(&layer())])]).await.0.unwrap();
+    let dir = site.config().dir;
+    let left = ["images", "blobs", "tmp"].map(|folder| dir.join(folder).join(".a.7-0.new"));
+    for path in &left {
+        fs::write(path, "{").unwrap();
+    }
+    Store::sweep(&dir, || Ok(Vec::new())).unwrap();
+    assert_eq!(left.map(|path| path.exists()), [false; 3]);
+    assert_eq!(Store::at(&dir).images().unwrap(), [image]);
+}
+
 #[test]
 fn layer_keeps_modes_times_and_links() {
     let dir = tempfile::tempdir().unwrap();
