@@ -197,6 +197,10 @@ fn apart_from_lan(range: Range) -> Result<Range> {
         let [Some(destination), Some(router), Some(mask)] = [1, 2, 7].map(address) else {
             continue;
         };
+        // A pod may be a router itself, such as the end of a VPN.
+        if fields[0].starts_with(scripts::LINK_PREFIX) {
+            continue;
+        }
         if pods.contains(&router) {
             return Err(failure!("the pod subnet {pods} contains this machine's router {router}")
                 .with_hint(HINT));

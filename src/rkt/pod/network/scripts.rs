@@ -9,6 +9,8 @@ use ipnet::Ipv4Net;
 use crate::pod::{Addressing, Network, Pod, Port};
 
 pub(super) const LOOPBACK: &str = "link set lo up\n";
+/// Start of the name of a pod's link on the machine. networkd leaves `veth*` alone.
+pub(super) const LINK_PREFIX: &str = "vethrk";
 const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 28, 0), 24);
 /// Interfaces of this machine's pods and containers, which may connect to any port of a pod.
 const LOCAL_LINKS: [&str; 3] = ["vethrk*", "docker0", "cni0"];
@@ -42,9 +44,9 @@ pub(super) struct Link {
     pub(super) range: Range,
 }
 
-/// Returns the name on the machine. networkd leaves `veth*` alone.
+/// Returns the name on the machine.
 pub(super) fn link_name(address: Ipv4Addr) -> String {
-    format!("vethrk{:08x}", address.to_bits())
+    format!("{LINK_PREFIX}{:08x}", address.to_bits())
 }
 
 pub(super) fn table(address: Ipv4Addr) -> String {
