@@ -8,8 +8,9 @@ use testbed::writer::Writer;
 
 use super::members::leader;
 
-const OLDER: &str = "c0911ce";
-const NEWER: &str = "149ad78";
+const FIRST: &str = "c0911ce";
+const SECOND: &str = "149ad78";
+const THIRD: &str = "0af66495";
 
 /// Returns the path of a released program.
 fn released(commit: &str) -> PathBuf {
@@ -19,10 +20,11 @@ fn released(commit: &str) -> PathBuf {
         .join("corebox")
 }
 
-/// Updates clusters of each release, and clusters of both. In those, all three versions meet.
+/// Updates clusters of each release, and mixed ones.
 fn update_in_order(name: &str, order: [usize; 3]) {
-    let clusters = [[OLDER; 3], [NEWER; 3], [OLDER, OLDER, NEWER], [OLDER, NEWER, NEWER]];
-    for (number, commits) in clusters.into_iter().enumerate() {
+    let mixed = [[FIRST, FIRST, SECOND], [FIRST, SECOND, SECOND], [FIRST, SECOND, THIRD]];
+    let clusters = [[FIRST; 3], [SECOND; 3], [THIRD; 3]].into_iter().chain(mixed);
+    for (number, commits) in clusters.enumerate() {
         testbed::progress::say(&format!("members of {commits:?}"));
         update(&format!("{name}{number}"), commits, order);
     }

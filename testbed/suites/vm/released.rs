@@ -1,4 +1,4 @@
-//! A disk of the last release updates to this version, and back.
+//! A disk of each release updates to this version, and back.
 
 use std::fs;
 use std::path::PathBuf;
@@ -23,10 +23,27 @@ const STATE: &str = "cat /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub /home
     getent group | grep -v ^clock: | cut -d : -f 1,3 | sort; \
     stat -c \"%U %G\" /home/ada/note /var/lib/etcd2 /var/log/journal";
 
+/// Origin of the Docker of a release.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Docker {
+    Extension,
+    BuiltIn,
+}
+
 #[test]
-fn soak_released_disk_updates_and_rolls_back() {
+fn soak_released_disk_of_149ad78_updates_and_rolls_back() {
+    update_and_roll_back("149ad78", Docker::Extension);
+}
+
+#[test]
+fn soak_released_disk_of_0af66495_updates_and_rolls_back() {
+    update_and_roll_back("0af66495", Docker::BuiltIn);
+}
+
+fn update_and_roll_back(commit: &str, docker: Docker) {
     let steps = Steps::default();
-    let folder = PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap()).join("149ad78/image");
+    let releases = PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap());
+    let folder = releases.join(commit).join("image");
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
     cluster.start_registry().unwrap();
@@ -41,10 +58,18 @@ fn soak_released_disk_updates_and_rolls_back() {
     let ssh = cluster.machine(1).ssh();
     let ids = steps.step("the release boots", || ready(&cluster, &[1]));
     let (old, [new, next]) = (updates::version(ssh), &server.versions);
-    let docker = format!("docker-{old}.raw");
+    let (old_docker, extension) = match docker {
+        Docker::Extension => ("20.", format!("docker-{old}.raw")),
+        Docker::BuiltIn => ("26.", String::new()),
+    };
     steps.step("it gets keys, a unit, files and a container", || {
-        ssh.put(&docker, &fs::read(folder.join(&docker)).unwrap()).unwrap();
-        fill(&cluster, ssh, &docker);
+        ssh.root("mkdir -p /var/lib/extensions").unwrap();
+        if docker == Docker::Extension {
+            ssh.put(&extension, &fs::read(folder.join(&extension)).unwrap()).unwrap();
+            let install = format!("mv ~core/{extension} /var/lib/extensions");
+            ssh.root(&format!("{install} && systemctl restart systemd-sysext")).unwrap();
+        }
+        fill(&cluster, ssh);
     });
     let state = ssh.root(STATE).unwrap();
     let is_whole = |version: &str, docker: &str, extensions: &str| {
@@ -60,19 +85,21 @@ fn soak_released_disk_updates_and_rolls_back() {
         assert_eq!(ssh.run("systemctl --failed --no-legend").unwrap(), "");
     };
     steps.step("it updates as the manual describes", || {
-        manual::run(ssh, "upgrade.md", "machine", BOOT);
+        if docker == Docker::Extension {
+            manual::run(ssh, "upgrade.md", "machine", BOOT);
+        }
         server.offer_version(new);
         updates::install(ssh, new);
         updates::restart(ssh);
-        is_whole(new, "26.", &docker);
+        is_whole(new, "26.", &extension);
     });
     steps.step("it rolls back", || {
         updates::roll_back(ssh);
-        // The release does not start Docker by itself.
+        // 149ad78 does not start Docker by itself.
         ssh.run_within("docker ps", BOOT).unwrap();
-        is_whole(&old, "20.", &docker);
+        is_whole(&old, old_docker, &extension);
     });
-    steps.step("the next update removes the Docker of the release", || {
+    steps.step("the next update leaves no extension of the release", || {
         updates::roll_back(ssh);
         server.offer();
         ssh.run_within("sudo update_engine_client -update", UPDATE).unwrap();
@@ -81,12 +108,12 @@ fn soak_released_disk_updates_and_rolls_back() {
     });
 }
 
-/// Stores data of each kind. `docker` is the file with the extension.
-fn fill(cluster: &Cluster, ssh: &Ssh, docker: &str) {
+/// Stores data of each kind.
+fn fill(cluster: &Cluster, ssh: &Ssh) {
     let script = format!(
-        "set -e; mkdir -p /var/lib/extensions /etc/docker; mv ~core/{docker} /var/lib/extensions
+        "set -e; mkdir -p /etc/docker
         echo '{}' > /etc/docker/daemon.json
-        systemctl restart systemd-sysext docker.socket
+        systemctl restart docker.socket
         docker run -d --name kept --restart always -v data:/data {IMAGE}
         docker exec kept sh -c 'cat /www/index.html > /data/page'
         echo kept > /home/ada/note; chown ada /home/ada/note

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use crate::build::UPDATE_KEY;
 use crate::run::{Failure, Invocation, root, say};
 
-/// Released commits, from the oldest: version 0.1.0.
-const COMMITS: [&str; 2] = ["c0911ce", "149ad78"];
+/// Released commits, from the oldest: version 0.1.0. All later ones can update their machines.
+const COMMITS: [&str; 3] = ["c0911ce", "149ad78", "0af66495"];
 
 /// Script that unpacks a commit and prepares its build. Its dependencies have other versions and features than
 /// today's, so they are compiled for it alone. Its tree has the crates that it patches.
@@ -28,7 +28,7 @@ const PROGRAM: &str = r#"
 "$3" build --quiet --locked --bin corebox
 "#;
 
-/// Script that builds the program, the image and the extension with Docker.
+/// Script that builds the program, the image and, if the image lacks Docker, its extension.
 const IMAGE: &str = r#"
 # An emulated machine hashes and unpacks a whole update.
 for crate in sha2 zstd-sys libmimalloc-sys; do
@@ -40,7 +40,9 @@ strip "$built/corebox"
 version=$("$built/os-image" --version | cut -d ' ' -f 2).$(git rev-list --count "$1")
 "$built/os-image" build --flavour lab --corebox "$built/corebox" --init "$built/corebox-init" \
     --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version" --update-key "$4"
-"$built/os-image" extension --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version"
+if "$built/os-image" help extension > /dev/null 2>&1; then
+    "$built/os-image" extension --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version"
+fi
 "#;
 
 /// Script that ends a build. The program comes last, because it marks a complete folder.
@@ -61,10 +63,11 @@ pub(crate) fn programs() -> Result<(), Failure> {
     missing.try_for_each(|commit| build(commit, PROGRAM))
 }
 
-/// Builds `COMMIT/image` of the first release that can update itself, if it is missing.
-pub(crate) fn image() -> Result<(), Failure> {
-    let [_, commit] = COMMITS;
-    if has(commit, "corebox") && has(commit, "image") { Ok(()) } else { build(commit, IMAGE) }
+/// Builds the missing `COMMIT/image` of each release that a list of test cases names.
+pub(crate) fn images(cases: &str) -> Result<(), Failure> {
+    let named = COMMITS.iter().filter(|commit| cases.contains(&format!("disk_of_{commit}")));
+    let mut missing = named.filter(|commit| !has(commit, "corebox") || !has(commit, "image"));
+    missing.try_for_each(|commit| build(commit, IMAGE))
 }
 
 fn has(commit: &str, name: &str) -> bool {

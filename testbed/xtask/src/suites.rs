@@ -333,9 +333,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     let what = "--test cluster --test netns --test sim --test vm --filterset test(soak_)";
     let list = Invocation::cargo(&format!("nextest list --profile ci --workspace {what}"));
     let selected = list.args(cases).text()?;
-    if selected.contains("released_disk") {
-        released::image()?;
-    }
+    released::images(&selected)?;
     if selected.contains("members_are_updated") {
         released::programs()?;
     }
