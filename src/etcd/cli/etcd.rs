@@ -15,9 +15,10 @@ use crate::daemon::config::{self, Config};
 use crate::daemon::config_error::ConfigError;
 use crate::daemon::config_file::{self, ConfigFileError};
 use crate::daemon::flag::Flag;
-use crate::daemon::old_addresses;
 use crate::daemon::run::{self, Context, Notification};
+use crate::daemon::spare_inodes::SpareInodes;
 use crate::daemon::unsupported_flags::{UNSUPPORTED, described};
+use crate::daemon::{full_disk, old_addresses};
 use crate::server::version::SERVER_VERSION;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -111,11 +112,16 @@ fn run_applet(matches: &ArgMatches) -> Exit {
         return Exit::Failure;
     }
     let connections_max = daemon::raise_descriptor_limit();
+    let mut context = context(connections_max);
+    context.seams.disk = Arc::new(SpareInodes::new(&config.data_dir));
     daemon::run(|stop| async move {
-        match run::run(config, context(connections_max), stop).await {
+        let (data_dir, notify) = (config.data_dir.clone(), context.notify.clone());
+        match run::run(config, context, stop.clone()).await {
             Ok(()) => Exit::Ok,
             Err(error) => {
                 daemon::log_failure("etcd", &error);
+                stop.run_until_cancelled(full_disk::wait_for_space(&error, &data_dir, &notify))
+                    .await;
                 Exit::Failure
             }
         }

@@ -2,12 +2,8 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
-use testbed::etcd::{Member, START, TestEnv};
-use testbed::process::{Lifetime, Program, RunningProgram};
-
-const LIMIT: Duration = Duration::from_secs(10);
+use testbed::etcd::{Member, START};
 
 /// Checks that a member exits with 1, one line of error and one line of hint, which contain all of
 /// `parts`.
@@ -147,58 +143,4 @@ fn checkpoint_is_reused_and_a_damaged_one_is_refused() {
     bytes[middle] ^= 1;
     fs::write(&path, &bytes).unwrap();
     refuses(&member, &[&path.to_string_lossy(), "is damaged", "restore a copy"]);
-}
-
-/// Mounts a small disk at `dir` in a mount namespace, which lives as long as the returned process.
-fn small_disk(test_env: &TestEnv, dir: &str) -> (RunningProgram, Vec<String>) {
-    let mounted = test_env.dir.join("mounted");
-    let script = format!(
-        "mount -t tmpfs -o size=6m none {dir} && touch {} && exec sleep infinity",
-        mounted.display()
-    );
-    let mut keeper = Program::line("unshare --user --map-root-user --mount sh -c")
-        .arg(script)
-        .start(Lifetime::Owned, &test_env.dir.join("mount.log"))
-        .unwrap();
-    testbed::wait::until("the small disk", LIMIT, || {
-        keeper.check().map_err(|error| error.to_string())?;
-        if mounted.exists() { Ok(()) } else { Err("not mounted".to_owned()) }
-    })
-    .unwrap();
-    let id = keeper.id().to_string();
-    let words = ["nsenter", "--user", "--mount", "--preserve-credentials", "-t", &id, "--"];
-    (keeper, words.map(str::to_owned).to_vec())
-}
-
-#[test]
-fn acknowledged_writes_survive_a_full_disk() {
-    let test_env = super::test_env("full");
-    let mut member = test_env.cluster(&["one"]).unwrap().pop().unwrap();
-    fs::create_dir_all(&member.data).unwrap();
-    let dir = member.data.display().to_string();
-    let (_keeper, within) = small_disk(&test_env, &dir);
-    member = member.within(&within);
-    member.start_healthy().unwrap();
-    let value = "x".repeat(100_000);
-    // The first segment of the log holds 4 MiB; the next one does not fit.
-    let acknowledged =
-        (0..100).take_while(|number| member.set(&format!("/w/{number}"), &value).is_ok()).count();
-    assert!((10..60).contains(&acknowledged), "{acknowledged} writes");
-    assert_eq!(member.ended(LIMIT).unwrap().code(), Some(1));
-    let output = member.exit_messages().unwrap().join("\n");
-    check_message(
-        &output,
-        &["the log at", "member/wal", "No space left on device", "start the member again"],
-    );
-    assert!(!output.contains("LogId"), "the message has no types of openraft: {output}");
-    let (first, rest) = within.split_first().unwrap();
-    let remount = Program::new(first).args(rest).args(["mount", "-o", "remount,size=160m"]);
-    remount.arg(&dir).run(LIMIT).unwrap();
-    member.start_healthy().unwrap();
-    let read = member.json("/v2/keys/w?quorum=true").unwrap();
-    let found: Vec<_> = read["node"]["nodes"].as_array().unwrap().iter().collect();
-    assert!(found.len() >= acknowledged, "{} of {acknowledged} writes are there", found.len());
-    for number in 0..acknowledged {
-        assert_eq!(member.value(&format!("/w/{number}")).unwrap(), value);
-    }
 }

@@ -1,0 +1,105 @@
+//! A member on a disk that is full, in bytes or in inodes.
+
+use std::fs;
+use std::time::Duration;
+
+use testbed::etcd::{Member, START, TestEnv};
+use testbed::process::{Lifetime, Program, RunningProgram};
+use testbed::wait;
+
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// A tmpfs at a member's data directory, in a mount namespace of its own.
+struct SmallDisk {
+    _namespace: RunningProgram,
+    within: Vec<String>,
+    dir: String,
+}
+
+impl SmallDisk {
+    /// Mounts it with these options, and starts a member on it.
+    fn with_member(test_env: &TestEnv, options: &str) -> (Self, Member) {
+        let member = test_env.cluster(&["one"]).unwrap().pop().unwrap();
+        fs::create_dir_all(&member.data).unwrap();
+        let (dir, mounted) = (member.data.display().to_string(), test_env.dir.join("mounted"));
+        let script = format!(
+            "mount -t tmpfs -o {options} none {dir} && touch {} && exec sleep infinity",
+            mounted.display()
+        );
+        let mut namespace = Program::line("unshare --user --map-root-user --mount sh -c")
+            .arg(script)
+            .start(Lifetime::Owned, &test_env.dir.join("mount.log"))
+            .unwrap();
+        wait::until("the small disk", LIMIT, || {
+            namespace.check().map_err(|error| error.to_string())?;
+            if mounted.exists() { Ok(()) } else { Err("not mounted".to_owned()) }
+        })
+        .unwrap();
+        let enter =
+            format!("nsenter --user --mount --preserve-credentials -t {} --", namespace.id());
+        let within: Vec<_> = enter.split(' ').map(str::to_owned).collect();
+        let mut member = member.within(&within);
+        member.start_healthy().unwrap();
+        (Self { _namespace: namespace, within, dir }, member)
+    }
+
+    /// Runs a script in the directory.
+    fn run(&self, script: &str) -> String {
+        let shell = Program::new(&self.within[0]).args(&self.within[1..]).args(["sh", "-c"]);
+        shell.arg(format!("cd {} && {script}", self.dir)).run(LIMIT).unwrap()
+    }
+}
+
+#[test]
+fn member_waits_for_space_and_loses_no_write() {
+    let test_env = super::test_env("full");
+    let (disk, mut member) = SmallDisk::with_member(&test_env, "size=6m");
+    let value = "x".repeat(100_000);
+    // The first segment of the log holds 4 MiB; the next one does not fit.
+    let acknowledged =
+        (0..100).take_while(|number| member.set(&format!("/w/{number}"), &value).is_ok()).count();
+    assert!((10..60).contains(&acknowledged), "{acknowledged} writes");
+    let waits = |member: &Member| {
+        let log = member.log().unwrap();
+        if log.contains("is full: waiting for 80 MiB") { Ok(log) } else { Err(log) }
+    };
+    let log = wait::until("the member to wait", START, || waits(&member)).unwrap();
+    assert!(log.contains("member/wal") && log.contains("No space left on device"), "{log}");
+    assert!(!log.contains("LogId"), "the message has no types of openraft: {log}");
+    member.get("/version").unwrap_err();
+    assert!(member.ended(Duration::ZERO).is_err(), "it must not end while the disk is full");
+    disk.run("mount -o remount,size=160m $PWD");
+    assert_eq!(member.ended(LIMIT).unwrap().code(), Some(1));
+    member.start_healthy().unwrap();
+    for number in 0..acknowledged {
+        assert_eq!(member.value(&format!("/w/{number}")).unwrap(), value);
+    }
+    member.set("/w/more", &value).unwrap();
+}
+
+#[test]
+fn member_makes_segments_and_checkpoints_without_free_inodes() {
+    let test_env = super::test_env("inodes");
+    let (disk, member) = SmallDisk::with_member(&test_env, "size=300m,nr_inodes=300");
+    let take_inodes = |round: u32| {
+        disk.run(&format!(
+            "touch $(seq -f {round}-%g 300) 2> /dev/null; [ $(stat -f -c %d .) = 0 ]"
+        ));
+    };
+    let checkpoint = || disk.run("find . -name '*.ckpt'");
+    for round in 0..3 {
+        take_inodes(round);
+        let before = checkpoint();
+        // An idle member makes a checkpoint after 2 MiB.
+        for number in 0..4 {
+            member.set(&format!("/{number}"), &"x".repeat(600_000)).unwrap();
+        }
+        let is_new = |name: &&str| !before.contains(name);
+        wait::until("a checkpoint", START, || {
+            let names = checkpoint();
+            names.lines().find(is_new).map(drop).ok_or(names.clone())
+        })
+        .unwrap();
+    }
+    assert!(!member.log().unwrap().contains("No space"), "{}", member.log().unwrap());
+}
