@@ -63,7 +63,8 @@ pub fn ext4(partition: &Partition, disk: &Path) -> Result<(), FilesystemError> {
     let uuid = fixed_uuid(&format!("{label} file system")).to_string();
     let extended =
         format!("offset={},hash_seed={uuid},lazy_itable_init=1,nodiscard", partition.offset);
-    let size = ["-b", "4096", "-T", "default", "-m", "1", "-J", "size=16"];
+    // When the file system grows, the kernel keeps the reserve in proportion, rounded down to whole percents.
+    let size = ["-b", "4096", "-T", "default", "-m", "5.5", "-J", "size=16"];
     let identity = ["-L", label, "-U", &uuid, "-E", &extended];
     let arguments = ["-q", "-F", "-t", "ext4"].into_iter().chain(size).chain(identity);
     let (disk, kibibytes) = (disk.display().to_string(), format!("{}k", partition.bytes >> 10));

@@ -24,6 +24,16 @@ const ERRORS: u16 = 2;
 #[derive(Debug)]
 pub(crate) struct Superblock([u8; SUPERBLOCK_BYTES]);
 
+/// Numbers of blocks in a file system. The free ones include the reserved ones.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Blocks {
+    /// Size of one block.
+    pub(crate) size_bytes: u64,
+    pub(crate) all: u64,
+    pub(crate) reserved: u64,
+    pub(crate) free: u64,
+}
+
 /// Reason for a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reason {
@@ -63,9 +73,18 @@ impl Superblock {
 
     /// Returns the size of the file system in bytes, or `None` on an overflow.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
-        let upper = if self.u32_at(96) & FEATURE_64BIT == 0 { 0 } else { self.u32_at(336) };
-        let blocks = u64::from(upper) << 32 | u64::from(self.u32_at(4));
-        blocks.checked_mul(1024 << self.u32_at(24))
+        let blocks = self.blocks();
+        blocks.all.checked_mul(blocks.size_bytes)
+    }
+
+    /// Returns the numbers of blocks. That of the free ones is exact only after a clean unmount.
+    pub(crate) fn blocks(&self) -> Blocks {
+        let is_wide = self.u32_at(96) & FEATURE_64BIT != 0;
+        let [all, reserved, free] = [(4, 336), (8, 340), (12, 344)].map(|(lower, upper)| {
+            let upper = if is_wide { self.u32_at(upper) } else { 0 };
+            u64::from(upper) << 32 | u64::from(self.u32_at(lower))
+        });
+        Blocks { size_bytes: 1024 << self.u32_at(24), all, reserved, free }
     }
 
     /// Returns the reason for a check at `now`, in seconds since the Unix epoch. The rules are

@@ -57,6 +57,11 @@ impl Findings {
         self.files.extend(holds.then(|| (path.to_owned(), "")));
     }
 
+    /// Returns `true` if a file was added.
+    pub(crate) fn has(&self, path: &str) -> bool {
+        self.files.iter().any(|(added, _)| added == path)
+    }
+
     /// Lets the consoles that `coreos.autologin` names log in `core` without a password.
     pub(crate) fn add_autologin(&mut self, cmdline: &str) {
         for word in cmdline.split_ascii_whitespace() {

@@ -19,6 +19,7 @@ mod live;
 mod loader;
 mod machine_id;
 mod modules;
+mod reserve;
 mod reset;
 mod root_check;
 mod root_size;
@@ -108,6 +109,10 @@ fn boot() -> Result<Infallible, BootError> {
     modules::delete_files();
     if let Some(root) = &root {
         root_check::run(root, &log);
+        // The reserve grows with the file system, and the lower bound of a small one would become a huge one.
+        if !findings.has(findings::GROW) {
+            reserve::reserve_blocks(root, &log);
+        }
     }
     let seen = sysroot::assemble(root.as_deref(), &log)?;
     findings.note(findings::OWN_USERS, seen.own_users);

@@ -11,10 +11,12 @@ use std::path::Path;
 
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_move, unmount};
-use rustix::process::{chdir, chroot};
+use rustix::process::{Gid, chdir, chroot};
+use rustix::thread::set_thread_groups;
 
 use crate::BootError;
 use crate::findings;
+use crate::reserve;
 use crate::reset;
 
 /// Program that takes over the machine.
@@ -83,13 +85,21 @@ pub(crate) fn mount_usr(device: &Path) -> Result<(), BootError> {
 pub(crate) fn assemble(root: Option<&Path>, log: &dyn Fn(&str)) -> Result<RootFindings, BootError> {
     create_folder(Path::new(SYSROOT), 0o755)?;
     match root {
-        Some(root) => mount_filesystem(root, SYSROOT, "ext4", MountFlags::empty(), None)?,
+        Some(root) => {
+            let reserve = format!("resuid={0},resgid={0}", reserve::OWNER);
+            mount_filesystem(root, SYSROOT, "ext4", MountFlags::empty(), Some(&reserve))?;
+        }
         None => {
             mount_filesystem("tmpfs", SYSROOT, "tmpfs", MountFlags::empty(), Some("mode=0755"))?;
         }
     }
     chdir(SYSROOT).map_err(|source| BootError::Enter { source })?;
     reset::run(Path::new("."), log);
+    if root.is_some()
+        && let Err(why) = reserve::balance_inodes(Path::new("."))
+    {
+        log(&format!("ROOT has no spare inodes: {why}"));
+    }
     for (name, mode) in FOLDERS {
         create_folder(Path::new(name), *mode)?;
     }
@@ -99,8 +109,19 @@ pub(crate) fn assemble(root: Option<&Path>, log: &dyn Fn(&str)) -> Result<RootFi
     mount_move(USR, "usr")
         .map_err(|source| BootError::Mount { what: "/usr".to_owned(), source })?;
     let seen = RootFindings { own_users: findings::has_own_users(Path::new(ETC)) };
-    mount_filesystem("overlay", ETC, "overlay", MountFlags::empty(), Some(ETC_LAYERS))?;
+    mount_etc()?;
     Ok(seen)
+}
+
+/// Mounts `/etc` so that it can use the reserve of ROOT. An overlay writes with the groups of the process that has
+/// mounted it, and without the capability for reserved blocks.
+fn mount_etc() -> Result<(), BootError> {
+    let set_groups = |groups: &[Gid]| {
+        set_thread_groups(groups).map_err(|source| BootError::Mount { what: "/etc".into(), source })
+    };
+    set_groups(&[Gid::from_raw(reserve::OWNER)])?;
+    mount_filesystem("overlay", ETC, "overlay", MountFlags::empty(), Some(ETC_LAYERS))?;
+    set_groups(&[])
 }
 
 /// Enters the new root and executes systemd.
