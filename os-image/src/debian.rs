@@ -19,6 +19,7 @@ const CONTROL: &str = include_str!("../debian/control");
 /// Units of the image that also work on a plain Debian.
 const UNITS: &[&str] = &[
     "confd.service",
+    "corebox.slice",
     "etcd.service",
     "etcd2.service",
     "fleet.service",

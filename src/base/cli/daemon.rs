@@ -10,6 +10,7 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 
 use crate::cli::environment;
 use crate::cli::output::Output;
+use crate::cli::watchdog::Watchdog;
 use crate::exit::{Exit, Hint, chain};
 use crate::host::process;
 use crate::http::listen::connections_within;
@@ -56,6 +57,7 @@ async fn until_signal<F: Future<Output = Exit>>(work: impl FnOnce(CancellationTo
         Output::of_process().complain("cannot listen for signals");
         return Exit::Failure;
     };
+    let _watchdog = Watchdog::start();
     let mut work = std::pin::pin!(work(stop.clone()));
     loop {
         tokio::select! {
@@ -131,7 +133,7 @@ pub fn notify_status(text: &str) {
     notify(&[NotifyState::Status(text)]);
 }
 
-fn notify(states: &[NotifyState<'_>]) {
+pub(super) fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
         tracing::debug!(%error, "cannot notify the service manager");
     }

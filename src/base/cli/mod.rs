@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   argv ─▶ go_flags ─▶ Applet ─┬─▶ runtime: a client ─▶ output
-//!                               └─▶ daemon: log, signals, readiness
+//!                               └─▶ daemon: log, signals, readiness, watchdog
 //! ```
 
 pub mod applet;
@@ -14,6 +14,7 @@ pub mod local_store;
 pub mod output;
 pub mod runtime;
 pub mod tabs;
+mod watchdog;
 
 /// Name of the binary.
 pub const BINARY: &str = "corebox";

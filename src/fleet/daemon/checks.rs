@@ -27,6 +27,9 @@ pub struct LocalChecker {
     pub host: Arc<dyn Host>,
 }
 
+/// Command by which a check gives up the daemon's protection from the OOM killer.
+const UNPROTECTED: &str = "{ echo 0 > /proc/self/oom_score_adj; } 2> /dev/null";
+
 impl Checker for LocalChecker {
     fn run<'a>(&'a self, unit: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
@@ -57,7 +60,7 @@ impl LocalChecker {
     async fn execute(&self, unit: &Unit, line: &str) -> Result<(), String> {
         let program = Program {
             path: "/bin/sh".into(),
-            arguments: vec!["-c".into(), line.into()],
+            arguments: vec!["-c".into(), format!("{UNPROTECTED}; {line}").into()],
             input: Vec::new(),
             deadline: unit.service.as_ref().map(|it| it.timeout).unwrap_or_default(),
         };

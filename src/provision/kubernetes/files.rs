@@ -215,7 +215,7 @@ impl Node {
             "shutdownGracePeriod": "30s",
             "shutdownGracePeriodCriticalPods": "10s",
             // Pods must not take the memory of the store and the control plane.
-            "systemReserved": {"memory": if self.is_member { "768Mi" } else { "256Mi" }},
+            "systemReserved": {"memory": if self.is_member { "768Mi" } else { "256Mi" }, "pid": "2000"},
         });
         // In the YAML of Kubernetes, a taint's `yes` would be no text.
         folder.pass("config", "config.json", &format!("{config:#}"));

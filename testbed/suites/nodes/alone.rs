@@ -93,3 +93,43 @@ fn broken_drive(cluster: &Cluster) -> Key {
     ssh.run("test ! -e /etc/never").unwrap();
     key
 }
+
+#[test]
+fn watchdog_restarts_a_hung_member_and_none_that_waits() {
+    const TIMEOUT_MICROS: u64 = 5_000_000;
+    let steps = Steps::default();
+    let cluster = single_node(&steps);
+    let ssh = cluster.machine(1).ssh();
+    let show = |property: &str| -> u64 {
+        ssh.run(&format!("systemctl show -P {property} etcd2")).unwrap().trim().parse().unwrap()
+    };
+    let start = |settings: &str| {
+        let drop_in = format!(
+            "[Service]\nRestartSec=0\nEnvironment=COREBOX_WATCHDOG={TIMEOUT_MICROS}us\n{settings}\n"
+        );
+        let install = "mkdir -p /run/systemd/system/etcd2.service.d && cd /run/systemd/system/etcd2.service.d";
+        let restart = "systemctl daemon-reload && systemctl restart --no-block etcd2";
+        ssh.root(&format!("{install} && echo '{drop_in}' > a.conf && {restart}")).unwrap();
+    };
+    steps.step("a member without a quorum outlives its timeout", || {
+        let cluster = "a=http://localhost:2380,b=http://localhost:1";
+        start(&format!("Environment=ETCD_NAME=a ETCD_INITIAL_CLUSTER={cluster} ETCD_INITIAL_ADVERTISE_PEER_URLS=http://localhost:2380"));
+        wait::until("keep-alive messages for two timeouts", SOON, || {
+            let (last, begun) = (show("WatchdogTimestampMonotonic"), show("ExecMainStartTimestampMonotonic"));
+            (last > begun + 2 * TIMEOUT_MICROS).then_some(()).ok_or("not yet")
+        })
+        .unwrap();
+        assert_eq!(show("NRestarts"), 0);
+    });
+    steps.step("a stopped one is restarted", || {
+        ssh.root("systemctl kill --signal=STOP etcd2").unwrap();
+        wait::until("the restart", SOON, || (show("NRestarts") == 1).then_some(()).ok_or("none"))
+            .unwrap();
+        ssh.root("journalctl --sync && journalctl -u etcd2 | grep 'Watchdog timeout'").unwrap();
+    });
+    steps.step("another program in its unit has no watchdog", || {
+        start("Type=exec\nExecStart=\nExecStart=/usr/bin/sleep infinity");
+        wait::until("the program", SOON, || ssh.run("pgrep -u etcd -x sleep")).unwrap();
+        assert_eq!(ssh.run("systemctl show -P WatchdogUSec etcd2").unwrap(), "0\n");
+    });
+}
