@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
 
+pub mod conditions;
 #[cfg(test)]
 mod contract;
 pub mod linux;

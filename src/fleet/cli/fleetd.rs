@@ -20,12 +20,14 @@ use crate::wire::registry::Room;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{daemon, environment};
+use base::clock::{Clock as _, SystemClock};
 use base::exit::{Exit, Hint, chain, report};
+use base::host::conditions::{Conditions, OomWatch, oom_kills_since_boot};
 use base::host::{Host as _, Linux};
 use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::dbus::Dial;
 use base::systemd::{DbusSystemd, Systemd};
-use base::tasks::Tasks;
+use base::tasks::{Tasks, blocking};
 use base::text;
 
 /// The entry in the table of applets.
@@ -45,6 +47,9 @@ const CONTROL_MAX: usize = 8;
 
 /// Interval between two lookups of the address. One takes a few microseconds.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval between two checks of disks, OOM kills and the clock.
+const CONDITIONS_INTERVAL: Duration = Duration::from_secs(5);
 
 fn command() -> Command {
     Command::new(NAME)
@@ -184,6 +189,7 @@ async fn serve(
         boot_id: host.boot_id(),
         address: follow_address(&tasks),
         room: room(),
+        conditions: follow_conditions(&tasks),
         ..Context::new(
             run::connect_through(net.clone()),
             systemd(&config, &tasks),
@@ -204,6 +210,21 @@ async fn serve(
         () = forward_signals(control, file, stop) => {}
     }
     Ok(())
+}
+
+/// Returns the conditions of this machine, and keeps them current.
+fn follow_conditions(tasks: &Tasks) -> watch::Receiver<Conditions> {
+    let (sender, receiver) = watch::channel(Conditions::default());
+    tasks.spawn_until_stopped("conditions", async move {
+        let mut kills = OomWatch::default();
+        loop {
+            let oom_kills = kills.update(oom_kills_since_boot(), SystemClock.now());
+            let now = Conditions { oom_kills, ..blocking(Conditions::read).await };
+            sender.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
+            tokio::time::sleep(CONDITIONS_INTERVAL).await;
+        }
+    });
+    receiver
 }
 
 fn room() -> Room {

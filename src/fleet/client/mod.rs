@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::wire::JobState;
 use crate::wire::api::{
-    AFTER, ErrorBody, Machine, MachinePage, MetadataPatch, PREFIX, PatchValue, Placement, READING,
-    Rebalance, StatePage, Unit, UnitPage, UnitState,
+    AFTER, ErrorBody, Machine, MachineConditions, MachinePage, MetadataPatch, PREFIX, PatchValue,
+    Placement, READING, Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
 use crate::wire::service_api::{Deploy, Service, ServiceChange};
 use base::exit::Hint;
@@ -243,6 +243,11 @@ impl FleetClient {
             value: value.map(|value| PatchValue::Wrapped { value: value.to_owned() }),
         }];
         self.send(http::Method::PATCH, "/machines", &change).await.map(drop)
+    }
+
+    /// Lists the machines that are in danger. `None` if the daemon has no such route.
+    pub async fn conditions(&self) -> Result<Option<Vec<MachineConditions>>, FleetError> {
+        self.one("/conditions").await
     }
 
     /// Lists the deployed services. `None` if the daemon has no such route.

@@ -15,8 +15,8 @@ use crate::daemon::plan::DesiredUnits;
 use crate::daemon::services::Services;
 use crate::daemon::states::States;
 use crate::wire::registry::{
-    Feed, JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, Room, StateObject,
-    Transit, UnitObject,
+    Feed, JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, RoomObject,
+    StateObject, Transit, UnitObject,
 };
 use crate::wire::{UnitFile, UnitHash, UnitName};
 use rpc::mirror::{Change, Snapshot};
@@ -56,7 +56,7 @@ pub struct Cluster {
     index: JobIndex,
     machine_objects: BTreeMap<String, MachineObject>,
     dynamic_metadata: BTreeMap<String, BTreeMap<String, String>>,
-    rooms: BTreeMap<String, Room>,
+    rooms: BTreeMap<String, RoomObject>,
     /// Machine objects merged with their rooms and dynamic metadata.
     machines: BTreeMap<String, MachineObject>,
     states: States,
@@ -327,8 +327,10 @@ impl Cluster {
     fn merge_metadata(&mut self, id: &str) -> Impact {
         let none = BTreeMap::new();
         let dynamic = self.dynamic_metadata.get(id).unwrap_or(&none);
+        let room = self.rooms.get(id);
         let merged = self.machine_objects.get(id).map(|object| MachineObject {
-            room: self.rooms.get(id).copied(),
+            room: room.map(|object| object.room),
+            conditions: room.map(|object| object.conditions.clone()).unwrap_or_default(),
             ..object.clone().with_metadata(dynamic)
         });
         if self.machines.get(id) == merged.as_ref() {
@@ -488,6 +490,12 @@ pub(crate) mod build {
         put(cluster, &Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0}"#));
         let object = MachineObject { id: id.into(), metadata, ..MachineObject::default() };
         put(cluster, &Key::Machine(id.into()), Some(&serde_json::to_string(&object).unwrap()));
+    }
+
+    /// Fills the disk of a machine.
+    pub(crate) fn full_disk(cluster: &mut Cluster, id: &str) {
+        let room = r#"{"Memory":0,"MilliCPUs":0,"Conditions":{"fullDisks":[{"path":"/","bytesPercent":97}]}}"#;
+        put(cluster, &Key::Room(id.into()), Some(room));
     }
 
     /// Adds a launched unit with these lines in `[X-Fleet]`.

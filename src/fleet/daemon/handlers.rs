@@ -20,8 +20,8 @@ use crate::daemon::view::ClusterView;
 use crate::daemon::{rebalance, schedule, unit_body};
 use crate::wire::UnitName;
 use crate::wire::api::{
-    self, AFTER, ApiError, ErrorBody, MachinePage, MachineVerdict, MetadataPatch, NO_STORE,
-    PageToken, Placement, StatePage, UnitPage,
+    self, AFTER, ApiError, ErrorBody, MachineConditions, MachinePage, MachineVerdict,
+    MetadataPatch, NO_STORE, PageToken, Placement, StatePage, UnitPage,
 };
 use crate::wire::registry::{JobState, MachineObject, StateObject};
 use base::exit::chain;
@@ -219,6 +219,18 @@ impl ApiHandler {
             status.running = !status.moves.is_empty();
         }
         Ok(ApiResponse::json(&status))
+    }
+
+    pub(super) fn conditions(&self) -> ApiResponse {
+        self.view.read(|cluster| {
+            let troubled = cluster.machines().values().filter(|it| !it.conditions.is_healthy());
+            let entity = |machine: &MachineObject| MachineConditions {
+                machine_id: machine.id.clone(),
+                primary_ip: machine.public_ip.clone(),
+                conditions: machine.conditions.clone(),
+            };
+            ApiResponse::json(&troubled.map(entity).collect::<Vec<_>>())
+        })
     }
 
     pub(super) fn placement(&self, name: &str) -> HandlerResult {
@@ -443,6 +455,9 @@ fn placement_entity(cluster: &Cluster, unit: &Arc<Unit>, job: &Job) -> Placement
             Ok(_) if job.is_global() => (true, "it belongs here".to_owned()),
             Ok(_) if cluster.running_on(unit.name.as_str()).any(|id| id == machine.id) => {
                 (true, "it has to stop here before it starts anywhere".to_owned())
+            }
+            Ok(_) if let Some(disk) = machine.conditions.full_disks.first() => {
+                (true, format!("{disk}, so it runs here only if no other machine fits"))
             }
             Ok(units) => (true, format!("it could run here, beside {units} units")),
             Err(reason) => (false, reason.to_string()),

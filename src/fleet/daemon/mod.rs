@@ -58,6 +58,7 @@ pub mod survey;
 pub mod unit_body;
 pub mod unit_folder;
 pub mod unit_jobs;
+pub mod vanished;
 pub mod view;
 
 #[cfg(test)]

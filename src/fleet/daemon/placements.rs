@@ -124,6 +124,20 @@ impl fmt::Display for RejectReason {
     }
 }
 
+/// State of a machine's disks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Space {
+    /// All have space.
+    Enough,
+    /// One is nearly full.
+    Full,
+}
+
+impl Space {
+    /// Both states, in the order in which their machines get units.
+    pub const ALL: [Self; 2] = [Self::Enough, Self::Full];
+}
+
 /// Machine with its units.
 #[derive(Debug)]
 struct Candidate<'a> {
@@ -258,6 +272,11 @@ impl<'a> Placements<'a> {
         self.by_load.iter().map(|(_, id)| *id)
     }
 
+    /// Returns `true` if a disk of a registered machine is nearly full.
+    fn is_full(&self, machine: &str) -> bool {
+        self.candidates[machine].machine.is_full()
+    }
+
     /// Puts a unit on a machine.
     pub fn add(&mut self, unit: &Arc<Unit>, machine: &str) {
         self.edit(machine, |units| units.insert(unit.name.as_str(), Some(unit)));
@@ -321,7 +340,8 @@ impl<'a> Placements<'a> {
         })
     }
 
-    /// Chooses a machine: the preferred one, one with a unit to replace, or the one with the fewest units.
+    /// Chooses a machine: the preferred one, one with a unit to replace, or the one with the fewest units. A
+    /// machine with a full disk comes last.
     pub fn choose(&self, unit: &Unit, preferred: Option<&str>) -> Option<&'a str> {
         let requirements = &unit.requirements;
         let first = |rule: &dyn Fn(&str) -> bool| {
@@ -336,7 +356,7 @@ impl<'a> Placements<'a> {
         {
             return Some(id);
         }
-        first(&|_| true)
+        first(&|id| !self.is_full(id)).or_else(|| first(&|id| self.is_full(id)))
     }
 
     /// Returns a unit, and then the units on `home` that follow it, also through others.
@@ -389,15 +409,30 @@ impl<'a> Placements<'a> {
     }
 
     /// Moves a group to the emptiest machine that accepts it and that `rule` allows, by its id and its
-    /// number of units.
+    /// number of units. A machine with a full disk comes last.
     pub fn relocate(
         &mut self,
         group: &[Arc<Unit>],
         home: &str,
         rule: impl Fn(&str, usize) -> bool,
     ) -> Option<&'a str> {
+        Space::ALL.into_iter().find_map(|space| self.relocate_among(space, group, home, &rule))
+    }
+
+    /// Like [`Self::relocate`], among the machines with or without space on their disks.
+    pub fn relocate_among(
+        &mut self,
+        space: Space,
+        group: &[Arc<Unit>],
+        home: &str,
+        rule: impl Fn(&str, usize) -> bool,
+    ) -> Option<&'a str> {
         let mut tried = self.by_load.first().copied()?;
-        while tried.1 == home || !rule(tried.1, tried.0) || self.accepts(group, tried.1).is_err() {
+        while tried.1 == home
+            || self.is_full(tried.1) != (space == Space::Full)
+            || !rule(tried.1, tried.0)
+            || self.accepts(group, tried.1).is_err()
+        {
             tried = *self.by_load.range(tried..).nth(1)?;
         }
         for unit in group {

@@ -15,6 +15,7 @@ use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, Health};
 use crate::wire::registry::MachineObject;
 use base::backoff::Backoff;
+use base::host::conditions::Conditions;
 use rpc::keys::{Expect, KeysFailure};
 use rpc::wire::keys_v2::Code;
 
@@ -65,8 +66,13 @@ impl Presence {
     }
 
     /// Renews the registration until `stop`. The key stays; leaving the cluster removes it.
-    /// A change of `address` is published at once.
-    pub async fn run(mut self, mut address: watch::Receiver<String>, stop: CancellationToken) {
+    /// A change of `address` or `conditions` is published at once.
+    pub async fn run(
+        mut self,
+        mut address: watch::Receiver<String>,
+        mut conditions: watch::Receiver<Conditions>,
+        stop: CancellationToken,
+    ) {
         let mut store_backoff = Backoff::new(STORE_RETRY_MIN, STORE_RETRY_MAX);
         let mut id_backoff = Backoff::new(ID_RETRY_MIN, ID_RETRY_MAX);
         let mut health = self.view.health();
@@ -74,6 +80,7 @@ impl Presence {
         let mut failures = 0;
         loop {
             self.me.public_ip.clone_from(&address.borrow_and_update());
+            self.me.conditions.clone_from(&conditions.borrow_and_update());
             let wait = match self.register_in_time().await {
                 Ok(()) => {
                     (store_backoff, id_backoff) = (
@@ -103,6 +110,7 @@ impl Presence {
                 () = stop.cancelled() => return,
                 () = removed(&self.view, &self.me.id), if self.registered => self.view.set_present(false),
                 Ok(()) = address.changed() => {}
+                Ok(()) = conditions.changed() => {}
                 () = store_available(&mut health) => {}
                 () = tokio::time::sleep(wait) => {}
             }
@@ -142,10 +150,9 @@ impl Presence {
         let found = self.registry.presence(&self.me.id).await.map_err(PresenceError::Store)?;
         let Some((other, index)) = found else { return self.write(Expect::Absent).await };
         let same_place = !other.public_ip.is_empty() && other.public_ip == self.me.public_ip;
-        if same_place
-            || (self.maybe_registered
-                && MachineObject { room: self.me.room, ..other.clone() } == self.me)
-        {
+        let written =
+            MachineObject { room: None, conditions: Conditions::default(), ..self.me.clone() };
+        if same_place || (self.maybe_registered && other == written) {
             return self.write(Expect::Index(index)).await;
         }
         Err(PresenceError::DuplicateId { id: self.me.id.clone(), address: other.public_ip })

@@ -1,14 +1,14 @@
 //! Plans moves that even out the numbers of units on the machines.
 //!
 //! Pure. The fullest machine gives a unit to the emptiest suitable one, as long as this narrows the gap
-//! between the two. No unit moves twice.
+//! between the two. No unit moves twice, and none to a machine with a full disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
-use crate::daemon::placements::Placements;
+use crate::daemon::placements::{Placements, Space};
 use crate::wire::JobState;
 use crate::wire::api::{Move, Rebalance};
 
@@ -48,8 +48,8 @@ fn plan(cluster: &Cluster) -> Vec<Move> {
         let group = placements.group(unit, home);
         if unit.requirements.peers.is_empty()
             && group.iter().all(|unit| may_move(cluster, unit, home))
-            && let Some(to) =
-                placements.relocate(&group, home, |_, there| there + group.len() < load)
+            && let Some(to) = placements
+                .relocate_among(Space::Enough, &group, home, |_, there| there + group.len() < load)
         {
             moves.push(Move { unit: name.to_owned(), from: home.to_owned(), to: to.to_owned() });
         }

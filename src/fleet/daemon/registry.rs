@@ -11,8 +11,8 @@ use crate::daemon::metrics::Metrics;
 use crate::daemon::view::ClusterView;
 use crate::wire::api::{MetadataChange, Move};
 use crate::wire::registry::{
-    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, StateObject, Transit,
-    UnitObject,
+    JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, RoomObject, StateObject,
+    Transit, UnitObject,
 };
 use crate::wire::service_record::ServiceRecord;
 use crate::wire::{UnitFile, UnitHash, UnitName};
@@ -313,8 +313,9 @@ impl RegistryClient {
 
     /// Writes or renews the room of a machine. It must come before the registration, and outlast it.
     pub async fn save_room(&self, machine: &MachineObject, ttl: Duration) -> WriteResult {
-        let Some(room) = &machine.room else { return Ok(()) };
-        self.renew(&Key::Room(machine.id.clone()), &to_json(room), ttl * 2).await
+        let Some(room) = machine.room else { return Ok(()) };
+        let object = RoomObject { room, conditions: machine.conditions.clone() };
+        self.renew(&Key::Room(machine.id.clone()), &to_json(&object), ttl * 2).await
     }
 
     /// Renews the registration of a machine, or registers it again.

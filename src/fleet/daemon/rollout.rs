@@ -18,7 +18,7 @@ use crate::daemon::drain::halt;
 use crate::daemon::global_rollout;
 use crate::daemon::job::Unit;
 use crate::daemon::orders::Order;
-use crate::daemon::placements::Placements;
+use crate::daemon::placements::{Placements, Space};
 use crate::daemon::services::Service;
 use crate::daemon::survey::{self, Member, Survey};
 use crate::wire::service_api::Condition;
@@ -239,7 +239,7 @@ impl<'a> Step<'a, '_> {
         victim.map(|victim| self.removal(victim)).unwrap_or_default()
     }
 
-    /// Chooses a machine for a new instance, if possible one that has none.
+    /// Chooses a machine for a new instance: if possible one with space on its disk, and among those one without an instance.
     fn place(
         &mut self,
         template: &Arc<Unit>,
@@ -251,8 +251,11 @@ impl<'a> Step<'a, '_> {
         let placements =
             self.placements.get_or_insert_with(|| Placements::with_transits(self.cluster));
         let is_allowed = |id: &str| only.is_none_or(|only| only == id);
-        let empty = placements.relocate(&group, "", |id, _| is_allowed(id) && !used.contains(id));
-        empty.or_else(|| placements.relocate(&group, "", |id, _| is_allowed(id)))
+        Space::ALL.into_iter().find_map(|space| {
+            let is_unused = |id: &str, _| is_allowed(id) && !used.contains(id);
+            let unused = placements.relocate_among(space, &group, "", is_unused);
+            unused.or_else(|| placements.relocate_among(space, &group, "", |id, _| is_allowed(id)))
+        })
     }
 
     /// Returns the numbers of which the registry has no trace.

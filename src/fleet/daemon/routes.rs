@@ -52,6 +52,7 @@ impl Default for Routes {
             .route("/state", get(async |call: Call| call.api.states(&call.request)))
             .route("/state/{name}", get(async |call: Call| call.api.state(&call.name)))
             .route("/machines", machines)
+            .route("/conditions", get(async |call: Call| call.api.conditions()))
             .route("/placement/{name}", get(async |call: Call| call.api.placement(&call.name)))
             .route("/rebalance", rebalance)
             .route("/services", get(async |call: Call| call.api.services()))

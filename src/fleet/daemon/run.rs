@@ -30,10 +30,12 @@ use crate::daemon::server;
 use crate::daemon::source::Source;
 use crate::daemon::unit_folder::UnitFolder;
 use crate::daemon::unit_jobs::AgentContext;
+use crate::daemon::vanished;
 use crate::daemon::view::ClusterView;
 use crate::wire::RegistryPaths;
 use crate::wire::registry::{DISABLE_ENGINE, MachineObject, Room};
 use base::host::Linux;
+use base::host::conditions::Conditions;
 use base::http::client::HttpClient;
 use base::http::guard::Guard;
 use base::http::listen;
@@ -105,6 +107,8 @@ pub struct Context {
     pub address: watch::Receiver<String>,
     /// Memory and processors of this machine.
     pub room: Room,
+    /// Dangers to this machine, and their changes.
+    pub conditions: watch::Receiver<Conditions>,
     /// Runs health checks.
     pub checker: Arc<dyn Checker>,
     /// Addresses of the services. They outlast a reload.
@@ -126,6 +130,7 @@ impl Context {
             boot_id: String::new(),
             address: fixed_address(address),
             room: Room { memory: u64::MAX, milli_cpus: u64::MAX },
+            conditions: watch::channel(Conditions::default()).1,
             checker: Arc::new(LocalChecker {
                 net: Arc::new(TokioNet::default()),
                 host: Arc::new(Linux::default()),
@@ -241,10 +246,13 @@ impl Daemon {
         let address =
             config.public_ip.clone().map_or_else(|| context.address.clone(), fixed_address);
         let presence = Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl);
-        registration.spawn("presence", |stop| presence.run(address.clone(), stop));
+        let conditions = context.conditions.clone();
+        registration.spawn("presence", |stop| presence.run(address.clone(), conditions, stop));
         if !config.disable_engine {
             let engine = Engine::new(&me.id, registry.clone(), view.clone(), config);
             tasks.spawn("engine", |stop| engine.run(stop));
+            let forgetting = vanished::run(view.clone(), registry.clone(), me.id.clone());
+            tasks.spawn_until_stopped("vanished", forgetting);
             tasks.spawn_until_stopped(
                 "collector",
                 collector::run(
@@ -361,6 +369,7 @@ fn machine(config: &Config, context: &Context) -> MachineObject {
         capabilities,
         version: FLEET_VERSION.to_owned(),
         room: Some(context.room),
+        conditions: Conditions::default(),
     }
 }
 

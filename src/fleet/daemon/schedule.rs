@@ -2,7 +2,7 @@
 //!
 //! Pure and deterministic. Units are placed in the order of their names, those without peers first.
 //! Each goes to the suitable machine with the fewest units; of several, to the one with the lowest
-//! id. Peers (`MachineOf=`) are units that must be on the same machine.
+//! id. A machine with a full disk comes last. Peers (`MachineOf=`) are units that must be on the same machine.
 //!
 //! ```text
 //!   scheduled unit:   inactive, machine gone or no longer suitable? ──▶ unschedule
@@ -268,6 +268,20 @@ mod tests {
             cluster(&["m2", "m1"], &[("c.service", ""), ("a.service", ""), ("b.service", "")]);
         let want = [("a.service", "m1"), ("b.service", "m2"), ("c.service", "m1")];
         assert_eq!(settle(&mut cluster), places(&want));
+    }
+
+    #[test]
+    fn full_machine_keeps_its_units_and_gets_only_those_without_another_place() {
+        let mut cluster = cluster(&["m1", "m2"], &[("a.service", "")]);
+        settle(&mut cluster);
+        build::full_disk(&mut cluster, "m1");
+        for (name, fleet) in [("b", ""), ("c", ""), ("d", ""), ("e", "Conflicts=b.service")] {
+            build::unit(&mut cluster, &format!("{name}.service"), fleet);
+        }
+        assert_eq!(
+            settle(&mut cluster).values().collect::<Vec<_>>(),
+            ["m1", "m2", "m2", "m2", "m1"]
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! CoreBox adds `GET /fleet/v1/placement/{unit}`: for each machine, the result of the scheduler's
 //! check and its reason. It also adds `/fleet/v1/rebalance`: `GET` returns a [`Rebalance`], and `POST`
-//! starts it.
+//! starts it. `GET /fleet/v1/conditions` lists [`MachineConditions`].
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::registry::{HealthReport, JobState};
 use crate::wire::unit_file::UnitOption;
+use base::host::conditions::Conditions;
 
 /// Path prefix of all resources.
 pub const PREFIX: &str = "/fleet/v1";
@@ -103,6 +104,21 @@ pub struct Machine {
     /// Metadata, such as `region=eu`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
+}
+
+/// A machine that is in danger. `/conditions` lists these.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineConditions {
+    /// Id of the machine.
+    #[serde(rename = "machineID")]
+    pub machine_id: String,
+    /// Public address.
+    #[serde(rename = "primaryIP")]
+    pub primary_ip: String,
+    /// Dangers.
+    #[serde(flatten)]
+    pub conditions: Conditions,
 }
 
 /// A page of units.

@@ -13,7 +13,8 @@
 //! ```text
 //!  job/<unit>/service         a deployed service   moves/<unit>     requested machine
 //!  job/<unit>/version-<hash>  text of a version    transits/<unit>  move under way
-//!  rooms/<id>                 memory and processors of a machine, while it is registered
+//!  rooms/<id>                 memory, processors and conditions of a machine, while it is registered
+//!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  _feeds/<id>                units of one machine, in a large cluster
 //! ```
 
@@ -25,6 +26,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::wire::service_api::Condition;
 use crate::wire::service_record::digits;
 use crate::wire::unit_file::UnitHash;
+use base::host::conditions::Conditions;
 
 /// Default prefix of fleet's keys.
 pub const PREFIX: &str = "/_coreos.com/fleet/";
@@ -117,7 +119,7 @@ pub enum Key {
     EngineVersion,
     /// `moves/<unit>`: id of the machine to which the engine is asked to move the unit.
     Move(String),
-    /// `rooms/<id>`: a [`Room`].
+    /// `rooms/<id>`: a [`RoomObject`].
     Room(String),
     /// `transits/<unit>`: a [`Transit`].
     Transit(String),
@@ -189,6 +191,11 @@ impl RegistryPaths {
     /// Returns the directory of a unit's states.
     pub fn states(&self, unit: &str) -> String {
         format!("{}/states/{unit}", self.prefix)
+    }
+
+    /// Returns the directory of the machines.
+    pub fn machines(&self) -> String {
+        format!("{}/machines", self.prefix)
     }
 
     /// Returns the directory of the feeds. Watchers of the registry do not see it.
@@ -275,6 +282,21 @@ pub struct MachineObject {
     /// What the machine has, from its key `rooms/<id>`. `None` if its daemon knows no `[X-Service]`.
     #[serde(skip)]
     pub room: Option<Room>,
+    /// Dangers to the machine, from the same key.
+    #[serde(skip)]
+    pub conditions: Conditions,
+}
+
+/// Value of `rooms/<id>`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RoomObject {
+    /// Memory and processors.
+    #[serde(flatten)]
+    pub room: Room,
+    /// Dangers to the machine. Older daemons neither write nor read them.
+    #[serde(default, skip_serializing_if = "Conditions::is_healthy")]
+    pub conditions: Conditions,
 }
 
 /// Memory and processors, of a machine or for a unit.
@@ -302,6 +324,11 @@ impl MachineObject {
     /// Returns `true` if the units of this machine move away.
     pub fn is_drained(&self) -> bool {
         self.drain_reason().is_some()
+    }
+
+    /// Returns `true` if a disk of this machine is nearly full.
+    pub fn is_full(&self) -> bool {
+        !self.conditions.full_disks.is_empty()
     }
 
     /// Merges dynamic metadata into the machine's own. An empty value removes a key.

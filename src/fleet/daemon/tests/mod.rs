@@ -17,6 +17,7 @@ use crate::wire::api::{MachinePage, Placement, StatePage, Unit, UnitPage};
 use crate::wire::registry::Room;
 use crate::wire::{JobState, UnitFile};
 use base::clock::{Timestamp, TokioClock};
+use base::host::conditions::Conditions;
 use base::http::client::{HttpClient, Request};
 use base::http::guard::Guard;
 use base::http::listen;
@@ -88,7 +89,9 @@ impl Cluster {
         let (config, _) = config::read(None, &environment).unwrap();
         let keys = self.keys.clone();
         let address = format!("10.0.0.{}", id.trim_start_matches('m'));
+        let conditions = watch::Sender::default();
         let context = Context {
+            conditions: conditions.subscribe(),
             boot_id: "boot".to_owned(),
             room: Room { memory: 1 << 30, milli_cpus: 2_000 },
             checker: self.checks.clone(),
@@ -100,7 +103,7 @@ impl Cluster {
             )
         };
         let daemon = Daemon::start(&config, &context, &tasks);
-        Node { config, context, daemon, systemd, tasks, folder }
+        Node { config, context, daemon, systemd, conditions, tasks, folder }
     }
 
     /// Waits until `there` returns `true`, and returns the time that this took.
@@ -128,6 +131,7 @@ struct Node {
     context: Context,
     daemon: Daemon,
     systemd: MemorySystemd,
+    conditions: watch::Sender<Conditions>,
     tasks: Tasks,
     folder: tempfile::TempDir,
 }

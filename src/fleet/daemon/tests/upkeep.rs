@@ -1,7 +1,9 @@
 //! Repairs and moves that the daemons carry out by themselves.
 
 use super::*;
-use crate::wire::api::Rebalance;
+use crate::daemon::vanished::ABSENCE_MAX;
+use crate::wire::api::{MachineConditions, Rebalance};
+use base::host::conditions::DiskUse;
 
 #[tokio::test(start_paused = true)]
 async fn removed_unit_file_is_written_again() {
@@ -81,4 +83,48 @@ async fn daemon_leaves_while_the_store_is_away() {
     cluster.keys.set_reachable(false);
     tokio::time::timeout(SOON, node.daemon.leave()).await.unwrap();
     assert!(node.systemd.log().contains(&"stop web.service".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_machine_is_named_and_gets_no_new_instance() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 3).await;
+    let disk = DiskUse { path: "/".into(), bytes_percent: 97, inodes_percent: 1 };
+    nodes[0].conditions.send_modify(|conditions| conditions.full_disks = vec![disk.clone()]);
+    let is_known = || nodes[2].daemon.api().view().read(|seen| seen.machines()["m1"].is_full());
+    cluster.wait("the full disk", is_known).await;
+    let listed: Vec<MachineConditions> = nodes[2].get("/fleet/v1/conditions").await;
+    let listed: Vec<_> =
+        listed.into_iter().map(|it| (it.primary_ip, it.conditions.full_disks)).collect();
+    assert_eq!(listed, [("10.0.0.1".to_owned(), vec![disk])]);
+
+    let file = nodes[1].file("web@.service", &format!("{PLAIN}[X-Service]\nInstances=4\n"));
+    services::succeeds(&nodes[1], &format!("deploy {file}")).await;
+    assert_eq!(nodes.iter().map(|node| node.running().len()).collect::<Vec<_>>(), [0, 2, 2]);
+    assert_eq!(nodes[1].get::<Rebalance>("/fleet/v1/rebalance").await.moves, []);
+    let why = services::succeeds(&nodes[1], "why web@1.service").await;
+    assert!(why.contains("the disk of / is 97 % full, so it runs here only if no other"), "{why}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn vanished_machine_keeps_its_metadata_for_a_while_and_then_leaves_nothing() {
+    let cluster = Cluster::new();
+    for key in ["bare/object", "recent/metadata/rack", "old/metadata/rack", "m1/metadata/rack"] {
+        cluster.set(&format!("machines/{key}"), Write::set("{}")).await;
+    }
+    cluster.remove("machines/bare/object").await;
+    for machine in ["old", "m1"] {
+        let due = Write::set("").with_ttl(ABSENCE_MAX);
+        cluster.set(&format!("machines/{machine}/absent"), due).await;
+    }
+    let _node = cluster.node_with("m1", &[("FLEET_AGENT_TTL", "60s")]);
+    tokio::time::sleep(Duration::from_mins(35)).await;
+    let left = cluster.keys.list("/_coreos.com/fleet/machines").await.unwrap().event.node.unwrap();
+    let paths: Vec<_> =
+        leaves(&left).into_iter().map(|(path, _)| &path[left.key.len()..]).collect();
+    assert_eq!(
+        paths,
+        ["/m1/metadata/rack", "/m1/object", "/recent/absent", "/recent/metadata/rack"]
+    );
+    assert_eq!(left.nodes.len(), 2);
 }
