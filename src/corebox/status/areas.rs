@@ -11,6 +11,7 @@ use fleet::wire::JobState;
 use fleet::wire::api;
 use fleet::wire::registry::{DRAIN, MOVE_FAILED};
 use fleet::wire::service_api::Service;
+use update::engine::status::{NO_SERVER, UP_TO_DATE};
 
 /// Age of the last backup that is a problem. The timer makes one each hour.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(25);
@@ -122,6 +123,17 @@ pub(super) fn network(status: &NodeStatus) -> Area {
     area
 }
 
+/// Adds the reasons for which a machine is not updated. Some are no failures.
+pub(super) fn add_update_results(area: &mut Area, reasons: [String; 2]) {
+    for why in reasons.into_iter().filter(|why| !why.is_empty()) {
+        if [NO_SERVER, UP_TO_DATE].contains(&&*why) {
+            area.summary = format!("{}; {why}", area.summary);
+        } else {
+            area.problem(why, "journalctl -u update-engine");
+        }
+    }
+}
+
 /// Reads the record of `etcd-backup.service`: a Unix time and a host name.
 pub(super) fn backup(record: Option<&str>, now: Timestamp) -> Area {
     let parsed = record
@@ -176,6 +188,15 @@ mod tests {
         let area =
             services(&[], &[unit("a", Some(JobState::Inactive)), unit("global", None)], &[failed]);
         assert_eq!(problems(&area), ["a has no machine", "b does not work"]);
+    }
+
+    #[test]
+    fn machine_without_a_server_or_an_update_has_no_problem() {
+        let mut area = Area::new("updates", "idle");
+        add_update_results(&mut area, [NO_SERVER.to_owned(), String::new()]);
+        assert_eq!(area.summary, "idle; no update server is configured");
+        add_update_results(&mut area, [UP_TO_DATE.to_owned(), "2.0.0: no boot".to_owned()]);
+        assert_eq!(problems(&area), ["2.0.0: no boot"]);
     }
 
     #[test]

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::status::conditions::{self, ThisMachine};
 use crate::status::{Area, areas};
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
-use base::host::Linux;
+use base::host::conditions::{Conditions, oom_kills_since_boot};
+use base::host::{Host as _, Linux};
 use base::http::client::{HttpClient, Request};
 use base::http::guard::LOGIN_MESSAGES;
 use base::net::TokioNet;
@@ -57,10 +59,18 @@ pub(super) async fn all() -> Vec<Area> {
     let has_store =
         ["etcd.service", "etcd2.service", "etcd-member.service"].into_iter().any(&is_on)
             || access.as_ref().is_ok_and(|it| it.is_remote);
-    let ([store, backup], [system, updates], [machines, services], network, kubernetes) = tokio::join!(
+    let (
+        [store, backup],
+        [system, updates],
+        [machines, services],
+        [resources, clocks],
+        network,
+        kubernetes,
+    ) = tokio::join!(
         store(has_store.then_some(&access)),
         system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),
         fleet(is_on("fleet.service")),
+        conditions(is_on("fleet.service")),
         network(is_on("flanneld.service")),
         kubernetes(),
     );
@@ -68,7 +78,8 @@ pub(super) async fn all() -> Vec<Area> {
         .as_ref()
         .map_or_else(|why| Area::unknown("units", why, "systemctl status"), areas::units);
     let config = areas::config(&messages());
-    let areas = [system, units, config, store, machines, services, network].into_iter();
+    let areas =
+        [system, units, config, resources, clocks, store, machines, services, network].into_iter();
     areas.chain(kubernetes).chain([updates, backup]).collect()
 }
 
@@ -126,9 +137,7 @@ async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
                 } else {
                     format!("{operation}: version {version}")
                 };
-                for why in [failure, fallback].into_iter().filter(|why| !why.is_empty()) {
-                    updates.problem(why, "journalctl -u update-engine");
-                }
+                areas::add_update_results(&mut updates, [failure, fallback]);
             }
             Err(why) => updates = Area::unknown("updates", why, "systemctl status update-engine"),
         }
@@ -181,15 +190,28 @@ async fn store(access: Option<&Result<ClusterAccess, String>>) -> [Area; 2] {
     within(asked).await.unwrap_or_else(unknown)
 }
 
+fn fleet_client() -> FleetClient {
+    FleetClient::new(http(), Url { origin: Origin::unix(SOCKET), target: "/".to_owned() }, DEADLINE)
+}
+
+/// Reads the conditions of this machine directly, because a full disk may have stopped the store. fleet has the others.
+async fn conditions(has_fleet: bool) -> [Area; 2] {
+    let asked = async { fleet_client().conditions().await.map_err(|error| chain(&error)) };
+    // The area of the machines says so if fleet does not answer.
+    let reported = if has_fleet { within(asked).await.ok().flatten() } else { None };
+    let this = ThisMachine {
+        id: Linux::default().machine_id().unwrap_or_default(),
+        conditions: Conditions::read(),
+        oom_kills_since_boot: oom_kills_since_boot(),
+    };
+    conditions::areas(this, reported)
+}
+
 async fn fleet(is_on: bool) -> [Area; 2] {
     if !is_on {
         return ["machines", "services"].map(|name| Area::new(name, OFF));
     }
-    let client = FleetClient::new(
-        http(),
-        Url { origin: Origin::unix(SOCKET), target: "/".to_owned() },
-        DEADLINE,
-    );
+    let client = fleet_client();
     let asked = async {
         let (services, units) =
             (client.services().await?.unwrap_or_default(), client.units().await?);

@@ -12,6 +12,7 @@ use base::cli::runtime;
 use base::exit::Exit;
 
 mod areas;
+mod conditions;
 mod look;
 
 /// Name of the command.

@@ -17,7 +17,7 @@ use crate::engine::policy::{self, Facts, Ignored};
 use crate::engine::preferences::{Preference, Preferences};
 use crate::engine::slots::SlotError;
 use crate::engine::source::{FileSource, Source, TransferError};
-use crate::engine::status::{Operation, Status};
+use crate::engine::status::{NO_SERVER, Operation, Status};
 use crate::wire::omaha::offer::{NoOffer, Offer};
 use crate::wire::omaha::request::{EventResult, EventType, InstallSource};
 use crate::wire::payload::key::TrustedKeys;
@@ -60,7 +60,7 @@ pub(super) struct Attempted {
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
     /// There is nobody to ask.
-    #[error("no update server is configured")]
+    #[error("{NO_SERVER}")]
     NoServer,
     /// The update check failed.
     #[error(transparent)]

@@ -24,7 +24,7 @@ use crate::engine::omaha::{self, Identity, UpdateServer};
 use crate::engine::preferences::{self, Preference, Preferences};
 use crate::engine::schedule::{Checked, Schedule};
 use crate::engine::slots::{SlotError, Slots};
-use crate::engine::status::{Operation, Status};
+use crate::engine::status::{Operation, Status, UP_TO_DATE};
 use crate::machine_tls;
 use crate::wire::omaha::request::InstallSource;
 use crate::wire::payload::key::TrustedKeys;
@@ -386,7 +386,7 @@ impl Engine {
                 match version
                     .map(|version| (self.expect(&version, &config.version, &cause), version))
                 {
-                    None => self.idle("the server has no update".to_owned()),
+                    None => self.idle(UP_TO_DATE.to_owned()),
                     Some((Ok(()), version)) => {
                         info!(version, "the next boot starts the new system");
                     }

@@ -1,0 +1,131 @@
+//! The areas `resources` and `clocks`: full disks, OOM kills and unsynchronized clocks of all machines. Pure.
+
+use crate::status::Area;
+use base::clock::Timestamp;
+use base::host::conditions::{Conditions, NEARLY_FULL_PERCENT, OomKills};
+use fleet::wire::api::MachineConditions;
+
+/// Number of machines that a summary names.
+const NAMES_MAX: usize = 5;
+
+/// Findings about the machine on which the command runs.
+pub(super) struct ThisMachine {
+    pub(super) id: String,
+    pub(super) conditions: Conditions,
+    pub(super) oom_kills_since_boot: u64,
+}
+
+/// Joins the findings about this machine with fleet's about all of them, if there are any.
+pub(super) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>) -> [Area; 2] {
+    let has_fleet = reported.is_some();
+    let (own, others): (Vec<_>, Vec<_>) =
+        reported.into_iter().flatten().partition(|machine| machine.machine_id == this.id);
+    let oom_kills = own.first().and_then(|own| own.conditions.oom_kills);
+    let mut machines = vec![(
+        "this machine".to_owned(),
+        String::new(),
+        Conditions { oom_kills, ..this.conditions },
+    )];
+    machines.extend(others.into_iter().map(|other| {
+        let name = if other.primary_ip.is_empty() { other.machine_id } else { other.primary_ip };
+        (name.clone(), format!("ssh {name} "), other.conditions)
+    }));
+
+    let mut resources = Area::new("resources", "");
+    for (name, ssh, conditions) in &machines {
+        for disk in &conditions.full_disks {
+            let command =
+                format!("{ssh}df -h --output=source,size,pcent,ipcent,target {}", disk.path);
+            resources.problem(format!("{name}: {disk}"), command);
+        }
+        if let Some(OomKills { count, last }) = conditions.oom_kills {
+            let last = Timestamp::from_secs(last).rfc3339();
+            resources.problem(
+                format!("{name}: {count} killed for lack of memory (OOM), the last at {last}"),
+                format!("{ssh}journalctl -k --grep Killed"),
+            );
+        }
+    }
+    let names = |rule: fn(&Conditions) -> bool| -> Vec<&str> {
+        machines
+            .iter()
+            .filter(|(.., conditions)| rule(conditions))
+            .map(|(name, ..)| &**name)
+            .collect()
+    };
+    let disks = match &names(|conditions| !conditions.full_disks.is_empty())[..] {
+        [] => format!("disks are below {NEARLY_FULL_PERCENT} %"),
+        full => format!("a nearly full disk on {}", listed(full)),
+    };
+    resources.summary = match &names(|conditions| conditions.oom_kills.is_some())[..] {
+        [] if has_fleet => format!("{disks}; no OOM kills in the last hour"),
+        [] => format!("{disks}; {} OOM kills since this machine's boot", this.oom_kills_since_boot),
+        short => format!("{disks}; OOM kills on {}", listed(short)),
+    };
+    // A remark only: a cluster without a way to an NTP server works.
+    let clocks = match &names(|conditions| conditions.clock_unsynchronized)[..] {
+        [] => "none is unsynchronized".to_owned(),
+        wrong => {
+            format!("not synchronized on {}; see `timedatectl timesync-status`", listed(wrong))
+        }
+    };
+    [resources, Area::new("clocks", clocks)]
+}
+
+fn listed(names: &[&str]) -> String {
+    match names.split_at_checked(NAMES_MAX) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        Some(_) | None => names.join(", "),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::host::conditions::DiskUse;
+
+    fn this(conditions: Conditions) -> ThisMachine {
+        ThisMachine { id: "me".to_owned(), conditions, oom_kills_since_boot: 3 }
+    }
+
+    fn full() -> Conditions {
+        let disk = DiskUse { path: "/".into(), bytes_percent: 100, inodes_percent: 1 };
+        Conditions { full_disks: vec![disk], ..Conditions::default() }
+    }
+
+    #[test]
+    fn each_machine_is_named_once_with_its_cause() {
+        let killed = Conditions { oom_kills: Some(OomKills { count: 2, last: 0 }), ..full() };
+        let late = Conditions { clock_unsynchronized: true, ..full() };
+        let reported = [("me", "10.0.0.1", killed), ("other", "10.0.0.2", late)].map(
+            |(id, address, conditions)| MachineConditions {
+                machine_id: id.into(),
+                primary_ip: address.into(),
+                conditions,
+            },
+        );
+        let [resources, clocks] = areas(this(Conditions::default()), Some(reported.into()));
+        assert_eq!(
+            resources.problems.iter().map(|problem| &*problem.text).collect::<Vec<_>>(),
+            [
+                "this machine: 2 killed for lack of memory (OOM), the last at 1970-01-01T00:00:00Z",
+                "10.0.0.2: the disk of / is 100 % full"
+            ]
+        );
+        assert!(resources.problems[1].command.starts_with("ssh 10.0.0.2 df "));
+        assert!(clocks.summary.starts_with("not synchronized on 10.0.0.2;"), "{clocks:?}");
+        assert_eq!(clocks.problems, []);
+    }
+
+    #[test]
+    fn own_disk_is_named_without_fleet() {
+        let [resources, _] = areas(this(full()), None);
+        assert_eq!(resources.problems.len(), 1);
+        assert_eq!(
+            resources.summary,
+            "a nearly full disk on this machine; 3 OOM kills since this machine's boot"
+        );
+    }
+}
