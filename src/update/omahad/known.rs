@@ -73,6 +73,17 @@ impl Known {
             .any(|(_, it)| *it.group == *name || self.channel_name(&it.group) == name)
     }
 
+    /// Returns the versions that a rule may give out, or that a machine runs or fetches.
+    pub fn versions_in_use(&self) -> BTreeSet<&str> {
+        let of_channels = self.channels.values().flat_map(|channel| {
+            [&channel.version, &channel.previous].into_iter().chain(&channel.floors)
+        });
+        let of_rules = of_channels.chain(self.orders.values().map(|order| &order.version));
+        let of_machines =
+            self.machines.iter().flat_map(|(_, machine)| [&*machine.version, &*machine.target]);
+        of_rules.map(String::as_str).chain(of_machines).collect()
+    }
+
     /// Returns `true` if a channel has taken this version back.
     pub fn is_withdrawn(&self, version: &str) -> bool {
         self.channels.values().any(|channel| channel.withdrawn.iter().any(|it| it == version))

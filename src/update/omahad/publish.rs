@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::omahad::store::{Package, Store, StoreError};
+use crate::omahad::store::{EXTENSIONS, Package, Store, StoreError};
 use crate::wire::hash_tree::{BadTree, HashTree, SALT, TreeBuilder};
 use crate::wire::kernel_name::is_version;
 use crate::wire::payload::key::SigningKey;
@@ -20,9 +20,6 @@ use base::sha256::Sha256;
 
 /// Number of older versions with a patch. Machines with others fetch whole chunks.
 const PATCHES_MAX: usize = 2;
-
-/// System extensions that a build may have beside its image. Machines without Docker in `/usr` ask for this one.
-const EXTENSIONS: &[&str] = &["docker"];
 
 /// Error while a version is published.
 #[derive(Debug, thiserror::Error)]

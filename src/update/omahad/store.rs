@@ -7,6 +7,7 @@
 //! packages/docker-VERSION.raw         system extension, with its signature in a file that ends in `.sig`
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -23,6 +24,9 @@ use base::hex::{from_hex, hex};
 
 /// Longest description of a package, in bytes. It has about 200.
 const ABOUT_BYTES_MAX: u64 = 4096;
+
+/// System extensions that a build may have beside its image. Machines without Docker in `/usr` ask for this one.
+pub(super) const EXTENSIONS: &[&str] = &["docker"];
 
 /// Published version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +74,14 @@ pub enum StoreError {
     /// A file cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// A file cannot be removed.
+    #[error("cannot remove `{}`", path.display())]
+    Remove {
+        /// The file.
+        path: PathBuf,
+        /// Cause.
+        source: io::Error,
+    },
     /// The version is not published.
     #[error("version {0} is not published")]
     Unknown(String),
@@ -79,7 +91,7 @@ impl Hint for StoreError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Unknown(_) => Some("`omahad list` shows the published versions".to_owned()),
-            Self::Read { .. } | Self::Write(_) => None,
+            Self::Read { .. } | Self::Write(_) | Self::Remove { .. } => None,
         }
     }
 }
@@ -150,6 +162,39 @@ impl Store {
         }
         let line = format!("{version}\n");
         Ok(durable_file::replace(&self.0.join("offer"), line.as_bytes(), Attributes::default())?)
+    }
+
+    /// Removes the versions before the latest `keep`, except the offered one and those in use. Returns them.
+    pub fn remove_old(
+        &self,
+        keep: usize,
+        in_use: &BTreeSet<&str>,
+    ) -> Result<Vec<String>, StoreError> {
+        let packages = self.packages()?;
+        let offered = self.offered(&packages)?;
+        let old = packages.iter().skip(keep);
+        let unused = old.filter(|old| Some(*old) != offered && !in_use.contains(&*old.version));
+        unused.map(|package| self.remove(package).map(|()| package.version.clone())).collect()
+    }
+
+    /// Removes the description first, so that no server offers a version without its payload.
+    fn remove(&self, package: &Package) -> Result<(), StoreError> {
+        let version = &package.version;
+        let extensions = EXTENSIONS
+            .iter()
+            .flat_map(|name| ["raw", "raw.sig"].map(|ending| format!("{name}-{version}.{ending}")));
+        [format!("corebox-{version}.json"), package.file_name()]
+            .into_iter()
+            .chain(extensions)
+            .try_for_each(|name| {
+                let path = self.packages_folder().join(name);
+                match fs::remove_file(&path) {
+                    Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                        Err(StoreError::Remove { path, source })
+                    }
+                    Ok(()) | Err(_) => Ok(()),
+                }
+            })
     }
 
     /// Adds a file with its signature, which machines verify.
@@ -254,6 +299,19 @@ mod tests {
         let versions: Vec<_> =
             store.packages().unwrap().into_iter().map(|package| package.version).collect();
         assert_eq!(versions, ["1.0.0", "2.0.0"]);
+    }
+
+    #[test]
+    fn old_versions_go_unless_they_are_offered_or_in_use() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::new(folder.path());
+        for major in 1..=5 {
+            store.add(&format!("{major}.0.0"), major, |out| out.write_all(b"payload")).unwrap();
+        }
+        store.add_signed("docker-1.0.0.raw", b"extension", b"signature").unwrap();
+        store.offer("2.0.0").unwrap();
+        assert_eq!(store.remove_old(1, &["3.0.0"].into()).unwrap(), ["4.0.0", "1.0.0"]);
+        assert_eq!(fs::read_dir(store.packages_folder()).unwrap().count(), 3 * 2);
     }
 
     #[test]

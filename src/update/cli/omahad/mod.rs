@@ -4,6 +4,7 @@ mod place;
 mod progress;
 pub(crate) mod rules;
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -110,6 +111,9 @@ enum Verb {
         /// Do not offer the version yet
         #[arg(long)]
         no_offer: bool,
+        /// Then remove all but the latest N versions, unless a rule names them or a machine runs them
+        #[arg(long, value_name = "N")]
+        keep: Option<NonZeroUsize>,
     },
     #[command(flatten)]
     Rule(RuleVerb),
@@ -288,7 +292,11 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
                 Commands { documents, store, host, clock: &SystemClock }.act(verb, output),
             )?;
         }
-        Verb::Publish { image, key, level, no_offer } => {
+        Verb::Publish { image, key, level, no_offer, keep } => {
+            if keep.is_some() && !place.is_known() {
+                let why = "`--keep` has to read the rules: give `--endpoints`, or start the server in this directory first";
+                return Err(Failure::Usage(why.to_owned()));
+            }
             let key = read_key(&key)?;
             let offers = !no_offer && !has_channels(place, output)?;
             output.complain(format_args!("packing `{}`; this takes a while", image.display()));
@@ -306,6 +314,7 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
             let offered = if offers { "published and offered" } else { "published" };
             let mebibytes = package.size_bytes >> 20;
             output.line(format_args!("{} {offered}, {mebibytes} MiB", package.version));
+            keep.map_or(Ok(()), |keep| remove_old(store, place, keep, output))?;
         }
         Verb::Offer { version } => {
             if has_channels(place, output)? {
@@ -341,6 +350,21 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
             durable_file::create_key_file(&file, 0o600, || SigningKey::new_pem(&secret()))?;
             output.text(read_key(&file)?.public_pem());
         }
+    }
+    Ok(())
+}
+
+/// Removes the unused versions before the latest `keep`. If the rules cannot be read, all stay.
+fn remove_old(
+    store: &Store,
+    place: &Place<'_>,
+    keep: NonZeroUsize,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let known = runtime::on_this_thread(Known::read(&place.for_command()?, &Linux::default()));
+    let known = known.map_err(RuleError::from)?;
+    for version in store.remove_old(keep.get(), &known.versions_in_use())? {
+        output.line(format_args!("{version} removed"));
     }
     Ok(())
 }
