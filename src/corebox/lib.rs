@@ -23,6 +23,7 @@ use update::cli::boot;
 mod install;
 mod manual;
 pub mod multicall;
+mod prune;
 mod reset;
 mod status;
 
@@ -69,7 +70,7 @@ pub fn command(applets: &[Applet]) -> Command {
     let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
     Command::new(BINARY)
         .about("A cluster's operating system in one binary")
-        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox kubeconfig [--server HOST] [--secret-from FILE]\n       corebox kubernetes drain|resume\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox kubeconfig [--server HOST] [--secret-from FILE]\n       corebox kubernetes drain|resume\n       corebox prune-images [--above PERCENT]\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
         .version(env!("CARGO_PKG_VERSION"))
         .arg(list.action(ArgAction::SetTrue))
         .arg(folder("install", "Link every applet into this folder"))
@@ -80,6 +81,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(extensions::command())
         .subcommand(kubeconfig::command())
         .subcommand(kubernetes::command())
+        .subcommand(prune::command())
         .subcommand(reset::command())
         .subcommand(status::command())
         .after_help(format!("Applets:\n{}", list_of(applets)))
@@ -97,6 +99,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((extensions::NAME, matches)) => return extensions::run(matches, output),
         Some((kubeconfig::NAME, matches)) => return kubeconfig::run(matches, output),
         Some((kubernetes::NAME, matches)) => return kubernetes::run(matches, output),
+        Some((prune::NAME, matches)) => return prune::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some((status::NAME, matches)) => return status::run(matches, output),
         Some(_) | None => {}

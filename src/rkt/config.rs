@@ -49,6 +49,13 @@ impl Insecure {
     }
 }
 
+/// Default data directory.
+pub(crate) const DATA_DIR: &str = "/var/lib/rkt";
+/// Default configuration directories: of the system, of this machine, and of Docker.
+pub(crate) const SYSTEM_CONFIG: &str = "/usr/lib/rkt";
+pub(crate) const LOCAL_CONFIG: &str = "/etc/rkt";
+pub(crate) const DOCKER_CONFIG: &str = "/etc/docker";
+
 /// Global flags.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Config {

@@ -16,3 +16,4 @@ mod files;
 mod image;
 mod kernel;
 mod pod;
+pub mod unused_images;

@@ -17,7 +17,7 @@ use crate::files::{self, DOCUMENT_BYTES_MAX};
 use crate::image::store::{Image, Store};
 use crate::image::trust::{self, Key};
 use crate::image::{self, Policy, archive};
-use crate::pod::folder::PodFolder;
+use crate::unused_images::{sweep, without_pod};
 use base::cli::runtime::on_this_thread;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::durable_file::{self, Attributes};
@@ -193,13 +193,8 @@ pub(super) fn remove(call: &mut Invocation<'_>) -> Result<()> {
 
 pub(super) fn collect(call: &mut Invocation<'_>) -> Result<()> {
     let (store, now) = (Store::at(&call.config.dir), SystemClock.now());
-    let (mut images, of_pods) = (store.images()?, of_pods(&call.config.dir)?);
-    images.retain(|image| {
-        now.since(store.last_use(image)) >= call.duration("grace-period")
-            && !of_pods
-                .iter()
-                .any(|used| used.name == image.name && used.manifest == image.manifest)
-    });
+    let mut images = without_pod(&call.config.dir)?;
+    images.retain(|image| now.since(store.last_use(image)) >= call.duration("grace-period"));
     discard(call, &images)
 }
 
@@ -209,15 +204,7 @@ fn discard(call: &mut Invocation<'_>, images: &[Image]) -> Result<()> {
         Store::at(dir).remove(image)?;
         call.output.line(format_args!("successfully removed aci for image: {:?}", image.id()));
     }
-    Store::sweep(dir, || of_pods(dir)).map_err(|failure| failure.within("no space is freed"))
-}
-
-fn of_pods(dir: &Path) -> Result<Vec<Image>> {
-    let mut images = Vec::new();
-    for folder in PodFolder::all(dir)? {
-        images.extend(folder.pod()?.into_iter().flat_map(|pod| pod.apps).map(|app| app.image));
-    }
-    Ok(images)
+    sweep(dir)
 }
 
 pub(super) fn export(call: &mut Invocation<'_>) -> Result<()> {

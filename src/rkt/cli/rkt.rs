@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use super::{flags, images, pods, run};
-use crate::config::{Config, Insecure};
+use crate::config::{Config, DATA_DIR, DOCKER_CONFIG, Insecure, LOCAL_CONFIG, SYSTEM_CONFIG};
 use crate::error::{Failure, Result, failure};
 use crate::image::HINT_OCI;
 use crate::pod::supervisor::FAILED;
@@ -29,7 +29,6 @@ pub const APPLET: Applet = Applet {
 const ABOUT: &str = "Run containers without a daemon";
 /// The version of the original, whose command line this is.
 const VERSION: &str = "1.30.0";
-pub(super) const DATA_DIR: &str = "/var/lib/rkt";
 /// Commands of the original that are refused by name.
 const MISSING: [&str; 8] = [
     "api-service",
@@ -102,8 +101,8 @@ fn command() -> Command {
             .value_parser(Insecure::parse)
             .action(ArgAction::Append),
         switch("trust-keys-from-https", "Take images without a signature from a registry with a valid certificate"),
-        folder("system-config", "Configuration of the system").default_value("/usr/lib/rkt"),
-        folder("local-config", "Configuration of this machine, which wins").default_value("/etc/rkt"),
+        folder("system-config", "Configuration of the system").default_value(SYSTEM_CONFIG),
+        folder("local-config", "Configuration of this machine, which wins").default_value(LOCAL_CONFIG),
         folder("user-config", "Further configuration, which wins over both"),
         switch("debug", "Log registry requests, mounts and each program that is called"),
     ];
@@ -220,7 +219,7 @@ fn config(matches: &ArgMatches) -> Config {
             .into_iter()
             .filter_map(folder)
             .collect(),
-        docker: PathBuf::from("/etc/docker"),
+        docker: PathBuf::from(DOCKER_CONFIG),
         insecure: matches
             .get_many::<Vec<Insecure>>("insecure-options")
             .into_iter()

@@ -56,9 +56,8 @@ impl Puller<'_> {
     ) -> Result<Image> {
         let needs_tls =
             keys.is_empty() && name.digest.is_none() && !self.config.allows(Insecure::Image);
-        for mirror in self.config.mirrors(&name.host)? {
-            let server = if mirror.contains("://") { mirror } else { format!("https://{mirror}") };
-            let mut registry = self.registry(server.trim_end_matches('/'), name, output)?;
+        for server in self.mirrors(name)? {
+            let mut registry = self.registry(&server, name, output)?;
             // After a timeout the next server has the better chance.
             registry.retries.patience = STALL;
             let pulled = if needs_tls && !server.starts_with("https:") {
@@ -80,6 +79,37 @@ impl Puller<'_> {
         }
         let pulled = self.pull_from(&registry, name, keys, output).await;
         pulled.map_err(|failure| failure.within(format_args!("cannot fetch `{name}`")))
+    }
+
+    /// Checks that `name` leads to this manifest, in a mirror or in its registry.
+    pub(crate) async fn find(
+        &self,
+        name: &Reference,
+        manifest: Digest,
+        output: &mut Output,
+    ) -> Result<()> {
+        let mut ask = async |server: &str| {
+            let mut registry = self.registry(server, name, output)?;
+            registry.retries.patience = STALL;
+            let bytes = registry.document(&format!("manifests/{}", name.version())).await?;
+            let bytes = bytes.ok_or_else(|| failure!("{} has no such tag", registry.name()))?;
+            manifest.expect(Digest::of(&bytes))
+        };
+        for server in self.mirrors(name)? {
+            if ask(&server).await.is_ok() {
+                return Ok(());
+            }
+        }
+        ask(&format!("https://{}", name.host)).await
+    }
+
+    /// Returns the URLs of the mirrors, without a slash at the end.
+    fn mirrors(&self, name: &Reference) -> Result<Vec<String>> {
+        let url = |mirror: String| {
+            let scheme = if mirror.contains("://") { "" } else { "https://" };
+            format!("{scheme}{}", mirror.trim_end_matches('/'))
+        };
+        Ok(self.config.mirrors(&name.host)?.into_iter().map(url).collect())
     }
 
     fn registry(&self, server: &str, name: &Reference, output: &mut Output) -> Result<Registry> {

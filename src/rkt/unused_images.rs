@@ -1,0 +1,90 @@
+//! Images that no pod uses, for `rkt image gc` and for `corebox prune-images`.
+
+use std::error::Error;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::config::{Config, DATA_DIR, DOCKER_CONFIG, LOCAL_CONFIG, SYSTEM_CONFIG};
+use crate::error::Result;
+use crate::image::pull::Puller;
+use crate::image::reference::Reference;
+use crate::image::store::{Image, Store};
+use crate::pod::folder::PodFolder;
+use base::cli::output::Output;
+use base::clock::Timestamp;
+use base::http::proxy::Proxies;
+use base::net::TokioNet;
+
+/// Image in the default data directory that no pod uses.
+#[derive(Debug)]
+pub struct UnusedImage {
+    image: Image,
+    reference: Reference,
+}
+
+impl UnusedImage {
+    /// Default data directory.
+    pub const DIRECTORY: &str = DATA_DIR;
+
+    /// Lists the images.
+    pub fn all() -> Result<Vec<Self>, Box<dyn Error>> {
+        let unused = |image: Image| Ok(Self { reference: Reference::parse(&image.name)?, image });
+        without_pod(DATA_DIR.as_ref())?.into_iter().map(unused).collect()
+    }
+
+    /// Returns the id, which begins with `sha512-`.
+    pub fn id(&self) -> String {
+        self.image.id()
+    }
+
+    /// Returns the name, as `rkt image list` shows it.
+    pub fn name(&self) -> &str {
+        &self.image.name
+    }
+
+    /// Returns the time of the last pull or start.
+    pub fn last_use(&self) -> Timestamp {
+        Store::at(DATA_DIR.as_ref()).last_use(&self.image)
+    }
+
+    /// Checks that its registry or a mirror still has exactly this image.
+    pub async fn check_registry(&self) -> Result<(), Box<dyn Error>> {
+        let config = Config {
+            dir: DATA_DIR.into(),
+            folders: vec![SYSTEM_CONFIG.into(), LOCAL_CONFIG.into()],
+            docker: DOCKER_CONFIG.into(),
+            ..Config::default()
+        };
+        let (net, proxies) = (Arc::new(TokioNet::default()), Proxies::of_process());
+        let puller = Puller { config: &config, store: &Store::at(&config.dir), net, proxies };
+        Ok(puller.find(&self.reference, self.image.digest, &mut Output::of_process()).await?)
+    }
+
+    /// Removes the image, and its files unless another image or a pod has them.
+    pub fn remove(&self) -> Result<(), Box<dyn Error>> {
+        Store::at(DATA_DIR.as_ref()).remove(&self.image)?;
+        Ok(sweep(DATA_DIR.as_ref())?)
+    }
+}
+
+/// Returns the images of a data directory that no pod uses.
+pub(crate) fn without_pod(dir: &Path) -> Result<Vec<Image>> {
+    let (mut images, of_pods) = (Store::at(dir).images()?, of_pods(dir)?);
+    images.retain(|image| {
+        !of_pods.iter().any(|used| used.name == image.name && used.manifest == image.manifest)
+    });
+    Ok(images)
+}
+
+/// Removes the files that neither an image nor a pod uses.
+pub(crate) fn sweep(dir: &Path) -> Result<()> {
+    Store::sweep(dir, || of_pods(dir)).map_err(|failure| failure.within("no space is freed"))
+}
+
+fn of_pods(dir: &Path) -> Result<Vec<Image>> {
+    let mut images = Vec::new();
+    for folder in PodFolder::all(dir)? {
+        images.extend(folder.pod()?.into_iter().flat_map(|pod| pod.apps).map(|app| app.image));
+    }
+    Ok(images)
+}
