@@ -99,6 +99,13 @@ pub(crate) fn push_kubernetes(lab: &Lab, coredns: &Path) -> Result<(), LabError>
     )
 }
 
+/// Pushes `bulk:TAG`: busybox, and a file of random bytes that no other image has.
+pub fn push_bulk(lab: &Lab, tag: &str, mebibytes: u32) -> Result<(), LabError> {
+    let fill = format!("cp \"$0/bin/busybox\" . && head -c {mebibytes}M /dev/urandom > bulk");
+    let settings = json!({"Entrypoint": ["/busybox"]});
+    push_image(lab, ("library/bulk", tag), (&fill, &crate::nodes::usr::unpacked()?), &settings)
+}
+
 /// Pushes an image with one layer. A script fills that, and gets a path as `$0`.
 fn push_image(
     lab: &Lab,
@@ -107,7 +114,9 @@ fn push_image(
     settings: &Value,
 ) -> Result<(), LabError> {
     let dir = &lab.folder(&format!("registry/{name}"))?;
-    let pack = format!("mkdir \"$1/box\" && cd \"$1/box\" && {fill} && tar -cf ../layer.tar .");
+    let pack = format!(
+        "mkdir \"$1/box\" && cd \"$1/box\" && {fill} && tar -cf ../layer.tar . && rm -r \"$1/box\""
+    );
     Program::line("sh -c").arg(pack).args([source, dir]).run(STEP)?;
     let layer = push_blob(lab, name, &dir.join("layer.tar"), "layer.v1.tar")?;
     let config = json!({

@@ -59,7 +59,7 @@ impl Seen {
     }
 }
 
-fn pause() {
+pub(super) fn pause() {
     let (_timer, never) = mpsc::channel::<()>();
     never.recv_timeout(INTERVAL).ok();
 }

@@ -340,6 +340,9 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("soak_disks") {
         packages::ensure(&[Need::Ignition, Need::Tpm])?;
     }
+    if selected.contains("disk_use_levels_off") {
+        packages::ensure(&[Need::Nodes])?;
+    }
     if selected.contains("page_fits") {
         packages::ensure(&[Need::Browser])?;
     }
