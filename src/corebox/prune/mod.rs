@@ -107,28 +107,29 @@ async fn prune(
     output: &mut Output,
 ) -> Vec<Box<dyn Error>> {
     images.retain(|image| image.last_use() <= limits.used_before && !units.has_any(&image.names()));
-    images.sort_by_key(Image::last_use);
+    // The time of an image of rkt is read from its file.
+    images.sort_by_cached_key(Image::last_use);
     let mut failures = Vec::new();
     for image in images {
-        let name = image.names().swap_remove(0);
-        match image.disk() {
-            Ok(disk) if disk.percent() <= limits.above_percent.saturating_sub(MARGIN_PERCENT) => {}
-            Ok(disk) => match image.check_registry().await {
-                Err(why) => output.line(format_args!(
-                    "kept {name}, which cannot be pulled again: {}",
-                    chain(&*why)
-                )),
-                Ok(()) => match image.remove().await {
-                    Ok(()) => output.line(format_args!("removed {name}: {disk}")),
-                    Err(why) => {
-                        failures.push(format!("cannot remove {name}: {}", chain(&*why)).into());
-                    }
-                },
-            },
-            Err(failure) => failures.push(failure),
-        }
+        failures.extend(remove_if_needed(&image, limits, output).await.err());
     }
     failures
+}
+
+/// Removes an image, unless its disk has room by now or it cannot be pulled again.
+async fn remove_if_needed(image: &impl Image, limits: Limits, output: &mut Output) -> Result<()> {
+    let disk = image.disk()?;
+    if disk.percent() <= limits.above_percent.saturating_sub(MARGIN_PERCENT) {
+        return Ok(());
+    }
+    let name = image.names().swap_remove(0);
+    if let Err(why) = image.check_registry().await {
+        output.line(format_args!("kept {name}, which cannot be pulled again: {}", chain(&*why)));
+        return Ok(());
+    }
+    image.remove().await.map_err(|why| format!("cannot remove {name}: {}", chain(&*why)))?;
+    output.line(format_args!("removed {name}: {disk}"));
+    Ok(())
 }
 
 fn disk_of(directory: &Path) -> Result<DiskUse> {

@@ -73,9 +73,7 @@ impl NamesInUnits {
             .filter_map(|rest| rest.trim_start_matches(['"', '\'']).split(is_separator).next());
         let with_any_tag = values.map(|value| format!("{}:{ANY}", with_wildcards(value)));
         for word in text.split(is_separator).map(with_wildcards).chain(with_any_tag) {
-            if digits_of(&word).is_some_and(|digits| digits.len() >= ID_DIGITS_MIN) {
-                self.ids.extend(digits_of(&word).map(str::to_owned));
-            }
+            self.ids.extend(digits_of(&word).map(str::to_owned));
             if !word.contains(ANY) {
                 self.exact.insert(canonical(&word));
             } else if word.contains(char::is_alphabetic) {
@@ -87,7 +85,7 @@ impl NamesInUnits {
     /// Returns `true` if a unit has one of the names or ids of an image.
     pub(super) fn has_any(&self, names: &[String]) -> bool {
         names.iter().any(|name| {
-            if let Some(digits) = digits_of(name).filter(|digits| digits.len() >= ID_DIGITS_MIN) {
+            if let Some(digits) = digits_of(name) {
                 return self.ids.iter().any(|start| digits.starts_with(start));
             }
             let name = canonical(name);
@@ -120,7 +118,9 @@ fn absent_is_empty<T: Default>(read: io::Result<T>) -> io::Result<T> {
 /// Returns the digits of a word that looks like an id.
 fn digits_of(word: &str) -> Option<&str> {
     let digits = word.trim_start_matches("sha256:").trim_start_matches("sha512-");
-    digits.chars().all(|digit| digit.is_ascii_hexdigit()).then_some(digits)
+    let is_id =
+        digits.len() >= ID_DIGITS_MIN && digits.chars().all(|digit| digit.is_ascii_hexdigit());
+    is_id.then_some(digits)
 }
 
 /// Replaces `%i`, `$NAME` and `${NAME}` with [`ANY`].
