@@ -12,6 +12,7 @@ mod netfilter;
 mod scripts;
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
@@ -85,6 +86,7 @@ impl Attachment {
         let link = self.link.insert(Link { address: lease(range).await?, range }).clone();
         delete_link(link.address).await?;
         run("ip -batch -", link.on_machine(&self.namespace())).await?;
+        ignore_router_advertisements(&scripts::link_name(link.address))?;
         self.inside(&link.in_pod()).await?;
         turn_on_forwarding().await?;
         add_rules(&link, pod).await?;
@@ -150,6 +152,16 @@ fn hold(port: &Port) -> Result<OwnedFd> {
         })
     };
     socket.cannot(format_args!("use port {} of this machine", port.of_host))
+}
+
+/// Keeps an app with `CAP_NET_RAW` from becoming the machine's IPv6 router.
+fn ignore_router_advertisements(link: &str) -> Result<()> {
+    let path = format!("/proc/sys/net/ipv6/conf/{link}/accept_ra");
+    match fs::write(&path, "0") {
+        // The kernel has no IPv6, or the MTU is too small for it.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        written => written.cannot(format_args!("set `{path}`")),
+    }
 }
 
 /// Replaces the rules of a pod in one transaction.
