@@ -62,8 +62,8 @@ impl UnusedImage {
 
     /// Removes the image, and its files unless another image or a pod has them.
     pub fn remove(&self) -> Result<(), Box<dyn Error>> {
-        Store::at(DATA_DIR.as_ref()).remove(&self.image)?;
-        Ok(sweep(DATA_DIR.as_ref())?)
+        let dir = Path::new(DATA_DIR);
+        Ok(Store::prune(dir, &self.image, || of_pods(dir))?)
     }
 }
 

@@ -249,7 +249,29 @@ impl Store {
     /// Removes the files that neither an image nor a pod uses.
     pub(crate) fn sweep(dir: &Path, of_pods: impl FnOnce() -> Result<Vec<Image>>) -> Result<()> {
         let store = Self::locked(dir, Access::Exclusive, SWEEP_WAIT)?;
-        let images = [store.images()?, of_pods()?].concat();
+        store.remove_unused_files(of_pods()?)
+    }
+
+    /// Removes a listed image and sweeps, under one lock. Refuses if the image has changed or got a pod since the listing.
+    pub(crate) fn prune(
+        dir: &Path,
+        image: &Image,
+        of_pods: impl FnOnce() -> Result<Vec<Image>>,
+    ) -> Result<()> {
+        let store = Self::locked(dir, Access::Exclusive, SWEEP_WAIT)?;
+        let of_pods = of_pods()?;
+        let is_replaced = read(&store.record(&image.name))?.is_some_and(|stored| stored != *image);
+        if is_replaced || of_pods.contains(image) {
+            return Err(failure!("it has just been fetched or used"));
+        }
+        store.remove(image)?;
+        store.remove_unused_files(of_pods)
+    }
+
+    /// Needs the exclusive lock.
+    fn remove_unused_files(&self, of_pods: Vec<Image>) -> Result<()> {
+        let dir = &self.dir;
+        let images = [self.images()?, of_pods].concat();
         let digests = images
             .iter()
             .flat_map(|image| image.layers.iter().chain([&image.manifest, &image.config]));
@@ -268,7 +290,7 @@ impl Store {
         }
         // Half a layer must not stay under its name.
         for path in unused("layers")? {
-            let moved = store.scratch(&files::name_of(&path));
+            let moved = self.scratch(&files::name_of(&path));
             fs::rename(&path, &moved).map_err(failed("remove", &path))?;
             files::remove(&moved)?;
         }

@@ -322,6 +322,19 @@ async fn exported_image_is_imported_and_swept() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn prune_keeps_an_image_that_was_just_replaced_or_used() {
+    let site = Site::new();
+    let image = site.pull([image_and([Reply::ok(&layer())])]).await.0.unwrap();
+    let (dir, mut earlier) = (site.config().dir, image.clone());
+    earlier.manifest = Digest::of("earlier");
+    Store::prune(&dir, &earlier, || Ok(Vec::new())).unwrap_err();
+    Store::prune(&dir, &image, || Ok(vec![image.clone()])).unwrap_err();
+    assert_eq!(Store::at(&dir).images().unwrap().len(), 1);
+    Store::prune(&dir, &image, || Ok(Vec::new())).unwrap();
+    assert!(!Store::at(&dir).has_layer(image.layers[0]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn sweep_removes_the_unfinished_files_of_a_killed_pull() {
     let site = Site::new();
     let image = site.pull([image_and([Reply::ok(&layer())])]).await.0.unwrap();
