@@ -45,6 +45,8 @@ pub(super) enum DockerError {
     Local,
     #[error("the registry has another image as {name}")]
     Replaced { name: String },
+    #[error("{name} has just become the name of another image")]
+    Retagged { name: String },
     #[error("Docker cannot write to its disk; remove a container or a file first")]
     Full(#[source] io::Error),
 }
@@ -189,12 +191,21 @@ impl DockerImage<'_> {
         fs::remove_file(&trial).ok();
         written.map_err(DockerError::Full)?;
         for name in self.tags.iter().chain(&self.digests) {
-            match self.docker.call(Request::new(Method::DELETE, format!("/images/{name}"))).await {
-                Ok(_) | Err(DockerError::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
+            match self.remove_name(name).await {
+                Ok(()) | Err(DockerError::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(())
+    }
+
+    /// Removes a name, unless a build or a pull has given it to another image since the listing.
+    async fn remove_name(&self, name: &str) -> Result<(), DockerError> {
+        let named: serde_json::Value = self.docker.get(&format!("/images/{name}/json")).await?;
+        if named["Id"].as_str() != Some(self.id.as_str()) {
+            return Err(DockerError::Retagged { name: name.to_owned() });
+        }
+        self.docker.call(Request::new(Method::DELETE, format!("/images/{name}"))).await.map(drop)
     }
 }
 
