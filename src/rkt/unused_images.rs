@@ -26,6 +26,16 @@ impl UnusedImage {
     /// Default data directory.
     pub const DIRECTORY: &str = DATA_DIR;
 
+    /// Removes the files of failed pulls, and of images whose tag has moved on.
+    pub fn remove_nameless() -> Result<(), Box<dyn Error>> {
+        let dir = Path::new(DATA_DIR);
+        // A sweep would create the store, on a disk that may be full.
+        if dir.join("layers").exists() {
+            sweep(dir)?;
+        }
+        Ok(())
+    }
+
     /// Lists the images.
     pub fn all() -> Result<Vec<Self>, Box<dyn Error>> {
         let unused = |image: Image| Ok(Self { reference: Reference::parse(&image.name)?, image });

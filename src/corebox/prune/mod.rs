@@ -146,12 +146,13 @@ async fn of_docker(docker: Option<&Docker>, limits: Limits) -> Result<Vec<AnyIma
     Ok(docker.unused_images(&storage).await?.into_iter().map(AnyImage::Docker).collect())
 }
 
-/// Lists rkt's images if their disk is above the threshold.
+/// Removes rkt's leftover layers and lists its images, if their disk is above the threshold.
 fn of_rkt(limits: Limits) -> Result<Vec<AnyImage<'static>>> {
     let directory = Path::new(UnusedImage::DIRECTORY);
     if !directory.exists() || disk_of(directory)?.percent() <= limits.above_percent {
         return Ok(Vec::new());
     }
+    UnusedImage::remove_nameless()?;
     Ok(UnusedImage::all()?.into_iter().map(AnyImage::Rkt).collect())
 }
 
