@@ -9,6 +9,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use base::file_error::{FileError, failed};
+use base::glob;
 
 /// Directories of units. fleet links its units into one of them.
 const DIRECTORIES: [&str; 5] = [
@@ -59,7 +60,10 @@ impl NamesInUnits {
         self.add(&text);
         let files = text.lines().filter_map(|line| line.trim().strip_prefix("EnvironmentFile"));
         for file in files {
-            self.add(&text_of(&root.join(file.trim_start_matches([' ', '=', '-', '/'])))?);
+            let pattern = with_wildcards(file.trim_start_matches([' ', '=', '-', '/']));
+            for path in matching_paths(root, &pattern)? {
+                self.add(&text_of(&path)?);
+            }
         }
         Ok(())
     }
@@ -92,6 +96,27 @@ impl NamesInUnits {
             self.exact.contains(&name) || self.patterns.iter().any(|pattern| fits(pattern, &name))
         })
     }
+}
+
+/// Expands the wildcards of a path below `root`. Its first part stays literal, so that `/proc` is never searched.
+fn matching_paths(root: &Path, pattern: &str) -> Result<Vec<PathBuf>, FileError> {
+    let mut parts = pattern.split('/').filter(|part| !part.is_empty());
+    let mut paths = vec![root.join(parts.next().unwrap_or_default())];
+    for part in parts {
+        if !part.contains([ANY, '?', '[']) {
+            paths = paths.iter().map(|path| path.join(part)).collect();
+            continue;
+        }
+        let mut found = Vec::new();
+        for directory in paths.iter().filter(|path| path.is_dir()) {
+            found.extend(entries(directory)?);
+        }
+        found.retain(|path| {
+            glob::matches(part, &path.file_name().unwrap_or_default().to_string_lossy())
+        });
+        paths = found;
+    }
+    Ok(paths)
 }
 
 fn entries(directory: &Path) -> Result<Vec<PathBuf>, FileError> {
@@ -198,6 +223,22 @@ mod tests {
             let mut names = NamesInUnits::default();
             names.add(line);
             assert_eq!(names.has_any(&[image.to_owned()]), is_named, "{line}: {image}");
+        }
+    }
+
+    #[test]
+    fn environment_file_may_have_specifiers_and_wildcards() {
+        let root = tempfile::tempdir().unwrap();
+        let unit = root.path().join("web@.service");
+        fs::create_dir_all(root.path().join("etc/web")).unwrap();
+        fs::write(root.path().join("etc/web/1.env"), "IMAGE=shop:7").unwrap();
+        for (file, is_read) in
+            [("/etc/%p/%i.env", true), ("-/etc/web/*.env", true), ("/etc/web/%i.conf", false)]
+        {
+            fs::write(&unit, format!("EnvironmentFile={file}")).unwrap();
+            let mut names = NamesInUnits::default();
+            names.add_unit(root.path(), &unit).unwrap();
+            assert_eq!(names.has_any(&["shop:7".to_owned()]), is_read, "{file}");
         }
     }
 
