@@ -23,7 +23,7 @@ use crate::files::{self, Access};
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
-use base::hex::hex;
+use base::hex::{from_hex, hex};
 
 /// Time limit for another rkt to fetch a layer, or to sweep.
 const PULL_TIME: Duration = Duration::from_hours(1);
@@ -111,7 +111,7 @@ impl Store {
         self.layer(digest).exists() && self.blob(digest).exists()
     }
 
-    /// Returns a folder for unfinished work.
+    /// Returns a folder for unfinished work. A sweep removes only the names that [`own_entries`] knows.
     pub(crate) fn scratch(&self, name: &str) -> PathBuf {
         self.dir.join("tmp").join(name)
     }
@@ -277,15 +277,15 @@ impl Store {
             .flat_map(|image| image.layers.iter().chain([&image.manifest, &image.config]));
         let used: BTreeSet<_> = digests.map(Digest::hex).collect();
         let unused = |folder: &str| -> Result<Vec<PathBuf>> {
-            Ok(files::list(&dir.join(folder))?
+            Ok(own_entries(&dir.join(folder))?
                 .into_iter()
                 .filter(|path| !used.contains(&files::name_of(path)))
                 .collect())
         };
-        let mut unfinished = files::list(&dir.join("images"))?;
+        let mut unfinished = own_entries(&dir.join("images"))?;
         unfinished.retain(|path| is_unfinished(path));
         // These come first, because a rename may need free space.
-        for path in [files::list(&dir.join("tmp"))?, unfinished, unused("blobs")?].concat() {
+        for path in [own_entries(&dir.join("tmp"))?, unfinished, unused("blobs")?].concat() {
             files::remove(&path)?;
         }
         // Half a layer must not stay under its name.
@@ -296,6 +296,20 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// Lists the entries with names that rkt gives. `--dir` may name a directory whose `tmp` has the owner's files.
+fn own_entries(folder: &Path) -> Result<Vec<PathBuf>> {
+    let mut paths = files::list(folder)?;
+    paths.retain(|path| {
+        let name = files::name_of(path);
+        let digest = name.split('.').next().and_then(from_hex::<32>);
+        let pid = name.strip_prefix("file-").or_else(|| name.strip_prefix("toolbox-"));
+        digest.is_some()
+            || pid.is_some_and(|pid| pid.parse::<u32>().is_ok())
+            || is_unfinished(path) && path.extension().is_some_and(|end| end == "new")
+    });
+    Ok(paths)
 }
 
 /// Locks the folder of a layer. Returns `None` if its holder neither downloads at a useful rate nor unpacks.

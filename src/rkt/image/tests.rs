@@ -19,6 +19,7 @@ use super::{archive, cosign};
 use crate::config::{Config, Insecure};
 use crate::error::Result;
 use crate::files;
+use crate::pod::folder::PodFolder;
 use base::cli::output::Output;
 use base::http::proxy::Proxies;
 use base::http::scripted::{Reply, ScriptedServer};
@@ -346,6 +347,19 @@ async fn sweep_removes_the_unfinished_files_of_a_killed_pull() {
     Store::sweep(&dir, || Ok(Vec::new())).unwrap();
     assert_eq!(left.map(|path| path.exists()), [false; 3]);
     assert_eq!(Store::at(&dir).images().unwrap(), [image]);
+}
+
+#[test]
+fn files_of_the_owner_are_not_garbage() {
+    let dir = tempfile::tempdir().unwrap();
+    let paths = ["tmp/notes", "blobs/photos", "images/.git", "pods/mine", "tmp/file-7"]
+        .map(|name| dir.path().join(name));
+    for path in &paths {
+        fs::create_dir_all(path).unwrap();
+    }
+    Store::sweep(dir.path(), || Ok(Vec::new())).unwrap();
+    assert_eq!(paths.map(|path| path.exists()), [true, true, true, true, false]);
+    assert!(PodFolder::all(dir.path()).unwrap().is_empty());
 }
 
 #[test]

@@ -59,7 +59,9 @@ pub(crate) struct PodFolder(PathBuf);
 
 impl PodFolder {
     pub(crate) fn all(dir: &Path) -> Result<Vec<Self>> {
-        Ok(files::list(&dir.join("pods"))?.into_iter().map(Self).collect())
+        // `gc` would take any other entry for an incomplete pod.
+        let folders = files::list(&dir.join("pods"))?.into_iter().map(Self);
+        Ok(folders.filter(|folder| uuid::Uuid::parse_str(&folder.uuid()).is_ok()).collect())
     }
 
     /// Returns the pod whose UUID begins like this.
