@@ -210,11 +210,10 @@ impl<'a> Supervisor<'a> {
             }
             for (target, name) in &app.mounts {
                 let volume = &pod.volumes[name];
-                let (is_read_only, is_recursive) = (volume.is_read_only, volume.is_recursive);
-                binds.insert(
-                    target.clone(),
-                    Bind { source: folder.source(name, volume), is_read_only, is_recursive },
-                );
+                let (source, is_read_only) = (folder.source(name, volume), volume.is_read_only);
+                // crun 1.8 cannot make a file read-only recursively.
+                let is_recursive = volume.is_recursive && source.is_dir();
+                binds.insert(target.clone(), Bind { source, is_read_only, is_recursive });
             }
             let bundle = Bundle {
                 app,
