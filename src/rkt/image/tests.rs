@@ -399,6 +399,17 @@ fn unusual_layers_unpack_as_under_podman() {
     assert_eq!(fs::read(dir.path().join("file")).unwrap(), b"last");
 }
 
+#[test]
+fn entry_without_a_type_is_a_directory_by_its_slash() {
+    let dir = tempfile::tempdir().unwrap();
+    let bytes = tar(&[(EntryType::Regular, "bin/", "")]);
+    let mut header = tar::Header::from_byte_slice(&bytes[..512]).clone();
+    header.as_old_mut().linkflag = [0];
+    header.set_cksum();
+    unpack(&header.as_bytes()[..], dir.path()).unwrap();
+    assert!(dir.path().join("bin").is_dir());
+}
+
 /// Returns a layer whose second entry has line feeds in its PAX records.
 fn layer_with_pax() -> Vec<u8> {
     let mut builder = tar::Builder::new(layer().as_bytes()[..1024].to_vec());

@@ -117,7 +117,11 @@ impl Tree {
         entry: &mut Entry<'_, impl Read>,
         pax: &PaxRecords,
     ) -> Result<()> {
-        let kind = entry.header().entry_type();
+        // Old writers mark a directory only by a slash.
+        let is_old_directory =
+            entry.header().as_old().linkflag == [0] && entry.path_bytes().ends_with(b"/");
+        let kind =
+            if is_old_directory { EntryType::Directory } else { entry.header().entry_type() };
         let name = path.file_name().unwrap_or_else(|| OsStr::new("."));
         // Folders of AUFS begin like this.
         let is_bookkeeping =
