@@ -76,17 +76,20 @@ impl Reference {
         let is_ipv6 =
             || server.strip_prefix('[')?.strip_suffix(']')?.parse::<std::net::Ipv6Addr>().ok();
         let is_valid = (is_word(server, ".-") || is_ipv6().is_some()) && is_word(tag, "._-");
-        if !is_valid
-            || word.len() > NAME_BYTES_MAX
-            || !path.split('/').all(|part| is_word(part, "._-"))
-        {
+        if !is_valid || !path.split('/').all(|part| is_word(part, "._-")) {
             return Err(invalid("write HOST/REPOSITORY:TAG"));
         }
         if path.contains(|letter: char| letter.is_ascii_uppercase()) {
             return Err(invalid("a repository has no capitals"));
         }
         let library = if host == HUB && !path.contains('/') { "library/" } else { "" };
-        Ok(Self { host, repository: format!("{library}{path}"), tag: tag.to_owned(), digest })
+        let parsed =
+            Self { host, repository: format!("{library}{path}"), tag: tag.to_owned(), digest };
+        // The stored name is parsed again, and may be longer than the word.
+        if parsed.to_string().len() > NAME_BYTES_MAX {
+            return Err(invalid("it is too long"));
+        }
+        Ok(parsed)
     }
 
     /// Returns the name without tag and digest, as rkt writes it.
@@ -149,6 +152,7 @@ mod tests {
         ] {
             assert!(Reference::parse(word).is_err(), "{word}");
         }
+        assert!(Reference::parse(&"a".repeat(NAME_BYTES_MAX - 1)).is_err());
     }
 
     proptest! {
