@@ -22,6 +22,7 @@ use update::cli::boot;
 
 mod install;
 mod manual;
+mod memory_guard;
 pub mod multicall;
 mod prune;
 mod reset;
@@ -70,7 +71,7 @@ pub fn command(applets: &[Applet]) -> Command {
     let list = Arg::new("list").long("list").help("List every applet").exclusive(true);
     Command::new(BINARY)
         .about("A cluster's operating system in one binary")
-        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox kubeconfig [--server HOST] [--secret-from FILE]\n       corebox kubernetes drain|resume\n       corebox prune-images [--above PERCENT]\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
+        .override_usage("corebox APPLET [ARGUMENTS]…\n       corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       corebox extensions apply\n       corebox kubeconfig [--server HOST] [--secret-from FILE]\n       corebox kubernetes drain|resume\n       corebox memory-guard\n       corebox prune-images [--above PERCENT]\n       corebox reset [--keep PATH]…\n       corebox status [--watch]\n       corebox OPTION")
         .version(env!("CARGO_PKG_VERSION"))
         .arg(list.action(ArgAction::SetTrue))
         .arg(folder("install", "Link every applet into this folder"))
@@ -81,6 +82,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(extensions::command())
         .subcommand(kubeconfig::command())
         .subcommand(kubernetes::command())
+        .subcommand(memory_guard::command())
         .subcommand(prune::command())
         .subcommand(reset::command())
         .subcommand(status::command())
@@ -99,6 +101,7 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((extensions::NAME, matches)) => return extensions::run(matches, output),
         Some((kubeconfig::NAME, matches)) => return kubeconfig::run(matches, output),
         Some((kubernetes::NAME, matches)) => return kubernetes::run(matches, output),
+        Some((memory_guard::NAME, _)) => return memory_guard::run(),
         Some((prune::NAME, matches)) => return prune::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some((status::NAME, matches)) => return status::run(matches, output),

@@ -90,6 +90,15 @@ fn parse(known: Process, stat: &str, status: &str, system: &str) -> Option<Proce
     })
 }
 
+/// Keeps each page of this process in memory from its first use on. That needs `CAP_IPC_LOCK`.
+#[expect(unsafe_code, reason = "rustix is built without its module `mm`")]
+pub fn lock_used_pages() -> io::Result<()> {
+    // SAFETY: the call takes only flags, and changes the contents of no memory.
+    let result =
+        unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,6 +116,14 @@ mod tests {
             ..Process::default()
         };
         assert_eq!(process, expected);
+    }
+
+    #[test]
+    fn pages_are_locked_unless_the_kernel_refuses() {
+        let is_locked = lock_used_pages().is_ok();
+        let status = fs::read_to_string("/proc/self/status").unwrap();
+        let locked = status.lines().find(|line| line.starts_with("VmLck:")).unwrap();
+        assert_eq!(!locked.ends_with(" 0 kB"), is_locked, "{locked}");
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | 1 | a CD-ROM, inside Butane | a second disk for Docker; most of the schema; the leader's loss of power; a trial by UEFI |
 //! | 2 | its installed disk | BIOS and `DigitalOcean`; the page about its installation; an extension; an update, and one that fails |
-//! | 3 | the metadata service of EC2 | mistakes in user-data |
+//! | 3 | the metadata service of EC2 | mistakes in user-data; a full disk, and a lack of memory |
 //!
 //! A new feature joins this cluster instead of booting a machine of its own.
 
@@ -27,7 +27,7 @@ use super::rolling::{lock_is, runs};
 use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
 use super::{
     BOOT, CHANGE, THREE, clouds, console_has, docker, each_is_healthy, full, ignition, operator,
-    ready, values_are_shared,
+    overload, ready, values_are_shared,
 };
 use crate::manual;
 
@@ -91,6 +91,7 @@ fn live(is_soak: bool) {
     steps.step("the units with containers, which cost the next steps much time, end", || {
         docker::remove(&cluster);
     });
+    overload::one_member(&steps, &cluster, FROM_CLOUD, FROM_DISK);
     steps.step("vulcand serves a container on all machines", || balance(&cluster));
     update(&steps, &cluster, &server, &ids[&FROM_DISK]);
     if is_soak {

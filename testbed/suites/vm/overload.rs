@@ -1,4 +1,4 @@
-//! Containers that take all of a machine's blocks and inodes, and images and logs that never stop coming.
+//! Containers that take all of a machine's blocks, inodes and memory, and images and logs that never stop coming.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -24,6 +24,8 @@ const LARGE_BYTES: usize = 900_000;
 
 /// Time limit for one write through an emulated machine that is busy.
 const WRITE: Duration = Duration::from_secs(30);
+/// Time limit for a container to start, take all memory and be killed. The kernel alone takes far longer.
+const OOM_KILL: Duration = Duration::from_mins(4);
 
 fn run(ssh: &Ssh, command: &str) -> String {
     ssh.run_within(command, BOOT).unwrap()
@@ -35,10 +37,15 @@ fn fill(ssh: &Ssh, script: &str) {
     run(ssh, &format!("{container} sh -c {} || true", quoted(script)));
 }
 
-fn exceed_memory_limit(ssh: &Ssh) {
-    let container =
-        format!("docker run --rm --net none --memory 16m {IMAGE} busybox tail /dev/zero");
-    assert_eq!(run(ssh, &format!("{container}; echo $?")), "137\n");
+/// Runs a container without a limit that grows until it is killed. It must be the only victim. Returns the machine's
+/// number of OOM kills.
+fn take_all_memory(ssh: &Ssh) -> u32 {
+    let kills = || run(ssh, "sed -n 's/^oom_kill //p' /proc/vmstat").trim().parse::<u32>().unwrap();
+    let before = kills();
+    let container = format!("docker run --rm --net none {IMAGE} busybox tail /dev/zero; echo $?");
+    assert_eq!(ssh.run_within(&container, OOM_KILL).unwrap(), "137\n");
+    assert_eq!(kills(), before + 1, "{}", run(ssh, "sudo journalctl -k --grep Killed"));
+    before + 1
 }
 
 fn free(ssh: &Ssh, column: &str) -> u64 {
@@ -58,7 +65,7 @@ fn write_large(cluster: &Cluster, through: u8, count: usize) {
 
 /// Waits until `corebox status` on a machine fails with this text.
 fn status_names(ssh: &Ssh, text: &str) {
-    wait::until(text, BOOT, || {
+    wait::until_slowly(text, BOOT, || {
         let status = ssh.attempt("corebox status", BOOT).map_err(|error| chain(&error))?;
         if status.stdout.contains(text) && !status.status.success() {
             Ok(())
@@ -95,8 +102,28 @@ fn while_writing(cluster: &Cluster, through: u8, work: impl FnOnce()) {
     assert_eq!(kept.len(), writes);
 }
 
+/// Lets containers take the disk and then the memory of the machine `member`. `observer` must name it and both causes.
+pub(super) fn one_member(steps: &Steps, cluster: &Cluster, member: u8, observer: u8) {
+    let (ssh, address) = (cluster.machine(member).ssh(), cluster.machine(member).address());
+    let observer = cluster.machine(observer).ssh();
+    let before = processes(ssh);
+    while_writing(cluster, member, || {
+        steps.step("a container fills a member's disk", || {
+            fill(ssh, FILL_BYTES);
+            assert!(free(ssh, "avail") < 1024);
+            status_names(observer, &format!("{address}: the disk of / is 100 % full"));
+            run(ssh, "docker rm filler");
+        });
+        steps.step("another one takes all its memory", || {
+            let kills = take_all_memory(ssh);
+            status_names(observer, &format!("{address}: {kills} killed for lack of memory"));
+        });
+    });
+    assert_eq!(processes(ssh), before);
+}
+
 #[test]
-fn soak_all_members_outlive_full_disks() {
+fn soak_all_members_outlive_a_lack_of_memory_and_full_disks() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     cluster.start_registry().unwrap();
@@ -134,9 +161,9 @@ fn soak_all_members_outlive_full_disks() {
     });
     let before = machines.map(processes);
     while_writing(&cluster, 1, || {
-        steps.step("an OOM kill is named on another machine", || {
-            exceed_memory_limit(machines[2]);
-            status_names(machines[1], &format!("OOM kills on {}", cluster.machine(3).address()));
+        steps.step("containers take the memory of all", || {
+            on_each(&|ssh| assert_eq!(take_all_memory(ssh), 1));
+            status_names(machines[1], &format!("{}: 1 killed", cluster.machine(3).address()));
         });
         steps.step("containers take the inodes and the blocks of all", || {
             on_each(&|ssh| {
