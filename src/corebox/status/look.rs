@@ -17,7 +17,7 @@ use base::http::client::{HttpClient, Request};
 use base::http::guard::LOGIN_MESSAGES;
 use base::net::TokioNet;
 use base::systemd::{DbusSystemd, Systemd as _};
-use base::tasks::Tasks;
+use base::tasks::{Tasks, blocking};
 use base::url::{Origin, Url};
 use flannel::wire::status::STATUS_SOCKET;
 use fleet::client::{FleetClient, FleetError, StateFilter};
@@ -199,12 +199,19 @@ async fn conditions(has_fleet: bool) -> [Area; 2] {
     let asked = async { fleet_client().conditions().await.map_err(|error| chain(&error)) };
     // The area of the machines says so if fleet does not answer.
     let reported = if has_fleet { within(asked).await.ok().flatten() } else { None };
+    // A dead mount never answers.
+    let read = timeout(AREA_DEADLINE, blocking(Conditions::read)).await;
+    let has_hung = read.is_err();
     let this = ThisMachine {
         id: Linux::default().machine_id().unwrap_or_default(),
-        conditions: Conditions::read(),
+        conditions: read.unwrap_or_default(),
         oom_kills_since_boot: oom_kills_since_boot(),
     };
-    conditions::areas(this, reported)
+    let [mut resources, clocks] = conditions::areas(this, reported);
+    if has_hung {
+        resources.problem("this machine: a file system does not answer", "findmnt --real");
+    }
+    [resources, clocks]
 }
 
 async fn fleet(is_on: bool) -> [Area; 2] {
