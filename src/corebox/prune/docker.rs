@@ -209,6 +209,12 @@ impl DockerImage<'_> {
     }
 }
 
+/// Returns the host of the registry that has an image.
+pub(super) fn registry(image: &str) -> &str {
+    let first = image.split_once('/').map(|(first, _)| first);
+    first.filter(|first| first.contains(['.', ':']) || *first == "localhost").unwrap_or(HUB)
+}
+
 /// Returns a name without its tag or digest.
 fn repository(name: &str) -> &str {
     name.split_once('@')
@@ -227,9 +233,7 @@ fn login(file: &[u8], image: &str) -> Option<String> {
         #[serde(default)]
         auth: String,
     }
-    let first = image.split_once('/').map(|(first, _)| first);
-    let host =
-        first.filter(|first| first.contains(['.', ':']) || *first == "localhost").unwrap_or(HUB);
+    let host = registry(image);
     let logins: Logins = serde_json::from_slice(file).ok()?;
     let is_host =
         |url: &str| url.rsplit("://").next().and_then(|rest| rest.split('/').next()) == Some(host);

@@ -9,11 +9,13 @@
 mod docker;
 mod units;
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
+use tokio::time::Instant;
 
 use base::cli::output::Output;
 use base::cli::{BINARY, runtime};
@@ -31,6 +33,9 @@ pub(super) const NAME: &str = "prune-images";
 
 /// Distance below the threshold at which the removal ends, so that the next pull does not start it again.
 const MARGIN_PERCENT: u8 = 5;
+
+/// Duration of a failed check after which its registry is not asked again in this run.
+const HUNG: Duration = Duration::from_secs(10);
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -110,20 +115,35 @@ async fn prune(
     // The time of an image of rkt is read from its file.
     images.sort_by_cached_key(Image::last_use);
     let mut failures = Vec::new();
+    let mut hung_registries = BTreeSet::new();
     for image in images {
-        failures.extend(remove_if_needed(&image, limits, output).await.err());
+        failures.extend(remove_if_needed(&image, limits, &mut hung_registries, output).await.err());
     }
     failures
 }
 
 /// Removes an image, unless its disk has room by now or it cannot be pulled again.
-async fn remove_if_needed(image: &impl Image, limits: Limits, output: &mut Output) -> Result<()> {
+async fn remove_if_needed(
+    image: &impl Image,
+    limits: Limits,
+    hung_registries: &mut BTreeSet<String>,
+    output: &mut Output,
+) -> Result<()> {
     let disk = image.disk()?;
     if disk.percent() <= limits.above_percent.saturating_sub(MARGIN_PERCENT) {
         return Ok(());
     }
     let name = image.names().swap_remove(0);
+    let registry = docker::registry(&name);
+    if hung_registries.contains(registry) {
+        output.line(format_args!("kept {name}, because {registry} does not answer"));
+        return Ok(());
+    }
+    let asked = Instant::now();
     if let Err(why) = image.check_registry().await {
+        if asked.elapsed() >= HUNG {
+            hung_registries.insert(registry.to_owned());
+        }
         output.line(format_args!("kept {name}, which cannot be pulled again: {}", chain(&*why)));
         return Ok(());
     }
@@ -225,6 +245,10 @@ mod tests {
         }
 
         async fn check_registry(&self) -> Result<()> {
+            if self.name.starts_with("hung.example/") {
+                tokio::time::sleep(HUNG).await;
+                return Err("timed out".into());
+            }
             if self.name == "built:1" { Err("no registry".into()) } else { Ok(()) }
         }
 
@@ -267,6 +291,16 @@ mod tests {
              removed a:1: the disk of / is 86 % full\nremoved b:1: the disk of / is 82 % full\n"
         );
         assert_eq!(failures, ["cannot remove stuck:1: busy"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_registry_is_asked_once() {
+        let (disk, begun) = (&Cell::new(99), Instant::now());
+        let images =
+            ["hung.example/a", "hung.example/b", "c"].map(|name| Stored { name, pulled: 0, disk });
+        let limits = Limits { above_percent: 85, used_before: Timestamp::from_secs(10) };
+        prune(images.into(), &NamesInUnits::default(), limits, &mut Output::kept().0).await;
+        assert_eq!((begun.elapsed(), disk.get()), (HUNG, 95));
     }
 
     #[tokio::test]
