@@ -60,6 +60,7 @@ impl NamesInUnits {
         self.add(&text);
         let files = text.lines().filter_map(|line| line.trim().strip_prefix("EnvironmentFile"));
         for file in files {
+            let file = file.replace("%t", "/run").replace("%E", "/etc").replace("%S", "/var/lib");
             let pattern = with_wildcards(file.trim_start_matches([' ', '=', '-', '/']));
             for path in matching_paths(root, &pattern)? {
                 self.add(&text_of(&path)?);
@@ -233,7 +234,7 @@ mod tests {
         fs::create_dir_all(root.path().join("etc/web")).unwrap();
         fs::write(root.path().join("etc/web/1.env"), "IMAGE=shop:7").unwrap();
         for (file, is_read) in
-            [("/etc/%p/%i.env", true), ("-/etc/web/*.env", true), ("/etc/web/%i.conf", false)]
+            [("%E/%p/%i.env", true), ("-/etc/web/*.env", true), ("/etc/web/%i.conf", false)]
         {
             fs::write(&unit, format!("EnvironmentFile={file}")).unwrap();
             let mut names = NamesInUnits::default();
