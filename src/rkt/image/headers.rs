@@ -9,7 +9,7 @@ use std::io::{self, Read};
 
 use tar::Header;
 
-const BLOCK_BYTES: usize = 512;
+pub(super) const BLOCK_BYTES: usize = 512;
 /// Longest header, with its long names and attributes.
 const HEADER_BYTES_MAX: usize = 1 << 20;
 

@@ -16,6 +16,7 @@ pub(crate) mod pull;
 pub(crate) mod reference;
 mod registry;
 pub(crate) mod room;
+mod sparse;
 pub(crate) mod store;
 #[cfg(test)]
 mod tests;

@@ -427,6 +427,27 @@ fn pax_values_may_have_line_feeds() {
 }
 
 #[test]
+fn sparse_file_gets_its_name_and_its_holes() {
+    let unpacked = |map: &str| {
+        let (dir, mut builder) = (tempfile::tempdir().unwrap(), tar::Builder::new(Vec::new()));
+        let records = [
+            ("GNU.sparse.major", &b"1"[..]),
+            ("GNU.sparse.name", b"log"),
+            ("GNU.sparse.realsize", b"8"),
+        ];
+        builder.append_pax_extensions(records).unwrap();
+        let entry =
+            tar(&[(EntryType::Regular, "GNUSparseFile.0/log", &format!("{map:\0<512}abc"))]);
+        unpack(&*[&builder.get_ref()[..], &entry].concat(), dir.path()).ok()?;
+        Some(fs::read_to_string(dir.path().join("log")).unwrap())
+    };
+    assert_eq!(unpacked("2\n1\n2\n5\n1\n").unwrap(), "\0ab\0\0c\0\0");
+    for map in ["1\n7\n3\n", "1\n0\n4\n", "99999999999\n", "x\n"] {
+        assert_eq!(unpacked(map), None, "{map}");
+    }
+}
+
+#[test]
 fn cut_layer_and_endless_name_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let refusal = |bytes: &[u8]| unpack(bytes, dir.path()).unwrap_err().to_string();

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, Read, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read, Seek as _, SeekFrom, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
@@ -17,6 +17,7 @@ use tar::{Archive, Entry, EntryType};
 
 use super::headers::{HeaderTap, PaxRecords};
 use super::room::Room;
+use super::sparse;
 use crate::error::{Cannot as _, Result, failure};
 use crate::files::{open_within, path_of};
 use base::file_error::failed;
@@ -60,7 +61,8 @@ pub(super) fn unpack(tar: impl Read, folder: &Path) -> Result<()> {
     for entry in Archive::new(&tap).entries().cannot("read it")? {
         let mut entry = entry.cannot("read it")?;
         let pax = tap.begin_content();
-        let path = match pax.get(&b"path"[..]) {
+        let of_sparse = sparse::name_and_size(&pax).map(|(name, _)| name);
+        let path = match of_sparse.or(pax.get(&b"path"[..]).map(Vec::as_slice)) {
             Some(name) if !name.is_empty() => inside(name),
             Some(_) | None => inside(&entry.path_bytes()),
         }?;
@@ -182,7 +184,7 @@ impl Tree {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let file =
                     self.create(&folder, name, || rustix::fs::openat(&*folder, name, flags, mode));
-                self.fill(file.cannot("create it")?.into(), entry)?;
+                self.fill(file.cannot("create it")?.into(), entry, pax)?;
                 Ok(())
             }
         }
@@ -232,8 +234,25 @@ impl Tree {
         }
     }
 
-    fn fill(&mut self, mut file: File, entry: &mut Entry<'_, impl Read>) -> Result<()> {
-        let mut missing = entry.size();
+    fn fill(
+        &mut self,
+        mut file: File,
+        entry: &mut Entry<'_, impl Read>,
+        pax: &PaxRecords,
+    ) -> Result<()> {
+        let Some((_, size)) = sparse::name_and_size(pax) else {
+            return self.copy(entry.size(), entry, &mut file);
+        };
+        for extent in sparse::read_map(entry, size).cannot("read it")? {
+            // Even one byte takes a block.
+            self.room.take(ENTRY_BYTES)?;
+            file.seek(SeekFrom::Start(extent.offset)).cannot("write it")?;
+            self.copy(extent.bytes, &mut entry.take(extent.bytes), &mut file)?;
+        }
+        file.set_len(size).cannot("write it")
+    }
+
+    fn copy(&mut self, mut missing: u64, entry: &mut impl Read, file: &mut File) -> Result<()> {
         if missing > BUFFER_BYTES as u64 {
             self.room.expect(missing)?;
         }
