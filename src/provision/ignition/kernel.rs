@@ -14,6 +14,10 @@ use base::file_error::failed;
 /// Link to the first partition of the boot disk.
 const ESP: &str = "/run/corebox/esp";
 
+/// Argument of the image, and those that undo it for the kernel and for systemd.
+const QUIET: &str = "quiet";
+const VERBOSE: [&str; 2] = ["loglevel=7", "systemd.show_status=1"];
+
 fn words(list: &[String]) -> impl Iterator<Item = &str> {
     list.iter().flat_map(|it| it.split_whitespace())
 }
@@ -21,14 +25,21 @@ fn words(list: &[String]) -> impl Iterator<Item = &str> {
 /// Returns the arguments that must go. Guides remove all `console=` arguments and add some back in one entry, to set their order.
 fn unwanted(wanted: &KernelArguments) -> impl Iterator<Item = &str> {
     words(&wanted.should_not_exist)
-        .filter(|word| !words(&wanted.should_exist).any(|kept| kept == *word))
+        .filter(|word| *word != QUIET && !words(&wanted.should_exist).any(|kept| kept == *word))
+}
+
+/// Returns the arguments that must be there. Those of the config are last, so they win.
+fn required(wanted: &KernelArguments) -> impl Iterator<Item = &str> {
+    let has_quiet = |list| words(list).any(|word| word == QUIET);
+    let is_verbose = has_quiet(&wanted.should_not_exist) && !has_quiet(&wanted.should_exist);
+    VERBOSE.into_iter().filter(move |_| is_verbose).chain(words(&wanted.should_exist))
 }
 
 /// Returns `true` if the running kernel has other arguments than the config asks for.
 pub(super) fn differ(target: &Target, wanted: &KernelArguments) -> bool {
     let line = target.host.kernel_command_line().unwrap_or_default();
     let has = |word: &str| line.split_whitespace().any(|it| it == word);
-    !words(&wanted.should_exist).all(has) || unwanted(wanted).any(has)
+    !required(wanted).all(has) || unwanted(wanted).any(has)
 }
 
 /// Tries the change on an empty folder.
@@ -58,7 +69,7 @@ pub(super) async fn check(
     let flags: Vec<_> = own
         .iter()
         .map(String::as_str)
-        .chain(words(&wanted.should_exist))
+        .chain(required(wanted))
         .map(|it| format!("--add={it}"))
         .collect();
     run(target, &folder, &flags).await.map(drop)
@@ -70,7 +81,7 @@ pub(super) async fn apply(target: &Target, wanted: &KernelArguments) -> Result<(
     }
     let own = options(target, &[]).await?;
     let removed = words(&wanted.should_not_exist).filter(|word| own.iter().any(|it| it == word));
-    let added = words(&wanted.should_exist).map(|word| format!("--add={word}"));
+    let added = required(wanted).map(|word| format!("--add={word}"));
     options(
         target,
         &removed.map(|word| format!("--remove={word}")).chain(added).collect::<Vec<_>>(),
@@ -111,6 +122,19 @@ async fn run(target: &Target, esp: &Path, flags: &[String]) -> Result<Vec<String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quiet_of_the_image_is_undone() {
+        let wanted = KernelArguments {
+            should_exist: vec!["loglevel=5".to_owned()],
+            should_not_exist: vec!["quiet".to_owned()],
+        };
+        assert_eq!(unwanted(&wanted).count(), 0);
+        assert_eq!(
+            required(&wanted).collect::<Vec<_>>(),
+            ["loglevel=7", "systemd.show_status=1", "loglevel=5"]
+        );
+    }
 
     #[test]
     fn argument_that_is_added_back_may_stay() {
