@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::progress::say;
 
-/// Interval between two checks.
+/// Shortest interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two checks if the duration is measured.
 const SHORT_INTERVAL: Duration = Duration::from_millis(1);
@@ -48,7 +48,13 @@ pub fn until<T, E: fmt::Display>(
     limit: Duration,
     look: impl FnMut() -> Result<T, E>,
 ) -> Result<T, TimedOut> {
-    poll(INTERVAL, what, limit, look)
+    poll(|took| pause_after(took, limit), what, limit, look)
+}
+
+/// Returns the pause after a check that `took` this long. A check on an emulated machine uses the CPU that the awaited
+/// work needs, so checks get a quarter of the time. The pause stays small beside the `limit`.
+fn pause_after(took: Duration, limit: Duration) -> Duration {
+    (took * 3).min(limit / 150).max(INTERVAL)
 }
 
 /// Like [`until`], to the millisecond, for measured durations.
@@ -57,7 +63,7 @@ pub fn until_exactly<T, E: fmt::Display>(
     limit: Duration,
     look: impl FnMut() -> Result<T, E>,
 ) -> Result<T, TimedOut> {
-    poll(SHORT_INTERVAL, what, limit, look)
+    poll(|_| SHORT_INTERVAL, what, limit, look)
 }
 
 /// Like [`until`], for checks on an emulated machine that has minutes of work.
@@ -66,11 +72,11 @@ pub fn until_slowly<T, E: fmt::Display>(
     limit: Duration,
     look: impl FnMut() -> Result<T, E>,
 ) -> Result<T, TimedOut> {
-    poll(LONG_INTERVAL, what, limit, look)
+    poll(|_| LONG_INTERVAL, what, limit, look)
 }
 
 fn poll<T, E: fmt::Display>(
-    pause: Duration,
+    pause: impl Fn(Duration) -> Duration,
     what: &str,
     limit: Duration,
     mut look: impl FnMut() -> Result<T, E>,
@@ -78,6 +84,7 @@ fn poll<T, E: fmt::Display>(
     let start = Instant::now();
     let mut report = REPORT;
     loop {
+        let asked = Instant::now();
         match look() {
             Ok(found) => return Ok(found),
             Err(seen) if start.elapsed() >= limit => {
@@ -92,7 +99,7 @@ fn poll<T, E: fmt::Display>(
                     ));
                     report = start.elapsed() + REPORT;
                 }
-                rest(pause);
+                rest(pause(asked.elapsed()));
             }
         }
     }
@@ -112,6 +119,15 @@ mod tests {
         let error = until("water", Duration::ZERO, || Err::<(), _>("wine")).unwrap_err();
         assert_eq!(error.what, "water");
         assert_eq!(error.last, "wine");
+    }
+
+    #[test]
+    fn costly_checks_of_a_long_wait_are_spread_out() {
+        let pause_ms = |(took_ms, limit_s)| {
+            pause_after(Duration::from_millis(took_ms), Duration::from_secs(limit_s)).as_millis()
+        };
+        let waits = [(1, 450), (500, 450), (9000, 450), (9000, 10)];
+        assert_eq!(waits.map(pause_ms), [100, 1500, 3000, 100]);
     }
 
     #[test]
