@@ -348,8 +348,12 @@ pub(crate) fn check(text: &str) -> Result<(), IgnitionError> {
 
 /// Returns the cloud-config inside a config, unless it must be downloaded.
 pub(crate) fn inline_cloud_config(config: &Config) -> Option<String> {
-    let contents = &config.storage.files.iter().find(|file| file.path == CLOUD_CONFIG)?.contents;
-    let bytes = data_url::decode(contents.url()).ok()?;
+    inline_text(config.storage.files.iter().find(|file| file.path == CLOUD_CONFIG)?.contents.url())
+}
+
+/// Returns the text of a `data:` URL, which may be compressed.
+fn inline_text(url: &str) -> Option<String> {
+    let bytes = data_url::decode(url).ok()?;
     String::from_utf8(content::gunzip(&bytes, CONFIG_BYTES_MAX as u64).unwrap_or(bytes)).ok()
 }
 

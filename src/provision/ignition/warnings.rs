@@ -73,17 +73,7 @@ pub(super) fn of(config: &Config) -> Vec<String> {
         }
     }
     for filesystem in &config.storage.filesystems {
-        let own = [("ROOT", "/"), ("OEM", "/oem")]
-            .into_iter()
-            .find(|(label, _)| filesystem.device_label() == Some(label));
-        if let Some((label, path)) =
-            own.filter(|(_, path)| !["", path, "/usr/share/oem"].contains(&&*filesystem.path))
-        {
-            all.push(format!(
-                "{label} is mounted at `{path}`, so files below `{}` do not get there",
-                filesystem.path
-            ));
-        }
+        all.extend(filesystem.device_label().and_then(|label| misplaced(label, &filesystem.path)));
     }
     for user in &config.passwd.users {
         let (shell, nodes) = (&user.shell, &config.storage);
@@ -103,6 +93,13 @@ pub(super) fn of(config: &Config) -> Vec<String> {
             }
         }
     }
+    all.extend(
+        config
+            .storage
+            .files
+            .iter()
+            .filter_map(|file| overridden_sudo_rule(&file.path, file.contents.url())),
+    );
     if !has_administrator(&config.passwd.users) {
         all.push(
             "`core` is removed, and no other user can use `sudo`; add one to the group `sudo`"
@@ -110,6 +107,24 @@ pub(super) fn of(config: &Config) -> Vec<String> {
         );
     }
     all
+}
+
+/// Returns a warning if `label` is that of a file system of the system, and `path` is not its mount point.
+pub(super) fn misplaced(label: &str, path: &str) -> Option<String> {
+    let (_, own) = [("ROOT", "/"), ("OEM", "/oem")].into_iter().find(|(name, _)| *name == label)?;
+    (!["", own, "/usr/share/oem"].contains(&path))
+        .then(|| format!("{label} is mounted at `{own}`, so files below `{path}` do not get there"))
+}
+
+/// sudo reads its files in the order of their names, and the last rule wins.
+fn overridden_sudo_rule(path: &str, url: &str) -> Option<String> {
+    let name = path.strip_prefix("/etc/sudoers.d/").filter(|name| *name < "corebox")?;
+    let text = super::inline_text(url)?;
+    let mut users = text.lines().filter_map(|line| line.split_whitespace().next());
+    let user = users.find(|user| ["core", "%sudo", "%wheel"].contains(user))?;
+    Some(format!(
+        "/etc/sudoers.d/corebox overrides the rule for `{user}` in `{name}`; rename that file to `zz-{name}`"
+    ))
 }
 
 /// Returns one warning for each program that is missing. A unit may pass a file to a container, though.
@@ -169,6 +184,7 @@ mod tests {
             (file("/etc/zincati/config.d/a.toml"), "/etc/coreos/update.conf"),
             (file("/etc/flatcar/enabled-sysext.conf"), "/etc/corebox/extensions"),
             ("passwd: {users: [{name: core, ssh_authorized_keys: [ssh-rsa A]}]}".to_owned(), "key 1 of user `core`"),
+            ("storage: {files: [{path: /etc/sudoers.d/core, contents: {inline: core ALL=ALL}}]}".to_owned(), "`zz-core`"),
             ("passwd: {users: [{name: core, shell: /bin/zsh}]}".to_owned(), "cannot log in"),
             ("passwd: {users: [{name: core, should_exist: false}, {name: a, groups: [wheel]}]}".to_owned(), "`sudo`"),
             ("storage: {filesystems: [{device: /dev/disk/by-label/OEM, format: ext4, path: /a}]}".to_owned(), "at `/oem`"),
