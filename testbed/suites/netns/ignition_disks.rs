@@ -354,6 +354,7 @@ fn bad_input_gets_one_sentence_and_changes_no_byte() {
         ),
         // This shows only when the new table is there, so the old one must return.
         (None, true, json!({"label": "moved"}), kept, "file `/srv/data`: a file is there already"),
+        (None, false, new(8), wiped(json!(["data=journal", "delalloc"])), "does not mount ext4"),
         (None, false, new(8), read_only, "is on a file system with the option `ro`"),
         (None, false, new(8), several, "btrfs on several devices is not supported"),
         (None, true, json!({"label": "ROOT"}), root, "ROOT on another device is not supported"),

@@ -7,10 +7,10 @@ use super::device::{Content, Device};
 use super::table::{MIB, ROOT};
 use super::{block, mount_options, uuid};
 use crate::ignition::error::{IgnitionError, refuse};
-use crate::ignition::mounts::Mount;
+use crate::ignition::mounts::{Mount, Mounts};
 use crate::ignition::staging::Staging;
 use crate::ignition::tree::{Folders, Tree};
-use crate::ignition::{Target, valued};
+use crate::ignition::{Target, valued, warnings};
 use crate::wire::ignition::config::Filesystem;
 use base::file_error::failed;
 
@@ -19,6 +19,9 @@ const TRIAL_BYTES_MAX: u64 = 1 << 40;
 
 /// The same for FAT, which has no dry run and writes its tables.
 const FAT_TRIAL_BYTES_MAX: u64 = 1 << 30;
+
+/// Size of the file on which mount options are tried. Below it, ext4 gets smaller blocks.
+const MOUNT_TRIAL_BYTES: u64 = 512 * MIB;
 
 /// File system of the config on its device.
 #[derive(Debug)]
@@ -91,6 +94,11 @@ impl Placed {
     ) -> Result<Option<Self>, IgnitionError> {
         if let Some(label) = &device.system {
             return if is_done(entry, Some(label))? {
+                if entry.device_label().is_none()
+                    && let Some(warning) = warnings::misplaced(label, &entry.path)
+                {
+                    tracing::warn!("{warning}; name it /dev/disk/by-label/{label}");
+                }
                 Ok(None)
             } else {
                 refuse(format!("it is `{label}` of the system"))
@@ -111,6 +119,9 @@ impl Placed {
         }
         if entry.format != "swap" {
             mount_options::check(&entry.format, &entry.mount_options)?;
+        }
+        if !is_kept {
+            placed.try_mount(target, staging).await?;
         }
         Ok(Some(placed))
     }
@@ -156,7 +167,10 @@ impl Placed {
 
     /// Returns the command without its device. It is empty for the format `none`.
     fn command(&self) -> Vec<String> {
-        let (uuid, label) = (&*self.uuid, &*self.wanted.label);
+        self.command_with(&self.uuid, &self.wanted.label)
+    }
+
+    fn command_with(&self, uuid: &str, label: &str) -> Vec<String> {
         let (of_xfs, of_fat) = (format!("uuid={uuid}"), uuid::digits(uuid));
         let (program, options) = match &*self.wanted.format {
             "ext4" => (["mkfs.ext4", "-Fq"], [("-U", uuid), ("-L", label)]),
@@ -193,6 +207,53 @@ impl Placed {
         let tried = target.run(&words, "").await;
         fs::remove_file(&path).ok();
         tried.map(drop)
+    }
+
+    /// Mounts a small file system in a file. Only a mount shows that options contradict each other or its features.
+    async fn try_mount(&self, target: &Target, staging: &Staging) -> Result<(), IgnitionError> {
+        let Filesystem { format, options, mount_options: wanted, .. } = &self.wanted;
+        // `mkfs` would write to an external journal, or give the trial the real label or UUID.
+        let marks = ["/", "dev", "-L", "-U", "label", "uuid"];
+        let names_device =
+            options.iter().any(|option| marks.iter().any(|mark| option.contains(mark)));
+        if names_device || !mount_options::need_trial(format, wanted) {
+            return Ok(());
+        }
+        let path = staging.name_for(Path::new("/"));
+        File::create(&path)
+            .and_then(|file| file.set_len(MOUNT_TRIAL_BYTES))
+            .map_err(failed("create", &path))?;
+        let device = path.to_string_lossy().into_owned();
+        let mounts_with = async |options: &[String]| {
+            let mount = Mount {
+                path: "/".into(),
+                device: device.clone(),
+                uuid: String::new(),
+                format: format.clone(),
+                options: [options, &["loop".to_owned()]].concat(),
+                is_there: true,
+                is_of_this_boot: true,
+            };
+            match Mounts::open(target, &[mount]).await {
+                Ok(mounts) => mounts.close(target).await.map(|()| true),
+                Err(_) => Ok(false),
+            }
+        };
+        // udev and btrfs must not take the trial for the real file system.
+        let mut mkfs = self.command_with(&uuid::text(uuid::random()), "");
+        mkfs.push(device.clone());
+        // A trial that fails without the options too says nothing about them.
+        let is_refused = target.run(&mkfs, "").await.is_ok()
+            && !mounts_with(wanted).await?
+            && mounts_with(&[]).await?;
+        fs::remove_file(&path).ok();
+        if is_refused {
+            return refuse(format!(
+                "the kernel does not mount {format} with `{}`; `dmesg` says why",
+                wanted.join(",")
+            ));
+        }
+        Ok(())
     }
 
     pub(super) async fn execute(&self, target: &Target) -> Result<(), IgnitionError> {

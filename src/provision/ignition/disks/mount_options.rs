@@ -44,25 +44,40 @@ const OF_MOUNT: [&str; 35] = [
     "users",
 ];
 
-pub(super) fn check(format: &str, options: &[String]) -> Result<(), IgnitionError> {
-    let is_of_mount = |name: &str| {
+/// Beginnings of the options whose validity depends on the device or its size.
+const OF_DEVICE: [&str; 9] =
+    ["dax", "device", "journal_dev", "journal_path", "logdev", "rtdev", "sb=", "sunit", "swidth"];
+
+/// Returns the options that the file system's driver gets.
+fn of_driver(options: &[String]) -> impl Iterator<Item = &str> {
+    let is_of_mount = |option: &str| {
+        let name = option.split_once('=').map_or(option, |(name, _)| name);
         name.starts_with("x-")
             || name.starts_with("X-")
             || OF_MOUNT.contains(&name.strip_prefix("no").unwrap_or(name))
     };
     // The categories of a label for SELinux are in quotes, and have commas.
     let unquoted = options.iter().flat_map(|list| list.split('"').step_by(2));
-    for option in unquoted.flat_map(|list| list.split(',')).filter(|option| !option.is_empty()) {
-        let (name, value) =
-            option.split_once('=').map_or((option, None), |(name, value)| (name, Some(value)));
-        if is_of_mount(name) {
-            continue;
-        }
+    unquoted
+        .flat_map(|list| list.split(','))
+        .filter(move |option| !option.is_empty() && !is_of_mount(option))
+}
+
+/// Returns `true` if a mount of another file system of this format can tell more than [`check`].
+pub(super) fn need_trial(format: &str, options: &[String]) -> bool {
+    ["ext4", "xfs", "btrfs"].contains(&format)
+        && of_driver(options).next().is_some()
+        && !of_driver(options).any(|option| OF_DEVICE.iter().any(|start| option.starts_with(start)))
+}
+
+/// Checks each option by itself.
+pub(super) fn check(format: &str, options: &[String]) -> Result<(), IgnitionError> {
+    for option in of_driver(options) {
         // Without the right to mount, the check is left to the mount itself.
         let Ok(context) = fsopen(format, FsOpenFlags::FSOPEN_CLOEXEC) else { return Ok(()) };
-        let set = match value {
-            Some(value) => fsconfig_set_string(&context, name, value),
-            None => fsconfig_set_flag(&context, name),
+        let set = match option.split_once('=') {
+            Some((name, value)) => fsconfig_set_string(&context, name, value),
+            None => fsconfig_set_flag(&context, option),
         };
         if matches!(set, Err(Errno::INVAL | Errno::RANGE)) {
             return refuse(format!("`{option}` is not a mount option of {format}"));
