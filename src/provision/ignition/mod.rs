@@ -338,9 +338,14 @@ pub(crate) fn check(text: &str) -> Result<(), IgnitionError> {
     }
     let storage = &config.storage;
     let nodes = storage.files.iter().chain(&storage.directories).chain(&storage.links);
-    let in_usr = nodes
-        .map(|it| &it.path)
-        .find(|path| path.starts_with("/usr/") && !path.starts_with("/usr/share/oem"));
+    // Links of the image to writable directories.
+    let is_linked = |path: &str| {
+        ["/usr/share/oem", "/usr/local/bin/", "/usr/local/sbin/"]
+            .iter()
+            .any(|link| path.starts_with(link))
+    };
+    let in_usr =
+        nodes.map(|it| &it.path).find(|path| path.starts_with("/usr/") && !is_linked(path));
     in_usr.map_or(Ok(()), |path| {
         Err(IgnitionError::Unsupported(format!("a file in the read-only /usr (`{path}`)")))
     })

@@ -192,7 +192,7 @@ async fn bad_config_is_named_and_changes_nothing() {
             file("/x, contents: {source: 's3://b/k'}"),
             "the scheme `s3` of `s3://b/k` is not supported yet",
         ),
-        (file("/usr/local/bin/x"), "file `/usr/local/bin/x`: `/usr` is read-only"),
+        (file("/usr/local/lib/x"), "file `/usr/local/lib/x`: `/usr` is read-only"),
         (file("/etc/old/x"), "`/etc/old` is not a folder"),
         (file("/loop/x"), "the link `/loop` leads to itself"),
         (

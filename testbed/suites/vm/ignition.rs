@@ -18,13 +18,14 @@ use testbed::wait;
 use super::live::built;
 use super::{BOOT, CHANGE, mock};
 
-/// Butane with a second disk for Docker, and a cloud-config for the rest.
+/// Butane with a second disk for Docker, a program in `/usr/local`, and a cloud-config for the rest.
 const WITH_DISK: &str = "variant: flatcar
 version: 1.1.0
 storage:
   disks: [{device: /dev/disk/by-id/virtio-extra1, partitions: [{label: docker}]}]
   filesystems:
     - {device: /dev/disk/by-partlabel/docker, format: ext4, path: /var/lib/docker, with_mount_unit: true}
+  links: [{path: /usr/local/bin/lab-findmnt, target: /usr/bin/findmnt}]
   files: [{path: /etc/corebox/cloud-config.yml, mode: 0600, contents: {inline: CLOUD_CONFIG}}]
 ";
 
@@ -76,7 +77,7 @@ pub(super) fn machine(cluster: &Cluster, number: u8, cloud_config: &str) -> Spec
 
 pub(super) fn has_docker_on_its_disk(ssh: &Ssh) {
     assert_eq!(
-        ssh.root("findmnt -no PARTLABEL -T /var/lib/docker/containers").unwrap(),
+        ssh.root("lab-findmnt -no PARTLABEL -T /var/lib/docker/containers").unwrap(),
         "docker\n"
     );
 }
