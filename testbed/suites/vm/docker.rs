@@ -38,7 +38,7 @@ pub(super) fn start_containers(steps: &Steps, cluster: &mut Cluster, ids: &BTree
         let mirror = registry::daemon_json();
         on_each(cluster, |ssh| {
             ssh.run("! pgrep 'dockerd|containerd'").unwrap();
-            ssh.root(&format!("touch /run/flannel/shared && mkdir /etc/docker && echo '{mirror}' > /etc/docker/daemon.json"))
+            ssh.root(&format!("mkdir -p /run/flannel /etc/docker && touch /run/flannel/shared && echo '{mirror}' > /etc/docker/daemon.json"))
                 .unwrap();
         });
     });
