@@ -18,8 +18,8 @@ use super::{CHANGE, PAGE, THREE, start, submit};
 /// Time limit for a page before a client asks another machine, and for a write.
 const PAGE_DEADLINE: Duration = Duration::from_secs(10);
 const REQUEST: Duration = Duration::from_secs(2);
-/// Pause between two requests.
-const INTERVAL: Duration = Duration::from_millis(200);
+/// Pause between two requests. The store comes first on its machine, so more requests would starve an emulated update.
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Duration after which a write is slow.
 const SLOW: Duration = Duration::from_millis(500);
 /// Seconds after which a write has met an outage. Emulated machines that install an update are slow.

@@ -24,8 +24,6 @@ const LARGE_BYTES: usize = 900_000;
 
 /// Time limit for one write through an emulated machine that is busy.
 const WRITE: Duration = Duration::from_secs(30);
-/// Time limit for a container to start, take all memory and be killed. The kernel alone takes far longer.
-const OOM_KILL: Duration = Duration::from_mins(4);
 
 fn run(ssh: &Ssh, command: &str) -> String {
     ssh.run_within(command, BOOT).unwrap()
@@ -43,7 +41,7 @@ fn take_all_memory(ssh: &Ssh) -> u32 {
     let kills = || run(ssh, "sed -n 's/^oom_kill //p' /proc/vmstat").trim().parse::<u32>().unwrap();
     let before = kills();
     let container = format!("docker run --rm --net none {IMAGE} busybox tail /dev/zero; echo $?");
-    assert_eq!(ssh.run_within(&container, OOM_KILL).unwrap(), "137\n");
+    assert_eq!(run(ssh, &container), "137\n");
     assert_eq!(kills(), before + 1, "{}", run(ssh, "sudo journalctl -k --grep Killed"));
     before + 1
 }
