@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::fs::StatVfsMountFlags;
+use rustix::mount::{self, MountFlags};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
@@ -71,6 +73,18 @@ pub(super) fn check(app: &App) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Makes crun read-only in this mount namespace, as it is in the image.
+///
+/// Otherwise crun starts a second time from a read-only mount of its own (CVE-2019-5736), which takes a fifth of its
+/// time. It still does so if this fails.
+pub(super) fn seal() {
+    let is_writable = rustix::fs::statvfs(CRUN)
+        .is_ok_and(|disk| !disk.f_flag.contains(StatVfsMountFlags::RDONLY));
+    if is_writable && mount::mount_bind(CRUN, CRUN).is_ok() {
+        mount::mount_remount(CRUN, MountFlags::BIND | MountFlags::RDONLY, "").ok();
+    }
 }
 
 /// Returns the arguments before a verb. The app stays in the control group of its caller.

@@ -169,6 +169,7 @@ impl<'a> Supervisor<'a> {
         let mut namespaces = vec![("uts", own("uts"))];
         namespaces.extend(network.map(|network| ("network", network.namespace())));
         hide_mounts()?;
+        crun::seal();
         use_usual_umask();
         kernel::unshare(UnshareFlags::NEWUTS).cannot("create a namespace")?;
         let hostname = pod.hostname.clone().unwrap_or_else(|| format!("rkt-{}", pod.uuid));
