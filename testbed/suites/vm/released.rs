@@ -53,7 +53,7 @@ fn update_and_roll_back(commit: &str, docker: Docker) {
         server_url()
     );
     let disk = Some(folder.join("corebox.img"));
-    let spec = Spec { disk, processors: 2, ..Spec::new(1, &config) };
+    let spec = Spec { disk, ..Spec::new(1, &config) };
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
     let ssh = cluster.machine(1).ssh();
     let ids = steps.step("the release boots", || ready(&cluster, &[1]));
@@ -92,6 +92,9 @@ fn update_and_roll_back(commit: &str, docker: Docker) {
         updates::install(ssh, new);
         updates::restart(ssh);
         is_whole(new, "26.", &extension);
+        ssh.run("grep ' / .*resuid=232' /proc/mounts").unwrap();
+        let reserve = ssh.run("echo $(( $(stat -f -c '(%f - %a) * %S' /) >> 20 ))").unwrap();
+        assert!(reserve.trim().parse::<u32>().unwrap() >= 192, "{reserve} MiB are reserved");
     });
     steps.step("it rolls back", || {
         updates::roll_back(ssh);
