@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_mins(20);
 /// Ratios: name, the two samples, and the bar.
 const RATIOS: [(&str, &str, &str, f64); 6] = [
     ("run, host network ÷ podman", "run", "podman run", 0.4),
-    ("run, host network ÷ bare crun", "run", "crun run", 2.0),
+    ("run, host network ÷ bare crun", "run", "crun run", 1.8),
     ("run, default network ÷ podman", "run with a network", "podman run with a network", 0.5),
     ("pull of 300 MB ÷ podman", "pull", "podman pull", 0.9),
     ("list of 1000 pods ÷ of 100", "list of 1000", "list of 100", 12.0),
