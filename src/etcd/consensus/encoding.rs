@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteResponse,
 };
 use openraft::type_config::alias::CommittedLeaderIdOf;
 use serde::de::{DeserializeOwned, Error as _};
@@ -193,64 +193,6 @@ impl Encoded for AppendEntriesRequest<TypeConfig> {
             prev_log_id: Encoded::from_wire(wire.previous)?,
             entries: wire.entries.into_iter().map(Entry::from_wire).collect::<Option<_>>()?,
             leader_commit: Encoded::from_wire(wire.committed)?,
-        })
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) enum WireAppended {
-    All,
-    UpTo(Option<WireLogId>),
-    Conflict,
-    HigherVote(WireVote),
-}
-
-impl Encoded for AppendEntriesResponse<TypeConfig> {
-    type Wire<'a> = WireAppended;
-
-    fn to_wire(&self) -> WireAppended {
-        match self {
-            Self::Success => WireAppended::All,
-            Self::PartialSuccess(last) => WireAppended::UpTo(last.to_wire()),
-            Self::Conflict => WireAppended::Conflict,
-            Self::HigherVote(vote) => WireAppended::HigherVote(vote.to_wire()),
-        }
-    }
-
-    fn from_wire(wire: WireAppended) -> Option<Self> {
-        Some(match wire {
-            WireAppended::All => Self::Success,
-            WireAppended::UpTo(last) => Self::PartialSuccess(Encoded::from_wire(last)?),
-            WireAppended::Conflict => Self::Conflict,
-            WireAppended::HigherVote(vote) => Self::HigherVote(Encoded::from_wire(vote)?),
-        })
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-pub(super) struct WireVoteRequest {
-    vote: WireVote,
-    last: Option<WireLogId>,
-    /// `true` if the leader has asked for this election.
-    is_transfer: bool,
-}
-
-impl Encoded for VoteRequest<TypeConfig> {
-    type Wire<'a> = WireVoteRequest;
-
-    fn to_wire(&self) -> WireVoteRequest {
-        WireVoteRequest {
-            vote: self.vote.to_wire(),
-            last: self.last_log_id.to_wire(),
-            is_transfer: self.leadership_transfer,
-        }
-    }
-
-    fn from_wire(wire: WireVoteRequest) -> Option<Self> {
-        Some(Self {
-            vote: Encoded::from_wire(wire.vote)?,
-            last_log_id: Encoded::from_wire(wire.last)?,
-            leadership_transfer: wire.is_transfer,
         })
     }
 }

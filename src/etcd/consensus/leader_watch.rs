@@ -8,15 +8,19 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
+use tokio::sync::watch;
 
 use crate::consensus::identity::Peer;
-use crate::consensus::types::{Raft, TypeConfig};
+use crate::consensus::types::{Raft, TypeConfig, Vote};
+use base::tasks::Tasks;
 
 /// Watch on the term, the leader and the members. Clones watch the same member.
 #[derive(Clone)]
 pub struct LeaderWatch {
     member: u64,
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
+    /// Changes of `metrics` other than the time of the last append, which would wake all watchers.
+    changes: watch::Receiver<RaftServerMetrics<TypeConfig>>,
 }
 
 impl std::fmt::Debug for LeaderWatch {
@@ -27,13 +31,26 @@ impl std::fmt::Debug for LeaderWatch {
 
 impl LeaderWatch {
     /// Creates a watch on `raft`, which runs the member with the id `member`.
-    pub fn new(member: u64, raft: &Raft) -> Self {
-        Self { member, metrics: raft.server_metrics() }
+    pub fn start(member: u64, raft: &Raft, tasks: &Tasks) -> Self {
+        let mut metrics = raft.server_metrics();
+        let (sender, changes) = watch::channel(without_contact(&metrics.borrow_watched()));
+        tasks.spawn_until_stopped("leader-watch", async move {
+            while metrics.changed().await.is_ok() {
+                let now = without_contact(&metrics.borrow_watched());
+                sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
+            }
+        });
+        Self { member, metrics: raft.server_metrics(), changes }
+    }
+
+    /// Returns the last vote that this member has synced.
+    pub fn vote(&self) -> Vote {
+        self.metrics.borrow_watched().vote
     }
 
     /// Returns the current term.
     pub fn term(&self) -> u64 {
-        self.metrics.borrow_watched().vote.leader_id.term
+        self.vote().leader_id.term
     }
 
     /// Returns the leader that this member knows.
@@ -70,7 +87,7 @@ impl LeaderWatch {
 
     /// Waits for a change. Returns `false` if openraft has stopped.
     pub async fn changed(&mut self) -> bool {
-        self.metrics.changed().await.is_ok()
+        self.changes.changed().await.is_ok()
     }
 
     /// Waits for a change, at most for `time`.
@@ -84,4 +101,8 @@ impl LeaderWatch {
 
 fn leading_term(metrics: &RaftServerMetrics<TypeConfig>) -> Option<u64> {
     (metrics.state == ServerState::Leader).then_some(metrics.vote.leader_id.term)
+}
+
+fn without_contact(metrics: &RaftServerMetrics<TypeConfig>) -> RaftServerMetrics<TypeConfig> {
+    RaftServerMetrics { last_leader_contact: None, ..metrics.clone() }
 }

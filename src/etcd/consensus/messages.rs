@@ -7,14 +7,14 @@
 //! has the bytes of openraft's types.
 
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::encoding;
 use crate::consensus::identity::MEMBERS_MAX;
-use crate::consensus::types::{SnapshotMeta, TypeConfig, Vote};
+use crate::consensus::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::consensus::versions::Versions;
 use store::checkpoint::PartEntry;
 use store::{Command, Outcome};
@@ -134,12 +134,65 @@ pub struct Applied {
     pub outcomes: Vec<Outcome>,
 }
 
+/// Request for a vote.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Candidacy {
+    #[serde(with = "encoding")]
+    pub vote: Vote,
+    /// Last entry of the candidate.
+    #[serde(with = "encoding")]
+    pub last: Option<LogId>,
+    /// `true` if the leader of the previous term has asked for this election.
+    pub is_transfer: bool,
+}
+
+impl Candidacy {
+    pub(super) fn of(request: &VoteRequest<TypeConfig>) -> Self {
+        let is_transfer = request.leadership_transfer_from.is_some();
+        Self { vote: request.vote, last: request.last_log_id, is_transfer }
+    }
+
+    /// Returns the request for a voter whose current vote is `own`.
+    ///
+    /// openraft wants the vote of the leader that has asked for the election. A term has only one leader,
+    /// so that is `own` if it is of the previous term. The leader of any other term keeps its lease.
+    pub(super) fn for_voter(self, own: Vote) -> VoteRequest<TypeConfig> {
+        let is_previous = own.leader_id.term.checked_add(1) == Some(self.vote.leader_id.term);
+        let from = Vote { committed: true, ..own };
+        let leadership_transfer_from = (self.is_transfer && is_previous).then_some(from);
+        VoteRequest { vote: self.vote, last_log_id: self.last, leadership_transfer_from }
+    }
+}
+
+/// Answer to an append.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Appended {
+    /// All entries are synced.
+    All,
+    /// The entries up to this one are synced. No member sends it.
+    UpTo(#[serde(with = "encoding")] Option<LogId>),
+    /// The member lacks the entry before the first one.
+    Conflict,
+    /// The member has a later vote than the sender.
+    HigherVote(#[serde(with = "encoding")] Vote),
+}
+
+impl Appended {
+    pub(super) fn of(result: &AppendResult<TypeConfig>) -> Self {
+        match *result {
+            Ok(_) => Self::All,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
 /// Request to another member.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     Append(#[serde(with = "encoding")] AppendEntriesRequest<TypeConfig>),
-    Vote(#[serde(with = "encoding")] VoteRequest<TypeConfig>),
-    PreVote(#[serde(with = "encoding")] VoteRequest<TypeConfig>),
+    Vote(Candidacy),
+    PreVote(Candidacy),
     /// Manifest of a checkpoint, sent after all parts.
     Snapshot {
         #[serde(with = "encoding")]
@@ -195,7 +248,7 @@ impl Request {
 /// Answer to a [`Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Reply {
-    Append(#[serde(with = "encoding")] AppendEntriesResponse<TypeConfig>),
+    Append(Appended),
     Vote(#[serde(with = "encoding")] VoteResponse<TypeConfig>),
     Snapshot(#[serde(with = "encoding")] SnapshotResponse<TypeConfig>),
     TransferLeader(#[serde(with = "encoding")] TransferLeaderResponse<TypeConfig>),
@@ -213,4 +266,20 @@ pub enum Reply {
     Held(Vec<u64>),
     /// Id of the changed member and index of the log entry, or the reason for a refusal.
     Changed(Result<(u64, u64), ChangeRefusal>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_previous_leader_allows_an_early_election() {
+        let asked = Candidacy { vote: Vote::new(8, 2), last: None, is_transfer: true };
+        let from = |asked: Candidacy, term| {
+            asked.for_voter(Vote::new_committed(term, 1)).leadership_transfer_from
+        };
+        assert_eq!(from(asked, 7), Some(Vote::new_committed(7, 1)));
+        assert_eq!([from(asked, 6), from(asked, 8)], [None, None]);
+        assert_eq!(from(Candidacy { is_transfer: false, ..asked }, 7), None);
+    }
 }

@@ -16,7 +16,7 @@ pub enum Mistake {
     ForgetVote,
     /// Recovery keeps a torn tail of the log and writes after it.
     KeepTornTail,
-    /// A restarted leader continues to lead without an election (openraft's default).
+    /// A restarted leader is a candidate before it has recovered (openraft's default).
     RestoreLeader,
     /// Entries count as stored even if their write or sync failed.
     IgnoreDiskErrors,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt as _;
@@ -17,8 +17,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::consensus::connection::{Connection, Timeouts};
+use crate::consensus::frames::with_timeout;
 use crate::consensus::identity::Peer;
-use crate::consensus::messages::{Reply, Request};
+use crate::consensus::messages::{Candidacy, Reply, Request};
 use crate::consensus::transport::{PeerClient, SentEntries, Transport};
 use crate::consensus::types::{Snapshot, TypeConfig, Vote};
 use store::checkpoint::{PartEntry, StoredCheckpoint};
@@ -63,8 +64,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 /// Connection to another member for openraft.
 ///
-/// It ignores the timeouts that openraft proposes: less than a heartbeat interval is too short for a
-/// sync on a busy disk. openraft cancels late heartbeats and votes itself, which a `Connection` allows.
+/// Appends ignore the timeout that openraft proposes: a heartbeat interval is too short for a sync on a
+/// busy disk.
 #[derive(Debug)]
 pub struct Remote {
     target: u64,
@@ -74,9 +75,12 @@ pub struct Remote {
 
 impl Remote {
     /// Requests a vote, over the connection of the last request if that was part of the same election.
+    ///
+    /// openraft cancels no vote. Without its timeout, those for a silent member would queue up for ever.
     async fn request_vote(
         &self,
         request: Request,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let connection = {
             let mut connections = self.shared.election.lock().await;
@@ -88,7 +92,7 @@ impl Remote {
             connections.insert(self.target, (connection.clone(), Instant::now()));
             connection
         };
-        let reply = answered(connection.call(request).await)?;
+        let reply = answered(with_timeout(connection.call(request), option.hard_ttl()).await)?;
         if let Reply::Vote(response) = reply { Ok(response) } else { unexpected(&reply) }
     }
 
@@ -143,28 +147,28 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let entries = SentEntries::of(&request);
         let reply = answered(self.connection.call(Request::Append(request)).await)?;
         let Reply::Append(response) = reply else { return unexpected(&reply) };
-        self.shared.transport.appended(self.target, entries, &response);
-        Ok(response)
+        self.shared.transport.appended(self.target, entries, response);
+        entries.result(response).map_or_else(|| unexpected(&reply), Ok)
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Request::Vote(request)).await
+        self.request_vote(Request::Vote(Candidacy::of(&request)), option).await
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Request::PreVote(request)).await
+        self.request_vote(Request::PreVote(Candidacy::of(&request)), option).await
     }
 
     async fn full_snapshot(
@@ -205,11 +209,11 @@ mod tests {
     use openraft::entry::RaftEntry as _;
     use openraft::testing::log_id;
     use tokio::io::AsyncReadExt as _;
-    use tokio::time::{sleep, timeout};
+    use tokio::time::sleep;
 
     use super::*;
     use crate::consensus::frames::{IDLE_MAX, receive, receive_hello, send};
-    use crate::consensus::messages::Welcome;
+    use crate::consensus::messages::{Appended, Welcome};
     use crate::consensus::transport::tests::transport_and_peer;
     use crate::consensus::types::Entry;
     use base::net::{Address, MemoryNet, Net as _};
@@ -232,7 +236,7 @@ mod tests {
                 let reply = if let Request::Vote(request) = request {
                     Reply::Vote(VoteResponse::new(request.vote, None, true))
                 } else {
-                    Reply::Append(AppendEntriesResponse::Success)
+                    Reply::Append(Appended::All)
                 };
                 sleep(delay).await;
                 send(&mut *io, &reply).await.unwrap();
@@ -279,8 +283,8 @@ mod tests {
             for term in [1, 2, 3] {
                 let mut remote = factory.new_client(3, &peer).await;
                 let request = VoteRequest::new(Vote::new(term, 1), None);
-                let reply = timeout(limit, remote.vote(request, RPCOption::new(limit))).await;
-                terms.push(reply.ok().map(|reply| reply.unwrap().vote.leader_id.term));
+                let reply = remote.vote(request, RPCOption::new(limit)).await;
+                terms.push(reply.ok().map(|reply| reply.vote.leader_id.term));
                 sleep(HEARTBEAT).await;
             }
             assert_eq!(terms, [None, Some(2), Some(3)]);

@@ -6,8 +6,8 @@ use std::fmt::{Debug, Write as _};
 
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    VoteResponse,
 };
 use openraft::testing::log_id;
 use serde::Serialize;
@@ -15,7 +15,9 @@ use serde::de::DeserializeOwned;
 
 use crate::consensus::identity::Peer;
 use crate::consensus::log_record::{HardState, LogRecord};
-use crate::consensus::messages::{ChangeRefusal, MemberChange, Reply, Request, Welcome};
+use crate::consensus::messages::{
+    Appended, Candidacy, ChangeRefusal, MemberChange, Reply, Request, Welcome,
+};
 use crate::consensus::state_machine::Position;
 use crate::consensus::types::{Entry, LogId, Membership, SnapshotMeta, TypeConfig, Vote};
 
@@ -51,8 +53,9 @@ fn requests() -> Vec<String> {
         entries: vec![Entry::new_blank(id(5, 21)), Entry::new_membership(id(6, 22), joint())],
         leader_commit: Some(id(3, 19)),
     };
-    let mut transferred = VoteRequest::new(Vote::new(9, 300), Some(id(4, 20)));
-    transferred.leadership_transfer = true;
+    let transferred =
+        Candidacy { vote: Vote::new(9, 300), last: Some(id(4, 20)), is_transfer: true };
+    let first = Candidacy { last: None, is_transfer: false, ..transferred };
     let last_membership = Membership::new(Some(id(3, 19)), joint());
     let meta = SnapshotMeta { last_log_id: Some(id(4, 20)), last_membership };
     let transfer = TransferLeaderRequest::new(vote, 7, Some(id(4, 20)));
@@ -60,7 +63,7 @@ fn requests() -> Vec<String> {
     vec![
         line("Request Append", &Request::Append(append)),
         line("Request Vote", &Request::Vote(transferred)),
-        line("Request PreVote", &Request::PreVote(VoteRequest::new(Vote::new(9, 300), None))),
+        line("Request PreVote", &Request::PreVote(first)),
         line("Request Snapshot", &Request::Snapshot { vote, meta, manifest: vec![1, 2] }),
         line("Request TransferLeader", &Request::TransferLeader(transfer)),
         line("Request Update", &Request::Change(update)),
@@ -75,9 +78,9 @@ fn replies() -> Vec<String> {
     vec![
         line("Welcome OtherCluster", &Welcome::OtherCluster(300)),
         line("Welcome Removed", &Welcome::Removed),
-        line("Reply PartialSuccess", &Reply::Append(AppendEntriesResponse::PartialSuccess(last))),
-        line("Reply Conflict", &Reply::Append(AppendEntriesResponse::Conflict)),
-        line("Reply HigherVote", &Reply::Append(AppendEntriesResponse::HigherVote(vote))),
+        line("Reply PartialSuccess", &Reply::Append(Appended::UpTo(last))),
+        line("Reply Conflict", &Reply::Append(Appended::Conflict)),
+        line("Reply HigherVote", &Reply::Append(Appended::HigherVote(vote))),
         line("Reply Granted", &Reply::Vote(VoteResponse::new(Vote::new(9, 300), last, true))),
         line("Reply Denied", &Reply::Vote(VoteResponse::new(vote, None, false))),
         line("Reply Snapshot", &Reply::Snapshot(SnapshotResponse::new(vote))),

@@ -24,14 +24,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use openraft::raft::{AppendEntriesResponse, VoteRequest};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::identity::{Cluster, Peer};
-use crate::consensus::messages::{Reply, Request};
+use crate::consensus::messages::{Appended, Candidacy, Reply, Request};
 use crate::consensus::state_machine::Progress;
 use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::{LogId, Raft, Vote};
@@ -79,7 +78,7 @@ impl Phase {
             }
             Request::PreVote(vote) | Request::Vote(vote) => match self {
                 Self::Done => Admission::Accept,
-                Self::CatchingUp { committed } => may(vote.last_log_id >= Some(committed)),
+                Self::CatchingUp { committed } => may(vote.last >= Some(committed)),
                 // Another new member asks for the state of this log.
                 Self::New if matches!(request, Request::PreVote(_)) => Admission::Accept,
                 Self::FindLeader => Admission::Defer,
@@ -195,14 +194,7 @@ impl Recovery {
     /// append.
     pub(super) fn appended(&self, from: u64, committed: Option<LogId>, reply: &Reply) {
         let Phase::Following { leader, index } = *self.phase.borrow() else { return };
-        let accepted = matches!(
-            reply,
-            Reply::Append(
-                AppendEntriesResponse::Success
-                    | AppendEntriesResponse::PartialSuccess(_)
-                    | AppendEntriesResponse::Conflict
-            )
-        );
+        let accepted = matches!(reply, Reply::Append(Appended::All | Appended::Conflict));
         if let Some(committed) = committed
             && accepted
             && leader == from
@@ -309,8 +301,8 @@ impl Context {
     async fn is_new(&self, election: Duration) -> bool {
         let majority = self.cluster.members.len() / 2 + 1;
         loop {
-            let question =
-                || Request::PreVote(VoteRequest::new(Vote::new(0, self.transport.me), None));
+            let vote = Vote::new(0, self.transport.me);
+            let question = || Request::PreVote(Candidacy { vote, last: None, is_transfer: false });
             let mut answers = self.request_all(question, election);
             let mut new = 1;
             while let Some((_, reply)) = answers.next().await {
@@ -384,7 +376,8 @@ mod tests {
 
     #[test]
     fn votes_require_all_committed_entries() {
-        let vote = |last| Request::Vote(VoteRequest::new(Vote::new(9, 2), last));
+        let vote =
+            |last| Request::Vote(Candidacy { vote: Vote::new(9, 2), last, is_transfer: false });
         let behind = Phase::CatchingUp { committed: entry(3, 7) };
         assert_eq!(behind.admission(2, &vote(Some(entry(3, 7)))), Admission::Accept);
         assert_eq!(

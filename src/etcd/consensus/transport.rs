@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncWriteExt as _, BufReader, ReadBuf};
 use tokio::sync::Notify;
@@ -21,11 +21,11 @@ use crate::consensus::frames::{
     MAGIC, SILENCE_MAX, receive_reply, receive_welcome, send, send_counted, with_timeout,
 };
 use crate::consensus::identity::{MEMBERS_MAX, Peer};
-use crate::consensus::messages::{Hello, Reply, Request, Welcome};
+use crate::consensus::messages::{Appended, Hello, Reply, Request, Welcome};
 use crate::consensus::metered::metered;
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::one_way::OneWay;
-use crate::consensus::types::TypeConfig;
+use crate::consensus::types::{LogId, TypeConfig};
 use crate::consensus::versions::{RELEASED, VersionError, Versions};
 use base::http::dial;
 use base::net::{Alpn, Io, Net};
@@ -91,17 +91,26 @@ impl PeerState {
 pub(super) struct SentEntries {
     /// Term of the leader.
     term: u64,
-    /// Index of the entry before the first one.
-    previous: u64,
-    /// Index of the last entry.
-    last: u64,
+    /// Entry before the first one.
+    previous: Option<LogId>,
+    /// Last entry, or `previous` if there are none.
+    last: Option<LogId>,
 }
 
 impl SentEntries {
     pub(super) fn of(request: &AppendEntriesRequest<TypeConfig>) -> Self {
-        let previous = request.prev_log_id.map_or(0, |id| id.index);
-        let last = request.entries.last().map_or(previous, |entry| entry.log_id.index);
+        let (previous, last) = (request.prev_log_id, request.last_log_id());
         Self { term: request.vote.leader_id.term, previous, last }
+    }
+
+    /// Converts the answer for openraft. Returns `None` for a conflict at the beginning of the log.
+    pub(super) fn result(self, answer: Appended) -> Option<AppendResult<TypeConfig>> {
+        Some(match answer {
+            Appended::All => Ok(self.last),
+            Appended::UpTo(last) => Ok(last),
+            Appended::Conflict => Err(AppendError::Conflict { log_id: self.previous?, hint: None }),
+            Appended::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
     }
 }
 
@@ -154,19 +163,13 @@ impl Transport {
 
     /// Records the answer to an append, and warns if the member has lost entries that it had
     /// acknowledged.
-    pub(super) fn appended(
-        &self,
-        to: u64,
-        sent: SentEntries,
-        answer: &AppendEntriesResponse<TypeConfig>,
-    ) {
+    pub(super) fn appended(&self, to: u64, sent: SentEntries, answer: Appended) {
+        let place = |id: Option<LogId>| (sent.term, id.map_or(0, |id| id.index));
         let mut peers = self.peers();
         let acknowledged = peers.acknowledged.entry(to).or_default();
         match answer {
-            AppendEntriesResponse::Success => {
-                *acknowledged = (*acknowledged).max((sent.term, sent.last));
-            }
-            AppendEntriesResponse::Conflict if *acknowledged >= (sent.term, sent.previous) => {
+            Appended::All => *acknowledged = (*acknowledged).max(place(sent.last)),
+            Appended::Conflict if *acknowledged >= place(sent.previous) => {
                 let lost = std::mem::take(acknowledged).1;
                 drop(peers);
                 tracing::warn!(
@@ -176,9 +179,7 @@ impl Transport {
                      directory was restored from an older copy; they are sent again"
                 );
             }
-            AppendEntriesResponse::Conflict
-            | AppendEntriesResponse::PartialSuccess(_)
-            | AppendEntriesResponse::HigherVote(_) => {}
+            Appended::Conflict | Appended::UpTo(_) | Appended::HigherVote(_) => {}
         }
     }
 }

@@ -85,8 +85,7 @@ fn tests_of_all_products_see_the_same_features() {
     let features = metadata.packages.iter().find(|package| package.name == "features").unwrap();
     let listed: BTreeSet<_> = features.libraries().collect();
     let ours = metadata.packages.iter().filter(|package| package.source.is_none());
-    let ours =
-        ours.filter(|package| package.name != "features" && package.name != "base2histogram");
+    let ours = ours.filter(|package| package.name != "features");
     let used: BTreeSet<_> = ours.flat_map(Package::libraries).collect();
     let differing: Vec<_> = used.symmetric_difference(&listed).collect();
     assert!(

@@ -111,14 +111,14 @@ impl Options {
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.entries_kept,
             max_payload_entries: MESSAGE_ENTRIES_MAX,
-            backoff: "50ms 100ms ..500ms".to_owned(),
+            backoff: Some("50ms 100ms ..500ms".to_owned()),
             enable_pre_vote: Some(true),
             // Enabled after recovery: until then the member may lack committed entries.
             enable_elect: false,
             // A follower whose data directory was restored from an older copy gets its lost entries
             // again; see `recovery`.
             allow_log_reversion: Some(true),
-            // openraft's default loses acknowledged writes after a power failure of the leader.
+            // By default a former leader is a candidate at once, which is before its recovery.
             enable_leader_restore: Some(self.mistakes.makes(Mistake::RestoreLeader)),
             ..Config::default()
         }

@@ -10,7 +10,7 @@ use crate::consensus::frames::{
     IDLE_MAX, WORKING_INTERVAL, receive_counted, receive_hello, send, send_reply,
 };
 use crate::consensus::member::{FORWARD_TIMEOUT, Member};
-use crate::consensus::messages::{MemberVersions, Reply, Request, Welcome};
+use crate::consensus::messages::{Appended, MemberVersions, Reply, Request, Welcome};
 use crate::consensus::metered::metered;
 use crate::consensus::proposer::ProposeError;
 use crate::consensus::types::{Snapshot, TypeConfig, Vote};
@@ -141,10 +141,15 @@ impl Member {
         let result = match request {
             Request::Append(request) => {
                 self.inner.transport.peers().last_append = Some(Instant::now());
-                raft.append_entries(request).await.map(Reply::Append).map_err(error_text)
+                let result = raft.append_entries(request).await;
+                result.map(|result| Reply::Append(Appended::of(&result))).map_err(error_text)
             }
-            Request::Vote(request) => raft.vote(request).await.map(Reply::Vote).map_err(error_text),
-            Request::PreVote(request) => {
+            Request::Vote(candidacy) => {
+                let request = candidacy.for_voter(self.inner.leader_watch.vote());
+                raft.vote(request).await.map(Reply::Vote).map_err(error_text)
+            }
+            Request::PreVote(candidacy) => {
+                let request = candidacy.for_voter(self.inner.leader_watch.vote());
                 raft.pre_vote(request).await.map(Reply::Vote).map_err(error_text)
             }
             Request::Offer(parts) => {

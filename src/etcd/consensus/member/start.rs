@@ -65,7 +65,7 @@ impl Member {
         if summary.alone {
             lead_alone(&raft, log.last_index().filter(|_| summary.voters_committed)).await?;
         }
-        let leader_watch = LeaderWatch::new(options.id, &raft);
+        let leader_watch = LeaderWatch::start(options.id, &raft, &tasks);
         let leader_calls = Arc::new(LeaderCalls::new(transport.clone()));
         let context = proposer::ProposerContext {
             raft: raft.clone(),
