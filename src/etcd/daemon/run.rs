@@ -497,13 +497,13 @@ async fn supervise(
     let mut before: Option<Status> = None;
     let mut had_leader = false;
     let (mut leader_changes, mut is_running) = (member.leader_watch(), true);
+    let mut leaders = member.leaders();
     loop {
         let status = member.status();
         if let Some(why) = status.failed {
             return Err(RunError::Failed { why });
         }
-        // The status also names the leader of the stored vote.
-        had_leader |= member.has_leader();
+        had_leader |= status.leader.is_some();
         match member.rejection() {
             // A member that had a leader is configured well: another program may use a peer's
             // address now.
@@ -525,6 +525,7 @@ async fn supervise(
                 return Ok(());
             }
             () = member.rejected() => {}
+            Ok(()) = leaders.changed() => {}
             changed = leader_changes.changed(), if is_running => is_running = changed,
             // A member that has ended publishes the cause a moment later.
             () = tokio::time::sleep(STATUS_INTERVAL), if !is_running => {}

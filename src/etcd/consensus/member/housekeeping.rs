@@ -33,7 +33,7 @@ impl Member {
         }
     }
 
-    /// Records each change of the leader and the members.
+    /// Records each change of the leader and the members, and the loss of a quorum.
     ///
     /// Stops openraft's timer while this member is the only one, since it needs neither heartbeats
     /// nor elections.
@@ -41,10 +41,18 @@ impl Member {
         let mut leader_watch = self.inner.leader_watch.clone();
         loop {
             self.inner.transport.peers().members = leader_watch.members();
-            self.inner.metrics.record_leader(leader_watch.leader(), clock.now());
-            self.inner.raft.runtime_config().tick(leader_watch.single_member_term().is_none());
-            if stop.run_until_cancelled(leader_watch.changed()).await != Some(true) {
-                return;
+            let leader = self.leader();
+            self.inner.metrics.record_leader(leader, clock.now());
+            self.inner.leaders.send_if_modified(|known| std::mem::replace(known, leader) != leader);
+            let is_alone = leader_watch.single_member_term().is_some();
+            self.inner.raft.runtime_config().tick(!is_alone);
+            // No event reports silence, or the first contact with a new leader.
+            let interval = self.inner.election / if leader.is_some() { 2 } else { 20 };
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                is_running = leader_watch.changed() => if !is_running { return },
+                () = tokio::time::sleep(interval), if !is_alone => {}
             }
         }
     }

@@ -1,8 +1,10 @@
 //! Member of a cluster: its requests and its status.
 //!
 //! `start` opens the storage and starts the tasks, `housekeeping` has the background tasks,
-//! `publication` makes the member known to clients, and `peers` answers the other members.
+//! `publication` makes the member known to clients, `peers` answers the other members, and
+//! `hand_over` transfers the leadership.
 
+mod hand_over;
 mod housekeeping;
 mod options;
 mod peers;
@@ -12,7 +14,9 @@ mod start;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::{Instant as _, ServerState};
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
@@ -42,6 +46,7 @@ use store::snapshot::{SnapshotMember, SnapshotSource};
 use store::wal::WalError;
 use store::{Command, Outcome};
 
+pub use hand_over::MoveError;
 pub use options::{Options, Seams};
 
 /// Timeout for a forwarded proposal at the leader.
@@ -49,8 +54,6 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of election timeouts without a message after which a leader, or a leader's quorum, counts
 /// as lost.
 const SILENT_ELECTIONS: u32 = 2;
-/// Time for which a stopping leader waits until another member leads.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Longest wait for a newer version of the cluster.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -86,29 +89,12 @@ impl Hint for StartError {
     }
 }
 
-/// Failed transfer of leadership.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MoveError {
-    #[error("this member does not lead; send the request to the leader")]
-    NotLeader,
-    #[error("the new leader must be a voting member of this cluster")]
-    NoVoter,
-    /// The target did not become leader before the deadline.
-    #[error("no other member became leader in time")]
-    TimedOut,
-    #[error("openraft cannot transfer leadership: {why}")]
-    Library {
-        /// Text of openraft's error.
-        why: String,
-    },
-}
-
 /// Raft status of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Leader that this member knows.
+    /// Leader, as [`Member::leader`] returns it.
     pub leader: Option<u64>,
-    /// `true` if this member is the leader.
+    /// `true` if this member is that leader.
     pub is_leader: bool,
     /// `true` if this member is a candidate.
     pub is_candidate: bool,
@@ -132,7 +118,11 @@ pub struct Member {
 struct Inner {
     id: u64,
     raft: Raft,
+    /// Election timeout.
+    election: Duration,
     leader_watch: LeaderWatch,
+    /// Last seen result of [`Member::leader`].
+    leaders: watch::Sender<Option<u64>>,
     log: LogStore,
     state_machine: StateMachine,
     proposer: Proposer,
@@ -216,7 +206,7 @@ impl Member {
     ) -> Result<Option<i64>, LeaseError> {
         let leases = self.inner.leases.clone();
         let answered = async move { leases.request(request, timeout).await };
-        self.run_in_task("lease", answered).await.unwrap_or(Err(LeaseError))
+        self.run_in_task("lease", Box::pin(answered)).await.unwrap_or(Err(LeaseError))
     }
 
     /// Returns the users who are logged in.
@@ -233,7 +223,7 @@ impl Member {
     pub async fn move_leader(&self, to: u64, timeout: Duration) -> Result<(), MoveError> {
         let inner = self.inner.clone();
         let moved = async move { inner.move_leader(to, timeout).await };
-        self.run_in_task("move leader", moved).await.unwrap_or(Err(MoveError::TimedOut))
+        self.run_in_task("move leader", Box::pin(moved)).await.unwrap_or(Err(MoveError::TimedOut))
     }
 
     /// Changes the membership of the cluster, through the leader if another member leads. Returns
@@ -246,7 +236,9 @@ impl Member {
         let membership = self.inner.membership.clone();
         let changed = async move { membership.change(change, timeout).await };
         let stopped = || ChangeError::Unknown { why: "this member stopped".to_owned() };
-        self.run_in_task("change members", changed).await.unwrap_or_else(|| Err(stopped()))
+        self.run_in_task("change members", Box::pin(changed))
+            .await
+            .unwrap_or_else(|| Err(stopped()))
     }
 
     /// Returns the clock of the cluster, by which the v2 keys expire.
@@ -259,7 +251,7 @@ impl Member {
     async fn run_in_task<T: Send + 'static>(
         &self,
         name: &'static str,
-        work: impl Future<Output = T> + Send + 'static,
+        work: BoxFuture<'static, T>,
     ) -> Option<T> {
         let (answer, wait) = oneshot::channel();
         let tasks = self.inner.tasks.lock().clone()?;
@@ -322,16 +314,17 @@ impl Member {
     /// Returns the Raft status of this member.
     pub fn status(&self) -> Status {
         let metrics = self.inner.raft.metrics();
-        let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
+        let metrics = metrics.borrow_watched();
         let failed =
             || metrics.running_state.as_ref().err().map(|error| storage_error(&error.to_string()));
+        let leader = self.connected_leader(&metrics);
         Status {
-            leader: metrics.current_leader,
-            is_leader: metrics.state == ServerState::Leader,
+            leader,
+            is_leader: leader == Some(self.inner.id),
             is_candidate: metrics.state == ServerState::Candidate,
             term: metrics.current_term,
             committed: metrics.local_committed.map_or(0, |id| id.index),
-            applied: self.inner.state_machine.state().position.applied.map_or(0, |id| id.index),
+            applied: self.applied(),
             failed: self
                 .inner
                 .failure
@@ -342,25 +335,35 @@ impl Member {
         }
     }
 
-    /// Returns `true` if this member has a leader that is connected: a follower has received an
-    /// append lately, or a leader has received acknowledgements from a quorum lately.
-    ///
-    /// A member that was cut off does not notice: for openraft it remains a follower or the leader.
+    /// Returns the index of the last applied entry.
+    pub fn applied(&self) -> u64 {
+        self.inner.state_machine.state().position.applied.map_or(0, |id| id.index)
+    }
+
+    /// Returns the leader if it is connected: a follower has accepted an append lately, or a leader has
+    /// received acknowledgements from a quorum lately.
+    pub fn leader(&self) -> Option<u64> {
+        self.connected_leader(&self.inner.raft.metrics().borrow_watched())
+    }
+
+    /// Returns `true` if there is a [`Self::leader`].
     pub fn has_leader(&self) -> bool {
-        let metrics = self.inner.raft.metrics();
-        let metrics = openraft::async_runtime::watch::WatchReceiver::borrow_watched(&metrics);
-        let lately = self.inner.leases.grace * SILENT_ELECTIONS;
-        match metrics.current_leader {
-            Some(leader) if leader == self.inner.id => {
-                let answered = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < lately);
-                answered || metrics.membership_config.voter_ids().count() == 1
-            }
-            Some(_) => {
-                let last_append = self.inner.transport.peers().last_append;
-                last_append.is_some_and(|at| at.elapsed() < lately)
-            }
-            None => false,
-        }
+        self.leader().is_some()
+    }
+
+    /// Returns a watch on the [`Self::leader`], which may be half an election timeout late.
+    pub fn leaders(&self) -> watch::Receiver<Option<u64>> {
+        self.inner.leaders.subscribe()
+    }
+
+    /// For openraft, a member that is cut off remains a follower or the leader.
+    fn connected_leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
+        let leader = metrics.current_leader?;
+        let leads = leader == self.inner.id;
+        let contact = if leads { metrics.last_quorum_acked } else { metrics.last_leader_contact };
+        let is_alone = || leads && metrics.membership_config.voter_ids().eq([leader]);
+        let lately = self.inner.election * SILENT_ELECTIONS;
+        (contact.is_some_and(|at| at.elapsed() < lately) || is_alone()).then_some(leader)
     }
 
     /// Returns `true` if this member is a voter in the applied state.
@@ -436,43 +439,5 @@ impl Member {
         self.inner.failure.lock().get_or_insert(why);
         // The first error is recorded above; one of the shutdown adds nothing.
         drop(self.inner.raft.shutdown().await);
-    }
-}
-
-impl Inner {
-    /// Transfers leadership to the follower with the longest log, and waits until it leads.
-    async fn hand_over(&self) {
-        use openraft::async_runtime::watch::WatchReceiver as _;
-
-        let metrics = self.raft.metrics();
-        let best = {
-            let metrics = metrics.borrow_watched();
-            let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != self.id);
-            others.max_by_key(|(_, at)| **at).map(|(id, _)| *id)
-        };
-        let Some(best) = best.filter(|_| self.raft.is_leader()) else { return };
-        match self.move_leader(best, HAND_OVER_TIMEOUT).await {
-            Ok(()) => tracing::info!(to = format_args!("{best:x}"), "leadership transferred"),
-            Err(error) => tracing::warn!(%error, "leadership was not transferred"),
-        }
-    }
-
-    async fn move_leader(&self, to: u64, timeout: Duration) -> Result<(), MoveError> {
-        if !self.raft.is_leader() {
-            return Err(MoveError::NotLeader);
-        }
-        if !self.state_machine.state().position.membership.voter_ids().any(|voter| voter == to) {
-            return Err(MoveError::NoVoter);
-        }
-        if to == self.id {
-            return Ok(());
-        }
-        let triggered = self.raft.trigger().transfer_leader(to).await;
-        triggered.map_err(|error| MoveError::Library { why: error.to_string() })?;
-        let taken = |metrics: &openraft::RaftMetrics<TypeConfig>| {
-            metrics.current_leader.is_some_and(|leader| leader != self.id)
-        };
-        let taken = self.raft.wait(Some(timeout)).metrics(taken, "another leads").await;
-        taken.map(drop).map_err(|_| MoveError::TimedOut)
     }
 }

@@ -124,7 +124,9 @@ impl Member {
         let inner = Inner {
             id: options.id,
             raft,
+            election,
             leader_watch,
+            leaders: tokio::sync::watch::Sender::default(),
             log,
             state_machine,
             proposer,
@@ -156,6 +158,7 @@ impl Member {
         tasks
             .spawn("leadership", |stop| async move { leadership.follow_leader(clock, stop).await });
         tasks.spawn_until_stopped("step-aside", self.clone().step_aside());
+        tasks.spawn_until_stopped("step-down", self.inner.clone().step_down());
         let expiry = self.clone();
         tasks.spawn("expiry", |stop| async move { expiry.expire(stop).await });
         let sweeping = self.clone();

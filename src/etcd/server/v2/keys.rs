@@ -189,11 +189,10 @@ impl Service {
 
     /// Adds the headers of a successful response.
     fn add_headers(&self, response: &mut Response, index: u64) {
-        let status = self.member.status();
         let headers = response.headers_mut();
         headers.insert(INDEX, index.into());
-        headers.insert(RAFT_INDEX, status.applied.into());
-        headers.insert(RAFT_TERM, status.term.into());
+        headers.insert(RAFT_INDEX, self.member.applied().into());
+        headers.insert(RAFT_TERM, self.member.term().into());
         set_cluster(response, self.member.cluster());
     }
 

@@ -174,7 +174,7 @@ fn list(member: &Member, rest: &str) -> Response {
             json_response(StatusCode::OK, to_line(&list))
         }
         "leader" => {
-            let leader = member.status().leader.map(|id| format!("{id:x}"));
+            let leader = member.leader().map(|id| format!("{id:x}"));
             let known = member_list(member);
             match known.into_iter().find(|member| Some(&member.id) == leader.as_ref()) {
                 Some(member) => json_response(StatusCode::OK, to_line(&member)),

@@ -85,7 +85,7 @@ impl Service {
                 return Err(errors::refused(Code::InvalidArgument, text));
             }
             let caller = Caller { user: name.to_owned(), revision };
-            let token = match self.users.new_token(&caller, self.member.status().applied) {
+            let token = match self.users.new_token(&caller, self.member.applied()) {
                 NewToken::Signed(token) => return Ok(token),
                 NewToken::NoKey => return Err(errors::refused(Code::Unknown, "no private key")),
                 NewToken::Shared(token) => token,

@@ -25,7 +25,7 @@ impl Maintenance for Service {
         let snapshot = self.store_snapshot();
         let usage = snapshot.usage();
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let no_leader = (!self.member.has_leader()).then(|| "etcdserver: no leader".to_owned());
+        let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.alarms().into_iter().map(alarm::error_text);
         let leases = snapshot.leases_count() as u64 * LEASE_BYTES;
         Ok(Response::new(pb::StatusResponse {
@@ -137,6 +137,9 @@ impl Maintenance for Service {
             MoveError::NotLeader => errors::refused(Code::FailedPrecondition, "not leader"),
             MoveError::NoVoter => {
                 errors::refused(Code::FailedPrecondition, "bad leader transferee")
+            }
+            MoveError::Silent { .. } | MoveError::OtherLeads { .. } => {
+                errors::corebox_error(Code::FailedPrecondition, &error.to_string())
             }
             MoveError::TimedOut => errors::timed_out(),
             MoveError::Library { why } => Status::unknown(why),
