@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::consensus::identity::{Peer, member_id};
 use crate::consensus::leader_watch::LeaderWatch;
-use crate::consensus::membership_rules::{MemberState, check};
+use crate::consensus::membership_rules::{ChangeRules, MemberState, check};
 use crate::consensus::messages::{ChangeRefusal, MemberChange, Reply, Request};
 use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateMachine;
@@ -79,8 +79,7 @@ pub(super) struct Context {
     pub(super) transport: Arc<Transport>,
     /// Source of different ids for members that are added with the same URLs.
     pub(super) clock: Arc<dyn Clock>,
-    /// `true` to refuse changes that could lose the quorum.
-    pub(super) strict: bool,
+    pub(super) rules: ChangeRules,
     /// Time without an answer after which a member counts as unreachable.
     pub(super) silence: Duration,
     /// Held during a change, so that there is one at a time.
@@ -166,7 +165,7 @@ impl Context {
         }
         let _changing = self.changing.lock().await;
         let mut members = self.member_states();
-        if check(change, &members, self.strict).is_err_and(|refusal| !refusal.is_temporary()) {
+        if check(change, &members, self.rules).is_err_and(|refusal| !refusal.is_temporary()) {
             // The caller will rely on this refusal, but the membership may be uncommitted, or that
             // of a former leader. A committed empty change rules out both.
             if self.write(ChangeMembers::AddVoterIds(BTreeSet::new())).await?.is_none() {
@@ -174,7 +173,7 @@ impl Context {
             }
             members = self.member_states();
         }
-        if let Err(refusal) = check(change, &members, self.strict) {
+        if let Err(refusal) = check(change, &members, self.rules) {
             let removed = refusal == ChangeRefusal::NotFound
                 && change.member().is_some_and(|id| self.has_removed(id));
             return Ok(Attempt::Refused(if removed { ChangeRefusal::Removed } else { refusal }));

@@ -3,8 +3,21 @@
 use crate::consensus::identity::{MEMBERS_MAX, Peer};
 use crate::consensus::messages::{ChangeRefusal, MemberChange};
 
-/// Maximum number of learners, as in etcd.
-const LEARNERS_MAX: usize = 1;
+/// Settings for membership changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChangeRules {
+    /// `true` to refuse changes that could lose the quorum.
+    pub strict: bool,
+    /// Maximum number of learners.
+    pub learners_max: usize,
+}
+
+/// The defaults of etcd.
+impl Default for ChangeRules {
+    fn default() -> Self {
+        Self { strict: true, learners_max: 1 }
+    }
+}
 
 /// Member as the leader sees it.
 #[derive(Debug, Clone, Default)]
@@ -26,12 +39,11 @@ impl MemberState {
     }
 }
 
-/// Checks a change by etcd's rules. `strict` is `--strict-reconfig-check`, which protects the
-/// quorum.
+/// Checks a change by etcd's rules.
 pub(super) fn check(
     change: &MemberChange,
     members: &[MemberState],
-    strict: bool,
+    ChangeRules { strict, learners_max }: ChangeRules,
 ) -> Result<(), ChangeRefusal> {
     let found =
         |id: u64| members.iter().find(|member| member.id == id).ok_or(ChangeRefusal::NotFound);
@@ -48,16 +60,16 @@ pub(super) fn check(
         MemberChange::Add { .. } if members.len() >= MEMBERS_MAX => Err(ChangeRefusal::Full),
         MemberChange::Add { learner: true, .. } => {
             let learners = members.len() - voting.len();
-            if learners < LEARNERS_MAX { Ok(()) } else { Err(ChangeRefusal::ManyLearners) }
+            if learners < learners_max { Ok(()) } else { Err(ChangeRefusal::ManyLearners) }
         }
         MemberChange::Add { learner: false, .. } if strict => {
-            let started = voting.iter().filter(|member| member.started).count();
-            let alone = voting.len() == 1 && started == 1;
-            if !alone && started < quorum(voting.len() + 1) {
+            // A second member can only be added by the first one alone.
+            let needed = quorum(voting.len() + 1).min(voting.len());
+            if voting.iter().filter(|member| member.started).count() < needed {
                 return Err(ChangeRefusal::FewStarted);
             }
-            let all_answer = voting.iter().all(|member| member.answers);
-            if all_answer { Ok(()) } else { Err(ChangeRefusal::Unhealthy) }
+            let answering = voting.iter().filter(|member| member.answers).count();
+            if answering >= needed { Ok(()) } else { Err(ChangeRefusal::Unhealthy) }
         }
         MemberChange::Add { .. } => Ok(()),
         MemberChange::Remove(id) => {
@@ -106,6 +118,9 @@ fn quorum(members: usize) -> usize {
 mod tests {
     use super::*;
 
+    const STRICT: ChangeRules = ChangeRules { strict: true, learners_max: 1 };
+    const LAX: ChangeRules = ChangeRules { strict: false, learners_max: 2 };
+
     fn member(id: u64) -> MemberState {
         let peer = Peer::joining(vec![format!("http://{id}:1")], false);
         MemberState { id, peer, started: true, answers: true, in_sync: true }
@@ -119,9 +134,10 @@ mod tests {
     fn invalid_changes_are_refused() {
         let learner = MemberState { peer: Peer::joining(vec!["l".to_owned()], true), ..member(4) };
         let members = [member(1), member(2), member(3), learner.clone()];
-        let checked = |change: MemberChange| check(&change, &members, true);
+        let checked = |change: MemberChange| check(&change, &members, STRICT);
         assert_eq!(checked(add("http://2:1", false)), Err(ChangeRefusal::UrlExists));
         assert_eq!(checked(add("http://5:1", true)), Err(ChangeRefusal::ManyLearners));
+        assert_eq!(check(&add("http://5:1", true), &members, LAX), Ok(()));
         assert_eq!(checked(MemberChange::Remove(9)), Err(ChangeRefusal::NotFound));
         let moved = |id, url: &str| MemberChange::Update { id, peer_urls: vec![url.to_owned()] };
         assert_eq!(checked(moved(1, "http://2:1")), Err(ChangeRefusal::UrlExists));
@@ -129,21 +145,29 @@ mod tests {
         assert_eq!(checked(MemberChange::Promote(1)), Err(ChangeRefusal::NotLearner));
         assert_eq!(checked(MemberChange::Promote(4)), Ok(()));
         let behind = [member(1), MemberState { in_sync: false, ..learner }];
-        assert_eq!(check(&MemberChange::Promote(4), &behind, true), Err(ChangeRefusal::NotInSync));
+        assert_eq!(
+            check(&MemberChange::Promote(4), &behind, STRICT),
+            Err(ChangeRefusal::NotInSync)
+        );
         let nine: Vec<MemberState> = (1..=9).map(member).collect();
-        assert_eq!(check(&add("x", false), &nine, true), Err(ChangeRefusal::Full));
+        assert_eq!(check(&add("x", false), &nine, STRICT), Err(ChangeRefusal::Full));
     }
 
     #[test]
     fn strict_check_protects_the_quorum() {
         let fresh = |id| MemberState { started: false, answers: false, ..member(id) };
         let away = |id| MemberState { answers: false, ..member(id) };
-        let checked = |change: &MemberChange, members: &[MemberState]| check(change, members, true);
+        let checked =
+            |change: &MemberChange, members: &[MemberState]| check(change, members, STRICT);
         let add = add("x", false);
         assert_eq!(checked(&add, &[member(1)]), Ok(()));
         assert_eq!(checked(&add, &[member(1), fresh(2)]), Err(ChangeRefusal::FewStarted));
         assert_eq!(checked(&add, &[member(1), member(2), away(3)]), Err(ChangeRefusal::Unhealthy));
-        assert_eq!(check(&add, &[member(1), member(2), away(3)], false), Ok(()));
+        assert_eq!(check(&add, &[member(1), member(2), away(3)], LAX), Ok(()));
+        let mut five = [member(1), member(2), member(3), member(4), away(5)];
+        assert_eq!(checked(&add, &five), Ok(()), "four of six are a quorum");
+        five[3] = away(4);
+        assert_eq!(checked(&add, &five), Err(ChangeRefusal::Unhealthy));
         let three = [member(1), member(2), away(3)];
         assert_eq!(checked(&MemberChange::Remove(3), &three), Ok(()), "it is away");
         assert_eq!(checked(&MemberChange::Remove(2), &three), Err(ChangeRefusal::Unhealthy));
@@ -152,7 +176,7 @@ mod tests {
             Err(ChangeRefusal::FewStarted)
         );
         assert_eq!(
-            check(&MemberChange::Remove(1), &[member(1)], false),
+            check(&MemberChange::Remove(1), &[member(1)], LAX),
             Err(ChangeRefusal::FewStarted)
         );
     }

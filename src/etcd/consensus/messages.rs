@@ -107,7 +107,7 @@ pub enum ChangeRefusal {
     /// A member that the quorum needs does not answer.
     #[error("a member does not answer")]
     Unhealthy,
-    #[error("there is a learner already; promote or remove it first")]
+    #[error("there are as many learners as `--max-learners` allows; promote or remove one first")]
     ManyLearners,
     #[error("a cluster has at most {MEMBERS_MAX} members")]
     Full,

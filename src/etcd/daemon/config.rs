@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::consensus::AutoCompaction;
+use crate::consensus::{AutoCompaction, ChangeRules};
 use crate::daemon::config_error::{ConfigError, invalid};
 use crate::daemon::flag::{Flag, FlagSupport, parts};
 use crate::daemon::security::{self, Security};
@@ -127,8 +127,8 @@ pub struct Config {
     pub joins: bool,
     /// Use of the other members in the data of this one.
     pub other_members: OtherMembers,
-    /// `true` if membership changes that could lose the quorum are refused.
-    pub strict_changes: bool,
+    /// Settings for membership changes.
+    pub change_rules: ChangeRules,
     /// Heartbeat interval in milliseconds.
     pub heartbeat_ms: u64,
     /// Election timeout in milliseconds.
@@ -153,8 +153,11 @@ pub struct Config {
     /// Places of the log, as `--log-outputs` names them.
     pub log_outputs: Vec<String>,
     /// Given flags that have no effect, each with the reason.
-    pub ignored: Vec<(&'static str, &'static str)>,
+    pub ignored: Ignored,
 }
+
+/// Flags without effect, each with the reason. That includes invalid values which earlier releases accepted.
+pub type Ignored = Vec<(&'static str, &'static str)>;
 
 impl Config {
     /// Returns the timeout for a client request: 5 s and two election timeouts, as in etcd.
@@ -166,7 +169,7 @@ impl Config {
 impl Config {
     /// Parses the settings. `given` returns the value of a flag or of its environment variable.
     pub fn read(given: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
-        let ignored = check_support(&given)?;
+        let mut ignored = check_support(&given)?;
         let given = |name: &str| given(name).or_else(|| old_value(&given, name));
         let value = |name: &'static str| {
             let flag = supported().find(|flag| flag.name == name);
@@ -237,7 +240,7 @@ impl Config {
                 "true" => OtherMembers::Remove,
                 _ => OtherMembers::Keep,
             },
-            strict_changes: value("strict-reconfig-check") != "false",
+            change_rules: change_rules(value, &mut ignored),
             checks: checks(value)?,
             limits: limits(value)?,
             listen_metrics: parsed("listen-metrics-urls", &value("listen-metrics-urls"))?,
@@ -259,9 +262,7 @@ impl Config {
 
 /// Refuses flags of missing features and switches that are neither on nor off. Returns the given flags
 /// that have no effect.
-fn check_support(
-    given: impl Fn(&str) -> Option<String>,
-) -> Result<Vec<(&'static str, &'static str)>, ConfigError> {
+fn check_support(given: impl Fn(&str) -> Option<String>) -> Result<Ignored, ConfigError> {
     let mut ignored = Vec::new();
     for flag in all() {
         let Some(value) = given(flag.name) else { continue };
@@ -325,6 +326,14 @@ fn initial_members(
             Ok(InitialMembers::Static { cluster: own.join(","), token })
         }
     }
+}
+
+fn change_rules(value: impl Fn(&'static str) -> String, ignored: &mut Ignored) -> ChangeRules {
+    let learners_max = value("max-learners").parse().unwrap_or_else(|_| {
+        ignored.push(("max-learners", "the value is not a number"));
+        ChangeRules::default().learners_max
+    });
+    ChangeRules { strict: value("strict-reconfig-check") != "false", learners_max }
 }
 
 const WANTED_URL: &str = "an address such as `http://10.0.0.1:2380`";
@@ -691,5 +700,14 @@ mod tests {
     fn flag_names_are_unique() {
         let names: std::collections::BTreeSet<_> = all().map(|flag| flag.name).collect();
         assert_eq!(names.len(), all().count());
+    }
+
+    #[test]
+    fn number_of_learners_has_both_names() {
+        for flag in ["max-learners", "experimental-max-learners"] {
+            assert_eq!(read(&[(flag, "3")]).unwrap().change_rules.learners_max, 3);
+        }
+        let invalid = read(&[("max-learners", "many")]).unwrap();
+        assert_eq!((invalid.change_rules, invalid.ignored.len()), (ChangeRules::default(), 1));
     }
 }

@@ -375,7 +375,7 @@ fn member_options(
         quota_bytes: config.quota_bytes,
         auto_compaction: config.auto_compaction,
         joins: identity.joins,
-        strict_changes: config.strict_changes,
+        change_rules: config.change_rules,
         trial_mark: Some(base::image::TRIAL_MARK.into()),
         ..Options::new(identity.member, identity.initial_cluster(), data.member())
     }

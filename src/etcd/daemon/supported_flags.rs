@@ -5,7 +5,8 @@
 use crate::daemon::flag::{Flag, used};
 
 /// Flags and their old names. Those of addresses are in [`super::old_addresses`].
-pub(super) const OLD_NAMES: [(&str, &str); 5] = [
+pub(super) const OLD_NAMES: [(&str, &str); 6] = [
+    ("max-learners", "experimental-max-learners"),
     ("log-outputs", "log-output"),
     ("watch-progress-notify-interval", "experimental-watch-progress-notify-interval"),
     ("compact-hash-check-enabled", "experimental-compact-hash-check-enabled"),
@@ -84,6 +85,8 @@ pub(super) const FLAGS: &[Flag] = &[
     used("heartbeat-interval", "100", "Heartbeat interval in milliseconds"),
     used("election-timeout", "1000", "Milliseconds of silence after which another may lead"),
     used("strict-reconfig-check", "true", "Refuse membership changes that could cost the quorum"),
+    used("max-learners", "1", "How many learners the cluster may have; the leader's value counts"),
+    used("experimental-max-learners", "1", "Name of --max-learners before etcd 3.6"),
     used(
         "max-concurrent-streams",
         "16384",

@@ -20,7 +20,6 @@ const PEERS: MissingPart = setting("members by an old flag (now `--initial-clust
 const SIZED: &str = "checkpoints are made by the size of the log";
 const NO_BBOLT: &str = "there is no bbolt here";
 const NO_OWN_CALLS: &str = "a member does not call its own port for clients";
-const ONE_LEARNER: &str = "a cluster has at most one learner";
 const SILENT: &str = "a silent connection gets a ping after 5 minutes";
 const ALWAYS: &str = "it is always on";
 const WARNINGS: &str = "the metrics have the durations";
@@ -77,8 +76,6 @@ pub const UNSUPPORTED: &[Flag] = &[
     no_effect("log-rotation-config-json", LOGGED),
     no_effect("experimental-v3demo", "the v3 API is always on"),
     no_effect("experimental-gRPC-addr", "the v3 API is on the clients' port"),
-    no_effect("max-learners", ONE_LEARNER),
-    no_effect("experimental-max-learners", ONE_LEARNER),
     no_effect("enable-pprof", GO),
     no_effect("metrics", "there is one set of metrics"),
     no_effect("pre-vote", ALWAYS),

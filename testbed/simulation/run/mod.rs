@@ -30,7 +30,7 @@ use etcd::consensus::auto_compaction::AutoCompaction;
 use etcd::consensus::log_writer::WriterKind;
 use etcd::consensus::mistakes::Mistakes;
 use etcd::consensus::versions::Versions;
-use etcd::consensus::{Cluster, Member, Options, Peer, Seams};
+use etcd::consensus::{ChangeRules, Cluster, Member, Options, Peer, Seams};
 use etcd::server::access::Access;
 use etcd::server::client_port::ClientPort;
 use etcd::server::v3::deletions::Deletions;
@@ -390,7 +390,7 @@ fn options(setup: &Setup, cluster: &Cluster, id: u64, random: &Random) -> Option
         quota_bytes: random.one_in(6).then(|| random.between(600, 3_000)),
         auto_compaction: random.one_in(4).then_some(keep),
         // Members do not publish their URLs here, so none counts as started.
-        strict_changes: false,
+        change_rules: ChangeRules { strict: false, ..ChangeRules::default() },
         versions: if random.one_in(4) { Versions::RELEASED } else { Versions::OWN },
         mistakes: setup.mistakes,
         ..Options::new(id, cluster.clone(), PathBuf::from("/member"))

@@ -8,6 +8,7 @@ use openraft::{Config, SnapshotPolicy};
 use crate::consensus::auto_compaction::AutoCompaction;
 use crate::consensus::identity::Cluster;
 use crate::consensus::log_writer::WriterKind;
+use crate::consensus::membership_rules::ChangeRules;
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::versions::Versions;
 use crate::limits::QUOTA_BYTES;
@@ -65,8 +66,8 @@ pub struct Options {
     pub quota_bytes: Option<u64>,
     /// Automatic compaction of the v3 keys; `None` if only clients compact.
     pub auto_compaction: Option<AutoCompaction>,
-    /// `true` to refuse membership changes that could lose the quorum.
-    pub strict_changes: bool,
+    /// Settings for membership changes.
+    pub change_rules: ChangeRules,
     /// Supported versions of messages and log entries.
     pub versions: Versions,
     /// File that exists while the machine may still return to an older system.
@@ -91,7 +92,7 @@ impl Options {
             quota_bytes: Some(QUOTA_BYTES),
             auto_compaction: None,
             joins: false,
-            strict_changes: true,
+            change_rules: ChangeRules::default(),
             versions: Versions::OWN,
             trial_mark: None,
             mistakes: Mistakes::default(),

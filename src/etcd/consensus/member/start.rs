@@ -101,7 +101,7 @@ impl Member {
             proposer: proposer.clone(),
             transport: transport.clone(),
             clock: seams.clock.clone(),
-            strict: options.strict_changes,
+            rules: options.change_rules,
             silence: election * SILENT_ELECTIONS,
             changing: tokio::sync::Mutex::default(),
         });
