@@ -212,17 +212,17 @@ fn keys_v2(page: &mut Page, member: &Member) {
 
 fn keys_v3(page: &mut Page, member: &Member) {
     let snapshot = member.read(|machine| machine.keys_v3.snapshot());
-    let usage = snapshot.usage();
+    let bytes = store::keys_v3::bytes(&snapshot);
     for (name, about, value) in [
         (
             "etcd_mvcc_db_total_size_in_bytes",
             "Total size of the underlying database physically allocated in bytes.",
-            usage.total_bytes.to_string(),
+            bytes.to_string(),
         ),
         (
             "etcd_mvcc_db_total_size_in_use_in_bytes",
             "Total size of the underlying database logically in use in bytes.",
-            usage.live_bytes.to_string(),
+            bytes.to_string(),
         ),
         (
             "etcd_debugging_mvcc_keys_total",

@@ -178,7 +178,7 @@ impl KeysV3 {
 
 /// Returns the size of a snapshot that the quota limits, in bytes.
 pub fn bytes(snapshot: &Snapshot) -> u64 {
-    snapshot.usage().total_bytes + snapshot.leases_count() as u64 * cost::LEASE_BYTES
+    snapshot.bytes() + snapshot.leases_count() as u64 * cost::LEASE_BYTES
 }
 
 impl Clone for KeysV3 {

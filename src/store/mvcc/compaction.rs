@@ -81,7 +81,7 @@ impl Store {
             return;
         }
         let bytes: u64 = history.versions().take(dropped.versions).map(Version::bytes).sum();
-        self.state.usage.total_bytes -= bytes;
+        self.state.bytes -= bytes;
         if dropped.all {
             self.state.keys.remove(key);
         } else {

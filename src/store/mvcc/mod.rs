@@ -64,7 +64,7 @@ pub use lease::Lease;
 pub use parts::{PartError, PartFile, PartsBuilder, SavedParts};
 pub use range::{Range, RangeResult, SortOrder, SortTarget};
 pub use revision::Revision;
-pub use snapshot::{Snapshot, Usage};
+pub use snapshot::Snapshot;
 pub use store::Store;
 pub use txn::{Compare, CompareResult, CompareTarget, DeleteRange, Op, OpOutcome, Put, Txn};
 pub use txn_check::check_txn;

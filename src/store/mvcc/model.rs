@@ -466,8 +466,7 @@ fn check_swept(snapshot: &Snapshot, model: &Model) {
     let before = kept.iter().filter(|version| version.main() < model.compacted);
     let total: u64 = later.chain(before).map(Version::bytes).sum();
     let live = model.visible(KeyRange::ALL, i64::MAX);
-    assert_eq!(snapshot.usage().total_bytes, total);
-    assert_eq!(snapshot.usage().live_bytes, live.iter().map(Version::bytes).sum::<u64>());
+    assert_eq!(snapshot.bytes(), total);
 }
 
 /// Three stores that free memory at different times, and the model of all of them.

@@ -9,15 +9,6 @@ use crate::mvcc::sequence::Sequence;
 use crate::mvcc::version::Version;
 use crate::tree::{Entry as _, LiveTotals, Tree};
 
-/// Size of keys and values, in bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// All versions that are kept. The quota limits this size.
-    pub total_bytes: u64,
-    /// Newest version of each key that exists.
-    pub live_bytes: u64,
-}
-
 /// State of the store at one moment. Cloning it increments a few counters.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
@@ -30,7 +21,8 @@ pub struct Snapshot {
     /// too, under the lock that puts need. Few watchers want it, and it is looked up for them.
     pub(super) log: Sequence<Version>,
     pub(super) leases: Leases,
-    pub(super) usage: Usage,
+    /// Size of all versions that are kept, in bytes.
+    pub(super) bytes: u64,
 }
 
 impl Default for Snapshot {
@@ -41,7 +33,7 @@ impl Default for Snapshot {
             keys: Tree::default(),
             log: Sequence::default(),
             leases: Leases::default(),
-            usage: Usage::default(),
+            bytes: 0,
         }
     }
 }
@@ -61,9 +53,9 @@ impl Snapshot {
         self.compact_revision
     }
 
-    /// Returns the size of keys and values.
-    pub fn usage(&self) -> Usage {
-        self.usage
+    /// Returns the size of all versions that are kept, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Returns the number of keys that exist.

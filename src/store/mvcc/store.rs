@@ -137,7 +137,7 @@ impl Store {
         };
         let version = Version::new(&fields, self.written, &mut self.scratch);
         self.state.leases.move_key(put.key, before.lease, fields.lease);
-        self.append(version, head.as_ref());
+        self.append(version);
         let prev = head.filter(|_| put.prev_kv);
         OpOutcome::Put { revision: self.revision_within(), prev }
     }
@@ -159,16 +159,13 @@ impl Store {
         let fields = KeyValue { key, mod_revision: main, ..KeyValue::default() };
         let version = Version::new(&fields, self.written, &mut self.scratch);
         self.state.leases.move_key(key, head.fields().lease, NO_LEASE);
-        self.append(version, Some(&head));
+        self.append(version);
     }
 
-    /// Makes a version the newest of its key. `replaced` is the live version before it.
-    fn append(&mut self, version: Version, replaced: Option<&Version>) {
+    /// Makes a version the newest of its key.
+    fn append(&mut self, version: Version) {
         let state = &mut self.state;
-        let usage = &mut state.usage;
-        usage.total_bytes += version.bytes();
-        usage.live_bytes += if version.is_tombstone() { 0 } else { version.bytes() };
-        usage.live_bytes -= replaced.map_or(0, Version::bytes);
+        state.bytes += version.bytes();
         let updated = state.keys.update(version.key(), |history| history.push(version.clone()));
         if updated.is_none() {
             state.keys.insert(KeyHistory::new(version.clone()));

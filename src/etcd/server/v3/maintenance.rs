@@ -11,8 +11,7 @@ use base::tasks;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
 use rpc::wire::v3::etcdserverpb::maintenance_server::Maintenance;
-use store::keys_v3::cost::LEASE_BYTES;
-use store::keys_v3::{Change, RaisedAlarm};
+use store::keys_v3::{self, Change, RaisedAlarm};
 use store::mvcc::CanonicalChunks;
 
 #[tonic::async_trait]
@@ -23,16 +22,16 @@ impl Maintenance for Service {
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let status = self.member.status();
         let snapshot = self.store_snapshot();
-        let usage = snapshot.usage();
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
         let alarms = self.alarms().into_iter().map(alarm::error_text);
-        let leases = snapshot.leases_count() as u64 * LEASE_BYTES;
+        let bytes = size(keys_v3::bytes(&snapshot));
         Ok(Response::new(pb::StatusResponse {
             header: self.header(snapshot.revision()),
             version: SERVER_VERSION.to_owned(),
-            db_size: size(usage.total_bytes + leases),
-            db_size_in_use: size(usage.live_bytes + leases),
+            db_size: bytes,
+            // The rest would be what a defragmentation gives back.
+            db_size_in_use: bytes,
             db_size_quota: self.member.quota().quota_bytes.map_or(0, size),
             leader: status.leader.unwrap_or(0),
             raft_index: status.committed,

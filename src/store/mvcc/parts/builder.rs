@@ -40,7 +40,7 @@ impl PartsBuilder {
         let log_at = first_unsaved_event(&snapshot, saved.revision);
         let newer = snapshot.log.iter_from(log_at).map(Version::bytes);
         let mut new_bytes: u64 = unsaved.iter().map(Version::bytes).chain(newer).sum();
-        let stored_bytes = snapshot.usage.total_bytes;
+        let stored_bytes = snapshot.bytes;
         let dropped = (saved.bytes() + new_bytes).saturating_sub(stored_bytes);
         let (mut kept, mut rewritten) = (saved.parts.clone(), Vec::new());
         while let Some(last) = kept.last()

@@ -149,10 +149,8 @@ impl Loader {
             return drop(kept);
         }
         history.drop_oldest(dropped.versions);
-        let usage = &mut self.snapshot.usage;
-        usage.total_bytes += kept.map(|(_, version)| version.bytes()).sum::<u64>();
+        self.snapshot.bytes += kept.map(|(_, version)| version.bytes()).sum::<u64>();
         if let Some(live) = history.live() {
-            usage.live_bytes += live.bytes();
             let lease = self.leased.binary_search_by_key(&newest, |(at, _)| *at);
             if let Ok(found) = lease {
                 self.attached.push((self.leased[found].1, live.clone()));

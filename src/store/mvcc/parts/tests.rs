@@ -160,7 +160,7 @@ fn parts_are_rewritten_when_most_versions_are_dropped() {
     while store.compact_step(10) {}
     save_all(&mut store, SMALL);
     let left = store.saved_parts().bytes();
-    assert_eq!(left, store.snapshot().usage().total_bytes, "of {all} bytes");
+    assert_eq!(left, store.snapshot().bytes(), "of {all} bytes");
     assert!(first.upgrade().is_none(), "a part is mapped that nobody needs");
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
+use tonic::Request;
 
 use crate::consensus::identity::Cluster;
 use crate::consensus::log_writer::WriterKind;
@@ -24,6 +25,8 @@ use base::net::{Address, MemoryNet, Net as _};
 use base::random::Random;
 use base::tasks::Tasks;
 use rpc::v3::{Client, Settings};
+use rpc::wire::v3::etcdserverpb as pb;
+use rpc::wire::v3::etcdserverpb::{kv_server::Kv as _, maintenance_server::Maintenance as _};
 
 /// A cluster on a network in memory.
 pub(crate) struct TestCluster {
@@ -133,4 +136,15 @@ async fn cluster_version_waits_for_a_member_on_trial() {
         drop(mark);
         assert!(services[0].member.reaches_version(Versions::OWN.newest).await);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_is_in_use_until_it_is_compacted() {
+    let service = TestCluster::new(&["a"]).start("a").await;
+    for _ in 0..3 {
+        let put = pb::PutRequest { key: "a".into(), value: vec![0; 1000], ..Default::default() };
+        service.put(Request::new(put)).await.unwrap();
+    }
+    let status = service.status(Request::new(pb::StatusRequest {})).await.unwrap().into_inner();
+    assert!(status.db_size > 3000 && status.db_size_in_use == status.db_size, "{status:?}");
 }
