@@ -3,9 +3,12 @@
 use std::fmt;
 use std::sync::OnceLock;
 
+use serde_json::{Map, Value};
+use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
@@ -19,6 +22,16 @@ pub enum Format {
     Terminal,
 }
 
+/// Content of log lines.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Encoding {
+    /// The message, then `field=value`.
+    #[default]
+    Text,
+    /// An object with `level`, `ts`, `msg` and the fields, as in etcd.
+    Json,
+}
+
 /// Replaces the filter of the log. Returns `true` on success.
 type Change = Box<dyn Fn(EnvFilter) -> bool + Send + Sync>;
 
@@ -27,24 +40,25 @@ static CHANGE: OnceLock<Change> = OnceLock::new();
 
 /// Starts logging at `level` and above. Later calls have no effect.
 pub fn start(level: &str, format: Format) {
-    start_to(level, format, BoxMakeWriter::new(std::io::stderr));
+    start_to(level, format, Encoding::Text, BoxMakeWriter::new(std::io::stderr));
 }
 
-/// Starts logging like [`start`], to other places than standard error.
-pub(crate) fn start_to(level: &str, format: Format, writer: BoxMakeWriter) {
+/// Starts logging like [`start`], with another encoding or to other places than standard error.
+pub(crate) fn start_to(level: &str, format: Format, encoding: Encoding, writer: BoxMakeWriter) {
     let filter = EnvFilter::try_new(directives(level)).unwrap_or_else(|_| EnvFilter::new("info"));
     // A failed write is dropped. By default the crate reports it with `eprintln!`, which panics if
     // nobody reads standard error, and a panic ends the process.
     let builder = tracing_subscriber::fmt().with_writer(writer).log_internal_errors(false);
     // Only the outermost layer can be reloaded.
-    let (started, change): (_, Change) = match format {
-        Format::Journal => {
-            let builder = builder.event_format(JournalFormat).with_env_filter(filter);
+    let (started, change): (_, Change) = match (format, encoding) {
+        (Format::Journal, _) | (_, Encoding::Json) => {
+            let builder =
+                builder.event_format(LineFormat { format, encoding }).with_env_filter(filter);
             let builder = builder.with_filter_reloading();
             let handle = builder.reload_handle();
             (builder.try_init(), Box::new(move |filter| handle.reload(filter).is_ok()))
         }
-        Format::Terminal => {
+        (Format::Terminal, Encoding::Text) => {
             let builder = builder.with_target(false).compact().with_env_filter(filter);
             let builder = builder.with_filter_reloading();
             let handle = builder.reload_handle();
@@ -74,11 +88,15 @@ fn directives(level: &str) -> String {
     format!("{level},openraft={library}")
 }
 
-/// Writes `<6>message field=value`, so that `journalctl -p` works.
+/// Writes lines for programs. Those for the journal begin with a priority such as `<6>`, so that
+/// `journalctl -p` works.
 #[derive(Debug)]
-struct JournalFormat;
+struct LineFormat {
+    format: Format,
+    encoding: Encoding,
+}
 
-impl<S, N> FormatEvent<S, N> for JournalFormat
+impl<S, N> FormatEvent<S, N> for LineFormat
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -89,9 +107,60 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        write!(writer, "<{}>", priority(*event.metadata().level()))?;
+        if self.format == Format::Journal {
+            write!(writer, "<{}>", priority(*event.metadata().level()))?;
+        }
+        if self.encoding == Encoding::Json {
+            return writeln!(writer, "{}", Value::Object(JsonFields::of(event)?.0));
+        }
         context.field_format().format_fields(writer.by_ref(), event)?;
         writeln!(writer)
+    }
+}
+
+/// Fields of an event. Numbers and booleans keep their types.
+#[derive(Debug, Default)]
+struct JsonFields(Map<String, Value>);
+
+impl JsonFields {
+    fn of(event: &Event<'_>) -> Result<Self, fmt::Error> {
+        let (mut fields, mut time) = (Self::default(), String::new());
+        SystemTime.format_time(&mut Writer::new(&mut time))?;
+        let level = event.metadata().level().as_str().to_ascii_lowercase();
+        fields.0.extend([("level".into(), level.into()), ("ts".into(), time.into())]);
+        event.record(&mut fields);
+        Ok(fields)
+    }
+
+    fn add(&mut self, field: &Field, value: impl Into<Value>) {
+        let name = match field.name() {
+            "message" => "msg".to_owned(),
+            taken @ ("level" | "ts" | "msg") => format!("field-{taken}"),
+            name => name.to_owned(),
+        };
+        self.0.insert(name, value.into());
+    }
+}
+
+impl Visit for JsonFields {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.add(field, format!("{value:?}"));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add(field, value);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.add(field, value);
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.add(field, value);
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.add(field, value);
     }
 }
 
@@ -158,5 +227,22 @@ mod tests {
     fn levels_have_their_syslog_priority() {
         assert_eq!(priority(Level::ERROR), 3);
         assert_eq!(priority(Level::TRACE), 7);
+    }
+
+    #[test]
+    fn json_line_has_the_fields_of_etcd() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let format = LineFormat { format: Format::Journal, encoding: Encoding::Json };
+        let log =
+            tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).event_format(format);
+        let event = || tracing::warn!(level = "debug", term = 2, "two\n\"lines\"");
+        tracing::subscriber::with_default(log.finish(), event);
+        let text = std::fs::read_to_string(&file).unwrap();
+        assert_eq!(text.lines().count(), 1);
+        let mut line: Value = serde_json::from_str(text.strip_prefix("<4>").unwrap()).unwrap();
+        line["ts"].take().as_str().unwrap().parse::<jiff::Timestamp>().unwrap();
+        let expected =
+            r#"{"level":"warn","ts":null,"msg":"two\n\"lines\"","field-level":"debug","term":2}"#;
+        assert_eq!(line, expected.parse::<Value>().unwrap());
     }
 }

@@ -14,7 +14,7 @@ use crate::cli::watchdog::Watchdog;
 use crate::exit::{Exit, Hint, chain};
 use crate::host::process;
 use crate::http::listen::connections_within;
-use crate::journal::{self, Format};
+use crate::journal::{self, Encoding, Format};
 use crate::limits::CONNECTIONS_MAX;
 
 /// Worker threads of a daemon. A single thread would make a lone put up to a quarter faster, but the gets of
@@ -71,15 +71,19 @@ async fn until_signal<F: Future<Output = Exit>>(work: impl FnOnce(CancellationTo
 
 /// Starts logging: for the journal if systemd reads standard error, else for a person.
 pub fn start_logging(level: &str) {
+    journal::start(level, stderr_format());
+}
+
+fn stderr_format() -> Format {
     let journal = environment::variable("JOURNAL_STREAM").is_some();
-    journal::start(level, if journal { Format::Journal } else { Format::Terminal });
+    if journal { Format::Journal } else { Format::Terminal }
 }
 
 /// Starts logging to `stdout`, to files, and to standard error, which has several names.
-pub fn start_logging_to(level: &str, outputs: &[String]) -> io::Result<()> {
+pub fn start_logging_to(level: &str, encoding: Encoding, outputs: &[String]) -> io::Result<()> {
     let is_stderr = |name: &str| matches!(name, "default" | "stderr" | "systemd/journal");
     if outputs.iter().all(|name| is_stderr(name)) {
-        start_logging(level);
+        journal::start_to(level, stderr_format(), encoding, BoxMakeWriter::new(io::stderr));
         return Ok(());
     }
     let open = |name: &String| match name.as_str() {
@@ -92,7 +96,7 @@ pub fn start_logging_to(level: &str, outputs: &[String]) -> io::Result<()> {
     };
     let none = BoxMakeWriter::new(io::sink);
     let add = |all: BoxMakeWriter, name| open(name).map(|one| BoxMakeWriter::new(all.and(one)));
-    journal::start_to(level, Format::Terminal, outputs.iter().try_fold(none, add)?);
+    journal::start_to(level, Format::Terminal, encoding, outputs.iter().try_fold(none, add)?);
     Ok(())
 }
 

@@ -107,7 +107,9 @@ fn run_applet(matches: &ArgMatches) -> Exit {
             return Exit::Failure;
         }
     };
-    if let Err(error) = daemon::start_logging_to(&config.log_level, &config.log_outputs) {
+    if let Err(error) =
+        daemon::start_logging_to(&config.log_level, config.log_encoding, &config.log_outputs)
+    {
         Output::of_process().complain(format_args!("etcd: {error}"));
         return Exit::Failure;
     }

@@ -19,6 +19,7 @@ use crate::server::access::Access;
 use crate::server::v3::Limits;
 use base::go::boolean;
 use base::go_duration;
+use base::journal::Encoding;
 use base::limits::HTTP2_STREAMS_MAX;
 use base::missing::{Feature, Unsupported};
 use base::net::srv::SrvDomain;
@@ -150,6 +151,7 @@ pub struct Config {
     /// Allowed APIs, origins and hostnames of HTTP clients.
     pub access: Access,
     pub log_level: String,
+    pub log_encoding: Encoding,
     /// Places of the log, as `--log-outputs` names them.
     pub log_outputs: Vec<String>,
     /// Given flags that have no effect, each with the reason.
@@ -253,6 +255,7 @@ impl Config {
                 &value("auto-compaction-retention"),
             )?,
             log_level: log_level(value),
+            log_encoding: log_encoding(value, &mut ignored),
             log_outputs: names("log-outputs"),
             ignored,
             name,
@@ -426,6 +429,19 @@ fn log_level(value: impl Fn(&'static str) -> String) -> String {
         "warning" => "warn".to_owned(),
         "dpanic" | "panic" | "fatal" => "error".to_owned(),
         _ => level,
+    }
+}
+
+/// Returns the encoding of the log. As in etcd, the logger `zap` writes JSON by default.
+fn log_encoding(value: impl Fn(&'static str) -> String, ignored: &mut Ignored) -> Encoding {
+    match value("log-format").as_str() {
+        "json" => Encoding::Json,
+        "" if value("logger") == "zap" => Encoding::Json,
+        "" | "console" => Encoding::Text,
+        _ => {
+            ignored.push(("log-format", "the value is not `json` or `console`"));
+            Encoding::Text
+        }
     }
 }
 
@@ -709,5 +725,14 @@ mod tests {
         }
         let invalid = read(&[("max-learners", "many")]).unwrap();
         assert_eq!((invalid.change_rules, invalid.ignored.len()), (ChangeRules::default(), 1));
+    }
+
+    #[test]
+    fn log_is_json_by_its_format_or_its_logger() {
+        let encoding = |flags: &[(&str, &str)]| read(flags).unwrap().log_encoding;
+        assert_eq!(encoding(&[]), Encoding::Text);
+        assert_eq!(encoding(&[("log-format", "json")]), Encoding::Json);
+        assert_eq!(encoding(&[("logger", "zap")]), Encoding::Json);
+        assert_eq!(encoding(&[("logger", "zap"), ("log-format", "console")]), Encoding::Text);
     }
 }

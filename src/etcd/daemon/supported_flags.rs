@@ -113,6 +113,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "Where to log: `stderr`, `stdout` or files, separated by commas",
     ),
     used("log-output", "default", "An old way to say --log-outputs"),
+    used("log-format", "", "`json` for an object on each line, or `console` for text"),
+    used("logger", "", "`zap` makes `json` the default of --log-format"),
     used("debug", "false", "Log more"),
     used("log-level", "info", "How much to log: debug, info, warn, error"),
     used(

@@ -26,7 +26,6 @@ const WARNINGS: &str = "the metrics have the durations";
 const STEPS: &str = "a compaction always frees memory in small steps";
 const IGNORED: &str = "etcd has ignored it since version 2";
 const GO: &str = "there is no Go runtime to profile";
-const LOGGED: &str = "the log has one format for the journal, and one for a person";
 
 /// All unsupported flags.
 pub const UNSUPPORTED: &[Flag] = &[
@@ -71,9 +70,7 @@ pub const UNSUPPORTED: &[Flag] = &[
     no_effect("experimental-stop-grpc-service-on-defrag", NO_BBOLT),
     no_effect("socket-reuse-address", ALWAYS),
     no_effect("log-package-levels", "use --log-level"),
-    no_effect("logger", LOGGED),
-    no_effect("log-format", LOGGED),
-    no_effect("log-rotation-config-json", LOGGED),
+    no_effect("log-rotation-config-json", "log rotation is not supported yet"),
     no_effect("experimental-v3demo", "the v3 API is always on"),
     no_effect("experimental-gRPC-addr", "the v3 API is on the clients' port"),
     no_effect("enable-pprof", GO),
