@@ -23,6 +23,7 @@ use crate::consensus::types::{LogId, Membership, Snapshot, SnapshotMeta, TypeCon
 use crate::limits::COMPACT_EVENTS_MAX;
 use base::clock::Timestamp;
 use base::disk::Disk;
+use store::Outcome;
 use store::checkpoint::{self, Checkpoint, CheckpointError, CheckpointReceiver, StoredCheckpoint};
 use store::machine::Machine;
 
@@ -68,6 +69,8 @@ pub struct Progress {
     pub swept: i64,
     /// Bytes of the v3 keys that count for the quota.
     pub bytes: u64,
+    /// Index of the last entry that may have changed the users or roles of either API.
+    pub users_changed: u64,
 }
 
 /// Work for background tasks.
@@ -228,6 +231,7 @@ fn progress(state: &AppliedState) -> Progress {
         compacted: view.compact_revision(),
         swept: view.compact_revision(),
         bytes: state.machine.keys_v3.bytes(),
+        users_changed: state.position.index(),
     }
 }
 
@@ -273,8 +277,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         Vec::new()
                     }
                 };
-                let swept = self.progress.borrow().swept;
-                let progress = Progress { swept, ..progress(&state) };
+                let known = *self.progress.borrow();
+                let mut progress = Progress { swept: known.swept, ..progress(&state) };
+                let of_users =
+                    |done: &Outcome| matches!(done, Outcome::Auth(_) | Outcome::AuthV2(_));
+                if !outcomes.iter().any(of_users) {
+                    progress.users_changed = known.users_changed;
+                }
                 self.publish(progress, state.machine.keys_v2.next_expiry());
                 outcomes
             };

@@ -77,7 +77,8 @@ impl Service {
             recursive: form_urlencoded::parse(query.as_bytes())
                 .any(|(name, value)| name == "recursive" && value != "false"),
         };
-        if !self.permits(Claim::of(&request), access).await {
+        let claim = Claim::of(&request);
+        if !self.permits(claim.clone(), access).await {
             let cause = auth::DENIED.to_owned();
             return self.refuse(&Refusal { code: Code::Unauthorized, cause, index: 0 });
         }
@@ -88,7 +89,9 @@ impl Service {
             Ok(KeysRequest::Get { recursive, .. }) => self.get(key, recursive),
             Ok(KeysRequest::Wait { recursive, since, extent }) => {
                 let target = WatchTarget { path: key.to_owned(), recursive };
-                self.wait(target, since, extent)
+                let right =
+                    WatchRight { claim, access: KeyAccess { key: "", ..access }, users_changed: 0 };
+                self.wait(target, right, since, extent)
             }
             Ok(KeysRequest::Write { command, no_value_on_success }) => {
                 self.write(command, no_value_on_success).await
@@ -149,7 +152,13 @@ impl Service {
         }
     }
 
-    fn wait(&self, target: WatchTarget, since: Option<u64>, extent: Extent) -> Response {
+    fn wait(
+        &self,
+        target: WatchTarget,
+        right: WatchRight,
+        since: Option<u64>,
+        extent: Extent,
+    ) -> Response {
         let index = self.member.read(|machine| machine.keys_v2.index());
         let since = since.unwrap_or(index + 1);
         // If the history no longer has the index, the client gets an error with its own status at
@@ -167,6 +176,7 @@ impl Service {
         let watch = KeysWatch {
             service,
             target,
+            right,
             next: since,
             extent,
             is_complete: false,
@@ -249,10 +259,20 @@ async fn form_body(request: Request<Body>) -> Result<Bytes, Refusal> {
     body::read(request.into_body()).await.map_err(|error| wrong(error.to_string()))
 }
 
+/// Right of a client to its watch.
+struct WatchRight {
+    claim: Claim,
+    /// Access without its key, which is that of the watch.
+    access: KeyAccess<'static>,
+    /// `Progress::users_changed` at the last check.
+    users_changed: u64,
+}
+
 /// State of a client that waits for changes.
 struct KeysWatch {
     service: Service,
     target: WatchTarget,
+    right: WatchRight,
     next: u64,
     extent: Extent,
     is_complete: bool,
@@ -275,7 +295,15 @@ impl KeysWatch {
         lines.into()
     }
 
-    /// Waits for the next change. Returns `None` when the response is complete.
+    /// Checks the right of the client again, if users or roles have changed.
+    async fn is_permitted(&mut self, users_changed: u64) -> bool {
+        let access = KeyAccess { key: &self.target.path, ..self.right.access };
+        std::mem::replace(&mut self.right.users_changed, users_changed) == users_changed
+            || self.service.permits(self.right.claim.clone(), access).await
+    }
+
+    /// Waits for the next change. Returns `None` when the response is complete, or the client has lost
+    /// its right. Its next request is then refused.
     ///
     /// An error aborts the connection. Otherwise, a client would receive a valid, empty response
     /// when the member stops.
@@ -290,22 +318,26 @@ impl KeysWatch {
             let (found, index) = member.read(|machine| {
                 (machine.keys_v2.first_change(&self.target, self.next), machine.keys_v2.index())
             });
-            match found {
-                Ok(Some(event)) => {
-                    self.next = event.index() + 1;
-                    self.is_complete = self.extent != Extent::Stream;
-                    return Ok(Some(self.lines_from(&event)));
-                }
-                Ok(None) => {}
-                // A reader this slow has to start again, as in etcd.
-                Err(_) => return Ok(None),
+            // A reader this slow has to start again, as in etcd.
+            let Ok(found) = found else { return Ok(None) };
+            let lines = found.map(|event| {
+                self.next = event.index() + 1;
+                self.is_complete = self.extent != Extent::Stream;
+                self.lines_from(&event)
+            });
+            // The check follows the read, so that it covers all changes in the lines.
+            let users = progress.borrow().users_changed;
+            if !self.is_permitted(users).await {
+                return Ok(None);
+            }
+            if lines.is_some() {
+                return Ok(lines);
             }
             self.next = self.next.max(index + 1);
-            let seen = index;
             tokio::select! {
                 biased;
                 () = self.service.stop.cancelled() => return Err(stopped()),
-                changed = progress.wait_for(|progress| progress.index_v2 > seen) => {
+                changed = progress.wait_for(|now| now.index_v2 > index || now.users_changed != users) => {
                     changed.map_err(|_| stopped())?;
                 }
             }

@@ -90,8 +90,8 @@ struct WatchStream {
     frames: Frames,
     /// The client requested a progress notification, which is due when all watches have all events.
     progress_requested: bool,
-    /// Revision of users and roles at which the watches were permitted.
-    auth_revision: u64,
+    /// [`Progress::users_changed`] at which the watches were permitted.
+    users_changed: u64,
     /// Revisions that the member has applied.
     progress: watch::Receiver<Progress>,
     /// Completes when a required leader has been missing for too long.
@@ -121,7 +121,7 @@ impl WatchStream {
             _counted: metrics.watch_streams.enter(),
             frames: Frames::default(),
             progress_requested: false,
-            auth_revision: service.member.read(|machine| machine.auth.revision()),
+            users_changed: 0,
             progress: service.member.progress(),
             leader_lost: Box::pin(service.clone().leader_lost(required)),
             idle_timer,
@@ -166,7 +166,7 @@ impl WatchStream {
                     let notification = self.watches.notify_idle(revision);
                     self.push(notification);
                 }
-                is_running = applied_after(&mut self.progress, revision), if waits => {
+                is_running = changed_after(&mut self.progress, revision, self.users_changed), if waits => {
                     if !is_running {
                         return Err(Status::ok(""));
                     }
@@ -178,8 +178,8 @@ impl WatchStream {
 
     /// Ends the watches that their user may no longer have, after a change of users or roles.
     fn end_forbidden(&mut self, revision: i64) {
-        let auth_revision = self.service.member.read(|machine| machine.auth.revision());
-        if std::mem::replace(&mut self.auth_revision, auth_revision) == auth_revision {
+        let users_changed = self.progress.borrow().users_changed;
+        if std::mem::replace(&mut self.users_changed, users_changed) == users_changed {
             return;
         }
         // A signed token ends with each change of users. Its open watches need only the permission.
@@ -247,7 +247,12 @@ fn trailers(status: &Status) -> HeaderMap {
     trailers
 }
 
-/// Waits until the store has a later revision. Returns `false` if the member has stopped.
-async fn applied_after(progress: &mut watch::Receiver<Progress>, revision: i64) -> bool {
-    progress.wait_for(|progress| progress.revision > revision).await.is_ok()
+/// Waits until the store has a later revision, or other users or roles. Returns `false` if the member has
+/// stopped.
+async fn changed_after(
+    progress: &mut watch::Receiver<Progress>,
+    revision: i64,
+    users: u64,
+) -> bool {
+    progress.wait_for(|now| now.revision > revision || now.users_changed != users).await.is_ok()
 }
