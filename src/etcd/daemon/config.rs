@@ -216,6 +216,7 @@ impl Config {
             hosts: names("host-whitelist"),
             is_v2_off: is_deprecated(&value("v2-deprecation"))? || value("enable-v2") == "false",
             is_gateway_off: value("enable-grpc-gateway") == "false",
+            status_needs_user: value("auth-for-status") == "true",
         };
         let listen_http = parsed("listen-client-http-urls", &value("listen-client-http-urls"))?;
         let listen_peer = listeners("listen-peer-urls", &value("listen-peer-urls"))?;

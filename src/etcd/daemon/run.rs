@@ -318,7 +318,8 @@ async fn run_member(
     let options = member_options(&config, &context, &identity, &data);
     warn_about_quota(config.quota_bytes);
     let seams = Seams { net: members, ..context.seams.clone() };
-    let users = config.users.load(config.users.passwords(), context.seams.clock.clone())?;
+    let mut users = config.users.load(config.users.passwords(), context.seams.clock.clone())?;
+    users.for_status = config.access.status_needs_user;
     let member = Member::start(options, seams).await?;
     tracing::info!(
         member = format_args!("{:x}", member.id()),

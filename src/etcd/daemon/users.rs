@@ -26,6 +26,11 @@ pub const FLAGS: &[Flag] = &[
         "Auth token type: `simple`, or `jwt,sign-method=ES256,pub-key=FILE,priv-key=FILE,ttl=5m`",
     ),
     used("auth-token-ttl", "300", "Seconds after its last use at which a simple token ends"),
+    used(
+        "auth-for-status",
+        "false",
+        "Once there are users, show the members, the status and the alarms only to them",
+    ),
     used("bcrypt-cost", "10", "Password hash cost: each step doubles its time"),
 ];
 

@@ -23,6 +23,8 @@ pub struct Access {
     pub is_v2_off: bool,
     /// `true` if the JSON gateway of the v3 API is off.
     pub is_gateway_off: bool,
+    /// `true` if only users may see the members and the status, once there are users.
+    pub status_needs_user: bool,
 }
 
 impl Access {
@@ -34,6 +36,12 @@ impl Access {
     /// Returns `true` if a path belongs to an API that is off.
     pub fn is_off(&self, path: &str) -> bool {
         self.is_v2_off && path.starts_with("/v2/") || self.is_gateway_off && gateway::serves(path)
+    }
+
+    /// Returns `true` for a page with members or status that only users may see.
+    pub fn needs_user(&self, path: &str) -> bool {
+        let pages = ["/v2/members", "/v2/machines", "/v2/stats", "/debug/vars"];
+        self.status_needs_user && pages.iter().any(|page| path.starts_with(page))
     }
 
     /// Returns `true` if the request calls the server by an allowed name.

@@ -142,13 +142,23 @@ impl Claim {
 
     /// Returns `true` if neither API has users, or if the claim proves a root of one that has.
     pub(super) async fn may_manage(&self, member: &Member, passwords: &V2Passwords) -> bool {
+        self.proves(Rank::Root, member, passwords).await
+    }
+
+    /// Returns `true` if neither API has users, or if the claim proves a user with this rank in one that has.
+    pub(super) async fn proves(
+        &self,
+        rank: Rank,
+        member: &Member,
+        passwords: &V2Passwords,
+    ) -> bool {
         if !member.read(|machine| machine.auth.is_enabled() || machine.auth_v2.is_enabled()) {
             return true;
         }
         let Some(name) = self.user() else { return false };
-        let roots = member.read(|machine| root_passwords(machine, name));
-        let Self::Password(_, password) = self else { return !roots.is_empty() };
-        for stored in roots {
+        let users = member.read(|machine| stored_passwords(machine, name, rank));
+        let Self::Password(_, password) = self else { return !users.is_empty() };
+        for stored in users {
             if passwords.is_right(name, password.clone(), stored).await {
                 return true;
             }
@@ -157,13 +167,22 @@ impl Claim {
     }
 }
 
-/// Returns the stored password of a user for each API that has users, and in which it is root.
-fn root_passwords(machine: &Machine, name: &str) -> Vec<Option<String>> {
+/// Kind of user that a request needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rank {
+    AnyUser,
+    Root,
+}
+
+/// Returns the stored password of a user for each API that has users, and in which it has this rank.
+fn stored_passwords(machine: &Machine, name: &str, rank: Rank) -> Vec<Option<String>> {
+    let is_any = rank == Rank::AnyUser;
     let v2 = machine.auth_v2.user(name);
-    let v2 = v2.filter(|user| machine.auth_v2.is_enabled() && user.roles.contains(ROOT));
+    let v2 =
+        v2.filter(|user| machine.auth_v2.is_enabled() && (is_any || user.roles.contains(ROOT)));
     let caller = Caller { user: name.to_owned(), revision: machine.auth.revision() };
-    let is_root = machine.auth.is_enabled() && machine.auth.permit_root(Some(&caller)).is_ok();
-    let v3 = machine.auth.user(name).filter(|_| is_root);
+    let has_rank = is_any || machine.auth.permit_root(Some(&caller)).is_ok();
+    let v3 = machine.auth.user(name).filter(|_| machine.auth.is_enabled() && has_rank);
     let v2 = v2.map(|user| Some(user.password));
     v2.into_iter().chain(v3.map(|user| user.password.clone())).collect()
 }

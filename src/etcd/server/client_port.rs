@@ -21,7 +21,7 @@ use tonic::Status;
 use tonic::codegen::StdError;
 
 use crate::server::access::{Access, HOST_REFUSED};
-use crate::server::claims::{self, Claim};
+use crate::server::claims::{self, Claim, Rank};
 use crate::server::response::{empty, if_method, json_response, not_found, text, text_error};
 use crate::server::v2::{self, form, keys};
 use crate::server::v3::calls::{CallFuture, GrpcRouter};
@@ -195,6 +195,11 @@ impl HttpApi {
             return text(StatusCode::BAD_REQUEST, "400 Bad Request");
         }
         let (member, method) = (&self.v2.member, request.method());
+        if self.access.needs_user(path)
+            && !Claim::of(&request).proves(Rank::AnyUser, member, &self.v2.passwords).await
+        {
+            return v2::denied();
+        }
         match path {
             path if path.starts_with("/v2/") => self.v2.respond(request).await,
             // As in etcd, every method is allowed.

@@ -4,6 +4,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::consensus::{logins, versions};
 use crate::server::claims::Claim;
+use crate::server::claims::Rank;
 use crate::server::v3::users::NewToken;
 use crate::server::v3::{Service, errors};
 use rpc::wire::v3::authpb;
@@ -20,7 +21,7 @@ const LOGIN_TRIES: usize = 5;
 impl Service {
     /// Changes users or roles, for this caller.
     async fn change_auth(&self, change: AuthChange) -> Result<Option<pb::ResponseHeader>, Status> {
-        self.permit_v2_root().await?;
+        self.permit_v2(Rank::Root).await?;
         let mut service = self.clone();
         loop {
             match service.propose_auth(service.author()?, change.clone()).await? {
@@ -64,7 +65,7 @@ impl Service {
         look: impl FnOnce(&Users, Option<&Caller>) -> Result<T, AuthError>,
     ) -> Result<T, Status> {
         self.read_barrier().await?;
-        self.permit_v2_root().await?;
+        self.permit_v2(Rank::Root).await?;
         let caller = self.caller()?;
         self.member.read(|machine| look(&machine.auth, caller).map_err(errors::of_auth))
     }

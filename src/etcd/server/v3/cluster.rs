@@ -71,6 +71,7 @@ impl Cluster for Service {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
+        self.permit_status().await?;
         if request.into_inner().linearizable {
             self.read_barrier().await?;
         }

@@ -8,7 +8,7 @@
 use http::HeaderMap;
 use tonic::Status;
 
-use crate::server::claims::Claim;
+use crate::server::claims::{Claim, Rank};
 use crate::server::v3::{Service, errors};
 use base::net::CertificateSlot;
 use store::auth::{Auth, AuthError, Author, Caller};
@@ -135,14 +135,23 @@ impl Service {
 
     /// Checks that the caller may manage the cluster.
     pub(super) async fn permit_root(&self) -> Result<(), Status> {
-        self.permit_v2_root().await?;
+        self.permit_v2(Rank::Root).await?;
         self.member.read(|machine| self.permit(&machine.auth, Auth::permit_root))
     }
 
-    /// Checks that the caller is root of the v2 API, if only that API has users.
-    pub(super) async fn permit_v2_root(&self) -> Result<(), Status> {
+    /// Checks that the caller may see the members, the status and the alarms.
+    pub(super) async fn permit_status(&self) -> Result<(), Status> {
+        if !self.users.for_status {
+            return Ok(());
+        }
+        self.permit_v2(Rank::AnyUser).await?;
+        self.member.read(|machine| self.permit(&machine.auth, Auth::permit_user))
+    }
+
+    /// Checks that the caller has a rank in the v2 API, if only that API has users.
+    pub(super) async fn permit_v2(&self, rank: Rank) -> Result<(), Status> {
         if self.member.read(|machine| machine.auth.is_enabled())
-            || self.claim.may_manage(&self.member, &self.users.v2_passwords).await
+            || self.claim.proves(rank, &self.member, &self.users.v2_passwords).await
         {
             return Ok(());
         }

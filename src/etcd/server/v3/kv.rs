@@ -9,6 +9,7 @@ use prost::Message as _;
 use tonic::{Code, Request, Response, Status};
 
 use crate::limits::RANGE_PART_BYTES;
+use crate::server::claims::Rank;
 use crate::server::v3::complete_messages::HEAD_BYTES;
 use crate::server::v3::range_body::RangeBody;
 use crate::server::v3::{Identity, Responses, Service, errors};
@@ -222,7 +223,7 @@ impl Service {
     /// Proposes a change to the log and returns its result.
     pub(super) async fn change(&self, change: Change) -> Result<ChangeResponse, Status> {
         if matches!(change, Change::RaiseAlarm(_) | Change::ClearAlarm(_)) {
-            self.permit_v2_root().await?;
+            self.permit_v2(Rank::Root).await?;
         }
         self.admit(&change).await?;
         if matches!(self.identity, Identity::Nobody) {

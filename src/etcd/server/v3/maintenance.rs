@@ -20,6 +20,7 @@ impl Maintenance for Service {
         &self,
         _request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
+        self.permit_status().await?;
         let status = self.member.status();
         let snapshot = self.store_snapshot();
         let size = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -49,6 +50,7 @@ impl Maintenance for Service {
         &self,
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
+        self.permit_status().await?;
         let request = request.into_inner();
         let raised = alarm::parse(request.alarm)?
             .map(|alarm| RaisedAlarm { alarm, member: request.member_id });

@@ -34,6 +34,8 @@ pub struct Users {
     pub(super) passwords: Passwords,
     /// Check of the passwords that come with each request.
     pub(crate) v2_passwords: V2Passwords,
+    /// `true` if only users may see the members, the status and the alarms.
+    pub(crate) for_status: bool,
 }
 
 impl Default for Users {
@@ -45,7 +47,13 @@ impl Default for Users {
 impl Users {
     /// Creates tokens of this kind. `ttl` is the life of simple ones.
     pub fn new(tokens: TokenKind, ttl: Duration, passwords: Passwords) -> Self {
-        Self { tokens, ttl, v2_passwords: V2Passwords::new(passwords.clone()), passwords }
+        Self {
+            tokens,
+            ttl,
+            v2_passwords: V2Passwords::new(passwords.clone()),
+            passwords,
+            for_status: false,
+        }
     }
 
     /// Returns the identity that a token proves. `revision` is the current one of users and roles.

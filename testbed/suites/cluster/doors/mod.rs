@@ -31,9 +31,11 @@ const PROOFS: [Proof; 6] = [
 struct Users {
     v2: bool,
     v3: bool,
+    /// `true` with `--auth-for-status`.
+    for_status: bool,
 }
 
-const BOTH: Users = Users { v2: true, v3: true };
+const BOTH: Users = Users { v2: true, v3: true, for_status: false };
 
 /// Way to the member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +58,7 @@ fn is_allowed(need: Need, users: Users, way: Way, proof: Proof) -> bool {
     match need {
         _ if user == Some("root") => true,
         Need::Anybody => true,
+        Need::Status => !users.for_status || user == Some("anna"),
         Need::UserV3 => !users.v3 || user == Some("anna"),
         Need::KeysV3 => !users.v3,
         Need::KeysV2 => !users.v2,
@@ -79,6 +82,10 @@ struct Site {
 
 impl Site {
     fn start(case: &str) -> Self {
+        Self::start_with(case, false)
+    }
+
+    fn start_with(case: &str, for_status: bool) -> Self {
         let test_env = super::test_env(case);
         let certificates = test_env.dir.join("certs");
         let certs = Program::new(testbed::binary()).args(["certs", "--dir"]).arg(&certificates);
@@ -86,7 +93,8 @@ impl Site {
         certs.arg(format!("server={}", test_env.host)).args(clients).run(ANSWER).unwrap();
         let metrics = test_env.ports(1).unwrap()[0];
         let member = test_env.cluster(&["one"]).unwrap().remove(0).flag("bcrypt-cost", "4");
-        let mut member = with_tls(member, &certificates, metrics);
+        let mut member = with_tls(member, &certificates, metrics)
+            .flag("auth-for-status", for_status.to_string());
         member.start_healthy().unwrap();
         Self { member, metrics, certificates, test_env }
     }
@@ -235,8 +243,9 @@ fn check(wrong: impl Future<Output = Vec<String>>) {
 
 #[test]
 fn member_lets_in_only_those_of_the_table() {
-    let site = Site::start("doors");
-    for users in [Users { v2: false, v3: true }, BOTH, Users { v2: true, v3: false }] {
+    let site = Site::start_with("doors", true);
+    for (v2, v3) in [(false, true), (true, true), (true, false)] {
+        let users = Users { v2, v3, for_status: true };
         check(site.knock(users, Way::Direct, site.member.client, &PROOFS));
     }
 }

@@ -3,13 +3,15 @@
 //! Each request is valid enough to reach the check of its caller. The key `k` (`aw==`) has the lease 7,
 //! the election `e` (`ZQ==`) has a leader, and `anna` has no permissions.
 
-use Need::{Anybody, KeysV2, KeysV3, Root, UserV3};
+use Need::{Anybody, KeysV2, KeysV3, Root, Status, UserV3};
 
 /// Callers that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
     /// Whoever reaches the port.
     Anybody,
+    /// Any user with `--auth-for-status`, else anybody.
+    Status,
     /// Any user, if the v3 API has users.
     UserV3,
     /// A permission on the keys, if the v3 API has users.
@@ -38,13 +40,13 @@ pub(super) const CALLS: &[(&str, Need, &str)] = &[
     ("Lease/LeaseTimeToLive", UserV3, r#"{"ID":7}"#),
     ("Lease/LeaseTimeToLive", KeysV3, r#"{"ID":7,"keys":true}"#),
     ("Lease/LeaseLeases", KeysV3, "{}"),
-    ("Cluster/MemberList", Anybody, "{}"),
+    ("Cluster/MemberList", Status, "{}"),
     ("Cluster/MemberAdd", Root, r#"{"peerURLs":["none"]}"#),
     ("Cluster/MemberRemove", Root, r#"{"ID":1}"#),
     ("Cluster/MemberUpdate", Root, r#"{"ID":1,"peerURLs":["none"]}"#),
     ("Cluster/MemberPromote", Root, r#"{"ID":1}"#),
-    ("Maintenance/Status", Anybody, "{}"),
-    ("Maintenance/Alarm", Anybody, "{}"),
+    ("Maintenance/Status", Status, "{}"),
+    ("Maintenance/Alarm", Status, "{}"),
     ("Maintenance/Alarm", Root, r#"{"action":"DEACTIVATE","alarm":"NOSPACE"}"#),
     ("Maintenance/Defragment", Root, "{}"),
     ("Maintenance/Hash", Root, "{}"),
@@ -89,15 +91,15 @@ pub(super) const ROUTES: &[(&str, &str, Need)] = &[
     ("PUT", "/v2/keys/a?value=1", KeysV2),
     ("POST", "/v2/keys/queue?value=1", KeysV2),
     ("DELETE", "/v2/keys/a", KeysV2),
-    ("GET", "/v2/members", Anybody),
-    ("GET", "/v2/members/leader", Anybody),
+    ("GET", "/v2/members", Status),
+    ("GET", "/v2/members/leader", Status),
     ("POST", "/v2/members", Root),
     ("PUT", "/v2/members/1", Root),
     ("DELETE", "/v2/members/1", Root),
-    ("GET", "/v2/machines", Anybody),
-    ("GET", "/v2/stats/self", Anybody),
-    ("GET", "/v2/stats/store", Anybody),
-    ("GET", "/v2/stats/leader", Anybody),
+    ("GET", "/v2/machines", Status),
+    ("GET", "/v2/stats/self", Status),
+    ("GET", "/v2/stats/store", Status),
+    ("GET", "/v2/stats/leader", Status),
     ("GET", "/v2/auth/enable", Anybody),
     ("PUT", "/v2/auth/enable", Root),
     ("DELETE", "/v2/auth/enable", Root),
@@ -110,7 +112,7 @@ pub(super) const ROUTES: &[(&str, &str, Need)] = &[
     ("PUT", "/v2/auth/roles/none", Root),
     ("DELETE", "/v2/auth/roles/none", Root),
     ("PUT", "/config/local/log", Root),
-    ("GET", "/debug/vars", Anybody),
+    ("GET", "/debug/vars", Status),
     ("GET", "/version", Anybody),
     ("GET", "/metrics", Anybody),
     ("GET", "/health", Anybody),
