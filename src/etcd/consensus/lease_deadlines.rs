@@ -50,6 +50,7 @@ impl LeaseDeadlines {
                 Change::LeaseRevoke { id } => expiry.revoked(*id),
                 Change::Op(_)
                 | Change::Compact { .. }
+                | Change::LeaseCheckpoint(_)
                 | Change::RaiseAlarm(_)
                 | Change::ClearAlarm(_) => continue,
             }
@@ -69,21 +70,22 @@ impl LeaseDeadlines {
 
     /// Answers a request if this member has the deadlines.
     pub(super) fn answer(&self, request: LeaseRequest) -> Result<Option<i64>, NotLeader> {
-        let mut expiry = self.expiry.lock();
-        let expiry = expiry.as_mut().ok_or(NotLeader)?;
-        let now = self.clock.now();
-        Ok(match request {
+        self.with(|expiry, now| match request {
             LeaseRequest::Renew(id) => expiry.renew(id, now),
             LeaseRequest::TimeToLive(id) => expiry.remaining(id, now),
         })
     }
 
+    /// Calls `work` with the deadlines and their time, if this member has them.
+    pub(super) fn with<T>(
+        &self,
+        work: impl FnOnce(&mut LeaseExpiry, Timestamp) -> T,
+    ) -> Result<T, NotLeader> {
+        Ok(work(self.expiry.lock().as_mut().ok_or(NotLeader)?, self.clock.now()))
+    }
+
     pub(super) fn due(&self) -> Vec<i64> {
-        let now = self.clock.now();
-        self.expiry
-            .lock()
-            .as_mut()
-            .map_or_else(Vec::new, |expiry| expiry.due(now, LEASES_REVOKED_MAX))
+        self.with(|expiry, now| expiry.due(now, LEASES_REVOKED_MAX)).unwrap_or_default()
     }
 
     /// Waits until a lease expires.

@@ -80,6 +80,8 @@ pub(super) struct Context {
     /// Source of different ids for members that are added with the same URLs.
     pub(super) clock: Arc<dyn Clock>,
     pub(super) rules: ChangeRules,
+    /// Newest version that the settings need.
+    pub(super) wanted_version: u32,
     /// Time without an answer after which a member counts as unreachable.
     pub(super) silence: Duration,
     /// Held during a change, so that there is one at a time.
@@ -389,11 +391,13 @@ impl Context {
     /// Raises the version of the cluster if all members support a newer one.
     async fn raise_version(&self, members: impl Iterator<Item = u64>) -> Option<Duration> {
         let current = versions::of_cluster(&self.state_machine.state().machine);
-        if current >= self.transport.versions.newest {
+        let own = self.transport.offered(current);
+        if current >= self.transport.versions.newest.min(self.wanted_version) {
             return None;
         }
         let mut versions_by_member = self.transport.peers().versions.clone();
-        versions_by_member.insert(self.transport.me, self.transport.offered(current));
+        let newest = own.newest.min(self.wanted_version);
+        versions_by_member.insert(self.transport.me, versions::Versions { newest, ..own });
         let command = versions::raise(current, members, &versions_by_member);
         if let Some(command) = command
             && let Err(error) = self.proposer.propose(vec![command], true, STEP_TIMEOUT).await

@@ -27,6 +27,10 @@ pub const RELEASED: u32 = 1;
 /// Version from which on changes of the v3 keys have an author, and there are users and roles.
 pub const USERS: u32 = 3;
 
+/// Version from which on the log can have checkpoints of leases. A cluster uses it only if they are on, so
+/// that its members can otherwise return to the previous release.
+pub const LEASE_CHECKPOINTS: u32 = 4;
+
 /// Key of the cluster's version among the published names. No member has this id.
 const CLUSTER_KEY: u64 = 0;
 /// Name in that entry.
@@ -77,7 +81,7 @@ impl Hint for VersionError {
 
 impl Versions {
     /// Versions that this program supports.
-    pub const OWN: Self = Self { oldest: RELEASED, newest: USERS };
+    pub const OWN: Self = Self { oldest: RELEASED, newest: LEASE_CHECKPOINTS };
     /// Versions that release 0.1.0 supports.
     pub const RELEASED: Self = Self { oldest: RELEASED, newest: RELEASED };
 

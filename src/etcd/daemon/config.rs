@@ -140,6 +140,8 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// Automatic compaction of the v3 keys; `None` if it is off.
     pub auto_compaction: Option<AutoCompaction>,
+    /// `true` if the leader records the remaining time of long leases.
+    pub lease_checkpoints: bool,
     /// Comparisons of the members' data.
     pub checks: Checks,
     /// TLS of all ports, and for calls to other members.
@@ -218,6 +220,7 @@ impl Config {
             is_gateway_off: value("enable-grpc-gateway") == "false",
             status_needs_user: value("auth-for-status") == "true",
         };
+        let gates = Gates::read(value)?;
         let listen_http = parsed("listen-client-http-urls", &value("listen-client-http-urls"))?;
         let listen_peer = listeners("listen-peer-urls", &value("listen-peer-urls"))?;
         let listen_client = listeners("listen-client-urls", &value("listen-client-urls"))?;
@@ -244,7 +247,8 @@ impl Config {
                 _ => OtherMembers::Keep,
             },
             change_rules: change_rules(value, &mut ignored),
-            checks: checks(value)?,
+            lease_checkpoints: gates.lease_checkpoints,
+            checks: checks(value, gates)?,
             limits: limits(value)?,
             listen_metrics: parsed("listen-metrics-urls", &value("listen-metrics-urls"))?,
             access,
@@ -363,28 +367,57 @@ fn interval(flag: &'static str, value: &str) -> Result<Option<Duration>, ConfigE
     Ok((!interval.is_zero()).then_some(interval))
 }
 
-/// Reads the comparisons of the data from their own flags, and from the feature gates of etcd 3.6.
-/// Other feature gates are not supported and can only be off.
-fn checks(value: impl Fn(&'static str) -> String) -> Result<Checks, ConfigError> {
-    let mut at_start = value("experimental-initial-corrupt-check") == "true";
-    let mut at_compactions = value("compact-hash-check-enabled") == "true";
-    for gate in parts(&value("feature-gates")) {
-        match gate.split_once('=').and_then(|(name, is_on)| Some((name, boolean(is_on)?))) {
-            Some(("InitialCorruptCheck", is_on)) => at_start = is_on,
-            Some(("CompactHashCheck", is_on)) => at_compactions = is_on,
-            // These two are about bbolt, and change nothing here.
-            Some((_, false) | ("TxnModeWriteWithSharedBuffer" | "StopGRPCServiceOnDefrag", _)) => {}
-            Some((_, true)) => {
-                let gate = format!("--feature-gates={gate}");
-                return Err(Unsupported::new(gate, Feature::EtcdSettings).into());
+/// Features that have a flag of their own, and a feature gate in etcd 3.6.
+#[derive(Clone, Copy)]
+struct Gates {
+    check_at_start: bool,
+    check_at_compactions: bool,
+    lease_checkpoints: bool,
+}
+
+impl Gates {
+    /// Other feature gates are not supported and can only be off.
+    fn read(value: impl Fn(&'static str) -> String) -> Result<Self, ConfigError> {
+        let is_on = |flag| value(flag) == "true";
+        let mut gates = Self {
+            check_at_start: is_on("experimental-initial-corrupt-check"),
+            check_at_compactions: is_on("compact-hash-check-enabled"),
+            lease_checkpoints: is_on("experimental-enable-lease-checkpoint"),
+        };
+        let mut persist = is_on("experimental-enable-lease-checkpoint-persist");
+        for gate in parts(&value("feature-gates")) {
+            match gate.split_once('=').and_then(|(name, is_on)| Some((name, boolean(is_on)?))) {
+                Some(("InitialCorruptCheck", is_on)) => gates.check_at_start = is_on,
+                Some(("CompactHashCheck", is_on)) => gates.check_at_compactions = is_on,
+                Some(("LeaseCheckpoint", is_on)) => gates.lease_checkpoints = is_on,
+                Some(("LeaseCheckpointPersist", is_on)) => persist = is_on,
+                // These two are about bbolt, and change nothing here.
+                Some(
+                    (_, false) | ("TxnModeWriteWithSharedBuffer" | "StopGRPCServiceOnDefrag", _),
+                ) => {}
+                Some((_, true)) => {
+                    let gate = format!("--feature-gates={gate}");
+                    return Err(Unsupported::new(gate, Feature::EtcdSettings).into());
+                }
+                None => return Err(invalid("feature-gates", gate, "`NAME=true` or `NAME=false`")),
             }
-            None => return Err(invalid("feature-gates", gate, "`NAME=true` or `NAME=false`")),
         }
+        // Checkpoints of leases always persist.
+        gates.lease_checkpoints |= persist;
+        Ok(gates)
     }
+}
+
+/// Reads the comparisons of the data.
+fn checks(value: impl Fn(&'static str) -> String, gates: Gates) -> Result<Checks, ConfigError> {
     let time = |flag| interval(flag, &value(flag));
     let looks = time("compact-hash-check-time")?.unwrap_or(Duration::from_mins(1));
-    let compaction_interval = at_compactions.then_some(looks);
-    Ok(Checks { at_start, interval: time("corrupt-check-time")?, compaction_interval })
+    let compaction_interval = gates.check_at_compactions.then_some(looks);
+    Ok(Checks {
+        at_start: gates.check_at_start,
+        interval: time("corrupt-check-time")?,
+        compaction_interval,
+    })
 }
 
 /// Shortest interval of progress notifications, as in etcd.
@@ -666,7 +699,7 @@ mod tests {
             assert_eq!(checks(&[flag]), Ok((false, None)), "{flag:?}");
         }
         for flag in [
-            ("feature-gates", "LeaseCheckpoint=true"),
+            ("feature-gates", "SetMemberLocalAddr=true"),
             ("feature-gates", "InitialCorruptCheck"),
             ("corrupt-check-time", "soon"),
         ] {
@@ -735,5 +768,16 @@ mod tests {
         assert_eq!(encoding(&[("log-format", "json")]), Encoding::Json);
         assert_eq!(encoding(&[("logger", "zap")]), Encoding::Json);
         assert_eq!(encoding(&[("logger", "zap"), ("log-format", "console")]), Encoding::Text);
+    }
+
+    #[test]
+    fn lease_checkpoints_have_a_flag_and_a_gate() {
+        assert!(!read(&[]).unwrap().lease_checkpoints);
+        for flag in [
+            ("experimental-enable-lease-checkpoint", "1"),
+            ("feature-gates", "LeaseCheckpoint=true"),
+        ] {
+            assert!(read(&[flag]).unwrap().lease_checkpoints, "{flag:?}");
+        }
     }
 }

@@ -377,6 +377,7 @@ fn member_options(
         auto_compaction: config.auto_compaction,
         joins: identity.joins,
         change_rules: config.change_rules,
+        lease_checkpoints: config.lease_checkpoints,
         trial_mark: Some(base::image::TRIAL_MARK.into()),
         ..Options::new(identity.member, identity.initial_cluster(), data.member())
     }

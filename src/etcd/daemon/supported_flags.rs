@@ -162,9 +162,19 @@ pub(super) const FLAGS: &[Flag] = &[
         "Name of --compact-hash-check-time before etcd 3.6",
     ),
     used(
+        "experimental-enable-lease-checkpoint",
+        "false",
+        "Record the remaining time of long leases every five minutes, so that a new leader does not renew them",
+    ),
+    used(
+        "experimental-enable-lease-checkpoint-persist",
+        "false",
+        "The same: these records always outlast a restart",
+    ),
+    used(
         "feature-gates",
         "",
-        "`InitialCorruptCheck=true` and `CompactHashCheck=true` do what the flags of these checks do",
+        "`InitialCorruptCheck=true`, `CompactHashCheck=true` and `LeaseCheckpoint=true` do what their flags do",
     ),
     used(
         "listen-metrics-urls",

@@ -13,7 +13,6 @@ type MissingPart = (Feature, &'static str);
 
 const DISCOVERY_V3: MissingPart = (Feature::Discovery, "discovery through etcd's v3 API");
 const TRACING: MissingPart = setting("distributed tracing");
-const LEASES: MissingPart = setting("leases whose remaining time outlives a leader");
 const MLOCK: MissingPart = setting("memory that is never swapped out");
 const PEERS: MissingPart = setting("members by an old flag (now `--initial-cluster` names them)");
 
@@ -44,8 +43,6 @@ pub const UNSUPPORTED: &[Flag] = &[
     unsupported("discovery-request-timeout", DISCOVERY_V3, &["5s"]),
     unsupported("discovery-keepalive-time", DISCOVERY_V3, &["2s"]),
     unsupported("discovery-keepalive-timeout", DISCOVERY_V3, &["6s"]),
-    unsupported("experimental-enable-lease-checkpoint", LEASES, &[]),
-    unsupported("experimental-enable-lease-checkpoint-persist", LEASES, &[]),
     unsupported("memory-mlock", MLOCK, &[]),
     unsupported("experimental-memory-mlock", MLOCK, &[]),
     unsupported("socket-reuse-port", setting("a shared port"), &[]),

@@ -78,9 +78,10 @@ impl Auth {
             Change::Op(op) => self.permit_op(caller, op, keys),
             Change::LeaseRevoke { id } => self.permit_lease(caller, *id, keys, Access::Write),
             Change::LeaseGrant { .. } => self.granted(caller).map(drop),
-            Change::Compact { .. } | Change::RaiseAlarm(_) | Change::ClearAlarm(_) => {
-                self.permit_root(caller)
-            }
+            Change::Compact { .. }
+            | Change::LeaseCheckpoint(_)
+            | Change::RaiseAlarm(_)
+            | Change::ClearAlarm(_) => self.permit_root(caller),
         }
     }
 

@@ -56,9 +56,13 @@ impl Alarms {
     }
 
     /// Refuses a change while an alarm forbids it. [`Alarm::NoSpace`] forbids changes that need
-    /// space, [`Alarm::Corrupt`] all changes. Alarms can always be raised and cleared.
+    /// space, [`Alarm::Corrupt`] all changes. Alarms can always be raised and cleared,
+    /// and leases renewed.
     pub fn check(&self, change: &Change) -> Result<(), RequestError> {
-        if matches!(change, Change::RaiseAlarm(_) | Change::ClearAlarm(_)) {
+        if matches!(
+            change,
+            Change::RaiseAlarm(_) | Change::ClearAlarm(_) | Change::LeaseCheckpoint(_)
+        ) {
             return Ok(());
         }
         if self.any(Alarm::Corrupt) {

@@ -17,6 +17,7 @@ pub fn of(change: &Change) -> u64 {
         Change::LeaseGrant { .. } => LEASE_BYTES,
         Change::Compact { .. }
         | Change::LeaseRevoke { .. }
+        | Change::LeaseCheckpoint(_)
         | Change::RaiseAlarm(_)
         | Change::ClearAlarm(_) => 0,
     }

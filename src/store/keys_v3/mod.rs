@@ -50,6 +50,9 @@ pub enum Change {
     RaiseAlarm(RaisedAlarm),
     /// Clears an alarm.
     ClearAlarm(RaisedAlarm),
+    /// Records the remaining time of leases: pairs of id and seconds. 0 deletes the record. It needs
+    /// version 4 of the cluster.
+    LeaseCheckpoint(Vec<(i64, i64)>),
 }
 
 /// Result of a change.
@@ -86,6 +89,11 @@ impl KeysV3 {
             Change::Compact { revision } => self.store.compact(*revision)?,
             Change::LeaseGrant { id, ttl } => self.store.lease_grant(*id, *ttl)?,
             Change::LeaseRevoke { id } => self.store.lease_revoke(*id)?,
+            Change::LeaseCheckpoint(leases) => {
+                for (id, remaining) in leases {
+                    self.store.lease_checkpoint(*id, *remaining);
+                }
+            }
             Change::RaiseAlarm(raised) => {
                 self.alarms.raise(*raised);
                 return Ok(ChangeResponse::Alarms(vec![*raised]));

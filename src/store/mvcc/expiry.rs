@@ -19,6 +19,8 @@ pub struct LeaseExpiry {
     deadlines: BTreeMap<i64, Deadline>,
     /// Leases by the time of their next check.
     queue: BTreeSet<(Timestamp, i64)>,
+    /// Leases whose remaining time is in the log, or may be on its way there.
+    checkpointed: BTreeSet<i64>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -40,6 +42,7 @@ impl LeaseExpiry {
             let secs = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
             let ends = now.plus(grace).plus(seconds(secs));
             expiry.set(lease.id, lease.ttl, ends);
+            expiry.checkpointed.extend((lease.remaining > 0).then_some(lease.id));
         }
         expiry
     }
@@ -51,6 +54,31 @@ impl LeaseExpiry {
 
     /// Removes a revoked lease.
     pub fn revoked(&mut self, id: i64) {
+        self.checkpointed.remove(&id);
+        self.unqueue(id);
+    }
+
+    /// Begins a checkpoint of the leases that last longer than `interval`. Returns their ids and remaining
+    /// seconds, rounded up.
+    pub fn checkpoint(&mut self, interval: Duration, now: Timestamp) -> Vec<(i64, i64)> {
+        let long = self.deadlines.iter().filter(|(_, lease)| seconds(lease.ttl) > interval);
+        let left = long.map(|(id, lease)| (*id, lease.ttl.min(whole_seconds(lease.ends, now) + 1)));
+        let left: Vec<_> = left.collect();
+        self.checkpointed.extend(left.iter().map(|(id, _)| id));
+        left
+    }
+
+    /// Returns `true` if a renewal must delete the checkpoint of the lease.
+    pub fn has_checkpoint(&self, id: i64) -> bool {
+        self.checkpointed.contains(&id)
+    }
+
+    /// Records that the checkpoint of a lease is deleted.
+    pub fn checkpoint_deleted(&mut self, id: i64) {
+        self.checkpointed.remove(&id);
+    }
+
+    fn unqueue(&mut self, id: i64) {
         if let Some(deadline) = self.deadlines.remove(&id) {
             self.queue.remove(&(deadline.queued, id));
         }
@@ -90,7 +118,7 @@ impl LeaseExpiry {
     }
 
     fn set(&mut self, id: i64, ttl: i64, ends: Timestamp) {
-        self.revoked(id);
+        self.unqueue(id);
         self.deadlines.insert(id, Deadline { ttl, ends, queued: ends });
         self.queue.insert((ends, id));
     }

@@ -24,8 +24,7 @@ pub struct Lease {
     pub id: i64,
     /// Time to live after each renewal, in seconds.
     pub ttl: i64,
-    /// Time left when it was last recorded, in seconds; 0 if it was not recorded. CoreBox never
-    /// records it so far.
+    /// Time left at its last checkpoint, in seconds; 0 if it has had none since its renewal.
     pub remaining: i64,
 }
 

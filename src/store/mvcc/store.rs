@@ -84,6 +84,13 @@ impl Store {
         Ok(())
     }
 
+    /// Records the remaining time of a lease, unless it has been revoked.
+    pub fn lease_checkpoint(&mut self, id: i64, remaining: i64) {
+        if let Some(lease) = self.state.lease(id) {
+            self.state.leases.grant(Lease { remaining, ..lease });
+        }
+    }
+
     /// Revokes a lease: deletes its keys in their order, in one revision.
     pub fn lease_revoke(&mut self, id: i64) -> Result<(), MvccError> {
         if self.state.leases.get(id).is_none() {

@@ -10,7 +10,7 @@ use crate::consensus::identity::Cluster;
 use crate::consensus::log_writer::WriterKind;
 use crate::consensus::membership_rules::ChangeRules;
 use crate::consensus::mistakes::{Mistake, Mistakes};
-use crate::consensus::versions::Versions;
+use crate::consensus::versions::{self, Versions};
 use crate::limits::QUOTA_BYTES;
 use base::clock::Clock;
 use base::disk::Disk;
@@ -68,6 +68,8 @@ pub struct Options {
     pub auto_compaction: Option<AutoCompaction>,
     /// Settings for membership changes.
     pub change_rules: ChangeRules,
+    /// `true` if the leader records the remaining time of long leases.
+    pub lease_checkpoints: bool,
     /// Supported versions of messages and log entries.
     pub versions: Versions,
     /// File that exists while the machine may still return to an older system.
@@ -93,10 +95,16 @@ impl Options {
             auto_compaction: None,
             joins: false,
             change_rules: ChangeRules::default(),
+            lease_checkpoints: false,
             versions: Versions::OWN,
             trial_mark: None,
             mistakes: Mistakes::default(),
         }
+    }
+
+    /// Returns the newest version of the cluster that these settings need.
+    pub(super) fn wanted_version(&self) -> u32 {
+        if self.lease_checkpoints { versions::LEASE_CHECKPOINTS } else { versions::USERS }
     }
 
     /// Returns the settings of openraft; see `docs/adr/0003-openraft.md`.

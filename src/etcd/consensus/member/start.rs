@@ -92,6 +92,8 @@ impl Member {
             reader: reader.clone(),
             leader_calls,
             grace: election,
+            makes_checkpoints: options.lease_checkpoints,
+            checkpointing: tokio::sync::RwLock::default(),
         });
         tasks.spawn("leases", |stop| leases.clone().run(stop));
         let membership = Arc::new(membership::Context {
@@ -102,6 +104,7 @@ impl Member {
             transport: transport.clone(),
             clock: seams.clock.clone(),
             rules: options.change_rules,
+            wanted_version: options.wanted_version(),
             silence: election * SILENT_ELECTIONS,
             changing: tokio::sync::Mutex::default(),
         });
@@ -112,15 +115,7 @@ impl Member {
             state_machine: state_machine.clone(),
             proposer: proposer.clone(),
         };
-        tasks.spawn("quota", |stop| quota.clone().run(stop));
-        if let Some(keep) = options.auto_compaction {
-            let context = auto_compaction::CompactionContext {
-                raft: raft.clone(),
-                state_machine: state_machine.clone(),
-                proposer: proposer.clone(),
-            };
-            tasks.spawn("auto-compaction", |stop| context.run(keep, stop));
-        }
+        keep_space(&options, &raft, &quota, &tasks);
         let inner = Inner {
             id: options.id,
             raft,
@@ -165,6 +160,19 @@ impl Member {
         tasks.spawn("compaction", |stop| async move { sweeping.sweep(stop).await });
         let checkpoints = self.clone();
         tasks.spawn("checkpoints", |stop| async move { checkpoints.checkpoint(stop).await });
+    }
+}
+
+/// Starts the tasks that watch the quota and compact the history.
+fn keep_space(options: &Options, raft: &Raft, quota: &Quota, tasks: &Tasks) {
+    tasks.spawn("quota", |stop| quota.clone().run(stop));
+    if let Some(keep) = options.auto_compaction {
+        let context = auto_compaction::CompactionContext {
+            raft: raft.clone(),
+            state_machine: quota.state_machine.clone(),
+            proposer: quota.proposer.clone(),
+        };
+        tasks.spawn("auto-compaction", |stop| context.run(keep, stop));
     }
 }
 

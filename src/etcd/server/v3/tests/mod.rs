@@ -119,7 +119,7 @@ impl TestCluster {
 
 #[tokio::test(start_paused = true)]
 async fn cluster_version_waits_for_a_member_on_trial() {
-    use crate::consensus::versions::{RELEASED, Versions};
+    use crate::consensus::versions::{RELEASED, USERS};
     // One of them leads.
     for on_trial in ["a", "b", "c"] {
         let (cluster, mark) =
@@ -134,7 +134,7 @@ async fn cluster_version_waits_for_a_member_on_trial() {
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(services[0].member.cluster_version(), RELEASED);
         drop(mark);
-        assert!(services[0].member.reaches_version(Versions::OWN.newest).await);
+        assert!(services[0].member.reaches_version(USERS).await);
     }
 }
 
@@ -147,4 +147,43 @@ async fn history_is_in_use_until_it_is_compacted() {
     }
     let status = service.status(Request::new(pb::StatusRequest {})).await.unwrap().into_inner();
     assert!(status.db_size > 3000 && status.db_size_in_use == status.db_size, "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_watches_end_when_their_callers_lose_the_right() {
+    use base::http::client::Request as Http;
+    use store::Command;
+    use store::auth::v2::AuthV2Change;
+    use store::auth::{AuthChange, Author};
+    let cluster = TestCluster::new(&["a"]);
+    let service = cluster.start("a").await;
+    cluster.serve(&service, "10.0.1.1:2379").await;
+    let (http, origin) = (cluster.http(), base::url::Origin::tcp("10.0.1.1", 2379));
+    let json = |method: &str, path: &str, body: &str| {
+        Http::new(method.parse().unwrap(), path).with_body("application/json", body.to_owned())
+    };
+    let change = async |method, path, body| {
+        let answer = http.call(&origin, json(method, path, body)).await.unwrap();
+        assert!(answer.status.is_success(), "{path}: {answer:?}");
+    };
+    let soon = Duration::from_secs(5);
+    let mut v2 = http.open(&origin, Http::get("/v2/keys/a?wait=true&stream=true")).await.unwrap();
+    let create = json("POST", "/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    let mut v3 = http.open(&origin, create).await.unwrap();
+    v3.chunk().await.unwrap();
+    change("POST", "/v3/auth/user/add", r#"{"name":"root","options":{"no_password":true}}"#).await;
+    change("POST", "/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#).await;
+    change("PUT", "/v2/auth/users/root", r#"{"user":"root","password":"pw"}"#).await;
+    let no_keys = r#"{"role":"guest","permissions":{"kv":{"read":["/b"],"write":[]}}}"#;
+    change("PUT", "/v2/auth/roles/guest", no_keys).await;
+    change("PUT", "/v2/keys/a?value=before", "").await;
+    assert!(v2.chunk().await.unwrap().is_some(), "the guest still has its right");
+    let enable = [
+        Command::AuthV2(AuthV2Change::Enable(true)),
+        Command::Auth(Author::Cluster, AuthChange::Enable),
+    ];
+    service.member.propose(enable.into(), soon).await.unwrap();
+    assert_eq!(tokio::time::timeout(soon, v2.chunk()).await.unwrap().unwrap(), None);
+    let ended = tokio::time::timeout(soon, v3.chunk()).await.unwrap().unwrap().unwrap();
+    assert!(String::from_utf8_lossy(&ended).contains(r#""canceled":true"#), "{ended:?}");
 }
