@@ -28,7 +28,7 @@ macro_rules! features {
 }
 
 features! {
-    /// SRV records, and discovery through a proxy or through etcd's v3 API.
+    /// SRV records, and discovery through a proxy.
     Discovery => "Discovery by DNS",
     /// etcd settings that few clusters change.
     EtcdSettings => "Rare etcd settings",

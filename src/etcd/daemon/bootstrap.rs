@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::consensus::identity::{Cluster, ClusterError, member_id};
 use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
-use crate::daemon::discovery::{DiscoveryClient, DiscoveryError, Registration};
+use crate::daemon::discovery::{DiscoveryError, Registration};
 use crate::daemon::existing_cluster::{self, RunningCluster};
 use crate::daemon::flag::parts;
 use crate::daemon::srv_members::SrvMembers;
@@ -154,14 +154,12 @@ pub async fn identify(
             found.listed()
         }
         InitialMembers::Static { cluster, .. } => cluster.clone(),
-        InitialMembers::Discovery { url, .. } => {
+        InitialMembers::Discovery(discovery) => {
             let own: Vec<_> =
                 config.advertise_peer.iter().map(|url| format!("{}={url}", config.name)).collect();
             let id = format!("{:x}", member_id(&config.advertise_peer, token));
-            let own = Some(Registration { id, value: own.join(",") });
-            DiscoveryClient { http: HttpClient::new(net.clone()), url: url.clone(), own }
-                .find(&report_status)
-                .await?
+            let own = Registration { id, value: own.join(",") };
+            discovery.find(net.clone(), Some(&own), &report_status).await?
         }
     };
     let identity = if config.joins {

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use crate::consensus::{AutoCompaction, ChangeRules};
 use crate::daemon::config_error::{ConfigError, invalid};
+use crate::daemon::discovery::Discovery;
+use crate::daemon::discovery_v3::{self, V3Discovery};
 use crate::daemon::flag::{Flag, FlagSupport, parts};
 use crate::daemon::security::{self, Security};
 use crate::daemon::supported_flags::{FLAGS, OLD_NAMES};
@@ -27,7 +29,7 @@ use base::url::Url;
 
 /// Returns the supported flags.
 pub fn supported() -> impl Iterator<Item = &'static Flag> {
-    FLAGS.iter().chain(security::FLAGS).chain(users::FLAGS)
+    FLAGS.iter().chain(security::FLAGS).chain(users::FLAGS).chain(discovery_v3::FLAGS)
 }
 
 /// Returns all flags, including the unsupported ones.
@@ -45,13 +47,8 @@ pub enum InitialMembers {
         /// Token that distinguishes the cluster from others with the same URLs.
         token: String,
     },
-    /// Members that register at a discovery URL.
-    Discovery {
-        /// Discovery URL.
-        url: Url,
-        /// Discovery URL as it was given, which is also the token of the cluster.
-        token: String,
-    },
+    /// Members that register with a discovery service.
+    Discovery(Discovery),
     /// Members that the SRV records of a domain list.
     Srv {
         domain: SrvDomain,
@@ -64,9 +61,8 @@ impl InitialMembers {
     /// Returns the token that distinguishes the cluster from others.
     pub fn token(&self) -> &str {
         match self {
-            Self::Static { token, .. }
-            | Self::Discovery { token, .. }
-            | Self::Srv { token, .. } => token,
+            Self::Static { token, .. } | Self::Srv { token, .. } => token,
+            Self::Discovery(discovery) => discovery.token(),
         }
     }
 }
@@ -195,7 +191,8 @@ impl Config {
         let advertise_peer =
             urls("initial-advertise-peer-urls", &value("initial-advertise-peer-urls"))?;
         let token = value("initial-cluster-token");
-        let initial_members = initial_members(given, &name, &advertise_peer, token)?;
+        let initial_members =
+            initial_members(given, V3Discovery::read(value)?, &name, &advertise_peer, token)?;
         let joins = match value("initial-cluster-state").as_str() {
             "new" => false,
             "existing" => true,
@@ -282,7 +279,7 @@ fn check_support(given: impl Fn(&str) -> Option<String>) -> Result<Ignored, Conf
             }
             FlagSupport::Used => {}
             FlagSupport::NoEffect(why) => ignored.push((flag.name, why)),
-            FlagSupport::Unsupported(_) if needs_no_feature(flag, &value) => {}
+            FlagSupport::Unsupported(_) if needs_no_feature(&value) => {}
             FlagSupport::Unsupported(feature) => {
                 return Err(Unsupported::new(format!("--{}", flag.name), feature).into());
             }
@@ -291,9 +288,8 @@ fn check_support(given: impl Fn(&str) -> Option<String>) -> Result<Ignored, Conf
     Ok(ignored)
 }
 
-fn needs_no_feature(flag: &Flag, value: &str) -> bool {
-    let value = boolean(value).map_or(value, |is_on| if is_on { "true" } else { "false" });
-    ["", "false", "off"].contains(&value) || flag.harmless.contains(&value)
+fn needs_no_feature(value: &str) -> bool {
+    boolean(value) == Some(false) || ["", "off"].contains(&value)
 }
 
 /// Returns the value that is given under the old name of a flag.
@@ -304,15 +300,20 @@ fn old_value(given: impl Fn(&str) -> Option<String>, name: &str) -> Option<Strin
 
 fn initial_members(
     given: impl Fn(&str) -> Option<String>,
+    store: Option<V3Discovery>,
     name: &str,
     advertise_peer: &[String],
     token: String,
 ) -> Result<InitialMembers, ConfigError> {
     let set = |name| given(name).filter(|value| !value.is_empty());
+    let sources = ["initial-cluster", "discovery", "discovery-srv", "discovery-token"];
+    if sources.into_iter().filter_map(set).count() > 1 {
+        return Err(ConfigError::MembersAndDiscovery);
+    }
+    if let Some(store) = store {
+        return Ok(InitialMembers::Discovery(Discovery::V3(Box::new(store))));
+    }
     if let Some(domain) = set("discovery-srv") {
-        if set("initial-cluster").or_else(|| set("discovery")).is_some() {
-            return Err(ConfigError::MembersAndDiscovery);
-        }
         let cluster = set("discovery-srv-name").unwrap_or_default();
         return Ok(InitialMembers::Srv { domain: SrvDomain { domain, cluster }, token });
     }
@@ -323,10 +324,9 @@ fn initial_members(
         });
     }
     match (set("initial-cluster"), set("discovery")) {
-        (Some(_), Some(_)) => Err(ConfigError::MembersAndDiscovery),
-        (None, Some(token)) => {
+        (_, Some(token)) => {
             let url = token.parse().map_err(|_| invalid("discovery", &token, WANTED_URL))?;
-            Ok(InitialMembers::Discovery { url, token })
+            Ok(InitialMembers::Discovery(Discovery::Url { url, token }))
         }
         (Some(cluster), None) => Ok(InitialMembers::Static { cluster, token }),
         (None, None) => {
@@ -581,10 +581,10 @@ mod tests {
 
     #[test]
     fn values_that_need_no_feature_are_accepted() {
-        for flag in [("memory-mlock", "False"), ("discovery-insecure-transport", "1")] {
+        for flag in [("memory-mlock", "False"), ("socket-reuse-port", "0")] {
             assert!(read(&[flag]).is_ok(), "{flag:?}");
         }
-        for flag in [("memory-mlock", "T"), ("discovery-insecure-transport", "x")] {
+        for flag in [("memory-mlock", "T"), ("socket-reuse-port", "x")] {
             assert!(matches!(read(&[flag]), Err(ConfigError::Unsupported(_))), "{flag:?}");
         }
     }

@@ -19,7 +19,9 @@ pub enum ConfigError {
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     /// The initial members are given in several ways.
-    #[error("`--initial-cluster`, `--discovery` and `--discovery-srv` exclude each other")]
+    #[error(
+        "`--initial-cluster`, `--discovery`, `--discovery-srv` and `--discovery-token` exclude each other"
+    )]
     MembersAndDiscovery,
     #[error("`--{flag}` needs `--{missing}`")]
     Incomplete {

@@ -23,8 +23,6 @@ pub struct Flag {
     /// Description for the help.
     pub about: &'static str,
     pub support: FlagSupport,
-    /// Values that do not need the missing feature, besides `false`, `off` and the empty one.
-    pub harmless: &'static [&'static str],
 }
 
 impl Flag {
@@ -40,7 +38,7 @@ impl Flag {
 }
 
 pub(super) const fn used(name: &'static str, default: &'static str, about: &'static str) -> Flag {
-    Flag { name, default, about, support: FlagSupport::Used, harmless: &[] }
+    Flag { name, default, about, support: FlagSupport::Used }
 }
 
 pub(super) fn parts(value: &str) -> impl Iterator<Item = &str> {

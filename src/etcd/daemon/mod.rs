@@ -12,6 +12,7 @@ pub mod config_file;
 pub mod corruption;
 pub mod data_dir;
 pub mod discovery;
+pub mod discovery_v3;
 pub mod existing_cluster;
 pub mod flag;
 pub mod full_disk;

@@ -103,7 +103,7 @@ pub fn restore(
         let members = match &config.initial_members {
             InitialMembers::Static { cluster, .. } => cluster.as_str(),
             // No setting of a restoration selects this.
-            InitialMembers::Discovery { .. } | InitialMembers::Srv { .. } => "",
+            InitialMembers::Discovery(_) | InitialMembers::Srv { .. } => "",
         };
         let mut identity = new_cluster(config, members, config.initial_members.token())?;
         let data = DataDir::open(disk.clone(), &new.unfinished())?;

@@ -96,7 +96,7 @@ fn restore_command(config: &Config, saved: &[SnapshotMember]) -> String {
     let members = match &config.initial_members {
         _ if own.is_some() => listed.collect::<Vec<_>>().join(","),
         InitialMembers::Static { cluster, .. } => cluster.clone(),
-        InitialMembers::Discovery { .. } | InitialMembers::Srv { .. } => {
+        InitialMembers::Discovery(_) | InitialMembers::Srv { .. } => {
             "NAME=PEER-URL,OF=EACH-MEMBER".to_owned()
         }
     };

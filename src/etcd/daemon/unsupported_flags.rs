@@ -11,7 +11,6 @@ use base::missing::Feature;
 /// Missing feature, and the part of it that a flag needs.
 type MissingPart = (Feature, &'static str);
 
-const DISCOVERY_V3: MissingPart = (Feature::Discovery, "discovery through etcd's v3 API");
 const TRACING: MissingPart = setting("distributed tracing");
 const MLOCK: MissingPart = setting("memory that is never swapped out");
 const PEERS: MissingPart = setting("members by an old flag (now `--initial-cluster` names them)");
@@ -29,34 +28,20 @@ const GO: &str = "there is no Go runtime to profile";
 /// All unsupported flags.
 pub const UNSUPPORTED: &[Flag] = &[
     // Refused.
-    unsupported("discovery-proxy", (Feature::Discovery, "discovery through a proxy"), &[]),
-    unsupported("discovery-token", DISCOVERY_V3, &[]),
-    unsupported("discovery-endpoints", DISCOVERY_V3, &[]),
-    unsupported("discovery-cert", DISCOVERY_V3, &[]),
-    unsupported("discovery-key", DISCOVERY_V3, &[]),
-    unsupported("discovery-cacert", DISCOVERY_V3, &[]),
-    unsupported("discovery-user", DISCOVERY_V3, &[]),
-    unsupported("discovery-password", DISCOVERY_V3, &[]),
-    unsupported("discovery-insecure-transport", DISCOVERY_V3, &["true"]),
-    unsupported("discovery-insecure-skip-tls-verify", DISCOVERY_V3, &[]),
-    unsupported("discovery-dial-timeout", DISCOVERY_V3, &["2s"]),
-    unsupported("discovery-request-timeout", DISCOVERY_V3, &["5s"]),
-    unsupported("discovery-keepalive-time", DISCOVERY_V3, &["2s"]),
-    unsupported("discovery-keepalive-timeout", DISCOVERY_V3, &["6s"]),
-    unsupported("memory-mlock", MLOCK, &[]),
-    unsupported("experimental-memory-mlock", MLOCK, &[]),
-    unsupported("socket-reuse-port", setting("a shared port"), &[]),
-    unsupported("enable-log-rotation", setting("log rotation"), &[]),
-    unsupported("experimental-enable-v2v3", setting("the v2 API on the v3 keys"), &[]),
-    unsupported("enable-distributed-tracing", TRACING, &[]),
-    unsupported("experimental-enable-distributed-tracing", TRACING, &[]),
+    unsupported("discovery-proxy", (Feature::Discovery, "discovery through a proxy")),
+    unsupported("memory-mlock", MLOCK),
+    unsupported("experimental-memory-mlock", MLOCK),
+    unsupported("socket-reuse-port", setting("a shared port")),
+    unsupported("enable-log-rotation", setting("log rotation")),
+    unsupported("experimental-enable-v2v3", setting("the v2 API on the v3 keys")),
+    unsupported("enable-distributed-tracing", TRACING),
+    unsupported("experimental-enable-distributed-tracing", TRACING),
     unsupported(
         "experimental-set-member-localaddr",
         setting("a source address for calls to members"),
-        &[],
     ),
-    unsupported("peers", PEERS, &[]),
-    unsupported("peers-file", PEERS, &[]),
+    unsupported("peers", PEERS),
+    unsupported("peers-file", PEERS),
     // Accepted without effect.
     no_effect("snapshot-count", SIZED),
     no_effect("max-snapshots", SIZED),
@@ -136,16 +121,12 @@ const fn setting(what: &'static str) -> MissingPart {
     (Feature::EtcdSettings, what)
 }
 
-const fn unsupported(
-    name: &'static str,
-    (feature, what): MissingPart,
-    harmless: &'static [&'static str],
-) -> Flag {
-    Flag { name, default: "", about: what, support: FlagSupport::Unsupported(feature), harmless }
+const fn unsupported(name: &'static str, (feature, what): MissingPart) -> Flag {
+    Flag { name, default: "", about: what, support: FlagSupport::Unsupported(feature) }
 }
 
 const fn no_effect(name: &'static str, why: &'static str) -> Flag {
-    Flag { name, default: "", about: why, support: FlagSupport::NoEffect(why), harmless: &[] }
+    Flag { name, default: "", about: why, support: FlagSupport::NoEffect(why) }
 }
 
 /// Describes the unsupported flags for the help: a paragraph for refused flags, and one for flags

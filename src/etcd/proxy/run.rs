@@ -9,7 +9,6 @@ use tokio_util::sync::CancellationToken;
 use crate::consensus::identity::Cluster;
 use crate::daemon::bootstrap::BootstrapError;
 use crate::daemon::config::{Config, InitialMembers};
-use crate::daemon::discovery::DiscoveryClient;
 use crate::daemon::run::{ClientListeners, Context, Notification, RunError, notify_ready};
 use crate::daemon::srv_members::SrvMembers;
 use crate::proxy::config::Mode;
@@ -126,13 +125,15 @@ async fn peer_urls(
     });
     let mut known = known.unwrap_or_default();
     let members = match &config.initial_members {
-        InitialMembers::Discovery { url, .. } if !known.is_empty() => {
-            tracing::warn!(%url, "the members are known: the discovery URL has no effect");
+        InitialMembers::Discovery(discovery) if !known.is_empty() => {
+            tracing::warn!(
+                url = discovery.token(),
+                "the members are known: the discovery URL has no effect"
+            );
             return Ok(known);
         }
-        InitialMembers::Discovery { url, .. } => {
-            let http = HttpClient::new(context.seams.net.clone());
-            DiscoveryClient { http, url: url.clone(), own: None }.find(report_status).await?
+        InitialMembers::Discovery(discovery) => {
+            discovery.find(context.seams.net.clone(), None, report_status).await?
         }
         InitialMembers::Srv { domain, .. } => {
             match SrvMembers::find(&*context.seams.net, domain).await {

@@ -20,7 +20,7 @@ pub(super) fn vars(member: &Member) -> Response {
     let status = member.status();
     let hex = |id: u64| format!("{id:x}");
     let vars = [
-        ("cmdline", json!(process.arguments)),
+        ("cmdline", json!(without_logins(process.arguments))),
         ("file_descriptor_limit", json!(process.max_fds)),
         // Go's only figure that exists here too: memory obtained from the system.
         ("memstats", json!({ "Sys": process.resident_bytes })),
@@ -38,6 +38,22 @@ pub(super) fn vars(member: &Member) -> Response {
     ];
     let lines: Vec<_> = vars.iter().map(|(name, value)| format!("\"{name}\": {value}")).collect();
     json_response(StatusCode::OK, format!("{{\n{}\n}}\n", lines.join(",\n")))
+}
+
+/// Hides the values of the flags that may have a password.
+fn without_logins(mut arguments: Vec<String>) -> Vec<String> {
+    let mut is_value = false;
+    for argument in &mut arguments {
+        let flag = argument.split('=').next().unwrap_or_default();
+        let is_login =
+            ["discovery-user", "discovery-password"].contains(&flag.trim_start_matches('-'));
+        if std::mem::replace(&mut is_value, is_login && flag == argument) {
+            "hidden".clone_into(argument);
+        } else if is_login && !is_value {
+            *argument = format!("{flag}=hidden");
+        }
+    }
+    arguments
 }
 
 /// Responds to `/config/local/log`.
@@ -98,5 +114,12 @@ mod tests {
             (level("Notice"), level("4"), level("bogus")),
             (Some("info"), Some("debug"), None)
         );
+    }
+
+    #[test]
+    fn command_line_shows_no_password() {
+        let given = "etcd -discovery-user=a:b --discovery-password c --name d".split(' ');
+        let shown = without_logins(given.map(str::to_owned).collect()).join(" ");
+        assert_eq!(shown, "etcd -discovery-user=hidden --discovery-password hidden --name d");
     }
 }

@@ -64,7 +64,7 @@ const NEXT_READ_DELAY: Duration = Duration::from_secs(2);
 pub const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// Endpoints and timeouts of a client.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// Endpoints in order of preference.
     pub endpoints: Vec<Url>,
