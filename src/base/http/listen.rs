@@ -24,6 +24,7 @@ use crate::http::certified::Certified;
 use crate::http::connection_task::{self, BufferedIo, RequestExecutor};
 use crate::http::deadlines::Deadlines;
 use crate::http::protocol::{self, HEAD_TIMEOUT, Protocol};
+use crate::http::upgrade::{Upgradable, Upgrade};
 use crate::limits::{CONNECTIONS_MAX, DESCRIPTORS_RESERVED, HEAD_BYTES_MAX, HTTP2_STREAMS_MAX};
 use crate::net::{Accepted, Incoming, Io};
 use crate::tasks::Tasks;
@@ -229,8 +230,14 @@ pub async fn http1_connection(io: Box<dyn Io>, handler: impl Handler, stop: Canc
         .timer(Deadlines::default())
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX);
-    let served = builder.serve_connection(TokioIo::new(io), TowerToHyperService::new(handler));
-    until_ended(Box::pin(served), http1::Connection::graceful_shutdown, stop).await;
+    let upgrade = Upgrade::default();
+    let service = TowerToHyperService::new(Upgradable { handler, upgrade: upgrade.clone() });
+    let mut served = Box::new(builder.serve_connection(TokioIo::new(io), service));
+    until_ended(Pin::new(&mut *served), http1::Connection::graceful_shutdown, &stop).await;
+    if let Some(protocol) = upgrade.take() {
+        let http1::Parts { io, read_buf, .. } = served.into_parts();
+        stop.run_until_cancelled(protocol(protocol::with_prefix(read_buf, io.into_inner()))).await;
+    }
 }
 
 /// Serves an HTTP/2 connection until it ends, with at most `streams` concurrent requests. After `stop`,
@@ -252,20 +259,20 @@ pub async fn http2_connection(
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
     let service = TowerToHyperService::new(handler);
-    let served = builder.serve_connection(TokioIo::new(io.clone()), service);
-    let served = until_ended(Box::pin(served), http2::Connection::graceful_shutdown, stop);
+    let mut served = Box::pin(builder.serve_connection(TokioIo::new(io.clone()), service));
+    let served = until_ended(served.as_mut(), http2::Connection::graceful_shutdown, &stop);
     connection_task::run(std::pin::pin!(served), &requests, &io).await;
 }
 
 /// Waits until a connection ends. On `stop`, shuts it down after the pending responses.
 async fn until_ended<C>(
-    mut served: Pin<Box<C>>,
+    mut served: Pin<&mut C>,
     shut_down: impl FnOnce(Pin<&mut C>),
-    stop: CancellationToken,
+    stop: &CancellationToken,
 ) where
     C: Future<Output = hyper::Result<()>>,
 {
-    let mut ended = unless_stopped(served.as_mut(), &stop).await;
+    let mut ended = unless_stopped(served.as_mut(), stop).await;
     if ended.is_none() {
         shut_down(served.as_mut());
         // A client that does not read delays the shutdown only for this time.

@@ -7,7 +7,8 @@
 //!                                  └─▶ HTTP/2: authority ─▶ connection_task, one task for all requests
 //! ```
 //! `body` reads a request's body within its limits. `guard` decides about the clients of the agents'
-//! ports. Only clients use `streams`. `scripted` is a server for the tests of clients.
+//! ports. `upgrade` gives a connection to another protocol.
+//! Only clients use `streams`. `scripted` is a server for the tests of clients.
 //!
 //! **Not here:** routes and responses, which are in the products.
 
@@ -25,6 +26,7 @@ pub mod protocol;
 pub mod proxy;
 pub mod scripted;
 pub mod streams;
+pub mod upgrade;
 pub mod web;
 
 /// Largest write to a connection in bytes, and length of a piece of a long response.

@@ -25,7 +25,7 @@ use crate::server::claims::{self, Claim, Rank};
 use crate::server::response::{empty, if_method, json_response, not_found, text, text_error};
 use crate::server::v2::{self, form, keys};
 use crate::server::v3::calls::{CallFuture, GrpcRouter};
-use crate::server::v3::{self, gateway};
+use crate::server::v3::{self, gateway, websocket};
 use crate::server::{debug, health, metrics, version};
 
 const CORS: [(HeaderName, &str); 2] = [
@@ -117,6 +117,10 @@ where
                 return refuse(text_error(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED));
             }
             let (grpc, places) = (self.grpc.clone(), self.json_calls.clone());
+            if websocket::is_asked_for(&request) {
+                let response = websocket::accept(grpc, places, access, request);
+                return Box::pin(std::future::ready(Ok(response)));
+            }
             return Box::pin(async move { Ok(gateway::respond(grpc, places, request).await) });
         }
         let mut router = self.router.clone();

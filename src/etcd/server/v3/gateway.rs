@@ -107,6 +107,11 @@ fn below_prefix(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
+/// Returns `true` if the method of a path takes many requests.
+pub(super) fn takes_stream(path: &str) -> bool {
+    method(path).is_some_and(|method| method.client_streaming)
+}
+
 fn method(path: &str) -> Option<&'static Method> {
     let path = below_prefix(path)?;
     let (_, method) = ROUTES.iter().find(|(route, _)| *route == path)?;

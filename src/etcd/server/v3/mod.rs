@@ -40,6 +40,7 @@ pub(crate) mod tests;
 mod users;
 pub mod watch;
 mod watches;
+pub(super) mod websocket;
 
 use std::pin::Pin;
 use std::sync::Arc;
