@@ -131,7 +131,7 @@ impl ReferenceModel {
             Change::LeaseRevoke { id } => drop(self.revoked.insert(*id, now_ms)),
             Change::RaiseAlarm(_) => self.alarms += 1,
             Change::LeaseGrant { id, .. } => drop(self.granted.insert(*id)),
-            Change::Op(_) | Change::ClearAlarm(_) => {}
+            Change::Op(_) | Change::ClearAlarm(_) | Change::LeaseCheckpoint(_) => {}
         }
         let snapshot = self.machine.keys_v3.snapshot();
         let last = self.revisions.last_key_value().map_or(1, |(revision, _)| *revision);

@@ -465,7 +465,6 @@ fn check_swept(snapshot: &Snapshot, model: &Model) {
     let later = model.history.iter().filter(|version| version.main() >= model.compacted);
     let before = kept.iter().filter(|version| version.main() < model.compacted);
     let total: u64 = later.chain(before).map(Version::bytes).sum();
-    let live = model.visible(KeyRange::ALL, i64::MAX);
     assert_eq!(snapshot.bytes(), total);
 }
 
