@@ -9,7 +9,8 @@ use std::sync::Arc;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use crate::disk::{Disk, DiskFile, Map};
+use crate::disk::direct::DirectAppender;
+use crate::disk::{Appender, Disk, DiskFile, Map, PlainAppender};
 use crate::file_lock::FileLock;
 
 /// Files of this machine.
@@ -65,6 +66,16 @@ impl Disk for Files {
         options.read(true).write(true).create(true).truncate(false);
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         Ok(Arc::new(options.open(path)?))
+    }
+
+    fn appender(&self, path: &Path, end: u64) -> io::Result<Box<dyn Appender>> {
+        Ok(match DirectAppender::open(path, end) {
+            Ok(direct) => Box::new(direct),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                Box::new(PlainAppender { file: self.open(path)?, end })
+            }
+            Err(error) => return Err(error),
+        })
     }
 
     fn view(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+mod direct;
 pub mod files;
 pub mod map;
 pub mod memory;
@@ -47,10 +48,44 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     fn drop_cache(&self) -> io::Result<()>;
 }
 
+/// Writer that continues a file at an offset, for many small syncs. It may keep data until the next sync, and
+/// may write up to 4 KiB of zeros behind them.
+pub trait Appender: fmt::Debug + Send {
+    /// Writes data behind the previous ones.
+    fn append(&mut self, data: &[u8]) -> io::Result<()>;
+
+    /// Makes all appended data durable.
+    fn sync(&mut self) -> io::Result<()>;
+}
+
+/// Appender for any file.
+#[derive(Debug)]
+struct PlainAppender {
+    file: Arc<dyn DiskFile>,
+    end: u64,
+}
+
+impl Appender for PlainAppender {
+    fn append(&mut self, data: &[u8]) -> io::Result<()> {
+        self.file.write_at(self.end, data)?;
+        self.end += data.len() as u64;
+        Ok(())
+    }
+
+    fn sync(&mut self) -> io::Result<()> {
+        self.file.sync()
+    }
+}
+
 /// Access to files and directories.
 pub trait Disk: fmt::Debug + Send + Sync {
     /// Opens a file for reading and writing. Creates it if it is missing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
+
+    /// Opens an existing file to write at `end`, which is within its length.
+    fn appender(&self, path: &Path, end: u64) -> io::Result<Box<dyn Appender>> {
+        Ok(Box::new(PlainAppender { file: self.open(path)?, end }))
+    }
 
     /// Opens a file only for reading. A missing file is an error of kind `NotFound`.
     fn view(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
@@ -134,6 +169,7 @@ pub(crate) fn contract(disk: &dyn Disk, folder: &Path) {
     zeroed.read_at(8190, &mut ends).unwrap();
     assert_eq!((ends, zeroed.len().unwrap()), ([0, 0, 0, 7, 7, 7, 7, 7, 7, 7], 9000));
     disk.remove(&folder.join("zeroed")).unwrap();
+    appender_contract(disk, &folder.join("appended"));
     let mut buf = [0; 8];
     view.read_at(0, &mut buf).unwrap();
     assert_eq!((&buf, view.len().unwrap()), (b"\0\0\0\0data", 8));
@@ -167,4 +203,22 @@ pub(crate) fn contract(disk: &dyn Disk, folder: &Path) {
     assert_eq!(held.kind(), io::ErrorKind::WouldBlock);
     drop(lock);
     drop(disk.lock(&folder.join("lock")).expect("a released lock can be taken again"));
+}
+
+#[cfg(test)]
+fn appender_contract(disk: &dyn Disk, path: &Path) {
+    let mut expected = vec![7; 5000];
+    disk.open(path).unwrap().write_at(0, &expected).unwrap();
+    expected.truncate(4100);
+    for lengths in [&[1, 0, 4091][..], &[4096, 300_000], &[600_000, 5]] {
+        let mut appender = disk.appender(path, expected.len() as u64).unwrap();
+        for length in lengths {
+            let data: Vec<_> = (0..*length).map(|at: u32| (at % 251).to_le_bytes()[0]).collect();
+            appender.append(&data).unwrap();
+            appender.sync().unwrap();
+            expected.extend(data);
+            assert!(read(disk, path).unwrap().starts_with(&expected), "after {length} bytes");
+        }
+    }
+    disk.remove(path).unwrap();
 }

@@ -1,10 +1,9 @@
 //! Writer of the log: takes all waiting jobs, writes them, syncs once, and then reports their
 //! completion.
 //!
-//! In the product, the writer is a thread. A sync in the calling task would save a change of
-//! threads: one client had a median of 0.32 instead of 0.34 ms. But each put of 64 clients took 24
-//! instead of 21.8 µs of the server's CPU time, and no socket was read during a sync. Threads
-//! that stayed awake between puts saved as little, for up to twice the CPU time.
+//! In the product, the writer is a thread. A sync in the calling task would save a lone put an eighth of its
+//! time, and 64 clients nothing. But no socket is read during such a sync, so a stalled disk would stop
+//! heartbeats, reads and health checks too.
 //!
 //! Simulation uses a task, so that a sync takes simulated time.
 //!

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
-use base::disk::{Disk, DiskFile, Files, Map};
+use base::disk::{Appender, Disk, DiskFile, Files, Map};
 use base::host::process;
 
 /// Number of spares. A checkpoint takes two or three, and frees as many.
@@ -71,6 +71,10 @@ impl Disk for SpareInodes {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         Files.remove(path).inspect(|()| self.refill())
+    }
+
+    fn appender(&self, path: &Path, end: u64) -> io::Result<Box<dyn Appender>> {
+        Files.appender(path, end)
     }
 
     fn view(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {

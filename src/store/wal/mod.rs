@@ -23,13 +23,14 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::wal::frame::{RECORD_HEADER_BYTES, Scan, scan};
-use base::disk::{Disk, DiskFile};
+use base::disk::{Appender, Disk, DiskFile};
 use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 
 pub mod frame;
@@ -44,7 +45,7 @@ const SPARES_MAX: usize = 2;
 const UNFINISHED: &str = "spare.tmp";
 /// Number of bytes of a spare segment that are written between two syncs, so that a sync of the log
 /// never waits for all of it.
-const SPARE_SLICE_BYTES: u64 = 4 << 20;
+const SPARE_SLICE_BYTES: usize = 4 << 20;
 /// Size of one write of zeros, in bytes.
 const ZEROS_BYTES: usize = 1 << 20;
 
@@ -145,7 +146,8 @@ pub struct Wal {
     /// Full segments, oldest first.
     full: VecDeque<Segment>,
     current: Segment,
-    file: Arc<dyn DiskFile>,
+    /// Writer of the current segment.
+    file: Box<dyn Appender>,
     /// Offset of the next record.
     end: u64,
     /// Offset up to which the current segment is synced.
@@ -153,8 +155,6 @@ pub struct Wal {
     /// Size of the current segment.
     bytes: u64,
     spares: Vec<PathBuf>,
-    /// `true` leaves a torn tail in place; see `etcd::consensus::mistakes`.
-    keep_torn_tail: bool,
 }
 
 /// Options of [`Wal::open`].
@@ -194,15 +194,17 @@ impl SpareMaker {
         // Differs from the name that the segment itself will have as a spare.
         let path = self.folder.join(format!("spare-made-{:016x}.wal", self.number));
         let work = || {
-            let file = self.disk.open(&unfinished)?;
-            file.set_len(0)?;
-            // In slices, so that a sync of the log does not wait for the whole segment.
-            let mut at = 0;
-            while at < self.bytes {
-                let end = (at + SPARE_SLICE_BYTES).min(self.bytes);
-                write_zeros(&*file, at, end)?;
-                file.sync()?;
-                at = end;
+            self.disk.open(&unfinished)?.set_len(0)?;
+            let (mut file, zeros) = (self.disk.appender(&unfinished, 0)?, vec![0; ZEROS_BYTES]);
+            let mut left = usize::try_from(self.bytes).map_err(io::Error::other)?;
+            while left > 0 {
+                let bytes = left.min(zeros.len());
+                file.append(&zeros[..bytes])?;
+                left -= bytes;
+                // In slices, so that a sync of the log does not wait for the whole segment.
+                if left.is_multiple_of(SPARE_SLICE_BYTES) {
+                    file.sync()?;
+                }
             }
             self.disk.rename(&unfinished, &path)?;
             self.disk.sync_folder(&self.folder)
@@ -259,23 +261,28 @@ impl Wal {
             return Ok((Self::begin(location, spares, full, number)?, bodies));
         };
         let bytes = file.len().map_err(failed("measure", &current.path))?;
+        let end = if scanned.closed {
+            Ok(scanned.end)
+        } else {
+            clear_tail(&*file, scanned.end..bytes, options)
+        };
+        let end = end.map_err(failed("write", &current.path))?;
+        // An earlier process may have ended before its sync.
+        file.sync().map_err(failed("sync", &current.path))?;
         let mut wal = Self {
+            file: disk.appender(&current.path, end).map_err(failed("open", &current.path))?,
             disk,
             folder: folder.to_owned(),
             sizes: options.sizes,
             full,
             current,
-            file,
-            end: scanned.end,
+            end,
             synced: scanned.end,
             bytes,
             spares,
-            keep_torn_tail: options.keep_torn_tail,
         };
         if scanned.closed {
-            wal.rotate_closed()?;
-        } else {
-            wal.clear_tail()?;
+            wal.next_segment(0)?;
         }
         Ok((wal, bodies))
     }
@@ -286,19 +293,17 @@ impl Wal {
     /// records are removed with their segments.
     pub fn write(&mut self, records: &[WalRecord], state: &[u8]) -> Result<(), WalError> {
         let mut out = Vec::new();
-        let mut start = self.end;
         for record in records {
             let length = frame::framed_bytes(record.body.len());
             if self.end + length + frame::END_BYTES > self.bytes {
-                self.flush(&mut out, start)?;
+                self.flush(&mut out)?;
                 self.rotate(length + frame::framed_bytes(state.len()), state)?;
-                start = self.end;
             }
             frame::write(&mut out, self.current.number, self.end, self.synced, &record.body);
             self.end += length;
             self.current.last_index = self.current.last_index.max(record.last_index);
         }
-        self.flush(&mut out, start)
+        self.flush(&mut out)
     }
 
     /// Syncs all written records.
@@ -362,13 +367,12 @@ impl Wal {
             synced: end,
             bytes,
             spares,
-            keep_torn_tail: options.keep_torn_tail,
         })
     }
 
-    fn flush(&self, out: &mut Vec<u8>, start: u64) -> Result<(), WalError> {
+    fn flush(&mut self, out: &mut Vec<u8>) -> Result<(), WalError> {
         if !out.is_empty() {
-            self.file.write_at(start, out).map_err(self.failed("write"))?;
+            self.file.append(out).map_err(self.failed("write"))?;
             out.clear();
         }
         Ok(())
@@ -378,21 +382,14 @@ impl Wal {
     fn rotate(&mut self, needed: u64, state: &[u8]) -> Result<(), WalError> {
         let mut out = Vec::new();
         frame::write_end(&mut out, self.current.number, self.end, self.synced);
-        self.file.write_at(self.end, &out).map_err(self.failed("write"))?;
+        self.file.append(&out).map_err(self.failed("write"))?;
         self.file.sync().map_err(self.failed("sync"))?;
         self.next_segment(needed)?;
         out.clear();
         frame::write(&mut out, self.current.number, self.end, self.synced, state);
-        self.file.write_at(self.end, &out).map_err(self.failed("write"))?;
+        self.file.append(&out).map_err(self.failed("write"))?;
         self.end += frame::framed_bytes(state.len());
         Ok(())
-    }
-
-    /// Begins a new segment after one that was closed, but perhaps not synced, by an earlier
-    /// process.
-    fn rotate_closed(&mut self) -> Result<(), WalError> {
-        self.file.sync().map_err(self.failed("sync"))?;
-        self.next_segment(0)
     }
 
     fn next_segment(&mut self, needed: u64) -> Result<(), WalError> {
@@ -410,16 +407,6 @@ impl Wal {
         Ok(())
     }
 
-    /// Clears the torn tail of a crash, so that it never appears behind later records.
-    fn clear_tail(&mut self) -> Result<(), WalError> {
-        if self.keep_torn_tail {
-            self.end = last_used(&*self.file, self.end, self.bytes).map_err(self.failed("read"))?;
-            return Ok(());
-        }
-        clear(&*self.file, self.end, self.bytes).map_err(self.failed("write"))?;
-        self.file.sync().map_err(self.failed("sync"))
-    }
-
     fn retire(&mut self, segment: Segment) -> Result<(), WalError> {
         let path = segment.path;
         let failed = |what| {
@@ -435,9 +422,8 @@ impl Wal {
         Ok(())
     }
 
-    fn failed(&self, what: &'static str) -> impl FnOnce(io::Error) -> WalError + use<> {
-        let path = self.current.path.clone();
-        move |source| WalError::Disk { what, path, source }
+    fn failed(&self, what: &'static str) -> impl FnOnce(io::Error) -> WalError {
+        move |source| WalError::Disk { what, path: self.current.path.clone(), source }
     }
 }
 
@@ -508,7 +494,7 @@ fn make_segment(
     number: u64,
     bytes: u64,
     spares: &mut Vec<PathBuf>,
-) -> Result<(PathBuf, Arc<dyn DiskFile>), WalError> {
+) -> Result<(PathBuf, Box<dyn Appender>), WalError> {
     let path = folder.join(format!("{number:016x}.wal"));
     let failed = |source| WalError::Disk { what: "prepare", path: path.clone(), source };
     let mut work = || {
@@ -526,7 +512,7 @@ fn make_segment(
         file.write_at(0, &frame::header_bytes(number))?;
         file.sync()?;
         disk.sync_folder(folder)?;
-        Ok(file)
+        disk.appender(&path, frame::HEADER_BYTES)
     };
     let file = work().map_err(failed)?;
     Ok((path, file))
@@ -542,6 +528,15 @@ fn write_zeros(file: &dyn DiskFile, start: u64, end: u64) -> io::Result<()> {
         at += bytes as u64;
     }
     Ok(())
+}
+
+/// Clears the torn tail of a crash, so that it never appears behind later records. Returns the offset of the
+/// next record.
+fn clear_tail(file: &dyn DiskFile, tail: Range<u64>, options: Options) -> io::Result<u64> {
+    if options.keep_torn_tail {
+        return last_used(file, tail.start, tail.end);
+    }
+    clear(file, tail.start, tail.end).map(|()| tail.start)
 }
 
 /// Clears the bytes from `start` to `end`. Writes only where they are not zero, since most of a
