@@ -129,24 +129,8 @@ impl Store {
 
     /// Puts a key within the current command, after [`Store::check_put`].
     pub(super) fn put(&mut self, put: &Put<'_>) -> OpOutcome {
-        let main = self.state.revision + 1;
-        let history = self.state.keys.get(put.key);
-        let head = history.and_then(KeyHistory::live).cloned();
-        let before = head.as_ref().map(Version::fields).unwrap_or_default();
-        let created = head.is_none();
-        let fields = KeyValue {
-            key: put.key,
-            create_revision: if created { main } else { before.create_revision },
-            mod_revision: main,
-            version: before.version + 1,
-            value: if put.ignore_value { before.value } else { put.value },
-            lease: if put.ignore_lease { before.lease } else { put.lease },
-        };
-        let version = Version::new(&fields, self.written, &mut self.scratch);
-        self.state.leases.move_key(put.key, before.lease, fields.lease);
-        self.append(version);
-        let prev = head.filter(|_| put.prev_kv);
-        OpOutcome::Put { revision: self.revision_within(), prev }
+        let head = self.append(put.key, Some(put));
+        OpOutcome::Put { revision: self.revision_within(), prev: head.filter(|_| put.prev_kv) }
     }
 
     /// Deletes a range within the current command.
@@ -161,23 +145,39 @@ impl Store {
     }
 
     fn delete(&mut self, key: &[u8]) {
-        let Some(head) = self.state.get(key).cloned() else { return };
-        let main = self.state.revision + 1;
-        let fields = KeyValue { key, mod_revision: main, ..KeyValue::default() };
-        let version = Version::new(&fields, self.written, &mut self.scratch);
-        self.state.leases.move_key(key, head.fields().lease, NO_LEASE);
-        self.append(version);
+        if self.state.get(key).is_some() {
+            self.append(key, None);
+        }
     }
 
-    /// Makes a version the newest of its key.
-    fn append(&mut self, version: Version) {
-        let state = &mut self.state;
-        state.bytes += version.bytes();
-        let updated = state.keys.update(version.key(), |history| history.push(version.clone()));
-        if updated.is_none() {
-            state.keys.insert(KeyHistory::new(version.clone()));
-        }
-        state.log.push(version);
+    /// Adds the newest version of a key: that of `put`, or else a tombstone. Returns the live version before it.
+    fn append(&mut self, key: &[u8], put: Option<&Put<'_>>) -> Option<Version> {
+        let Snapshot { revision, keys, log, leases, bytes, .. } = &mut self.state;
+        let tombstone = KeyValue { key, mod_revision: *revision + 1, ..KeyValue::default() };
+        let mut head = None;
+        keys.write(key, |history| {
+            head = history.as_deref().and_then(KeyHistory::live).cloned();
+            let before = head.as_ref().map(Version::fields).unwrap_or_default();
+            let fields = put.map_or(tombstone, |put| KeyValue {
+                create_revision: if head.is_none() {
+                    tombstone.mod_revision
+                } else {
+                    before.create_revision
+                },
+                version: before.version + 1,
+                value: if put.ignore_value { before.value } else { put.value },
+                lease: if put.ignore_lease { before.lease } else { put.lease },
+                ..tombstone
+            });
+            let version = Version::new(&fields, self.written, &mut self.scratch);
+            leases.move_key(key, before.lease, fields.lease);
+            *bytes += version.bytes();
+            log.push(version.clone());
+            let Some(history) = history else { return Some(KeyHistory::new(version)) };
+            history.push(version);
+            None
+        });
         self.written += 1;
+        head
     }
 }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use super::node::{Branch, Child, InsertPosition, LEAF_CAPACITY, Node, Separators, Split};
 use super::{Entry, LiveTotals, Tree};
 
-/// Effect of an insertion on a node.
-struct Inserted<E> {
-    replaced: Option<E>,
+/// Effect of a write on a node.
+struct Written<E> {
     change: TotalsChange,
     split: Option<Split<E>>,
 }
@@ -28,7 +27,19 @@ impl TotalsChange {
 impl<E: Entry> Tree<E> {
     /// Inserts an entry and returns the one with the same key that it replaces.
     pub(crate) fn insert(&mut self, entry: E) -> Option<E> {
-        let done = insert_in(&mut self.root, entry);
+        let (same, mut replaced) = (entry.clone(), None);
+        self.write(same.key(), |found| {
+            let Some(found) = found else { return Some(entry) };
+            replaced = Some(std::mem::replace(found, entry));
+            None
+        });
+        replaced
+    }
+
+    /// Calls `write` with the entry of a key, whose key must stay. Without such an entry, `write` may return
+    /// one to insert.
+    pub(crate) fn write(&mut self, key: &[u8], write: impl FnOnce(Option<&mut E>) -> Option<E>) {
+        let done = write_in(&mut self.root, key, write);
         done.change.add_to(&mut self.live);
         if let Some(split) = done.split {
             let live = self.live - split.right.live;
@@ -38,14 +49,16 @@ impl<E: Entry> Tree<E> {
             let branch = Branch { separators, children: vec![left, split.right] };
             self.root = Arc::new(Node::Branch(Box::new(branch)));
         }
-        done.replaced
     }
 
     /// Changes the entry with a key and returns the result of `change`. The key itself must stay.
     pub(crate) fn update<R>(&mut self, key: &[u8], change: impl FnOnce(&mut E) -> R) -> Option<R> {
-        let (result, change) = update_in(&mut self.root, key, change)?;
-        change.add_to(&mut self.live);
-        Some(result)
+        let mut result = None;
+        self.write(key, |found| {
+            result = found.map(change);
+            None
+        });
+        result
     }
 
     /// Changes neighbouring entries, among them the one with a key if it exists, and returns the
@@ -77,58 +90,41 @@ impl<E: Entry> Tree<E> {
     }
 }
 
-fn insert_in<E: Entry>(node: &mut Arc<Node<E>>, entry: E) -> Inserted<E> {
-    let node = Arc::make_mut(node);
-    let (replaced, change, at) = match node {
-        Node::Leaf(entries) => {
-            let now = entry.totals();
-            match entries.binary_search_by(|found| found.key().cmp(entry.key())) {
-                Ok(at) => {
-                    let replaced = std::mem::replace(&mut entries[at], entry);
-                    let change = TotalsChange { before: replaced.totals(), now };
-                    (Some(replaced), change, at)
-                }
-                Err(at) => {
-                    entries.reserve_exact(LEAF_CAPACITY.saturating_sub(entries.len()));
-                    entries.insert(at, entry);
-                    (None, TotalsChange { before: LiveTotals::default(), now }, at)
-                }
-            }
-        }
-        Node::Branch(branch) => {
-            let at = branch.separators.child_of(entry.key());
-            let child = &mut branch.children[at];
-            let done = insert_in(&mut child.node, entry);
-            done.change.add_to(&mut child.live);
-            let last_changed = at + usize::from(done.split.is_some());
-            branch.insert_split(at, done.split);
-            (done.replaced, done.change, last_changed)
-        }
-    };
-    let position = if at + 1 == node.len() { InsertPosition::End } else { InsertPosition::Within };
-    Inserted { replaced, change, split: node.split_if_long(position) }
-}
-
-fn update_in<E: Entry, R>(
+fn write_in<E: Entry>(
     node: &mut Arc<Node<E>>,
     key: &[u8],
-    change: impl FnOnce(&mut E) -> R,
-) -> Option<(R, TotalsChange)> {
-    match Arc::make_mut(node) {
-        Node::Leaf(entries) => {
-            let at = entries.binary_search_by(|entry| entry.key().cmp(key)).ok()?;
-            let before = entries[at].totals();
-            let result = change(&mut entries[at]);
-            Some((result, TotalsChange { before, now: entries[at].totals() }))
-        }
+    write: impl FnOnce(Option<&mut E>) -> Option<E>,
+) -> Written<E> {
+    let node = Arc::make_mut(node);
+    let (change, at) = match node {
+        Node::Leaf(entries) => match entries.binary_search_by(|found| found.key().cmp(key)) {
+            Ok(at) => {
+                let before = entries[at].totals();
+                write(Some(&mut entries[at]));
+                (TotalsChange { before, now: entries[at].totals() }, at)
+            }
+            Err(at) => {
+                let mut now = LiveTotals::default();
+                if let Some(entry) = write(None) {
+                    now = entry.totals();
+                    entries.reserve_exact(LEAF_CAPACITY.saturating_sub(entries.len()));
+                    entries.insert(at, entry);
+                }
+                (TotalsChange { before: LiveTotals::default(), now }, at)
+            }
+        },
         Node::Branch(branch) => {
             let at = branch.separators.child_of(key);
             let child = &mut branch.children[at];
-            let (result, change) = update_in(&mut child.node, key, change)?;
-            change.add_to(&mut child.live);
-            Some((result, change))
+            let done = write_in(&mut child.node, key, write);
+            done.change.add_to(&mut child.live);
+            let last_changed = at + usize::from(done.split.is_some());
+            branch.insert_split(at, done.split);
+            (done.change, last_changed)
         }
-    }
+    };
+    let position = if at + 1 == node.len() { InsertPosition::End } else { InsertPosition::Within };
+    Written { change, split: node.split_if_long(position) }
 }
 
 fn remove_in<E: Entry>(node: &mut Arc<Node<E>>, key: &[u8]) -> Option<E> {
