@@ -107,6 +107,20 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns `true` if the command may touch any number of keys.
+    pub fn may_be_long(&self) -> bool {
+        match self {
+            Self::Delete(delete) => delete.recursive,
+            Self::Expire => true,
+            Self::V3(change) | Self::V3By(_, change) => change.may_be_long(),
+            Self::Put(_)
+            | Self::CreateInOrder { .. }
+            | Self::Publish { .. }
+            | Self::Auth(..)
+            | Self::AuthV2(_) => false,
+        }
+    }
+
     /// Returns the change of the v3 keys, if this is one.
     pub const fn change_v3(&self) -> Option<&keys_v3::Change> {
         match self {

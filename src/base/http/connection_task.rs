@@ -15,12 +15,10 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use futures_util::stream::FuturesUnordered;
-use futures_util::task::{ArcWake, AtomicWaker, waker_ref};
 use futures_util::{Stream as _, future};
 use hyper::rt::Executor;
 use parking_lot::{Mutex, MutexGuard};
@@ -29,13 +27,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::http::WRITE_BYTES;
 use crate::http::authority::FilteredReader;
 use crate::net::Io;
+use crate::tasks::self_waker::SelfWaker;
 
 /// Length of a write in bytes above which more writes are likely to follow.
 const LARGE_BYTES: usize = 8 << 10;
 /// Capacity of the write buffer that an idle connection keeps, in bytes.
 const IDLE_CAPACITY_BYTES: usize = 1 << 10;
-/// Number of polls that a connection causes by itself before other tasks run.
-const POLLS_MAX: usize = 16;
 
 /// Executor that collects the futures of a connection's requests. Clones share the list.
 #[derive(Clone, Default)]
@@ -67,73 +64,22 @@ pub(super) async fn run<S>(
 where
     S: Future,
 {
-    let mut running = FuturesUnordered::new();
-    let waker = Arc::new(SelfWaker::default());
+    let (mut running, waker) = (FuturesUnordered::new(), Arc::new(SelfWaker::default()));
     future::poll_fn(|outer| {
-        waker.begin(outer);
-        let own = waker_ref(&waker);
-        let context = &mut Context::from_waker(&own);
-        let mut ended = Poll::Pending;
-        for _ in 0..POLLS_MAX {
-            // The following polls handle all earlier wakes.
-            waker.clear();
-            ended = connection.as_mut().poll(context);
-            running.extend(requests.lock().drain(..));
-            while let Poll::Ready(Some(())) = Pin::new(&mut running).poll_next(context) {}
-            if ended.is_ready() || !waker.is_woken() {
-                break;
-            }
-        }
-        // The next read or write of the connection reports an error again. If the socket is full,
-        // it wakes this task later. A connection that has ended does not wait for a slow reader.
-        drop(io.lock().poll_drain(context));
-        waker.end();
-        ended
+        waker.run(outer, |context| {
+            let ended = waker.repeat(|| {
+                let ended = connection.as_mut().poll(context);
+                running.extend(requests.lock().drain(..));
+                while let Poll::Ready(Some(())) = Pin::new(&mut running).poll_next(context) {}
+                ended
+            });
+            // The next read or write of the connection reports an error again. If the socket is full,
+            // it wakes this task later. A connection that has ended does not wait for a slow reader.
+            drop(io.lock().poll_drain(context));
+            ended
+        })
     })
     .await
-}
-
-/// Waker that records the wakes of a running task by itself. They need no scheduler and no other
-/// thread.
-#[derive(Default)]
-struct SelfWaker {
-    task: AtomicWaker,
-    /// `true` while the task runs. The task checks `woken` before it waits.
-    is_running: AtomicBool,
-    woken: AtomicBool,
-}
-
-impl SelfWaker {
-    fn begin(&self, context: &Context<'_>) {
-        self.task.register(context.waker());
-        self.is_running.store(true, Ordering::SeqCst);
-    }
-
-    fn clear(&self) {
-        self.woken.store(false, Ordering::SeqCst);
-    }
-
-    /// Returns `true` if there was a wake since the last `clear`.
-    fn is_woken(&self) -> bool {
-        self.woken.load(Ordering::SeqCst)
-    }
-
-    /// Ends a run. Later wakes schedule the task, and so does a wake that was not cleared.
-    fn end(&self) {
-        self.is_running.store(false, Ordering::SeqCst);
-        if self.is_woken() {
-            self.task.wake();
-        }
-    }
-}
-
-impl ArcWake for SelfWaker {
-    fn wake_by_ref(waker: &Arc<Self>) {
-        waker.woken.store(true, Ordering::SeqCst);
-        if !waker.is_running.load(Ordering::SeqCst) {
-            waker.task.wake();
-        }
-    }
 }
 
 /// Connection that buffers writes until [`run`] has nothing else to do, or until they reach
@@ -244,6 +190,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::tasks::self_waker::POLLS_MAX;
 
     const SOON: Duration = Duration::from_mins(1);
 

@@ -66,6 +66,8 @@ pub struct PeerState {
     pub unreadable: u64,
     /// Term and index of the last entry that each member acknowledged to this one.
     acknowledged: BTreeMap<u64, (u64, u64)>,
+    /// Time at which each member last forwarded a write or a read.
+    pub(super) forwarded: BTreeMap<u64, Instant>,
     /// Members that belong to another cluster.
     strangers: BTreeSet<u64>,
     /// Latest callers from other clusters. They call many times a second.
@@ -77,6 +79,11 @@ pub struct PeerState {
 }
 
 impl PeerState {
+    /// Returns `true` if a member has lately forwarded a write or a read.
+    pub(super) fn has_clients(&self, member: u64) -> bool {
+        self.forwarded.get(&member).is_some_and(|at| at.elapsed() < REUSE_MAX)
+    }
+
     /// Records a caller from another cluster. Returns `true` if it has not called lately.
     pub(super) fn is_new_caller(&mut self, from: u64) -> bool {
         if self.refused.len() > 2 * MEMBERS_MAX {

@@ -2,9 +2,9 @@
 
 use openraft::type_config::alias;
 use openraft_rt::deterministic_rng::DeterministicRng;
-use openraft_rt_tokio::TokioRuntime;
 
 use crate::consensus::identity::Peer;
+use crate::consensus::runtime::InOneTask;
 use store::checkpoint::StoredCheckpoint;
 use store::{Batch, Outcome};
 
@@ -23,7 +23,7 @@ openraft::declare_raft_types!(
 );
 
 /// Tokio runtime whose random numbers come from a seed.
-pub type Runtime = DeterministicRng<TokioRuntime>;
+pub type Runtime = DeterministicRng<InOneTask>;
 /// Log entry.
 pub type Entry = alias::EntryOf<TypeConfig>;
 /// Term and index of a log entry.

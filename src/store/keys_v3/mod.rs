@@ -27,6 +27,7 @@ use crate::mvcc::parts::{
 };
 use crate::mvcc::{CanonicalChunks, Snapshot, Store};
 use rpc::wire::v3::as_bytes;
+use rpc::wire::v3::etcdserverpb::request_op::Request;
 use rpc::wire::v3::etcdserverpb::{RequestOp, ResponseOp};
 
 /// A change of the v3 keys, their leases or alarms. New variants go to the end, because the log has
@@ -53,6 +54,25 @@ pub enum Change {
     /// Records the remaining time of leases: pairs of id and seconds. 0 deletes the record. It needs
     /// version 4 of the cluster.
     LeaseCheckpoint(Vec<(i64, i64)>),
+}
+
+impl Change {
+    /// Returns `true` if the change may touch any number of keys.
+    pub fn may_be_long(&self) -> bool {
+        matches!(self, Self::LeaseRevoke { .. }) || matches!(self, Self::Op(op) if has_range(op))
+    }
+}
+
+fn has_range(op: &RequestOp) -> bool {
+    match &op.request {
+        Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
+        Some(Request::RequestDeleteRange(delete)) => !delete.range_end.is_empty(),
+        Some(Request::RequestTxn(txn)) => {
+            txn.compare.iter().any(|compare| !compare.range_end.is_empty())
+                || txn.success.iter().chain(&txn.failure).any(has_range)
+        }
+        Some(Request::RequestPut(_)) | None => false,
+    }
 }
 
 /// Result of a change.
@@ -209,7 +229,6 @@ impl Eq for KeysV3 {}
 mod tests {
     use super::*;
     use crate::mvcc::MvccError;
-    use rpc::wire::v3::etcdserverpb::request_op::Request;
     use rpc::wire::v3::etcdserverpb::response_op::Response;
     use rpc::wire::v3::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 
@@ -297,5 +316,23 @@ mod tests {
         assert_eq!(refused, RequestError::Engine(MvccError::LeaseNotFound { id: 99 }));
         assert_eq!(keys.apply(&Change::Op(RequestOp::default())), Err(RequestError::NoOperation));
         assert_eq!(keys, before);
+    }
+
+    #[test]
+    fn range_anywhere_in_a_transaction_may_be_long() {
+        let txn = |inner| {
+            op(Request::RequestTxn(TxnRequest {
+                failure: vec![put(b"a", b"1", 0), inner],
+                ..TxnRequest::default()
+            }))
+        };
+        for (end, expected) in [("", false), ("b", true)] {
+            let read =
+                RangeRequest { key: b"a".into(), range_end: end.into(), ..RangeRequest::default() };
+            assert_eq!(
+                Change::Op(txn(txn(op(Request::RequestRange(read))))).may_be_long(),
+                expected
+            );
+        }
     }
 }

@@ -137,6 +137,9 @@ struct Inner {
     /// Storage error that stopped this member but was not reported to openraft.
     failure: Mutex<Option<String>>,
     tasks: Mutex<Option<Tasks>>,
+    /// The same tasks, for those that join openraft's one task. They must not wait for the lock of the
+    /// applied state, which a long apply holds.
+    beside_raft: Tasks,
 }
 
 /// Returns the text of a storage error without the prefix that openraft adds.

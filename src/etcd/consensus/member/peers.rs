@@ -25,20 +25,16 @@ impl Member {
         let tasks = self.inner.tasks.lock().clone();
         // A member without tasks is stopping; the connection closes.
         let Some(tasks) = tasks else { return };
-        tasks.spawn("peer", |stop| async move {
-            let ended = tokio::select! {
-                biased;
-                () = stop.cancelled() => Ok(()),
-                ended = member.serve_requests(io) => ended,
-            };
-            if let Err(error) = ended {
-                tracing::debug!(%error, "peer connection ended");
+        tasks.spawn_until_stopped("peer", async move {
+            if let Err(error) = member.admit(io).await {
+                tracing::debug!(%error, "peer connection was not admitted");
             }
         });
     }
 
-    async fn serve_requests(&self, mut io: Box<dyn Io>) -> io::Result<()> {
-        let io = &mut *io;
+    /// Answers the `Hello`, and then serves the requests beside openraft.
+    async fn admit(self, mut connection: Box<dyn Io>) -> io::Result<()> {
+        let io = &mut *connection;
         let hello = receive_hello(io).await?;
         let own = self.inner.transport.cluster;
         if hello.cluster != own {
@@ -54,23 +50,43 @@ impl Member {
         if self.inner.membership.has_removed(hello.from) {
             return self.welcome(io, Welcome::Removed).await.map(drop);
         }
-        let io = &mut BufReader::new(metered(io, self.inner.metrics.peer_traffic(hello.from)));
-        let offered = self.welcome(io, Welcome::Ok).await?;
+        let mut io =
+            BufReader::new(metered(connection, self.inner.metrics.peer_traffic(hello.from)));
+        let offered = self.welcome(&mut io, Welcome::Ok).await?;
+        self.inner.beside_raft.clone().spawn_until_stopped("peer", async move {
+            if let Err(error) = self.serve_requests(&mut io, hello.from, offered).await {
+                tracing::debug!(%error, "peer connection ended");
+            }
+        });
+        Ok(())
+    }
+
+    async fn serve_requests(
+        &self,
+        io: &mut dyn Io,
+        from: u64,
+        offered: Versions,
+    ) -> io::Result<()> {
         loop {
             let (request, bytes): (Request, usize) = receive_counted(io, IDLE_MAX).await?;
             if request.version() > self.inner.transport.versions.newest {
                 self.inner.transport.peers().unreadable += 1;
                 return Err(io::ErrorKind::InvalidData.into());
             }
+            // During a long apply, the checks that need the applied state are left to a later request.
+            let can_check = || !self.inner.state_machine.is_locked();
             if request.carries_entries() {
                 self.inner.metrics.received(bytes);
-            } else if self.inner.membership.has_removed(hello.from) {
+            } else if can_check() && self.inner.membership.has_removed(from) {
                 // The caller gets `Welcome::Removed` when it connects again.
                 return Ok(());
             }
-            let cannot_call = self.cannot_call_leader(hello.from, &request);
+            if matches!(request, Request::Propose(_) | Request::ReadIndex) {
+                self.inner.transport.peers().forwarded.insert(from, Instant::now());
+            }
+            let cannot_call = self.cannot_call_leader(from, &request);
             let is_append = matches!(request, Request::Append(_));
-            let mut reply = Box::pin(self.answer(hello.from, request));
+            let mut reply = Box::pin(self.answer(from, request));
             let reply = loop {
                 tokio::select! {
                     biased;
@@ -82,6 +98,7 @@ impl Member {
             let transport = &self.inner.transport;
             if is_append
                 && offered != transport.versions
+                && can_check()
                 && offered != transport.offered(self.cluster_version())
             {
                 // The trial is over. The leader hears of that when it connects again.

@@ -27,45 +27,50 @@ use crate::consensus::types::{Membership, Raft, Runtime};
 use crate::consensus::{auto_compaction, leases, membership, versions};
 use base::clock::Clock;
 use base::random::Random;
-use base::tasks::{Tasks, Wrapper};
+use base::tasks::{OneTask, Spawner, TaskFuture, Tasks};
 
 /// Timeout for a single voter to apply its log.
 const REPLAY_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Returns a wrapper that gives each task its own seed for openraft's random numbers.
-fn seeded(random: Arc<Random>) -> Wrapper {
-    Arc::new(move |work| Box::pin(Runtime::scope(random.next_u64(), work)))
+/// Returns a spawner that gives each task its own seed for openraft's random numbers.
+fn seeded(random: Arc<Random>, spawn: impl Fn(TaskFuture) + Send + Sync + 'static) -> Spawner {
+    Arc::new(move |work| spawn(Box::pin(Runtime::scope(random.next_u64(), work))))
 }
 
 impl Member {
     /// Opens the storage and starts all tasks. The other members need not be reachable.
     pub async fn start(options: Options, seams: Seams) -> Result<Self, StartError> {
-        let seed = seams.random.next_u64();
-        Box::pin(Runtime::scope(seed, Self::start_seeded(options, seams))).await
+        let (seed, task) = (seams.random.next_u64(), OneTask::start());
+        let started = Runtime::scope(seed, Self::start_seeded(options, seams, task.clone()));
+        task.scope(Box::pin(started)).await
     }
 
-    async fn start_seeded(options: Options, seams: Seams) -> Result<Self, StartError> {
-        let tasks = Tasks::wrapped(seeded(seams.random.clone()));
+    async fn start_seeded(
+        options: Options,
+        seams: Seams,
+        task: OneTask,
+    ) -> Result<Self, StartError> {
+        let tasks = Tasks::default()
+            .spawned_by(seeded(seams.random.clone(), |work| drop(OneTask::apart(work))));
+        let beside_raft =
+            tasks.spawned_by(seeded(seams.random.clone(), move |work| task.spawn(work)));
         let metrics = Arc::new(MemberMetrics::new(seams.clock.now()));
         let (state_machine, log) = open(&options, &seams, &metrics, &tasks)?;
         options.versions.check(versions::of_cluster(&state_machine.state().machine))?;
         let transport = transport(&options, &seams, &metrics);
         let raft = start_raft(&options, transport.clone(), &log, &state_machine).await?;
         let summary = bootstrap(&options, &raft, &transport).await?;
-        let recovery =
-            Recovery::new(seams.disk, &options.folder, summary.recovery_options(&options));
-        let recovery = Arc::new(recovery.map_err(|source| StartError::Recovery { source })?);
         let context = recovery::Context {
             cluster: options.cluster.clone(),
             raft: raft.clone(),
             transport: transport.clone(),
             progress: state_machine.progress(),
         };
-        tasks.spawn("recovery", |stop| recovery.clone().run(context, stop));
+        let recovery = summary.start_recovery(&options, &seams, context, &tasks)?;
         if summary.alone {
             lead_alone(&raft, log.last_index().filter(|_| summary.voters_committed)).await?;
         }
-        let leader_watch = LeaderWatch::start(options.id, &raft, &tasks);
+        let leader_watch = LeaderWatch::start(options.id, &raft, &beside_raft);
         let leader_calls = Arc::new(LeaderCalls::new(transport.clone()));
         let context = proposer::ProposerContext {
             raft: raft.clone(),
@@ -74,7 +79,7 @@ impl Member {
             progress: state_machine.progress(),
             leader_watch: leader_watch.clone(),
         };
-        let proposer = Proposer::start(context, &tasks);
+        let proposer = Proposer::start(context, &beside_raft);
         let context = reader::ReaderContext {
             raft: raft.clone(),
             leader_calls: leader_calls.clone(),
@@ -83,7 +88,7 @@ impl Member {
             confirmed_term: AtomicU64::new(0),
             mistakes: options.mistakes,
         };
-        let reader = Reader::start(context, &tasks);
+        let reader = Reader::start(context, &beside_raft);
         let election = Duration::from_millis(options.election_ms);
         let leases = Arc::new(leases::LeaseContext {
             leader_watch: leader_watch.clone(),
@@ -135,6 +140,7 @@ impl Member {
             metrics,
             failure: Mutex::default(),
             tasks: Mutex::default(),
+            beside_raft,
         };
         let member = Self { inner: Arc::new(inner) };
         member.start_housekeeping(seams.clock, &tasks);
@@ -244,13 +250,23 @@ struct LogSummary {
 }
 
 impl LogSummary {
-    fn recovery_options(&self, options: &Options) -> recovery::RecoveryOptions {
-        recovery::RecoveryOptions {
+    fn start_recovery(
+        &self,
+        options: &Options,
+        seams: &Seams,
+        context: recovery::Context,
+        tasks: &Tasks,
+    ) -> Result<Arc<Recovery>, StartError> {
+        let state = recovery::RecoveryOptions {
             empty: self.empty,
             joins: options.joins,
             alone: self.alone || options.mistakes.makes(Mistake::SkipRecovery),
             election: Duration::from_millis(options.election_ms),
-        }
+        };
+        let recovery = Recovery::new(seams.disk.clone(), &options.folder, state);
+        let recovery = Arc::new(recovery.map_err(|source| StartError::Recovery { source })?);
+        tasks.spawn("recovery", |stop| recovery.clone().run(context, stop));
+        Ok(recovery)
     }
 }
 

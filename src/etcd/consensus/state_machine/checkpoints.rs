@@ -13,6 +13,7 @@ use crate::consensus::state_machine::{AppliedState, Position, StateMachine, prog
 use crate::consensus::types::{Snapshot, SnapshotMeta, TypeConfig};
 use crate::limits::SETTLE_VERSIONS_MAX;
 use base::exit::chain;
+use base::tasks::OneTask;
 use store::checkpoint::{
     self, Checkpoint, CheckpointError, CheckpointWriter, PartEntry, SaveProgress, StoredCheckpoint,
 };
@@ -178,12 +179,17 @@ impl StateMachine {
         self.save(saving, position).await?;
         self.receiver.lock().installed();
         let progress = progress(&state);
-        {
-            let mut current = self.state.write();
-            *current = state;
-            self.clock.applied(current.machine.time);
-            self.publish(progress, current.machine.keys_v2.next_expiry());
-        }
+        let this = self.clone();
+        // Freeing the old state takes long.
+        let replace = move || {
+            let mut current = this.state.write();
+            let old = std::mem::replace(&mut *current, state);
+            this.clock.applied(current.machine.time);
+            this.publish(progress, current.machine.keys_v2.next_expiry());
+            drop((current, old));
+            Ok(())
+        };
+        self.blocking(replace).await?;
         tracing::info!(index = progress.applied, "a checkpoint of the leader installed");
         Ok(())
     }
@@ -214,14 +220,20 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = StoredCheckpoint;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (made, old) = self.make().await?;
-        self.evict(old).await?;
-        Ok(made)
+        let this = self.clone();
+        // It waits for the lock of the applied state, which would hold up openraft's heartbeats.
+        let built = OneTask::apart(async move {
+            let (made, old) = this.make().await?;
+            this.evict(old).await.map(|()| made)
+        });
+        built.await.unwrap_or_else(|| Err(io::Error::other("the member has stopped")))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+    use openraft::entry::RaftEntry as _;
     use std::path::Path;
 
     use openraft::storage::RaftStateMachine as _;
@@ -229,6 +241,7 @@ mod tests {
     use super::*;
     use crate::consensus::clock::ClusterClock;
     use crate::consensus::metrics::MemberMetrics;
+    use crate::consensus::types::Entry;
     use base::clock::{ManualClock, Timestamp};
     use base::disk::{Disk, MemoryDisk};
     use base::random::Random;
@@ -269,5 +282,21 @@ mod tests {
             assert!(made.is_ok() && installed.is_ok(), "seed {seed}");
             assert!(open().is_ok(), "seed {seed}");
         }
+    }
+
+    #[tokio::test]
+    async fn long_reader_does_not_stall_the_task_that_applies() {
+        let disk = Arc::new(MemoryDisk::new(Random::seeded(1), 20));
+        let metrics = Arc::new(MemberMetrics::new(Timestamp::EPOCH));
+        let state_machine =
+            StateMachine::open(disk, Path::new("/c"), false, None, clock(), metrics).unwrap();
+        let entry = Entry::new_blank(openraft::testing::log_id::<TypeConfig>(1, 1, 7));
+        let mut applied = Box::pin(state_machine.apply_without_stall(entry));
+        {
+            let _reader = state_machine.state();
+            assert!(applied.as_mut().now_or_never().is_none());
+        }
+        applied.await;
+        assert_eq!(state_machine.state().position.index(), 7);
     }
 }

@@ -5,6 +5,7 @@ mod checkpoints;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -19,13 +20,18 @@ use crate::consensus::lease_deadlines::LeaseDeadlines;
 use crate::consensus::logins::Logins;
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::state_machine::checkpoints::snapshot;
-use crate::consensus::types::{LogId, Membership, Snapshot, SnapshotMeta, TypeConfig};
+use crate::consensus::types::{Entry, LogId, Membership, Snapshot, SnapshotMeta, TypeConfig};
 use crate::limits::COMPACT_EVENTS_MAX;
 use base::clock::Timestamp;
 use base::disk::Disk;
-use store::Outcome;
 use store::checkpoint::{self, Checkpoint, CheckpointError, CheckpointReceiver, StoredCheckpoint};
 use store::machine::Machine;
+use store::{Command, Outcome};
+
+/// Number of applied commands after which openraft's other tasks get a turn, while a member catches up.
+const COMMANDS_AT_ONCE: usize = 2_000;
+/// Time for which openraft's task waits for readers of the state.
+const LOCK_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// Position in the log and the membership there.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +185,11 @@ impl StateMachine {
         self.state.read()
     }
 
+    /// Returns `true` if [`Self::state`] would have to wait.
+    pub fn is_locked(&self) -> bool {
+        self.state.is_locked_exclusive()
+    }
+
     /// Returns a watch on the progress.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
@@ -202,6 +213,50 @@ impl StateMachine {
     /// Returns the users who are logged in.
     pub fn logins(&self) -> &Logins {
         &self.logins
+    }
+
+    /// Applies an entry. If that or a reader takes long, another thread does it, since openraft's heartbeats are
+    /// in the caller's task.
+    async fn apply_without_stall(&self, entry: Entry) -> Vec<Outcome> {
+        let may_be_long = matches!(&entry.payload, EntryPayload::Normal(batch)
+            if batch.commands.iter().any(Command::may_be_long));
+        if (self.inline || !may_be_long)
+            && let Some(mut state) = self.state.try_write_for(LOCK_WAIT_MAX)
+        {
+            return self.apply_entry(&mut state, &entry);
+        }
+        let this = self.clone();
+        base::tasks::blocking(move || this.apply_entry(&mut this.state.write(), &entry)).await
+    }
+
+    fn apply_entry(&self, state: &mut AppliedState, entry: &Entry) -> Vec<Outcome> {
+        state.position.applied = Some(entry.log_id);
+        let outcomes = match &entry.payload {
+            EntryPayload::Blank => Vec::new(),
+            EntryPayload::Normal(batch) => {
+                let before = state.machine.keys_v2.index();
+                let outcomes = state.machine.apply(batch);
+                self.clock.applied(state.machine.time);
+                let index_delta = state.machine.keys_v2.index() - before;
+                self.metrics.keys_v2.applied(&batch.commands, &outcomes, index_delta);
+                self.metrics.changes_v3.applied(&outcomes);
+                self.leases.applied(batch, &outcomes);
+                self.logins.applied(batch, &outcomes);
+                outcomes
+            }
+            EntryPayload::Membership(members) => {
+                state.position.membership = Membership::new(Some(entry.log_id), members.clone());
+                Vec::new()
+            }
+        };
+        let known = *self.progress.borrow();
+        let mut progress = Progress { swept: known.swept, ..progress(state) };
+        let of_users = |done: &Outcome| matches!(done, Outcome::Auth(_) | Outcome::AuthV2(_));
+        if !outcomes.iter().any(of_users) {
+            progress.users_changed = known.users_changed;
+        }
+        self.publish(progress, state.machine.keys_v2.next_expiry());
+        outcomes
     }
 
     /// Frees some memory after a compaction. Returns `true` if there is more to free.
@@ -254,41 +309,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let mut applied = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
-            let outcomes = {
-                let mut state = self.state.write();
-                state.position.applied = Some(entry.log_id);
-                let outcomes = match &entry.payload {
-                    EntryPayload::Blank => Vec::new(),
-                    EntryPayload::Normal(batch) => {
-                        let before = state.machine.keys_v2.index();
-                        let outcomes = state.machine.apply(batch);
-                        self.clock.applied(state.machine.time);
-                        let index_delta = state.machine.keys_v2.index() - before;
-                        self.metrics.keys_v2.applied(&batch.commands, &outcomes, index_delta);
-                        self.metrics.changes_v3.applied(&outcomes);
-                        self.leases.applied(batch, &outcomes);
-                        self.logins.applied(batch, &outcomes);
-                        outcomes
-                    }
-                    EntryPayload::Membership(members) => {
-                        state.position.membership =
-                            Membership::new(Some(entry.log_id), members.clone());
-                        Vec::new()
-                    }
-                };
-                let known = *self.progress.borrow();
-                let mut progress = Progress { swept: known.swept, ..progress(&state) };
-                let of_users =
-                    |done: &Outcome| matches!(done, Outcome::Auth(_) | Outcome::AuthV2(_));
-                if !outcomes.iter().any(of_users) {
-                    progress.users_changed = known.users_changed;
-                }
-                self.publish(progress, state.machine.keys_v2.next_expiry());
-                outcomes
-            };
+            let outcomes = self.apply_without_stall(entry).await;
+            applied += outcomes.len();
             if let Some(responder) = responder {
                 responder.send(outcomes);
+            }
+            if applied >= COMMANDS_AT_ONCE {
+                applied = 0;
+                tokio::task::yield_now().await;
             }
         }
         Ok(())
