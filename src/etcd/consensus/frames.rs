@@ -32,6 +32,9 @@ pub const WORKING_INTERVAL: Duration = Duration::from_millis(500);
 /// connection needs at least 350 kB/s.
 const PART_BYTES: usize = 1 << 20;
 
+/// Memory that is reserved for bytes that have not arrived. With less, a usual frame takes several reads.
+const RESERVED_BYTES_MAX: usize = 64 << 10;
+
 /// Maximum size of a [`Hello`] in bytes: two integers.
 const HELLO_BYTES_MAX: usize = 20;
 /// Maximum size of a [`Welcome`] with [`MemberVersions`] in bytes, with room for fields of later
@@ -54,8 +57,7 @@ pub async fn send<T: Serialize>(io: &mut dyn Io, message: &T) -> io::Result<()> 
 
 /// Writes one frame like [`send`], and returns its length in bytes.
 pub(super) async fn send_counted<T: Serialize>(io: &mut dyn Io, message: &T) -> io::Result<usize> {
-    let mut bytes = vec![0; 4];
-    bytes = postcard::to_extend(message, bytes).map_err(io::Error::other)?;
+    let mut bytes = postcard::to_io(message, vec![0; 4]).map_err(io::Error::other)?;
     let length = bytes.len() - 4;
     if length > PEER_FRAME_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "frame too long"));
@@ -123,6 +125,7 @@ async fn receive_body(io: &mut dyn Io, idle: Duration, bytes_max: usize) -> io::
     let mut body = Vec::new();
     while body.len() < length {
         let part = PART_BYTES.min(length - body.len());
+        body.reserve(part.min(RESERVED_BYTES_MAX));
         let got =
             with_timeout((&mut *io).take(part as u64).read_to_end(&mut body), SILENCE_MAX).await?;
         if got < part {

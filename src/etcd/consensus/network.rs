@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -27,6 +30,9 @@ use store::checkpoint::{PartEntry, StoredCheckpoint};
 /// Maximum size of a checkpoint chunk in one message, in bytes. The leader holds one chunk in
 /// memory.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// Time for which the report of a commit waits for the next entries.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
 /// Creates a [`Remote`] for each member to which openraft connects.
 #[derive(Debug)]
@@ -127,6 +133,28 @@ impl Remote {
     }
 }
 
+/// Results of a stream of appends.
+type Results<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+
+/// Leaves out an append that only reports a commit, if the next one follows within [`COMMIT_DELAY`]. Otherwise
+/// each write would need two round trips, and the next write would wait for the second.
+///
+/// A follower with clients waits for the commits, so `is_urgent` turns this off. A heartbeat is a stream of
+/// its own, whose end sends it at once.
+fn merge_commits(
+    appends: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    is_urgent: impl Fn() -> bool,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+    stream::unfold((appends.fuse(), is_urgent), async |(mut appends, is_urgent)| {
+        let mut append = appends.next().await?;
+        if append.entries.is_empty() && !is_urgent() {
+            let next = tokio::time::timeout(COMMIT_DELAY, appends.next()).await;
+            append = next.ok().flatten().unwrap_or(append);
+        }
+        Some((append, (appends, is_urgent)))
+    })
+}
+
 /// Converts the errors of a call. After `Unreachable`, openraft waits before it retries.
 fn answered(called: io::Result<Reply>) -> Result<Reply, RPCError<TypeConfig>> {
     match called {
@@ -153,6 +181,19 @@ impl RaftNetworkV2<TypeConfig> for Remote {
         let Reply::Append(response) = reply else { return unexpected(&reply) };
         self.shared.transport.appended(self.target, entries, response);
         entries.result(response).map_or_else(|| unexpected(&reply), Ok)
+    }
+
+    fn stream_append<S>(
+        &mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'_, Result<Results<'_>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let (transport, target) = (self.shared.transport.clone(), self.target);
+        let merged = merge_commits(input, move || transport.peers().has_clients(target));
+        openraft::network::stream_append_sequential(self, Box::pin(merged), option)
     }
 
     async fn vote(
@@ -204,8 +245,6 @@ impl RaftNetworkV2<TypeConfig> for Remote {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use openraft::entry::RaftEntry as _;
     use openraft::testing::log_id;
     use tokio::io::AsyncReadExt as _;
@@ -290,5 +329,23 @@ mod tests {
             assert_eq!(terms, [None, Some(2), Some(3)]);
         })
         .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_joins_the_next_entries_unless_a_client_waits() {
+        for (is_urgent, expected) in [(false, &[1, 0][..]), (true, &[0, 1, 0])] {
+            let append = |entries| AppendEntriesRequest {
+                vote: Vote::new_committed(1, 1),
+                prev_log_id: None,
+                entries: vec![Entry::new_blank(log_id::<TypeConfig>(1, 1, 0)); entries],
+                leader_commit: None,
+            };
+            let appends = stream::iter([0, 1, 0].map(append)).chain(stream::pending());
+            let sent = merge_commits(appends, || is_urgent).map(|append| append.entries.len());
+            assert_eq!(
+                sent.take_until(sleep(COMMIT_DELAY * 2)).collect::<Vec<_>>().await,
+                expected
+            );
+        }
     }
 }

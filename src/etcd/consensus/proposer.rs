@@ -4,12 +4,15 @@
 //! it is proposed again until its deadline. If it may have been written, the caller receives
 //! [`ProposeError::Unknown`].
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use openraft::errors::{ClientWriteError, RaftError};
 use prost::Message as _;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -25,11 +28,18 @@ use base::tasks::Tasks;
 use store::keys_v3::Change;
 use store::{Batch, Command};
 
-/// Maximum number of batches in progress: one can be written while others replicate.
-///
-/// With 64 clients the leader of three members completed 6033, 7646 and 10,289 puts a second with
-/// one, two and four batches.
+/// Maximum number of batches in progress, so that a write does not wait for the end of another.
 const BATCHES_MAX: usize = 4;
+/// Number of small proposals in a batch from which on a leader is busy, and sends one batch at a time.
+///
+/// A batch costs as much CPU time as five puts, and those that arrive during a sync wait for the next one in
+/// any case. With 64 clients, a batch then has about 30 puts instead of 9.
+const BUSY_PROPOSALS: usize = 8;
+/// Number of times that a busy leader lets other tasks run before it closes a batch.
+const ARRIVAL_ROUNDS_MAX: usize = 8;
+/// Length of a timer that runs while there are writes. tokio wakes a thread for each new timer that is the next
+/// one to fire, and without this one that would be the deadline of each batch.
+const NEAR_TIMER: Duration = Duration::from_secs(1);
 /// Time after which the leader is looked up again, unless a change of it is reported earlier.
 const LEADER_RETRY: Duration = Duration::from_millis(50);
 
@@ -91,7 +101,7 @@ impl Proposer {
     /// Starts the task that collects and sends batches.
     pub fn start(context: ProposerContext, tasks: &Tasks) -> Self {
         let (queue, proposals) = mpsc::channel(PROPOSALS_MAX);
-        let batcher = Batcher { context: Arc::new(context), proposals, tasks: tasks.clone() };
+        let batcher = Batcher { context, proposals };
         tasks.spawn("proposer", |stop| batcher.run(stop));
         Self { queue }
     }
@@ -121,43 +131,71 @@ impl Proposer {
 }
 
 struct Batcher {
-    context: Arc<ProposerContext>,
+    context: ProposerContext,
     proposals: mpsc::Receiver<Proposal>,
-    tasks: Tasks,
 }
 
 impl Batcher {
-    async fn run(mut self, stop: CancellationToken) {
-        let permits = Arc::new(Semaphore::new(BATCHES_MAX));
+    /// Sends batches until `stop`, and then finishes those in progress.
+    async fn run(self, stop: CancellationToken) {
+        let Self { context, mut proposals } = self;
+        let (mut sending, mut stopped) = (FuturesUnordered::new(), pin!(stop.cancelled()));
+        let mut near_timer = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut is_busy = false;
         loop {
+            let batches_max = if is_busy { 1 } else { BATCHES_MAX };
             let first = tokio::select! {
                 biased;
-                () = stop.cancelled() => return,
-                first = self.proposals.recv() => first,
+                Some(()) = sending.next() => continue,
+                () = &mut stopped => break,
+                first = proposals.recv(), if sending.len() < batches_max => first,
             };
-            let Some(first) = first else { return };
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            let batch = self.collect_batch(first);
-            let context = self.context.clone();
-            self.tasks.spawn("batch", |_stop| async move {
-                context.send(batch).await;
-                drop(permit);
-            });
+            let Some(first) = first else { break };
+            if is_busy {
+                wait_for_arrivals(&proposals).await;
+            }
+            let now = Instant::now();
+            if near_timer.deadline() <= now {
+                near_timer.as_mut().reset(now + NEAR_TIMER);
+            }
+            let (batch, bytes) = collect_batch(first, &mut proposals);
+            is_busy = batch.len() >= BUSY_PROPOSALS
+                && bytes < BATCH_BYTES_MAX
+                && context.leader_watch.leading_term().is_some();
+            sending.push(context.send(batch));
         }
+        drop(proposals);
+        sending.count().await;
     }
+}
 
-    /// Collects waiting proposals up to the size of a batch, including forwarded ones.
-    fn collect_batch(&mut self, first: Proposal) -> Vec<Proposal> {
-        let mut bytes = approximate_bytes(&first);
-        let mut batch = vec![first];
-        while bytes < BATCH_BYTES_MAX
-            && let Ok(next) = self.proposals.try_recv()
-        {
-            bytes += approximate_bytes(&next);
-            batch.push(next);
+/// Lets the connections read the requests that have arrived already, as long as that brings more proposals.
+async fn wait_for_arrivals(proposals: &mpsc::Receiver<Proposal>) {
+    for _ in 0..ARRIVAL_ROUNDS_MAX {
+        let before = proposals.len();
+        tokio::task::yield_now().await;
+        if proposals.len() == before {
+            return;
         }
-        batch
     }
+}
+
+/// Collects waiting proposals up to the size of a batch, including forwarded ones. Returns them with their
+/// bytes.
+fn collect_batch(
+    first: Proposal,
+    proposals: &mut mpsc::Receiver<Proposal>,
+) -> (Vec<Proposal>, usize) {
+    let mut bytes = approximate_bytes(&first);
+    let mut batch = Vec::with_capacity(1 + proposals.len());
+    batch.push(first);
+    while bytes < BATCH_BYTES_MAX
+        && let Ok(next) = proposals.try_recv()
+    {
+        bytes += approximate_bytes(&next);
+        batch.push(next);
+    }
+    (batch, bytes)
 }
 
 /// Returns the approximate size of a proposal in the log, in bytes.
@@ -210,8 +248,11 @@ impl ProposerContext {
 
     /// Writes the batch if this member leads.
     async fn write(&self, batch: &mut Vec<Proposal>, deadline: Instant) -> WriteResult {
-        let commands: Arc<[Command]> =
-            batch.iter_mut().flat_map(|proposal| std::mem::take(&mut proposal.commands)).collect();
+        let mut commands = Vec::with_capacity(batch.len());
+        for proposal in &mut *batch {
+            commands.append(&mut proposal.commands);
+        }
+        let commands: Arc<[Command]> = commands.into();
         let entry = Batch { time: self.clock.now(), commands: commands.clone() };
         match tokio::time::timeout_at(deadline, self.raft.client_write(entry)).await {
             Ok(Ok(written)) => {
