@@ -89,6 +89,11 @@ impl Histogram {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
+    /// Returns the number of durations.
+    pub fn count(&self) -> u64 {
+        self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
+    }
+
     fn bounds(&self) -> impl Iterator<Item = Duration> {
         (0..BUCKETS).map(|at| self.first * 2_u32.pow(u32::try_from(at).unwrap_or(0)))
     }

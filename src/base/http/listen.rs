@@ -252,13 +252,18 @@ pub async fn http2_connection(
     let mut builder = http2::Builder::new(requests.clone());
     builder
         .timer(TokioTimer::new())
+        // As in etcd, whose gRPC has no date.
+        .auto_date_header(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(streams)
         .max_send_buf_size(WRITE_BYTES)
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-    let service = TowerToHyperService::new(handler);
+    // tower's adapter would clone the handler for each request, and copy the request twice. No handler limits
+    // its calls, so none is asked if it is ready.
+    let handler = parking_lot::Mutex::new(handler);
+    let service = hyper::service::service_fn(move |request| handler.lock().call(request));
     let mut served = Box::pin(builder.serve_connection(TokioIo::new(io.clone()), service));
     let served = until_ended(served.as_mut(), http2::Connection::graceful_shutdown, &stop);
     connection_task::run(std::pin::pin!(served), &requests, &io).await;

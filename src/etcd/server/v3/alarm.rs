@@ -66,7 +66,7 @@ impl Service {
         if cost == 0 || space.has_room(cost) {
             return Ok(());
         }
-        if let Err(error) = space.raise(self.deadline).await {
+        if let Err(error) = Box::pin(space.raise(self.deadline)).await {
             tracing::debug!(%error, "cannot raise the alarm NOSPACE");
         }
         Err(errors::of_store(&RequestError::NoSpace))

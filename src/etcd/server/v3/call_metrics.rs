@@ -103,10 +103,16 @@ impl<B: Body<Data = Bytes> + Unpin> Body for CountedRequest<B> {
 
 /// Response body that counts its messages. The trailers have the status of the call.
 #[derive(Debug)]
-struct CountedResponse {
-    body: AnyBody,
+pub(super) struct CountedResponse<B> {
+    body: B,
     call: Call,
     messages: MessageCounter,
+}
+
+impl<B> CountedResponse<B> {
+    pub(super) fn new(body: B, call: Call) -> Self {
+        Self { body, call, messages: MessageCounter::default() }
+    }
 }
 
 /// Counts the messages of a response, and its status.
@@ -116,23 +122,21 @@ pub(super) fn count_response(response: Response, call: Option<Call>) -> Response
         call.end(code);
         return response;
     }
-    response.map(|body| {
-        AnyBody::new(CountedResponse { body, call, messages: MessageCounter::default() })
-    })
+    response.map(|body| AnyBody::new(CountedResponse::new(body, call)))
 }
 
 fn code(headers: &HeaderMap) -> Option<usize> {
     headers.get(Status::GRPC_STATUS)?.to_str().ok()?.parse().ok()
 }
 
-impl Body for CountedResponse {
+impl<B: Body<Data = Bytes> + Unpin> Body for CountedResponse<B> {
     type Data = Bytes;
-    type Error = axum::Error;
+    type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let Self { body, call, messages } = &mut *self;
         let next = ready!(Pin::new(body).poll_frame(context));
         if let Some(Ok(frame)) = &next {

@@ -8,23 +8,18 @@ use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
-use http::{HeaderValue, Request};
+use http::{HeaderName, HeaderValue, Request};
 use http_body::Body as HttpBody;
-use tonic::codec::{Codec, EncodeBuf, Encoder};
 use tonic::codegen::{BoxFuture, StdError};
-use tonic::server::{Grpc, UnaryService};
 use tonic::{Code, Status};
-use tonic_prost::ProstDecoder;
 use tower_service::Service as _;
 
 use crate::consensus::grpc_metrics::Call;
 use crate::server::v3::call_metrics::{self, CountedRequest};
 use crate::server::v3::complete_messages::CompleteMessages;
 use crate::server::v3::leader::requires_leader;
-use crate::server::v3::range_body::RangeBody;
-use crate::server::v3::{CLIENT_VERSION, Limits, Service, errors, health};
+use crate::server::v3::{CLIENT_VERSION, Limits, Service, errors, health, unary};
 use base::net::CertificateSlot;
-use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::auth_server::AuthServer;
 use rpc::wire::v3::etcdserverpb::cluster_server::ClusterServer;
 use rpc::wire::v3::etcdserverpb::kv_server::KvServer;
@@ -33,8 +28,8 @@ use rpc::wire::v3::etcdserverpb::maintenance_server::MaintenanceServer;
 use rpc::wire::v3::v3electionpb::election_server::ElectionServer;
 use rpc::wire::v3::v3lockpb::lock_server::LockServer;
 
-/// Method with long responses, which are encoded directly from the store.
-const RANGE: &str = "/etcdserverpb.KV/Range";
+/// Header with the compression of a request. tonic refuses all but `identity`.
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 /// Method with many responses, which are encoded while they are sent.
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
@@ -82,9 +77,6 @@ impl GrpcRouter {
             let refused = errors::bad_client_version().into_http();
             return Box::pin(std::future::ready(Ok(call_metrics::count_response(refused, call))));
         }
-        let bytes_max = self.limits().message_bytes_max();
-        let request = request
-            .map(|body| CountedRequest::new(CompleteMessages::new(body, bytes_max), call.as_ref()));
         let certificate = request.extensions().get::<CertificateSlot>();
         let calls = match self.service.for_caller(request.headers(), certificate) {
             Some(service) => Self::new(Arc::new(service)),
@@ -92,25 +84,53 @@ impl GrpcRouter {
         };
         if requires_leader(request.headers()) && !self.service.member.has_leader() {
             return Box::pin(async move {
-                Ok(match calls.service.leader_found().await {
-                    Ok(()) => finish(calls.route(request), call, bytes_max).await,
-                    Err(refused) => call_metrics::count_response(refused.into_http(), call),
-                })
+                match calls.service.leader_found().await {
+                    Ok(()) => calls.respond(request, call).await,
+                    Err(refused) => Ok(call_metrics::count_response(refused.into_http(), call)),
+                }
             });
         }
-        let pending = calls.route(request);
-        Box::pin(async move { Ok(finish(pending, call, bytes_max).await) })
+        calls.respond(request, call)
+    }
+
+    fn respond<B>(self, request: Request<B>, call: Option<Call>) -> CallFuture
+    where
+        B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
+        B::Error: Into<StdError> + Send + 'static,
+    {
+        let bytes_max = self.limits().message_bytes_max();
+        let (head, body) = request.into_parts();
+        let body = CountedRequest::new(CompleteMessages::new(body, bytes_max), call.as_ref());
+        let decoder =
+            unary::decoder(head.uri.path()).filter(|_| !head.headers.contains_key(ENCODING));
+        let (decoder, call) = match (decoder, call) {
+            (Some(decoder), Some(call)) => (decoder, call),
+            (_, call) => {
+                return Box::pin(finish(
+                    self.route(Request::from_parts(head, Body::new(body))),
+                    call,
+                    bytes_max,
+                ));
+            }
+        };
+        let uri = head.uri;
+        Box::pin(async move {
+            match unary::read(body, decoder, bytes_max).await {
+                Ok(request) => Ok(self.service.respond(request, call).await),
+                Err(body) => {
+                    let mut request = Request::new(body);
+                    *request.uri_mut() = uri;
+                    finish(self.route(request), Some(call), bytes_max).await
+                }
+            }
+        })
     }
 
     /// Passes a call to its service.
-    fn route<B>(
+    fn route(
         &self,
-        request: Request<B>,
-    ) -> BoxFuture<http::Response<tonic::body::Body>, Infallible>
-    where
-        B: HttpBody<Data = Bytes> + Send + 'static,
-        B::Error: Into<StdError> + Send + 'static,
-    {
+        request: Request<Body>,
+    ) -> BoxFuture<http::Response<tonic::body::Body>, Infallible> {
         let bytes_max = self.limits().message_bytes_max();
         macro_rules! by {
             ($server:ident) => {
@@ -120,18 +140,6 @@ impl GrpcRouter {
             };
         }
         let path = request.uri().path();
-        if path == RANGE {
-            let method = RangeMethod(self.service.clone());
-            return Box::pin(async move {
-                let mut grpc =
-                    Grpc::new(RangeCodec).apply_max_message_size_config(Some(bytes_max), None);
-                let mut response = grpc.unary(method, request).await;
-                Ok(match response.extensions_mut().remove::<RangeBody>() {
-                    Some(body) => response.map(|_nothing| tonic::body::Body::new(body)),
-                    None => response,
-                })
-            });
-        }
         if path == health::CHECK || path == health::WATCH {
             let service = self.service.clone();
             return Box::pin(async move { Ok(service.health(request).await) });
@@ -162,53 +170,7 @@ async fn finish(
     pending: BoxFuture<http::Response<tonic::body::Body>, Infallible>,
     call: Option<Call>,
     bytes_max: usize,
-) -> Response {
-    let Ok(response) = pending.await;
-    call_metrics::count_response(errors::too_large(response.map(Body::new), bytes_max), call)
-}
-
-/// Adapter of `Range` for tonic, which would copy a response of several megabytes once more. So
-/// tonic encodes an empty message, and the response is in the extensions.
-struct RangeMethod(Arc<Service>);
-
-impl UnaryService<pb::RangeRequest> for RangeMethod {
-    type Response = ();
-    type Future = BoxFuture<tonic::Response<()>, Status>;
-
-    fn call(&mut self, request: tonic::Request<pb::RangeRequest>) -> Self::Future {
-        let service = self.0.clone();
-        Box::pin(async move {
-            let body = service.read_range(&request.into_inner()).await?;
-            let mut response = tonic::Response::new(());
-            response.extensions_mut().insert(body);
-            Ok(response)
-        })
-    }
-}
-
-/// Codec that decodes the requests of `Range` and encodes nothing.
-struct RangeCodec;
-
-impl Codec for RangeCodec {
-    type Encode = ();
-    type Decode = pb::RangeRequest;
-    type Encoder = Self;
-    type Decoder = ProstDecoder<pb::RangeRequest>;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::default()
-    }
-}
-
-impl Encoder for RangeCodec {
-    type Item = ();
-    type Error = Status;
-
-    fn encode(&mut self, (): (), _to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        Ok(())
-    }
+) -> Result<Response, Infallible> {
+    let response = pending.await?.map(Body::new);
+    Ok(call_metrics::count_response(errors::too_large(response, bytes_max), call))
 }

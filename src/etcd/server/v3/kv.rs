@@ -75,11 +75,10 @@ impl Kv for Service {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let result = self.write(Op::RequestPut(request.into_inner())).await?;
-        let OpResponse::ResponsePut(mut response) = result else {
+        let result = self.execute(Op::RequestPut(request.into_inner())).await?;
+        let OpResponse::ResponsePut(response) = result else {
             return Err(errors::unexpected_outcome());
         };
-        response.header = self.full_header(response.header);
         Ok(Response::new(response))
     }
 
@@ -87,11 +86,10 @@ impl Kv for Service {
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let result = self.write(Op::RequestDeleteRange(request.into_inner())).await?;
-        let OpResponse::ResponseDeleteRange(mut response) = result else {
+        let result = self.execute(Op::RequestDeleteRange(request.into_inner())).await?;
+        let OpResponse::ResponseDeleteRange(response) = result else {
             return Err(errors::unexpected_outcome());
         };
-        response.header = self.full_header(response.header);
         Ok(Response::new(response))
     }
 
@@ -99,15 +97,10 @@ impl Kv for Service {
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let request = request.into_inner();
-        if let Some(read) = self.read_txn(&request).await? {
-            return Ok(Response::new(read));
-        }
-        let result = self.write(Op::RequestTxn(request)).await?;
-        let OpResponse::ResponseTxn(mut response) = result else {
+        let result = self.execute(Op::RequestTxn(request.into_inner())).await?;
+        let OpResponse::ResponseTxn(response) = result else {
             return Err(errors::unexpected_outcome());
         };
-        response.header = self.full_header(response.header);
         Ok(Response::new(response))
     }
 
@@ -223,7 +216,7 @@ impl Service {
     /// Proposes a change to the log and returns its result.
     pub(super) async fn change(&self, change: Change) -> Result<ChangeResponse, Status> {
         if matches!(change, Change::RaiseAlarm(_) | Change::ClearAlarm(_)) {
-            self.permit_v2(Rank::Root).await?;
+            Box::pin(self.permit_v2(Rank::Root)).await?;
         }
         self.admit(&change).await?;
         if matches!(self.identity, Identity::Nobody) {
@@ -232,6 +225,11 @@ impl Service {
                 .await?
                 .map_err(|error| errors::of_store(&error));
         }
+        // Boxed, like the other rare steps, because each write moves its future.
+        Box::pin(self.change_as_user(change)).await
+    }
+
+    async fn change_as_user(&self, change: Change) -> Result<ChangeResponse, Status> {
         let mut service = self.clone();
         loop {
             let command = Command::V3By(service.author()?, change.clone());
@@ -266,20 +264,31 @@ impl Service {
         }
     }
 
-    /// Checks an operation and proposes it to the log.
-    async fn write(&self, request: Op) -> Result<OpResponse, Status> {
+    /// Checks an operation and proposes it to the log, unless it is a transaction that only reads.
+    pub(super) async fn execute(&self, request: Op) -> Result<OpResponse, Status> {
+        if let Op::RequestTxn(txn) = &request
+            && let Some(read) = self.read_txn(txn).await?
+        {
+            return Ok(OpResponse::ResponseTxn(read));
+        }
         let op = pb::RequestOp { request: Some(request) };
         let checked = request::op(&op).and_then(|op| Ok(op.check(self.limits.txn_ops_max)?));
         checked.map_err(|refused| errors::of_store(&refused))?;
         if op.encoded_len() > self.limits.request_bytes_max {
             return Err(errors::request_too_large());
         }
-        match self.change(Change::Op(op)).await? {
-            ChangeResponse::Op(pb::ResponseOp { response: Some(response) }) => Ok(response),
-            ChangeResponse::Op(_) | ChangeResponse::Done { .. } | ChangeResponse::Alarms(_) => {
-                Err(errors::unexpected_outcome())
-            }
-        }
+        let changed = self.change(Change::Op(op)).await?;
+        let ChangeResponse::Op(pb::ResponseOp { response: Some(mut response) }) = changed else {
+            return Err(errors::unexpected_outcome());
+        };
+        let header = match &mut response {
+            OpResponse::ResponseRange(response) => &mut response.header,
+            OpResponse::ResponsePut(response) => &mut response.header,
+            OpResponse::ResponseDeleteRange(response) => &mut response.header,
+            OpResponse::ResponseTxn(response) => &mut response.header,
+        };
+        *header = self.full_header(*header);
+        Ok(response)
     }
 
     /// Responds to a read-only transaction without the log. Returns `None` if the transaction could
@@ -326,7 +335,7 @@ impl Service {
 }
 
 /// Writes the length of a message into its gRPC head.
-fn set_length(buffer: &mut [u8], length: usize) -> Result<(), Status> {
+pub(super) fn set_length(buffer: &mut [u8], length: usize) -> Result<(), Status> {
     let length = u32::try_from(length);
     let length = length.map_err(|_| Status::out_of_range("the answer has over 4 GiB"))?;
     buffer[1..HEAD_BYTES].copy_from_slice(&length.to_be_bytes());

@@ -9,13 +9,13 @@
 
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use tonic::Status;
 
 use crate::server::v3::{Service, errors};
 
 /// Header of calls that require a leader.
-const REQUIRE_LEADER: &str = "hasleader";
+const REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
 /// Number of election timeouts without a leader after which streams that require one end, as in
 /// etcd. A new call waits as long.
 const ELECTIONS_WITHOUT_LEADER: u32 = 3;

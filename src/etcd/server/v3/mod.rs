@@ -37,6 +37,7 @@ pub mod range_body;
 mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unary;
 mod users;
 pub mod watch;
 mod watches;
@@ -62,7 +63,7 @@ use base::random::Random;
 use rpc::wire::v3::etcdserverpb as pb;
 
 /// Header with the API version of a client.
-const CLIENT_VERSION: &str = "client-api-version";
+const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-api-version");
 
 /// All services, as one caller may use them.
 #[derive(Debug, Clone)]

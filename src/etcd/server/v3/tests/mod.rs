@@ -1,5 +1,6 @@
 //! In-process members for the tests of the services.
 
+mod cost;
 mod mirror;
 mod session;
 
