@@ -19,7 +19,7 @@ use testbed::progress::print;
 use testbed::{hardware, proc, wait};
 use tokio::runtime::Runtime;
 
-use crate::etcd::servers::{Servers, System, peers, systems};
+use crate::etcd::servers::{ETCD, Servers, System, peers, systems};
 use crate::figures::Figures;
 
 const OBJECTS: usize = 20_000;
@@ -32,12 +32,12 @@ const PATH: &str = "/api/v1/namespaces/default/configmaps";
 const LIMIT: Duration = Duration::from_mins(2);
 /// Operations as the metric names them, with the bar of their ratio.
 const OPERATIONS: [(&str, f64); 4] =
-    [("create", 1.0), ("update", 1.0), ("get", 0.65), ("list", 0.65)];
+    [("create", 0.8), ("update", 0.8), ("get", 0.65), ("list", 0.65)];
 
 /// Options.
 #[derive(Debug, clap::Args)]
 pub(super) struct Options {
-    /// Program of etcd to compare with [default: 3.5.1]
+    /// Program of etcd to compare with [default: Debian's newest]
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
 }
@@ -52,7 +52,7 @@ struct Apiserver {
 
 /// Runs the benchmark, and prints a table.
 pub(super) fn run(options: &Options) -> Result<(), LabError> {
-    let etcd = options.etcd.clone().unwrap_or(peers()?.join("pypi/etcd"));
+    let etcd = options.etcd.clone().unwrap_or(peers()?.join(ETCD));
     let (systems, runtime) = (systems(&[etcd])?, crate::runtime()?);
     let place = TestEnv::new(
         &testbed::lab::root().with_file_name("bench").to_string_lossy(),

@@ -24,7 +24,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::etcd::rows::{Op, READ};
-use crate::etcd::servers::{peers, refused};
+use crate::etcd::servers::{ETCD, peers, refused};
 use crate::etcd::unary::Access;
 use crate::etcd::work::float;
 use crate::etcd::{kv, load, stay_on_few_cores};
@@ -159,7 +159,7 @@ impl Site {
     async fn connections(&self, options: &Options, figures: &mut Figures) -> Result<(), LabError> {
         let (mut ours, ours_at) = self.member("ours")?;
         let (peer, peer_at) = self.member("peer")?;
-        let mut peer = peer.by(&peers()?.join("pypi/etcd"));
+        let mut peer = peer.by(&peers()?.join(ETCD));
         ours.start_healthy()?;
         peer.start_healthy()?;
         let net = self.net()?;
@@ -230,13 +230,13 @@ impl Site {
         let endpoint = format!("--endpoints={}", source.client);
         etcdctl.args([&endpoint, "snapshot", "save"]).arg(&file).run(PROGRAM)?;
         drop(source);
-        let stock = peers()?.join("pypi");
+        let stock = peers()?;
         for round in 0..options.rounds.min(3) {
             let (ours, _) = self.member(&format!("ours{round}"))?;
             let own = restored(Program::new(testbed::binary()).arg("etcdutl"), ours, &file)?;
             let (peer, _) = self.member(&format!("peer{round}"))?;
-            let peer = peer.by(&stock.join("etcd"));
-            let other = restored(Program::new(stock.join("etcdutl")), peer, &file)?;
+            let peer = peer.by(&stock.join(ETCD));
+            let other = restored(Program::new(stock.join("newest-client/etcdutl")), peer, &file)?;
             figures.add("time of a restoration ÷ etcd's", "", Some(0.5), own / other);
             figures.add("time of a restoration", "s", None, own);
         }

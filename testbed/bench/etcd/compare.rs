@@ -173,16 +173,16 @@ mod tests {
                 rate("ours", 34_000.0),
                 rate("ours", 50_000.0),
                 rate("etcd 3.4", 10_000.0),
-                rate("etcd 3.5", 20_000.0),
+                rate("etcd 3.5", 12_500.0),
                 cpu("ours", 20.0),
                 cpu("etcd 3.4", 40.0),
                 cpu("etcd 3.5", 80.0),
             ],
         );
         let cells = cells(&samples.peer_table(&[row]));
-        assert_eq!(cells[0][4..10], ["34000", "10000", "20000", "1.70", "1.6", "2.2"]);
+        assert_eq!(cells[0][4..10], ["34000", "10000", "12500", "2.72", "2.6", "3"]);
         assert_eq!(cells[0][10], "bar");
-        assert_eq!(cells[1][4..10], ["20.0", "40.0", "80.0", "0.50", "0.45", "0.3"]);
+        assert_eq!(cells[1][4..10], ["20.0", "40.0", "80.0", "0.50", "0.28", "0.2"]);
         assert_eq!(cells[1][10], "no");
     }
 

@@ -42,7 +42,7 @@ pub(crate) struct Options {
     /// Rows to measure, by default all
     #[arg(long, num_args = 1.., value_name = "NAME", value_parser = rows::named)]
     rows: Vec<Row>,
-    /// Programs of etcd to compare with, instead of 3.4.23 and 3.5.1
+    /// Programs of etcd to compare with, instead of Debian's newest
     #[arg(long, num_args = 1.., value_name = "PROGRAM")]
     etcd: Vec<PathBuf>,
     /// Number of rounds; each round measures all systems, and figures are medians. Rows that take

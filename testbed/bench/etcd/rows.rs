@@ -158,7 +158,7 @@ pub(super) const ROWS: &[Row] = &[
             "put-64",
             "put, 64 clients",
             load(NEW, 64),
-            &[bar(Metric::Rate, 1.6, 2.2), bar(Metric::Cpu, 0.45, 0.3)],
+            &[bar(Metric::Rate, 2.6, 3.0), bar(Metric::Cpu, 0.28, 0.2)],
         )
     },
     Row {
@@ -167,12 +167,12 @@ pub(super) const ROWS: &[Row] = &[
             "put-1000",
             "put, 1000 clients",
             load(NEW, 1000),
-            &[bar(Metric::Rate, 1.3, 2.0), bar(Metric::Cpu, 0.55, 0.33)],
+            &[bar(Metric::Rate, 2.7, 3.5), bar(Metric::Cpu, 0.55, 0.33)],
         )
     },
     Row {
         shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
-        ..row("put-1", "put, 1 client", load(NEW, 1), &[bar(Metric::Median, 1.05, 0.9)])
+        ..row("put-1", "put, 1 client", load(NEW, 1), &[bar(Metric::Median, 0.65, 0.5)])
     },
     Row {
         shown: &[Metric::Rate, Metric::Cpu, Metric::P99],
@@ -180,7 +180,7 @@ pub(super) const ROWS: &[Row] = &[
             "put-1-three",
             "put, 1 client, three members",
             Work::Load { op: NEW, clients: 1, members: 3 },
-            &[bar(Metric::Median, 1.0, 0.7)],
+            &[bar(Metric::Median, 0.75, 0.55)],
         )
     },
     Row {
@@ -207,7 +207,7 @@ pub(super) const ROWS: &[Row] = &[
             "put-three",
             "put, 64 clients, three members",
             Work::Load { op: NEW, clients: 64, members: 3 },
-            &[bar(Metric::Rate, 1.6, 2.2)],
+            &[bar(Metric::Rate, 3.0, 4.0)],
         )
     },
     Row {
@@ -217,7 +217,7 @@ pub(super) const ROWS: &[Row] = &[
             "get-64",
             "linearizable get, 64 clients",
             load(Op::Get, 64),
-            &[bar(Metric::Rate, 2.2, 3.0), bar(Metric::Cpu, 0.35, 0.25)],
+            &[bar(Metric::Rate, 2.2, 6.0), bar(Metric::Cpu, 0.35, 0.25)],
         )
     },
     Row {
@@ -235,7 +235,7 @@ pub(super) const ROWS: &[Row] = &[
             "txn-64",
             "txn of compare and put, 64 clients",
             load(Op::Txn, 64),
-            &[bar(Metric::Rate, 1.6, 2.2)],
+            &[bar(Metric::Rate, 2.6, 3.0)],
         )
     },
     Row {
@@ -244,7 +244,7 @@ pub(super) const ROWS: &[Row] = &[
             "watch",
             "1000 watchers on 10 streams, events",
             Work::Watch,
-            &[bar(Metric::Cpu, 0.35, 0.15), bar(Metric::Rate, 2.0, 4.0)],
+            &[bar(Metric::Cpu, 0.35, 0.15), bar(Metric::Rate, 2.0, 6.0)],
         )
     },
     Row {

@@ -19,6 +19,8 @@ use crate::etcd::rows::Row;
 const START: Duration = Duration::from_mins(2);
 /// Timeout for `--version`, and for the end of a member.
 const END: Duration = Duration::from_mins(1);
+/// The etcd to compare with, below [`peers`].
+pub(crate) const ETCD: &str = "newest/etcd";
 /// Number of log lines in an error.
 const LINES: usize = 5;
 
@@ -59,7 +61,7 @@ pub(crate) fn peers() -> Result<PathBuf, LabError> {
 /// those that `cargo xtask bench` has unpacked.
 pub(crate) fn systems(named: &[PathBuf]) -> Result<Vec<System>, LabError> {
     let folder = peers()?;
-    let unpacked = ["debian", "pypi"].map(|peer| folder.join(peer).join("etcd"));
+    let unpacked = [folder.join(ETCD)];
     let mut systems = vec![System::Ours];
     for program in if named.is_empty() { &unpacked } else { named }.iter().cloned() {
         let output = Program::new(&program).arg("--version").run(END)?;

@@ -207,7 +207,7 @@ Of `security`:
   --mebibytes N      how much a snapshot has [default: 1024]
 
 All measure the released program. All of `etcd` takes about twenty minutes, on a computer that
-does nothing else. The etcds are fetched from Debian and PyPI once and unpacked into target/peers;
+does nothing else. The newest etcd of Debian is fetched once and unpacked into target/peers;
 nothing is installed. docs/benchmarks.md describes each row.",
     },
     Verb {

@@ -16,6 +16,9 @@ pub(crate) const VARIABLE: &str = "COREBOX_DEBIAN_MIRROR";
 /// Keys of Debian's archive.
 pub(crate) const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
+/// Release of Debian with the newest packages. It has no separate updates.
+pub(crate) const UNSTABLE: &str = "sid";
+
 /// Value of [`OPTION`].
 pub(crate) static GIVEN: OnceLock<String> = OnceLock::new();
 
@@ -110,7 +113,7 @@ impl Mirror {
             [(&self.archive, ""), (&self.archive, "-updates"), (&self.security, "-security")];
         let line =
             |(url, suffix)| format!("deb [signed-by={KEYRING}] {url} {release}{suffix} main\n");
-        suites.map(line).concat()
+        suites.map(line)[..if release == UNSTABLE { 1 } else { 3 }].concat()
     }
 }
 
