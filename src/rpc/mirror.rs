@@ -9,7 +9,8 @@
 //! new list of the keys instead of the missed changes.
 //!
 //! A member without a quorum keeps a watch open and silent. So the mirror checks the store while no event
-//! comes, which makes the client turn to another member.
+//! comes, which makes the client turn to another member. A slow check counts as a loss too: the client may
+//! try one member after the other for the whole of an outage, in which keys expire.
 //!
 //! **Not here:** the meaning of changes, events of directories, hidden keys.
 
@@ -156,6 +157,7 @@ impl Mirror {
         let mut has_failed = false;
         loop {
             match self.events(seen.index, has_failed).await {
+                _ if self.is_lost => return Ok(()),
                 Ok(events) => {
                     has_failed = false;
                     for change in events.iter().flat_map(|event| seen.apply(event)) {
@@ -177,26 +179,36 @@ impl Mirror {
 
     /// Waits for the events after an index. The watch stays open during the checks: a new one would have
     /// to search the history, which other keys may have used up.
-    async fn events(&self, after: u64, has_failed: bool) -> Result<Vec<Event>, KeysFailure> {
+    async fn events(&mut self, after: u64, has_failed: bool) -> Result<Vec<Event>, KeysFailure> {
         if has_failed {
             self.check(after).await?;
         }
+        let (keys, path) = (self.keys.clone(), self.path.clone());
         let checks = async {
-            loop {
+            while !self.is_lost {
                 tokio::time::sleep(self.silence).await;
                 self.check(after).await?;
             }
+            Ok(Vec::new())
         };
         tokio::select! {
             biased;
-            events = self.keys.watch_batch(&self.path, after) => events,
+            events = keys.watch_batch(&path, after) => events,
             failed = checks => failed,
         }
     }
 
     /// Checks the quorum. A store that is behind `seen` was restored or set up anew, and needs a new list.
-    async fn check(&self, seen: u64) -> Result<(), KeysFailure> {
-        match self.keys.confirm(&self.path).await? {
+    async fn check(&mut self, seen: u64) -> Result<(), KeysFailure> {
+        let mut call = self.keys.confirm(&self.path);
+        let index = if let Ok(index) = tokio::time::timeout(self.silence, &mut call).await {
+            index
+        } else {
+            let why = format!("no answer for {} s", (self.silence * 2).as_secs());
+            self.is_lost = self.changes.send(Change::Lost { why }).await.is_ok();
+            call.await
+        };
+        match index? {
             Some(index) if index < seen => {
                 Err(KeysError::new(Code::EventIndexCleared, &self.path, index).into())
             }

@@ -134,6 +134,16 @@ async fn long_outage_is_reported_once_and_ends_with_a_list() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn outage_is_reported_even_if_no_request_fails() {
+    let store = Store::new();
+    let mut reader = store.follow("/a");
+    next(&mut reader).await;
+    store.keys.delay_next_read(Duration::from_secs(15));
+    assert_eq!(next(&mut reader).await, "lost");
+    assert_eq!(next(&mut reader).await, "listed ");
+}
+
+#[tokio::test(start_paused = true)]
 async fn outage_at_the_start_is_reported() {
     let store = Store::new();
     store.keys.set_reachable(false);

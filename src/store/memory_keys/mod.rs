@@ -36,6 +36,7 @@ pub struct MemoryKeys {
     /// Reachability. Each message also makes the watches read the history again.
     state: watch::Sender<State>,
     responses_to_drop: AtomicUsize,
+    next_read_delay: Mutex<Option<Duration>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +49,13 @@ impl MemoryKeys {
     /// Creates an empty store. `clock` determines the expiry of keys.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         let state = watch::Sender::new(State::Reachable);
-        Self { tree: Mutex::default(), clock, state, responses_to_drop: AtomicUsize::new(0) }
+        Self {
+            tree: Mutex::default(),
+            clock,
+            state,
+            responses_to_drop: AtomicUsize::new(0),
+            next_read_delay: Mutex::default(),
+        }
     }
 
     /// Sets the reachability. Watches fail when the store becomes unreachable.
@@ -59,6 +66,11 @@ impl MemoryKeys {
     /// Applies the next `count` writes, but drops their responses.
     pub fn drop_responses(&self, count: usize) {
         self.responses_to_drop.store(count, Ordering::Relaxed);
+    }
+
+    /// Delays the answer to the next read.
+    pub fn delay_next_read(&self, delay: Duration) {
+        *self.next_read_delay.lock() = Some(delay);
     }
 
     /// Removes the expired keys.
@@ -169,7 +181,13 @@ fn no_previous_value() -> KeysFailure {
 
 impl Keys for MemoryKeys {
     fn get<'a>(&'a self, path: &'a str, read: Read) -> Call<'a, KeysResponse> {
-        Box::pin(async move { self.read(path, read) })
+        let delay = self.next_read_delay.lock().take();
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            self.read(path, read)
+        })
     }
 
     fn put<'a>(&'a self, path: &'a str, write: Write) -> Call<'a, KeysResponse> {
