@@ -316,6 +316,8 @@ impl Member {
 
     /// Returns the Raft status of this member.
     pub fn status(&self) -> Status {
+        // First, because it may wait for a long apply, and openraft would wait for the borrowed metrics.
+        let applied = self.applied();
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let failed =
@@ -327,7 +329,7 @@ impl Member {
             is_candidate: metrics.state == ServerState::Candidate,
             term: metrics.current_term,
             committed: metrics.local_committed.map_or(0, |id| id.index),
-            applied: self.applied(),
+            applied,
             failed: self
                 .inner
                 .failure

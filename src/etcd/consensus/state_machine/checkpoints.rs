@@ -138,7 +138,7 @@ impl StateMachine {
         let saving =
             self.blocking(move || Ok(CheckpointWriter::new(&folder, path, checkpoint))).await?;
         let stored = self.save(saving, position.clone()).await?;
-        let old = self.state.write().machine.keys_v3.adopt(stored.saved_parts().clone());
+        let old = self.state_mut().machine.keys_v3.adopt(stored.saved_parts().clone());
         Ok((snapshot(position, stored), old))
     }
 
@@ -165,7 +165,7 @@ impl StateMachine {
     }
 
     fn evict_step(&self) -> bool {
-        self.state.write().machine.keys_v3.evict_step(SETTLE_VERSIONS_MAX)
+        self.state_mut().machine.keys_v3.evict_step(SETTLE_VERSIONS_MAX)
     }
 
     /// Replaces the state with a received checkpoint.
@@ -235,6 +235,7 @@ mod tests {
     use futures_util::FutureExt as _;
     use openraft::entry::RaftEntry as _;
     use std::path::Path;
+    use std::sync::mpsc;
 
     use openraft::storage::RaftStateMachine as _;
 
@@ -284,12 +285,15 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn long_reader_does_not_stall_the_task_that_applies() {
+    fn with_threads() -> StateMachine {
         let disk = Arc::new(MemoryDisk::new(Random::seeded(1), 20));
         let metrics = Arc::new(MemberMetrics::new(Timestamp::EPOCH));
-        let state_machine =
-            StateMachine::open(disk, Path::new("/c"), false, None, clock(), metrics).unwrap();
+        StateMachine::open(disk, Path::new("/c"), false, None, clock(), metrics).unwrap()
+    }
+
+    #[tokio::test]
+    async fn long_reader_does_not_stall_the_task_that_applies() {
+        let state_machine = with_threads();
         let entry = Entry::new_blank(openraft::testing::log_id::<TypeConfig>(1, 1, 7));
         let mut applied = Box::pin(state_machine.apply_without_stall(entry));
         {
@@ -298,5 +302,19 @@ mod tests {
         }
         applied.await;
         assert_eq!(state_machine.state().position.index(), 7);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn reader_that_waits_for_a_long_apply_blocks_no_other_task() {
+        let state_machine = with_threads();
+        let ((began, beginning), (ran, running)) = (mpsc::sync_channel(1), mpsc::sync_channel(1));
+        let (reader, _apply) = (state_machine.clone(), state_machine.state_mut());
+        drop(OneTask::apart(async move {
+            began.send(()).unwrap();
+            drop(reader.state());
+        }));
+        beginning.recv().unwrap();
+        drop(OneTask::apart(async move { ran.send(()) }));
+        running.recv_timeout(Duration::from_secs(20)).unwrap();
     }
 }

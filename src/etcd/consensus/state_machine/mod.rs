@@ -10,8 +10,9 @@ use std::time::Duration;
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 
 use crate::consensus::clock::ClusterClock;
@@ -30,7 +31,7 @@ use store::{Command, Outcome};
 
 /// Number of applied commands after which openraft's other tasks get a turn, while a member catches up.
 const COMMANDS_AT_ONCE: usize = 2_000;
-/// Time for which openraft's task waits for readers of the state.
+/// Time for which a worker of the runtime waits for the lock of the state.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// Position in the log and the membership there.
@@ -182,7 +183,11 @@ impl StateMachine {
 
     /// Locks the applied state for reading. The guard must not be held across an `.await`.
     pub fn state(&self) -> RwLockReadGuard<'_, AppliedState> {
-        self.state.read()
+        self.state.try_read_for(LOCK_WAIT_MAX).unwrap_or_else(|| off_worker(|| self.state.read()))
+    }
+
+    fn state_mut(&self) -> RwLockWriteGuard<'_, AppliedState> {
+        self.state.try_write_for(LOCK_WAIT_MAX).unwrap_or_else(|| off_worker(|| self.state.write()))
     }
 
     /// Returns `true` if [`Self::state`] would have to wait.
@@ -261,7 +266,7 @@ impl StateMachine {
 
     /// Frees some memory after a compaction. Returns `true` if there is more to free.
     pub fn compact_step(&self) -> bool {
-        let mut state = self.state.write();
+        let mut state = self.state_mut();
         let keys = &mut state.machine.keys_v3;
         let more = keys.compact_step(COMPACT_EVENTS_MAX);
         let (swept, bytes) = (keys.now().compact_revision(), keys.bytes());
@@ -294,6 +299,17 @@ fn state_of(checkpoint: Checkpoint, folder: &Path) -> Result<AppliedState, Check
     let position = postcard::from_bytes(&checkpoint.position)
         .map_err(|_| CheckpointError::Corrupt { path: folder.to_owned() })?;
     Ok(AppliedState { machine: checkpoint.machine, position })
+}
+
+/// Waits while another thread takes over the tasks of this one. A single blocked worker can stop the timers and
+/// sockets of the runtime, and with them the heartbeats.
+fn off_worker<T>(wait: impl FnOnce() -> T) -> T {
+    let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
+    if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) {
+        tokio::task::block_in_place(wait)
+    } else {
+        wait()
+    }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
