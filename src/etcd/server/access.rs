@@ -4,6 +4,7 @@
 use http::{HeaderValue, Request, header};
 
 use crate::server::v3::gateway;
+use base::net::CertificateSlot;
 
 /// Wildcard for every name.
 const ANY: &str = "*";
@@ -66,6 +67,21 @@ impl Access {
             .any(|allowed_name| allowed_name.as_bytes() == origin.as_bytes())
             .then(|| origin.clone())
     }
+
+    /// Returns `true` if the page that sent a request may open a WebSocket; browsers leave that check to the
+    /// server. They show a client certificate for any page, so `*` does not cover such a connection.
+    pub fn allows_socket<B>(&self, request: &Request<B>) -> bool {
+        let text = |name| {
+            request.headers().get(name).map(|value: &HeaderValue| value.to_str().unwrap_or("?"))
+        };
+        let Some(origin) = text(header::ORIGIN) else { return true };
+        let is_own =
+            origin.split_once("://").is_some_and(|(_, host)| Some(host) == text(header::HOST));
+        let certificate = request.extensions().get().and_then(CertificateSlot::get);
+        is_own
+            || self.origins.iter().any(|listed| listed == origin)
+            || is_open(&self.origins) && certificate.is_none()
+    }
 }
 
 fn is_open(names: &[String]) -> bool {
@@ -83,6 +99,7 @@ fn without_port(host: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::net::tls::ClientCertificate;
 
     fn request(host: &str, origin: &str) -> Request<()> {
         let builder = Request::get("/").header(header::HOST, host);
@@ -113,5 +130,24 @@ mod tests {
         }
         assert_eq!(access.origin(&request("a", "http://a")).unwrap(), "http://a");
         assert_eq!(access.origin(&request("a", "http://b")), None);
+    }
+
+    #[test]
+    fn certificate_opens_a_socket_only_for_the_own_or_a_named_origin() {
+        let (open, named) =
+            (Access::default(), Access { origins: vec!["https://a".into()], ..Access::default() });
+        let allowed = |access: &Access, origin, has_certificate: bool| {
+            let mut request = request("own:2379", origin);
+            let certificate = ClientCertificate { common_name: "root".to_owned() };
+            request.extensions_mut().insert(if has_certificate {
+                CertificateSlot::of(certificate)
+            } else {
+                CertificateSlot::default()
+            });
+            access.allows_socket(&request)
+        };
+        assert!(allowed(&open, "https://a", false) && !allowed(&open, "https://a", true));
+        assert!(allowed(&named, "https://a", true) && !allowed(&named, "https://b", false));
+        assert!(allowed(&named, "https://own:2379", true) && !allowed(&open, "null", true));
     }
 }

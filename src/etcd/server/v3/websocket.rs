@@ -12,7 +12,7 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{SinkExt as _, StreamExt as _, stream};
-use http::{HeaderValue, Method, Request, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::BodyExt as _;
 use sha1::{Digest as _, Sha1};
 use tokio::sync::{Semaphore, mpsc};
@@ -29,6 +29,8 @@ use base::net::Io;
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// The only version of the protocol.
 const VERSION: HeaderValue = HeaderValue::from_static("13");
+/// Time for a client to send its first message. Until then it takes no place of a call.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Time for a client to confirm the end of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -45,8 +47,7 @@ pub(crate) fn accept(
     access: &Access,
     request: Request<Body>,
 ) -> Response {
-    // Browsers leave this check to the server.
-    if request.headers().contains_key(header::ORIGIN) && access.origin(&request).is_none() {
+    if !access.allows_socket(&request) {
         return text_error(StatusCode::FORBIDDEN, "this origin is not allowed; add it to --cors\n");
     }
     let (mut head, _) = request.into_parts();
@@ -64,7 +65,7 @@ pub(crate) fn accept(
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(header::SEC_WEBSOCKET_ACCEPT, proof);
-    if let Some(token) = head.headers.get(header::SEC_WEBSOCKET_PROTOCOL).and_then(token) {
+    if let Some(token) = token(&head.headers) {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("Bearer"));
         head.headers.insert(header::AUTHORIZATION, token);
     }
@@ -80,8 +81,12 @@ fn proof(key: &HeaderValue) -> Option<HeaderValue> {
         .ok()
 }
 
-fn token(protocols: &HeaderValue) -> Option<HeaderValue> {
-    protocols.to_str().ok()?.strip_prefix("Bearer,")?.trim().try_into().ok()
+/// Returns the subprotocol after `Bearer`. The list may have several lines.
+fn token(headers: &HeaderMap) -> Option<HeaderValue> {
+    let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
+    let protocols =
+        lines.flat_map(|line| line.to_str().unwrap_or_default().split(',')).map(str::trim);
+    protocols.skip_while(|protocol| *protocol != "Bearer").nth(1)?.try_into().ok()
 }
 
 /// Makes the call, until it ends or the client closes the connection.
@@ -90,8 +95,6 @@ async fn serve(io: Box<dyn Io>, grpc: GrpcRouter, places: Arc<Semaphore>, reques
     let (mut outgoing, mut incoming) = ServerBuilder::new().limits(limits).serve(io).split();
     let (requests, mut received) = mpsc::channel(1);
     let count = if gateway::takes_stream(request.uri().path()) { usize::MAX } else { 1 };
-    let body = stream::poll_fn(move |context| received.poll_recv(context)).take(count);
-    let request = request.map(|()| Body::from_stream(body.map(Ok::<_, Infallible>)));
     // It goes on after the last request, to answer pings and to notice the end.
     let reading = async {
         while let Some(Ok(message)) = incoming.next().await {
@@ -101,6 +104,12 @@ async fn serve(io: Box<dyn Io>, grpc: GrpcRouter, places: Arc<Semaphore>, reques
         }
     };
     let writing = async {
+        let Ok(first) = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, received.recv()).await else {
+            return Ok(());
+        };
+        let later = stream::poll_fn(move |context| received.poll_recv(context));
+        let body = stream::iter(first).chain(later).take(count).map(Ok::<_, Infallible>);
+        let request = request.map(|()| Body::from_stream(body));
         let mut body = gateway::respond(grpc, places, request).await.into_body();
         // Each frame is one object.
         while let Some(Ok(frame)) = body.frame().await {
@@ -191,6 +200,16 @@ mod tests {
             let response =
                 accept(grpc.clone(), places, &access, request.body(Body::empty()).unwrap());
             assert_eq!(response.status(), status);
+        }
+    }
+
+    #[test]
+    fn token_follows_bearer_in_any_line() {
+        for lines in [&["Bearer, t"][..], &["Bearer", "t"], &["chat,Bearer,t"]] {
+            let line = |line: &&'static str| {
+                (header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(line))
+            };
+            assert_eq!(token(&lines.iter().map(line).collect()).unwrap(), "t");
         }
     }
 }
