@@ -53,11 +53,12 @@ pub enum DiscoveryError {
     },
     /// Another member has the same ID.
     #[error(
-        "discovery: found duplicate id {id}: another member has registered with the same peer URLs"
+        "discovery: found duplicate id {id}: the member `{name}` has registered with the same peer URLs"
     )]
     DuplicateId {
         /// Member ID.
         id: String,
+        name: String,
     },
     /// Two members have the same name.
     #[error("discovery: found duplicate name `{name}`")]
@@ -73,10 +74,8 @@ impl Hint for DiscoveryError {
             }
             Self::Refused { .. } => "check `etcd --discovery-user` and its permissions",
             Self::DuplicateName { .. } => "give each member its own name with `etcd --name`",
-            Self::BadSize { .. }
-            | Self::BadEndpoint { .. }
-            | Self::Full { .. }
-            | Self::DuplicateId { .. } => return None,
+            Self::DuplicateId { .. } => "if that is this member, start it with that `etcd --name`",
+            Self::BadSize { .. } | Self::BadEndpoint { .. } | Self::Full { .. } => return None,
         };
         Some(hint.to_owned())
     }
@@ -204,8 +203,9 @@ async fn try_find(
                 registry.register(own).await?;
                 continue;
             }
-            Some((own, Some(other))) if other != own && is_sent => {
-                return Err(DiscoveryError::DuplicateId { id: own.id.clone() }.into());
+            Some((own, Some(other))) if other.name() != own.name() => {
+                let (id, name) = (own.id.clone(), other.name().to_owned());
+                return Err(DiscoveryError::DuplicateId { id, name }.into());
             }
             Some(_) | None => {}
         }
@@ -301,6 +301,10 @@ impl Registration {
     pub(super) fn at(key: &str, value: String) -> Self {
         Self { id: key.rsplit('/').next().unwrap_or_default().to_owned(), value }
     }
+
+    fn name(&self) -> &str {
+        self.value.split('=').next().unwrap_or_default()
+    }
 }
 
 fn unavailable(error: &HttpError) -> AttemptError {
@@ -311,8 +315,7 @@ fn unavailable(error: &HttpError) -> AttemptError {
 fn cluster(found: &[Registration]) -> Result<String, DiscoveryError> {
     let values: Vec<&str> = found.iter().map(|member| member.value.as_str()).collect();
     let mut names = std::collections::BTreeSet::new();
-    for value in &values {
-        let name = value.split('=').next().unwrap_or_default();
+    for name in found.iter().map(Registration::name) {
         if !names.insert(name) {
             return Err(DiscoveryError::DuplicateName { name: name.to_owned() });
         }

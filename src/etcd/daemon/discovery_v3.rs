@@ -242,6 +242,9 @@ mod tests {
         let both = Ok("mb=http://b,ma=http://a".to_owned());
         assert_eq!(tokio::join!(find("a"), find("b")), (both.clone(), both));
         assert!(matches!(find("c").await, Err(DiscoveryError::Full { size: 2, .. })));
+        let renamed = Registration { id: "a".to_owned(), value: "new=http://a".to_owned() };
+        let refused = discovery.find(Arc::new(cluster.net()), Some(&renamed), |_| {}).await;
+        assert_eq!(refused, Err(DiscoveryError::DuplicateId { id: "a".into(), name: "ma".into() }));
     }
 
     #[test]
