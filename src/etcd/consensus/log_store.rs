@@ -177,7 +177,8 @@ impl LogStore {
     }
 
     /// Writes records and waits until they are synced.
-    async fn write(&self, records: Vec<LogRecord>) -> io::Result<()> {
+    /// Writes and syncs records.
+    pub(super) async fn write(&self, records: Vec<LogRecord>) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
         self.submit(records, Completion::Caller(done)).await?;
         wait.await.map_err(|_| io::Error::other(self.stop_reason()))?

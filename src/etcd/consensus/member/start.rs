@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use openraft::entry::RaftEntry as _;
 use parking_lot::Mutex;
 
 use crate::consensus::clock::ClusterClock;
 use crate::consensus::connection::Timeouts;
 use crate::consensus::leader_calls::LeaderCalls;
 use crate::consensus::leader_watch::LeaderWatch;
+use crate::consensus::log_record::LogRecord;
 use crate::consensus::log_store::{LogOptions, LogStore};
 use crate::consensus::log_writer::WriterKind;
 use crate::consensus::member::publication::Publication;
@@ -23,7 +25,7 @@ use crate::consensus::reader::{self, Reader};
 use crate::consensus::recovery::{self, Recovery};
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::transport::Transport;
-use crate::consensus::types::{Membership, Raft, Runtime};
+use crate::consensus::types::{Entry, LogId, Membership, Raft, Runtime, Vote};
 use crate::consensus::{auto_compaction, leases, membership, versions};
 use base::clock::Clock;
 use base::random::Random;
@@ -59,7 +61,7 @@ impl Member {
         options.versions.check(versions::of_cluster(&state_machine.state().machine))?;
         let transport = transport(&options, &seams, &metrics);
         let raft = start_raft(&options, transport.clone(), &log, &state_machine).await?;
-        let summary = bootstrap(&options, &raft, &transport).await?;
+        let summary = read_summary(&options, &raft, &transport).await?;
         let context = recovery::Context {
             cluster: options.cluster.clone(),
             raft: raft.clone(),
@@ -219,6 +221,10 @@ async fn start_raft(
     log: &LogStore,
     state_machine: &StateMachine,
 ) -> Result<Raft, StartError> {
+    let is_empty = log.last_index().is_none() && state_machine.state().position.applied.is_none();
+    if is_empty && !options.joins && options.cluster.members.len() == 1 {
+        begin_alone(options, log).await?;
+    }
     let config = options.raft_config().validate().map_err(openraft_error)?;
     let limits = Timeouts {
         lease: Duration::from_millis(config.election_timeout_max),
@@ -270,18 +276,26 @@ impl LogSummary {
     }
 }
 
-/// Reads the membership from the log. Bootstraps a cluster that has only this member.
-async fn bootstrap(
+/// Begins the log of a new cluster that has only this member. After a vote in term 1 it starts in term 2, like
+/// etcd's.
+async fn begin_alone(options: &Options, log: &LogStore) -> Result<(), StartError> {
+    let voters = vec![[options.id].into()];
+    let members = openraft::Membership::new(voters, options.cluster.members.clone());
+    let first =
+        Entry::new_membership(LogId::new_term_index(0, 0), members.map_err(openraft_error)?);
+    let records = vec![LogRecord::Entry(first), LogRecord::Vote(Vote::new(1, options.id))];
+    log.write(records).await.map_err(openraft_error)
+}
+
+/// Reads the membership from the log.
+async fn read_summary(
     options: &Options,
     raft: &Raft,
     transport: &Transport,
 ) -> Result<LogSummary, StartError> {
     let mut empty = !raft.is_initialized().await.map_err(openraft_error)?;
-    let begins_alone = !options.joins && options.cluster.members.len() == 1;
-    if empty && (begins_alone || options.mistakes.makes(Mistake::SkipRecovery)) {
+    if empty && options.mistakes.makes(Mistake::SkipRecovery) {
         raft.initialize(options.cluster.members.clone()).await.map_err(openraft_error)?;
-        // A second election follows at once, so the cluster starts in term 2, like etcd's.
-        raft.trigger().elect(false).await.map_err(openraft_error)?;
         empty = false;
     }
     let members = raft.with_raft_state(|state| {
