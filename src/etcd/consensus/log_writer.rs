@@ -75,7 +75,7 @@ impl LogWriter {
         match kind {
             WriterKind::Thread => tasks::thread("log-writer", move || self.thread()).map(drop),
             WriterKind::Task => {
-                tasks.spawn("log-writer", |_stop| self.task());
+                tasks.spawn_until_stopped("log-writer", self.task());
                 Ok(())
             }
         }

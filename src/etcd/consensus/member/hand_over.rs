@@ -82,19 +82,21 @@ impl Inner {
     /// votes to members that could form a quorum with them. Only a transfer makes it step down, so it
     /// names a voter that is silent, and becomes a candidate when that transfer has timed out.
     pub(super) async fn step_down(self: Arc<Self>) {
-        let mut leaders = self.leaders.subscribe();
+        let (mut leaders, mut given_up) = (self.leaders.subscribe(), None);
         while leaders.wait_for(Option::is_none).await.is_ok() {
             let term = self.leader_watch.leading_term();
             let found = leaders.wait_for(Option::is_some);
             let is_found =
                 tokio::time::timeout(self.election * SILENT_ELECTIONS, found).await.is_ok();
-            if is_found || term.is_none() || term != self.leader_watch.leading_term() {
+            let still_leads = term.is_some() && term == self.leader_watch.leading_term();
+            if is_found || !still_leads || term == given_up {
                 continue;
             }
             let others = self.raft.voter_ids().filter(|id| *id != self.id);
             let silent =
                 others.min_by_key(|id| answered(&self.raft.metrics().borrow_watched(), *id));
             if let Some(silent) = silent {
+                given_up = term;
                 tracing::warn!("the leader steps down: most members do not answer");
                 // An error means that the member stops.
                 drop(self.raft.trigger().transfer_leader(silent).await);
