@@ -3,8 +3,7 @@
 use tonic::{Code, Request, Response, Status};
 
 use crate::consensus::{logins, versions};
-use crate::server::claims::Claim;
-use crate::server::claims::Rank;
+use crate::server::claims::{Claim, Rank};
 use crate::server::v3::users::NewToken;
 use crate::server::v3::{Service, errors};
 use rpc::wire::v3::authpb;
@@ -79,7 +78,7 @@ impl Service {
                 (machine.auth.is_enabled(), machine.auth.revision(), hash)
             });
             if !enabled {
-                return self.log_in_v2_root(name, password).await;
+                return self.log_in_v2(name, password).await;
             }
             if !self.users.passwords.is_password(password.to_owned(), hash).await {
                 let text = "authentication failed, invalid user ID or password";
@@ -104,11 +103,13 @@ impl Service {
     }
 
     /// Returns a token for the root of the v2 API while only that API has users, so that a client of
-    /// the v3 API can manage the cluster. The token is the header of the v2 API.
-    async fn log_in_v2_root(&self, name: &str, password: &str) -> Result<String, Status> {
+    /// the v3 API can manage the cluster. With `--auth-for-status` every user gets one. The token is the
+    /// header of the v2 API.
+    async fn log_in_v2(&self, name: &str, password: &str) -> Result<String, Status> {
         let claim = Claim::Password(name.to_owned(), password.to_owned());
+        let rank = if self.users.for_status { Rank::AnyUser } else { Rank::Root };
         if self.member.read(|machine| machine.auth_v2.is_enabled())
-            && claim.may_manage(&self.member, &self.users.v2_passwords).await
+            && claim.proves(rank, &self.member, &self.users.v2_passwords).await
         {
             return Ok(Claim::encode(name, password));
         }
