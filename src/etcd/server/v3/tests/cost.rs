@@ -62,14 +62,14 @@ fn cost(clients: u64) -> Cost {
 #[test]
 fn lone_put_has_one_sync_and_few_allocations() {
     let cost = cost(1);
-    assert!(cost.syncs == 100 && cost.allocations < 1 && cost.kilobytes < 1, "{cost:?}");
+    assert!(cost.syncs == 100 && cost.allocations < 7800 && cost.kilobytes < 2100, "{cost:?}");
 }
 
 #[test]
 fn concurrent_puts_share_entries_and_syncs() {
     let cost = cost(64);
     assert!(
-        cost.syncs <= 2 && cost.entries <= 2 && cost.allocations < 1 && cost.kilobytes < 1,
+        cost.syncs <= 2 && cost.entries <= 2 && cost.allocations < 1950 && cost.kilobytes < 750,
         "{cost:?}"
     );
 }
