@@ -788,6 +788,8 @@ impl Simulation {
             // A member that has lost its data may lack committed entries until it has recovered.
             if member.has_recovered() {
                 running.push(member);
+            } else if member.status().is_leader && member.status().term > 1 {
+                return Err(format!("member {number} leads before it has recovered"));
             }
         }
         self.invariants.check_quorum(&running, self.members)?;
