@@ -236,7 +236,7 @@ impl Site {
             let own = restored(Program::new(testbed::binary()).arg("etcdutl"), ours, &file)?;
             let (peer, _) = self.member(&format!("peer{round}"))?;
             let peer = peer.by(&stock.join(ETCD));
-            let other = restored(Program::new(stock.join("newest-client/etcdutl")), peer, &file)?;
+            let other = restored(Program::new(stock.join("newest/etcdutl")), peer, &file)?;
             figures.add("time of a restoration ÷ etcd's", "", Some(0.5), own / other);
             figures.add("time of a restoration", "s", None, own);
         }
