@@ -49,17 +49,7 @@ const VULCAND: u16 = 8181;
 const HAS_OPTION: &str = "grep -w consoleblank=0 /proc/cmdline";
 
 #[test]
-fn cluster_with_everything_on_survives_a_failure_and_an_update() {
-    live(false);
-}
-
-#[test]
-fn soak_everything_also_survives_restarts_of_daemons_and_a_bad_version() {
-    live(true);
-}
-
-/// The steps of a soak take as long as half of the others.
-fn live(is_soak: bool) {
+fn soak_everything_survives_a_failure_an_update_and_a_bad_version() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::encrypted(&cluster));
@@ -78,11 +68,9 @@ fn live(is_soak: bool) {
     steps.step("rkt.md", || {
         manual::run(docker::hosts(&cluster, &ids)[0], "rkt.md", "machine", BOOT);
     });
-    if is_soak {
-        steps.step("also after restarts of Docker and flanneld, in either order", || {
-            docker::restart_daemons(&cluster, &ids);
-        });
-    }
+    steps.step("also after restarts of Docker and flanneld, in either order", || {
+        docker::restart_daemons(&cluster, &ids);
+    });
     leader_loses_power(&steps, &mut cluster, &ids);
     steps.step("the units with containers, which cost the next steps much time, end", || {
         docker::remove(&cluster);
@@ -90,11 +78,9 @@ fn live(is_soak: bool) {
     overload::one_member(&steps, &cluster, FROM_CLOUD, FROM_DISK);
     steps.step("vulcand serves a container on all machines", || balance(&cluster));
     update(&steps, &cluster, &server, &ids[&FROM_DISK]);
-    if is_soak {
-        // locksmithd must not restart the machine before its defect is in place.
-        hold_lock(&cluster, "lock");
-        updates::survive(&steps, cluster.machine(FROM_DISK).ssh(), &server, Defect::FailingCheck);
-    }
+    // locksmithd must not restart the machine before its defect is in place.
+    hold_lock(&cluster, "lock");
+    updates::survive(&steps, cluster.machine(FROM_DISK).ssh(), &server, Defect::FailingCheck);
     steps.step("roll-out.md: a second update server knows the updated machine", || {
         let ssh = cluster.machine(FROM_CLOUD).ssh();
         manual::run(ssh, "roll-out.md", "machine", BOOT);
@@ -113,7 +99,7 @@ fn live(is_soak: bool) {
 }
 
 /// Adds the settings that all machines have to a cloud-config.
-fn with_common(config: &str) -> String {
+pub(super) fn with_common(config: &str) -> String {
     let secret = format!("coreos:\n  tls-secret: {}\n", inputs::TLS_SECRET);
     inputs::with_long_timeouts(&config.replacen("coreos:\n", &secret, 1))
 }

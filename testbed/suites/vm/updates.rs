@@ -12,10 +12,13 @@ use testbed::net::Net;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
+use testbed::tls::Credentials;
 use testbed::vm::{Firmware, Spec, Vm, image_folder};
 use testbed::wait;
 
-use super::{BOOT, CHANGE, THREE};
+use super::everything::with_common;
+use super::rolling::lock_is;
+use super::{BOOT, CHANGE, ETCDCTL, THREE, pages_are_served, ready, start, submit};
 
 /// Port of the update server.
 pub(super) const PORT: u16 = 8000;
@@ -284,6 +287,46 @@ pub(super) fn survive(steps: &Steps, ssh: &Ssh, server: &Server, defect: Defect)
 pub(super) fn allow_one_attempt(ssh: &Ssh, version: &str) {
     let rename = format!("mv *{version}+3.efi $(ls *{version}+3.efi | sed s/+3/+1/)");
     ssh.root(&format!("cd /boot/EFI/Linux; {rename}; sync")).unwrap();
+}
+
+/// The short form of the cluster with everything on, which needs three machines and is in `soak`.
+#[test]
+fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
+    let steps = Steps::default();
+    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
+    cluster.credentials = Some(Credentials::of_secret(inputs::TLS_SECRET).unwrap());
+    let server = steps.step("two versions are published", || Server::start(&cluster));
+    let config = inputs::cluster(&cluster.discovery_url(1).unwrap());
+    let update = format!(
+        "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
+        server_url()
+    );
+    let spec = Spec::new(1, &with_common(&(config + &update)));
+    cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
+    let ids = steps.step("the machine boots, and joins fleet", || ready(&cluster, &[1]));
+    let ssh = cluster.machine(1).ssh();
+    steps.step("it stores a key and runs a service", || {
+        engine_is_ready(ssh);
+        ssh.run(&format!("{ETCDCTL} set /lab/greeting hello")).unwrap();
+        submit(&cluster, inputs::EXAMPLE);
+        start(&cluster, &["example@1.service"]);
+        pages_are_served(&cluster, &[1]);
+    });
+    steps.step("it installs the offered version while another holds the lock", || {
+        ssh.run("locksmithctl lock lab").unwrap();
+        server.offer();
+        install(ssh, &server.versions[1]);
+    });
+    steps.step("it restarts once the lock is free, and accepts the version", || {
+        restart_by(ssh, "locksmithctl unlock lab");
+        is_updated(ssh, &server.versions);
+    });
+    steps.step("it has its key and its service, and frees the lock", || {
+        assert_eq!(ready(&cluster, &[1]), ids);
+        assert_eq!(ssh.run(&format!("{ETCDCTL} get /lab/greeting")).unwrap(), "hello\n");
+        pages_are_served(&cluster, &[1]);
+        lock_is(&cluster, 1, "a free lock", |status| status.starts_with("Available: 1"));
+    });
 }
 
 #[test]

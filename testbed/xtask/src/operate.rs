@@ -1,5 +1,5 @@
 //! Runs the commands of the pages in `docs/operate`. Each page has a separate directory and shell. The
-//! suites `nodes` and `vm` run the commands that need a machine.
+//! suites `nodes` and `soak` run the commands that need a machine.
 //!
 //! A page that continues another one has a comment such as `<!-- after: start-a-cluster.md -->`.
 

@@ -2,10 +2,10 @@
 //!
 //! ````text
 //! ```sh          run by bash on this machine, in the order of the page
-//! ```sh machine  run on a machine of the image, by the suite `vm`
+//! ```sh machine  run on a machine of the image, by the suite `nodes` or `soak`
 //! ```sh cluster  run on one of eight machines, by the suite `nodes`
 //! ```sh member   run on the members, by the suite `kubernetes`
-//! ```sh disk     run by the suite `vm` too, with a disk and an image
+//! ```sh disk     run by the suite `soak`, with a disk and an image
 //! ```output      output of the block before it, line by line; `…` stands for any text, alone on a
 //!                line for any number of lines
 //! ```            not run, like all other languages
