@@ -40,6 +40,7 @@ pub mod motd;
 pub mod net;
 pub mod random;
 pub mod route;
+pub mod seal;
 pub mod sha256;
 pub mod systemd;
 pub mod tasks;

@@ -167,10 +167,13 @@ fn open(
 
 /// Returns the members, and a network with the certificates for them.
 fn reach(access: &StoreAccess) -> Result<(Arc<dyn Net>, Vec<Url>), ConfigError> {
-    let local = LocalStore::of_etcdctl();
+    let mut local = LocalStore::of_etcdctl();
     let endpoints = match &access.nodes {
         Nodes::Listed(urls) => urls.clone(),
-        Nodes::Local => endpoints::parse(local.endpoints.as_deref().unwrap_or(endpoints::DEFAULT))?,
+        Nodes::Local => {
+            let list = local.endpoints(None).map_err(ConfigError::Certificates)?;
+            endpoints::parse(list.as_deref().unwrap_or(endpoints::DEFAULT))?
+        }
         Nodes::Srv { record, scheme } => {
             endpoints::parse(&runtime::on_this_thread(members(record, scheme))?)?
         }

@@ -95,8 +95,8 @@ impl Target {
             runtime::on_this_thread(self.discover(&TokioNet::default(), output))?;
         }
         let [authorities, certificate, key] = tls_flags(self.api).0.map(variable_of);
-        let local = LocalStore::read([ENDPOINTS[0], &authorities, &certificate, &key]);
-        self.endpoints = self.endpoints.or_else(|| local.endpoints.clone());
+        let mut local = LocalStore::read([ENDPOINTS[0], &authorities, &certificate, &key]);
+        self.endpoints = local.endpoints(self.endpoints).map_err(|error| error.to_string())?;
         // With files for TLS, the v3 client encrypts for an endpoint without a scheme.
         let scheme = if self.api == Api::V3 { "https" } else { "http" };
         let url = |name: &str| name.parse().or_else(|_| format!("{scheme}://{name}").parse()).ok();

@@ -8,7 +8,8 @@ use std::time::Duration;
 use crate::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
 use crate::wire::keys_v2::Code;
 
-const PREFIX: &str = "/balancers";
+/// Directory of the lists.
+pub const PREFIX: &str = "/balancers";
 
 /// Time for which the list of a dead balancer stays.
 pub const TTL: Duration = Duration::from_secs(15);

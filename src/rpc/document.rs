@@ -3,10 +3,12 @@
 //! A writer reads the document with its index, and swaps it at that index. After
 //! [`KeysFailure::is_conflict`] it begins again.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
-use crate::keys::{Expect, Keys, KeysFailure, Read, Write};
-use crate::wire::keys_v2::Code;
+use crate::keys::{Delete, Expect, Keys, KeysFailure, Read, Write};
+use crate::wire::keys_v2::{Code, Node};
 
 /// Index of a document that does not exist. No change of the store has it.
 pub const ABSENT: u64 = 0;
@@ -20,6 +22,25 @@ pub async fn read(keys: &dyn Keys, path: &str) -> Result<Option<(String, u64)>, 
         }
         Err(failure) if failure.is(Code::KeyNotFound) => Ok(None),
         Err(failure) => Err(failure),
+    }
+}
+
+/// Returns the keys of a directory by their names, with a quorum.
+pub async fn list(keys: &dyn Keys, folder: &str) -> Result<BTreeMap<String, Node>, KeysFailure> {
+    let found = match keys.list(folder).await {
+        Err(failure) if failure.is(Code::KeyNotFound) => None,
+        read => read?.event.node,
+    };
+    let named = |node: Node| Some((node.key.rsplit_once('/')?.1.to_owned(), node));
+    Ok(found.unwrap_or_default().nodes.into_iter().filter_map(named).collect())
+}
+
+/// Removes a key, or a directory with all its keys. Returns `false` if there is none.
+pub async fn remove(keys: &dyn Keys, path: &str) -> Result<bool, KeysFailure> {
+    match keys.delete(path, Delete { recursive: true, dir: false, expect: Expect::Anything }).await
+    {
+        Err(failure) if failure.is(Code::KeyNotFound) => Ok(false),
+        removed => removed.map(|_| true),
     }
 }
 

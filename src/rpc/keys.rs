@@ -8,10 +8,14 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
+use crate::trust_http::TrustError;
 use crate::wire::keys_v2::{Code, Event, KeysError, Node};
 
 /// Future of a call.
 pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, KeysFailure>> + Send + 'a>>;
+
+/// Future of the value of a secret.
+pub type SecretCall<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, TrustError>> + Send + 'a>>;
 
 /// Failed call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -170,6 +174,11 @@ pub trait Keys: fmt::Debug + Send + Sync {
                 Err(failure) => Err(failure),
             }
         })
+    }
+
+    /// Returns the value of a unit's secret, which only a member can unseal.
+    fn secret<'a>(&'a self, _name: &'a str) -> SecretCall<'a> {
+        Box::pin(async { Err(TrustError::Refused("this store has no secrets".to_owned())) })
     }
 
     /// Sets a key with a TTL. If it has this value already, watchers may not be notified.

@@ -16,7 +16,8 @@ use http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::Notify;
 
-use crate::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write};
+use crate::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, SecretCall, Write};
+use crate::trust_http::TrustClient;
 use crate::wire::keys_v2::{BATCH, Code, Event, KeysError, RENEW};
 use base::exit::chain;
 use base::http::client::{HttpClient, HttpError, Request, Response, StreamingResponse};
@@ -395,6 +396,12 @@ impl Keys for KeysClient {
             let deadline = self.deadline.max(LIST_TIMEOUT);
             self.send_within(&KeysRequest::read(path, Read::ALL), deadline).await
         })
+    }
+
+    fn secret<'a>(&'a self, name: &'a str) -> SecretCall<'a> {
+        let endpoints = self.in_order().map(|(_, endpoint)| endpoint.clone()).collect();
+        let client = TrustClient { http: self.http.clone(), endpoints };
+        Box::pin(async move { client.secret(name).await })
     }
 
     fn renew<'a>(&'a self, path: &'a str, value: &'a str, ttl: Duration) -> Call<'a, KeysResponse> {

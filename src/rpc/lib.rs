@@ -16,5 +16,6 @@ pub mod keys_http;
 pub mod keys_v3;
 pub mod members_http;
 pub mod mirror;
+pub mod trust_http;
 pub mod v3;
 pub mod wire;

@@ -32,8 +32,7 @@ impl Incoming for Listener {
     fn accept(&mut self) -> Call<'_, Accepted> {
         Box::pin(async move {
             let (io, from) = self.0.accept().await?;
-            let certificate =
-                CertificateSlot::of(ClientCertificate { common_name: name(from.ip()) });
+            let certificate = CertificateSlot::of(ClientCertificate::named(name(from.ip())));
             Ok((Box::new(io) as Box<dyn Io>, Caller { address: Some(from), certificate }))
         })
     }

@@ -1,13 +1,21 @@
-//! The store of this machine: the default of its clients, in a shell, in a service and with `sudo`.
+//! The default store of a client, in a shell, in a service and with `sudo`.
 //!
-//! Each setting of the user wins. The machine's certificates are only for the machine's cluster.
+//! ```text
+//!  flags ─▶ variables ─▶ COREBOX_CONTEXT ─▶ this machine's store ─▶ the current context
+//! ```
+//! Each setting of the user wins. The default certificates are only for their own cluster.
 
+use std::io::{self, IsTerminal as _};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
 use tokio::time::Instant;
 
+use crate::cli::context::{self, Context, Contexts};
+use crate::cli::output::Output;
 use crate::cli::{endpoints, environment, runtime};
+use crate::http::client::HttpClient;
 use crate::http::dial;
 use crate::net::tls::{ClientTls, TlsFiles, Trust};
 use crate::net::{Alpn, TokioNet, within};
@@ -16,29 +24,70 @@ use crate::url::{Origin, Url};
 /// Directory of the certificates that a cloud-config with `tls-secret` makes at each boot.
 pub const TLS_FOLDER: &str = "/run/corebox/tls";
 /// File with the defaults, as variables. A cloud-config with `tls-secret` makes it.
-const DEFAULTS: &str = "/run/corebox/client.env";
+pub const DEFAULTS: &str = "/run/corebox/client.env";
+/// File that exists while this machine has a config of `corebox cluster new`.
+pub const CLUSTER_MARK: &str = "/etc/corebox/has-roles";
 /// Timeout for an endpoint to prove that it belongs to the machine's cluster.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Defaults of one client. They are empty on most machines.
 #[derive(Debug)]
 pub struct LocalStore {
-    /// Endpoints, separated by commas.
-    pub endpoints: Option<String>,
+    /// Endpoints of this machine's store, separated by commas.
+    endpoints: Option<String>,
+    /// Context that has the endpoints instead, or why it cannot be read.
+    context: Option<Result<Context, String>>,
     tls: TlsFiles,
 }
 
 impl LocalStore {
     /// Reads the defaults of the variables for the endpoints, the CAs, the certificate and
     /// its key. A variable of this process turns its default off, even if it is empty.
-    pub fn read(names: [impl AsRef<str>; 4]) -> Self {
-        let text = std::fs::read_to_string(DEFAULTS).unwrap_or_default();
-        let [endpoints, authorities, certificate, key] = names.map(|name| {
-            let name = name.as_ref();
-            let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
-            (!environment::with_prefix(name).contains_key(name)).then(|| value.to_owned())
+    pub fn read(names: [&str; 4]) -> Self {
+        let text = std::fs::read_to_string(DEFAULTS).ok();
+        let current = || Contexts::of_user().ok().filter(|_| text.is_none())?.current();
+        let context = environment::variable(context::VARIABLE).or_else(current).map(|name| {
+            Contexts::of_user().and_then(|all| all.open(&name)).map_err(|error| error.to_string())
         });
-        Self { endpoints, tls: TlsFiles { authorities, certificate, key } }
+        let mut defaults = match &context {
+            None => names.map(|name| {
+                let mut lines = text.iter().flat_map(|text| text.lines());
+                Some(lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?.to_owned())
+            }),
+            Some(context) => {
+                let tls = context.as_ref().map(Context::tls).unwrap_or_default();
+                [None, tls.authorities, tls.certificate, tls.key]
+            }
+        };
+        let is_set = |name: &str| environment::with_prefix(name).contains_key(name);
+        for (name, default) in names.iter().zip(&mut defaults) {
+            default.take_if(|_| is_set(name));
+        }
+        let [endpoints, authorities, certificate, key] = defaults;
+        let context = context.filter(|_| !is_set(names[0]));
+        Self { endpoints, context, tls: TlsFiles { authorities, certificate, key } }
+    }
+
+    /// Returns `true` if the endpoints are those of a context.
+    pub const fn is_context(&self) -> bool {
+        self.context.is_some()
+    }
+
+    /// Returns the endpoints in `given`, or else the default ones, separated by commas. A terminal shows the name
+    /// of a context, so that nobody changes the wrong cluster. Call it outside of a runtime.
+    pub fn endpoints(&mut self, given: Option<String>) -> io::Result<Option<String>> {
+        let (None, Some(context)) = (&given, &self.context) else {
+            return Ok(given.or_else(|| self.endpoints.clone()));
+        };
+        let context = context.as_ref().map_err(|why| io::Error::other(why.clone()))?;
+        let http = HttpClient::new(Arc::new(TokioNet::default()));
+        let urls = runtime::on_this_thread(context.members.find(&http))?;
+        if io::stderr().is_terminal() {
+            Output::of_process().complain(format_args!("context: {}", context.name));
+        }
+        let urls: Vec<_> = urls.iter().map(|url| url.origin.to_string()).collect();
+        self.endpoints = Some(urls.join(","));
+        Ok(self.endpoints.clone())
     }
 
     /// Reads the defaults of `etcdctl`, for a program that has no variables of its own.
@@ -56,6 +105,18 @@ impl LocalStore {
             ..identity.clone()
         };
         if completed != given && self.is_served_by(endpoints) { completed } else { given }
+    }
+
+    /// Returns the default store of `etcdctl` with its certificates. `None` if there is only the open one on
+    /// loopback. Call it outside of a runtime.
+    pub fn default_store(&mut self) -> io::Result<Option<(Vec<Url>, TlsFiles)>> {
+        let given = environment::variable("ETCDCTL_ENDPOINTS");
+        let Some(list) = self.endpoints(given)? else { return Ok(None) };
+        let endpoints = endpoints::parse(&list).map_err(io::Error::other)?;
+        let [authorities, certificate, key] =
+            ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].map(environment::variable);
+        let tls = self.complete(TlsFiles { authorities, certificate, key }, &endpoints);
+        Ok(Some((endpoints, tls)))
     }
 
     /// Returns `true` if the first endpoint that answers has a certificate of the machine's CA.
@@ -80,7 +141,7 @@ impl LocalStore {
 }
 
 /// Returns `true` if `tls` accepts the server. It is an error if the server does not answer.
-async fn is_trusted(tls: &ClientTls, origin: &Origin) -> std::io::Result<bool> {
+async fn is_trusted(tls: &ClientTls, origin: &Origin) -> io::Result<bool> {
     let (net, until) = (TokioNet::default(), Some(Instant::now() + PROOF_TIMEOUT));
     let io = dial::connect(&net, &origin.without_tls(), Alpn::Unnamed, until).await?;
     Ok(within(until, tls.secure(io, origin.server_name(), Alpn::Unnamed)).await?.is_ok())

@@ -18,7 +18,8 @@ use http::{HeaderMap, Method, Request, StatusCode, header};
 use crate::exit::chain;
 use crate::motd::LoginMessage;
 use crate::net::tls::{
-    ClientList, ClientRules, KeyPair, Protocols, Right, ServerTls, ServerTlsOptions,
+    ClientList, ClientRules, KeyPair, Protocols, Right, Role, RoleRules, ServerTls,
+    ServerTlsOptions,
 };
 use crate::net::{Address, CertificateSlot, Incoming};
 
@@ -33,6 +34,8 @@ pub struct PortSettings {
     pub identity: Option<KeyPair>,
     /// CAs of the clients' certificates.
     pub authorities: Option<PathBuf>,
+    /// CAs of clients with a role. Only the store knows which of them are revoked.
+    pub role_authorities: Option<PathBuf>,
     /// File with revoked certificates of clients.
     pub revoked: Option<PathBuf>,
     /// File with the list of clients.
@@ -120,6 +123,9 @@ impl PortSettings {
             protocols: Protocols::default(),
             alpn: &[b"http/1.1"],
         })?;
+        if let Some(authorities) = self.role_authorities.clone() {
+            tls.admit_roles(RoleRules { authorities, is_revoked: Arc::new(|_| false) });
+        }
         Ok((tls.listen(incoming), guard))
     }
 
@@ -183,9 +189,15 @@ impl Guard {
             Self::Known { list } => list,
         };
         let certificate = request.extensions().get::<CertificateSlot>();
-        let name = certificate.and_then(|slot| slot.get()).map(|shown| shown.common_name.as_str());
+        let certificate = certificate.and_then(|slot| slot.get());
+        let name = certificate.map(|shown| shown.common_name.as_str());
         let right = match list {
-            None => name.map(|_| Right::Write),
+            None => {
+                certificate.map(|shown| match shown.holder.as_ref().map(|holder| holder.role) {
+                    None | Some(Role::Admin | Role::Worker) => Right::Write,
+                    Some(Role::ReadOnly | Role::Balancer | Role::Joining) => Right::Read,
+                })
+            }
             Some(list) => {
                 let clients = list.clients().map_err(|error| {
                     tracing::error!(%error, "nobody is served");

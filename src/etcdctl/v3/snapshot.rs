@@ -13,6 +13,7 @@ use crate::v3::keys::word;
 use crate::v3::settings::Endpoint;
 use crate::v3::signals::Signals;
 use crate::v3::{CommandError, CommandResult, Session, archive, go_text, snapshot_file, words};
+use base::cli::local_store::LocalStore;
 use base::disk::{Disk as _, DiskFile, Files};
 use base::sha256::Sha256;
 use rpc::v3::ClientError;
@@ -69,7 +70,8 @@ impl Session {
 
     /// Saves a snapshot of the endpoint to a file.
     pub(super) async fn save(&mut self, path: &Path) -> CommandResult<()> {
-        if self.settings.endpoints.len() > 1 {
+        // A context has all members, and any of them will do.
+        if self.settings.endpoints.len() > 1 && !LocalStore::of_etcdctl().is_context() {
             let names: Vec<_> = self.settings.endpoints.iter().map(Endpoint::name).collect();
             return Err(CommandError::interrupted(format_args!(
                 "snapshot must be requested to one selected node, not multiple [{}]",

@@ -2,4 +2,5 @@
 
 pub mod keys_v2;
 pub mod peer_urls;
+pub mod trust;
 pub mod v3;

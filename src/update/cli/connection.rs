@@ -18,6 +18,7 @@ use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
+use rpc::wire::trust::ROLE_AUTHORITIES;
 
 /// Sets a flag that was not given from a variable. An empty value is none.
 pub(super) fn fill(flag: &mut Option<String>, variable: Option<String>) {
@@ -78,8 +79,9 @@ impl StoreFlags {
         let prefix = name.split('_').next().unwrap_or_default();
         let [ca, certificate, key] =
             ["CA", "CERT", "KEY"].map(|kind| format!("{prefix}_ETCD_{kind}FILE"));
-        let local = LocalStore::read([name, &ca, &certificate, &key]);
-        let list = list.or(local.endpoints.as_deref()).unwrap_or(endpoints::DEFAULT);
+        let mut local = LocalStore::read([name, &ca, &certificate, &key]);
+        let list = local.endpoints(list.map(str::to_owned)).map_err(|error| error.to_string())?;
+        let list = list.as_deref().unwrap_or(endpoints::DEFAULT);
         let endpoints = endpoints::parse(list).map_err(|error| error.to_string())?;
         let Self {
             etcd_cafile: authorities, etcd_certfile: certificate, etcd_keyfile: key, ..
@@ -133,7 +135,9 @@ impl PortFlags {
             variable("MACHINE_CERTIFICATES").map_or(Some(false), |text| go::boolean(&text));
         let by_variable = by_variable
             .ok_or_else(|| invalid("`MACHINE_CERTIFICATES` is neither true nor false"))?;
-        let own = if self.machine_certificates || by_variable {
+        let is_own = self.machine_certificates || by_variable;
+        let roles = (is_own && self.trusted_ca_file.is_none()).then(|| ROLE_AUTHORITIES.into());
+        let own = if is_own {
             machine_tls::of_secret(&Linux::default())
                 .ok_or_else(|| invalid("this machine has no `tls-secret`"))?
         } else {
@@ -147,6 +151,10 @@ impl PortFlags {
         if self.client_crl_file.is_some() && port.authorities.is_none() {
             return Err(invalid("`--client-crl-file` needs `--trusted-ca-file`"));
         }
-        Ok(PortSettings { revoked: self.client_crl_file.map(Into::into), ..port })
+        Ok(PortSettings {
+            role_authorities: roles,
+            revoked: self.client_crl_file.map(Into::into),
+            ..port
+        })
     }
 }

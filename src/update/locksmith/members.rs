@@ -16,7 +16,7 @@ use rpc::members_http::{Member, MembersClient};
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Members of the store.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Members {
     /// Client with the credentials for the store.
     pub http: HttpClient,

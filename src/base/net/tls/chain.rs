@@ -24,7 +24,7 @@ pub(super) struct Trusted {
     /// Trusted certificates that may sign others.
     authorities: Vec<TrustAnchor<'static>>,
     /// Certificates that the settings name. Each also vouches for itself.
-    named: Vec<CertificateDer<'static>>,
+    pub(super) named: Vec<CertificateDer<'static>>,
     /// Names of the trusted certificates, by which a client chooses its own.
     pub(super) subjects: Vec<DistinguishedName>,
     lists: Vec<CertRevocationList<'static>>,

@@ -17,6 +17,7 @@ use crate::net::tls::files::{self, KeyPair, Stamp};
 use crate::net::tls::invalid;
 use crate::net::tls::protocol::Protocols;
 use crate::net::tls::refusal::{Explaining, Remote, explained};
+use crate::net::tls::role::JOIN_PROTOCOL;
 use crate::net::tls::verify::KnownServers;
 use crate::net::{Address, Alpn, Call, Incoming, Io, Layered, Net};
 
@@ -32,6 +33,9 @@ pub enum Authorities {
     SystemAnd(Vec<PathBuf>),
     /// These certificates.
     Known(Vec<CertificateDer<'static>>),
+    /// The one with this [fingerprint](super::Holder::fingerprint), which the server sends. The client asks to
+    /// join, and the server lets it do nothing else.
+    Joining(String),
     /// Every server is trusted: the connection is encrypted, but may be to somebody else.
     Anybody,
 }
@@ -98,7 +102,10 @@ impl ClientTls {
         let authorities = match &self.options.authorities {
             Authorities::File(path) => std::slice::from_ref(path),
             Authorities::SystemAnd(paths) => paths,
-            Authorities::System | Authorities::Known(_) | Authorities::Anybody => &[],
+            Authorities::System
+            | Authorities::Known(_)
+            | Authorities::Joining(_)
+            | Authorities::Anybody => &[],
         };
         let identity = self.options.identity.iter();
         let identity = identity.flat_map(|pair| [pair.certificate.as_path(), pair.key.as_path()]);
@@ -106,13 +113,16 @@ impl ClientTls {
     }
 
     fn load(&self) -> io::Result<ClientConfig> {
-        let verifier = KnownServers(match &self.options.authorities {
-            Authorities::System => Some(Trusted::of_system()?),
-            Authorities::File(path) => Some(Trusted::read(path)?),
-            Authorities::SystemAnd(paths) => Some(Trusted::read_all(paths)?.with_system()),
-            Authorities::Known(known) => Some(Trusted::of(known.clone())?),
-            Authorities::Anybody => None,
-        });
+        let verifier = match &self.options.authorities {
+            Authorities::System => KnownServers::Of(Trusted::of_system()?),
+            Authorities::File(path) => KnownServers::Of(Trusted::read(path)?),
+            Authorities::SystemAnd(paths) => {
+                KnownServers::Of(Trusted::read_all(paths)?.with_system())
+            }
+            Authorities::Known(known) => KnownServers::Of(Trusted::of(known.clone())?),
+            Authorities::Joining(fingerprint) => KnownServers::Pinned(fingerprint.clone()),
+            Authorities::Anybody => KnownServers::All,
+        };
         let builder = ClientConfig::builder_with_provider(self.options.protocols.provider())
             .with_protocol_versions(self.options.protocols.versions())
             .map_err(invalid)?
@@ -126,6 +136,9 @@ impl ClientTls {
             }
         };
         config.resumption = Resumption::disabled();
+        if matches!(self.options.authorities, Authorities::Joining(_)) {
+            config.alpn_protocols = vec![JOIN_PROTOCOL.to_vec()];
+        }
         Ok(config)
     }
 

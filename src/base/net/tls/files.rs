@@ -28,7 +28,7 @@ const OTHER_KEY: &str =
 pub struct KeyPair {
     /// The certificate, followed by those of intermediate CAs.
     pub certificate: PathBuf,
-    /// The private key.
+    /// The private key. Of several keys, that of the certificate is used, so one file at a time can change.
     pub key: PathBuf,
 }
 
@@ -73,13 +73,16 @@ impl KeyPair {
     /// Reads the files, and checks that the key belongs to the certificate.
     pub(super) fn load(&self) -> io::Result<Arc<CertifiedKey>> {
         let chain = certificates(&self.certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
-            .map_err(|_| invalid(format!("`{}` has no PEM private key", self.key.display())))?;
+        let text = read(&self.key)?;
         let unusable = |why: &str| {
             let (certificate, key) = (self.certificate.display(), self.key.display());
             invalid(format!("cannot use `{certificate}` with `{key}`: {why}"))
         };
-        certify(chain, &key).map_err(unusable)
+        let keys = PrivateKeyDer::pem_slice_iter(&text).map_while(Result::ok);
+        let found = keys.map(|key| certify(chain.clone(), &key)).min_by_key(Result::is_err);
+        let found = found
+            .ok_or_else(|| invalid(format!("`{}` has no PEM private key", self.key.display())))?;
+        found.map_err(unusable)
     }
 }
 

@@ -12,7 +12,8 @@ use x509_parser::prelude::{ASN1Time, CertificateRevocationList, FromDer as _, X5
 
 use crate::clock::Timestamp;
 use crate::net::tls::files::certificates;
-use crate::net::tls::{Subject, invalid};
+use crate::net::tls::{Role, Subject, invalid};
+use crate::sha256::Sha256;
 
 /// Time before the end of a certificate at which it is renewed.
 const RENEWED_BEFORE: Duration = Duration::from_hours(30 * 24);
@@ -22,6 +23,10 @@ const RENEWED_BEFORE: Duration = Duration::from_hours(30 * 24);
 pub struct Holder {
     /// Name and hosts.
     pub subject: Subject,
+    /// Role, if its organization names one.
+    pub role: Option<Role>,
+    /// Public key in hexadecimal digits.
+    pub public_key: String,
     /// Serial number.
     pub serial: Vec<u8>,
     /// Begin of its validity.
@@ -49,6 +54,17 @@ impl Holder {
         holder.ok_or_else(|| invalid(format!("`{}` is damaged", path.display())))
     }
 
+    /// Reads the first certificate of a text in PEM.
+    pub fn parse(text: &str) -> io::Result<Self> {
+        let (_, pem) = parse_x509_pem(text.as_bytes()).map_err(invalid)?;
+        Self::of(&pem.contents).ok_or_else(|| invalid("the certificate is damaged"))
+    }
+
+    /// Returns the hash of the public key, in hexadecimal digits. It identifies a CA.
+    pub fn fingerprint(&self) -> String {
+        hex::encode(Sha256::digest(&self.public_key))
+    }
+
     /// Reads a certificate in DER.
     pub(super) fn of(certificate: &[u8]) -> Option<Self> {
         let (_, own) = X509Certificate::from_der(certificate).ok()?;
@@ -63,7 +79,10 @@ impl Holder {
             Some((*name).to_owned())
         });
         let moment = |at: ASN1Time| Timestamp::from_secs(at.timestamp().try_into().unwrap_or(0));
+        let mut organizations = own.subject().iter_organization();
         Some(Self {
+            role: organizations.find_map(|name| Role::of_organization(name.as_str().ok()?)),
+            public_key: hex::encode(&own.public_key().subject_public_key.data),
             subject: Subject { name: name.unwrap_or_default().to_owned(), hosts: hosts.collect() },
             serial: own.raw_serial().to_vec(),
             valid_from: moment(own.validity().not_before),

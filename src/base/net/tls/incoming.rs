@@ -1,7 +1,7 @@
 //! Connections of a server, from their first byte to the end of the handshake.
 
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -10,12 +10,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::server::Acceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
+use crate::net::tls::connections::{Connection, Proof};
 use crate::net::tls::refusal::{Remote, explained};
-use crate::net::tls::{CertificateSlot, ClientCertificate, Holder, ServerTls, invalid, origin};
-use crate::net::{Accepted, Address, Call, Caller, Incoming, Io, Net, with_prefix};
+use crate::net::tls::role::JOIN_PROTOCOL;
+use crate::net::tls::server::Loaded;
+use crate::net::tls::{
+    CertificateSlot, ClientCertificate, Holder, RoleHolder, ServerTls, invalid, origin,
+};
+use crate::net::{Accepted, Address, Call, Caller, Incoming, Io, with_prefix};
 
 /// First byte of a client that speaks TLS: the type of a handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
@@ -37,11 +44,11 @@ impl Incoming for SecureIncoming {
             let (io, caller) = self.incoming.accept().await?;
             let certificate = CertificateSlot::default();
             let secure = match self.tls.config() {
-                Ok(config) => {
+                Ok(loaded) => {
                     let handshake = Handshake {
-                        config,
+                        loaded,
                         serves_plain: self.serves_plain,
-                        origins: self.tls.origins.clone(),
+                        tls: self.tls.clone(),
                         from: caller.address,
                         certificate: certificate.clone(),
                     };
@@ -63,53 +70,111 @@ impl Incoming for SecureIncoming {
 
 /// Handshake with one client.
 struct Handshake {
-    config: Arc<ServerConfig>,
+    loaded: Arc<Loaded>,
     serves_plain: bool,
-    origins: Option<Arc<dyn Net>>,
+    tls: ServerTls,
     from: Option<SocketAddr>,
     /// Gets the certificate of a client that is accepted.
     certificate: CertificateSlot,
 }
 
+/// Connection for the protocol on top, and the server's means to close it.
+type Admitted = (Box<dyn Io>, Option<Arc<Connection>>);
+
+/// Encrypted connection, with `true` if it asks to join; or the cause of its failure, with what is left of it.
+type Encrypted = Result<(TlsStream<Box<dyn Io>>, bool), (io::Error, Option<Box<dyn Io>>)>;
+
 impl Handshake {
-    /// Returns the connection for the protocol on top, or logs why there is none.
-    async fn run(self, mut io: Box<dyn Io>) -> io::Result<Box<dyn Io>> {
-        if self.serves_plain {
+    /// Admits a client, or logs why not.
+    async fn run(self, mut io: Box<dyn Io>) -> io::Result<Admitted> {
+        if self.serves_plain || self.tls.serves_plain() {
             let first = [io.read_u8().await?];
             io = with_prefix(first, io);
             if first != [TLS_HANDSHAKE] {
-                return Ok(io);
+                return Ok((io, (!self.serves_plain).then(|| self.admit_plain())));
             }
         }
-        match TlsAcceptor::from(self.config.clone()).accept(io).into_fallible().await {
-            Ok(stream) => {
-                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                if let Some(certificate) = certificate {
-                    self.admit(certificate).await.inspect_err(|error| self.report(error))?;
+        match self.encrypt(io).await {
+            Ok((stream, joins)) => {
+                let mut connection = None;
+                if joins {
+                    self.remember(String::new(), Some(Arc::new(RoleHolder::joining(self.ip()))));
+                } else if let Some(chain @ [_, ..]) = stream.get_ref().1.peer_certificates() {
+                    connection =
+                        Some(self.admit(chain).await.inspect_err(|error| self.report(error))?);
                 }
-                Ok(Box::new(stream))
+                Ok((Box::new(stream), connection))
             }
             Err((error, io)) => {
                 let error = explained(error, Remote::Client);
                 self.report(&error);
-                timeout(LINGER_LIMIT, linger(io)).await.ok();
+                if let Some(io) = io {
+                    timeout(LINGER_LIMIT, linger(io)).await.ok();
+                }
                 Err(error)
             }
         }
     }
 
-    /// Checks the address of a client with a valid certificate, and remembers its name.
-    async fn admit(&self, certificate: &[u8]) -> io::Result<()> {
-        let subject = Holder::of(certificate).map(|holder| holder.subject);
-        if let (Some(net), Some(from)) = (&self.origins, self.from) {
+    /// The first hello decides if a client needs a certificate, so it also decides its role. After a
+    /// `HelloRetryRequest`, the second one may name other protocols.
+    async fn encrypt(&self, io: Box<dyn Io>) -> Encrypted {
+        let usual = self.loaded.config.clone();
+        let (accepting, joins) = match self.loaded.joining.as_ref().filter(|_| self.tls.is_joinable)
+        {
+            None => (TlsAcceptor::from(usual).accept(io), false),
+            Some(joining) => {
+                let begun = LazyConfigAcceptor::new(Acceptor::default(), io).await;
+                let begun = begun.map_err(|error| (error, None))?;
+                let joins =
+                    begun.client_hello().alpn().is_some_and(|names| names.eq([JOIN_PROTOCOL]));
+                (begun.into_stream(if joins { joining.clone() } else { usual }), joins)
+            }
+        };
+        let accepted = accepting.into_fallible().await;
+        accepted.map(|stream| (stream, joins)).map_err(|(error, io)| (error, Some(io)))
+    }
+
+    fn ip(&self) -> Option<IpAddr> {
+        self.from.map(|from| from.ip().to_canonical())
+    }
+
+    fn admit_plain(&self) -> Arc<Connection> {
+        let connection = self.tls.shared.connections.add(Proof::Plain(self.ip()));
+        if !self.tls.serves_plain() {
+            connection.close();
+        }
+        connection
+    }
+
+    /// Checks the address of a client with a valid certificate, and remembers its name and role.
+    async fn admit(&self, chain: &[CertificateDer<'static>]) -> io::Result<Arc<Connection>> {
+        let subject = Holder::of(&chain[0]).map(|holder| holder.subject);
+        if let (Some(net), Some(from)) = (&self.tls.origins, self.from) {
             let subject = subject.as_ref().ok_or_else(|| invalid("the certificate is damaged"))?;
             origin::check(&**net, from.ip(), &subject.hosts).await?;
         }
-        if let Some(subject) = subject.filter(|subject| !subject.name.is_empty()) {
-            // It is set once, because there is one handshake.
-            self.certificate.0.set(ClientCertificate { common_name: subject.name }).ok();
+        let rules = self.tls.shared.roles.get();
+        let holder = rules.and_then(|_| RoleHolder::of(&chain[0], self.ip())).map(Arc::new);
+        let connection = self.tls.shared.connections.add(Proof::Certificate {
+            chain: chain.to_vec(),
+            holder: holder.clone(),
+            checked_by: self.loaded.number.into(),
+        });
+        // A revocation during the handshake has not found this connection.
+        if rules.zip(holder.as_ref()).is_some_and(|(rules, holder)| (rules.is_revoked)(holder)) {
+            connection.close();
         }
-        Ok(())
+        let name = subject.map(|subject| subject.name).unwrap_or_default();
+        if !name.is_empty() || holder.is_some() {
+            self.remember(name, holder);
+        }
+        Ok(connection)
+    }
+
+    fn remember(&self, common_name: String, holder: Option<Arc<RoleHolder>>) {
+        // It is set once, because there is one handshake.
+        self.certificate.0.set(ClientCertificate { common_name, holder }).ok();
     }
 
     fn report(&self, error: &io::Error) {
@@ -134,8 +199,8 @@ async fn linger(mut io: Box<dyn Io>) -> io::Result<u64> {
 /// no other and the deadline of the reader holds for the handshake too.
 enum SecureIo {
     /// The mutex is never locked: it only makes the connection `Sync`.
-    Running(Mutex<Call<'static, Box<dyn Io>>>),
-    Done(Box<dyn Io>),
+    Running(Mutex<Call<'static, Admitted>>),
+    Done(Box<dyn Io>, Option<Arc<Connection>>),
     Failed,
 }
 
@@ -149,7 +214,7 @@ impl SecureIo {
             let handshake = handshake.get_mut();
             let ended = ready!(handshake.as_mut().poll(context));
             match ended {
-                Ok(io) => *self = Self::Done(io),
+                Ok((io, connection)) => *self = Self::Done(io, connection),
                 Err(error) => {
                     *self = Self::Failed;
                     return Poll::Ready(Err(error));
@@ -157,7 +222,10 @@ impl SecureIo {
             }
         }
         Poll::Ready(match self {
-            Self::Done(io) => Ok(Pin::new(&mut **io)),
+            Self::Done(io, connection) => connection
+                .as_deref()
+                .map_or(Ok(()), Connection::check)
+                .map(|()| Pin::new(&mut **io)),
             Self::Running(_) | Self::Failed => Err(io::ErrorKind::NotConnected.into()),
         })
     }
@@ -169,7 +237,11 @@ impl AsyncRead for SecureIo {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.poll_done(context))?.poll_read(context, buf)
+        let read = ready!(self.poll_done(context))?.poll_read(context, buf);
+        if let (Poll::Pending, Self::Done(_, Some(connection))) = (&read, &*self) {
+            connection.check_waiting(context)?;
+        }
+        read
     }
 }
 
@@ -196,7 +268,7 @@ impl AsyncWrite for SecureIo {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
-            Self::Done(io) => Pin::new(io).poll_flush(context),
+            Self::Done(io, _) => Pin::new(io).poll_flush(context),
             // Nothing was written.
             Self::Running(_) | Self::Failed => Poll::Ready(Ok(())),
         }
@@ -204,7 +276,7 @@ impl AsyncWrite for SecureIo {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
-            Self::Done(io) => Pin::new(io).poll_shutdown(context),
+            Self::Done(io, _) => Pin::new(io).poll_shutdown(context),
             Self::Running(_) | Self::Failed => Poll::Ready(Ok(())),
         }
     }

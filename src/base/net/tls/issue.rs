@@ -10,11 +10,12 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
     RevokedCertParams, SerialNumber, SignatureAlgorithm, SigningKey, date_time_ymd,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::clock::Timestamp;
 use crate::durable_file::{self, Attributes, WriteError};
-use crate::net::tls::secret::DerivedKey;
-use crate::net::tls::{KeyPair as KeyPairFiles, invalid};
+use crate::net::tls::secret::{DerivedKey, FOR_EVER};
+use crate::net::tls::{KeyPair as KeyPairFiles, Role, invalid};
 
 /// Seconds of a day.
 const DAY_SECS: i64 = 24 * 60 * 60;
@@ -23,7 +24,7 @@ const DAY_SECS: i64 = 24 * 60 * 60;
 const LIST_DAYS: i64 = 3_650;
 
 /// A certificate and its private key, in PEM.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
     pub certificate: String,
     /// The private key.
@@ -100,6 +101,29 @@ pub fn self_signed(subject: &Subject, validity: Validity) -> io::Result<Issued> 
     let key = Key::new()?;
     let certificate = subject.params(validity)?.self_signed(&key).map_err(invalid)?;
     Ok(Issued { certificate: certificate.pem(), key: key.pem()? })
+}
+
+/// Makes a key for a client with a role. Its certificate stands in until a CA has [certified](Authority::certify)
+/// the key.
+pub fn uncertified(name: &str, role: Role) -> io::Result<Issued> {
+    let key = Key::new()?;
+    let mut params = Subject { name: name.to_owned(), hosts: Vec::new() }.params(FOR_EVER)?;
+    params.distinguished_name.push(DnType::OrganizationName, role.organization());
+    let certificate = params.self_signed(&key).map_err(invalid)?;
+    Ok(Issued { certificate: certificate.pem(), key: key.pem()? })
+}
+
+/// Public key of somebody else, on P-256.
+struct ForeignKey(Vec<u8>);
+
+impl PublicKeyData for ForeignKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &rcgen::PKCS_ECDSA_P256_SHA256
+    }
 }
 
 /// Private key that signs certificates.
@@ -218,6 +242,32 @@ impl Authority {
         self.issue_for(&Key::new()?, subject, None, validity)
     }
 
+    /// Returns a certificate with a role for a public key, as [`Holder`](super::Holder) spells it. It never expires,
+    /// so no clock and no long absence locks its holder out.
+    pub fn certify(&self, public_key: &str, name: &str, role: Role) -> io::Result<String> {
+        let subject = Subject { name: name.to_owned(), hosts: Vec::new() };
+        self.certify_in(Some(&role.organization()), public_key, &subject, FOR_EVER)
+    }
+
+    /// Returns a certificate for a public key, whose holder may belong to an organization.
+    pub fn certify_in(
+        &self,
+        organization: Option<&str>,
+        public_key: &str,
+        subject: &Subject,
+        validity: Validity,
+    ) -> io::Result<String> {
+        let is_key = |bytes: &Vec<u8>| {
+            // The uncompressed form is the only one that TLS takes.
+            bytes.first() == Some(&4)
+                && hex::encode(bytes) == public_key
+                && p256::PublicKey::from_sec1_bytes(bytes).is_ok()
+        };
+        let key = hex::decode(public_key).ok().filter(is_key);
+        let key = ForeignKey(key.ok_or_else(|| invalid("the public key is not one of P-256"))?);
+        self.sign(&key, subject, organization, validity)
+    }
+
     pub(super) fn issue_for(
         &self,
         key: &Key,
@@ -225,12 +275,24 @@ impl Authority {
         organization: Option<&str>,
         validity: Validity,
     ) -> io::Result<Issued> {
+        Ok(Issued {
+            certificate: self.sign(key, subject, organization, validity)?,
+            key: key.pem()?,
+        })
+    }
+
+    fn sign(
+        &self,
+        key: &impl PublicKeyData,
+        subject: &Subject,
+        organization: Option<&str>,
+        validity: Validity,
+    ) -> io::Result<String> {
         let mut params = subject.params(validity)?;
         if let Some(organization) = organization {
             params.distinguished_name.push(DnType::OrganizationName, organization);
         }
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(key, &self.0).map_err(invalid)?;
-        Ok(Issued { certificate: certificate.pem(), key: key.pem()? })
+        Ok(params.signed_by(key, &self.0).map_err(invalid)?.pem())
     }
 }

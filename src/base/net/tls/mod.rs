@@ -11,13 +11,15 @@
 //! Sessions are not resumed: a resumed session would not see that a certificate was revoked or has
 //! expired.
 //!
-//! `issue` makes certificates, for those who have none.
+//! `issue` makes certificates, for those who have none. `role` has those of workers and people, and
+//! `connections` lets a server end what it has accepted.
 
 mod algorithms;
 mod chain;
 mod client;
 mod client_files;
 mod client_list;
+mod connections;
 mod files;
 mod holder;
 mod incoming;
@@ -25,6 +27,7 @@ mod issue;
 mod origin;
 mod protocol;
 mod refusal;
+mod role;
 mod secret;
 mod server;
 mod stand_in;
@@ -41,8 +44,9 @@ pub use client_files::{TlsFiles, Trust};
 pub use client_list::{ClientList, Clients, Right};
 pub use files::{KeyPair, certified_key, read as read_key_file};
 pub use holder::{Holder, revoked_serials};
-pub use issue::{Authority, Issued, Subject, Validity, self_signed};
+pub use issue::{Authority, Issued, Subject, Validity, self_signed, uncertified};
 pub use protocol::{ProtocolError, Protocols};
+pub use role::{Role, RoleHolder, RoleRules};
 pub use secret::Secret;
 pub use server::{CertificateSlot, ClientCertificate, ClientRules, ServerTls, ServerTlsOptions};
 

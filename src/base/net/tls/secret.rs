@@ -13,10 +13,11 @@ use ring::hkdf;
 
 use crate::clock::Timestamp;
 use crate::net::tls::issue::Key;
-use crate::net::tls::{Authority, Issued, Subject, Validity, invalid};
+use crate::net::tls::{Authority, Issued, Role, Subject, Validity, invalid};
 
 /// Days until 2098.
-const VALIDITY: Validity = Validity { from: Timestamp::from_secs(24 * 60 * 60), days: 47_000 };
+pub(super) const FOR_EVER: Validity =
+    Validity { from: Timestamp::from_secs(24 * 60 * 60), days: 47_000 };
 /// Name of the CA.
 const AUTHORITY: &str = "cluster";
 
@@ -37,12 +38,23 @@ impl Secret {
 
     /// Makes the CA. Returns its own certificate too.
     pub fn authority(&self) -> io::Result<(Authority, Issued)> {
-        Authority::with_key(self.key("authority", &[])?, AUTHORITY, VALIDITY)
+        Authority::with_key(self.key("authority", &[])?, AUTHORITY, FOR_EVER)
     }
 
     /// Makes a further CA. It has a key of its own, so it vouches for nothing of the others.
     pub fn named_authority(&self, name: &str) -> io::Result<(Authority, Issued)> {
-        Authority::with_key(self.key("authority", &[name.to_owned()])?, name, VALIDITY)
+        Authority::with_key(self.key("authority", &[name.to_owned()])?, name, FOR_EVER)
+    }
+
+    /// Makes the CA of the certificates with a role.
+    pub fn role_authority(&self) -> io::Result<(Authority, Issued)> {
+        self.named_authority("clients")
+    }
+
+    /// Issues a certificate with a role.
+    pub fn issue_role(&self, name: &str, role: Role) -> io::Result<Issued> {
+        let subject = Subject { name: name.to_owned(), hosts: Vec::new() };
+        self.issue_in(Some(&role.organization()), &self.role_authority()?.0, &subject)
     }
 
     /// Issues a certificate of the CA.
@@ -58,7 +70,7 @@ impl Secret {
         subject: &Subject,
     ) -> io::Result<Issued> {
         let key = self.key(&subject.name, &subject.hosts)?;
-        authority.issue_for(&key, subject, organization, VALIDITY)
+        authority.issue_for(&key, subject, organization, FOR_EVER)
     }
 
     /// Returns bytes for a purpose. They tell nothing about the secret or its keys.

@@ -19,13 +19,15 @@ use crate::net::tls::algorithms::ALGORITHMS;
 use crate::net::tls::chain::Trusted;
 use crate::net::tls::refusal::{self, NO_NAMES, SHORT_KEY, because, has_short_key};
 use crate::net::tls::stand_in::readable;
-use crate::net::tls::{ClientRules, Holder};
+use crate::net::tls::{ClientRules, Holder, RoleHolder, RoleRules};
 
 /// Accepts the clients that the rules allow.
 #[derive(Debug)]
 pub(super) struct KnownClients {
     pub(super) trusted: Trusted,
     pub(super) rules: ClientRules,
+    /// CAs of clients with a role, if the port checks roles.
+    pub(super) roles: Option<(Trusted, RoleRules)>,
 }
 
 impl ClientCertVerifier for KnownClients {
@@ -44,7 +46,14 @@ impl ClientCertVerifier for KnownClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.trusted.verify(end_entity, intermediates, KeyUsage::client_auth(), now)?;
+        let with_role = self.roles.as_ref().and_then(|(trusted, rules)| {
+            Some((trusted, (rules.is_revoked)(&RoleHolder::of(end_entity, None)?)))
+        });
+        let (trusted, is_revoked) = with_role.unwrap_or((&self.trusted, false));
+        trusted.verify(end_entity, intermediates, KeyUsage::client_auth(), now)?;
+        if is_revoked {
+            return Err(refusal::of_certificate(&webpki::Error::CertRevoked));
+        }
         let ClientRules { names, hosts, .. } = &self.rules;
         if !names.is_empty() {
             let name = holder(end_entity)?.subject.name;
@@ -86,9 +95,26 @@ impl ClientCertVerifier for KnownClients {
     }
 }
 
-/// Accepts a server with a certificate for its name. `None` accepts any certificate.
+/// Accepts a server with a certificate for its name.
 #[derive(Debug)]
-pub(super) struct KnownServers(pub(super) Option<Trusted>);
+pub(super) enum KnownServers {
+    /// From these CAs.
+    Of(Trusted),
+    /// From the CA with this fingerprint, which is part of the server's chain.
+    Pinned(String),
+    /// Any certificate will do.
+    All,
+}
+
+/// Returns the CA with a fingerprint among the certificates that a server has sent.
+fn pinned(fingerprint: &str, sent: &[CertificateDer<'_>]) -> Result<Trusted, Error> {
+    let is_pinned = |one: &&CertificateDer<'_>| {
+        Holder::of(one).is_some_and(|ca| ca.fingerprint() == fingerprint)
+    };
+    let found = sent.iter().find(is_pinned);
+    let found = found.and_then(|ca| Trusted::of(vec![ca.clone().into_owned()]).ok());
+    found.ok_or_else(|| because("the token belongs to another cluster, or to another `tls-secret`"))
+}
 
 impl ServerCertVerifier for KnownServers {
     fn verify_server_cert(
@@ -99,7 +125,11 @@ impl ServerCertVerifier for KnownServers {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(trusted) = &self.0 else { return Ok(ServerCertVerified::assertion()) };
+        let trusted = match self {
+            Self::Of(trusted) => trusted,
+            Self::Pinned(fingerprint) => &pinned(fingerprint, intermediates)?,
+            Self::All => return Ok(ServerCertVerified::assertion()),
+        };
         if trusted.names(end_entity) {
             // As in Go, its CA need not be known.
             is_current(&holder(end_entity)?, now).map_err(|why| refusal::of_certificate(&why))?;

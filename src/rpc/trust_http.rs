@@ -1,0 +1,99 @@
+//! Client of the members' API for workers, people and secrets.
+//!
+//! A second call does no harm, so a failed one goes to the next endpoint.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::StatusCode;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::wire::trust::{API, Call};
+use base::exit::chain;
+use base::http::client::{HttpClient, Request};
+use base::url::Url;
+
+/// Timeout for a call to one member: it gives up a write after seven seconds.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Failed call.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TrustError {
+    /// A member refuses, with this sentence.
+    #[error("{0}")]
+    Refused(String),
+    /// No member has given a result. These are the causes.
+    #[error("{0}")]
+    NoAnswer(String),
+}
+
+/// Client of the API.
+#[derive(Debug, Clone)]
+pub struct TrustClient {
+    pub http: HttpClient,
+    pub endpoints: Vec<Url>,
+}
+
+impl TrustClient {
+    /// Makes a call. `name` is empty for one that takes none.
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        call: Call,
+        name: &str,
+        body: &(impl Serialize + Sync),
+    ) -> Result<T, TrustError> {
+        let (_, method, path) =
+            Call::ALL.into_iter().find(|row| row.0 == call).unwrap_or(Call::ALL[0]);
+        let mut causes = Vec::new();
+        for endpoint in &self.endpoints {
+            let target = endpoint.below(&format!("{API}{path}{name}"));
+            let mut request =
+                Request::new(method.parse().unwrap_or_default(), target).within(TIMEOUT);
+            if !request.method.is_safe() {
+                request =
+                    request.with_body("application/json", serde_json::json!(body).to_string());
+            }
+            let response = match self.http.call(&endpoint.origin, request).await {
+                Ok(response) => response,
+                Err(error) => {
+                    causes.push(chain(&error));
+                    continue;
+                }
+            };
+            if response.status.is_success()
+                && let Ok(result) = serde_json::from_slice(&response.body)
+            {
+                return Ok(result);
+            }
+            let answer: serde_json::Value =
+                serde_json::from_slice(&response.body).unwrap_or_default();
+            let (at, status) = (&endpoint.origin, response.status);
+            causes.push(match answer["message"].as_str() {
+                Some(why) if status.is_client_error() => {
+                    return Err(TrustError::Refused(why.to_owned()));
+                }
+                Some(why) => format!("{at}: {why}"),
+                None if status == StatusCode::NOT_FOUND => {
+                    format!("{at} is too old for this; update it")
+                }
+                None => format!("{at} answers {status}"),
+            });
+        }
+        Err(TrustError::NoAnswer(causes.join("; ")))
+    }
+
+    /// Returns the value of a secret.
+    pub async fn secret(&self, name: &str) -> Result<Vec<u8>, TrustError> {
+        let text: String = self.call(Call::GetSecret, name, &()).await?;
+        STANDARD
+            .decode(text)
+            .map_err(|_| TrustError::NoAnswer("the answer is not a value".to_owned()))
+    }
+
+    /// Sets the value of a secret.
+    pub async fn set_secret(&self, name: &str, value: &[u8]) -> Result<(), TrustError> {
+        self.call(Call::SetSecret, name, &STANDARD.encode(value)).await
+    }
+}
