@@ -21,3 +21,4 @@ pub mod grpc_proxy;
 pub mod limits;
 pub mod proxy;
 pub mod server;
+pub mod trust;

@@ -77,6 +77,7 @@ fn run(matches: &ArgMatches) -> Exit {
     };
     let path = |name| matches.get_one::<String>(name).map(PathBuf::from);
     let port = PortSettings {
+        role_authorities: None,
         revoked: None,
         identity: path("cert-file")
             .zip(path("key-file"))

@@ -116,6 +116,8 @@ pub struct Config {
     pub advertise_client: Vec<String>,
     /// Source of the initial members, for a data directory without a cluster.
     pub initial_members: InitialMembers,
+    /// Names and addresses by which this member finds itself among those; empty if it is told its name.
+    pub own_hosts: Vec<String>,
     /// Action if the discovered cluster is already full.
     pub discovery_fallback: DiscoveryFallback,
     /// Settings of a proxy, including the choice to run as one.
@@ -186,6 +188,9 @@ impl Config {
         if given("listen-client-urls").is_some() && !advertises {
             return Err(ConfigError::AdvertiseMissing);
         }
+        if !value("own-hosts").is_empty() && value("initial-cluster").is_empty() {
+            return Err(ConfigError::Incomplete { flag: "own-hosts", missing: "initial-cluster" });
+        }
         let name = value("name");
         let data_dir = given("data-dir").unwrap_or_else(|| format!("{name}.etcd")).into();
         let advertise_peer =
@@ -236,6 +241,7 @@ impl Config {
             advertise_peer,
             advertise_client: urls("advertise-client-urls", &value("advertise-client-urls"))?,
             initial_members,
+            own_hosts: names("own-hosts"),
             discovery_fallback,
             proxy,
             joins,

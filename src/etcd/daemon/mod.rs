@@ -19,6 +19,7 @@ pub mod full_disk;
 pub mod log_folder;
 mod new_data_dir;
 pub mod old_addresses;
+mod own_entry;
 pub mod restore;
 pub mod run;
 pub mod security;

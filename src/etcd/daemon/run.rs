@@ -16,6 +16,7 @@ use crate::daemon::corruption::{self, CorruptError, Due};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity, Role};
 use crate::daemon::discovery::DiscoveryError;
 use crate::daemon::log_folder::{self, LogFolderError};
+use crate::daemon::own_entry;
 use crate::daemon::security::{SecurityError, SelfSigned};
 use crate::daemon::stock_data::{self, StockDataError};
 use crate::daemon::users::TokenError;
@@ -25,6 +26,8 @@ use crate::server::client_port::{ClientPort, Protocols, metrics_router};
 use crate::server::v3::deletions::Deletions;
 use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
+use crate::trust::Trust;
+use crate::trust::securing::Securing;
 use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
@@ -158,6 +161,8 @@ pub struct ClientListeners {
     pub clients: Vec<(Box<dyn Incoming>, Protocols)>,
     /// Listeners that serve metrics and health only.
     pub metrics: Vec<Box<dyn Incoming>>,
+    /// Their TLS.
+    tls: Option<ServerTls>,
 }
 
 impl fmt::Debug for ClientListeners {
@@ -178,10 +183,10 @@ impl ClientListeners {
         for (urls, protocols) in
             [(&config.listen_client, first), (&config.listen_http, Protocols::Http)]
         {
-            let bound = bind(net, urls, tls.as_ref()).await?;
+            let bound = bind(net, urls, tls.clone().map(ServerTls::joinable).as_ref()).await?;
             clients.extend(bound.into_iter().map(|incoming| (incoming, protocols)));
         }
-        Ok(Self { clients, metrics: bind(net, &config.listen_metrics, tls.as_ref()).await? })
+        Ok(Self { clients, metrics: bind(net, &config.listen_metrics, tls.as_ref()).await?, tls })
     }
 
     /// Serves both APIs of a member, until the `servers` stop.
@@ -190,7 +195,7 @@ impl ClientListeners {
         config: &Config,
         context: &Context,
         member: &Member,
-        users: v3::Users,
+        (users, trust): (v3::Users, Option<Arc<Trust>>),
         servers: &Tasks,
     ) {
         let service = v2::Service {
@@ -218,7 +223,7 @@ impl ClientListeners {
             limits: config.limits,
         }));
         grpc.readers.watch(servers);
-        let port = ClientPort::new(grpc, service, config.access.clone());
+        let port = ClientPort::new(grpc, service, config.access.clone()).with_trust(trust);
         for (incoming, protocols) in self.clients {
             listen::serve_http1_and_http2(
                 incoming,
@@ -275,10 +280,15 @@ pub async fn run(
 
 /// Runs a member until `stop`. Then it transfers the leadership and finishes open requests.
 async fn run_member(
-    config: Config,
+    mut config: Config,
     context: Context,
     stop: CancellationToken,
 ) -> Result<(), RunError> {
+    let report_status = |text: &str| {
+        tracing::info!("{text}");
+        (context.notify)(Notification::Status(text));
+    };
+    let tasks = Tasks::default();
     let data = DataDir::open(context.seams.disk.clone(), &config.data_dir)?;
     log_folder::place(&data.member(), config.wal_dir.as_deref())?;
     let own = self_signed(&context, &config, "peer", &config.advertise_peer);
@@ -288,13 +298,11 @@ async fn run_member(
     let listeners = ClientListeners::bind(&context, &config).await?;
     let members = to_members(&context, &config)?;
     let http = HttpClient::new(members.clone());
-    let report_status = |text: &str| {
-        tracing::info!("{text}");
-        (context.notify)(Notification::Status(text));
-    };
-    let tasks = Tasks::default();
     let ready = notify_ready(&context, &tasks);
-    let identifying = bootstrap::identify(&config, &data, &http, &context.seams.net, report_status);
+    let identifying = async {
+        own_entry::adopt(&mut config, &*context.seams.net, report_status).await;
+        bootstrap::identify(&config, &data, &http, &context.seams.net, report_status).await
+    };
     let identity = tokio::select! {
         biased;
         () = stop.cancelled() => return Ok(()),
@@ -326,6 +334,22 @@ async fn run_member(
         cluster = format_args!("{:x}", member.cluster()),
         "member started"
     );
+    let trust = config.security.trust.clone().zip(listeners.tls.clone()).map(|(files, clients)| {
+        Trust::new(member.clone(), files, (clients, tls), config.request_deadline())
+    });
+    let mut own = MemberAttributes {
+        name: config.name.clone(),
+        client_urls: config.advertise_client.clone(),
+    };
+    if let Some(trust) = trust.clone() {
+        tasks.spawn_until_stopped("revocations", trust.clone().follow_revocations());
+        if config.security.secures_in_steps {
+            let disk = context.seams.disk.clone();
+            let securing = Securing { trust, disk, folder: data.member(), http: http.clone(), own };
+            own = securing.begin().map_err(SecurityError::from)?;
+            tasks.spawn_until_stopped("securing", securing.run());
+        }
+    }
     for incoming in peers {
         peer::serve(incoming, &member, &tasks);
     }
@@ -338,9 +362,9 @@ async fn run_member(
         }
     }
     check_regularly(&config, &member, &http, &tasks);
-    publish(&config, &member, &tasks, ready);
+    publish(own, &member, &tasks, ready);
     let servers = tasks.child();
-    listeners.serve(&config, &context, &member, users, &servers);
+    listeners.serve(&config, &context, &member, (users, trust), &servers);
     let ended = supervise(&member, &context, stop).await;
     // Open requests are finished first, while the member can still answer them.
     let drained = servers.drain(STOP_GRACE / 2).await;
@@ -477,9 +501,8 @@ pub(crate) fn notify_ready(context: &Context, tasks: &Tasks) -> CancellationToke
 }
 
 /// Publishes the client URLs of this member as soon as there is a leader.
-fn publish(config: &Config, member: &Member, tasks: &Tasks, ready: CancellationToken) {
-    let (name, client_urls) = (config.name.clone(), config.advertise_client.clone());
-    let publishing = member.publish(MemberAttributes { name, client_urls });
+fn publish(own: MemberAttributes, member: &Member, tasks: &Tasks, ready: CancellationToken) {
+    let publishing = member.publish(own);
     tasks.spawn_until_stopped("publish", async move {
         publishing.await;
         // Test harnesses and supervisors wait for these words of etcd.

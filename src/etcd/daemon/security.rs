@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::daemon::config_error::{ConfigError, invalid};
 use crate::daemon::flag::{Flag, parts, used};
+use crate::trust::TrustFiles;
 use base::clock::Timestamp;
 use base::exit::Hint;
 use base::net::Net;
@@ -63,6 +64,13 @@ pub const FLAGS: &[Flag] = &[
         "false",
         "Make a certificate for the other members; it encrypts, but proves no identity",
     ),
+    used("role-ca-file", "", "Trusted CAs for workers and people, whose roles limit them"),
+    used("trust-file", "", "Keys for their certificates, for tokens and for secrets of units"),
+    used(
+        "secure-in-steps",
+        "false",
+        "Serve `http://` too, until all members of an open cluster have TLS",
+    ),
     used("self-signed-cert-validity", "1", "Years for which such a certificate is valid"),
     used("cipher-suites", "", "TLS 1.2 cipher suites, by their Go names; all strong ones"),
     used("tls-min-version", "TLS1.2", "Oldest TLS version: `TLS1.2` or `TLS1.3`"),
@@ -91,6 +99,10 @@ pub struct Security {
     pub clients: PortSecurity,
     /// Port for members.
     pub peers: PortSecurity,
+    /// Files for workers and people.
+    pub trust: Option<TrustFiles>,
+    /// `true` if the cluster may still be on its way from `http://` to `https://`.
+    pub secures_in_steps: bool,
     /// Certificate for calls to other members, if it is not that of the port.
     peer_client: Option<KeyPair>,
     /// CAs of the other members.
@@ -234,7 +246,24 @@ impl Security {
         let valid = years.parse::<u32>().ok().filter(|years| (1..=100).contains(years));
         let years = valid.ok_or_else(|| invalid("self-signed-cert-validity", &years, wanted))?;
         let authorities = path(&value, PEERS.authorities);
+        let needs = |flag, missing| Err(ConfigError::Incomplete { flag, missing });
+        let secures_in_steps = value("secure-in-steps") == "true";
+        let trust = match (path(&value, "trust-file"), path(&value, "role-ca-file")) {
+            (Some(_), Some(_)) if clients.clients.is_none() => {
+                return needs("trust-file", CLIENTS.authorities);
+            }
+            (Some(_), Some(_)) if clients.identity.is_none() => {
+                return needs("trust-file", CLIENTS.certificate);
+            }
+            (Some(keys), Some(authorities)) => Some(TrustFiles { keys, authorities }),
+            (Some(_), None) => return needs("trust-file", "role-ca-file"),
+            (None, Some(_)) => return needs("role-ca-file", "trust-file"),
+            (None, None) if secures_in_steps => return needs("secure-in-steps", "trust-file"),
+            (None, None) => None,
+        };
         Ok(Self {
+            trust,
+            secures_in_steps,
             clients,
             peers,
             peer_client: key_pair(&value, "peer-client-cert-file", "peer-client-key-file")?,

@@ -33,6 +33,11 @@ pub(super) const FLAGS: &[Flag] = &[
     ),
     used("advertise-client-urls", "http://localhost:2379", "Where clients reach this member"),
     used("initial-cluster", "", "The members to begin with: `a=http://10.0.0.1:2380,b=…`"),
+    used(
+        "own-hosts",
+        "",
+        "Names and addresses of this machine: it takes its name and URLs from its entry in --initial-cluster",
+    ),
     used("initial-cluster-state", "new", "`new`: begin a cluster; `existing`: join one that runs"),
     used(
         "force-new-cluster",

@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::existing_cluster::{self, RunningCluster};
 use crate::proxy::forward::Forwarder;
 use crate::proxy::peer_urls_file::PeerUrlsFile;
+use crate::trust::securing::{encrypted, is_plain};
 use base::http::client::HttpClient;
 use base::random::Random;
 use base::url::{Origin, Url};
@@ -24,6 +25,8 @@ pub struct Refresh {
     pub forward: Arc<Forwarder>,
     /// Peer URLs to query, in this order. The first answer is used.
     pub peer_urls: Vec<String>,
+    /// `true` if members that are listed with `http://` may have TLS by now.
+    pub prefers_tls: bool,
     /// Client URLs of the members at the last query.
     pub client_urls: Vec<String>,
     /// File that stores the peer URLs for the next start.
@@ -40,8 +43,7 @@ impl Refresh {
     pub async fn run(mut self, interval: Duration, found: impl Fn(), stop: CancellationToken) {
         let mut answered = true;
         loop {
-            let running = existing_cluster::query_first(&self.http, &self.peer_urls);
-            let Some(running) = stop.run_until_cancelled(running).await else { return };
+            let Some(running) = stop.run_until_cancelled(self.query()).await else { return };
             match &running {
                 Ok(running) => self.update(running),
                 Err(why) if answered => {
@@ -61,6 +63,21 @@ impl Refresh {
                 return;
             }
         }
+    }
+
+    /// Queries the members. While their cluster is being secured, this proxy must not keep it open.
+    async fn query(&self) -> Result<RunningCluster, String> {
+        if self.prefers_tls
+            && self.peer_urls.iter().any(|url| is_plain(url))
+            && let Ok(mut running) =
+                existing_cluster::query_first(&self.http, &encrypted(&self.peer_urls)).await
+        {
+            for member in &mut running.members {
+                member.client_urls = encrypted(&member.client_urls);
+            }
+            return Ok(running);
+        }
+        existing_cluster::query_first(&self.http, &self.peer_urls).await
     }
 
     fn update(&mut self, running: &RunningCluster) {

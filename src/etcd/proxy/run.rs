@@ -19,6 +19,7 @@ use crate::proxy::peer_urls_file::PeerUrlsFile;
 use crate::proxy::refresh::Refresh;
 use crate::proxy::timed::TimedNet;
 use crate::proxy::{relay, tunnel};
+use crate::trust::securing::encrypted;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
 use base::http::protocol::{self, Protocol};
@@ -98,6 +99,7 @@ async fn follow_members(
         http: HttpClient::new(net),
         forward,
         peer_urls: peer_urls?,
+        prefers_tls: config.security.secures_in_steps,
         client_urls: Vec::new(),
         peer_urls_file,
         listen: config.listen_client,
@@ -150,7 +152,11 @@ async fn peer_urls(
     let cluster = Cluster::parse(&members, config.initial_members.token());
     let cluster = cluster.map_err(|source| BootstrapError::Cluster { source })?;
     let listed = cluster.members.into_values().flat_map(|peer| peer.peer_urls);
-    let listed: Vec<_> = listed.filter(|url| !known.contains(url)).collect();
+    let mut listed: Vec<_> = listed.filter(|url| !known.contains(url)).collect();
+    // The discovery service still has the URLs from before the cluster was secured.
+    if config.security.secures_in_steps {
+        listed = encrypted(&listed);
+    }
     // If all members have new URLs, only the flags can name them. Without flags, the list has only
     // this machine.
     if known.is_empty() || listed != config.advertise_peer {

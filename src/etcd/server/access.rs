@@ -138,7 +138,7 @@ mod tests {
             (Access::default(), Access { origins: vec!["https://a".into()], ..Access::default() });
         let allowed = |access: &Access, origin, has_certificate: bool| {
             let mut request = request("own:2379", origin);
-            let certificate = ClientCertificate { common_name: "root".to_owned() };
+            let certificate = ClientCertificate::named("root");
             request.extensions_mut().insert(if has_certificate {
                 CertificateSlot::of(certificate)
             } else {

@@ -4,6 +4,7 @@
 //!  request ─┬─▶ v3: gRPC
 //!           ├─▶ v3::gateway: the same calls as JSON
 //!           ├─▶ v2: /v2/…
+//!           ├─▶ trust_api: /corebox/…
 //!           └─▶ health, metrics, debug, version
 //! ```
 
@@ -26,7 +27,11 @@ use crate::server::response::{empty, if_method, json_response, not_found, text, 
 use crate::server::v2::{self, form, keys};
 use crate::server::v3::calls::{CallFuture, GrpcRouter};
 use crate::server::v3::{self, gateway, websocket};
-use crate::server::{debug, health, metrics, version};
+use crate::server::{debug, health, metrics, trust_api, version};
+use crate::trust::{Trust, rights};
+use base::net::CertificateSlot;
+use base::net::tls::{Role, RoleHolder};
+use rpc::wire::trust::API;
 
 const CORS: [(HeaderName, &str); 2] = [
     (header::ACCESS_CONTROL_ALLOW_HEADERS, "accept, content-type, authorization"),
@@ -60,13 +65,36 @@ pub enum Protocols {
 impl ClientPort {
     /// Serves both APIs of one member.
     pub fn new(v3: Arc<v3::Service>, v2: v2::Service, access: Access) -> Self {
-        let http_api = HttpApi { v2, access };
+        let http_api = HttpApi::new(v2, access);
         Self {
             json_calls: Arc::new(Semaphore::new(v3.limits.streams_max as usize)),
             grpc: GrpcRouter::new(v3),
             http_api: Arc::new(http_api.clone()),
             router: http_api.router(),
             protocols: Protocols::All,
+        }
+    }
+
+    /// Also serves the API for workers, people and secrets.
+    #[must_use]
+    pub fn with_trust(self, trust: Option<Arc<Trust>>) -> Self {
+        let http_api = HttpApi { trust, ..HttpApi::clone(&self.http_api) };
+        Self { http_api: Arc::new(http_api.clone()), router: http_api.router(), ..self }
+    }
+
+    /// Limits this port to the role of a request's client. Each connection has a port of its own, so no header
+    /// and no way through the services can lose the role.
+    fn restrict<B>(&mut self, request: &Request<B>) {
+        let certificate = request.extensions().get().and_then(CertificateSlot::get);
+        let holder = certificate.and_then(|shown| shown.holder.as_ref());
+        if let Some(holder) = holder.filter(|holder| holder.role != Role::Admin)
+            && self.http_api.holder.as_ref().is_none_or(|known| !Arc::ptr_eq(known, holder))
+        {
+            self.grpc = self.grpc.restricted(holder.clone());
+            self.http_api = Arc::new(HttpApi {
+                holder: Some(holder.clone()),
+                ..HttpApi::clone(&self.http_api)
+            });
         }
     }
 
@@ -92,6 +120,7 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> CallFuture {
         let refuse = |response| -> CallFuture { Box::pin(std::future::ready(Ok(response))) };
+        self.restrict(&request);
         claims::forget_proxy(&mut request);
         if is_grpc(&request) {
             if self.protocols == Protocols::Http {
@@ -123,7 +152,12 @@ where
             }
             return Box::pin(async move { Ok(gateway::respond(grpc, places, request).await) });
         }
-        let mut router = self.router.clone();
+        let is_restricted = self.http_api.holder.is_some();
+        let mut router = if is_restricted {
+            HttpApi::clone(&self.http_api).router()
+        } else {
+            self.router.clone()
+        };
         Box::pin(async move { router.call(request).await })
     }
 }
@@ -136,12 +170,12 @@ pub(crate) fn is_grpc<B>(request: &Request<B>) -> bool {
 
 /// Returns a router for the v2 API and the pages, without the v3 API.
 pub fn v2_router(v2: v2::Service, access: Access) -> Router {
-    HttpApi { v2, access }.router()
+    HttpApi::new(v2, access).router()
 }
 
 /// Returns the router of an address that serves metrics and health alone.
 pub fn metrics_router(v2: v2::Service) -> Router {
-    let http_api = HttpApi { v2, access: Access::default() };
+    let http_api = HttpApi::new(v2, Access::default());
     Router::new().fallback(respond_metrics).with_state(http_api)
 }
 
@@ -159,9 +193,16 @@ pub(crate) fn is_for_monitors(path: &str) -> bool {
 struct HttpApi {
     v2: v2::Service,
     access: Access,
+    trust: Option<Arc<Trust>>,
+    /// The client, unless it has all rights.
+    holder: Option<Arc<RoleHolder>>,
 }
 
 impl HttpApi {
+    const fn new(v2: v2::Service, access: Access) -> Self {
+        Self { v2, access, trust: None, holder: None }
+    }
+
     fn router(self) -> Router {
         let handler =
             |State(http_api): State<Self>, request| async move { http_api.respond(request).await };
@@ -174,7 +215,7 @@ impl HttpApi {
         if !self.access.allows_host(request) {
             return None;
         }
-        let mut response = self.v2.try_local_read(request)?;
+        let mut response = self.v2.try_local_read(request, self.holder.as_deref())?;
         allow_origin(self.access.origin(request), &mut response);
         Some(response)
     }
@@ -199,13 +240,23 @@ impl HttpApi {
             return text(StatusCode::BAD_REQUEST, "400 Bad Request");
         }
         let (member, method) = (&self.v2.member, request.method());
+        let holder = self.holder.as_deref();
+        if path.starts_with(API) {
+            return Box::pin(trust_api::respond(self.trust.as_deref(), &self.v2, holder, request))
+                .await;
+        }
+        if holder.is_some_and(|holder| {
+            !(keys::serves(path) || method.is_safe() && rights::allows_page(holder.role, path))
+        }) {
+            return v2::denied();
+        }
         if self.access.needs_user(path)
             && !Claim::of(&request).proves(Rank::AnyUser, member, &self.v2.passwords).await
         {
             return v2::denied();
         }
         match path {
-            path if path.starts_with("/v2/") => self.v2.respond(request).await,
+            path if path.starts_with("/v2/") => self.v2.respond(request, holder).await,
             // As in etcd, every method is allowed.
             "/metrics" => metrics::metrics(member),
             "/debug/vars" => if_method(&Method::GET, method, || debug::vars(member)),
@@ -273,7 +324,7 @@ mod tests {
             stop: CancellationToken::new(),
             passwords: v2::V2Passwords::default(),
         };
-        HttpApi { v2, access: Access::default() }
+        HttpApi::new(v2, Access::default())
     }
 
     fn request(method: Method, path: &str) -> Request<Body> {

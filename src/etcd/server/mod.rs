@@ -20,6 +20,7 @@ pub mod metrics;
 pub mod passwords;
 pub mod peer;
 pub mod response;
+mod trust_api;
 pub mod v2;
 pub mod v3;
 pub mod version;

@@ -126,7 +126,7 @@ impl Service {
     }
 
     /// Returns `true` if the caller may use a key.
-    pub(super) async fn permits(&self, claim: Claim, access: KeyAccess<'_>) -> bool {
+    pub(crate) async fn permits(&self, claim: Claim, access: KeyAccess<'_>) -> bool {
         if !self.member.read(|machine| machine.auth_v2.is_enabled()) {
             return true;
         }

@@ -12,8 +12,11 @@ use crate::server::response::{self, JSON, json_response, set_cluster, to_line};
 use crate::server::v2::auth;
 use crate::server::v2::params::{self, Extent, KeysRequest, Params};
 use crate::server::v2::{Service, form, is_below};
+use crate::trust;
+use crate::trust::rights::{Denied, Rights};
 use base::http::body;
 use base::metrics::GaugeGuard;
+use base::net::tls::RoleHolder;
 use rpc::wire::keys_v2;
 use store::Command;
 use store::auth::v2::KeyAccess;
@@ -35,13 +38,22 @@ const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 pub(crate) fn skips_router<B>(request: &Request<B>) -> bool {
     let known =
         matches!(*request.method(), Method::GET | Method::PUT | Method::POST | Method::DELETE);
-    known && request.uri().path().strip_prefix(PATH).is_some_and(is_below)
+    known && serves(request.uri().path())
+}
+
+/// Returns `true` for the path of a key.
+pub(crate) fn serves(path: &str) -> bool {
+    path.strip_prefix(PATH).is_some_and(is_below)
 }
 
 impl Service {
     /// Responds to a request that only reads the current keys of this member. Returns `None` for
     /// any other request, and for one with an error.
-    pub(crate) fn try_local_read<B>(&self, request: &Request<B>) -> Option<Response> {
+    pub(crate) fn try_local_read<B>(
+        &self,
+        request: &Request<B>,
+        holder: Option<&RoleHolder>,
+    ) -> Option<Response> {
         let path = request.uri().path();
         let key = path.strip_prefix(PATH).filter(|rest| is_below(rest))?;
         if request.method() != Method::GET || !form::has_valid_escapes(path) {
@@ -53,6 +65,9 @@ impl Service {
         let query = request.uri().query().unwrap_or_default();
         let params = Params::parse(b"", query.as_bytes()).ok()?;
         let key = params::key_path(key);
+        if let Some(holder) = holder {
+            trust::check(&self.member, holder, |rights| rights.read_v2(&key)).ok()?;
+        }
         match params::parse(params::Method::Get, &key, params) {
             Ok(KeysRequest::Get { recursive, quorum: false }) => Some(self.get(&key, recursive)),
             Ok(_) | Err(_) => None,
@@ -60,7 +75,12 @@ impl Service {
     }
 
     /// Responds to a request about a key.
-    pub(super) async fn keys(&self, key: &str, request: Request<Body>) -> Response {
+    pub(super) async fn keys(
+        &self,
+        key: &str,
+        request: Request<Body>,
+        holder: Option<&RoleHolder>,
+    ) -> Response {
         let method = match *request.method() {
             Method::GET => params::Method::Get,
             Method::HEAD => params::Method::Head,
@@ -82,7 +102,13 @@ impl Service {
             let cause = auth::DENIED.to_owned();
             return self.refuse(&Refusal { code: Code::Unauthorized, cause, index: 0 });
         }
-        match self.read_request(method, key, request).await {
+        let request = self.read_request(method, key, request).await;
+        if let (Some(holder), Ok(request)) = (holder, &request)
+            && let Some(refusal) = Box::pin(self.refusal_of_role(holder, key, request)).await
+        {
+            return refusal;
+        }
+        match request {
             Ok(KeysRequest::Get { quorum: true, .. }) if !self.is_current().await => {
                 self.raft_error("request timed out")
             }
@@ -98,6 +124,27 @@ impl Service {
             }
             Err(refusal) => self.refuse(&refusal),
         }
+    }
+
+    /// Returns the response to a request that the role of its client does not allow.
+    async fn refusal_of_role(
+        &self,
+        holder: &RoleHolder,
+        key: &str,
+        request: &KeysRequest,
+    ) -> Option<Response> {
+        let ask = |rights: &Rights<'_>| match request {
+            KeysRequest::Write { command, .. } => rights.write_v2(command),
+            KeysRequest::Get { .. } | KeysRequest::Wait { .. } => rights.read_v2(key),
+        };
+        let denied = trust::decide(&self.member, holder, self.deadline, ask).await.err()?;
+        let code = match denied {
+            Denied::NoQuorum => return Some(self.raft_error("request timed out")),
+            Denied::Conflict => Code::TestFailed,
+            Denied::Role | Denied::NotGranted | Denied::Value(_) => Code::Unauthorized,
+        };
+        let cause = format!("{key} is refused to the {} {}: {denied}", holder.role, holder.name);
+        Some(self.refuse(&Refusal { code, cause, index: 0 }))
     }
 
     async fn read_request(

@@ -31,6 +31,7 @@ use crate::server::response::{not_found, set_cluster};
 pub(super) use crate::server::v2::auth::denied;
 pub use crate::server::v2::stats::go_duration;
 use base::clock::Clock;
+use base::net::tls::RoleHolder;
 
 /// The v2 API of one member.
 #[derive(Debug, Clone)]
@@ -48,12 +49,16 @@ pub struct Service {
 }
 
 impl Service {
-    /// Responds to a request for a path below `/v2`.
-    pub(super) async fn respond(&self, request: Request<Body>) -> Response {
+    /// Responds to a request for a path below `/v2`. `holder` is its client, unless that has all rights.
+    pub(super) async fn respond(
+        &self,
+        request: Request<Body>,
+        holder: Option<&RoleHolder>,
+    ) -> Response {
         let path = request.uri().path().to_owned();
         let below = |folder| path.strip_prefix(folder).filter(|rest| is_below(rest));
         if let Some(key) = below(keys::PATH) {
-            return self.keys(&params::key_path(key), request).await;
+            return self.keys(&params::key_path(key), request, holder).await;
         }
         if let Some(rest) = below("/v2/members") {
             let reads = [Method::GET, Method::HEAD].contains(request.method());

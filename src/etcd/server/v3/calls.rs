@@ -19,7 +19,9 @@ use crate::server::v3::call_metrics::{self, CountedRequest};
 use crate::server::v3::complete_messages::CompleteMessages;
 use crate::server::v3::leader::requires_leader;
 use crate::server::v3::{CLIENT_VERSION, Limits, Service, errors, health, unary};
+use crate::trust::rights;
 use base::net::CertificateSlot;
+use base::net::tls::RoleHolder;
 use rpc::wire::v3::etcdserverpb::auth_server::AuthServer;
 use rpc::wire::v3::etcdserverpb::cluster_server::ClusterServer;
 use rpc::wire::v3::etcdserverpb::kv_server::KvServer;
@@ -27,6 +29,7 @@ use rpc::wire::v3::etcdserverpb::lease_server::LeaseServer;
 use rpc::wire::v3::etcdserverpb::maintenance_server::MaintenanceServer;
 use rpc::wire::v3::v3electionpb::election_server::ElectionServer;
 use rpc::wire::v3::v3lockpb::lock_server::LockServer;
+use store::auth::AuthError;
 
 /// Header with the compression of a request. tonic refuses all but `identity`.
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
@@ -60,6 +63,11 @@ impl GrpcRouter {
         Self { service }
     }
 
+    /// Returns the router for a client with a role.
+    pub(crate) fn restricted(&self, holder: Arc<RoleHolder>) -> Self {
+        Self::new(Arc::new(Service { holder: Some(holder), ..Service::clone(&self.service) }))
+    }
+
     /// Returns the limits of requests.
     pub(super) fn limits(&self) -> &Limits {
         &self.service.limits
@@ -75,6 +83,15 @@ impl GrpcRouter {
         let version = request.headers().get(CLIENT_VERSION).map(HeaderValue::as_bytes);
         if version.is_some_and(|version| std::str::from_utf8(version).is_err()) {
             let refused = errors::bad_client_version().into_http();
+            return Box::pin(std::future::ready(Ok(call_metrics::count_response(refused, call))));
+        }
+        if self
+            .service
+            .holder
+            .as_ref()
+            .is_some_and(|holder| !rights::allows_method(holder.role, request.uri().path()))
+        {
+            let refused = errors::of_auth(AuthError::PermissionDenied).into_http();
             return Box::pin(std::future::ready(Ok(call_metrics::count_response(refused, call))));
         }
         let certificate = request.extensions().get::<CertificateSlot>();

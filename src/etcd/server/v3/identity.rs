@@ -10,6 +10,8 @@ use tonic::Status;
 
 use crate::server::claims::{Claim, Rank};
 use crate::server::v3::{Service, errors};
+use crate::trust::rights::{Rights, Verdict};
+use base::clock::Clock as _;
 use base::net::CertificateSlot;
 use store::auth::{Auth, AuthError, Author, Caller};
 use store::mvcc::Snapshot;
@@ -66,7 +68,29 @@ impl Service {
                 None => Identity::Nobody,
             },
         };
-        Some(Self { identity, shared: self.shared.clone(), claim: Claim::Nobody })
+        Some(self.with_identity(identity))
+    }
+
+    fn with_identity(&self, identity: Identity) -> Self {
+        Self {
+            identity,
+            shared: self.shared.clone(),
+            claim: Claim::Nobody,
+            holder: self.holder.clone(),
+        }
+    }
+
+    /// Checks the role of the caller, if it has one.
+    pub(super) fn permit_role(
+        &self,
+        ask: impl FnOnce(&Rights<'_>, &Snapshot) -> Verdict,
+    ) -> Result<(), Status> {
+        let Some(holder) = &self.holder else { return Ok(()) };
+        let now = self.member.clock().now();
+        let verdict = self.member.read(|machine| {
+            ask(&Rights { holder, tree: &machine.keys_v2, now }, machine.keys_v3.now())
+        });
+        verdict.map_err(|_| errors::of_auth(AuthError::PermissionDenied))
     }
 
     /// Returns the caller, if it named a user.
@@ -90,7 +114,7 @@ impl Service {
         let revision = self.member.read(|machine| machine.auth.revision());
         let caller = Caller { revision, ..caller.clone() };
         let identity = Identity::User { caller, renews: true };
-        Some(Self { identity, shared: self.shared.clone(), claim: Claim::Nobody })
+        Some(self.with_identity(identity))
     }
 
     /// Returns the service for a caller whose proof holds after changes of users and roles.

@@ -50,6 +50,7 @@ impl Kv for Service {
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let request = request.into_inner();
         let range = request::range(&request).map_err(|refused| errors::of_store(&refused))?;
+        self.permit_role(|rights, _| rights.range(&range.range, Access::Read))?;
         if !range.is_plain() {
             let text = "a streamed range is in the order of its keys, without filters; use Range";
             return Err(errors::corebox_error(Code::Unimplemented, text));
@@ -131,6 +132,7 @@ impl Service {
     /// are copied instead of converted to messages, which could take megabytes.
     pub(super) async fn read_range(&self, request: &pb::RangeRequest) -> Result<RangeBody, Status> {
         let range = request::range(request).map_err(|refused| errors::of_store(&refused))?;
+        self.permit_role(|rights, _| rights.range(&range.range, Access::Read))?;
         if !request.serializable {
             self.read_barrier().await?;
         }
@@ -215,6 +217,11 @@ impl Service {
 
     /// Proposes a change to the log and returns its result.
     pub(super) async fn change(&self, change: Change) -> Result<ChangeResponse, Status> {
+        if self.holder.is_some() && matches!(change, Change::LeaseRevoke { .. }) {
+            // This member may not know all keys of the lease yet.
+            Box::pin(self.read_barrier()).await?;
+        }
+        self.permit_role(|rights, keys| rights.change(&change, keys))?;
         if matches!(change, Change::RaiseAlarm(_) | Change::ClearAlarm(_)) {
             Box::pin(self.permit_v2(Rank::Root)).await?;
         }
@@ -303,6 +310,7 @@ impl Service {
             let checked = store::mvcc::check_txn(&txn, self.limits.txn_ops_max);
             checked.map_err(|error| of_store(error.into()))?;
         }
+        self.permit_role(|rights, _| rights.txn(request))?;
         if !is_serializable(request) {
             self.read_barrier().await?;
         }

@@ -72,6 +72,9 @@ impl Lease for Service {
                 auth.permit_user(caller)
             }
         })?;
+        if request.keys {
+            self.permit_role(|rights, _| rights.lease(request.id, &snapshot, Access::Read))?;
+        }
         let lease = snapshot.lease(request.id);
         let left = match lease {
             Some(_) => self.ask_leader(LeaseRequest::TimeToLive(request.id)).await?,
@@ -101,6 +104,9 @@ impl Lease for Service {
             auth.permit_user(caller)?;
             keys.leases()
                 .try_for_each(|lease| auth.permit_lease(caller, lease.id, keys, Access::Read))
+        })?;
+        self.permit_role(|rights, _| {
+            snapshot.leases().try_for_each(|lease| rights.lease(lease.id, &snapshot, Access::Read))
         })?;
         let leases = snapshot.leases().map(|lease| pb::LeaseStatus { id: lease.id }).collect();
         let header = self.header(snapshot.revision());
@@ -159,6 +165,7 @@ impl Service {
 
     /// Renews a lease, for a caller that may write its keys.
     pub(super) async fn keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
+        self.permit_role(|rights, keys| rights.lease(id, keys, Access::Write))?;
         self.member.read(|machine| {
             let keys = machine.keys_v3.now();
             self.permit(&machine.auth, |auth, caller| {

@@ -59,6 +59,7 @@ pub use crate::server::v3::jwt::{JwtError, JwtKeys};
 pub use crate::server::v3::limits::Limits;
 use crate::server::v3::range_body::Readers;
 pub use crate::server::v3::users::{TokenKind, Users};
+use base::net::tls::RoleHolder;
 use base::random::Random;
 use rpc::wire::v3::etcdserverpb as pb;
 
@@ -73,6 +74,8 @@ pub struct Service {
     identity: Identity,
     /// Claim of the caller, while only the v2 API has users.
     claim: Claim,
+    /// The caller's role, unless it has all rights.
+    holder: Option<Arc<RoleHolder>>,
 }
 
 impl std::ops::Deref for Service {
@@ -111,7 +114,12 @@ type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>
 impl Service {
     /// Creates the services for callers without an identity.
     pub fn new(shared: Shared) -> Self {
-        Self { shared: Arc::new(shared), identity: Identity::default(), claim: Claim::Nobody }
+        Self {
+            shared: Arc::new(shared),
+            identity: Identity::default(),
+            claim: Claim::Nobody,
+            holder: None,
+        }
     }
 
     /// Creates a response header with a revision of the store.

@@ -39,6 +39,7 @@ use store::mvcc::{KeyRange, Snapshot};
 impl Service {
     /// Checks that the caller may watch a range.
     fn permit_watch(&self, range: &KeyRange<&[u8]>) -> Result<(), Status> {
+        self.permit_role(|rights, _| rights.range(range, Access::Read))?;
         self.member.read(|machine| {
             self.permit(&machine.auth, |auth, caller| auth.permit(caller, range, Access::Read))
         })

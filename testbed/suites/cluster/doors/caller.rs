@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base::http::client::{HttpClient, Request};
 use base::http::dial;
-use base::net::tls::{TlsFiles, Trust};
+use base::net::tls::{Holder, TlsFiles, Trust};
 use base::net::{Alpn, TokioNet};
 use base::tasks::Tasks;
 use base::url::{Origin, Url};
@@ -15,6 +15,7 @@ use h2::client::SendRequest;
 use http::{HeaderValue, header};
 use rpc::wire::v3::json;
 use testbed::etcd::ANSWER;
+use testbed::tls::joining;
 
 /// Proof of a caller's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub(super) enum Proof {
     Password(&'static str),
     /// A certificate with this name.
     Certificate(&'static str),
+    /// None, on a connection that asks to join.
+    Joining,
 }
 
 /// Client of one port.
@@ -63,11 +66,17 @@ impl Caller {
                 let authorities = file("ca.pem".to_owned());
                 ("https", TlsFiles { authorities, certificate: file(certificate), key: file(key) })
             }
+            Proof::Joining => ("https", TlsFiles::default()),
             Proof::None | Proof::Password(_) => ("http", TlsFiles::default()),
         };
-        let net = files.secure(Arc::new(TokioNet::default()), Trust::Known).unwrap();
+        let net = if proof == Proof::Joining {
+            joining(&Holder::read(&certificates.join("ca.pem")).unwrap().fingerprint())
+        } else {
+            files.secure(Arc::new(TokioNet::default()), Trust::Known).unwrap()
+        };
         let Url { origin, .. } = format!("{scheme}://{at}").parse().unwrap();
-        let io = dial::connect(&*net, &origin, Alpn::Http2, None).await.unwrap();
+        let alpn = if proof == Proof::Joining { Alpn::Unnamed } else { Alpn::Http2 };
+        let io = dial::connect(&*net, &origin, alpn, None).await.unwrap();
         let (grpc, connection) = h2::client::handshake(io).await.unwrap();
         let tasks = Tasks::default();
         tasks.spawn_until_stopped("connection", async move { drop(connection.await) });

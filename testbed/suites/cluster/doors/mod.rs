@@ -1,6 +1,7 @@
 //! No second door: each request of the table is sent to each port, by each kind of caller.
 
 mod caller;
+mod roles;
 mod table;
 
 use std::collections::BTreeSet;
@@ -10,7 +11,7 @@ use std::path::{Path, PathBuf};
 use caller::{Caller, Proof, path_of};
 use etcd::server::v3::JSON_ROUTES;
 use rpc::wire::v3::json;
-use table::{CALLS, GRPC_PROXY, METRICS, Need, PEER, PROXY, ROUTES};
+use table::{CALLS, GRPC_PROXY, METRICS, Need, PEER, PROXY, ROUTES, Roles};
 use testbed::error::chain;
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
 use testbed::http::{self, Request};
@@ -53,7 +54,7 @@ fn is_allowed(need: Need, users: Users, way: Way, proof: Proof) -> bool {
     let user = match proof {
         Proof::Password(name) => Some(name),
         Proof::Certificate(name) if matches!(way, Way::Direct | Way::Gateway) => Some(name),
-        Proof::Certificate(_) | Proof::None => None,
+        Proof::Certificate(_) | Proof::None | Proof::Joining => None,
     };
     match need {
         _ if user == Some("root") => true,
@@ -93,6 +94,7 @@ impl Site {
         certs.arg(format!("server={}", test_env.host)).args(clients).run(ANSWER).unwrap();
         let metrics = test_env.ports(1).unwrap()[0];
         let member = test_env.cluster(&["one"]).unwrap().remove(0).flag("bcrypt-cost", "4");
+        roles::write_files(&certificates);
         let mut member = with_tls(member, &certificates, metrics)
             .flag("auth-for-status", for_status.to_string());
         member.start_healthy().unwrap();
@@ -144,11 +146,8 @@ impl Site {
         for &proof in proofs {
             prepare(&root, users).await;
             let mut caller = Caller::new(at, &self.certificates, proof).await;
-            for (request, need) in requests(way) {
-                let answer = match &request {
-                    Knock::Call(call, body) => caller.call(call, body).await,
-                    Knock::Http(method, path, body) => caller.ask(method, path, body).await,
-                };
+            for (request, need, _) in requests(way) {
+                let answer = request.send(&caller).await;
                 let is_missing = ["404 page not found", "no service has", "invalid auth token"];
                 if is_refusal(&answer) == is_allowed(need, users, way, proof)
                     || is_missing.iter().any(|text| answer.contains(text))
@@ -175,6 +174,8 @@ fn with_tls(member: Member, certificates: &Path, metrics: SocketAddrV4) -> Membe
         .flag("cert-file", file("server.pem"))
         .flag("key-file", file("server-key.pem"))
         .flag("trusted-ca-file", file("ca.pem"))
+        .flag("role-ca-file", file("clients-ca.pem"))
+        .flag("trust-file", file("trust.json"))
 }
 
 /// Request of the table.
@@ -187,29 +188,38 @@ enum Knock {
 }
 
 impl Knock {
+    async fn send(&self, caller: &Caller) -> String {
+        match self {
+            Self::Call(call, body) => caller.call(call, body).await,
+            Self::Http(method, path, body) => caller.ask(method, path, body).await,
+        }
+    }
+
     fn undoes_preparation(&self) -> bool {
         let name = format!("{self:?}").to_lowercase();
         ["enable", "disable", "leaserevoke", "lease/revoke"].iter().any(|word| name.contains(word))
     }
 }
 
-fn requests(way: Way) -> Vec<(Knock, Need)> {
+fn requests(way: Way) -> Vec<(Knock, Need, Roles)> {
     let mut all = Vec::new();
-    for &(call, need, body) in CALLS {
-        all.push((Knock::Call(call, body), need));
+    for &(call, need, roles, body) in CALLS {
+        all.push((Knock::Call(call, body), need, roles));
         let routes = JSON_ROUTES.iter().filter(|(_, method)| *method == path_of(call));
         all.extend(
-            routes.map(|(route, _)| (Knock::Http("POST", format!("/v3/{route}"), body), need)),
+            routes
+                .map(|(route, _)| (Knock::Http("POST", format!("/v3/{route}"), body), need, roles)),
         );
     }
     all.push((
         Knock::Http("POST", "/v3beta/kv/range".to_owned(), r#"{"key":"aw=="}"#),
         Need::KeysV3,
+        Roles::Readers,
     ));
-    all.extend(
-        ROUTES.iter().map(|&(method, path, need)| (Knock::Http(method, path.to_owned(), ""), need)),
-    );
-    all.retain(|(request, _)| way != Way::GrpcProxy || matches!(request, Knock::Call(..)));
+    all.extend(ROUTES.iter().map(|&(method, path, need, roles)| {
+        (Knock::Http(method, path.to_owned(), ""), need, roles)
+    }));
+    all.retain(|(request, ..)| way != Way::GrpcProxy || matches!(request, Knock::Call(..)));
     all
 }
 
@@ -294,7 +304,7 @@ fn ports_without_users_serve_only_their_paths() {
     let (_proxy, proxy_metrics) = site.proxy();
     let to_member = [("cacert", "ca.pem"), ("cert", "root.pem"), ("key", "root-key.pem")];
     let (_grpc_proxy, grpc_proxy) = site.forwarder("grpc-proxy", &to_member);
-    let mut asked: Vec<_> = ROUTES.iter().map(|(method, path, _)| (*method, *path)).collect();
+    let mut asked: Vec<_> = ROUTES.iter().map(|(method, path, ..)| (*method, *path)).collect();
     asked.extend([PEER, GRPC_PROXY, PROXY].concat().into_iter().map(|path| ("GET", path)));
     asked.push(("POST", "/v3/kv/range"));
     for (at, served) in [
@@ -318,7 +328,7 @@ fn table_has_every_call_and_route() {
         assert!(listed.contains(method.path), "add `{}` to the table of doors", method.path);
     }
     let mut paths: Vec<_> = [METRICS, PEER, GRPC_PROXY, PROXY, &["/v3/", "/v3beta/"]].concat();
-    paths.extend(ROUTES.iter().map(|(_, path, _)| *path).chain(listed.iter().map(String::as_str)));
+    paths.extend(ROUTES.iter().map(|(_, path, ..)| *path).chain(listed.iter().map(String::as_str)));
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src/etcd");
     let found =
         ["server", "proxy", "grpc_proxy"].map(|folder| paths_in(&sources.join(folder))).concat();

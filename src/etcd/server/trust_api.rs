@@ -1,0 +1,139 @@
+//! The API for workers, people and secrets: JSON below [`API`](rpc::wire::trust::API).
+
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::{Request, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::server::claims::Claim;
+use crate::server::response::{json_response, message, not_found, to_line};
+use crate::server::v2;
+use crate::trust::rights::Denied;
+use crate::trust::{self, Refusal, Trust, refused};
+use base::http::body;
+use base::net::tls::{Role, RoleHolder};
+use rpc::wire::trust::{CLIENTS, Call, SECRET_BYTES_MAX, SECRETS};
+use store::auth::v2::KeyAccess;
+
+/// Longest request: a secret in Base64.
+const BODY_BYTES_MAX: usize = 2 * SECRET_BYTES_MAX;
+/// Timeout for its body. Strangers can send one.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Responds to a request. `holder` is its client, unless that has all rights.
+pub(super) async fn respond(
+    trust: Option<&Trust>,
+    users: &v2::Service,
+    holder: Option<&RoleHolder>,
+    request: Request<Body>,
+) -> Response {
+    let claim = Claim::of(&request);
+    let (head, body) = request.into_parts();
+    let Some((call, name)) = Call::parse(head.method.as_str(), head.uri.path()) else {
+        return not_found();
+    };
+    let answer = async {
+        // A browser shows its certificate for any page.
+        if head.headers.contains_key(http::header::ORIGIN) {
+            return refused("requests from web pages are refused");
+        }
+        let Some(trust) = trust else {
+            return refused(
+                "this needs a cluster with `tls-secret`; `corebox cluster new` makes one",
+            );
+        };
+        permit(users, holder, claim, (call, name)).await?;
+        let body = body::read_within(body, BODY_BYTES_MAX, BODY_TIMEOUT).await;
+        execute(trust, holder, (call, name), &body.or_else(|error| refused(error.to_string()))?)
+            .await
+    };
+    match answer.await {
+        Ok(text) => json_response(StatusCode::OK, text),
+        Err(Refusal::Final(why)) => message(StatusCode::FORBIDDEN, &why),
+        Err(Refusal::Transient(why)) => message(StatusCode::SERVICE_UNAVAILABLE, &why),
+    }
+}
+
+/// Checks the role of a client, and its user: a call needs the rights for the keys that it uses.
+async fn permit(
+    users: &v2::Service,
+    holder: Option<&RoleHolder>,
+    claim: Claim,
+    (call, name): (Call, &str),
+) -> Result<(), Refusal> {
+    let verdict = match (call, holder) {
+        (Call::Return, Some(RoleHolder { role: Role::Worker, .. }))
+        | (Call::Join, Some(RoleHolder { role: Role::Joining, .. })) => return Ok(()),
+        (Call::Join | Call::Return, _) | (_, Some(RoleHolder { role: Role::Joining, .. })) => {
+            Err(Denied::Role)
+        }
+        (Call::Status, _) | (Call::Sync, None) => return Ok(()),
+        (Call::GetSecret, Some(holder)) => {
+            trust::decide(&users.member, holder, users.deadline, |rights| rights.read_secret(name))
+                .await
+        }
+        (_, Some(_)) => Err(Denied::Role),
+        (_, None) => Ok(()),
+    };
+    match verdict {
+        Err(denied @ Denied::NoQuorum) => return Err(Refusal::Transient(denied.to_string())),
+        Err(denied) => return refused(format!("permission denied: {denied}")),
+        Ok(()) => {}
+    }
+    let is_secret = matches!(call, Call::GetSecret | Call::SetSecret);
+    let key = format!("{}/{name}", if is_secret { SECRETS } else { CLIENTS });
+    let access = KeyAccess {
+        key: &key,
+        names_folder: false,
+        writes: call != Call::GetSecret,
+        recursive: false,
+    };
+    // A certificate can name any user, so issuing one takes root.
+    if users.permits(claim.clone(), access).await
+        && (is_secret || users.permits_management(claim).await)
+    {
+        Ok(())
+    } else {
+        refused("permission denied: the user lacks this right")
+    }
+}
+
+async fn execute(
+    trust: &Trust,
+    holder: Option<&RoleHolder>,
+    (call, name): (Call, &str),
+    body: &Bytes,
+) -> Result<String, Refusal> {
+    match call {
+        Call::Join => line(trust.join(decode(body)?, holder.and_then(|holder| holder.from)).await),
+        Call::Return => {
+            let (id, from) = holder.map(|holder| (&*holder.name, holder.from)).unwrap_or_default();
+            line(trust.welcome_back(id, from, decode(body)?).await)
+        }
+        Call::NewToken => line(trust.new_token(decode(body)?).await),
+        Call::NewPerson => line(trust.new_person(name, decode(body)?).await),
+        Call::Sync => line(trust.sync().await),
+        Call::Status => line(trust.status()),
+        Call::SetSecret => {
+            let value = STANDARD
+                .decode(decode::<String>(body)?)
+                .or_else(|_| refused("the value is not Base64"))?;
+            line(trust.set_secret(name, &value).await)
+        }
+        Call::GetSecret => line(trust.secret(name).await.map(|value| STANDARD.encode(value))),
+    }
+}
+
+/// The message leaves out serde's, which could quote a secret.
+fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refusal> {
+    serde_json::from_slice(body).or_else(|_| refused("the body is not the JSON of this call"))
+}
+
+fn line(result: Result<impl Serialize, Refusal>) -> Result<String, Refusal> {
+    result.map(|value| to_line(&value))
+}

@@ -1,0 +1,91 @@
+//! Refuses revoked clients, and closes the connections that they have.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::consensus::Member;
+use crate::trust::{Refusal, Trust, TrustFiles, stored};
+use base::net::tls::{Role, RoleHolder, RoleRules};
+use rpc::wire::trust::{CLIENTS, Client, MemberStatus, PREFIXES, Prefixes, is_of_secret};
+use store::history::WatchTarget;
+
+/// Time between two looks at the files with the CAs.
+const FILES_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two looks at the keys, so that a busy store pays for few of them.
+const KEYS_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn rules(member: &Member, files: &TrustFiles) -> RoleRules {
+    let member = member.clone();
+    RoleRules {
+        authorities: files.authorities.clone(),
+        is_revoked: Arc::new(move |holder| is_revoked(&member, holder)),
+    }
+}
+
+fn is_revoked(member: &Member, holder: &RoleHolder) -> bool {
+    !is_of_secret(&holder.name)
+        && stored(member, &format!("{CLIENTS}/{}", holder.name))
+            .is_some_and(|record| Client::refuses(&record.value, holder))
+}
+
+impl Trust {
+    /// Closes connections as their clients are revoked, or their CA is removed. Never returns.
+    pub(crate) async fn follow_revocations(self: Arc<Self>) {
+        let records = WatchTarget { path: CLIENTS.to_owned(), recursive: true };
+        let mut progress = self.member.progress();
+        let (mut seen, mut prefixes) = (0, Prefixes::new());
+        let mut files_seen_at = Instant::now();
+        loop {
+            let (change, index) = self.member.read(|machine| {
+                (machine.keys_v2.first_change(&records, seen + 1), machine.keys_v2.index())
+            });
+            if !matches!(change, Ok(None)) {
+                self.close_revoked();
+            }
+            seen = index;
+            let given: Prefixes =
+                self.stored(PREFIXES).and_then(|found| found.parsed()).unwrap_or_default();
+            // Their watches are checked only at the start.
+            if prefixes.keys().any(|prefix| !given.contains_key(prefix)) {
+                self.clients.close_roles(|holder| holder.role == Role::Worker);
+            }
+            prefixes = given;
+            if files_seen_at.elapsed() >= FILES_INTERVAL {
+                files_seen_at = Instant::now();
+                self.close_untrusted();
+            }
+            sleep(KEYS_INTERVAL).await;
+            // `Progress` changes with each write of either API, and a pause is cheaper than waking for those.
+            if progress.borrow_and_update().index_v2 == seen {
+                timeout(FILES_INTERVAL, progress.changed()).await.ok();
+            }
+        }
+    }
+
+    /// Applies all revocations that were made before the call.
+    pub(crate) async fn sync(&self) -> Result<MemberStatus, Refusal> {
+        self.catch_up().await?;
+        // The status comes first: it must not be newer than the files that the connections were checked with.
+        let status = self.status();
+        self.close_revoked();
+        self.close_untrusted();
+        status
+    }
+
+    fn close_revoked(&self) {
+        let mut known = BTreeMap::new();
+        self.clients.close_roles(|holder| {
+            let key = (holder.name.clone(), holder.role, holder.public_key.clone());
+            *known.entry(key).or_insert_with(|| is_revoked(&self.member, holder))
+        });
+    }
+
+    fn close_untrusted(&self) {
+        for tls in [Some(&self.clients), self.peers.as_ref()].into_iter().flatten() {
+            tls.close_untrusted();
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The lease of a worker in flannel's network. Pure.
+//!
+//! All machines route by these keys, so a false one would take the packets of another machine.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
+
+use crate::trust::rights::{Denied, KeyWrite, Rights, Verdict, require};
+use crate::trust::worker_keys::{OTHER_ADDRESS, is_pinned, parsed};
+use rpc::wire::trust::NETWORK;
+use store::tree_v2::Depth;
+
+/// Leases of one machine. It has a second one while the network is renumbered.
+const LEASES_MAX: usize = 2;
+
+/// flannel in Go takes a field in any case, so no other spelling may pass.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Lease {
+    #[serde(rename = "PublicIP")]
+    ipv4: Option<IpAddr>,
+    #[serde(rename = "PublicIPv6")]
+    ipv6: Option<IpAddr>,
+    #[serde(rename = "MachineID")]
+    machine: Option<String>,
+    #[serde(rename = "BackendType")]
+    _kind: Option<IgnoredAny>,
+    #[serde(rename = "BackendData")]
+    data: Option<Map<String, Value>>,
+    #[serde(rename = "BackendV6Data")]
+    data_v6: Option<Map<String, Value>>,
+}
+
+impl Lease {
+    /// Returns the keys and hardware addresses by which tunnels tell machines apart, each in one spelling.
+    fn identities(&self) -> Vec<String> {
+        let identity =
+            |(name, value): (&String, &Value)| match (&*name.to_lowercase(), value.as_str()?) {
+                ("publickey", key) => Some(key.to_owned()),
+                ("vtepmac", mac) => Some(format!(
+                    "{:?}",
+                    mac.split(':')
+                        .map(|part| u8::from_str_radix(part, 16).ok())
+                        .collect::<Vec<_>>()
+                )),
+                _ => None,
+            };
+        self.data.iter().chain(&self.data_v6).flatten().filter_map(identity).collect()
+    }
+}
+
+/// Parses the name of a lease, such as `10.42.7.0-24&fc00:42:0:7::-64`.
+fn subnets(name: &str) -> Option<Vec<IpNet>> {
+    let parts = name.split('&').filter(|part| *part != "0.0.0.0-0");
+    let subnet = |part: &str| {
+        part.replacen('-', "/", 1).parse().ok().filter(|net: &IpNet| *net == net.trunc())
+    };
+    parts
+        .map(subnet)
+        .collect::<Option<Vec<_>>>()
+        .filter(|all| matches!(all[..], [_] | [IpNet::V4(_), IpNet::V6(_)]))
+}
+
+/// Returns `true` if the configuration of the network gives out such a subnet.
+fn fits(subnet: IpNet, config: &Map<String, Value>) -> bool {
+    let field = |name: &str| {
+        config.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    };
+    let (network, length, usual) = match subnet {
+        IpNet::V4(_) => (field("Network"), field("SubnetLen"), 24),
+        IpNet::V6(_) => (field("IPv6Network"), field("IPv6SubnetLen"), 64),
+    };
+    let Some(network) = network.and_then(|text| text.as_str()?.parse::<IpNet>().ok()) else {
+        return false;
+    };
+    let own = subnet.prefix_len();
+    network.contains(&subnet)
+        && match length.and_then(Value::as_u64).filter(|length| *length > 0) {
+            Some(length) => u64::from(own) == length,
+            // A small network has smaller subnets.
+            None => own == usual || (own > usual && own <= network.prefix_len() + 2),
+        }
+}
+
+impl Rights<'_> {
+    pub(super) fn write_subnet(&self, path: &str, name: &str, write: KeyWrite<'_>) -> Verdict {
+        let old = self.stored(path);
+        let is_free =
+            old.as_ref().is_none_or(|old| old.parsed().is_some_and(|lease| self.has_lease(&lease)));
+        let put = match write {
+            KeyWrite::Put(put) => put,
+            KeyWrite::Delete(delete) => {
+                is_pinned(&store::Expect::Equal(delete.compare.clone()), old.as_ref())?;
+                return require(is_free, Denied::Role);
+            }
+        };
+        is_pinned(&put.expect, old.as_ref())?;
+        require(is_free, Denied::Role)?;
+        let lease: Lease = parsed(put)?;
+        require(
+            lease.machine.as_deref() == Some(self.id()),
+            Denied::Value("the lease names another machine"),
+        )?;
+        require(
+            lease.ipv4.into_iter().chain(lease.ipv6).all(|address| self.has_address(address)),
+            OTHER_ADDRESS,
+        )?;
+        if old.as_ref().is_some_and(|old| *old.value == put.value) {
+            return Ok(());
+        }
+        let wanted = if old.is_some() { Vec::new() } else { self.new_subnets(name)? };
+        self.check_others(&wanted, &lease)
+    }
+
+    /// Returns `true` for a lease of this machine, and for a reservation of its address.
+    fn has_lease(&self, lease: &Lease) -> bool {
+        match &lease.machine {
+            Some(id) if id == self.id() => true,
+            // The machine before this one had its address. Only the connection proves that.
+            Some(_) => lease.ipv4.is_some() && lease.ipv4 == self.holder.from,
+            None => lease.ipv4.or(lease.ipv6).is_some_and(|address| self.has_address(address)),
+        }
+    }
+
+    fn new_subnets(&self, name: &str) -> Result<Vec<IpNet>, Denied> {
+        let config = self.document(&format!("{NETWORK}/config"));
+        let wanted = subnets(name).filter(|all| all.iter().all(|subnet| fits(*subnet, &config)));
+        wanted.ok_or(Denied::Value("the network has no such subnet"))
+    }
+
+    /// Compares a lease with all others. `wanted` has its subnets if it is new.
+    fn check_others(&self, wanted: &[IpNet], lease: &Lease) -> Verdict {
+        let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);
+        let (mut own, identities) = (0, lease.identities());
+        for node in folder.map(|found| found.node.nodes).unwrap_or_default() {
+            let taken = node.key.rsplit('/').next().and_then(subnets).unwrap_or_default();
+            let overlaps =
+                |one: &IpNet| wanted.iter().any(|new| new.contains(one) || one.contains(new));
+            require(!taken.iter().any(overlaps), Denied::Conflict)?;
+            let Some(other) =
+                node.value.and_then(|value| serde_json::from_str::<Lease>(&value).ok())
+            else {
+                continue;
+            };
+            require(
+                self.has_lease(&other)
+                    || !other.identities().iter().any(|one| identities.contains(one)),
+                Denied::Value("the lease has the key or the hardware address of another machine"),
+            )?;
+            own += usize::from(other.machine.as_deref() == Some(self.id()));
+        }
+        require(
+            wanted.is_empty() || own < LEASES_MAX,
+            Denied::Value("the machine has a subnet already"),
+        )
+    }
+}

@@ -1,0 +1,242 @@
+//! The v2 keys that a worker writes about itself, and the values that they may have. Pure.
+//!
+//! Other machines act on these values, so a worker must not speak for another one in them. The types here are
+//! the checked parts of the formats of fleet and locksmith.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::trust::rights::{Denied, KeyWrite, Rights, Stored, Verdict, below, require};
+use rpc::wire::trust::{
+    CLIENTS, Client, FLEET, Listing, NETWORK, NODE_REQUESTS, NodeRequest, REBOOT_LOCK, REPORTS,
+    Report, SERVICES,
+};
+use store::{Expect, Put};
+
+/// Longest value, in bytes. The longest usual one is a registration with its metadata.
+const VALUE_BYTES_MAX: usize = 16 << 10;
+/// Metadata by which a machine asks for a drain, and learns of its failure.
+const DRAIN_KEYS: [&str; 2] = ["corebox.drain", "corebox.move-failed"];
+
+const NOT_OWN: Denied = Denied::Value("the value names another machine");
+pub(super) const OTHER_ADDRESS: Denied = Denied::Value(
+    "the address is neither the one that the machine connects from, nor one that it has joined with",
+);
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Machine {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(rename = "PublicIP", default)]
+    address: String,
+    #[serde(default)]
+    capabilities: Option<BTreeMap<String, bool>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct State {
+    machine_state: Machine,
+}
+
+/// A field that is unknown here may mean something to a balancer.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    host: String,
+    port: Option<u16>,
+    route: Option<String>,
+    unit: String,
+    machine: String,
+    registry: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Semaphore {
+    #[serde(rename = "semaphore")]
+    free: i64,
+    max: i64,
+    holders: Option<Vec<String>>,
+}
+
+pub(super) fn parsed<T: DeserializeOwned>(put: &Put) -> Result<T, Denied> {
+    // serde takes a struct from a list too, in which a revocation would not find the machine.
+    let is_object =
+        serde_json::from_str(&put.value).is_ok_and(|value: serde_json::Value| value.is_object());
+    let value = serde_json::from_str(&put.value).ok().filter(|_| is_object);
+    value.ok_or(Denied::Value("the value has another format"))
+}
+
+/// Checks that a write happens only if the key is still as it was checked.
+pub(super) fn is_pinned(expect: &Expect, old: Option<&Stored>) -> Verdict {
+    match expect {
+        Expect::Absent => require(old.is_none(), Denied::Conflict),
+        Expect::Equal(compare) if compare.index != 0 => {
+            require(old.is_some_and(|old| old.index == compare.index), Denied::Conflict)
+        }
+        Expect::Anything | Expect::Present | Expect::Equal(_) => {
+            Err(Denied::Value("the write needs `prevIndex` or `prevExist=false`"))
+        }
+    }
+}
+
+impl Rights<'_> {
+    pub(super) fn write_as_worker(&self, path: &str, write: KeyWrite<'_>) -> Verdict {
+        if let KeyWrite::Put(put) = write {
+            require(
+                put.value.len() <= VALUE_BYTES_MAX,
+                Denied::Value("the value has more than 16 KiB"),
+            )?;
+        }
+        let parts = |folder| below(path, folder).map(|rest| rest.split('/').collect::<Vec<_>>());
+        if let Some(parts) = parts(FLEET) {
+            self.write_fleet(path, &parts, write)
+        } else if let Some(parts) = parts(REBOOT_LOCK) {
+            self.write_lock(path, &parts, write)
+        } else if let Some(["subnets", name]) = parts(NETWORK).as_deref() {
+            self.write_subnet(path, name, write)
+        } else if let Some([_, _]) = parts(SERVICES).as_deref() {
+            self.write_entry(path, write)
+        } else if let (true, KeyWrite::Put(put)) = (below(path, REPORTS) == Some(self.id()), write)
+        {
+            require(!parsed::<Report>(put)?.has_secret, Denied::Value("a worker has no secret"))
+        } else if let (true, KeyWrite::Put(put)) =
+            (below(path, NODE_REQUESTS) == Some(self.id()), write)
+        {
+            let NodeRequest { address, public_key, .. } = parsed(put)?;
+            require(public_key == self.holder.public_key, NOT_OWN)?;
+            require(self.has_address(address.into()), OTHER_ADDRESS)
+        } else {
+            Err(Denied::Role)
+        }
+    }
+
+    pub(super) fn id(&self) -> &str {
+        &self.holder.name
+    }
+
+    pub(super) fn has_address(&self, address: IpAddr) -> bool {
+        let joined = || self.document::<Client>(&format!("{CLIENTS}/{}", self.id())).addresses;
+        self.holder.from == Some(address) || joined().contains(&address)
+    }
+
+    fn has_host(&self, host: &str) -> Verdict {
+        require(host.parse().is_ok_and(|address| self.has_address(address)), OTHER_ADDRESS)
+    }
+
+    fn write_fleet(&self, path: &str, parts: &[&str], write: KeyWrite<'_>) -> Verdict {
+        let own = self.id();
+        let is_own_state = |text: &str| {
+            serde_json::from_str(text).is_ok_and(|state: State| state.machine_state.id == own)
+        };
+        match (parts, write) {
+            (["machines", id, "object"], KeyWrite::Put(put)) if *id == own => self.register(put),
+            (
+                ["machines", id, "object"] | ["rooms", id] | ["states", _, id],
+                KeyWrite::Delete(_),
+            )
+            | (["rooms", id], KeyWrite::Put(_)) => require(*id == own, Denied::Role),
+            (["machines", id, "metadata", key], _) => {
+                require(*id == own && DRAIN_KEYS.contains(key), Denied::Role)
+            }
+            // Without `recursive`, only an empty directory goes.
+            (["states", _], KeyWrite::Delete(_)) => Ok(()),
+            (["states", unit, id], _) if *id == own => {
+                self.write_of_unit(path, unit, write, is_own_state)
+            }
+            (["state", unit], _) => self.write_of_unit(path, unit, write, is_own_state),
+            (["job", unit, "job-state"], _) => {
+                self.write_of_unit(path, unit, write, |text| text == own)
+            }
+            _ => Err(Denied::Role),
+        }
+    }
+
+    fn register(&self, put: &Put) -> Verdict {
+        require(put.ttl.is_some(), Denied::Value("the key needs a TTL"))?;
+        if put.refresh {
+            return Ok(());
+        }
+        let Machine { id, address, capabilities } = parsed(put)?;
+        require(id == self.id(), NOT_OWN)?;
+        let follows = capabilities.is_some_and(|all| all.get("DISABLE_ENGINE") == Some(&true));
+        require(follows, Denied::Value("a worker needs fleet's `disable_engine`"))?;
+        if address.is_empty() { Ok(()) } else { self.has_host(&address) }
+    }
+
+    /// Checks a write of a unit's state. A machine keeps its own one while the unit stops, without a grant.
+    fn write_of_unit(
+        &self,
+        path: &str,
+        unit: &str,
+        write: KeyWrite<'_>,
+        is_own: impl Fn(&str) -> bool,
+    ) -> Verdict {
+        let had_it = self.stored(path).map(|old| is_own(&old.value));
+        let KeyWrite::Put(put) = write else {
+            return require(had_it != Some(false), Denied::Conflict);
+        };
+        require(put.ttl.is_some(), Denied::Value("the key needs a TTL"))?;
+        require(put.refresh || is_own(&put.value), NOT_OWN)?;
+        require(had_it == Some(true) || self.grant().units.contains(unit), Denied::NotGranted)
+    }
+
+    fn write_entry(&self, path: &str, write: KeyWrite<'_>) -> Verdict {
+        let KeyWrite::Put(put) = write else {
+            let is_own =
+                |old: Stored| old.parsed().is_some_and(|entry: Entry| entry.machine == self.id());
+            return require(self.stored(path).is_none_or(is_own), Denied::Conflict);
+        };
+        let Entry { host, port, route, unit, machine, registry } = parsed(put)?;
+        require(machine == self.id() && registry == FLEET, NOT_OWN)?;
+        self.has_host(&host)?;
+        require(
+            self.grant().listings.get(path) == Some(&Listing { unit, port, route }),
+            Denied::NotGranted,
+        )
+    }
+
+    fn write_lock(&self, path: &str, parts: &[&str], write: KeyWrite<'_>) -> Verdict {
+        let parts = if let ["groups", _, rest @ ..] = parts { rest } else { parts };
+        match (parts, write) {
+            (["holders", id], _) => require(*id == self.id(), Denied::Role),
+            (["clock"], KeyWrite::Put(put)) => {
+                require(put.ttl.is_some(), Denied::Value("the key needs a TTL"))
+            }
+            (["semaphore"], KeyWrite::Put(put)) if put.ttl.is_none() => {
+                let old = self.stored(path);
+                is_pinned(&put.expect, old.as_ref())?;
+                let before = match old {
+                    None => Semaphore { free: 1, max: 1, holders: None },
+                    Some(old) => old.parsed().ok_or(Denied::Role)?,
+                };
+                let is_own = changes_only(self.id(), &before, &parsed(put)?);
+                require(is_own, Denied::Value("a worker takes and frees only its own slot"))
+            }
+            _ => Err(Denied::Role),
+        }
+    }
+}
+
+/// Returns `true` if two semaphores differ at most in the slot of one machine, which has taken a free one.
+fn changes_only(id: &str, before: &Semaphore, after: &Semaphore) -> bool {
+    let split = |semaphore: &Semaphore| {
+        let (own, mut others): (Vec<_>, Vec<_>) =
+            semaphore.holders.iter().flatten().cloned().partition(|holder| holder == id);
+        others.sort();
+        (own.len(), others)
+    };
+    let ((had, others), (has, remaining)) = (split(before), split(after));
+    let free = match (had, has) {
+        (0, 1) if before.free > 0 => before.free - 1,
+        (1, 0) => before.free.saturating_add(1),
+        _ if had == has => before.free,
+        _ => return false,
+    };
+    (before.max, free, others) == (after.max, after.free, remaining)
+}
