@@ -21,6 +21,7 @@ const DEBIAN_PROGRAMS: &[&str] = &[
     "install",
     "mkdir",
     "modprobe",
+    "nft",
     "rm",
     "sh",
     "ssh-keygen",

@@ -30,6 +30,7 @@ pub(super) fn run() -> Result<(), LabError> {
         let config = CloudConfig::parse(inputs::FULL)
             .map_err(|error| LabError::Missing(format!("full.yml: {error}")))?;
         let planned = plan(PlanInput {
+            rotation: None,
             config: &config,
             scripts: &[],
             metadata: &Metadata::default(),

@@ -19,8 +19,8 @@ const VARIABLES: [&str; 11] = [
     "FLANNELD_PUBLIC_IP",
 ];
 
-/// Returns the hosts in the sections, and in the files of the store's units.
-pub(super) fn hosts(coreos: &CoreOs, hostname: &str) -> Vec<String> {
+/// Returns the variables in the sections, and in the files of the store's units.
+pub(super) fn settings(coreos: &CoreOs) -> impl Iterator<Item = (String, &str)> {
     let sections = [&coreos.etcd, &coreos.etcd2, &coreos.fleet, &coreos.flannel];
     let settings = sections.into_iter().flatten();
     let settings = settings.map(|setting| (setting.variable.clone(), setting.value.as_str()));
@@ -30,8 +30,12 @@ pub(super) fn hosts(coreos: &CoreOs, hostname: &str) -> Vec<String> {
     let files = units.flat_map(|unit| {
         unit.drop_ins.iter().map(|drop_in| &drop_in.content).chain([&unit.content])
     });
-    let all = settings.chain(files.flat_map(|file| settings_in(file)));
-    let lists = all.filter(|(variable, _)| VARIABLES.contains(&variable.as_str()));
+    settings.chain(files.flat_map(|file| settings_in(file)))
+}
+
+/// Returns the hosts in these variables.
+pub(super) fn hosts(coreos: &CoreOs, hostname: &str) -> Vec<String> {
+    let lists = settings(coreos).filter(|(variable, _)| VARIABLES.contains(&variable.as_str()));
     let addresses = lists.flat_map(|(_, list)| list.split(','));
     // systemd replaces `%H` by the hostname.
     addresses.filter_map(|address| host(&address.replace("%H", hostname))).collect()

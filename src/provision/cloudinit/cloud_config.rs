@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::steps::{ENVIRONMENT, Step, UPDATE_CONF, UnitStep};
 use super::unusable_secret::{block_services, without_services};
-use super::{cluster_tls, kubernetes};
+use super::{cluster_tls, kubernetes, membership};
 use crate::wire::cloud_config::config::{
     CloudConfig, CoreOs, DropIn, FILE_MODE, Unit, Update, User, WriteFile, clean,
 };
@@ -16,7 +16,9 @@ use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::cloud_config::tls_secret::{CONSEQUENCE, TlsSecret};
 use crate::wire::extension::{self, NO_DOCKER};
 use crate::wire::network::{Network, NetworkFile};
+use crate::wire::trust::Membership;
 use base::systemd::Lasting;
+use rpc::wire::trust::Rotation;
 
 /// Default login user.
 pub const CORE: &str = "core";
@@ -39,6 +41,8 @@ pub struct PlanInput<'a> {
     pub addresses: &'a Addresses,
     /// Name of the key set for keys from user-data and metadata.
     pub ssh_key_name: &'a str,
+    /// Last step of a rotation that this machine has taken.
+    pub rotation: Option<&'a Rotation>,
 }
 
 /// Plans the network that a cloud describes.
@@ -66,12 +70,19 @@ pub fn network(network: &Network) -> Vec<Step> {
 /// Plans all steps. Hostname, users and keys come first; key downloads follow the local keys.
 pub fn plan(input: PlanInput<'_>) -> Vec<Step> {
     let hostname = hostname(input).unwrap_or_default();
-    let secured = match &input.config.coreos.tls_secret {
-        TlsSecret::Absent => return steps(input),
+    let coreos = &input.config.coreos;
+    let mut config = input.config.clone();
+    membership::expand(&mut config, &hostname, input.addresses);
+    let secured = match &coreos.tls_secret {
+        TlsSecret::Absent if coreos.membership == Membership::Absent => return steps(input),
+        TlsSecret::Absent => {
+            kubernetes::expand(&mut config, None, &hostname, input.addresses);
+            Ok((config, None))
+        }
         TlsSecret::Given(secret) => {
-            let mut config = input.config.clone();
-            kubernetes::expand(&mut config, secret, &hostname, input.addresses);
-            cluster_tls::secured(&config, secret, &hostname, input.addresses)
+            kubernetes::expand(&mut config, Some(secret), &hostname, input.addresses);
+            cluster_tls::secured(&config, secret, &hostname, input.addresses, input.rotation)
+                .map(|config| (config, Some(secret.as_str())))
                 .map_err(|error| format!("no certificates follow from `tls-secret` ({error})"))
         }
         TlsSecret::Unusable => Err("user-data has no usable `tls-secret`".to_owned()),
@@ -81,7 +92,7 @@ pub fn plan(input: PlanInput<'_>) -> Vec<Step> {
         steps(PlanInput { config: &config, ..input })
     };
     match secured {
-        Ok(config) => marked(config),
+        Ok((config, secret)) => membership::with_agent(marked(config), coreos, secret),
         Err(why) => {
             let others = marked(without_services(input.config));
             block_services(others, format!("{why}: {CONSEQUENCE} without certificates"))
@@ -389,6 +400,7 @@ mod tests {
     fn planned(yaml: &str) -> Vec<Step> {
         let config = CloudConfig::parse(yaml).unwrap();
         plan(PlanInput {
+            rotation: None,
             config: &config,
             scripts: &[],
             metadata: &Metadata::default(),
@@ -541,6 +553,7 @@ mod tests {
         };
         let of = |config| {
             plan(PlanInput {
+                rotation: None,
                 config,
                 scripts: &[],
                 metadata: &metadata,
@@ -565,6 +578,7 @@ mod tests {
             let config = CloudConfig::parse(yaml).unwrap();
             let metadata = Metadata::default();
             let steps = plan(PlanInput {
+                rotation: None,
                 config: &config,
                 scripts: &["#!/bin/sh".to_owned()],
                 metadata: &metadata,

@@ -5,6 +5,8 @@
 //!  ca.pem                       the CA, the same on each machine
 //!  member.pem, member-key.pem   of the store
 //!  client.pem, client-key.pem   of the agents, and of people in the group `sudo`
+//!  balancer.pem, -key.pem       of vulcand
+//!  clients-ca.pem, trust.json   for the store: the CA of workers and people, and its keys
 //! ```
 //! `/run/corebox/client.env` tells them to `etcdctl`, `locksmithctl` and `omahad`.
 //!
@@ -12,17 +14,24 @@
 
 use std::io;
 
-use super::advertised;
+use super::{advertised, membership};
 use crate::wire::cloud_config::config::{CloudConfig, CoreOs, FILE_MODE, Setting, WriteFile};
 use crate::wire::cloud_config::substitute::Addresses;
-use base::cli::local_store::TLS_FOLDER as FOLDER;
+use crate::wire::trust::{AgentSettings, Membership, SETTINGS};
+use base::cli::context::Members;
+use base::cli::local_store::{DEFAULTS, TLS_FOLDER as FOLDER};
 use base::http::guard::TLS_SECRET_MARK;
-use base::net::tls::{Secret, Subject};
+use base::net::tls::{Issued, Role, Secret, Subject};
+use rpc::wire::trust::{
+    MEMBER_BALANCER, MemberKeys, OWNER, ROLE_AUTHORITIES, Rotation, Step, fingerprint, seal_key,
+};
 
 /// Certificate of the store.
 pub(super) const MEMBER_CERTIFICATE: &str = "/run/corebox/tls/member.pem";
+/// Keys of the store for workers, people and secrets.
+const MEMBER_KEYS: &str = "/run/corebox/tls/trust.json";
 /// Address of the store on this machine.
-const STORE: &str = "https://127.0.0.1:2379";
+pub const STORE: &str = "https://127.0.0.1:2379";
 
 /// Variables of `etcdctl`, for both versions of the API, of `locksmithctl` and of `omahad`.
 const CLIENTS: [(&str, &str); 12] = [
@@ -56,19 +65,39 @@ pub(super) fn mark() -> WriteFile {
     file(TLS_SECRET_MARK, text.to_owned(), "", FILE_MODE)
 }
 
-/// Returns the config with certificates in its files and settings.
+/// Returns the config with certificates in its files and settings. `taken` is this machine's last step of a
+/// rotation.
 pub(super) fn secured(
     config: &CloudConfig,
     secret: &str,
     hostname: &str,
     addresses: &Addresses,
+    taken: Option<&Rotation>,
 ) -> io::Result<CloudConfig> {
     let mut config = config.clone();
     let coreos = &mut config.coreos;
-    config.write_files.extend(files(secret, hosts(coreos, hostname, addresses))?);
+    let former = coreos.former_tls_secret.clone().filter(|former| former != secret);
+    let members = matches!(coreos.membership, Membership::Member(_))
+        .then(|| Members { hosts: membership::listed_hosts(&coreos.etcd2), discovery: None });
+    let settings = AgentSettings {
+        secrets: former.map(|former| (secret.to_owned(), former)),
+        token: None,
+        hosts: hosts(coreos, hostname, addresses),
+        has_roles: members.is_some(),
+        members: members.unwrap_or_default(),
+    };
+    config.write_files.extend(files(secret, &settings, taken)?);
+    config.write_files.extend(for_clients(&settings));
+    let has_own_authority = has_own_authority(coreos);
     for store in [&mut coreos.etcd, &mut coreos.etcd2] {
         for (variable, otherwise) in ADDRESSES {
             encrypt(store, variable, otherwise);
+        }
+        // A store with a CA of the owner's trusts nothing else.
+        if !has_own_authority {
+            set(store, "ETCD_ROLE_CA_FILE", ROLE_AUTHORITIES);
+            set(store, "ETCD_TRUST_FILE", MEMBER_KEYS);
+            set(store, "ETCD_SECURE_IN_STEPS", "true");
         }
         for (variable, value) in [
             ("CERT_FILE", "member.pem"),
@@ -84,6 +113,19 @@ pub(super) fn secured(
         // A machine may connect from another interface, and each can make a certificate for any address.
         set(store, "ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION", "true");
     }
+    secure_agents(coreos);
+    Ok(config)
+}
+
+/// Returns `true` if the config names a CA or a certificate for the store, in its section or in a unit.
+fn has_own_authority(coreos: &CoreOs) -> bool {
+    let variables = ["ETCD_CA_FILE", "ETCD_TRUSTED_CA_FILE", "ETCD_CERT_FILE"];
+    advertised::settings(coreos)
+        .any(|(variable, value)| variables.contains(&&*variable) && !value.starts_with(FOLDER))
+}
+
+/// Gives the agents the machine's certificate.
+pub(super) fn secure_agents(coreos: &mut CoreOs) {
     for (agent, prefix, address) in [
         (&mut coreos.fleet, "FLEET", "FLEET_ETCD_SERVERS"),
         (&mut coreos.flannel, "FLANNELD", "FLANNELD_ETCD_ENDPOINTS"),
@@ -96,7 +138,6 @@ pub(super) fn secured(
             set(agent, &format!("{prefix}_ETCD_{file}"), &format!("{FOLDER}/{value}"));
         }
     }
-    Ok(config)
 }
 
 /// Makes the URLs of a setting encrypted, or sets it to `otherwise`.
@@ -131,26 +172,97 @@ pub(super) fn hosts(coreos: &CoreOs, hostname: &str, addresses: &Addresses) -> V
     hosts
 }
 
-fn files(secret: &str, hosts: Vec<String>) -> io::Result<Vec<WriteFile>> {
+/// All that follows from one secret for one machine.
+struct Derived {
+    authority: String,
+    role_authority: String,
+    member: Issued,
+    client: Issued,
+    balancer: Issued,
+    seal_key: [u8; 32],
+}
+
+impl Derived {
+    fn of(secret: &Secret, settings: &AgentSettings) -> io::Result<Self> {
+        let (authority, own) = secret.authority()?;
+        let issue =
+            |name: &str, hosts| secret.issue(&authority, &Subject { name: name.to_owned(), hosts });
+        let client = issue(OWNER, Vec::new())?;
+        let listed =
+            settings.members.urls().into_iter().map(|url| url.origin.server_name().to_lowercase());
+        let hosts = settings
+            .hosts
+            .iter()
+            .cloned()
+            .chain(listed.filter(|host| !settings.hosts.contains(host)));
+        Ok(Self {
+            authority: own.certificate,
+            role_authority: secret.role_authority()?.1.certificate,
+            member: issue("member", hosts.collect())?,
+            // The API of a balancer with another config writes to the store.
+            balancer: if settings.has_roles {
+                secret.issue_role(MEMBER_BALANCER, Role::Balancer)?
+            } else {
+                client.clone()
+            },
+            client,
+            seal_key: seal_key(secret),
+        })
+    }
+}
+
+/// Returns the files in the directory of the certificates, in the order in which they change. `taken` is this
+/// machine's last step of a rotation.
+pub fn files(
+    secret: &str,
+    settings: &AgentSettings,
+    taken: Option<&Rotation>,
+) -> io::Result<Vec<WriteFile>> {
     let secret = Secret::new(secret);
-    let (authority, own) = secret.authority()?;
-    let member = secret.issue(&authority, &Subject { name: "member".to_owned(), hosts })?;
-    let client = Subject { name: "root".to_owned(), hosts: Vec::new() };
-    let client = secret.issue(&authority, &client)?;
+    let mut keys = MemberKeys::of(&secret)?;
+    // The first one is shown, and all are trusted.
+    let mut all = vec![Derived::of(&secret, settings)?];
+    if let Some((_, former)) = &settings.secrets {
+        let to = fingerprint(&secret)?;
+        let step = taken.filter(|taken| taken.to == to).map(|taken| taken.step).unwrap_or_default();
+        let former = Derived::of(&Secret::new(former), settings)?;
+        match step {
+            Step::Prepared => all.insert(0, former),
+            Step::Switched => all.push(former),
+            Step::Finished => {}
+        }
+        keys.rotation = Some(Rotation { to, step });
+    }
+    keys.secret_keys = all.iter().map(|one| one.seal_key).collect();
+    let joined = |part: fn(&Derived) -> &str| all.iter().map(part).collect();
+    let tls =
+        |name: &str, content, owner, mode| file(&format!("{FOLDER}/{name}"), content, owner, mode);
+    let shown = &all[0];
+    Ok(vec![
+        tls("ca.pem", joined(|one| &one.authority), "", FILE_MODE),
+        file(ROLE_AUTHORITIES, joined(|one| &one.role_authority), "", FILE_MODE),
+        tls("member-key.pem", joined(|one| &one.member.key), "etcd", 0o600),
+        file(MEMBER_CERTIFICATE, shown.member.certificate.clone(), "", FILE_MODE),
+        tls("client-key.pem", joined(|one| &one.client.key), "root:sudo", 0o640),
+        tls("client.pem", shown.client.certificate.clone(), "", FILE_MODE),
+        tls("balancer-key.pem", joined(|one| &one.balancer.key), "", 0o600),
+        tls("balancer.pem", shown.balancer.certificate.clone(), "", FILE_MODE),
+        file(MEMBER_KEYS, one_line(&keys), "etcd", 0o600),
+    ])
+}
+
+/// Returns the settings of the trust agent, and the defaults of the store's clients.
+pub(super) fn for_clients(settings: &AgentSettings) -> [WriteFile; 2] {
     let clients = CLIENTS.map(|(variable, file)| format!("{variable}={FOLDER}/{file}\n")).concat();
     let clients = format!(
         "ETCDCTL_ENDPOINTS={STORE}\nLOCKSMITHCTL_ENDPOINT={STORE}\nOMAHAD_ENDPOINTS={STORE}\n{clients}"
     );
-    let tls =
-        |name: &str, content, owner, mode| file(&format!("{FOLDER}/{name}"), content, owner, mode);
-    Ok(vec![
-        tls("ca.pem", own.certificate, "", FILE_MODE),
-        file(MEMBER_CERTIFICATE, member.certificate, "", FILE_MODE),
-        tls("member-key.pem", member.key, "etcd", 0o600),
-        tls("client.pem", client.certificate, "", FILE_MODE),
-        tls("client-key.pem", client.key, "root:sudo", 0o640),
-        file("/run/corebox/client.env", clients, "", FILE_MODE),
-    ])
+    [file(SETTINGS, one_line(settings), "", 0o600), file(DEFAULTS, clients, "", FILE_MODE)]
+}
+
+/// Keeps the order of the fields. A dry run hides a line from its first secret on.
+fn one_line(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default() + "\n"
 }
 
 pub(super) fn file(path: &str, content: String, owner: &str, mode: u32) -> WriteFile {
@@ -170,7 +282,7 @@ mod tests {
 
     fn secured_on(address: &str) -> CloudConfig {
         let addresses = Addresses { private_ipv4: address.to_owned(), ..Addresses::default() };
-        secured(&CloudConfig::parse(CONFIG).unwrap(), SECRET, "a", &addresses).unwrap()
+        secured(&CloudConfig::parse(CONFIG).unwrap(), SECRET, "a", &addresses, None).unwrap()
     }
 
     fn value<'a>(settings: &'a [Setting], variable: &str) -> &'a str {
@@ -191,14 +303,16 @@ mod tests {
     fn certificate_has_the_addresses_of_the_config() {
         let with_literal = secured_on("192.0.2.7").write_files;
         let hosts = ["10.0.0.1", "127.0.0.1", "192.0.2.7", "::1", "a", "localhost"];
-        assert_eq!(with_literal, files(SECRET, hosts.map(str::to_owned).into()).unwrap());
+        let settings =
+            AgentSettings { hosts: hosts.map(str::to_owned).into(), ..AgentSettings::default() };
+        assert!(with_literal.starts_with(&files(SECRET, &settings, None).unwrap()));
     }
 
     #[test]
     fn certificates_are_those_of_the_released_version() {
         let released = include_str!("../../../testbed/golden/released/149ad78/certificates.txt");
         let files = secured_on("10.0.0.1").write_files;
-        let made = [0, 1, 3].map(|at| String::from_utf8_lossy(&files[at].content));
+        let made = [0, 3, 5].map(|at| String::from_utf8_lossy(&files[at].content));
         assert_eq!(made.concat(), released.split_once('\n').unwrap().1);
     }
 
@@ -208,7 +322,8 @@ mod tests {
         let again = secured_on("10.0.0.1");
         let b = secured_on("10.0.0.2");
         assert_eq!(a, again, "a second boot changes nothing");
-        let same: Vec<_> = a.write_files.iter().map(|file| b.write_files.contains(file)).collect();
-        assert_eq!(same, [true, false, false, true, true, true]);
+        let own = a.write_files.iter().filter(|file| !b.write_files.contains(file));
+        let own: Vec<_> = own.map(|file| file.path.as_str()).collect();
+        assert_eq!(own, ["/run/corebox/tls/member-key.pem", MEMBER_CERTIFICATE, SETTINGS]);
     }
 }

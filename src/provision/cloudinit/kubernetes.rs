@@ -8,21 +8,24 @@ use super::cluster_tls::{file, hosts, set};
 use crate::wire::cloud_config::config::{CloudConfig, FILE_MODE, Unit, WriteFile};
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::kubernetes::{Kubernetes, POD_NETWORK, SECRETS, SETTINGS, Secrets, Section};
+use base::net::tls::Secret;
+use rpc::wire::trust::fingerprint;
 
 /// Unit that starts the agent. Stopping it stops all Kubernetes units.
 const TARGET: &str = "kubernetes.target";
 /// Units of the store. Without one of them in the config, the section starts the first.
-const STORES: [&str; 3] = ["etcd2.service", "etcd.service", "etcd-member.service"];
+pub(super) const STORES: [&str; 3] = ["etcd2.service", "etcd.service", "etcd-member.service"];
 
 /// Adds what the section stands for. An unusable one still starts the store, whose cluster counts on this member.
+/// A machine without a `secret` joins by a token.
 pub(super) fn expand(
     config: &mut CloudConfig,
-    secret: &str,
+    secret: Option<&str>,
     hostname: &str,
     addresses: &Addresses,
 ) {
     let wish = config.coreos.kubernetes.clone();
-    if wish != Kubernetes::Absent {
+    if wish != Kubernetes::Absent && secret.is_some() {
         start(config, &STORES);
     }
     let Kubernetes::Given(section) = wish else { return };
@@ -31,15 +34,26 @@ pub(super) fn expand(
     let known = [&addresses.private_ipv4, &addresses.public_ipv4];
     settings.address = settings.address.or(known.iter().find_map(|address| address.parse().ok()));
     settings.names.extend(hosts(&config.coreos, hostname, addresses));
-    let secrets = Secrets::of(secret, former_secret.as_deref());
-    let mut files = vec![
-        file(SECRETS, format!("{:#}\n", json!(secrets)), "", 0o600),
-        file(SETTINGS, format!("{:#}\n", json!(settings)), "", 0o600),
-    ];
+    settings.has_token = secret.is_none();
+    let mut files = Vec::new();
+    if let Some(secret) = secret {
+        let secrets =
+            match config.coreos.former_tls_secret.as_deref().filter(|former| *former != secret) {
+                Some(former) => Secrets {
+                    rotation: fingerprint(&Secret::new(secret)).ok(),
+                    ..Secrets::of(secret, Some(former))
+                },
+                None => Secrets::of(secret, former_secret.as_deref()),
+            };
+        files.push(file(SECRETS, format!("{:#}\n", json!(secrets)), "", 0o600));
+    }
+    files.push(file(SETTINGS, format!("{:#}\n", json!(settings)), "", 0o600));
     if settings.has_flannel {
-        let network = settings.pod_network.unwrap_or_else(|| POD_NETWORK.to_string());
-        let network = json!({"Network": network, "Backend": {"Type": "vxlan"}});
-        set(&mut config.coreos.flannel, "FLANNELD_NETWORK", &network.to_string());
+        if secret.is_some() {
+            let network = settings.pod_network.unwrap_or_else(|| POD_NETWORK.to_string());
+            let network = json!({"Network": network, "Backend": {"Type": "vxlan"}});
+            set(&mut config.coreos.flannel, "FLANNELD_NETWORK", &network.to_string());
+        }
         start(config, &["flanneld.service"]);
         files.push(flannel_for_pods());
         let shared = "Docker has the lower half of the subnet, and pods have the upper one.\n";
@@ -67,7 +81,7 @@ fn flannel_for_pods() -> WriteFile {
 }
 
 /// Starts the first of these units, unless the config decides about one. The store comes before all other units.
-fn start(config: &mut CloudConfig, names: &[&str]) {
+pub(super) fn start(config: &mut CloudConfig, names: &[&str]) {
     let units = &mut config.coreos.units;
     let decides = |unit: &Unit| unit.mask || !unit.command.is_empty();
     if !units.iter().any(|unit| names.contains(&&*unit.name) && decides(unit)) {
@@ -84,7 +98,7 @@ mod tests {
 
     fn started(more: &str) -> Vec<String> {
         let mut config = CloudConfig::parse(&config(more)).unwrap();
-        expand(&mut config, "secret", "", &Addresses::default());
+        expand(&mut config, Some("secret"), "", &Addresses::default());
         config
             .coreos
             .units

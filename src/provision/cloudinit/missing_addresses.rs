@@ -177,6 +177,7 @@ mod tests {
         };
         let planned = |wanted: &Contents| {
             plan(PlanInput {
+                rotation: None,
                 config: &wanted.config,
                 scripts: &[],
                 metadata: &Metadata::default(),

@@ -282,6 +282,8 @@ async fn read_request(
     let is_understood = refused.is_none() && findings.iter().all(Finding::is_harmless);
     let is_complete = !is_empty && is_understood && failures.is_empty();
     let refusals = refuse_settings(&mut contents, &mut variants);
+    let rotation = std::fs::read(machine.root.at(crate::wire::trust::ROTATION_MARK)).ok();
+    let rotation = rotation.and_then(|text| serde_json::from_slice(&text).ok());
     let planned = |contents: &Contents| {
         cloud_config::plan(PlanInput {
             config: &contents.config,
@@ -289,6 +291,7 @@ async fn read_request(
             metadata: &metadata,
             addresses: &addresses,
             ssh_key_name: &ssh_key_name,
+            rotation: rotation.as_ref(),
         })
     };
     let others = variants.iter().map(|(variable, contents)| (*variable, planned(contents)));

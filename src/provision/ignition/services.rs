@@ -12,6 +12,7 @@ use crate::wire::cloud_config::user_data::{self, UserData};
 use crate::wire::cloud_config::validate;
 use crate::wire::extension::{Extension, LIST};
 use crate::wire::ignition::config::Unit;
+use crate::wire::trust::Membership;
 
 pub(super) fn check(units: &[Unit], tree: &Tree<'_>) -> Result<(), IgnitionError> {
     for path in tree.planned_below(Path::new(LIST)) {
@@ -45,11 +46,16 @@ pub(super) fn cloud_config(text: &str, units: &[Unit]) -> Result<(), IgnitionErr
             || SERVICES.iter().any(|(section, unit)| *unit == name && *section != "locksmith")
     };
     match units.iter().find(|unit| unit.enabled == Some(true) && is_service(&unit.name)) {
-        Some(unit) if config.coreos.tls_secret != TlsSecret::Absent => refuse(format!(
-            "{} is enabled, so it would start without the certificates of `tls-secret`; \
+        Some(unit)
+            if config.coreos.tls_secret != TlsSecret::Absent
+                || config.coreos.membership != Membership::Absent =>
+        {
+            refuse(format!(
+                "{} is enabled, so it would start without the certificates of `tls-secret`; \
              let this file start the services",
-            unit.name
-        )),
+                unit.name
+            ))
+        }
         Some(_) | None => Ok(()),
     }
 }

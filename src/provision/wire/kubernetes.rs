@@ -16,6 +16,7 @@ use super::cloud_config::tls_secret::TlsSecret;
 use super::cloud_config::yaml::Node;
 use super::extension::{BadExtension, Extension};
 use base::net::tls::Secret;
+use rpc::wire::trust::{Rotation, Step};
 
 /// Name of the section and of its extension.
 pub const NAME: &str = "kubernetes";
@@ -94,6 +95,9 @@ pub struct Settings {
     pub taints: Vec<Taint>,
     /// Further flags, by program.
     pub flags: BTreeMap<String, Vec<String>>,
+    /// `true` if the machine joins by a token, and so has no [`Secrets`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_token: bool,
 }
 
 /// Taint, in the form of the API.
@@ -110,6 +114,9 @@ pub struct Taint {
 pub struct Secrets {
     pub secret: String,
     pub former_secret: Option<String>,
+    /// Fingerprint of a rotation. Until it has finished here, the two secrets change places.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<String>,
 }
 
 impl std::fmt::Debug for Secrets {
@@ -121,7 +128,21 @@ impl std::fmt::Debug for Secrets {
 impl Secrets {
     pub fn of(tls_secret: &str, former: Option<&str>) -> Self {
         let derive = |text: &str| hex::encode(Secret::new(text).bytes("kubernetes"));
-        Self { secret: derive(tls_secret), former_secret: former.map(derive) }
+        Self { secret: derive(tls_secret), former_secret: former.map(derive), rotation: None }
+    }
+
+    /// Returns the secrets to use after a step of a rotation.
+    #[must_use]
+    pub fn at(self, taken: Option<&Rotation>) -> Self {
+        let Self { secret, former_secret, rotation } = self;
+        let is_ahead =
+            rotation.is_some_and(|to| taken != Some(&Rotation { to, step: Step::Finished }));
+        match former_secret {
+            Some(former) if is_ahead => {
+                Self { secret: former, former_secret: Some(secret), rotation: None }
+            }
+            former_secret => Self { secret, former_secret, rotation: None },
+        }
     }
 }
 
@@ -209,7 +230,7 @@ impl Kubernetes {
                     ));
                 }
             }
-            if *secret == TlsSecret::Absent {
+            if *secret == TlsSecret::Absent && coreos.get("join").is_none() {
                 let why = "its certificates follow from `tls-secret`, which is missing beside it";
                 return Err(Finding::error(first.line, why));
             }
@@ -349,6 +370,7 @@ impl Reader<'_> {
             labels: self.each("labels", "a label such as disk=ssd", label)?.into_iter().collect(),
             taints,
             flags,
+            has_token: false,
         })
     }
 
@@ -548,5 +570,16 @@ pub(crate) mod tests {
                 matches!(config.coreos.kubernetes, Kubernetes::Given(_)) || !findings.is_empty()
             );
         }
+    }
+
+    #[test]
+    fn secrets_change_at_the_end_of_a_rotation() {
+        let both = Secrets { rotation: Some("to".to_owned()), ..Secrets::of("new", Some("old")) };
+        let at = |to: &str, step| both.clone().at(Some(&Rotation { to: to.to_owned(), step }));
+        for early in [both.clone().at(None), at("to", Step::Switched), at("other", Step::Finished)]
+        {
+            assert_eq!(early, Secrets::of("old", Some("new")));
+        }
+        assert_eq!(at("to", Step::Finished), Secrets::of("new", Some("old")));
     }
 }

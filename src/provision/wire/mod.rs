@@ -8,3 +8,4 @@ pub mod ignition;
 pub mod kubernetes;
 pub mod network;
 pub mod ssh_keys;
+pub mod trust;

@@ -218,12 +218,15 @@ impl Converter {
         let sections: Vec<_> = SERVICES
             .iter()
             .map(|(section, _)| *section)
-            .chain(["tls_secret", "kubernetes"])
+            .chain(["tls_secret", "former_tls_secret", "cluster", "join", "kubernetes"])
             .filter_map(|key| tree.entry(key))
             .collect();
-        let stays = sections
-            .iter()
-            .any(|entry| entry.is("tls_secret") || entry.is("etcd") || has_addresses(&entry.node));
+        let stays = sections.iter().any(|entry| {
+            entry.is("tls_secret")
+                || entry.is("join")
+                || entry.is("etcd")
+                || has_addresses(&entry.node)
+        });
         if stays {
             for entry in sections {
                 let why = format!(

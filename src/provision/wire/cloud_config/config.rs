@@ -11,6 +11,7 @@ use super::tls_secret::TlsSecret;
 use super::yaml::{self, Node, Value, YamlError};
 use crate::wire::extension::{BadExtension, Extension};
 use crate::wire::kubernetes::Kubernetes;
+use crate::wire::trust::Membership;
 
 /// Cloud-config. Missing texts are empty.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,6 +48,10 @@ pub struct CoreOs {
     pub oem: Oem,
     /// Secret from which the machines of a cluster make their certificates.
     pub tls_secret: TlsSecret,
+    /// The secret before it, during a rotation.
+    pub former_tls_secret: Option<String>,
+    /// The sections `cluster` and `join`.
+    pub membership: Membership,
     /// Source of updates, and the reboot strategy.
     pub update: Update,
     /// Units to write, enable, mask and run, in this order.
@@ -206,7 +211,8 @@ impl CloudConfig {
         fitted.structure.extend(spaces);
         let (tls_secret, secret) = TlsSecret::read(&tree, &fitted.tree);
         let (mut kubernetes, refusal) = Kubernetes::read(&tree, &fitted.tree, &tls_secret);
-        let mut undecodable = Vec::from_iter(refusal);
+        let (mut membership, mistake) = Membership::read(&tree, &fitted.tree, &tls_secret);
+        let mut undecodable: Vec<_> = refusal.into_iter().chain(mistake).collect();
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
         let mut section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
@@ -218,10 +224,11 @@ impl CloudConfig {
                 .units
                 .retain(|unit| unit.name != "etcd.service" && unit.name != "etcd2.service");
             kubernetes = Kubernetes::Absent;
+            membership = Membership::Absent;
         }
         let config = Self {
             ssh_authorized_keys: texts(tree, "ssh_authorized_keys"),
-            coreos: CoreOs { kubernetes, tls_secret, ..section.unwrap_or_default() },
+            coreos: CoreOs { kubernetes, tls_secret, membership, ..section.unwrap_or_default() },
             write_files: files
                 .filter_map(|file| write_file(file).map_err(|found| undecodable.push(found)).ok())
                 .collect(),
@@ -261,6 +268,10 @@ impl CloudConfig {
             settings.extend(others);
         }
         coreos.tls_secret.add(other.tls_secret);
+        coreos.former_tls_secret = other.former_tls_secret.or(coreos.former_tls_secret.take());
+        if other.membership != Membership::Absent {
+            coreos.membership = other.membership;
+        }
         if other.kubernetes != Kubernetes::Absent {
             coreos.kubernetes = other.kubernetes;
         }
@@ -321,6 +332,8 @@ fn coreos(node: &Node, findings: &mut Vec<Finding>) -> CoreOs {
         locksmith: of("locksmith", schema::LOCKSMITH, "LOCKSMITHD_"),
         oem: node.get("oem").map(oem).unwrap_or_default(),
         tls_secret: TlsSecret::Absent,
+        former_tls_secret: Some(text(node, "former_tls_secret")).filter(|text| !text.is_empty()),
+        membership: Membership::Absent,
         update: Update { settings: update },
         units: elements(node, "units").iter().map(unit).collect(),
     }

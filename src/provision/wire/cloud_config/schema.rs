@@ -103,18 +103,32 @@ pub const CLOUD_CONFIG: &[Field] = &[
 
 /// `coreos`.
 pub const COREOS: &[Field] = &[
+    Field::new("cluster", Type::Struct(CLUSTER)),
     Field::new("docker", Type::Flag),
     Field::new("etcd", Type::Struct(ETCD)).deprecated(NO_ETCD),
     Field::new("etcd2", Type::Struct(ETCD2)),
     Field::new("extensions", Type::Structs(EXTENSIONS)),
     Field::new("flannel", Type::Struct(FLANNEL)),
     Field::new("fleet", Type::Struct(FLEET)),
+    Field::new("former_tls_secret", Type::Text),
+    Field::new("join", Type::Struct(JOIN)),
     Field::new("kubernetes", Type::Struct(KUBERNETES)),
     Field::new("locksmith", Type::Struct(LOCKSMITH)),
     Field::new("oem", Type::Struct(OEM)),
     Field::new("tls_secret", Type::Text),
     Field::new("update", Type::Struct(UPDATE)),
     Field::new("units", Type::Structs(UNITS)),
+];
+
+/// `coreos.cluster`. [`crate::wire::trust`] checks the values.
+pub const CLUSTER: &[Field] =
+    &[Field::new("members", Type::Texts), Field::new("discovery", Type::Text)];
+
+/// `coreos.join`.
+pub const JOIN: &[Field] = &[
+    Field::new("token", Type::Text),
+    Field::new("members", Type::Texts),
+    Field::new("discovery", Type::Text),
 ];
 
 /// `coreos.etcd`, in the order of the generated drop-in.
