@@ -335,6 +335,8 @@ impl Cluster {
         let merged = self.machine_objects.get(id).map(|object| MachineObject {
             room: room.map(|object| object.room),
             conditions: room.map(|object| object.conditions.clone()).unwrap_or_default(),
+            features: room.map(|object| object.features).unwrap_or_default(),
+            assigned: dynamic.keys().cloned().collect(),
             ..object.clone().with_metadata(dynamic)
         });
         if self.machines.get(id) == merged.as_ref() {

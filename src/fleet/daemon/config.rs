@@ -396,6 +396,7 @@ fn port<'a>(get: &impl Fn(&str) -> Option<&'a Setting>) -> Result<PortSettings, 
         return Err(alone.bad("of use without `listen_certfile`"));
     }
     Ok(PortSettings {
+        role_authorities: None,
         revoked: None,
         identity,
         authorities: path("listen_cafile"),

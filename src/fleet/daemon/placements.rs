@@ -43,6 +43,10 @@ pub enum RejectReason {
     Follower { unit: String },
     /// Daemon of the machine runs no health checks.
     NoChecks,
+    /// Daemon of the machine cannot give the unit its secrets.
+    NoSecrets,
+    /// Only the worker itself says that it meets this requirement, and the unit has secrets.
+    Unproved { requirement: String },
     /// Another unit has the port.
     Port {
         port: u16,
@@ -87,6 +91,15 @@ impl fmt::Display for RejectReason {
             Self::NoChecks => {
                 f.write_str("its fleetd knows no [X-Service], and would not check the unit")
             }
+            Self::NoSecrets => {
+                f.write_str("its fleetd is too old for Secret=, or has no certificate")
+            }
+            Self::Unproved { requirement } => {
+                write!(
+                    f,
+                    "the unit has secrets, and only this worker itself vouches for {requirement}"
+                )
+            }
             Self::Port { port, unit } => write!(f, "`{unit}` has port {port}"),
             Self::Resources { needs, free } if needs.memory > free.memory => {
                 write!(
@@ -104,6 +117,32 @@ impl fmt::Display for RejectReason {
             Self::Drained { why } => write!(f, "the machine is being emptied ({why})"),
         }
     }
+}
+
+/// Checks that a machine may have the secrets of a unit that fits it otherwise. A worker can claim any metadata,
+/// and choose the first digits of its id.
+pub fn may_have_secrets(unit: &Unit, machine: &MachineObject) -> Result<(), RejectReason> {
+    let requirements = &unit.requirements;
+    if requirements.secrets.is_empty() {
+        return Ok(());
+    }
+    if !machine.features.secrets {
+        return Err(RejectReason::NoSecrets);
+    }
+    let is_proved = |key: &&String| {
+        machine.assigned.contains(*key)
+            && machine
+                .metadata
+                .get(*key)
+                .is_some_and(|value| requirements.metadata[*key].contains(value))
+    };
+    let metadata = requirements.metadata.keys().find(|key| !is_proved(key));
+    let metadata = metadata.map(|key| format!("`{key}`; give it that metadata by its token"));
+    let id = requirements.machine_id.as_ref().filter(|id| **id != machine.id);
+    let unproved = metadata.or_else(|| id.map(|_| "its short id; write all of it".to_owned()));
+    unproved
+        .filter(|_| machine.features.worker)
+        .map_or(Ok(()), |requirement| Err(RejectReason::Unproved { requirement }))
 }
 
 /// State of a machine's disks.
@@ -138,6 +177,7 @@ impl<'a> Candidate<'a> {
             index.global.values().map(|unit| cluster.services().global_on(unit, &machine.id))
         {
             if unit.requirements.unmet_metadata(&machine.metadata).is_none()
+                && may_have_secrets(unit, machine).is_ok()
                 && candidate.conflict(unit).is_none()
                 && candidate.has_room(&[unit]).is_ok()
             {
@@ -307,6 +347,7 @@ impl<'a> Placements<'a> {
                 found: candidate.machine.metadata.get(key).cloned(),
             });
         }
+        may_have_secrets(unit, candidate.machine)?;
         if let Some(peer) = requirements.peers.iter().find(|peer| !candidate.has(peer)) {
             return Err(RejectReason::Peer { unit: peer.clone() });
         }

@@ -291,7 +291,11 @@ impl RegistryClient {
     pub async fn remove_state(&self, unit: &str, machine: &str) -> WriteResult {
         self.clear_heartbeat(unit, machine).await?;
         if self.view.read(|cluster| cluster.states().legacy(unit, machine).is_some()) {
-            self.remove(&Key::LegacyState(unit.to_owned()), Expect::Anything).await?;
+            match self.remove(&Key::LegacyState(unit.to_owned()), Expect::Anything).await {
+                // A worker learns in this way that another machine has replaced it.
+                Err(failure) if failure.is(Code::TestFailed) => {}
+                removed => removed?,
+            }
         }
         let key = Key::State { unit: unit.to_owned(), machine: machine.to_owned() };
         self.remove(&key, Expect::Anything).await?;
@@ -317,7 +321,8 @@ impl RegistryClient {
     /// Writes or renews the room of a machine. It must come before the registration, and outlast it.
     pub async fn save_room(&self, machine: &MachineObject, ttl: Duration) -> WriteResult {
         let Some(room) = machine.room else { return Ok(()) };
-        let object = RoomObject { room, conditions: machine.conditions.clone() };
+        let object =
+            RoomObject { room, conditions: machine.conditions.clone(), features: machine.features };
         self.renew(&Key::Room(machine.id.clone()), &to_json(&object), ttl * 2).await
     }
 

@@ -7,7 +7,9 @@
 //! ```
 //! The listening sockets stay open during a reload.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::daemon::agent::presence::Presence;
 use crate::daemon::agent::publisher::Publisher;
+use crate::daemon::agent::secrets::SecretFolder;
 use crate::daemon::agent::unit_folder::UnitFolder;
 use crate::daemon::agent::unit_jobs::AgentContext;
 use crate::daemon::agent::{Agent, LoadedUnits};
@@ -33,14 +36,14 @@ use crate::daemon::services::monitor::{Monitor, MonitorContext};
 use crate::daemon::source::Source;
 use crate::daemon::view::ClusterView;
 use crate::wire::RegistryPaths;
-use crate::wire::registry::{DISABLE_ENGINE, MachineObject, Resources};
+use crate::wire::registry::{DISABLE_ENGINE, Features, MachineObject, Resources};
 use base::host::Linux;
 use base::host::conditions::Conditions;
 use base::http::client::HttpClient;
 use base::http::guard::Guard;
 use base::http::listen;
 use base::limits::STOP_GRACE;
-use base::net::tls::Trust;
+use base::net::tls::{Holder, Role, Trust};
 use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::Systemd;
 use base::tasks::Tasks;
@@ -109,6 +112,8 @@ pub struct Context {
     pub checker: Arc<dyn Checker>,
     /// Addresses of the services. They outlast a reload.
     pub directory: Arc<Directory>,
+    /// Directory of the machine that is in memory, for the secrets of units.
+    pub run_folder: PathBuf,
 }
 
 impl Context {
@@ -132,6 +137,7 @@ impl Context {
                 host: Arc::new(Linux::default()),
             }),
             directory: Arc::default(),
+            run_folder: PathBuf::from("/run"),
         }
     }
 }
@@ -368,7 +374,16 @@ fn machine(config: &Config, context: &Context) -> MachineObject {
         version: FLEET_VERSION.to_owned(),
         room: Some(context.room),
         conditions: Conditions::default(),
+        features: features(config),
+        assigned: BTreeSet::new(),
     }
+}
+
+/// Returns the features. Secrets need a store with certificates, so other daemons register as they always did.
+fn features(config: &Config) -> Features {
+    let own = config.etcd_tls.certificate.as_ref().map(|path| Holder::read(path.as_ref()));
+    let role = own.as_ref().and_then(|own| own.as_ref().ok()?.role);
+    Features { secrets: own.is_some(), worker: role == Some(Role::Worker) }
 }
 
 fn start_agent(
@@ -397,6 +412,7 @@ fn start_agent(
         directory: context.directory.clone(),
         systemd: context.systemd.clone(),
         checker: context.checker.clone(),
+        secrets: SecretFolder::below(&context.run_folder),
         loaded_units: loaded_units.clone(),
     };
     let agent_context = AgentContext {
@@ -406,6 +422,7 @@ fn start_agent(
         view: registry.view(),
         systemd: context.systemd.clone(),
         folder: UnitFolder::at(&config.units_directory),
+        secrets: SecretFolder::below(&context.run_folder),
     };
     let agent = Agent::new(agent_context, loaded_units, tasks);
     let (back, returned) = oneshot::channel();

@@ -97,6 +97,9 @@ pub struct Machine {
     /// Metadata, such as `region=eu`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
+    /// `true` if it has joined by a token.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_worker: bool,
 }
 
 /// A machine that is in danger. `/conditions` lists these.

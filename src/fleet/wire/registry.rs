@@ -16,6 +16,7 @@
 //!  rooms/<id>                 memory, CPUs and conditions of a machine, while it is registered
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  _feeds/<id>                units of one machine, in a large cluster
+//!  _grants/<id>               units of a worker, by which the store knows its rights
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -207,6 +208,11 @@ impl RegistryPaths {
         format!("{}/{machine}", self.feeds())
     }
 
+    /// Returns the directory of the workers' grants. Watchers of the registry do not see it.
+    pub fn grants(&self) -> String {
+        format!("{}/{}", self.prefix, rpc::wire::trust::GRANTS)
+    }
+
     /// Parses a path. Returns `None` if it is not a key of the registry.
     pub fn key(&self, path: &str) -> Option<Key> {
         let mut parts = path.strip_prefix(&self.prefix)?.strip_prefix('/')?.split('/');
@@ -282,6 +288,24 @@ pub struct MachineObject {
     /// Dangers to the machine, from the same key.
     #[serde(skip)]
     pub conditions: Conditions,
+    /// Features of its daemon, from the same key.
+    #[serde(skip)]
+    pub features: Features,
+    /// Keys of the metadata that come from the registry, and not from the machine itself.
+    #[serde(skip)]
+    pub assigned: BTreeSet<String>,
+}
+
+/// Features of a daemon that older ones lack.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct Features {
+    /// `true` if it knows `Secret=`, and as the leader writes grants.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub secrets: bool,
+    /// `true` if its machine has joined by a token, and needs a grant.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub worker: bool,
 }
 
 /// Value of `rooms/<id>`.
@@ -294,6 +318,8 @@ pub struct RoomObject {
     /// Dangers to the machine. Older daemons neither write nor read them.
     #[serde(default, skip_serializing_if = "Conditions::is_healthy")]
     pub conditions: Conditions,
+    #[serde(flatten)]
+    pub features: Features,
 }
 
 /// Memory and CPUs, of a machine or for a unit.

@@ -12,13 +12,14 @@ use crate::wire::unit_file::{FLEET_SECTION, UnitFile};
 use base::glob;
 
 /// Keys of the section. The deprecated ones are last.
-pub const KEYS: [&str; 11] = [
+pub const KEYS: [&str; 12] = [
     "MachineID",
     "MachineOf",
     "MachineMetadata",
     "Conflicts",
     "Global",
     "Replaces",
+    "Secret",
     "X-ConditionMachineID",
     "X-ConditionMachineBootID",
     "X-ConditionMachineOf",
@@ -47,6 +48,8 @@ pub struct Requirements {
     pub replaces: BTreeSet<String>,
     /// `true` if the unit runs on every machine with the metadata.
     pub global: bool,
+    /// Names of the secrets that the unit gets.
+    pub secrets: BTreeSet<String>,
 }
 
 /// Error for requirements that no machine can meet.
@@ -94,6 +97,7 @@ impl Requirements {
             metadata: metadata(&values(&["MachineMetadata", "X-ConditionMachineMetadata"])),
             conflicts: words(&["Conflicts", "X-Conflicts"]),
             replaces: words(&["Replaces"]),
+            secrets: words(&["Secret"]),
             global: global
                 .last()
                 .is_some_and(|value| TRUE.contains(&value.to_ascii_lowercase().as_str())),

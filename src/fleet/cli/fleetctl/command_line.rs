@@ -11,6 +11,7 @@ use crate::cli::fleetctl::columns::{
     UNITS, pick,
 };
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
+use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::settings::{Settings, global_flags};
 use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
@@ -137,6 +138,8 @@ pub(super) enum Invocation {
     Version,
     /// Run an operation on the cluster.
     Operation(Box<Settings>, Operation),
+    /// Run a verb of `secret` on the store.
+    Secret(Box<Settings>, secret::Verb),
     /// Connect standard input and output to a socket.
     Forward(PathBuf),
     /// `verify`, which fleet has removed.
@@ -224,6 +227,7 @@ pub(super) fn command() -> Command {
         .subcommand(verb("cat", "Show a stored unit's text"))
         .subcommands(remote_commands())
         .subcommands(service_commands())
+        .subcommand(secret::command())
         .subcommand(
             machine("drain", "Move the units of a machine to others, before you work on it").arg(
                 switch("force").help("Keep new units off the machine even if some cannot leave it"),
@@ -364,6 +368,10 @@ pub(super) fn invocation(
             return Ok(Invocation::Forward(socket.into()));
         }
         _ => {}
+    }
+    if let ("secret", Some((verb, matches))) = (name, matches.subcommand()) {
+        let settings = Arguments { matches, environment }.settings()?;
+        return Ok(Invocation::Secret(Box::new(settings), secret::Verb::of(verb, matches)));
     }
     let arguments = Arguments { matches, environment };
     Ok(Invocation::Operation(Box::new(arguments.settings()?), arguments.operation(name)?))
@@ -558,6 +566,7 @@ mod tests {
             other @ (Invocation::Usage
             | Invocation::Version
             | Invocation::Verify
+            | Invocation::Secret(..)
             | Invocation::Forward(_)) => {
                 format!("{other:?}")
             }
@@ -570,6 +579,7 @@ mod tests {
             other @ (Invocation::Usage
             | Invocation::Version
             | Invocation::Verify
+            | Invocation::Secret(..)
             | Invocation::Forward(_)) => {
                 panic!("{other:?}")
             }

@@ -46,26 +46,49 @@ pub(super) async fn open(
     tasks: &Tasks,
     output: &mut Output,
 ) -> Result<(FleetClient, Shells), ConnectError> {
-    let Settings { mut endpoints, deadline, .. } = settings;
-    let mut ssh =
-        SshClient { settings: settings.ssh, local: net.clone(), route: net, tasks: tasks.clone() };
+    let (http, ssh) = route(&settings, net, tasks, output).await?;
+    let shells = Shells { ssh, port: settings.ssh_port };
+    Ok((client(settings, http, tasks).await?, shells))
+}
+
+/// Returns clients of HTTP and SSH that go through the tunnel, if there is one.
+pub(super) async fn route(
+    settings: &Settings,
+    net: Arc<dyn Net>,
+    tasks: &Tasks,
+    output: &mut Output,
+) -> Result<(HttpClient, SshClient), ConnectError> {
+    let mut ssh = SshClient {
+        settings: settings.ssh.clone(),
+        local: net.clone(),
+        route: net,
+        tasks: tasks.clone(),
+    };
     if let Some(server) = &settings.tunnel {
         let tunnel = log_in(&ssh, server, output).await;
         ssh.route = Arc::new(tunnel.map_err(ConnectError::Tunnel)?);
     }
-    let net = settings.tls.secure(ssh.route.clone(), Trust::Known);
+    let net = settings.tls.clone().secure(ssh.route.clone(), Trust::Known);
     let net = net.map_err(ConnectError::Certificates)?;
     let login = settings.token.as_deref().map(token).transpose()?.map(Login::Token);
-    let http = HttpClient::new(net).with_login(login.as_ref());
-    let client = match settings.driver {
+    Ok((HttpClient::new(net).with_login(login.as_ref()), ssh))
+}
+
+/// Returns the client of fleet.
+pub(super) async fn client(
+    settings: Settings,
+    http: HttpClient,
+    tasks: &Tasks,
+) -> Result<FleetClient, ConnectError> {
+    let Settings { mut endpoints, deadline, .. } = settings;
+    Ok(match settings.driver {
         Driver::Api => FleetClient::new(http, endpoints.swap_remove(0), deadline),
         Driver::Etcd(paths) => {
             // One request leaves time for several members.
             let keys = Arc::new(KeysClient::new(http, endpoints).with_deadline(deadline / 4));
             direct::client(keys, paths, deadline, tasks).await.map_err(ConnectError::Store)?
         }
-    };
-    Ok((client, Shells { ssh, port: settings.ssh_port }))
+    })
 }
 
 /// Reads the token in a file.

@@ -14,8 +14,10 @@ use crate::cli::fleetctl::content;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::client::FleetError;
 use crate::wire::names::mangle;
+use crate::wire::requirements::Requirements;
 use crate::wire::service_api::{Condition, Deploy, Instance, Phase, Service, ServiceChange};
 use crate::wire::service_record::{Hold, Version};
+use crate::wire::{UnitFile, UnitName};
 use base::cli::output::{Format, Listing};
 use base::clock::Timestamp;
 
@@ -47,6 +49,7 @@ impl Session {
             })?
             .file;
         self.warn_of_requirements(&name, &file);
+        self.warn_of_secrets(&name, &file).await;
         let stored = self.named_unit(&name).await?.map(|unit| columns::file(&unit).canonical());
         let answer =
             self.client.deploy(&name, &Deploy { options: file.options().to_vec(), hold }).await;
@@ -65,6 +68,26 @@ impl Session {
             }
         }
         self.follow(service, wait_limit).await
+    }
+
+    /// Warns if any worker may get the secrets of a unit.
+    pub(super) async fn warn_of_secrets(&mut self, name: &str, file: &UnitFile) {
+        let Ok(rules) = UnitName::parse(name).map(|name| Requirements::read(&name, file)) else {
+            return;
+        };
+        if !rules.secrets.is_empty()
+            && rules.metadata.is_empty()
+            && rules.machine_id.is_none()
+            && self
+                .client
+                .machines()
+                .await
+                .is_ok_and(|all| all.iter().any(|machine| machine.is_worker))
+        {
+            self.output.complain(format_args!(
+                "WARNING: any worker may get {name}, and with it its secrets; `MachineMetadata=` limits that"
+            ));
+        }
     }
 
     pub(super) async fn change_service(

@@ -9,7 +9,7 @@
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
 //! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance`, `why`,
-//! and the commands for services in `deploying`.
+//! `secret`, and the commands for services in `deploying`.
 
 use std::sync::Arc;
 
@@ -34,6 +34,7 @@ mod draining;
 mod fake;
 mod listings;
 mod remote;
+mod secret;
 mod session;
 mod settings;
 mod shells;
@@ -58,7 +59,16 @@ pub const APPLET: Applet = Applet {
 
 fn run(matches: &ArgMatches) -> Exit {
     let mut output = Output::of_process();
-    let invocation = command_line::invocation(matches, &environment::variable);
+    let mut invocation = command_line::invocation(matches, &environment::variable);
+    let completed = match &mut invocation {
+        Ok(Invocation::Operation(settings, _)) => settings.complete(false),
+        Ok(Invocation::Secret(settings, _)) => settings.complete(true),
+        Ok(_) | Err(_) => Ok(()),
+    };
+    if let Err(error) = completed {
+        output.complain(error);
+        return Exit::Failure;
+    }
     runtime::on_this_thread(async {
         match invocation {
             Ok(invocation) => execute(invocation, Arc::new(TokioNet::default()), output).await,
@@ -94,6 +104,12 @@ async fn execute(invocation: Invocation, net: Arc<dyn Net>, mut output: Output) 
             };
             tasks.stop();
             return exit;
+        }
+        Invocation::Secret(settings, verb) => {
+            if let Err(why) = secret::run(*settings, verb, net, &mut output).await {
+                output.complain(with_hint(chain(&why), why.hint().as_deref()));
+                return Exit::Failure;
+            }
         }
         Invocation::Forward(socket) => {
             if let Err(error) = connect::forward(&*net, &socket).await

@@ -1,6 +1,7 @@
 //! Commands that run on the machine of a unit: `status`, `journal`, `ssh`, and `restart` of a global unit.
 
 use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
+use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::client::StateFilter;
 use crate::ssh::command::quoted;
@@ -86,8 +87,12 @@ impl Session {
         if let Some(state @ (JobState::Inactive | JobState::Loaded)) = unit.desired_state {
             return Err(self.refuse(format_args!("Unable to restart unit {name} in state {state}")));
         }
+        let mut line = format!("sudo systemctl restart -- {}", quoted(name));
+        if !secret::of_unit(unit).is_empty() {
+            line = format!("sudo fleetctl secret fetch -- {} && {line}", quoted(name));
+        }
         for machine in self.hosts(unit, "running").await? {
-            self.run_on(&machine, &format!("sudo systemctl restart -- {}", quoted(name))).await?;
+            self.run_on(&machine, &line).await?;
             self.output.line(format_args!("Unit {name} restarted on {}", label(&machine)));
         }
         Ok(())

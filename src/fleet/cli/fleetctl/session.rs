@@ -277,6 +277,7 @@ impl Session {
             ServiceOptions::read(&name, file).map_err(UnitError::Service)?;
         }
         self.warn_of_requirements(&name, file);
+        self.warn_of_secrets(&name, file).await;
         let options = file.options().to_vec();
         let unit = Unit { name, options, desired_state: Some(desired), ..Unit::default() };
         self.client.put_unit(&unit).await.map_err(UnitError::Fleet)?;

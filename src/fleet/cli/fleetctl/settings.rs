@@ -1,5 +1,6 @@
 //! The global flags of `fleetctl`: the way to fleet and to the machines.
 
+use std::io;
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use crate::cli::fleetctl::command_line::{ArgumentError, Arguments, switch, value
 use crate::ssh::{self, Server, SshSettings};
 use crate::wire::RegistryPaths;
 use base::cli::go_flags;
+use base::cli::local_store::LocalStore;
 use base::go;
 use base::net::tls::TlsFiles;
 use base::url::{Origin, Url};
@@ -55,6 +57,29 @@ pub(super) struct Settings {
     pub(super) ssh_port: u16,
     /// Hints and warnings to print before the first request.
     pub(super) notices: Vec<String>,
+    /// `true` if the user has named no way to the cluster.
+    is_default: bool,
+}
+
+impl Settings {
+    /// Turns to the store of a context, unless the user has named a way. `needs_store` also takes the store of
+    /// this machine. Call it outside of a runtime.
+    pub(super) fn complete(&mut self, needs_store: bool) -> io::Result<()> {
+        let mut local = LocalStore::of_etcdctl();
+        if self.is_default
+            && (needs_store || local.is_context())
+            && let Some((endpoints, tls)) = local.default_store()?
+        {
+            self.endpoints = endpoints;
+            if !self.tls.are_given() {
+                self.tls = tls;
+            }
+            if self.driver == Driver::Api {
+                self.driver = Driver::Etcd(RegistryPaths::default());
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Describes the flags.
@@ -120,7 +145,11 @@ impl Arguments<'_> {
         };
         let tunnel = self.parsed("tunnel", "a host such as `node1` or `node1:22`", server)?;
         let ssh_port = self.parsed("ssh-port", "a port", |text| text.parse().ok())?;
+        let is_default = self.text("endpoint").is_none()
+            && tunnel.as_ref().is_none_or(|server| server.host.is_empty())
+            && (driver != Driver::Api || self.text("driver").is_none());
         Ok(Settings {
+            is_default,
             driver,
             endpoints,
             deadline,

@@ -11,6 +11,7 @@ pub mod presence;
 pub mod publisher;
 pub mod reasons;
 pub mod reconciler;
+pub mod secrets;
 pub mod unit_folder;
 pub mod unit_jobs;
 

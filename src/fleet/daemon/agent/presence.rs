@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, Health};
-use crate::wire::registry::MachineObject;
+use crate::wire::registry::{Features, MachineObject};
 use base::backoff::Backoff;
 use base::host::conditions::Conditions;
 use rpc::keys::{Expect, KeysFailure};
@@ -149,8 +149,12 @@ impl Presence {
         let found = self.registry.presence(&self.me.id).await.map_err(PresenceError::Store)?;
         let Some((other, index)) = found else { return self.write(Expect::Absent).await };
         let same_place = !other.public_ip.is_empty() && other.public_ip == self.me.public_ip;
-        let written =
-            MachineObject { room: None, conditions: Conditions::default(), ..self.me.clone() };
+        let written = MachineObject {
+            room: None,
+            conditions: Conditions::default(),
+            features: Features::default(),
+            ..self.me.clone()
+        };
         if same_place || (self.maybe_registered && other == written) {
             return self.write(Expect::Index(index)).await;
         }

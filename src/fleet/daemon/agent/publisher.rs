@@ -22,6 +22,7 @@ use crate::wire::registry::{HealthReport, MachineObject, StateObject};
 use base::exit::chain;
 use base::systemd::{Change, Changes, Systemd, SystemdError, UnitName, UnitState};
 use rpc::keys::KeysFailure;
+use rpc::wire::keys_v2::Code;
 
 /// Concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 8;
@@ -257,15 +258,23 @@ impl Publisher {
                 |update| async move { update.write(registry, machine, ttl).await.map(|()| update) },
             )
             .buffer_unordered(CONCURRENT_WRITES_MAX);
+        let mut refusal = Ok(());
         while let Some(written) = writes.next().await {
-            let update = written.map_err(|source| PublishError::Store { source })?;
+            let update = match written {
+                // A worker is refused the state of a unit that it is about to lose. The others must not expire.
+                Err(source) if source.is(Code::Unauthorized) => {
+                    refusal = Err(PublishError::Store { source });
+                    continue;
+                }
+                written => written.map_err(|source| PublishError::Store { source })?,
+            };
             if let Some((loaded, state)) = update.loaded {
                 let renew_at =
                     update.before.map_or(renew_at, |before| before.renew_at.min(renew_at));
                 self.published.insert(update.unit, Published { state, loaded, renew_at });
             }
         }
-        Ok(())
+        refusal
     }
 }
 

@@ -16,6 +16,9 @@ pub fn shortened(mut reason: String) -> String {
 
 /// Returns the reason of a start that leaves no failure in the unit itself.
 pub fn of_start(error: &UnitError) -> Option<String> {
+    if let UnitError::Secret(error) = error {
+        return Some(base::exit::chain(error));
+    }
     let UnitError::Systemd { source, .. } = error else { return None };
     match source {
         SystemdError::Job { result, .. } if result == "dependency" => {

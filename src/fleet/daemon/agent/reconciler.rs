@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::agent::plan::{self, DesiredUnits, LoadedUnit, UnitTask};
 use crate::daemon::agent::reasons;
 use crate::daemon::agent::unit_jobs::{
-    AgentContext, Reload, UnitError, job, load, to_systemd_name, unload,
+    AgentContext, Reload, UnitError, job, load, start, to_systemd_name, unload,
 };
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
@@ -93,6 +93,8 @@ pub struct Agent {
     ran_before: BTreeSet<String>,
     /// Units with a stop or unload job.
     stopping: BTreeSet<String>,
+    /// Signals to the last job of each unit that another one has begun.
+    last_jobs: BTreeMap<String, CancellationToken>,
     /// Units whose last job failed, and the time of the next attempt.
     retry_at: BTreeMap<String, Instant>,
     /// Units that systemd refused to start, such as for a missing dependency. They count as launched.
@@ -118,6 +120,7 @@ impl Agent {
             adopted: false,
             ran_before: BTreeSet::new(),
             stopping: BTreeSet::new(),
+            last_jobs: BTreeMap::new(),
             retry_at: BTreeMap::new(),
             refused: BTreeMap::new(),
             start_errors: BTreeMap::new(),
@@ -312,6 +315,10 @@ impl Agent {
         let Some(loaded) = self.loaded.get_mut(&unit) else { return };
         loaded.launched = kind == JobKind::Start;
         loaded.has_started = false;
+        let overtaken = CancellationToken::new();
+        if let Some(earlier) = self.last_jobs.insert(unit.clone(), overtaken.clone()) {
+            earlier.cancel();
+        }
         if kind != JobKind::Start {
             // A stop may interrupt a start, but nothing may interrupt a stop.
             self.stopping.insert(unit.clone());
@@ -323,7 +330,7 @@ impl Agent {
                 match kind {
                     JobKind::Unload => unload(&context, &unit).await,
                     JobKind::Stop => job(&context, Verb::Stop, "stop", &unit).await,
-                    JobKind::Start => job(&context, Verb::Start, "start", &unit).await,
+                    JobKind::Start => start(&context, &unit, &overtaken).await,
                 }
             };
             tokio::select! {
@@ -354,6 +361,7 @@ impl Agent {
             (JobKind::Unload, Ok(())) => {
                 tracing::info!(%unit, "unit unloaded");
                 self.loaded.remove(&unit);
+                self.last_jobs.remove(&unit);
                 self.reload_due = true;
             }
             (JobKind::Start | JobKind::Stop, Ok(())) => tracing::debug!(%unit, ?kind, "job done"),

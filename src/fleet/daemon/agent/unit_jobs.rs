@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use tokio_util::sync::CancellationToken;
+
+use crate::daemon::agent::secrets::{SecretError, SecretFolder};
 use crate::daemon::agent::unit_folder::UnitFolder;
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
@@ -23,6 +26,7 @@ pub struct AgentContext {
     pub systemd: Arc<dyn Systemd>,
     /// Directory for unit files.
     pub folder: UnitFolder,
+    pub secrets: SecretFolder,
     pub registry: RegistryClient,
     /// Watches the health of units.
     pub monitor: Arc<Monitor>,
@@ -35,6 +39,8 @@ pub enum UnitError {
     Write { unit: String, source: WriteError },
     #[error("cannot remove the file of `{unit}`")]
     Remove { unit: String, source: std::io::Error },
+    #[error(transparent)]
+    Secret(#[from] SecretError),
     #[error("cannot {what} `{unit}`")]
     Systemd {
         /// Operation, as a verb.
@@ -70,6 +76,7 @@ pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitErr
     let states = context.systemd.states(std::slice::from_ref(&systemd_name)).await;
     let states = states.map_err(failed("query", &name))?;
     let in_memory = states.get(&systemd_name).is_some_and(|state| state.load != "not-found");
+    let has_secrets = context.secrets.declare(unit)?;
     context
         .folder
         .write(&unit.name, &unit.file)
@@ -87,7 +94,7 @@ pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitErr
             return Err(failed("enable", &name)(source));
         }
     }
-    Ok(if in_memory || installs { Reload::Needed } else { Reload::Unneeded })
+    Ok(if in_memory || installs || has_secrets { Reload::Needed } else { Reload::Unneeded })
 }
 
 /// Runs a job, and waits for its end.
@@ -102,6 +109,21 @@ pub async fn job(
         context.monitor.leave(unit).await;
     }
     context.systemd.run(verb, &systemd_name).await.map_err(failed(what, unit))
+}
+
+/// Gets the secrets of a unit and starts it, unless a stop has come meanwhile.
+pub async fn start(
+    context: &AgentContext,
+    unit: &str,
+    overtaken: &CancellationToken,
+) -> Result<(), UnitError> {
+    let keys = context.registry.keys();
+    let Some(fetched) = overtaken.run_until_cancelled(context.secrets.fetch(unit, &*keys)).await
+    else {
+        return Ok(());
+    };
+    fetched?;
+    job(context, Verb::Start, "start", unit).await
 }
 
 /// Stops a unit and removes its file.
@@ -119,6 +141,7 @@ pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError>
     }
     context.systemd.reset_failed(&systemd_name).await.map_err(failed("reset", unit))?;
     let Ok(name) = UnitName::parse(unit) else { return Ok(()) };
+    context.secrets.remove(unit)?;
     context
         .folder
         .remove(&name)

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::daemon::agent::secrets;
 use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::engine::{rebalance, schedule};
@@ -27,7 +28,9 @@ use crate::wire::api::{
 };
 use crate::wire::registry::{JobState, MachineObject, StateObject};
 use base::exit::chain;
+use rpc::document;
 use rpc::keys::KeysFailure;
+use rpc::wire::trust::SECRETS;
 
 /// Time for which a stopping unit is still reported as launched.
 ///
@@ -273,6 +276,13 @@ impl ApiHandler {
         } else {
             Some(unit_body::file(&name, given.options)?)
         };
+        let wanted =
+            file.as_ref().map(|file| Arc::new(Unit::new(name.clone(), Arc::new(file.clone()))));
+        if let Some(unit) = wanted.or_else(|| known.as_ref()?.unit.clone())
+            && given.desired_state == Some(JobState::Launched)
+        {
+            self.check_secrets(&unit).await?;
+        }
         let hash = known.as_ref().and_then(|job| job.hash);
         match (file.filter(|file| hash != Some(file.hash())), given.desired_state) {
             (Some(_), _)
@@ -297,6 +307,21 @@ impl ApiHandler {
                 Ok(ApiResponse::empty(204))
             }
         }
+    }
+
+    /// Refuses a unit that could not start for lack of a secret.
+    pub(super) async fn check_secrets(&self, unit: &Unit) -> Result<(), ApiResponse> {
+        secrets::check(unit).map_err(|error| bad_request(&error.to_string()))?;
+        let keys = self.registry.keys();
+        for name in &unit.requirements.secrets {
+            let path = format!("{SECRETS}/{name}");
+            if with_retries(|| document::read(&*keys, &path)).await?.is_none() {
+                let why =
+                    format!("there is no secret `{name}`; `fleetctl secret set {name}` stores it");
+                return Err(ApiResponse::error(409, &why));
+            }
+        }
+        Ok(())
     }
 
     async fn set_desired_state(
@@ -445,6 +470,7 @@ fn machine_entity(machine: &MachineObject) -> api::Machine {
         id: machine.id.clone(),
         primary_ip: machine.public_ip.clone(),
         metadata: machine.metadata.clone(),
+        is_worker: machine.features.worker,
     }
 }
 

@@ -42,6 +42,11 @@ impl ApiHandler {
         let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
         let file = unit_body::file(&name, options)?;
         let unit = Arc::new(Unit::new(name.clone(), Arc::new(file)));
+        if name.is_template() {
+            self.check_secrets(&unit.instance(1)).await?;
+        } else {
+            self.check_secrets(&unit).await?;
+        }
         let time = SystemClock.now().as_secs();
         self.release(&name, |cluster| {
             releases::deploy(cluster, &unit, hold, time).map_err(ApiResponse::from)

@@ -17,8 +17,10 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::daemon::engine::drain::{self, Drain, Step};
 use crate::daemon::engine::feeder::Feeder;
+use crate::daemon::engine::grants::Grants;
 use crate::daemon::engine::lease::{self, LeaseAction, SchemaVersion, StoredLease};
 use crate::daemon::engine::schedule::{AbsentMachines, Decision, Round, decide};
+use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::rollout::Rollouts;
 use crate::daemon::view::{ClusterView, Health, pause_after_round};
@@ -55,6 +57,8 @@ pub struct Engine {
     drain: Drain,
     rollouts: Rollouts,
     feeder: Feeder,
+    /// `None` if this daemon has no certificate: its store then has no workers.
+    grants: Option<Grants>,
     /// Revision of the cluster at which all scheduled units were on suitable machines.
     checked_revision: u64,
     /// Revision at which there was nothing to do.
@@ -79,6 +83,7 @@ impl Engine {
             drain: Drain::default(),
             rollouts: Rollouts::default(),
             feeder: Feeder::default(),
+            grants: config.etcd_tls.certificate.as_ref().map(|_| Grants::default()),
             checked_revision: 0,
             idle_revision: None,
         }
@@ -115,7 +120,10 @@ impl Engine {
     }
 
     fn is_busy(&self) -> bool {
-        self.held.is_some() && (self.drain.is_active() || self.feeder.is_behind())
+        self.held.is_some()
+            && (self.drain.is_active()
+                || self.feeder.is_behind()
+                || self.grants.as_ref().is_some_and(Grants::is_behind))
     }
 
     async fn reconcile(&mut self, health: &watch::Receiver<Health>) {
@@ -215,15 +223,25 @@ impl Engine {
     /// Returns `true` if the leader is an older engine, and there is work that it would never do.
     fn must_replace(&self, cluster: &Cluster, leader: &LeaseObject) -> bool {
         let machines = cluster.machines();
-        leader.version <= ENGINE_VERSION
-            && machines.get(&leader.machine_id).is_some_and(|machine| machine.room.is_none())
+        let Some(holder) =
+            machines.get(&leader.machine_id).filter(|_| leader.version <= ENGINE_VERSION)
+        else {
+            return false;
+        };
+        let has_unit = |rule: fn(&Unit) -> bool| {
+            cluster.jobs().any(|(_, job)| job.unit.as_deref().is_some_and(rule))
+        };
+        let lacks_services = holder.room.is_none()
             && (machines.len() > self.feeds_above
                 || cluster.services().all().next().is_some()
                 || !cluster.moves().is_empty()
                 || machines.values().any(MachineObject::is_drained)
-                || cluster
-                    .jobs()
-                    .any(|(_, job)| job.unit.as_ref().is_some_and(|unit| unit.service.is_some())))
+                || has_unit(|unit| unit.service.is_some()));
+        let lacks_secrets = self.grants.is_some()
+            && !holder.features.secrets
+            && (machines.values().any(|machine| machine.features.worker)
+                || has_unit(|unit| !unit.requirements.secrets.is_empty()));
+        lacks_services || lacks_secrets
     }
 
     /// Returns `true` if the engine version in the registry allows this machine to lead.
@@ -278,6 +296,7 @@ impl Engine {
             },
         };
         (self.feeder, self.rollouts, self.drain) = Default::default();
+        self.grants = self.grants.take().map(|_| Grants::default());
         let held = self.write_lease(expect, wait).await?;
         tracing::info!(machine = %self.machine, "engine leader elected");
         self.registry.metrics().elected();
@@ -300,7 +319,7 @@ impl Engine {
         Ok(HeldLease { index, expires_at, renew_at, active_from: sent_at + wait })
     }
 
-    /// Writes a step, and then the feeds. Units leave their old machines before others are scheduled.
+    /// Writes a step, and then the grants and feeds. Units leave their old machines before others are scheduled.
     async fn apply(&mut self, Step { orders, decisions }: Step, absent: AbsentMachines) {
         let written = async {
             for order in &orders {
@@ -313,6 +332,11 @@ impl Engine {
             Err(failure) => tracing::warn!(why = %failure, "change not written; retrying"),
         }
         let is_settled = absent == AbsentMachines::Dead;
+        if let Some(grants) = &mut self.grants
+            && let Err(failure) = grants.round(&self.view, &self.registry, is_settled).await
+        {
+            tracing::debug!(why = %failure, "grants not read; retrying");
+        }
         if let Err(failure) =
             self.feeder.round(&self.view, &self.registry, self.feeds_above, is_settled).await
         {

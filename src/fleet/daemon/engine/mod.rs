@@ -11,6 +11,7 @@
 pub mod collector;
 pub mod drain;
 pub mod feeder;
+pub mod grants;
 pub mod leader;
 pub mod lease;
 pub mod orders;

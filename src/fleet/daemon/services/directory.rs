@@ -10,10 +10,11 @@ use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
+use crate::daemon::job::Unit;
 use rpc::mirror::Change;
 
 /// Directory of the keys in the store.
-pub const PREFIX: &str = "/services";
+pub const PREFIX: &str = rpc::wire::trust::SERVICES;
 
 /// Value of a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,12 @@ impl Entry {
 
 /// Name of a service, and of one of its instances.
 pub type Place = (String, String);
+
+/// Returns the place of a unit on a machine.
+pub fn place(unit: &Unit, machine: &str) -> Place {
+    let instance = unit.name.instance().filter(|_| !unit.requirements.global);
+    (unit.name.prefix().to_lowercase(), instance.unwrap_or(machine).to_lowercase())
+}
 
 /// Returns the path of a key.
 pub fn path((service, instance): &Place) -> String {

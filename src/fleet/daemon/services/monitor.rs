@@ -15,11 +15,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::daemon::agent::LoadedUnits;
 use crate::daemon::agent::reasons::shortened;
+use crate::daemon::agent::secrets::SecretFolder;
 use crate::daemon::agent::unit_jobs::to_systemd_name;
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::Checker;
-use crate::daemon::services::directory::{Directory, Entry, Place};
+use crate::daemon::services::directory::{self, Directory, Entry, Place};
 use crate::daemon::services::health::{Seen, Tracker};
 use crate::wire::ServiceOptions;
 use crate::wire::registry::HealthReport;
@@ -45,6 +46,7 @@ pub struct MonitorContext {
     pub directory: Arc<Directory>,
     pub systemd: Arc<dyn Systemd>,
     pub checker: Arc<dyn Checker>,
+    pub secrets: SecretFolder,
     /// Receives the reports.
     pub loaded_units: watch::Sender<LoadedUnits>,
 }
@@ -157,7 +159,8 @@ impl Monitor {
             };
             let needs_restart = tracker.observe(seen, Instant::now());
             self.publish(watched, tracker.report().clone()).await;
-            if needs_restart {
+            // Without its secrets, the agent is still trying to start it, and reports why it cannot.
+            if needs_restart && self.context.secrets.has_values(&name.to_string()) {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");
                 systemd.reset_failed(name).await.ok();
                 // The next look shows the result.
@@ -236,11 +239,7 @@ impl Monitor {
     }
 
     fn place(&self, unit: &Unit) -> Place {
-        let instance = unit.name.instance().filter(|_| !unit.requirements.global);
-        (
-            unit.name.prefix().to_lowercase(),
-            instance.unwrap_or(&self.context.machine).to_lowercase(),
-        )
+        directory::place(unit, &self.context.machine)
     }
 
     fn report(&self, unit: &str, report: Option<HealthReport>) {

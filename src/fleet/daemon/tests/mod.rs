@@ -32,6 +32,7 @@ mod api;
 mod feeds;
 mod mixed;
 mod moves;
+mod secrets;
 mod services;
 mod upkeep;
 
@@ -95,6 +96,7 @@ impl Cluster {
             boot_id: "boot".to_owned(),
             room: Resources { memory: 1 << 30, milli_cpus: 2_000 },
             checker: self.checks.clone(),
+            run_folder: folder.path().join("run"),
             ..Context::new(
                 Box::new(move |_| keys.clone()),
                 Arc::new(systemd.clone()),

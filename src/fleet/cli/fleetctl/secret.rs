@@ -1,0 +1,214 @@
+//! `fleetctl secret`: the values that units get by `Secret=`.
+//!
+//! It talks to the store itself. fleet's socket has no users, and no value is to pass through it.
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _, Read as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use clap::{Arg, ArgMatches, Command};
+use serde::Serialize;
+
+use crate::cli::fleetctl::columns;
+use crate::cli::fleetctl::connect::{self, ConnectError};
+use crate::cli::fleetctl::settings::{Driver, Settings};
+use crate::client::FleetError;
+use crate::daemon::agent::secrets::{self, SecretFolder};
+use crate::wire::UnitName;
+use crate::wire::api::Unit;
+use crate::wire::names::mangle;
+use crate::wire::requirements::Requirements;
+use base::cli::context::{NAME_RULE, is_name};
+use base::cli::output::{Format, Listing, Output, format_argument};
+use base::exit::Hint;
+use base::net::Net;
+use base::tasks::Tasks;
+use rpc::document;
+use rpc::keys::KeysFailure;
+use rpc::keys_http::KeysClient;
+use rpc::trust_http::{TrustClient, TrustError};
+use rpc::wire::trust::{SECRET_BYTES_MAX, SECRETS};
+
+#[derive(Debug)]
+pub(super) enum Verb {
+    Set(String),
+    List(Format),
+    Remove(String),
+    Fetch(String),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SecretError {
+    #[error("secrets need a cluster with `tls-secret`, and its store")]
+    NoStore,
+    #[error("`{0}` cannot name a secret: {NAME_RULE}")]
+    Name(String),
+    #[error("cannot read the value")]
+    Input(#[source] io::Error),
+    #[error("the value is empty")]
+    Empty,
+    #[error("a secret has at most 64 KiB")]
+    TooLong,
+    #[error("there is no secret `{0}`")]
+    Missing(String),
+    #[error("the secret `{name}` is in use by {units}")]
+    InUse { name: String, units: String },
+    #[error("this machine has no unit `{0}` with secrets")]
+    NotHere(String),
+    #[error(transparent)]
+    Files(#[from] secrets::SecretError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error(transparent)]
+    Fleet(#[from] FleetError),
+    #[error(transparent)]
+    Store(#[from] KeysFailure),
+    #[error(transparent)]
+    Refused(#[from] TrustError),
+}
+
+impl Hint for SecretError {
+    fn hint(&self) -> Option<String> {
+        let hint = if matches!(self, Self::NoStore) {
+            "use a context, run this on a member, or give `fleetctl --driver=etcd` and its endpoint"
+        } else if matches!(self, Self::InUse { .. }) {
+            "destroy these units, or deploy them without it"
+        } else {
+            return None;
+        };
+        Some(hint.to_owned())
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Row {
+    name: String,
+    /// Stored units that name it.
+    units: Vec<String>,
+}
+
+pub(super) fn command() -> Command {
+    let name = || Arg::new("name").value_name("NAME").required(true);
+    Command::new("secret")
+        .about("Store values that only the units with `Secret=NAME` get")
+        .subcommand_required(true)
+        .subcommands([
+            Command::new("set").about("Store standard input, byte for byte").arg(name()),
+            Command::new("list")
+                .about("List the names, and the units that use them")
+                .arg(format_argument()),
+            Command::new("rm").about("Remove a secret that no unit uses").arg(name()),
+            Command::new("fetch")
+                .about("On the machine of a unit, get the present values for its next start")
+                .arg(name().value_name("UNIT")),
+        ])
+}
+
+impl Verb {
+    pub(super) fn of(verb: &str, matches: &ArgMatches) -> Self {
+        let name = || matches.get_one::<String>("name").cloned().unwrap_or_default();
+        match verb {
+            "set" => Self::Set(name()),
+            "rm" => Self::Remove(name()),
+            "fetch" => Self::Fetch(mangle(&name())),
+            _ => Self::List(matches.get_one("output").copied().unwrap_or_default()),
+        }
+    }
+}
+
+pub(super) async fn run(
+    settings: Settings,
+    verb: Verb,
+    net: Arc<dyn Net>,
+    output: &mut Output,
+) -> Result<(), SecretError> {
+    if let Verb::Set(name) | Verb::Remove(name) = &verb
+        && !is_name(name)
+    {
+        return Err(SecretError::Name(name.clone()));
+    }
+    if settings.driver == Driver::Api {
+        return Err(SecretError::NoStore);
+    }
+    let tasks = Tasks::default();
+    let done = execute(settings, verb, net, &tasks, output).await;
+    tasks.stop();
+    done
+}
+
+async fn execute(
+    settings: Settings,
+    verb: Verb,
+    net: Arc<dyn Net>,
+    tasks: &Tasks,
+    output: &mut Output,
+) -> Result<(), SecretError> {
+    let (endpoints, deadline) = (settings.endpoints.clone(), settings.deadline);
+    let (http, _) = connect::route(&settings, net, tasks, output).await?;
+    let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(deadline);
+    if let Verb::Fetch(unit) = &verb {
+        let folder = SecretFolder::below(Path::new("/run"));
+        if UnitName::parse(unit).is_err() || folder.declared(unit).is_empty() {
+            return Err(SecretError::NotHere(unit.clone()));
+        }
+        return Ok(folder.fetch(unit, &keys).await?);
+    }
+    let units = connect::client(settings, http.clone(), tasks).await?.units().await?;
+    let users = |secret: &str| -> Vec<String> {
+        let using = units.iter().filter(|unit| of_unit(unit).contains(secret));
+        using.map(|unit| unit.name.clone()).collect()
+    };
+    match verb {
+        Verb::Set(name) => {
+            TrustClient { http, endpoints }.set_secret(&name, &input(output)?).await?;
+            output.line(format_args!("Secret {name} stored"));
+            if !users(&name).is_empty() {
+                output.line(format_args!(
+                    "These units get it at their next start: {}",
+                    users(&name).join(" ")
+                ));
+            }
+        }
+        Verb::List(format) => {
+            let names = document::list(&keys, SECRETS).await?.into_keys();
+            let rows: Vec<_> = names.map(|name| Row { units: users(&name), name }).collect();
+            let cells = |row: &Row| vec![row.name.clone(), row.units.join(",")];
+            output.listing(format, &Listing { headers: &["SECRET", "UNITS"], rows: &rows, cells });
+        }
+        Verb::Remove(name) => {
+            if !users(&name).is_empty() {
+                return Err(SecretError::InUse { units: users(&name).join(", "), name });
+            }
+            if !document::remove(&keys, &format!("{SECRETS}/{name}")).await? {
+                return Err(SecretError::Missing(name));
+            }
+            output.line(format_args!("Secret {name} removed"));
+        }
+        Verb::Fetch(_) => {}
+    }
+    Ok(())
+}
+
+/// Returns the names of a unit's secrets.
+pub(super) fn of_unit(unit: &Unit) -> BTreeSet<String> {
+    let read = |name| Requirements::read(&name, &columns::file(unit)).secrets;
+    UnitName::parse(&unit.name).map(read).unwrap_or_default()
+}
+
+/// Reads the value. An empty one is refused, since it is what a failed command before a pipe leaves.
+fn input(output: &mut Output) -> Result<Vec<u8>, SecretError> {
+    if io::stdin().is_terminal() {
+        output.complain("Type the value, then press Ctrl-D twice. A newline would be part of it.");
+    }
+    let mut value = Vec::new();
+    io::stdin()
+        .take(SECRET_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut value)
+        .map_err(SecretError::Input)?;
+    match value.len() {
+        0 => Err(SecretError::Empty),
+        1..=SECRET_BYTES_MAX => Ok(value),
+        _ => Err(SecretError::TooLong),
+    }
+}
