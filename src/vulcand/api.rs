@@ -80,6 +80,8 @@ pub(crate) struct Api {
     /// For each listener, why it is not open.
     pub(crate) listeners: watch::Receiver<BTreeMap<String, Option<String>>>,
     pub(crate) severity: Mutex<&'static str>,
+    /// `true` inside a client, where an empty list must not stand for a store that does not answer.
+    pub(crate) needs_store: bool,
 }
 
 impl Api {
@@ -118,6 +120,9 @@ impl Api {
             segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy()).collect();
         let segments: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
         match (&head.method, segments.as_slice()) {
+            _ if self.needs_store && !self.proxy.table.read().is_known => {
+                Err(ApiError::NotReady(self.problems()))
+            }
             (&Method::GET, ["v1" | "v2", "status"]) if !self.proxy.table.read().is_known => {
                 Err(ApiError::NotReady(self.problems()))
             }
@@ -277,7 +282,9 @@ impl Api {
         }
         if pair.get("Key").is_some() {
             let key = self.follower.settings.seal_key.as_ref();
-            let key = key.ok_or_else(|| bad("a `KeyPair` needs vulcand's `-sealKey`"))?;
+            let key = key.ok_or_else(|| {
+                bad("a `KeyPair` needs vulcand's `-sealKey`, or `VULCAND_SEAL_KEY`")
+            })?;
             let sealed = key.seal(&json::decode(pair.take()).map_err(ObjectError::Json)?);
             // The original keeps the box as bytes.
             *pair = json!(json::Blob(sealed.into_bytes()));

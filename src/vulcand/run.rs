@@ -27,6 +27,8 @@ use rpc::{balancers, mirror};
 const SERVICES: &str = "/services";
 /// Time for which the start waits for the store, so that the first requests see its present keys.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same inside a client, whose store may be far away, and have a member that is off.
+const CLIENT_STORE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for running requests to end after SIGTERM.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -54,6 +56,9 @@ pub(crate) struct World {
     pub(crate) keys: Arc<dyn Keys>,
     /// The v2 keys, if fleet's services are followed.
     pub(crate) services: Option<Arc<dyn Keys>>,
+    /// Beginning of the balancer's id, which the store demands of a certificate with a role. `None` inside
+    /// a client, which balances nothing.
+    pub(crate) id_prefix: Option<String>,
 }
 
 /// Serves until `stop`. Calls `ready` when it listens.
@@ -65,7 +70,12 @@ pub(crate) async fn run(
 ) -> Result<(), StartError> {
     let settings = Arc::new(settings);
     let tasks = Tasks::default();
-    let id = Random::from_system().hex(8);
+    let id = format!(
+        "{}{}",
+        world.id_prefix.as_deref().unwrap_or_default(),
+        Random::from_system().hex(8)
+    );
+    let usage_keys = world.services.clone().filter(|_| world.id_prefix.is_some());
     let follower = Arc::new(Follower::new(settings.clone()));
     let access_log = settings.access_log.as_deref().map(AccessLog::new).transpose();
     let proxy = Arc::new(Proxy {
@@ -82,7 +92,7 @@ pub(crate) async fn run(
     let listening = listen(&follower, &proxy, &world).await;
     if listening.is_ok() {
         keep_house(&follower, &proxy, &tasks);
-        if let Some(keys) = world.services.clone() {
+        if let Some(keys) = usage_keys.clone() {
             let usage = follower.usage.clone();
             let id = id.clone();
             tasks.spawn_until_stopped("usage", async move { usage.publish(keys, &id).await });
@@ -99,7 +109,7 @@ pub(crate) async fn run(
     if let Some(log) = &proxy.access_log {
         log.flush().await;
     }
-    if let Some(keys) = world.services.filter(|_| !follower.usage.is_empty()) {
+    if let Some(keys) = usage_keys.filter(|_| !follower.usage.is_empty()) {
         timeout(STORE_TIMEOUT, balancers::set(&*keys, &id, &[])).await.ok();
     }
     listening.map_err(StartError::Listen)
@@ -123,7 +133,8 @@ async fn follow(follower: &Arc<Follower>, world: &World, tasks: &Tasks) {
         });
     }
     let mut contacts = follower.contacts.subscribe();
-    timeout(STORE_TIMEOUT, contacts.wait_for(|all| !all.contains(&Contact::Waiting))).await.ok();
+    let limit = if world.id_prefix.is_some() { STORE_TIMEOUT } else { CLIENT_STORE_TIMEOUT };
+    timeout(limit, contacts.wait_for(|all| !all.contains(&Contact::Waiting))).await.ok();
 }
 
 async fn listen(
@@ -151,6 +162,7 @@ async fn listen(
         proxy: proxy.clone(),
         listeners: listeners.states.subscribe(),
         severity: Mutex::new(settings.severity),
+        needs_store: world.id_prefix.is_none(),
     };
     base::http::listen::serve(incoming, api.router(), &proxy.tasks);
     proxy.tasks.spawn_until_stopped("listeners", listeners.run(follower.clone()));

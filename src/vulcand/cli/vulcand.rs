@@ -1,18 +1,20 @@
 //! Command line of `vulcand`.
 
 use std::num::NonZero;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use crate::error::Cause;
 use crate::run::{World, run};
 use crate::settings::{self, Settings};
 use crate::wire::seal::SealError;
 use base::cli::applet::Applet;
-use base::cli::local_store::LocalStore;
+use base::cli::local_store::{LocalStore, TLS_FOLDER};
 use base::cli::output::Output;
 use base::cli::{daemon, endpoints, environment, go_flags};
 use base::exit::{Exit, chain};
@@ -21,8 +23,8 @@ use base::go;
 use base::host::process;
 use base::http::client::{HttpClient, Login};
 use base::limits::DESCRIPTORS_RESERVED;
-use base::net::TokioNet;
-use base::net::tls::{TlsFiles, Trust, certified_key, read_key_file};
+use base::net::tls::{Holder, TlsFiles, Trust, certified_key, read_key_file};
+use base::net::{MemoryNet, Net, TokioNet};
 use base::tasks::Tasks;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
@@ -35,6 +37,9 @@ const ABOUT: &str = "Balance HTTP requests as the keys of the store say";
 pub const APPLET: Applet =
     Applet { name: "vulcand", about: ABOUT, command: Flags::command, run: main, ..Applet::PLAIN };
 
+pub(super) const API_PORT: u16 = 8182;
+/// Name of the private key among the credentials of the image's unit.
+const CREDENTIAL: &str = "store-key";
 /// Maximum number of client connections, whatever the descriptors allow.
 const CONNECTIONS_MAX: u64 = 1 << 18;
 
@@ -91,7 +96,7 @@ struct Flags {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1")]
     api_interface: String,
     /// API port
-    #[arg(long, value_name = "PORT", default_value_t = 8182)]
+    #[arg(long, value_name = "PORT", default_value_t = API_PORT)]
     api_port: u16,
     /// Key that seals the private keys of hosts [default: `VULCAND_SEAL_KEY`]
     #[arg(long, value_name = "HEX")]
@@ -142,7 +147,7 @@ struct Flags {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum FlagError {
+pub(super) enum FlagError {
     #[error("statsd is not supported; the API has `/metrics`")]
     Statsd,
     #[error("`-etcdKey` must name a directory")]
@@ -196,6 +201,41 @@ fn main(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     }))
 }
 
+/// Replaces the machine's certificate by the balancer's, under the image's unit. Only systemd can read its key.
+fn with_credential(tls: TlsFiles) -> TlsFiles {
+    let credential = environment::variable("CREDENTIALS_DIRECTORY")
+        .map(|folder| format!("{folder}/{CREDENTIAL}"));
+    match credential {
+        Some(key)
+            if tls.key == Some(format!("{TLS_FOLDER}/client-key.pem"))
+                && Path::new(&key).exists() =>
+        {
+            TlsFiles {
+                certificate: Some(format!("{TLS_FOLDER}/balancer.pem")),
+                key: Some(key),
+                ..tls
+            }
+        }
+        Some(_) | None => tls,
+    }
+}
+
+/// Serves the API inside a client, on the default store. It opens no port. Call it outside of a runtime.
+///
+/// The result ends with `stop`. It sends its network once the API answers there.
+pub(super) fn api_in_process(
+    stop: CancellationToken,
+    ready: oneshot::Sender<Arc<dyn Net>>,
+) -> Result<impl Future<Output = ()>, FlagError> {
+    let flags = Flags::parse_from(["vulcand", "--defaultListener=false"]);
+    let (settings, world) = (Settings { saved: None, ..flags.settings()? }, flags.world()?);
+    Ok(async move {
+        let net: Arc<dyn Net> = Arc::new(MemoryNet::default());
+        let world = World { net: net.clone(), id_prefix: None, ..world() };
+        run(settings, world, stop, || drop(ready.send(net))).await.ok();
+    })
+}
+
 impl Flags {
     fn settings(&self) -> Result<Settings, FlagError> {
         if self.statsd_addr.as_ref().is_some_and(|address| !address.is_empty()) {
@@ -247,10 +287,9 @@ impl Flags {
 
     /// Checks the way to the store. The result makes the clients, inside of the runtime.
     fn world(&self) -> Result<impl FnOnce() -> World + use<>, FlagError> {
-        let local = LocalStore::of_etcdctl();
-        let named = Some(self.etcd.join(","))
-            .filter(|list| !list.is_empty())
-            .or_else(|| local.endpoints.clone());
+        let mut local = LocalStore::of_etcdctl();
+        let named = Some(self.etcd.join(",")).filter(|list| !list.is_empty());
+        let named = local.endpoints(named).map_err(FlagError::TlsFile)?;
         let urls = endpoints::parse(named.as_deref().unwrap_or(endpoints::DEFAULT))?;
         if urls.is_empty()
             || (self.etcd_enable_tls && urls.iter().any(|url| !url.origin.is_encrypted()))
@@ -261,7 +300,12 @@ impl Flags {
             [&self.etcd_ca_file, &self.etcd_cert_file, &self.etcd_key_file].map(Clone::clone);
         let trust = if self.etcd_insecure_skip_verify { Trust::Anybody } else { Trust::Known };
         let net = Arc::new(TokioNet::default());
-        let tls = local.complete(TlsFiles { authorities, certificate, key }, &urls);
+        let tls =
+            with_credential(local.complete(TlsFiles { authorities, certificate, key }, &urls));
+        let own = tls.certificate.as_ref().and_then(|path| Holder::read(path.as_ref()).ok());
+        let id_prefix = own
+            .and_then(|own| own.role.map(|_| format!("{}-", own.subject.name)))
+            .unwrap_or_default();
         let secured = tls.secure(net.clone(), trust).map_err(FlagError::TlsFile)?;
         let password =
             self.etcd_password.clone().or_else(|| environment::variable("VULCAND_ETCD_PASSWORD"));
@@ -281,7 +325,7 @@ impl Flags {
             } else {
                 v2.clone()
             };
-            World { net, keys, services: has_services.then_some(v2) }
+            World { net, keys, services: has_services.then_some(v2), id_prefix: Some(id_prefix) }
         })
     }
 }

@@ -165,6 +165,7 @@ impl Rig {
 
     async fn start(&mut self, settings: Settings) {
         let world = World {
+            id_prefix: Some(String::new()),
             net: Arc::new(self.net.clone()),
             keys: self.keys.clone(),
             services: Some(self.keys.clone()),

@@ -9,24 +9,29 @@ mod subjects;
 mod tables;
 
 use std::io::IsTerminal as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use crate::cli::vctl::subjects::{Flag, KEY_PAIR, SUBJECTS, Subject};
+use crate::cli::vulcand::{API_PORT, api_in_process};
 use crate::error::Cause;
 use crate::wire::seal::{SealError, SealKey};
 use crate::wire::{Key, KeyPair, Kind, json};
 use base::cli::applet::Applet;
+use base::cli::local_store::{CLUSTER_MARK, LocalStore};
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::{endpoints, environment, runtime};
 use base::durable_file::{self, Attributes};
-use base::exit::{Exit, Hint, report};
+use base::exit::{Exit, Hint, chain, report};
 use base::http::client::{HttpClient, HttpError, Request};
 use base::net::TokioNet;
 use base::net::tls::certified_key;
@@ -157,12 +162,54 @@ fn commands_of(subject: &Subject) -> Command {
 
 #[expect(clippy::unnecessary_wraps, reason = "the type of an applet's entry point")]
 fn main(matches: &ArgMatches) -> Result<Exit, clap::Error> {
-    let http = HttpClient::new(Arc::new(TokioNet::default()));
-    Ok(runtime::on_this_thread(run(matches, http, &mut Output::of_process())))
+    let mut output = Output::of_process();
+    if !uses_store(matches) {
+        let http = HttpClient::new(Arc::new(TokioNet::default()));
+        return Ok(runtime::on_this_thread(run(matches, http, &mut output)));
+    }
+    if matches.subcommand_name() == Some("host")
+        && environment::variable("VULCAND_SEAL_KEY").is_none()
+    {
+        output.complain("WARNING: without `VULCAND_SEAL_KEY`, hosts with a key are left out");
+    }
+    let (stop, (ready, net)) = (CancellationToken::new(), oneshot::channel());
+    let api = match api_in_process(stop.clone(), ready) {
+        Ok(api) => api,
+        Err(error) => {
+            output.complain(format_args!("ERROR: {}", chain(&error)));
+            return Ok(Exit::Failure);
+        }
+    };
+    let command = async {
+        let _stops = stop.drop_guard();
+        let Ok(net) = net.await else { return Exit::Failure };
+        let url = Url { origin: Origin::tcp("127.0.0.1", API_PORT), target: "/".to_owned() };
+        run_at(matches, HttpClient::new(net), Some(url), &mut output).await
+    };
+    Ok(runtime::on_this_thread(async { tokio::join!(biased; api, command).1 }))
+}
+
+/// Returns `true` if a command goes to the store itself: with a context, and on a machine whose vulcand may only read.
+fn uses_store(matches: &ArgMatches) -> bool {
+    let name = matches.subcommand_name().unwrap_or_default();
+    let is_subject = SUBJECTS.iter().any(|subject| subject.name == name);
+    let is_context = LocalStore::of_etcdctl().is_context();
+    matches.value_source("vulcan") == Some(ValueSource::DefaultValue)
+        && (is_context && (is_subject || name == "status")
+            || is_subject && Path::new(CLUSTER_MARK).exists())
 }
 
 pub(crate) async fn run(matches: &ArgMatches, http: HttpClient, output: &mut Output) -> Exit {
     let url = endpoints::parse(given(matches, "vulcan")).ok().and_then(|mut all| all.pop());
+    run_at(matches, http, url, output).await
+}
+
+async fn run_at(
+    matches: &ArgMatches,
+    http: HttpClient,
+    url: Option<Url>,
+    output: &mut Output,
+) -> Exit {
     let done = match (url, matches.subcommand()) {
         (Some(url), Some((name, matches))) => Vctl { http, url, output }.run(name, matches).await,
         _ => Err(VctlError::Url),
