@@ -75,7 +75,8 @@ pub fn command(applets: &[Applet]) -> Command {
         .override_usage(
             "corebox APPLET [ARGUMENTS]…\n       \
             corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       \
-            corebox extensions apply\n       \
+            corebox cluster new|adopt|rotate|reseal|secure\n       \
+            corebox context|access|token|machine VERB\n       corebox extensions apply\n       \
             corebox kubeconfig [--server HOST] [--secret-from FILE]\n       \
             corebox kubernetes drain|resume\n       corebox memory-guard\n       \
             corebox prune-images [--above PERCENT]\n       corebox reset [--keep PATH]…\n       \
@@ -95,6 +96,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(prune::command())
         .subcommand(reset::command())
         .subcommand(status::command())
+        .subcommands(trust::cli::commands())
         .after_help(format!("Applets:\n{}", list_of(applets)))
 }
 
@@ -114,7 +116,10 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((prune::NAME, matches)) => return prune::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some((status::NAME, matches)) => return status::run(matches, output),
-        Some(_) | None => {}
+        Some((name, matches)) => {
+            return trust::cli::run(name, matches, output).unwrap_or(Exit::Usage);
+        }
+        None => {}
     }
     let folder = |name: &str| matches.get_one::<PathBuf>(name);
     let done = if let Some(folder) = folder("install") {

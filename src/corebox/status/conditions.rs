@@ -9,6 +9,7 @@ use fleet::wire::api::MachineConditions;
 const NAMES_MAX: usize = 5;
 
 /// Findings about the machine on which the command runs.
+#[derive(Default)]
 pub(super) struct ThisMachine {
     pub(super) id: String,
     pub(super) conditions: Conditions,

@@ -21,13 +21,19 @@ use base::tasks::{Tasks, blocking};
 use base::url::{Origin, Url};
 use flannel::wire::status::STATUS_SOCKET;
 use fleet::client::{FleetClient, FleetError, StateFilter};
+use fleet::daemon::api::direct;
+use fleet::wire::RegistryPaths;
 use fleet::wire::api::SOCKET;
 use kubernetes::health::Health;
 use rpc::keys::Read;
 use rpc::wire::keys_v2::Code;
+use trust::rotation;
+use trust::securing::Awaited;
+use trust::store::Store;
 use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
+use update::locksmith::members::Members;
 
 /// Timeout for one question.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +48,41 @@ const SETTINGS: &str = "20-cloudinit.conf";
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 const OFF: &str = "not running on this machine";
 
-pub(super) async fn all() -> Vec<Area> {
+/// Asks the cluster of a context. Only a machine knows the other areas.
+pub(super) async fn cluster(access: &Result<ClusterAccess, String>) -> Vec<Area> {
+    let [mut store, backup] = store(Some(access)).await;
+    let Some(access) = access.as_ref().ok().filter(|_| store.summary != "unknown") else {
+        return vec![store];
+    };
+    let Members { http, endpoints } = access.members.clone();
+    let members = Store::of(http, endpoints);
+    if let Ok(Ok(Some(awaited))) = timeout(TIMEOUT, Awaited::of(&members)).await {
+        store.problem(awaited.problem(), "corebox cluster secure");
+    }
+    if timeout(TIMEOUT, rotation::is_under_way(&members)).await == Ok(true) {
+        store.problem(
+            "the old secret still opens the cluster".to_owned(),
+            "corebox cluster rotate --finish",
+        );
+    }
+    let tasks = Tasks::default();
+    let client =
+        direct::client(access.keys.clone(), RegistryPaths::default(), AREA_TIMEOUT, &tasks).await;
+    let client = client.map_err(|error| chain(&error));
+    let [machines, services] =
+        fleet_areas(client.as_ref().map_err(Clone::clone), "fleetctl list-machines").await;
+    let reported = match &client {
+        Ok(client) => client.conditions().await.ok().flatten(),
+        Err(_) => None,
+    };
+    tasks.stop();
+    let [resources, clocks] = conditions::areas(ThisMachine::default(), reported);
+    let mut updates = Area::new("updates", "each machine has its own state");
+    add_reboots(&mut updates, access).await;
+    vec![resources, clocks, store, machines, services, updates, backup]
+}
+
+pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
     let tasks = Tasks::default();
     let listed =
         within(async { DbusSystemd::system(&tasks).list().await.map_err(|error| chain(&error)) })
@@ -55,9 +95,10 @@ pub(super) async fn all() -> Vec<Area> {
                 .as_ref()
                 .is_ok_and(|all| all.get(unit).is_some_and(|state| state.active != "inactive"))
     };
-    let access = ClusterAccess::of_this_machine();
     let has_store =
-        ["etcd.service", "etcd2.service", "etcd-member.service"].into_iter().any(&is_on)
+        ["etcd.service", "etcd2.service", "etcd-member.service", "corebox-trust.service"]
+            .into_iter()
+            .any(&is_on)
             || access.as_ref().is_ok_and(|access| access.is_remote);
     let (
         [store, backup],
@@ -67,7 +108,7 @@ pub(super) async fn all() -> Vec<Area> {
         network,
         kubernetes,
     ) = tokio::join!(
-        store(has_store.then_some(&access)),
+        store(has_store.then_some(access)),
         system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),
         fleet(is_on("fleet.service")),
         conditions(is_on("fleet.service")),
@@ -106,7 +147,7 @@ fn messages() -> BTreeMap<String, String> {
     let texts = paths
         .into_iter()
         .filter_map(|path| Some((path.display().to_string(), std::fs::read_to_string(path).ok()?)));
-    let writers = ["cloudinit", "extension", "ignition"];
+    let writers = ["cloudinit", "extension", "ignition", "trust"];
     texts.filter(|(path, _)| writers.iter().any(|name| path.contains(name))).collect()
 }
 
@@ -142,10 +183,15 @@ async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
             Err(why) => updates = Area::unknown("updates", why, "systemctl status update-engine"),
         }
     }
+    if let Some(access) = access {
+        add_reboots(&mut updates, access).await;
+    }
+    [system, updates]
+}
+
+async fn add_reboots(updates: &mut Area, access: &ClusterAccess) {
     // The area of the store says so if it does not answer.
-    if let Some(access) = access
-        && let Ok(Ok(holders)) = timeout(TIMEOUT, access.lock.holders()).await
-    {
+    if let Ok(Ok(holders)) = timeout(TIMEOUT, access.lock.holders()).await {
         updates.summary.extend(
             (!holders.is_empty()).then(|| format!("; {} machines are rebooting", holders.len())),
         );
@@ -159,7 +205,6 @@ async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
             );
         }
     }
-    [system, updates]
 }
 
 async fn store(access: Option<&Result<ClusterAccess, String>>) -> [Area; 2] {
@@ -218,8 +263,12 @@ async fn fleet(is_on: bool) -> [Area; 2] {
     if !is_on {
         return ["machines", "services"].map(|name| Area::new(name, OFF));
     }
-    let client = fleet_client();
-    let asked = async {
+    fleet_areas(Ok(&fleet_client()), "systemctl status fleet").await
+}
+
+/// `command` tells more if fleet does not answer.
+async fn fleet_areas(client: Result<&FleetClient, String>, command: &str) -> [Area; 2] {
+    let ask = async |client: &FleetClient| {
         let (services, units) =
             (client.services().await?.unwrap_or_default(), client.units().await?);
         let states = client.states(StateFilter::All).await?;
@@ -228,10 +277,10 @@ async fn fleet(is_on: bool) -> [Area; 2] {
             areas::services(&services, &units, &states),
         ])
     };
-    let unknown = |why| {
-        [Area::unknown("machines", why, "systemctl status fleet"), Area::new("services", "unknown")]
-    };
-    within(async { asked.await.map_err(|error| chain(&error)) }).await.unwrap_or_else(unknown)
+    let unknown = |why| [Area::unknown("machines", why, command), Area::new("services", "unknown")];
+    within(async { ask(client?).await.map_err(|error| chain(&error)) })
+        .await
+        .unwrap_or_else(unknown)
 }
 
 async fn network(is_on: bool) -> Area {

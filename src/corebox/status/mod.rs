@@ -7,9 +7,11 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use serde::Serialize;
 
+use base::cli::local_store::LocalStore;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
 use base::exit::Exit;
+use update::cli::locksmith::ClusterAccess;
 
 mod areas;
 mod conditions;
@@ -72,9 +74,15 @@ pub(super) fn command() -> Command {
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     let (format, watches) =
         (matches.get_one("output").copied().unwrap_or_default(), matches.get_flag("watch"));
+    let (is_context, access) =
+        (LocalStore::of_etcdctl().is_context(), ClusterAccess::of_this_machine());
     runtime::on_this_thread(async {
         loop {
-            let areas = Box::pin(look::all()).await;
+            let areas = if is_context {
+                Box::pin(look::cluster(&access)).await
+            } else {
+                Box::pin(look::all(&access)).await
+            };
             if format == Format::Table {
                 let clear =
                     if watches && std::io::stdout().is_terminal() { "\x1b[H\x1b[J" } else { "" };

@@ -199,7 +199,7 @@ impl Drop for Node {
 /// Adds the lab's ssh key to a cloud-config, since a container has no metadata service.
 fn with_key(user_data: &str, key: &str) -> String {
     // Butane and Ignition have their own place for it.
-    if user_data.starts_with("variant:") || user_data.starts_with('{') {
+    if user_data.starts_with("variant:") || user_data.starts_with('{') || user_data.contains(key) {
         return user_data.to_owned();
     }
     format!("{}\nssh_authorized_keys:\n  - \"{key}\"\n", user_data.trim_end())

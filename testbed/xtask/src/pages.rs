@@ -5,6 +5,7 @@
 //! ```sh machine  run on a machine of the image, by the suite `nodes` or `soak`
 //! ```sh cluster  run on one of eight machines, by the suite `nodes`
 //! ```sh member   run on the members, by the suite `kubernetes`
+//! ```sh operator run on the operator's computer, beside a cluster of the suite `nodes`
 //! ```sh disk     run by the suite `soak`, with a disk and an image
 //! ```output      output of the block before it, line by line; `…` stands for any text, alone on a
 //!                line for any number of lines

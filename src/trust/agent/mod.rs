@@ -1,0 +1,149 @@
+//! The agent of a machine: it keeps the machine's certificates, and reports about it.
+//!
+//! ```text
+//!  settings ─┬─ a token ─▶ worker: joins, leads clients to a member, follows rotations
+//!            └─ else ────▶ holder: follows a rotation, tells at login while the store is open, and ends
+//! ```
+//! Each failure is one sentence at login, and is tried again.
+
+mod gateway;
+mod holder;
+mod identity;
+mod worker;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use serde::de::DeserializeOwned;
+
+use crate::error::CommandError;
+use crate::store::Store;
+use base::cli::local_store::TLS_FOLDER;
+use base::durable_file::{self, Attributes};
+use base::exit::chain;
+use base::host::Host;
+use base::motd::LoginMessage;
+use base::net::tls::{TlsFiles, read_key_file};
+use base::url::{Origin, Url};
+use provision::cloudinit::Root;
+use provision::wire::trust::{AgentSettings, SETTINGS};
+use rpc::wire::trust::{REPORTS, Report, Rotation};
+
+/// Agent of one machine.
+#[derive(Debug)]
+pub struct Agent {
+    pub host: Arc<dyn Host>,
+    pub root: Root,
+    /// Address of the store on this machine. On a worker the agent serves it.
+    pub store: SocketAddr,
+}
+
+impl Agent {
+    /// Runs until there is nothing to do, which on a worker is never. Calls `ready` once the files are there.
+    pub async fn run(&self, ready: impl FnOnce()) -> Result<(), CommandError> {
+        let settings: Option<AgentSettings> = self.read(SETTINGS)?;
+        let settings =
+            settings.ok_or_else(|| CommandError::Invalid(format!("there is no `{SETTINGS}`")))?;
+        let id = self.host.machine_id()?;
+        match settings.token.as_deref().map(str::parse).transpose() {
+            Ok(Some(token)) => Box::pin(worker::run(self, &id, (token, &settings), ready)).await,
+            Ok(None) => {
+                ready();
+                holder::run(self, &id, &settings).await
+            }
+            Err(error) => Err(CommandError::Invalid(format!("{error}"))),
+        }
+    }
+
+    /// Reads a file of JSON. Returns `None` if there is none.
+    fn read<T: DeserializeOwned>(&self, path: &str) -> io::Result<Option<T>> {
+        match read_key_file(&self.root.at(path)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            // serde's message could quote a key.
+            text => serde_json::from_slice(&text?)
+                .map_err(|_| io::Error::other(format!("`{path}` is damaged"))),
+        }
+    }
+
+    /// Replaces a file, unless it has this content. `owner` is as in `write_files`.
+    fn write(
+        &self,
+        path: &str,
+        content: &[u8],
+        owner: &str,
+        mode: u32,
+    ) -> Result<(), CommandError> {
+        let path = self.root.at(path);
+        if std::fs::read(&path).is_ok_and(|found| found == content) {
+            return Ok(());
+        }
+        let (user, group) = owner.split_once(':').unwrap_or((owner, ""));
+        let mut attributes = Attributes::mode(mode);
+        if let Some(user) = self.host.user(user).ok().flatten() {
+            attributes = attributes
+                .owned_by(user.uid, self.host.group(group).ok().flatten().unwrap_or(user.gid));
+        }
+        Ok(durable_file::replace(&path, content, attributes)?)
+    }
+
+    /// Returns the machine's certificate for the store.
+    fn tls(&self) -> TlsFiles {
+        let [authorities, certificate, key] = ["ca.pem", "client.pem", "client-key.pem"]
+            .map(|name| Some(self.root.at(TLS_FOLDER).join(name).to_string_lossy().into_owned()));
+        TlsFiles { authorities, certificate, key }
+    }
+
+    fn local_url(&self) -> Url {
+        Url {
+            origin: Origin::tcp(self.store.ip().to_string(), self.store.port()).with_tls(),
+            target: "/".to_owned(),
+        }
+    }
+
+    /// Shows a problem at login and in the journal, unless it is `shown` already.
+    fn show(&self, shown: &mut Option<Vec<String>>, problem: Option<String>) {
+        let problems = Vec::from_iter(problem);
+        if shown.as_ref() == Some(&problems) {
+            return;
+        }
+        for problem in &problems {
+            tracing::warn!("{problem}");
+        }
+        if let Err(error) = LoginMessage::new(&self.root.at("/"), "44-trust").set(&problems) {
+            tracing::warn!("{}", chain(&error));
+        }
+        *shown = Some(problems);
+    }
+
+    /// Writes the report of this machine, unless the store has it.
+    async fn report(
+        &self,
+        store: &Store,
+        id: &str,
+        settings: &AgentSettings,
+        rotation: Option<Rotation>,
+    ) -> Result<(), CommandError> {
+        let hostname = self.host.hostname().unwrap_or_default();
+        let own = Report {
+            hostname,
+            addresses: addresses(settings),
+            has_secret: settings.token.is_none(),
+            rotation,
+        };
+        store
+            .change(&format!("{REPORTS}/{id}"), |report: &mut Report| report.clone_from(&own))
+            .await
+    }
+}
+
+/// Returns the addresses by which other machines may reach this one.
+fn addresses(settings: &AgentSettings) -> BTreeSet<IpAddr> {
+    settings
+        .hosts
+        .iter()
+        .filter_map(|host| host.parse::<IpAddr>().ok())
+        .filter(|address| !address.is_loopback())
+        .collect()
+}

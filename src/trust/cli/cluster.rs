@@ -1,0 +1,188 @@
+//! `corebox cluster`: founds a cluster, and changes how it is secured.
+
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
+
+use crate::cli::{group, list, name_argument, option, switch, text, texts, verb};
+use crate::error::{CommandError, Result, invalid};
+use crate::founding::{self, Folder, MemberFile};
+use crate::rotation::{Absent, Owner};
+use crate::securing;
+use crate::store::Store;
+use base::cli::context::{self, Access, Contexts, Members, NAME_RULE, is_name};
+use base::cli::output::Output;
+use base::cli::{environment, runtime};
+use provision::wire::trust;
+use rpc::wire::trust::{Call, MemberStatus};
+
+pub(super) fn command() -> Command {
+    let name = |help: &'static str| Arg::new("name").value_name("NAME").help(help);
+    group("cluster", "Set up a secured cluster, and change its secret").subcommands([
+        verb("new", "Write the configs of a new cluster to the directory NAME, and its context")
+            .args([
+                name_argument("NAME"),
+                list("members", "HOSTS", "Addresses or DNS names of the members, usually three"),
+                option("discovery", "URL", "Discovery URL, if the addresses are not known yet"),
+                option(
+                    "ssh-key",
+                    "FILE",
+                    "Public key for the user `core` [default: those in ~/.ssh]",
+                )
+                .action(ArgAction::Append),
+            ])
+            .group(ArgGroup::new("way").args(["members", "discovery"]).required(true)),
+        verb(
+            "adopt",
+            "Write the same for a cluster that has `tls-secret`, or restore its owner's context",
+        )
+        .args([
+            name("Name of the directory and the context").default_value("cluster"),
+            option("secret-from", "FILE", "Config of a member").required(true),
+            list("server", "HOSTS", "Members, as this computer reaches them").required(true),
+        ]),
+        verb("rotate", "Change the secret without a stop").args([
+            name("Directory of the cluster [default: the name of the context]"),
+            switch("yes", "Do not ask whether the listed workers and people keep their access")
+                .conflicts_with("finish"),
+            switch("finish", "End the old secret, once all machines have the new one"),
+            switch("force", "Leave the machines behind that do not have it").requires("finish"),
+        ]),
+        verb("reseal", "Open the secrets of units in a backup from before a rotation")
+            .arg(name("Directory of the cluster [default: the name of the context]")),
+        verb(
+            "secure",
+            "Tell whether a cluster that has got `tls-secret` is closed; exits with 1 if not",
+        )
+        .arg(switch("now", "Close it, although clients without TLS still use it")),
+    ])
+}
+
+pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
+    if verb == "secure" {
+        let store = Store::of_user()?;
+        runtime::on_this_thread(securing::secure(&store, matches.get_flag("now")))?;
+        output.line("The store serves only clients with a certificate.");
+        return Ok(());
+    }
+    let contexts = Contexts::of_user()?;
+    let given = Some(text(matches, "name").trim_end_matches('/').to_owned())
+        .filter(|name| !name.is_empty());
+    let name =
+        given.or_else(|| environment::variable(context::VARIABLE)).or_else(|| contexts.current());
+    let name = name.ok_or(CommandError::NoContext)?;
+    if !is_name(&name) {
+        return invalid(format!("`{name}` cannot name a cluster: {NAME_RULE}"));
+    }
+    let mut owner = Owner { name: &name, folder: Folder(PathBuf::from(&name)), contexts, output };
+    match verb {
+        "new" => new(&mut owner, matches),
+        "adopt" => runtime::on_this_thread(adopt(&mut owner, matches)),
+        "reseal" => runtime::on_this_thread(owner.reseal()),
+        _ if matches.get_flag("finish") => {
+            let absent = if matches.get_flag("force") { Absent::Leave } else { Absent::Await };
+            runtime::on_this_thread(Box::pin(owner.finish(absent)))
+        }
+        _ => runtime::on_this_thread(
+            owner.begin(|output| matches.get_flag("yes") || is_confirmed(output)),
+        ),
+    }
+}
+
+fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
+    let members = Members {
+        hosts: texts(matches, "members"),
+        discovery: matches.get_one("discovery").cloned(),
+    };
+    trust::check(&members).map_err(CommandError::Invalid)?;
+    let files: Vec<_> = texts(matches, "ssh-key").into_iter().map(PathBuf::from).collect();
+    let (secret, ssh_keys) = (founding::new_secret(), founding::ssh_keys(&files)?);
+    let member = founding::member_config(&secret, &members, &ssh_keys);
+    let worker = founding::worker_config(&secret, &members, &ssh_keys)?;
+    founding::check(&member)?;
+    if !owner.folder.0.exists() && owner.contexts.names().iter().any(|name| name == owner.name) {
+        return Err(CommandError::ContextExists(owner.name.to_owned()));
+    }
+    let count = members.hosts.len();
+    let access = founding::owner_access(&[&secret], members, None)?;
+    owner.folder.create(&member, &worker)?;
+    select(owner, &access)?;
+    if count == 2 {
+        owner.output.complain(
+            "warning: a cluster of two stops when either fails; three survive the loss of one",
+        );
+    }
+    let (member, worker) = (owner.folder.member(), owner.folder.worker());
+    owner.output.line(format_args!(
+        "Boot the members with {}, and any other machine with {}.\n\
+         Keep the directory safe: whoever has it owns the cluster.\n\
+         The context {} is in use. `corebox status` shows the cluster once it runs.",
+        member.display(),
+        worker.display(),
+        owner.name
+    ));
+    Ok(())
+}
+
+async fn adopt(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
+    let file = MemberFile::read(Path::new(text(matches, "secret-from")))?;
+    let servers = Members { hosts: texts(matches, "server"), discovery: None };
+    trust::check(&servers).map_err(CommandError::Invalid)?;
+    // During a rotation, either secret may be the one that the members take.
+    let secrets: Vec<_> = [file.secret.as_str()].into_iter().chain(file.former()).collect();
+    let mut access = founding::owner_access(&secrets, servers.clone(), None)?;
+    let mut store = Store::with_access(&access).await?;
+    if let (&[new, old], Err(_)) = (&secrets[..], store.members().await) {
+        access = founding::owner_access(&[old, new], servers, None)?;
+        store = Store::with_access(&access).await?;
+    }
+    store.api.call::<MemberStatus>(Call::Status, "", &()).await.or_else(|error| {
+        invalid(format!("no member of this version or a later one takes the secret: {error}"))
+    })?;
+    let is_own = |authorities: &str| {
+        access
+            .authorities
+            .split_inclusive("-----END CERTIFICATE-----")
+            .any(|one| one.len() > 1 && authorities.contains(one.trim()))
+    };
+    if owner
+        .contexts
+        .open(owner.name)
+        .and_then(|known| known.access())
+        .is_ok_and(|known| !is_own(&known.authorities))
+    {
+        return Err(CommandError::ContextExists(owner.name.to_owned()));
+    }
+    if !MemberFile::read(&owner.folder.member()).is_ok_and(|known| known.secret == file.secret) {
+        let worker = founding::worker_config(
+            &file.secret,
+            &store.advertised().await?,
+            &file.config.ssh_authorized_keys,
+        )?;
+        owner.folder.create(&file.text, &worker)?;
+    }
+    select(owner, &access)?;
+    owner.output.line(format_args!(
+        "The context {} is in use.\n\
+         Workers that boot with {} keep their ids, and no longer have the secret. Add to it what else they need.\n\
+         When `corebox machine list` shows the secret only on members, run `corebox cluster rotate`.",
+        owner.name,
+        owner.folder.worker().display()
+    ));
+    Ok(())
+}
+
+fn select(owner: &Owner<'_>, access: &Access) -> Result<()> {
+    Ok(owner.contexts.select(Some(&owner.contexts.save(owner.name, access)?))?)
+}
+
+fn is_confirmed(output: &mut Output) -> bool {
+    if !io::stdin().is_terminal() {
+        return false;
+    }
+    output.prompt("Do you know all of them? [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).is_ok()
+        && ["y", "yes"].contains(&&*answer.trim().to_lowercase())
+}

@@ -1,0 +1,86 @@
+//! Command lines: `corebox cluster`, `context`, `access`, `token`, `machine` and `trust-agent`.
+
+mod access;
+mod agent;
+mod cluster;
+mod context;
+mod machine;
+mod token;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use crate::error::Result;
+use base::cli::output::{Format, Output};
+use base::exit::{Exit, report};
+
+/// Describes the commands.
+pub fn commands() -> [Command; 6] {
+    [
+        cluster::command(),
+        context::command(),
+        access::command(),
+        token::command(),
+        machine::command(),
+        agent::command(),
+    ]
+}
+
+/// Runs one of the commands. Returns `None` for another name.
+pub fn run(name: &str, matches: &ArgMatches, output: &mut Output) -> Option<Exit> {
+    let verb: fn(&str, &ArgMatches, &mut Output) -> Result<()> = match name {
+        "cluster" => cluster::run,
+        "context" => context::run,
+        "access" => access::run,
+        "token" => token::run,
+        "machine" => machine::run,
+        agent::NAME => return Some(agent::run()),
+        _ => return None,
+    };
+    let (word, matches) = matches.subcommand()?;
+    let Err(error) = verb(word, matches, output) else { return Some(Exit::Ok) };
+    output.complain(report(&format!("corebox {name} {word}"), &error));
+    Some(Exit::Failure)
+}
+
+fn group(name: &'static str, about: &'static str) -> Command {
+    Command::new(name).about(about).subcommand_required(true).arg_required_else_help(true)
+}
+
+fn verb(name: &'static str, about: &'static str) -> Command {
+    Command::new(name).about(about)
+}
+
+/// Describes the argument `name`, which is shown as `shown`.
+fn name_argument(shown: &'static str) -> Arg {
+    Arg::new("name").value_name(shown).required(true)
+}
+
+fn option(name: &'static str, shown: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(shown).help(help)
+}
+
+/// Describes an option with a list. It may be repeated, and have commas.
+fn list(name: &'static str, shown: &'static str, help: &'static str) -> Arg {
+    option(name, shown, help).value_delimiter(',').action(ArgAction::Append)
+}
+
+fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).help(help).action(ArgAction::SetTrue)
+}
+
+/// Returns the value of an argument. It is empty if none is given.
+fn text<'a>(matches: &'a ArgMatches, name: &str) -> &'a str {
+    matches.try_get_one::<String>(name).ok().flatten().map_or("", String::as_str)
+}
+
+fn texts(matches: &ArgMatches, name: &str) -> Vec<String> {
+    matches
+        .get_many::<String>(name)
+        .unwrap_or_default()
+        .map(|text| text.trim().to_owned())
+        .collect()
+}
+
+fn format(matches: &ArgMatches) -> Format {
+    matches.get_one("output").copied().unwrap_or_default()
+}

@@ -1,0 +1,94 @@
+//! Failures of the commands.
+
+use std::io;
+use std::path::PathBuf;
+
+use base::durable_file::WriteError;
+use base::exit::Hint;
+use rpc::keys::KeysFailure;
+use rpc::members_http::{ChangeError, NoAnswer};
+use rpc::trust_http::TrustError;
+
+pub(crate) type Result<T> = std::result::Result<T, CommandError>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    #[error("no cluster is selected")]
+    NoContext,
+    #[error("`{}` exists, and may have the only copy of a cluster's secret", .0.display())]
+    FolderExists(PathBuf),
+    #[error("the context `{0}` exists, and is for another cluster")]
+    ContextExists(String),
+    #[error("no ssh key was found, and nobody could log in to the machines")]
+    NoSshKey,
+    #[error("`{}` has no usable `tls-secret`", .0.display())]
+    NoSecret(PathBuf),
+    /// An argument or a file has this mistake.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("there is no {kind} `{name}`")]
+    Unknown { kind: &'static str, name: String },
+    #[error("{0} has the cluster's secret, so no revocation keeps it out")]
+    HasSecret(String),
+    #[error("nothing was changed, because the list was not confirmed")]
+    NotConfirmed,
+    /// These machines have not taken a step of a rotation.
+    #[error("the rotation waits for {}", .0.join(", "))]
+    Absent(Vec<String>),
+    #[error("the store would lose its quorum without {}", .0.join(", "))]
+    TooFewMembers(Vec<String>),
+    #[error("the store is still open: {0}")]
+    Open(String),
+    #[error("cannot list the members")]
+    Members(#[from] NoAnswer),
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    #[error(transparent)]
+    Store(#[from] KeysFailure),
+    #[error(transparent)]
+    Call(#[from] TrustError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// A file or a certificate cannot be used. The text names it.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+pub(crate) fn invalid<T>(why: impl Into<String>) -> Result<T> {
+    Err(CommandError::Invalid(why.into()))
+}
+
+impl Hint for CommandError {
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::NoContext => {
+                "run `corebox context use NAME`, or `corebox cluster adopt` for a cluster without a context"
+            }
+            Self::FolderExists(_) => "choose another name",
+            Self::ContextExists(_) => "choose another name, or run `corebox context rm NAME`",
+            Self::NoSshKey => "name a public key with `corebox cluster new --ssh-key FILE`",
+            Self::HasSecret(_) => "change the secret with `corebox cluster rotate`",
+            Self::NotConfirmed => {
+                "revoke what you do not know, then confirm, or give `corebox cluster rotate --yes`"
+            }
+            Self::Absent(_) | Self::TooFewMembers(_) => {
+                "start them, with the new config if they have the secret, and repeat the command; \
+                 `corebox cluster rotate` adds workers that have joined since it began, and \
+                 `corebox cluster rotate --finish --force` leaves a minority behind"
+            }
+            Self::Open(_) => {
+                "give each machine `tls-secret`; `corebox cluster secure --now` does not wait for clients"
+            }
+            Self::NoSecret(_)
+            | Self::Invalid(_)
+            | Self::Unknown { .. }
+            | Self::Members(_)
+            | Self::Change(_)
+            | Self::Store(_)
+            | Self::Call(_)
+            | Self::Write(_)
+            | Self::Io(_) => return None,
+        };
+        Some(hint.to_owned())
+    }
+}

@@ -1,0 +1,345 @@
+//! The directory of a cluster: the configs of its members and workers, which have all of its secrets.
+
+use std::fs::DirBuilder;
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+
+use crate::error::{CommandError, Result, invalid};
+use base::cli::context::{Access, Members};
+use base::cli::environment;
+use base::durable_file::{self, Attributes};
+use base::net::tls::{Holder, Issued, Role, Secret, read_key_file, uncertified};
+use provision::wire::cloud_config::config::CloudConfig;
+use provision::wire::cloud_config::tls_secret::TlsSecret;
+use provision::wire::cloud_config::validate;
+use provision::wire::kubernetes::Kubernetes;
+use rpc::wire::trust::{OWNER, Token};
+
+const MEMBER: &str = "member.yml";
+const WORKER: &str = "worker.yml";
+/// File with the secrets before the last rotations. Backups of their time need them.
+const FORMER_SECRETS: &str = "former-secrets";
+
+/// Public keys below `~/.ssh` that the machines get by default.
+const SSH_KEYS: [&str; 3] = ["id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"];
+/// The container network. Only WireGuard keeps others on the network out of it.
+const NETWORK: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "wireguard"}}"#;
+const REBOOTS: &str = "  update:\n    reboot-strategy: etcd-lock\n";
+
+pub(crate) fn new_secret() -> String {
+    hex::encode(base::random::secret::<32>())
+}
+
+/// Reads the public keys in some files, or else in the user's usual ones.
+pub(crate) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
+    let home = environment::variable("HOME").map(|home| Path::new(&home).join(".ssh"));
+    let usual = home
+        .iter()
+        .flat_map(|folder| SSH_KEYS.map(|name| folder.join(name)))
+        .filter(|path| path.exists());
+    let mut keys = Vec::new();
+    for path in if files.is_empty() { usual.collect() } else { files.to_vec() } {
+        let text = read(&path)?;
+        let lines =
+            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let found: Vec<_> = lines.map(str::to_owned).collect();
+        if found.is_empty() || text.contains("PRIVATE KEY") {
+            return invalid(format!("`{}` is not a public ssh key", path.display()));
+        }
+        keys.extend(found);
+    }
+    if keys.is_empty() { Err(CommandError::NoSshKey) } else { Ok(keys) }
+}
+
+pub(crate) fn read(path: &Path) -> Result<String> {
+    let text = base::text::decode(&read_key_file(path)?);
+    text.or_else(|_| invalid(format!("`{}` is not a text", path.display())))
+}
+
+/// Returns the config of a member. Texts are written as JSON, which YAML reads as they are.
+pub(crate) fn member_config(secret: &str, members: &Members, ssh_keys: &[String]) -> String {
+    let head =
+        head("For the members of the store. Whoever reads this file owns the cluster.", ssh_keys);
+    let members = way_to(members);
+    format!(
+        "{head}  tls-secret: {}\n  cluster:\n{members}  flannel:\n    network: '{NETWORK}'\n{REBOOTS}",
+        json!(secret)
+    )
+}
+
+/// Returns the config of a worker.
+pub(crate) fn worker_config(
+    secret: &str,
+    members: &Members,
+    ssh_keys: &[String],
+) -> Result<String> {
+    let head = head("For any number of workers. Whoever reads this file can add one.", ssh_keys);
+    let token = Token::first(&Secret::new(secret))?.text();
+    Ok(format!("{head}  join:\n    token: {token}\n{}{REBOOTS}", way_to(members)))
+}
+
+fn head(comment: &str, ssh_keys: &[String]) -> String {
+    let keys =
+        ssh_keys.iter().map(|key| format!("  - {}\n", json!(key))).collect::<Vec<_>>().concat();
+    let keys = if keys.is_empty() { keys } else { format!("ssh_authorized_keys:\n{keys}") };
+    format!("#cloud-config\n# {comment}\n{keys}coreos:\n")
+}
+
+fn way_to(members: &Members) -> String {
+    match &members.discovery {
+        Some(url) => format!("    discovery: {}\n", json!(url)),
+        None => format!("    members: {}\n", json!(members.hosts).to_string().replace(',', ", ")),
+    }
+}
+
+/// Refuses a config that a machine would complain about.
+pub(crate) fn check(config: &str) -> Result<()> {
+    let (_, findings) = validate::read(config).or_else(|error| invalid(error.to_string()))?;
+    findings.into_iter().next().map_or(Ok(()), |finding| invalid(finding.message))
+}
+
+/// Returns a context of the owner: with a certificate from the first secret, and trust in all.
+pub(crate) fn owner_access(
+    secrets: &[&str],
+    members: Members,
+    key: Option<&Issued>,
+) -> Result<Access> {
+    let secrets: Vec<_> = secrets.iter().map(|text| Secret::new(text)).collect();
+    let authorities = secrets
+        .iter()
+        .map(|secret| Ok(secret.authority()?.1.certificate))
+        .collect::<Result<_>>()?;
+    let own = key.cloned().map_or_else(|| uncertified(OWNER, Role::Admin), Ok)?;
+    let public_key = Holder::parse(&own.certificate)?.public_key;
+    let certificate = secrets[0].role_authority()?.0.certify(&public_key, OWNER, Role::Admin)?;
+    Ok(Access { members, authorities, own: Issued { certificate, ..own } })
+}
+
+/// Config with a secret, as it is written and as it is read.
+#[derive(Debug)]
+pub(crate) struct MemberFile {
+    pub(crate) text: String,
+    pub(crate) config: CloudConfig,
+    pub(crate) secret: String,
+}
+
+impl MemberFile {
+    /// Reads a cloud-config, which may be inside Ignition or Butane.
+    pub(crate) fn read(path: &Path) -> Result<Self> {
+        let text = read(path)?;
+        if let Err(error) = CloudConfig::parse(&provision::cli::config_file::cloud_config_in(&text))
+        {
+            return invalid(format!("`{}` is not YAML; see line {}", path.display(), error.line));
+        }
+        Self::parse(text).ok_or_else(|| CommandError::NoSecret(path.to_owned()))
+    }
+
+    fn parse(text: String) -> Option<Self> {
+        let config =
+            CloudConfig::parse(&provision::cli::config_file::cloud_config_in(&text)).ok()?;
+        let TlsSecret::Given(secret) = config.coreos.tls_secret.clone() else { return None };
+        Some(Self { text, config, secret })
+    }
+
+    pub(crate) fn former(&self) -> Option<&str> {
+        self.config.coreos.former_tls_secret.as_deref().filter(|former| *former != self.secret)
+    }
+
+    /// Returns the file after its rotation. Kubernetes keeps the former secret, which has encrypted its Secrets.
+    pub(crate) fn finished(&self) -> Result<Self> {
+        let file = self.with_secrets(&self.secret, None)?;
+        let (Kubernetes::Given(_), Some(former)) = (&file.config.coreos.kubernetes, self.former())
+        else {
+            return Ok(file);
+        };
+        let mut lines: Vec<_> = file.text.split_inclusive('\n').map(str::to_owned).collect();
+        let section = lines
+            .iter()
+            .position(|line| line.trim_start().starts_with("kubernetes:"))
+            .unwrap_or(lines.len());
+        let is_key = |line: &String| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+        if let Some(at) = (section + 1..lines.len()).find(|at| is_key(&lines[*at])) {
+            let indent = &lines[at][..lines[at].len() - lines[at].trim_start().len()];
+            lines.insert(at, format!("{indent}former-tls-secret: {}\n", json!(former)));
+        }
+        let keeps_it = |new: &Self| matches!(&new.config.coreos.kubernetes, Kubernetes::Given(section) if section.former_secret.as_deref() == Some(former));
+        Self::parse(lines.concat()).filter(keeps_it).map_or_else(
+            || {
+                invalid(format!(
+                    "each key of `kubernetes` must be on a line of its own in `{MEMBER}`"
+                ))
+            },
+            Ok,
+        )
+    }
+
+    /// Returns the file with other secrets. Only their lines change.
+    pub(crate) fn with_secrets(&self, secret: &str, former: Option<&str>) -> Result<Self> {
+        let key = |line: &str| {
+            line.split_once(':')
+                .map(|(key, _)| key.trim().trim_matches(['"', '\'']).replace('_', "-"))
+        };
+        let mut lines = Vec::new();
+        for line in self.text.split_inclusive('\n') {
+            let indent = &line[..line.len() - line.trim_start().len()];
+            let end = if line.ends_with("\r\n") { "\r\n" } else { "\n" };
+            match key(line).as_deref() {
+                Some("tls-secret") if line.contains(&self.secret) => {
+                    lines.push(format!("{indent}tls-secret: {}{end}", json!(secret)));
+                    lines.extend(former.map(|former| {
+                        format!("{indent}former-tls-secret: {}{end}", json!(former))
+                    }));
+                }
+                Some("former-tls-secret")
+                    if self
+                        .config
+                        .coreos
+                        .former_tls_secret
+                        .as_ref()
+                        .is_some_and(|old| line.contains(old)) => {}
+                Some(_) | None => lines.push(line.to_owned()),
+            }
+        }
+        let changed = Self::parse(lines.concat())
+            .filter(|new| new.secret == secret && new.former() == former);
+        changed.map_or_else(
+            || invalid(format!("`tls-secret` must be on a line of its own in `{MEMBER}`")),
+            Ok,
+        )
+    }
+}
+
+/// Directory of a cluster.
+#[derive(Debug)]
+pub(crate) struct Folder(pub(crate) PathBuf);
+
+impl Folder {
+    /// Creates the directory with both configs. It must not exist.
+    pub(crate) fn create(&self, member: &str, worker: &str) -> Result<()> {
+        match DirBuilder::new().mode(0o700).create(&self.0) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                return Err(CommandError::FolderExists(self.0.clone()));
+            }
+            Err(error) => return invalid(format!("cannot create `{}`: {error}", self.0.display())),
+            Ok(()) => {}
+        }
+        write(&self.member(), member)?;
+        write(&self.worker(), worker)
+    }
+
+    pub(crate) fn member(&self) -> PathBuf {
+        self.0.join(MEMBER)
+    }
+
+    pub(crate) fn worker(&self) -> PathBuf {
+        self.0.join(WORKER)
+    }
+
+    /// Gives the config of workers the first token of a secret, in place of any other.
+    pub(crate) fn replace_token(&self, secret: &str) -> Result<()> {
+        if !self.worker().exists() {
+            return Ok(());
+        }
+        let text = read(&self.worker())?;
+        let mut words =
+            text.split(|character: char| !character.is_ascii_alphanumeric() && character != '.');
+        let Some(old) = words.find(|word| word.parse::<Token>().is_ok()) else { return Ok(()) };
+        write(&self.worker(), &text.replace(old, &Token::first(&Secret::new(secret))?.text()))
+    }
+
+    /// Returns the secrets before the last rotations.
+    pub(crate) fn former_secrets(&self) -> Result<Vec<String>> {
+        let path = self.0.join(FORMER_SECRETS);
+        let text = if path.exists() { read(&path)? } else { String::new() };
+        Ok(text
+            .lines()
+            .filter_map(|line| Some(line.split_once(": ")?.1.trim().to_owned()))
+            .collect())
+    }
+
+    /// Adds a secret to the former ones, unless it is there.
+    pub(crate) fn keep_former(&self, secret: &str, until: &str) -> Result<PathBuf> {
+        let path = self.0.join(FORMER_SECRETS);
+        let known = if path.exists() { read(&path)? } else { String::new() };
+        if !known.contains(secret) {
+            write(&path, &format!("{known}until {until}: {secret}\n"))?;
+        }
+        Ok(path)
+    }
+}
+
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
+    Ok(durable_file::replace(path, text.as_bytes(), Attributes::mode(0o600))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use provision::wire::trust::Membership;
+
+    const SSH_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl a: \"b\" #c";
+
+    #[test]
+    fn configs_are_valid_and_only_that_of_members_has_the_secret() {
+        // YAML would read it as a number.
+        let secret = format!("1e{}", "0".repeat(62));
+        let members = Members {
+            hosts: vec!["10.0.0.1".into(), "fd00::2".into(), "no".into()],
+            discovery: None,
+        };
+        let keys = [SSH_KEY.to_owned()];
+        let (member, worker) = (
+            member_config(&secret, &members, &keys),
+            worker_config(&secret, &members, &keys).unwrap(),
+        );
+        check(&member).and(check(&worker)).unwrap();
+        let member = MemberFile::parse(member).unwrap();
+        assert_eq!((&member.secret, &member.config.ssh_authorized_keys[..]), (&secret, &keys[..]));
+        assert_eq!(member.config.coreos.membership, Membership::Member(members.clone()));
+        assert!(!worker.contains(&secret));
+        let token = Token::first(&Secret::new(&secret)).unwrap();
+        assert_eq!(
+            CloudConfig::parse(&worker).unwrap().coreos.membership,
+            Membership::Worker(token, members)
+        );
+    }
+
+    #[test]
+    fn rotation_changes_only_the_lines_of_the_secrets() {
+        let [old, new] = ["a", "b"].map(|digit| digit.repeat(32));
+        let file = |lines: &str| {
+            format!("#cloud-config\r\n# mine\r\ncoreos:\r\n{lines}    docker: false\r\n")
+        };
+        let before = MemberFile::parse(file(&format!("    tls_secret: {old}\r\n"))).unwrap();
+        let during = before.with_secrets(&new, Some(&old)).unwrap();
+        assert_eq!(
+            during.text,
+            file(&format!("    tls-secret: \"{new}\"\r\n    former-tls-secret: \"{old}\"\r\n"))
+        );
+        assert_eq!(
+            during.with_secrets(&new, None).unwrap().text,
+            file(&format!("    tls-secret: \"{new}\"\r\n"))
+        );
+        let inline =
+            MemberFile::parse(format!("#cloud-config\ncoreos: {{tls-secret: {old}}}\n")).unwrap();
+        assert!(inline.with_secrets(&new, Some(&old)).is_err());
+    }
+
+    #[test]
+    fn kubernetes_keeps_the_former_secret() {
+        let [old, new] = ["a", "b"].map(|digit| digit.repeat(64));
+        let section = format!(
+            "  kubernetes:\n  # mine\n     extension: http://a/b\n     sha256: {}\n",
+            "c".repeat(64)
+        );
+        let text = format!(
+            "#cloud-config\ncoreos:\n  tls-secret: {new}\n  former-tls-secret: {old}\n{section}"
+        );
+        let finished = MemberFile::parse(text).unwrap().finished().unwrap();
+        assert_eq!(finished.former(), None);
+        assert!(finished.text.contains(&format!("# mine\n     former-tls-secret: \"{old}\"\n")));
+    }
+}

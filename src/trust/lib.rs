@@ -1,0 +1,19 @@
+//! Who belongs to a cluster: its founding, the contexts of people, and the agent by which a worker joins.
+//!
+//! ```text
+//!  cli ─┬─▶ founding: configs and the owner's context
+//!       ├─▶ machines, rotation, securing ─▶ store ─▶ the members
+//!       └─▶ agent ─┬─▶ worker ─▶ identity, gateway
+//!                  └─▶ holder: a machine with the secret
+//! ```
+//! **Not here:** the rights of each role and the issue of certificates (`etcd::trust`), the formats
+//! (`rpc::wire::trust`), and the sections of the cloud-config (`provision::wire::trust`).
+
+pub mod agent;
+pub mod cli;
+mod error;
+mod founding;
+mod machines;
+pub mod rotation;
+pub mod securing;
+pub mod store;
