@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::API_PORT;
 use crate::FOLDER;
 use crate::GATEWAY_PORT;
+use crate::files::{KUBELET, PROXY};
 use crate::objects::{
     Failure, Metadata, NodeObject, NodeRow, NodeTable, Pod, PodList, VersionInfo,
 };
@@ -43,25 +44,32 @@ impl ApiError {
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     http: HttpClient,
+    /// Client that may list all nodes.
+    for_lists: HttpClient,
     origin: Origin,
 }
 
 impl Api {
     /// Uses the gateway, and the certificates of a directory below [`FOLDER`]. They are read with each new connection.
+    /// A worker has only those of its programs.
     pub(crate) fn new(root: &Root, identity: &str) -> Self {
-        let file = |name| root.at(format!("{FOLDER}/{identity}/{name}"));
-        let tls = ClientTls::new(ClientTlsOptions {
-            authorities: Authorities::File(file("ca.pem")),
-            identity: Some(KeyPair { certificate: file("cert.pem"), key: file("key.pem") }),
-            ..ClientTlsOptions::default()
-        });
-        let http = HttpClient::new(Arc::new(SecureNet::new(Arc::new(TokioNet::default()), tls)));
-        Self { http, origin: Origin::tcp("127.0.0.1", GATEWAY_PORT).with_tls() }
+        let client = |identity| {
+            let file = |name| root.at(format!("{FOLDER}/{identity}/{name}"));
+            let tls = ClientTls::new(ClientTlsOptions {
+                authorities: Authorities::File(file("ca.pem")),
+                identity: Some(KeyPair { certificate: file("cert.pem"), key: file("key.pem") }),
+                ..ClientTlsOptions::default()
+            });
+            HttpClient::new(Arc::new(SecureNet::new(Arc::new(TokioNet::default()), tls)))
+        };
+        let [http, for_lists] =
+            if crate::has_token(root) { [KUBELET, PROXY] } else { [identity; 2] }.map(client);
+        Self { http, for_lists, origin: Origin::tcp("127.0.0.1", GATEWAY_PORT).with_tls() }
     }
 
     /// Returns the version of the apiserver on one machine, if it is ready.
     pub(crate) async fn probe(&self, host: &str) -> Option<Version> {
-        let api = Self { http: self.http.clone(), origin: Origin::tcp(host, API_PORT).with_tls() };
+        let api = Self { origin: Origin::tcp(host, API_PORT).with_tls(), ..self.clone() };
         api.call(Request::get("/readyz")).await.ok()?;
         let info: VersionInfo = api.read(Request::get("/version")).await.ok()?;
         Version::parse(&info.git_version)
@@ -78,7 +86,8 @@ impl Api {
     pub(crate) async fn nodes(&self, query: &str) -> Result<Vec<NodeRow>, ApiError> {
         let table = HeaderValue::from_static("application/json;as=Table;v=v1;g=meta.k8s.io");
         let request = Request::get(format!("/api/v1/nodes?includeObject=None&{query}"));
-        Ok(self.read::<NodeTable>(request.with(ACCEPT, table)).await?.rows.unwrap_or_default())
+        let api = Self { http: self.for_lists.clone(), ..self.clone() };
+        Ok(api.read::<NodeTable>(request.with(ACCEPT, table)).await?.rows.unwrap_or_default())
     }
 
     pub(crate) async fn pods_on(&self, node: &str) -> Result<Vec<Pod>, ApiError> {
@@ -91,6 +100,13 @@ impl Api {
         self.call(request.with_body("application/merge-patch+json", patch.to_string()))
             .await
             .map(drop)
+    }
+
+    pub(crate) async fn delete_node(&self, name: &str) -> Result<(), ApiError> {
+        match self.call(Request::new(Method::DELETE, format!("/api/v1/nodes/{name}"))).await {
+            Err(error) if error.is_not_found() => Ok(()),
+            deleted => deleted.map(drop),
+        }
     }
 
     pub(crate) async fn evict(&self, pod: &Metadata) -> Result<(), ApiError> {

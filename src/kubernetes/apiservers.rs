@@ -67,14 +67,21 @@ impl View {
     }
 }
 
-/// Keeps `view` current. While the store is unreachable, the last list of members counts.
-pub(crate) async fn follow(store: HttpClient, local: Url, api: Api, view: watch::Sender<View>) {
+/// Keeps `view` current. While the store is unreachable, the last list of members counts. `local` is the store on
+/// this machine, which leads to a member if it `has_token`.
+pub(crate) async fn follow(
+    store: HttpClient,
+    (local, has_token): (Url, bool),
+    api: Api,
+    view: watch::Sender<View>,
+) {
     let members = MembersClient::new(store.clone(), TIMEOUT);
     let probe = async |host: &str| timeout(TIMEOUT, api.probe(host)).await.ok().flatten();
     loop {
         let last = view.borrow().clone();
         let answer = store.call(&local.origin, Request::get(PROXY).within(TIMEOUT)).await;
         let is_member = match answer.map(|answer| answer.status) {
+            _ if has_token => Some(false),
             Ok(StatusCode::OK) => Some(false),
             Ok(StatusCode::NOT_FOUND) => Some(true),
             Ok(_) | Err(_) => last.is_member,

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::Node;
+use crate::files::{Node, Proof};
 use crate::pki::encryption_keys;
 use crate::refusals::{Halt, Refusal};
 use provision::wire::kubernetes::Settings;
 use rpc::document;
 use rpc::keys::{Expect, Keys, KeysFailure, Write};
 
-const FOLDER: &str = "/_corebox/kubernetes";
+pub(crate) const FOLDER: &str = "/_corebox/kubernetes";
 
 /// Time after which the name of a silent machine is free.
 const NAME_TTL: Duration = Duration::from_mins(2);
@@ -31,6 +31,8 @@ struct Founding {
 
 /// Takes or renews the node's name, unless another machine has it.
 pub(crate) async fn name(keys: &dyn Keys, node: &Node) -> Result<(), Halt> {
+    // A member has given a worker its name.
+    let Proof::Secrets(_) = node.proof else { return Ok(()) };
     let name = node.name.clone();
     let own = node.address.to_string();
     let path = format!("{FOLDER}/names/{name}");
@@ -52,13 +54,16 @@ pub(crate) async fn is_founded(keys: &dyn Keys) -> Result<bool, KeysFailure> {
 /// Records the settings of the first member. Refuses settings that would damage the cluster.
 pub(crate) async fn settings(keys: &dyn Keys, node: &Node) -> Result<(), Halt> {
     let path = format!("{FOLDER}/cluster");
-    let known = encryption_keys(&node.secrets);
+    let known = match &node.proof {
+        Proof::Secrets(secrets) => encryption_keys(secrets),
+        Proof::Certified { .. } => Vec::new(),
+    };
     let Settings { service_network, domain, pod_network, has_flannel, .. } = node.settings.clone();
     let own = Founding {
         service_network: service_network.to_string(),
         domain,
         pod_network: pod_network.filter(|_| !has_flannel),
-        key: known[0].name.clone(),
+        key: known.first().map(|key| key.name.clone()).unwrap_or_default(),
     };
     let fixed = |key, value| Err(Refusal::FixedSetting { key, value }.into());
     let (text, index) =
@@ -74,7 +79,7 @@ pub(crate) async fn settings(keys: &dyn Keys, node: &Node) -> Result<(), Halt> {
         {
             return fixed("pod-network", first);
         }
-        Ok(first) if known.iter().all(|key| key.name != first.key) => {
+        Ok(first) if !known.is_empty() && known.iter().all(|key| key.name != first.key) => {
             return Err(Refusal::OtherSecret.into());
         }
         _ if node.is_member => drop(document::swap(keys, &path, &own, index).await?),
@@ -115,7 +120,10 @@ mod tests {
     #[tokio::test]
     async fn settings_that_would_damage_the_cluster_are_refused() {
         let keys = keys();
-        let with = |secret, former| Node { secrets: Secrets::of(secret, former), ..node(true, "") };
+        let with = |secret, former| Node {
+            proof: Proof::Secrets(Secrets::of(secret, former)),
+            ..node(true, "")
+        };
         let refusal = async |node| {
             settings(&keys, &node).await.err().map(|halt| halt.to_string()).unwrap_or_default()
         };

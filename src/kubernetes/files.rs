@@ -26,6 +26,11 @@ pub(crate) const ADMIN: &str = "admin";
 /// Directory of the identity that drains this node.
 pub(crate) const LOCKSMITH: &str = "locksmith";
 
+/// Group of kubelets, the beginning of their users' names, and the user of kube-proxy.
+pub(crate) const NODES: &str = "system:nodes";
+pub(crate) const NODE_USER: &str = "system:node:";
+pub(crate) const PROXY_USER: &str = "system:kube-proxy";
+
 const VOLUME_PLUGINS: &str = "/var/lib/kubelet/volumeplugins";
 
 /// Audit log of at most 200 MiB: the current file and three older ones.
@@ -40,7 +45,16 @@ pub(crate) struct Node {
     pub(crate) address: Ipv4Addr,
     pub(crate) is_member: bool,
     pub(crate) settings: Settings,
-    pub(crate) secrets: Secrets,
+    pub(crate) proof: Proof,
+}
+
+/// Source of a node's certificates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Proof {
+    /// It makes them itself.
+    Secrets(Secrets),
+    /// A member has certified its key.
+    Certified { authority: String, kubelet: Issued, proxy: Issued },
 }
 
 /// Directory below [`FOLDER`].
@@ -53,9 +67,9 @@ pub(crate) struct Folder {
 
 impl Folder {
     /// Begins a directory whose owner has this certificate.
-    fn new(name: &'static str, authority: &Issuer, own: &Issued) -> Self {
+    fn new(name: &'static str, authority: &str, own: &Issued) -> Self {
         let mut folder = Self { name, files: BTreeMap::new(), flags: Vec::new() };
-        folder.add("ca.pem", &authority.own.certificate);
+        folder.add("ca.pem", authority);
         folder.add("cert.pem", &own.certificate);
         folder.add("key.pem", &own.key);
         folder
@@ -93,11 +107,12 @@ impl Folder {
 
 impl Node {
     pub(crate) fn folders(&self) -> io::Result<Vec<Folder>> {
-        let authority = Issuer::cluster(&self.secrets)?;
-        let mut programs = vec![self.kubelet(&authority)?, self.proxy(&authority)?];
-        if self.is_member {
-            programs.extend(self.control_plane(&authority)?);
-        }
+        let (mut programs, people) = match &self.proof {
+            Proof::Certified { authority, kubelet, proxy } => {
+                (vec![self.kubelet(authority, kubelet), self.proxy(authority, proxy)], Vec::new())
+            }
+            Proof::Secrets(secrets) => self.with_secrets(secrets)?,
+        };
         for folder in &mut programs {
             let own = self.settings.flags.get(folder.name).map_or(&[][..], Vec::as_slice);
             let stays = |flag: &&String| !own.iter().any(|own| replaces(own, flag));
@@ -105,14 +120,31 @@ impl Node {
             let lines: Vec<_> = flags.map(String::as_str).chain([""]).collect();
             folder.files.insert("flags".to_owned(), lines.join("\n"));
         }
-        programs.push(Folder::new(ADMIN, &authority, &authority.admin()?).client_of(GATEWAY_PORT));
-        programs.push(client(LOCKSMITH, "corebox:locksmith", &authority, GATEWAY_PORT)?);
+        programs.extend(people);
         Ok(programs)
     }
 
+    /// Returns the directories of the programs, and those of the other identities.
+    fn with_secrets(&self, secrets: &Secrets) -> io::Result<(Vec<Folder>, Vec<Folder>)> {
+        let authority = Issuer::cluster(secrets)?;
+        let (ca, name) = (&authority.own.certificate, &self.name);
+        let hosts = [name.clone(), self.address.to_string()];
+        let kubelet = authority.issue(&format!("{NODE_USER}{name}"), Some(NODES), &hosts)?;
+        let proxy = authority.issue(PROXY_USER, None, &[])?;
+        let mut programs = vec![self.kubelet(ca, &kubelet), self.proxy(ca, &proxy)];
+        if self.is_member {
+            programs.extend(self.control_plane(&authority, secrets)?);
+        }
+        let admin = Folder::new(ADMIN, ca, &authority.admin()?).client_of(GATEWAY_PORT);
+        Ok((
+            programs,
+            vec![admin, client(LOCKSMITH, "corebox:locksmith", &authority, GATEWAY_PORT)?],
+        ))
+    }
+
     /// The controllers use the apiserver of their machine, which is never older than they are.
-    fn control_plane(&self, authority: &Issuer) -> io::Result<[Folder; 3]> {
-        let tokens = Issuer::named(&self.secrets, "service-accounts")?.own;
+    fn control_plane(&self, authority: &Issuer, secrets: &Secrets) -> io::Result<[Folder; 3]> {
+        let tokens = Issuer::named(secrets, "service-accounts")?.own;
         let user = "system:kube-controller-manager";
         let mut controllers = client(CONTROLLER_MANAGER, user, authority, API_PORT)?;
         controllers.pass("service-account-private-key-file", "tokens-key.pem", &tokens.key);
@@ -135,10 +167,15 @@ impl Node {
                 "--secure-port=0 --profiling=false --authentication-kubeconfig={own} --authorization-kubeconfig={own}"
             ));
         }
-        Ok([self.apiserver(authority, &tokens)?, controllers, scheduler])
+        Ok([self.apiserver(authority, &tokens, secrets)?, controllers, scheduler])
     }
 
-    fn apiserver(&self, authority: &Issuer, tokens: &Issued) -> io::Result<Folder> {
+    fn apiserver(
+        &self,
+        authority: &Issuer,
+        tokens: &Issued,
+        secrets: &Secrets,
+    ) -> io::Result<Folder> {
         let Self { address, settings: Settings { domain, service_network, .. }, .. } = self;
         let service = format!("kubernetes.default.svc.{domain}");
         let mut hosts = self.settings.names.clone();
@@ -149,8 +186,11 @@ impl Node {
         hosts.extend([self.name.clone(), service.clone()]);
         hosts.sort();
         hosts.dedup();
-        let mut folder =
-            Folder::new(APISERVER, authority, &authority.issue(APISERVER, None, &hosts)?);
+        let mut folder = Folder::new(
+            APISERVER,
+            &authority.own.certificate,
+            &authority.issue(APISERVER, None, &hosts)?,
+        );
         let [ca, certificate, key] =
             ["ca.pem", "cert.pem", "key.pem"].map(|file| folder.path(file));
         folder.flags(&format!(
@@ -177,12 +217,12 @@ impl Node {
         folder.pass("kubelet-client-key", "kubelet-client-key.pem", &of_kubelets.key);
         folder.pass("service-account-key-file", "tokens.pem", &tokens.certificate);
         folder.pass("service-account-signing-key-file", "tokens-key.pem", &tokens.key);
-        let front = Issuer::named(&self.secrets, "front-proxy")?;
+        let front = Issuer::named(secrets, "front-proxy")?;
         let of_front = front.issue("front-proxy-client", None, &[])?;
         folder.pass("requestheader-client-ca-file", "front-proxy-ca.pem", &front.own.certificate);
         folder.pass("proxy-client-cert-file", "front-proxy.pem", &of_front.certificate);
         folder.pass("proxy-client-key-file", "front-proxy-key.pem", &of_front.key);
-        let keys = encryption_keys(&self.secrets);
+        let keys = encryption_keys(secrets);
         let encryption = json!({
             "apiVersion": "apiserver.config.k8s.io/v1",
             "kind": "EncryptionConfiguration",
@@ -192,11 +232,9 @@ impl Node {
         Ok(folder)
     }
 
-    fn kubelet(&self, authority: &Issuer) -> io::Result<Folder> {
+    fn kubelet(&self, authority: &str, own: &Issued) -> Folder {
         let Self { name, address, settings, .. } = self;
-        let hosts = [name.clone(), address.to_string()];
-        let own = authority.issue(&format!("system:node:{name}"), Some("system:nodes"), &hosts)?;
-        let mut folder = Folder::new(KUBELET, authority, &own).client_of(GATEWAY_PORT);
+        let mut folder = Folder::new(KUBELET, authority, own).client_of(GATEWAY_PORT);
         let config = json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
@@ -219,11 +257,11 @@ impl Node {
         // In YAML, Kubernetes would read a taint's `yes` as a boolean.
         folder.pass("config", "config.json", &format!("{config:#}"));
         folder.flags(&format!("--hostname-override={name} --node-ip={address}"));
-        Ok(folder)
+        folder
     }
 
-    fn proxy(&self, authority: &Issuer) -> io::Result<Folder> {
-        let mut folder = client(PROXY, "system:kube-proxy", authority, GATEWAY_PORT)?;
+    fn proxy(&self, authority: &str, own: &Issued) -> Folder {
+        let mut folder = Folder::new(PROXY, authority, own).client_of(GATEWAY_PORT);
         let name = &self.name;
         folder.flags(&format!(
             "--hostname-override={name} --proxy-mode=nftables --nodeport-addresses=0.0.0.0/0"
@@ -233,7 +271,7 @@ impl Node {
         } else if let Some(pods) = &self.settings.pod_network {
             folder.flags(&format!("--cluster-cidr={pods}"));
         }
-        Ok(folder)
+        folder
     }
 }
 
@@ -247,7 +285,8 @@ fn replaces(own: &str, built_in: &str) -> bool {
 }
 
 fn client(folder: &'static str, user: &str, authority: &Issuer, port: u16) -> io::Result<Folder> {
-    Ok(Folder::new(folder, authority, &authority.issue(user, None, &[])?).client_of(port))
+    Ok(Folder::new(folder, &authority.own.certificate, &authority.issue(user, None, &[])?)
+        .client_of(port))
 }
 
 #[cfg(test)]
@@ -270,8 +309,8 @@ pub(crate) mod tests {
 
     pub(crate) fn node(is_member: bool, more: &str) -> Node {
         let address = Ipv4Addr::new(192, 0, 2, 7);
-        let secrets = Secrets::of("secret", None);
-        Node { name: "one".to_owned(), address, is_member, settings: settings(more), secrets }
+        let proof = Proof::Secrets(Secrets::of("secret", None));
+        Node { name: "one".to_owned(), address, is_member, settings: settings(more), proof }
     }
 
     #[test]

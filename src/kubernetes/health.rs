@@ -55,7 +55,9 @@ impl Health {
             let command = format!("ssh {host} corebox status");
             health.problem(&format!("the apiserver at {host} is not ready"), &command);
         }
+        // A worker has no certificate for people.
         if !ready.is_empty()
+            && root.at(crate::FOLDER).join(ADMIN).exists()
             && let Err(error) = health.ask(&Api::new(&root, ADMIN), now).await
         {
             health.problem(&chain(&error), "kubectl get nodes");

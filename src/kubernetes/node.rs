@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::files::Node;
+use crate::files::{Node, Proof};
 use crate::objects::{NodeObject, NodeTaint};
 use provision::wire::kubernetes::Taint;
 
@@ -43,15 +43,19 @@ pub(crate) fn marks(found: &NodeObject, node: &Node) -> Option<Value> {
     };
     let foreign = found.spec.taints.iter().filter(is_foreign).map(|taint| json!(taint));
     let taints: Vec<_> = foreign.chain(wanted.taints.iter().map(|taint| json!(taint))).collect();
-    Some(json!({
+    let mut patch = json!({
         "metadata": {
             // The list of taints is replaced as a whole, and controllers write it too.
             "resourceVersion": found.metadata.resource_version,
             "labels": labels,
             "annotations": {OWN_MARKS: json!(wanted).to_string()},
         },
-        "spec": {"taints": taints},
-    }))
+    });
+    // A worker's kubelet has registered with its taints, and may not change them.
+    if let Proof::Secrets(_) = node.proof {
+        patch["spec"] = json!({"taints": taints});
+    }
+    Some(patch)
 }
 
 /// Returns the patch before a reboot. A node that somebody else has cordoned gets no annotation.

@@ -73,6 +73,8 @@ pub(crate) struct Condition {
 pub(crate) struct NodeInfo {
     #[serde(rename = "bootID")]
     pub boot_id: String,
+    #[serde(rename = "machineID", default)]
+    pub machine_id: String,
 }
 
 #[derive(Debug, Deserialize)]

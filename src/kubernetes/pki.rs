@@ -10,7 +10,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::Secrets;
-use base::net::tls::{Authority, Issued, Secret, Subject};
+use base::clock::Timestamp;
+use base::net::tls::{Authority, Issued, Secret, Subject, Validity};
 
 /// Group that may do everything.
 const MASTERS: &str = "system:masters";
@@ -61,6 +62,17 @@ impl Issuer {
     ) -> io::Result<Issued> {
         let subject = Subject { name: name.to_owned(), hosts: hosts.to_vec() };
         self.secret.issue_in(group, &self.authority, &subject)
+    }
+
+    /// Certifies the key of a worker until the end of the next day, since Kubernetes revokes nothing.
+    pub(crate) fn certify(
+        &self,
+        key: &str,
+        subject: &Subject,
+        group: Option<&str>,
+        now: Timestamp,
+    ) -> io::Result<String> {
+        self.authority.certify_in(group, key, subject, Validity { from: now, days: 1 })
     }
 
     pub(crate) fn admin(&self) -> io::Result<Issued> {

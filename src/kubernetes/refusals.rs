@@ -40,6 +40,13 @@ pub(crate) enum Refusal {
     Overlap(String),
     #[error("the machine at {holder} has the name `{name}` too; give one of them another hostname")]
     NameTaken { name: String, holder: String },
+    #[error(
+        "the worker {holder} has the name `{name}`; give this machine another hostname, or revoke that one"
+    )]
+    NameOfWorker { name: String, holder: String },
+    /// Sentence of a member.
+    #[error("{0}")]
+    NotCertified(String),
     #[error("the cluster's `{key}` is {value}, and cannot change")]
     FixedSetting { key: &'static str, value: String },
     #[error(

@@ -23,14 +23,15 @@ use tracing::{info, warn};
 use crate::SECRETS;
 use crate::SETTINGS;
 use crate::addons;
-use crate::api::Api;
+use crate::api::{Api, ApiError};
 use crate::apiservers::View;
 use crate::claims;
-use crate::files::{KUBELET, Node};
+use crate::files::{KUBELET, Node, Proof};
 use crate::node;
 use crate::refusals::{self, Halt, Refusal};
 use crate::state::{self, State};
 use crate::version::{self, Hold, Version};
+use crate::workers::{self, Asking};
 use base::durable_file::{self, Attributes};
 use base::env_file;
 use base::exit::chain;
@@ -40,7 +41,8 @@ use base::motd::LoginMessage;
 use base::systemd::{Systemd, Verb};
 use provision::cloudinit::Root;
 use provision::extensions::Store;
-use provision::wire::kubernetes::{NAME, Settings};
+use provision::wire::kubernetes::{NAME, Secrets, Settings};
+use provision::wire::trust::ROTATION_MARK;
 use rpc::keys_http::KeysClient;
 
 /// Time between two rounds, unless an apiserver changes.
@@ -77,12 +79,14 @@ struct Done {
     /// Time since which a program does not work.
     failing_since: Option<Instant>,
     upgrade: upgrade::UpgradeHistory,
+    asking: Asking,
 }
 
 impl Agent {
     /// Runs until the section has left the cloud-config.
     pub(crate) async fn run(&self) {
         let (for_addons, settings) = watch::channel(None);
+        let (for_workers, member) = watch::channel(None);
         let (of_addons, problem) = watch::channel(None);
         let rounds = async {
             let mut done = Done::default();
@@ -97,6 +101,7 @@ impl Agent {
                 }
                 let node = done.installed.as_ref().filter(|_| state.view.is_serving);
                 for_addons.send_replace(node.map(|node| node.settings.clone()));
+                for_workers.send_replace(node.cloned());
                 if shown.as_ref() != Some(&state) {
                     show(&self.root, &state, &shown.replace(state.clone()).unwrap_or_default());
                 }
@@ -107,6 +112,7 @@ impl Agent {
             biased;
             () = rounds => {}
             () = addons::follow(&*self.host, &self.root, settings, of_addons) => {}
+            () = workers::answer_all(|| self.keys(), &self.api, member, self.view.clone()) => {}
         }
         info!("the section has left the cloud-config");
         self.leave().await;
@@ -116,7 +122,7 @@ impl Agent {
     async fn round(&self, done: &mut Done, state: &mut State) -> Result<(), Halt> {
         // A node that runs on under a refused config keeps its name.
         self.renew_name(done).await?;
-        let node = self.node(&state.view)?;
+        let node = self.node(&state.view, &mut done.asking).await?;
         if done.installed.as_ref() != Some(&node) {
             self.check(&node).await?;
             done.units.outdated.extend(self.install(&node)?);
@@ -136,7 +142,7 @@ impl Agent {
             state.problems.push(format!("{unit} does not work; `journalctl -u {unit}` tells why"));
         }
         if !done.is_marked && state.view.has_api() {
-            done.is_marked = self.mark(&node).await;
+            done.is_marked = self.mark(&node, state).await;
         }
         self.upgrade(version, &mut done.upgrade, state).await;
         Ok(())
@@ -148,14 +154,21 @@ impl Agent {
             .with_deadline(STORE_TIMEOUT)
     }
 
-    fn node(&self, view: &View) -> Result<Node, Halt> {
+    async fn node(&self, view: &View, asking: &mut Asking) -> Result<Node, Halt> {
         let settings: Settings = read(&self.root, SETTINGS)?;
-        let secrets = read(&self.root, SECRETS)?;
+        let secrets: Option<Secrets> =
+            (!settings.has_token).then(|| read(&self.root, SECRETS)).transpose()?;
         let address = settings.address.ok_or(Refusal::NoAddress)?;
         let name = refusals::node_name(&self.host.hostname().unwrap_or_default(), address);
         let is_member = view.is_member.filter(|_| !view.apiservers.is_empty());
         let is_member = is_member.ok_or(Halt::Waits("the store"))?;
-        Ok(Node { name, address, is_member, settings, secrets })
+        let (name, proof) = if let Some(secrets) = secrets {
+            (name, Proof::Secrets(secrets.at(read(&self.root, ROTATION_MARK).ok().as_ref())))
+        } else {
+            let own = workers::own_certificate(&self.root).map_err(Refusal::Certificates)?;
+            asking.proof(&self.keys(), &own, (name, address), view.has_api()).await?
+        };
+        Ok(Node { name, address, is_member, settings, proof })
     }
 
     async fn check(&self, node: &Node) -> Result<(), Halt> {
@@ -173,6 +186,12 @@ impl Agent {
         }
         if let Some(why) = node.settings.overlap(of_flannel.and_then(|text| text.parse().ok())) {
             return Err(Refusal::Overlap(why).into());
+        }
+        let id = self.host.machine_id().unwrap_or_default();
+        if let Some(holder) =
+            workers::holder(&self.keys(), &node.name).await?.filter(|holder| *holder != id)
+        {
+            return Err(Refusal::NameOfWorker { name: node.name.clone(), holder }.into());
         }
         claims::name(&self.keys(), node).await?;
         claims::settings(&self.keys(), node).await
@@ -214,10 +233,18 @@ impl Agent {
     }
 
     /// Returns `true` once the node has its labels and taints.
-    async fn mark(&self, node: &Node) -> bool {
+    async fn mark(&self, node: &Node, state: &mut State) -> bool {
         let Ok(Some(found)) = self.api.node(&node.name).await else { return false };
         let Some(patch) = node::marks(&found, node) else { return true };
         let Err(error) = self.api.patch_node(&node.name, &patch).await else { return true };
+        if node.settings.has_token
+            && matches!(error, ApiError::Refused { status: http::StatusCode::FORBIDDEN, .. })
+        {
+            state.problems.push(format!(
+                "a worker cannot give itself these labels; use `kubectl label`: {error}"
+            ));
+            return false;
+        }
         info!(error = %chain(&error), "labels and taints are not set yet");
         false
     }

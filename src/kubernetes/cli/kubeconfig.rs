@@ -10,6 +10,7 @@ use clap::{Arg, ArgMatches, Command};
 use crate::API_PORT;
 use crate::FOLDER;
 use crate::Secrets;
+use crate::files::KUBELET;
 use crate::pki::{Issuer, portable_kubeconfig};
 use crate::state::State;
 use base::cli::BINARY;
@@ -28,6 +29,8 @@ pub const NAME: &str = "kubeconfig";
 enum KubeconfigError {
     #[error("Kubernetes does not run on this machine; name `--secret-from` and `--server`")]
     NoNode,
+    #[error("a worker has no admin's certificate; name `--secret-from` and `--server`")]
+    Worker,
     #[error("`{0}` is neither a host nor a URL with https://")]
     Server(String),
     #[error("`{file}` is neither a secret nor a cloud-config; see line {line}")]
@@ -88,7 +91,8 @@ fn kubeconfig(server: Option<&str>, secret_file: Option<&str>) -> Result<String,
     let read = |name| {
         std::fs::read_to_string(Path::new(FOLDER).join("admin").join(name)).map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {
-                return KubeconfigError::NoNode;
+                let is_worker = Path::new(FOLDER).join(KUBELET).exists();
+                return if is_worker { KubeconfigError::Worker } else { KubeconfigError::NoNode };
             }
             KubeconfigError::Certificate(error)
         })

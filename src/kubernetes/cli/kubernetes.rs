@@ -110,7 +110,7 @@ fn agent() -> Exit {
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            () = apiservers::follow(store, local, agent.api.clone(), sender) => {}
+            () = apiservers::follow(store, (local, crate::has_token(&agent.root)), agent.api.clone(), sender) => {}
             () = Box::pin(agent.run()) => {}
         }
         if let Err(error) = tasks.drain(STOP_GRACE).await {

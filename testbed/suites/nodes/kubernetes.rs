@@ -22,6 +22,9 @@ const WORKER: u8 = 4;
 /// Machine without the programs, whose configs have mistakes.
 const FAULTY: u8 = 5;
 
+/// Worker that joins by a token.
+const JOINED: u8 = 6;
+
 const SECTION: &str =
     "    labels: [lab=yes]\n    controller-manager-flags: [--node-monitor-grace-period=1h]\n";
 const ADDON: &str = "  - path: /etc/kubernetes/addons/a, b.yaml\n    \
@@ -63,6 +66,9 @@ fn control_plane_runs_from_one_config() {
         keeps_corefile(&cluster);
     });
     steps.step("a drain obeys the budget, and uncordons only what it cordoned", || drains(worker));
+    steps.step("a worker with a token has the rights of its node alone", || {
+        joins(&mut cluster, &extension);
+    });
     steps.step("each mistake has one sentence at login", || {
         mistakes(&mut cluster, &extension, &discovery);
     });
@@ -187,6 +193,53 @@ fn drains(ssh: &Ssh) {
         ssh.root("corebox kubernetes resume --timeout 60").unwrap();
         assert_eq!(is_cordoned(), is_of_operator);
     }
+}
+
+fn joins(cluster: &mut Cluster, extension: &Extension) {
+    let token = cluster.machine(1).ssh().run("corebox token new").unwrap();
+    let config = format!(
+        "#cloud-config\ncoreos:\n  join: {{token: {}, members: [{}]}}\n  kubernetes:\n    extension: http://{}/none\n    sha256: {}\n{SECTION}  units:\n",
+        token.trim(),
+        Net::address(1),
+        Net::host(),
+        extension.sha256
+    );
+    extension.add_container(cluster, JOINED, &config).unwrap();
+    let (admin, ssh) = (cluster.machine(1).ssh(), cluster.machine(JOINED).ssh());
+    has_status(ssh, "3 of 3 apiservers");
+    assert_eq!(ssh.root("ls /run/corebox/kubernetes").unwrap(), "kube-proxy\nkubelet\n");
+    ssh.put(
+        "/tmp/node.json",
+        br#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "node6"}}"#,
+    )
+    .unwrap();
+    as_kubelet(ssh, "create -f /tmp/node.json").unwrap();
+    wait::until("the label of its config", BOOT, || {
+        kubectl(admin, "get nodes -l lab=yes | grep node6")
+    })
+    .unwrap();
+    let spec = json!({"spec": {"nodeName": "node6", "volumes": [{"name": "a", "secret": {"secretName": "own"}}]}});
+    kubectl(admin, "create secret generic own").unwrap();
+    kubectl(
+        admin,
+        &format!("-n default run there --image none --overrides {}", quoted(&spec.to_string())),
+    )
+    .unwrap();
+    wait::until("the Secret of its pod", BOOT, || as_kubelet(ssh, "get secret own")).unwrap();
+    for words in ["get secret lab", "cordon node4", "delete pod -l app=example"] {
+        let refusal = as_kubelet(ssh, words).unwrap_err();
+        assert!(refusal.to_lowercase().contains("forbidden"), "{words}: {refusal}");
+    }
+    ssh.run("! ETCDCTL_API=3 etcdctl get /registry/secrets/default/lab").unwrap();
+    ssh.root("corebox kubernetes drain --timeout 60").unwrap();
+    assert!(
+        get(admin, &format!("{PODS}/there")).unwrap()["metadata"]["deletionTimestamp"].is_string()
+    );
+    ssh.root("corebox kubernetes resume --timeout 60").unwrap();
+    kubectl(admin, "delete pod there --force").unwrap();
+    admin.run("corebox machine revoke node6").unwrap();
+    kubectl(admin, "wait node node6 --for delete --timeout 1m").unwrap();
+    cluster.remove(JOINED);
 }
 
 fn mistakes(cluster: &mut Cluster, extension: &Extension, discovery: &str) {
