@@ -1,4 +1,4 @@
-//! The demonstration: eight machines from one config serve a shop through vulcand, while machines come and
+//! The demonstration: eight machines of `corebox cluster new` serve a shop through vulcand, while machines come and
 //! go and the shop gets a new version. Clients count what they see.
 
 use std::collections::BTreeMap;
@@ -15,9 +15,10 @@ use crate::cluster::{Cluster, Kind};
 use crate::error::{LabError, chain};
 use crate::net::Net;
 use crate::nodes::Node;
+use crate::operator::Operator;
 use crate::process::Lifetime;
 use crate::progress::{Steps, say};
-use crate::{inputs, registry, wait};
+use crate::{registry, wait};
 
 const SHOP: &str = include_str!("../inputs/shop@.service");
 /// Timeout of a step, on two busy cores.
@@ -57,11 +58,11 @@ impl fmt::Display for Counts {
 pub fn run() -> Result<Counts, LabError> {
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned)?;
     cluster.start_registry()?;
-    let config = config(&cluster.discovery_url(MEMBERS.len())?);
+    let operator = Operator::found(&mut cluster, &MEMBERS)?;
     let (net, counts) = (Net::existing(cluster.net().namespace()), Mutex::default());
     let mut demo =
-        Demo { cluster, config, on: Vec::new(), steps: &Steps::default(), counts: &counts };
-    demo.step("eight machines start from one config", Demo::start)?;
+        Demo { cluster, operator, on: Vec::new(), steps: &Steps::default(), counts: &counts };
+    demo.step("three members and five workers start", Demo::start)?;
     demo.step("six containers run behind vulcand", |demo| demo.deploy("version 1"))?;
     let is_over = AtomicBool::new(false);
     std::thread::scope(|threads| {
@@ -77,12 +78,11 @@ pub fn run() -> Result<Counts, LabError> {
     Ok(std::mem::take(&mut *lock(&counts)))
 }
 
-fn config(discovery: &str) -> String {
-    let config =
-        inputs::cluster(discovery).replacen("  fleet:\n", "  fleet:\n    agent-ttl: 15s\n", 1);
+/// Returns what the demonstration adds to both configs. Docker on a container node cannot use flannel's bridge.
+fn additions() -> String {
     let docker = registry::daemon_json_of_a_node();
     format!(
-        "{config}    - name: vulcand.service\n      command: start\n\
+        "  fleet: {{agent-ttl: 15s}}\n  units: [{{name: flanneld.service, mask: true}}]\n\
          write_files:\n  - path: /etc/docker/daemon.json\n    content: '{docker}'\n"
     )
 }
@@ -93,7 +93,7 @@ fn lock(counts: &Mutex<Counts>) -> MutexGuard<'_, Counts> {
 
 struct Demo<'a> {
     cluster: Cluster,
-    config: String,
+    operator: Operator,
     /// Machines that have power.
     on: Vec<u8>,
     steps: &'a Steps,
@@ -133,7 +133,9 @@ impl Demo<'_> {
 
     fn add(&mut self, numbers: std::ops::RangeInclusive<u8>) -> Result<(), LabError> {
         for number in numbers {
-            let node = Node::create(self.cluster.lab(), number, &self.config)?.with_docker()?;
+            let kind = if MEMBERS.contains(&number) { "member" } else { "worker" };
+            let config = self.operator.config(kind)? + &additions();
+            let node = Node::create(self.cluster.lab(), number, &config)?.with_docker()?;
             self.cluster.add_machine(Box::new(node))?;
             self.on.push(number);
         }
@@ -141,17 +143,18 @@ impl Demo<'_> {
     }
 
     fn deploy(&self, version: &str) -> Result<(), LabError> {
-        let ssh = self.cluster.machine(1).ssh();
-        ssh.ready(STEP)?;
-        ssh.put("shop@.service", SHOP.replace("version 1", version).as_bytes())?;
-        self.shell(1, "fleetctl deploy shop@.service")?
+        let unit = SHOP.replace("version 1", version);
+        self.operator
+            .program("cat > shop@.service; fleetctl deploy shop@.service")
+            .input(unit)
+            .run(STEP)?
             .lines()
             .for_each(|line| say(&format!("  {line}")));
         self.on.iter().try_for_each(|number| self.serves(*number))
     }
 
     fn kill(&mut self) -> Result<(), LabError> {
-        let units = self.shell(1, "fleetctl list-units --no-legend --fields=machine")?;
+        let units = self.operator.run("fleetctl list-units --no-legend --fields=machine")?;
         let has_one = |number: &u8| {
             units.lines().any(|it| it.ends_with(&format!("/{}", Net::address(*number))))
         };
@@ -161,7 +164,7 @@ impl Demo<'_> {
         self.cluster.machine_mut(victim).kill();
         self.on.retain(|number| *number != victim);
         self.cluster.fleet_ready(1, &self.on, STEP)?;
-        self.until(1, "six healthy instances", "fleetctl list-services | grep 6/6")?;
+        self.operator.until("fleetctl list-services | grep 6/6", STEP)?;
         say(&format!("  node{victim} is off, and its container runs elsewhere"));
         Ok(())
     }

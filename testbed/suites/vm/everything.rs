@@ -99,7 +99,7 @@ fn soak_everything_survives_a_failure_an_update_and_a_bad_version() {
 }
 
 /// Adds the settings that all machines have to a cloud-config.
-pub(super) fn with_common(config: &str) -> String {
+fn with_common(config: &str) -> String {
     let secret = format!("coreos:\n  tls-secret: {}\n", inputs::TLS_SECRET);
     inputs::with_long_timeouts(&config.replacen("coreos:\n", &secret, 1))
 }

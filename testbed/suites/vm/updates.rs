@@ -9,14 +9,13 @@ use testbed::cluster::{Cluster, Kind};
 use testbed::error::chain;
 use testbed::inputs;
 use testbed::net::Net;
+use testbed::operator::Operator;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
-use testbed::tls::Credentials;
 use testbed::vm::{Firmware, Spec, Vm, image_folder};
 use testbed::wait;
 
-use super::everything::with_common;
 use super::rolling::lock_is;
 use super::{BOOT, CHANGE, ETCDCTL, THREE, pages_are_served, ready, start, submit};
 
@@ -294,14 +293,12 @@ pub(super) fn allow_one_attempt(ssh: &Ssh, version: &str) {
 fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
-    cluster.credentials = Some(Credentials::of_secret(inputs::TLS_SECRET).unwrap());
+    let operator = Operator::found(&mut cluster, &[1]).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
-    let config = inputs::cluster(&cluster.discovery_url(1).unwrap());
-    let update = format!(
-        "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
-        server_url()
-    );
-    let spec = Spec::new(1, &with_common(&(config + &update)));
+    // The config ends in the section `update`.
+    let config = operator.run("cat shop/member.yml").unwrap();
+    let more = format!("    group: lab\n    server: '{}'\n  etcd2:\n  fleet:\n", server_url());
+    let spec = Spec::new(1, &inputs::with_long_timeouts(&(config + &more)));
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
     let ids = steps.step("the machine boots, and joins fleet", || ready(&cluster, &[1]));
     let ssh = cluster.machine(1).ssh();
@@ -326,6 +323,12 @@ fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
         assert_eq!(ssh.run(&format!("{ETCDCTL} get /lab/greeting")).unwrap(), "hello\n");
         pages_are_served(&cluster, &[1]);
         lock_is(&cluster, 1, "a free lock", |status| status.starts_with("Available: 1"));
+    });
+    steps.step("it has its other parts, and only root reads its config", || {
+        let parts = "systemctl is-active vulcand && ip link show flannel-wg";
+        wait::until("vulcand and flannel", UPDATE, || ssh.run(parts)).unwrap();
+        ssh.root("grep -rq tls-secret /media && nft list table inet corebox-metadata").unwrap();
+        ssh.run("! ls /media").unwrap();
     });
 }
 

@@ -43,7 +43,7 @@ target/lab. Afterwards: `cargo xtask status`, `cargo xtask ssh node1`, `cargo xt
         usage: "",
         about: "Show a shop behind vulcand on eight nodes, while machines come and go",
         more: "\
-Eight container nodes start from one config, and run six containers. A machine joins, one loses its
+Eight container nodes start as a secured cluster, and run six containers. A machine joins, one loses its
 power, version 2 is deployed, and all restart in turn. Clients count their responses; a failed one
 makes the exit code 1. It needs root, and removes its nodes at the end.",
     },

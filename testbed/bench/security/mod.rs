@@ -1,4 +1,6 @@
-//! `bench security`: what TLS, users and snapshots cost, as ratios of figures of the same run.
+//! `bench security`: what TLS, users, roles and snapshots cost, as ratios of figures of the same run.
+
+mod workers;
 
 use std::net::SocketAddrV4;
 use std::path::Path;
@@ -49,7 +51,7 @@ const LOOK: Duration = Duration::from_millis(20);
 const PASSWORD: &str = "bench";
 
 /// Names of the rows.
-const ROWS: [&str; 5] = ["tls", "connections", "users", "snapshot", "restore"];
+const ROWS: [&str; 6] = ["tls", "connections", "users", "workers", "snapshot", "restore"];
 
 /// Rows, repetitions and amount of data.
 #[derive(Debug, Args)]
@@ -84,6 +86,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
                 "tls" => site.tls(options, figures).await,
                 "connections" => site.connections(options, figures).await,
                 "users" => site.users(options, figures).await,
+                "workers" => site.workers(options, figures).await,
                 "snapshot" => site.snapshot(options, figures).await,
                 _ => site.restore(options, figures).await,
             }
