@@ -158,7 +158,7 @@ fn secrets(cluster: &Cluster, operator: &Operator) {
 }
 
 #[test]
-fn soak_open_cluster_is_secured_adopted_and_rotated_while_its_service_runs() {
+fn open_cluster_is_secured_adopted_and_rotated_while_its_service_runs() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
     let operator = Operator::of(&cluster).unwrap();
