@@ -2,12 +2,9 @@
 //!
 //! Only the leader and two others then follow the whole registry. The lease says so once all feeds are right.
 
-use std::collections::BTreeMap;
-
-use futures_util::{StreamExt as _, stream};
-
 use crate::daemon::agent::plan;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::engine::machine_keys::MachineKeys;
 use crate::daemon::registry::{RegistryClient, WriteResult};
 use crate::daemon::view::ClusterView;
 use crate::wire::registry::{FedUnit, Feed, Feeding, MachineObject};
@@ -15,29 +12,14 @@ use crate::wire::registry::{FedUnit, Feed, Feeding, MachineObject};
 /// Machines besides the leader that stay ready to lead.
 const STANDBYS: usize = 2;
 
-/// Feeds that one round writes.
-const WRITES_MAX: usize = 256;
-
-/// Concurrent writes.
-const CONCURRENT_WRITES_MAX: usize = 16;
-
 /// Longest feed, in bytes. A machine with more units follows the whole registry.
 const FEED_BYTES_MAX: usize = 1 << 20;
-
-/// Feed in the store.
-#[derive(Debug, Default)]
-struct Written {
-    /// Revision of its machine at which it was right.
-    revision: u64,
-    /// Text; `None` if it is too long. It is empty if a write has no known outcome.
-    text: Option<String>,
-}
 
 /// Feeds during one term of a leader.
 #[derive(Debug, Default)]
 pub struct Feeder {
     /// Feeds by machine; `None` until those of earlier leaders are read.
-    written: Option<BTreeMap<String, Written>>,
+    written: Option<MachineKeys>,
     /// Machines that follow the whole registry.
     engines: Vec<String>,
     is_on: bool,
@@ -70,9 +52,7 @@ impl Feeder {
         let mut written = if let Some(written) = self.written.take() {
             written
         } else {
-            let found = registry.feeds().await?.into_iter();
-            let found: BTreeMap<_, _> =
-                found.map(|(id, text)| (id, Written { revision: 0, text: Some(text) })).collect();
+            let found = MachineKeys::of(registry.feeds().await?);
             self.is_on = !found.is_empty();
             found
         };
@@ -89,63 +69,26 @@ impl Feeder {
             let engines = leader.into_iter().chain(standbys).cloned().collect();
             if is_settled || self.engines.is_empty() {
                 let before = std::mem::replace(&mut self.engines, engines);
-                let changed = written
-                    .iter_mut()
-                    .filter(|(id, _)| before.contains(id) != self.engines.contains(id));
-                changed.for_each(|(_, feed)| feed.revision = 0);
+                written.recheck(|id| before.contains(id) != self.engines.contains(id));
             }
-            self.changes(cluster, &mut written, is_settled)
-        });
-        self.is_behind = changes.len() >= WRITES_MAX;
-        let mut results = stream::iter(changes)
-            .map(|(id, new)| async move {
-                let text = new.as_ref().and_then(|feed| feed.text.as_deref());
-                let result = registry.set_feed(&id, text).await;
-                (id, new, result)
-            })
-            .buffer_unordered(CONCURRENT_WRITES_MAX);
-        while let Some((id, new, result)) = results.next().await {
-            self.is_behind |= result.is_err();
-            match result.map_or(Some(Written { revision: 0, text: Some(String::new()) }), |()| new)
-            {
-                Some(new) => written.insert(id, new),
-                None => written.remove(&id),
+            let is_fed = |id: &str| {
+                self.is_on && machines.get(id).map_or(!is_settled, |machine| machine.room.is_some())
             };
-        }
+            written.changes(cluster, is_fed, |machine| self.text(cluster, machine))
+        });
+        let set = |id: String, text: Option<String>| async move {
+            registry.set_feed(&id, text.as_deref()).await
+        };
+        self.is_behind = written.write(changes, set).await;
         self.is_ready = self.is_on && (self.is_ready || !self.is_behind);
         self.written = Some(written);
         Ok(())
     }
 
-    fn changes(
-        &self,
-        cluster: &Cluster,
-        written: &mut BTreeMap<String, Written>,
-        is_settled: bool,
-    ) -> Vec<(String, Option<Written>)> {
-        let is_fed = |id: &str| {
-            self.is_on
-                && cluster.machines().get(id).map_or(!is_settled, |machine| machine.room.is_some())
-        };
-        let mut changes: Vec<_> =
-            written.keys().filter(|id| !is_fed(id)).map(|id| (id.clone(), None)).collect();
-        for (id, machine) in cluster.machines().iter().filter(|(id, _)| is_fed(id)) {
-            let revision = cluster.revision_of(id);
-            if changes.len() >= WRITES_MAX
-                || written.get(id).is_some_and(|feed| feed.revision == revision)
-            {
-                continue;
-            }
-            let feed = Feed { is_engine: self.engines.contains(id), ..feed(cluster, machine) };
-            let text = Some(serde_json::json!(feed).to_string())
-                .filter(|text| text.len() <= FEED_BYTES_MAX);
-            match written.get_mut(id).filter(|feed| feed.text == text) {
-                Some(same) => same.revision = revision,
-                None => changes.push((id.clone(), Some(Written { revision, text }))),
-            }
-        }
-        changes.truncate(WRITES_MAX);
-        changes
+    /// Returns the feed of a machine, unless it is too long.
+    fn text(&self, cluster: &Cluster, machine: &MachineObject) -> Option<String> {
+        let feed = Feed { is_engine: self.engines.contains(&machine.id), ..feed(cluster, machine) };
+        Some(serde_json::json!(feed).to_string()).filter(|text| text.len() <= FEED_BYTES_MAX)
     }
 }
 

@@ -2,12 +2,9 @@
 //!
 //! The store refuses a worker all else, and needs to know nothing of unit files for that.
 
-use std::collections::BTreeMap;
-
-use futures_util::{StreamExt as _, stream};
-
 use crate::daemon::agent::plan;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::engine::machine_keys::MachineKeys;
 use crate::daemon::placements::may_have_secrets;
 use crate::daemon::registry::{RegistryClient, WriteResult};
 use crate::daemon::services::directory;
@@ -17,24 +14,11 @@ use rpc::document;
 use rpc::keys::Write;
 use rpc::wire::trust::{Grant, Listing};
 
-/// Grants that one round writes.
-const WRITES_MAX: usize = 256;
-const CONCURRENT_WRITES_MAX: usize = 16;
-
-/// Grant in the store.
-#[derive(Debug, Default)]
-struct Written {
-    /// Revision of its machine at which it was right.
-    revision: Option<u64>,
-    /// Text; empty if a write has no known outcome.
-    text: String,
-}
-
 /// Grants during one term of a leader.
 #[derive(Debug, Default)]
 pub struct Grants {
     /// Grants by machine; `None` until those of earlier leaders are read.
-    written: Option<BTreeMap<String, Written>>,
+    written: Option<MachineKeys>,
     is_behind: bool,
 }
 
@@ -56,63 +40,30 @@ impl Grants {
             written
         } else {
             let found = document::list(&*keys, &folder).await?.into_iter();
-            found
-                .map(|(id, node)| {
-                    (id, Written { revision: None, text: node.value.unwrap_or_default() })
-                })
-                .collect()
+            MachineKeys::of(found.map(|(id, node)| (id, node.value.unwrap_or_default())))
         };
-        let changes = view.read(|cluster| changes(cluster, &mut written, is_settled));
-        self.is_behind = changes.len() >= WRITES_MAX;
-        let (keys, folder) = (&*keys, &folder);
-        let mut results = stream::iter(changes)
-            .map(|(id, new)| async move {
-                let path = format!("{folder}/{id}");
-                let result = match &new {
-                    Some(grant) => keys.put(&path, Write::set(&grant.text)).await.map(drop),
-                    None => document::remove(keys, &path).await.map(drop),
-                };
-                (id, result.map_or(Some(Written::default()), |()| new))
-            })
-            .buffer_unordered(CONCURRENT_WRITES_MAX);
-        while let Some((id, stored)) = results.next().await {
-            self.is_behind |= stored.as_ref().is_some_and(|grant| grant.revision.is_none());
-            match stored {
-                Some(grant) => written.insert(id, grant),
-                None => written.remove(&id),
+        let changes = view.read(|cluster| {
+            let is_kept = |id: &str| {
+                cluster.machines().get(id).map_or(!is_settled, |machine| machine.features.worker)
             };
-        }
+            written.changes(cluster, is_kept, |machine| {
+                Some(serde_json::json!(grant(cluster, machine)).to_string())
+            })
+        });
+        let set = |id: String, text: Option<String>| {
+            let keys = &*keys;
+            let path = format!("{folder}/{id}");
+            async move {
+                match text {
+                    Some(text) => keys.put(&path, Write::set(text)).await.map(drop),
+                    None => document::remove(keys, &path).await.map(drop),
+                }
+            }
+        };
+        self.is_behind = written.write(changes, set).await;
         self.written = Some(written);
         Ok(())
     }
-}
-
-/// Returns the grants to write, and with `None` those to remove.
-fn changes(
-    cluster: &Cluster,
-    written: &mut BTreeMap<String, Written>,
-    is_settled: bool,
-) -> Vec<(String, Option<Written>)> {
-    let is_kept = |id: &str| {
-        cluster.machines().get(id).map_or(!is_settled, |machine| machine.features.worker)
-    };
-    let mut changes: Vec<_> =
-        written.keys().filter(|id| !is_kept(id)).map(|id| (id.clone(), None)).collect();
-    for (id, machine) in cluster.machines().iter().filter(|(_, machine)| machine.features.worker) {
-        let revision = Some(cluster.revision_of(id));
-        if changes.len() >= WRITES_MAX
-            || written.get(id).is_some_and(|grant| grant.revision == revision)
-        {
-            continue;
-        }
-        let text = serde_json::json!(grant(cluster, machine)).to_string();
-        match written.get_mut(id).filter(|grant| grant.text == text) {
-            Some(same) => same.revision = revision,
-            None => changes.push((id.clone(), Some(Written { revision, text }))),
-        }
-    }
-    changes.truncate(WRITES_MAX);
-    changes
 }
 
 fn grant(cluster: &Cluster, machine: &MachineObject) -> Grant {

@@ -3,7 +3,7 @@
 //! ```text
 //!   lease ─▶ leader ─┬─▶ schedule ─────────────────┬─▶ registry
 //!                    ├─▶ drain, rollout ─▶ orders ─┤
-//!                    └─▶ feeder ───────────────────┘
+//!                    └─▶ feeder, grants ───────────┘
 //!   rebalance plans moves on request; collector and vanished remove garbage
 //! ```
 //! **Not here:** the placement rules (`placements`), and rolling updates (`services`).
@@ -14,6 +14,7 @@ pub mod feeder;
 pub mod grants;
 pub mod leader;
 pub mod lease;
+mod machine_keys;
 pub mod orders;
 pub mod rebalance;
 pub mod schedule;
