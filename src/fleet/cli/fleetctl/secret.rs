@@ -147,47 +147,53 @@ async fn execute(
     let (endpoints, deadline) = (settings.endpoints.clone(), settings.deadline);
     let (http, _) = connect::route(&settings, net, tasks, output).await?;
     let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(deadline);
-    if let Verb::Fetch(unit) = &verb {
-        let folder = SecretFolder::below(Path::new("/run"));
-        if UnitName::parse(unit).is_err() || folder.declared(unit).is_empty() {
-            return Err(SecretError::NotHere(unit.clone()));
-        }
-        return Ok(folder.fetch(unit, &keys).await?);
-    }
-    let units = connect::client(settings, http.clone(), tasks).await?.units().await?;
-    let users = |secret: &str| -> Vec<String> {
-        let using = units.iter().filter(|unit| of_unit(unit).contains(secret));
-        using.map(|unit| unit.name.clone()).collect()
-    };
+    let fleet = connect::client(settings, http.clone(), tasks);
+    let units = async { Ok::<_, SecretError>(fleet.await?.units().await?) };
     match verb {
         Verb::Set(name) => {
+            let users = users(&units.await?, &name);
             TrustClient { http, endpoints }.set_secret(&name, &input(output)?).await?;
             output.line(format_args!("Secret {name} stored"));
-            if !users(&name).is_empty() {
+            if !users.is_empty() {
                 output.line(format_args!(
                     "These units get it at their next start: {}",
-                    users(&name).join(" ")
+                    users.join(" ")
                 ));
             }
         }
         Verb::List(format) => {
+            let units = units.await?;
             let names = document::list(&keys, SECRETS).await?.into_keys();
-            let rows: Vec<_> = names.map(|name| Row { units: users(&name), name }).collect();
+            let rows: Vec<_> =
+                names.map(|name| Row { units: users(&units, &name), name }).collect();
             let cells = |row: &Row| vec![row.name.clone(), row.units.join(",")];
             output.listing(format, &Listing { headers: &["SECRET", "UNITS"], rows: &rows, cells });
         }
         Verb::Remove(name) => {
-            if !users(&name).is_empty() {
-                return Err(SecretError::InUse { units: users(&name).join(", "), name });
+            let users = users(&units.await?, &name);
+            if !users.is_empty() {
+                return Err(SecretError::InUse { units: users.join(", "), name });
             }
             if !document::remove(&keys, &format!("{SECRETS}/{name}")).await? {
                 return Err(SecretError::Missing(name));
             }
             output.line(format_args!("Secret {name} removed"));
         }
-        Verb::Fetch(_) => {}
+        Verb::Fetch(unit) => {
+            let folder = SecretFolder::below(Path::new("/run"));
+            if UnitName::parse(&unit).is_err() || folder.declared(&unit).is_empty() {
+                return Err(SecretError::NotHere(unit));
+            }
+            folder.fetch(&unit, &keys).await?;
+        }
     }
     Ok(())
+}
+
+/// Returns the names of the units that have a secret.
+fn users(units: &[Unit], secret: &str) -> Vec<String> {
+    let using = units.iter().filter(|unit| of_unit(unit).contains(secret));
+    using.map(|unit| unit.name.clone()).collect()
 }
 
 /// Returns the names of a unit's secrets.
