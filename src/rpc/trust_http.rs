@@ -2,6 +2,7 @@
 //!
 //! A second call does no harm, so a failed one goes to the next endpoint.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -13,6 +14,8 @@ use serde::de::DeserializeOwned;
 use crate::wire::trust::{API, Call};
 use base::exit::chain;
 use base::http::client::{HttpClient, Request};
+use base::net::tls::{Authorities, ClientTls, ClientTlsOptions, SecureNet};
+use base::net::{Net, TokioNet};
 use base::url::Url;
 
 /// Timeout for a call to one member: it gives up a write after seven seconds.
@@ -27,6 +30,13 @@ pub enum TrustError {
     /// No member has given a result. These are the causes.
     #[error("{0}")]
     NoAnswer(String),
+}
+
+/// Returns the network of a machine that asks to join the cluster whose CA has this fingerprint.
+pub fn joining(authority: &str) -> Arc<dyn Net> {
+    let authorities = Authorities::Joining(authority.to_owned());
+    let tls = ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
+    Arc::new(SecureNet::new(Arc::new(TokioNet::default()), tls))
 }
 
 /// Client of the API.

@@ -1,4 +1,4 @@
-//! Who belongs to a cluster: its founding, the contexts of people, and the agent by which a worker joins.
+//! Access to a cluster: its founding, the contexts of people, and the agent by which a worker joins.
 //!
 //! ```text
 //!  cli ─┬─▶ founding: configs and the owner's context

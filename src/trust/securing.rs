@@ -18,7 +18,7 @@ fn is_plain(member: &Member) -> bool {
     member.peer_urls.iter().any(|url| url.starts_with("http://"))
 }
 
-/// What an open cluster waits for.
+/// Members and clients that keep a cluster open.
 #[derive(Debug, Default)]
 pub struct Awaited {
     /// Names of the members that do not answer by TLS.

@@ -8,10 +8,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use base::net::tls::{
-    Authorities, ClientTls, ClientTlsOptions, Secret, SecureNet, Subject, provider,
-};
-use base::net::{Net, TokioNet};
+use base::net::tls::{Secret, Subject, provider};
 
 /// Certificate of a client, and the authority that it trusts.
 #[derive(Debug, Clone)]
@@ -46,12 +43,4 @@ impl Credentials {
         let connection = ClientConnection::new(self.0.clone(), server.into());
         Ok(StreamOwned::new(connection.map_err(io::Error::other)?, stream))
     }
-}
-
-/// Returns the network of a machine that asks to join the cluster whose CA has this fingerprint.
-#[must_use]
-pub fn joining(authority: &str) -> Arc<dyn Net> {
-    let authorities = Authorities::Joining(authority.to_owned());
-    let tls = ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
-    Arc::new(SecureNet::new(Arc::new(TokioNet::default()), tls))
 }

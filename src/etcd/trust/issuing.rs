@@ -13,7 +13,7 @@ use base::net::tls::{Authority, Role};
 use base::random;
 use rpc::wire::trust::{
     BadToken, CLIENTS, Certified, Client, FLEET, Join, MemberKeys, NewPerson, NewToken, REPORTS,
-    Report, TOKENS, Token, TokenRecord, USES_MAX, is_machine_id, is_of_secret,
+    ROTATING, Report, TOKENS, Token, TokenRecord, USES_MAX, is_machine_id, is_of_secret,
 };
 use store::tree_v2::Depth;
 use store::{Compare, Expect};
@@ -26,8 +26,6 @@ const METADATA_MAX: usize = 32;
 const ATTEMPTS_MAX: usize = 50;
 
 const REMEDY: &str = "`corebox reset` gives this machine a new id";
-const ROTATING: &str =
-    "the cluster's secret is being rotated; `corebox cluster rotate --finish` ends that";
 
 impl Trust {
     pub(crate) async fn new_token(

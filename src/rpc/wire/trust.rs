@@ -56,6 +56,10 @@ pub const SECRET_BYTES_MAX: usize = 64 << 10;
 /// Largest limit of a token's uses. Its record lists the machines.
 pub const USES_MAX: usize = 1_000;
 
+/// Sentence for the operator while the former secret still opens the cluster.
+pub const ROTATING: &str =
+    "the cluster's secret is being rotated; `corebox cluster rotate --finish` ends that";
+
 /// Path of the API on the client port.
 pub const API: &str = "/corebox/v1/";
 
@@ -283,7 +287,7 @@ pub fn is_reserved(prefix: &str) -> bool {
     system.iter().any(|own| own.starts_with(prefix) || prefix.starts_with(own))
 }
 
-/// What fleet's engine has assigned to a worker.
+/// Units that fleet's engine has assigned to a worker, with their secrets and listings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Grant {

@@ -13,7 +13,7 @@ use base::net::tls::Secret;
 use provision::cloudinit::cluster_tls;
 use provision::wire::trust::{AgentSettings, ROTATION_MARK};
 use rpc::keys::KeysFailure;
-use rpc::wire::trust::{ROTATION, Rotation, SECURED, Step, fingerprint};
+use rpc::wire::trust::{ROTATING, ROTATION, Rotation, SECURED, Step, fingerprint};
 
 /// Time between two rounds, and the same while the store is open. Each machine then asks all members.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -103,8 +103,5 @@ async fn round(
     }
     let is_over = rotation.step == Step::Finished;
     agent.report(store, id, settings, Some(rotation)).await?;
-    Ok((!is_over).then(|| {
-        "the cluster's secret is being rotated; `corebox cluster rotate --finish` ends that"
-            .to_owned()
-    }))
+    Ok((!is_over).then(|| ROTATING.to_owned()))
 }

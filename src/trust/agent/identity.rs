@@ -1,4 +1,4 @@
-//! What a worker keeps over boots: its keys, their certificates, and the CAs that it trusts. Pure.
+//! The identity of a worker, which outlasts boots: its keys, their certificates, and the CAs that it trusts. Pure.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -15,13 +15,13 @@ use base::backoff::Backoff;
 use base::cli::local_store::TLS_FOLDER;
 use base::exit::chain;
 use base::http::client::HttpClient;
-use base::net::tls::{Authorities, ClientTls, ClientTlsOptions, Role, SecureNet};
+use base::net::tls::Role;
 use base::net::{Address, Net, TokioNet};
 use base::random::Random;
 use base::tasks::Tasks;
 use base::url::Url;
 use provision::wire::trust::AgentSettings;
-use rpc::trust_http::TrustClient;
+use rpc::trust_http::{TrustClient, joining};
 use rpc::wire::trust::{CLIENTS, Call, Certified, Client, Join, ROTATION, Rotation, Token};
 
 /// File with the [`Identity`].
@@ -91,10 +91,12 @@ pub(super) async fn run(
     let (mut shown, mut backoff) = (None, Backoff::new(RETRY_DELAY, INTERVAL));
     loop {
         let problem = worker.round().await.err();
-        let pause = if problem.is_some() { backoff.next_wait() } else { INTERVAL };
-        if problem.is_none() {
-            backoff = Backoff::new(RETRY_DELAY, INTERVAL);
-        }
+        let pause = if problem.is_some() {
+            backoff.next_wait()
+        } else {
+            backoff.reset();
+            INTERVAL
+        };
         agent.show(&mut shown, problem);
         sleep(pause).await;
     }
@@ -125,32 +127,30 @@ fn install(agent: &Agent, identity: &Identity) -> Result<()> {
 impl Worker<'_> {
     /// The error is the sentence for the login.
     async fn round(&mut self) -> std::result::Result<(), String> {
-        let mut joining = Ok(());
+        let mut joined = Ok(());
         if self.identity.needs(&self.token) {
-            joining = self
+            joined = self
                 .join()
                 .await
                 .map_err(|error| format!("this machine cannot join: {}", chain(&error)));
         }
         // A machine whose new token fails goes on with the certificates that it has.
         if self.identity.authorities.is_empty() {
-            return joining;
+            return joined;
         }
         let mut followed = self.follow().await;
         // The rotation may have ended while this machine was off.
         if followed.is_err() && self.identity.awaits(&self.token) && self.join().await.is_ok() {
             followed = self.follow().await;
         }
-        joining.and(
+        joined.and(
             followed
                 .map_err(|error| format!("this machine cannot use the store: {}", chain(&error))),
         )
     }
 
     async fn join(&mut self) -> Result<()> {
-        let authorities = Authorities::Joining(self.token.authority.clone());
-        let tls = ClientTls::new(ClientTlsOptions { authorities, ..ClientTlsOptions::default() });
-        let http = HttpClient::new(Arc::new(SecureNet::new(Arc::new(TokioNet::default()), tls)));
+        let http = HttpClient::new(joining(&self.token.authority));
         let mut endpoints = self.settings.members.find(&plain_client()).await?;
         endpoints.sort_by_cached_key(|_| self.random.next_u64());
         let join = Join {

@@ -9,11 +9,10 @@ use base::net::TokioNet;
 use base::net::tls::{Holder, KeyPair, Role, Secret, TlsFiles, Trust, uncertified};
 use base::url::Url;
 use futures_util::future::try_join_all;
-use rpc::trust_http::TrustClient;
+use rpc::trust_http::{TrustClient, joining};
 use rpc::wire::trust::{CLIENTS, Call, Certified, Join, MemberKeys, PREFIXES};
 use testbed::error::{LabError, chain};
 use testbed::etcd::Member;
-use testbed::tls::joining;
 
 use super::{Options, PUTS, Site, missing, rate};
 use crate::etcd::kv;

@@ -13,9 +13,9 @@ use base::url::{Origin, Url};
 use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{HeaderValue, header};
+use rpc::trust_http::joining;
 use rpc::wire::v3::json;
 use testbed::etcd::ANSWER;
-use testbed::tls::joining;
 
 /// Proof of a caller's identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

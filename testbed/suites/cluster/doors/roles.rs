@@ -7,10 +7,10 @@ use base::http::client::{HttpClient, Request};
 use base::net::TokioNet;
 use base::net::tls::{Holder, KeyPair, Role, Secret, TlsFiles, Trust};
 use base::url::Url;
+use rpc::trust_http::joining;
 use rpc::wire::trust::{API, Call, MemberKeys};
 use testbed::etcd::Member;
 use testbed::etcd_v3;
-use testbed::tls::joining;
 
 use super::caller::{Caller, Proof};
 use super::table::TRUST;
