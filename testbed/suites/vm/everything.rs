@@ -1,4 +1,4 @@
-//! One cluster with every feature on, as production runs it. It lives through a failure and an update.
+//! One cluster of `corebox cluster new` with every feature on. It lives through a failure and an update.
 //!
 //! | machine | its cloud-config is on | also shows |
 //! |---|---|---|
@@ -14,10 +14,10 @@ use testbed::cluster::{Cluster, Kind};
 use testbed::error::chain;
 use testbed::fleet;
 use testbed::inputs;
+use testbed::operator::{NAME, Operator};
 use testbed::process::Lifetime;
 use testbed::progress::Steps;
 use testbed::ssh::Ssh;
-use testbed::tls::Credentials;
 use testbed::vm::{Drive, Firmware, Spec, Vm};
 use testbed::wait;
 
@@ -35,8 +35,8 @@ const FROM_CDROM: u8 = 1;
 const FROM_DISK: u8 = 2;
 const FROM_CLOUD: u8 = 3;
 
-/// Element of `units`. The daemon waits until the first machine has configured the network.
-const FLANNEL: &str = "    - name: flanneld.service\n      command: start\n      \
+/// Section `units`. flanneld waits until the store has a quorum.
+const UNITS: &str = "  units:\n    - name: flanneld.service\n      \
     drop-ins: [{name: 50-lab.conf, content: \"[Service]\\nTimeoutStartSec=8min\\n\"}]\n";
 /// Further element of `units`, for which each boot restarts the network.
 const NETWORK: &str =
@@ -52,8 +52,9 @@ const HAS_OPTION: &str = "grep -w consoleblank=0 /proc/cmdline";
 fn soak_everything_survives_a_failure_an_update_and_a_bad_version() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
-    let server = steps.step("two versions are published", || Server::encrypted(&cluster));
-    let ids = boot(&steps, &mut cluster);
+    let (founded, secret) = Founded::new(&mut cluster);
+    let server = steps.step("two versions are published", || Server::encrypted(&cluster, &secret));
+    let ids = boot(&steps, &mut cluster, &founded);
     steps.step("a service with two instances runs", || start_service(&cluster));
     docker::start_containers(&steps, &mut cluster, &ids);
     steps.step("a container reaches those of other machines by their addresses", || {
@@ -98,32 +99,54 @@ fn soak_everything_survives_a_failure_an_update_and_a_bad_version() {
     });
 }
 
-/// Adds the settings that all machines have to a cloud-config.
-fn with_common(config: &str) -> String {
-    let secret = format!("coreos:\n  tls-secret: {}\n", inputs::TLS_SECRET);
-    inputs::with_long_timeouts(&config.replacen("coreos:\n", &secret, 1))
+/// What `corebox cluster new` has written for the members.
+struct Founded {
+    discovery: String,
+    /// Keys `tls-secret` and `cluster`.
+    membership: String,
+    /// Section `flannel`, with the network of the lab.
+    flannel: String,
+}
+
+impl Founded {
+    /// Runs the command, and gives the lab a certificate. Also returns the secret.
+    fn new(cluster: &mut Cluster) -> (Self, String) {
+        let discovery = cluster.discovery_url(THREE.len()).unwrap();
+        let operator = Operator::of(cluster).unwrap();
+        operator.run(&format!("corebox cluster new {NAME} --discovery {discovery}")).unwrap();
+        cluster.credentials = Some(operator.credentials().unwrap());
+        let config = operator.config("member").unwrap().replace("10.244.", "10.42.");
+        let at = |key| config.find(key).unwrap();
+        let membership = config[at("  tls-secret:")..at("  flannel:")].to_owned();
+        let flannel = config[at("  flannel:")..at("  update:")].to_owned();
+        (Self { discovery, membership, flannel }, operator.secret("tls-secret").unwrap())
+    }
+
+    /// Makes a cloud-config that of a member.
+    fn join(&self, config: &str) -> String {
+        let coreos = format!("coreos:\n{}", self.membership);
+        inputs::with_long_timeouts(&config.replacen("coreos:\n", &coreos, 1))
+    }
 }
 
 /// Boots the three machines, and checks the effects of their cloud-configs. Returns their ids.
-fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
-    cluster.credentials = Some(Credentials::of_secret(inputs::TLS_SECRET).unwrap());
-    let discovery = cluster.discovery_url(THREE.len()).unwrap();
-    let member = inputs::cluster(&discovery) + FLANNEL;
-    let (_, sections) = member.split_once("coreos:\n").unwrap();
-    let mistakes = with_common(&inputs::MISTAKES.replacen("  units:\n", sections, 1));
+fn boot(steps: &Steps, cluster: &mut Cluster, founded: &Founded) -> BTreeMap<u8, String> {
+    let discovery = &founded.discovery;
+    let sections = format!("  etcd2:\n  fleet:\n{}{UNITS}", founded.flannel);
+    let mistakes = founded.join(&inputs::MISTAKES.replacen("  units:\n", &sections, 1));
     let update = format!(
         "  update: {{group: lab, server: '{}', reboot-strategy: etcd-lock}}\n",
         server_url().replace("http:", "https:")
     );
     let check = HEALTH_CHECK.replace("CHECK_TIMEOUT=5", "CHECK_TIMEOUT=60");
     let tool = Tool::build(cluster);
-    let installed = [&member, NETWORK, extensions::UNIT, &update, &tool.section(), &check].concat();
-    let installed = with_common(&installed);
+    let own = [&sections, NETWORK, extensions::UNIT, &update, &tool.section(), &check].concat();
+    let installed = founded.join(&format!("#cloud-config\ncoreos:\n{own}"));
     tool.serve(cluster);
     for spec in [
         Spec {
             drive: Drive::Cdrom,
-            ..ignition::machine(cluster, FROM_CDROM, &with_common(&full::config(&discovery)))
+            ..ignition::machine(cluster, FROM_CDROM, &founded.join(&full::config(discovery)))
         },
         Spec {
             firmware: Firmware::Bios,
@@ -142,7 +165,7 @@ fn boot(steps: &Steps, cluster: &mut Cluster) -> BTreeMap<u8, String> {
         each_is_healthy(cluster);
         values_are_shared(cluster);
     });
-    full::check(steps, cluster.machine(FROM_CDROM).ssh(), &discovery);
+    full::check(steps, cluster.machine(FROM_CDROM).ssh(), discovery);
     operator::check(steps, cluster.machine(FROM_DISK).ssh());
     cluster.machine(FROM_DISK).ssh().run("systemctl is-active tool.service").unwrap();
     steps.step(
@@ -244,7 +267,7 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     });
 }
 
-/// Starts vulcand everywhere, with a route to the first machine's container.
+/// Gives vulcand a route to the first machine's container.
 fn balance(cluster: &Cluster) {
     let first = cluster.machine(FROM_CDROM).ssh();
     let server = format!(r#"{{"URL":"http://{}"}}"#, docker::address(first, "steady"));
@@ -257,8 +280,6 @@ fn balance(cluster: &Cluster) {
             .unwrap();
     }
     for number in THREE {
-        let start = "sudo systemctl enable --no-reload vulcand && sudo systemctl start vulcand";
-        cluster.machine(number).ssh().run_within(start, BOOT).unwrap();
         is_balancing(cluster, number);
     }
 }

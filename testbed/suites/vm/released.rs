@@ -10,6 +10,7 @@ use testbed::process::Lifetime;
 use testbed::progress::Steps;
 use testbed::registry::{self, IMAGE};
 use testbed::ssh::Ssh;
+use testbed::tls::Credentials;
 use testbed::vm::{Spec, Vm};
 use testbed::wait;
 
@@ -32,26 +33,36 @@ enum Docker {
 
 #[test]
 fn soak_released_disk_of_149ad78_updates_and_rolls_back() {
-    update_and_roll_back("149ad78", Docker::Extension);
+    update_and_roll_back("149ad78", Docker::Extension, None);
 }
 
 #[test]
 fn soak_released_disk_of_0af66495_updates_and_rolls_back() {
-    update_and_roll_back("0af66495", Docker::BuiltIn);
+    update_and_roll_back("0af66495", Docker::BuiltIn, None);
 }
 
-fn update_and_roll_back(commit: &str, docker: Docker) {
+#[test]
+fn soak_released_disk_with_tls_secret_updates_and_rolls_back() {
+    update_and_roll_back("0af66495", Docker::BuiltIn, Some(inputs::TLS_SECRET));
+}
+
+fn update_and_roll_back(commit: &str, docker: Docker, secret: Option<&str>) {
     let steps = Steps::default();
     let releases = PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap());
     let folder = releases.join(commit).join("image");
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
     cluster.start_registry().unwrap();
-    let config = format!(
-        "{}  update: {{group: lab, server: '{}', reboot-strategy: 'off'}}\nusers: [{{name: ada}}]\n",
-        inputs::cluster(&cluster.discovery_url(1).unwrap()),
-        server_url()
-    );
+    cluster.credentials = secret.map(|secret| Credentials::of_secret(secret).unwrap());
+    let has_vulcand = commit != "149ad78";
+    let config = [
+        inputs::cluster(&cluster.discovery_url(1).unwrap()).as_str(),
+        if has_vulcand { "    - {name: vulcand.service, command: start}\n" } else { "" },
+        &secret.map(|secret| format!("  tls-secret: {secret}\n")).unwrap_or_default(),
+        &format!("  update: {{group: lab, server: '{}', reboot-strategy: 'off'}}\n", server_url()),
+        "users: [{name: ada}]\n",
+    ]
+    .concat();
     let disk = Some(folder.join("corebox.img"));
     let spec = Spec { disk, ..Spec::new(1, &config) };
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
@@ -81,6 +92,9 @@ fn update_and_roll_back(commit: &str, docker: Docker) {
         assert_eq!(ssh.run(&keys).unwrap(), "2\n3\n");
         pages_are_served(&cluster, &[1]);
         container_serves(ssh, docker);
+        if has_vulcand {
+            balancer_takes_a_route(ssh, version);
+        }
         assert_eq!(ssh.run("ls /var/lib/extensions").unwrap().trim(), extensions);
         assert_eq!(ssh.run("systemctl --failed --no-legend").unwrap(), "");
     };
@@ -135,4 +149,15 @@ fn container_serves(ssh: &Ssh, docker: &str) {
     let found = wait::until("the container", BOOT, || ssh.run(ask).map_err(|error| chain(&error)));
     let found = found.unwrap();
     assert!(found.contains(PAGE) && found.lines().last().unwrap().starts_with(docker), "{found}");
+}
+
+/// Checks that vulcand still writes to the store, and follows it.
+fn balancer_takes_a_route(ssh: &Ssh, name: &str) {
+    let script = format!(
+        "vctl backend upsert -id b && vctl server upsert -b b -id s -url http://127.0.0.1:80 && \
+         vctl frontend upsert -id f -b b -route 'Host(`{host}`)' && curl -sf -H 'Host: {host}' 127.0.0.1:8181",
+        host = name.replace(|letter: char| !letter.is_alphanumeric(), "-")
+    );
+    let page = wait::until("the page", BOOT, || ssh.run(&script).map_err(|error| chain(&error)));
+    assert!(page.unwrap().contains(PAGE));
 }

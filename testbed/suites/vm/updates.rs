@@ -73,8 +73,8 @@ impl Server {
     }
 
     /// Like [`Server::start`], with the certificates from `tls-secret` on its port, and for the store of three machines.
-    pub(super) fn encrypted(cluster: &Cluster) -> Self {
-        let secret = Secret::new(inputs::TLS_SECRET);
+    pub(super) fn encrypted(cluster: &Cluster, secret: &str) -> Self {
+        let secret = Secret::new(secret);
         let (authority, own) = secret.authority().unwrap();
         let subject = Subject { name: "root".to_owned(), hosts: vec![Net::host().to_string()] };
         let issued = secret.issue(&authority, &subject).unwrap();
