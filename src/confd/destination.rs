@@ -13,6 +13,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use similar::TextDiff;
 
 use crate::resource::MODE_BITS;
@@ -74,14 +75,29 @@ impl FileState {
         }
     }
 
-    fn write(&self, mut file: &File) -> io::Result<()> {
+    fn write_content(&self, mut file: &File) -> io::Result<()> {
         file.write_all(&self.content)?;
-        file.set_len(self.content.len() as u64)?;
-        fchown(file, Some(self.uid), Some(self.gid))?;
-        // Set after the owner, because `chown` clears set-user-id bits.
-        file.set_permissions(Permissions::from_mode(self.mode))?;
-        file.sync_all()
+        file.set_len(self.content.len() as u64)
     }
+
+    /// Changes only what differs, so that a writable file of another user needs no further right.
+    fn write_attributes(&self, file: &File) -> io::Result<()> {
+        let old = file.metadata()?;
+        if (old.uid(), old.gid()) != (self.uid, self.gid) {
+            fchown(file, Some(self.uid), Some(self.gid))?;
+        }
+        // After the owner, because `chown` clears set-user-id bits.
+        if file.metadata()?.mode() & MODE_BITS != self.mode {
+            file.set_permissions(Permissions::from_mode(self.mode))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns `true` for a file that is mounted, as into a container. It can only be overwritten.
+pub(crate) fn is_mounted(path: &Path) -> bool {
+    let status = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+    status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// New file beside its destination. It is removed when it is dropped.
@@ -99,7 +115,13 @@ impl Staged {
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(failed("create a file beside", dest))?;
         let staged = Self { path, dest: dest.to_owned(), state };
-        staged.state.write(&file).map_err(failed("write the content, owner and mode of", dest))?;
+        let written = staged.state.write_content(&file).and_then(|()| {
+            // The copy of a mounted file serves only the check.
+            let has_attributes = staged.state.write_attributes(&file);
+            has_attributes.or_else(|error| if is_mounted(dest) { Ok(()) } else { Err(error) })?;
+            file.sync_all()
+        });
+        written.map_err(failed("write the content, owner and mode of", dest))?;
         Ok(staged)
     }
 
@@ -112,14 +134,29 @@ impl Staged {
         std::mem::take(&mut self.path)
     }
 
+    /// Replaces the destination, after which a reload is due. If that fails, only an earlier reload stays due.
+    pub(crate) fn install_for_reload(self) -> Result<(), FileError> {
+        let (dest, was_due) = (self.dest.clone(), is_reload_due(&self.dest));
+        let wanted = self.state.clone();
+        mark_reload_due(&dest)?;
+        self.install().inspect_err(|_| {
+            // A failed sync comes after the replacement.
+            if !was_due && FileState::read(&dest).ok().flatten() != Some(wanted) {
+                mark_reloaded(&dest).ok();
+            }
+        })
+    }
+
     /// Replaces the destination.
     pub(crate) fn install(self) -> Result<(), FileError> {
         let installed = match fs::rename(&self.path, &self.dest) {
-            // A file that is mounted into a container can only be overwritten.
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => File::options()
-                .write(true)
-                .open(&self.dest)
-                .and_then(|file| self.state.write(&file)),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                File::options().write(true).open(&self.dest).and_then(|file| {
+                    self.state.write_attributes(&file)?;
+                    self.state.write_content(&file)?;
+                    file.sync_all()
+                })
+            }
             renamed => renamed.and_then(|()| File::open(self.dest.with_file_name("."))?.sync_all()),
         };
         installed.map_err(failed("replace", &self.dest))
@@ -138,7 +175,7 @@ pub(crate) fn is_reload_due(dest: &Path) -> bool {
     reload_mark(dest).symlink_metadata().is_ok()
 }
 
-pub(crate) fn mark_reload_due(dest: &Path) -> Result<(), FileError> {
+fn mark_reload_due(dest: &Path) -> Result<(), FileError> {
     let mark = reload_mark(dest);
     match File::create_new(&mark) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => {

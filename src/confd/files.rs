@@ -27,10 +27,19 @@ pub(crate) fn read_text(path: &Path) -> Result<String, FileError> {
     base::text::decode(&read(path)?).map_err(|error| failed("read", path)(io::Error::other(error)))
 }
 
+/// Reads a template. A byte-order mark shows its encoding; without one, it may have any.
+pub(crate) fn read_template(path: &Path) -> Result<Vec<u8>, FileError> {
+    match read(path)?.as_slice() {
+        [0xef, 0xbb, 0xbf, text @ ..] => Ok(text.to_vec()),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => read_text(path).map(String::into_bytes),
+        bytes => Ok(bytes.to_vec()),
+    }
+}
+
 /// Returns the sorted files below `root` whose names match, or `root` itself if it is a file.
 ///
 /// Links to directories are not followed. Names that begin with `..` are left out: a Kubernetes volume has
-/// each file there a second time.
+/// each file there a second time. So are those that macOS and Emacs leave behind.
 pub(crate) fn find(root: &Path, names: &Glob) -> Result<Vec<PathBuf>, FileError> {
     if !fs::metadata(root).map_err(failed("read", root))?.is_dir() {
         return Ok(vec![root.to_owned()]);
@@ -47,7 +56,7 @@ pub(crate) fn find(root: &Path, names: &Glob) -> Result<Vec<PathBuf>, FileError>
             count += 1;
             if count > ENTRIES_MAX {
                 return Err(failed(io::Error::other(format!("more than {ENTRIES_MAX} files"))));
-            } else if name.as_encoded_bytes().starts_with(b"..") {
+            } else if matches!(name.as_encoded_bytes(), [b'.', b'.' | b'_' | b'#', ..]) {
                 tracing::debug!(path = %path.display(), "name left out");
             } else if entry.file_type().map_err(&failed)?.is_dir() {
                 folders.push(path);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rustix::process::{getegid, geteuid};
 use tokio_util::sync::CancellationToken;
 
 use crate::destination::{self, FileState, Staged};
@@ -73,6 +74,8 @@ pub(crate) enum SyncError {
     Start { setting: &'static str, source: io::Error },
     #[error("`{setting}` failed with {outcome}")]
     Command { setting: &'static str, outcome: String },
+    #[error("`{setting}`, or a daemon that has kept its output open, was killed after {timeout:?}")]
+    TimedOut { setting: &'static str, timeout: Duration },
     #[error("confd is stopping")]
     Stopped,
 }
@@ -109,13 +112,9 @@ impl Syncer {
             }
             return Err(error);
         }
-        let due = self.reload_command(resource).map(|_| resource.dest.clone());
-        blocking(move || {
-            due.as_deref()
-                .map_or(Ok(()), destination::mark_reload_due)
-                .and_then(|()| staged.install())
-        })
-        .await?;
+        let reloads = self.reload_command(resource).is_some();
+        blocking(move || if reloads { staged.install_for_reload() } else { staged.install() })
+            .await?;
         tracing::info!(file = %resource.dest.display(), "file updated");
         Ok(())
     }
@@ -169,7 +168,13 @@ impl Syncer {
             .run_until_cancelled(self.host.run(&program))
             .await
             .ok_or(SyncError::Stopped)?;
-        let ended = ended.map_err(|source| SyncError::Start { setting, source })?;
+        let ended = ended.map_err(|source| {
+            if source.kind() == io::ErrorKind::TimedOut {
+                SyncError::TimedOut { setting, timeout: program.deadline }
+            } else {
+                SyncError::Start { setting, source }
+            }
+        })?;
         let said =
             String::from_utf8_lossy(&[ended.output, ended.errors].concat()).trim().to_owned();
         let said =
@@ -199,16 +204,20 @@ fn compare(
     host: &dyn Host,
 ) -> Result<(Option<FileState>, FileState), SyncError> {
     let name = resource.template.file_name().unwrap_or_default().to_string_lossy();
-    let template = Template::parse(&name, files::read(&resource.template)?.into())?;
+    let template = Template::parse(&name, files::read_template(&resource.template)?.into())?;
     let content = template.render(Input { keys, world, fields: &[], steps_max: STEPS_MAX })?;
     let old = FileState::read(&resource.dest)?;
     let uid = id(&resource.user, "user", |name| Ok(host.user(name)?.map(|user| user.uid)))?;
     let gid = id(&resource.group, "group", |name| host.group(name))?;
+    // A mode that is kept must go on serving its owner. Only root can give a new file away.
+    let keeps_owner =
+        (resource.mode.is_none() && geteuid().is_root()) || destination::is_mounted(&resource.dest);
+    let kept = old.as_ref().filter(|_| keeps_owner);
     let new = FileState {
         content,
         mode: resource.mode.or(old.as_ref().map(|old| old.mode)).unwrap_or(DEFAULT_MODE),
-        uid: uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()),
-        gid: gid.unwrap_or_else(|| rustix::process::getegid().as_raw()),
+        uid: uid.or(kept.map(|old| old.uid)).unwrap_or_else(|| geteuid().as_raw()),
+        gid: gid.or(kept.map(|old| old.gid)).unwrap_or_else(|| getegid().as_raw()),
     };
     Ok((old, new))
 }

@@ -24,7 +24,11 @@ impl<'a> Table<'a> {
         match Document::parse(source) {
             Ok(document) => Ok(Self::of(source, document.as_table())),
             Err(error) => {
-                Err(mistake(source, error.span(), error.message().trim().replace('\n', "; ")))
+                let mut message = error.message().trim().replace('\n', "; ");
+                if message.contains("leading zero") {
+                    message += "; a mode needs quotes, as in \"0644\"";
+                }
+                Err(mistake(source, error.span(), message))
             }
         }
     }
@@ -49,7 +53,8 @@ impl<'a> Table<'a> {
     /// Takes a text. An empty one is none.
     pub(crate) fn text(&mut self, name: &str) -> Result<Option<String>, TomlError> {
         let text = self.take(name, "a text in quotes", |item| item.as_str().map(str::to_owned))?;
-        Ok(text.filter(|text| !text.is_empty()))
+        // The shell would take the CR of Windows for a part of the last word.
+        Ok(text.filter(|text| !text.is_empty()).map(|text| text.replace("\r\n", "\n")))
     }
 
     pub(crate) fn texts(&mut self, name: &str) -> Result<Vec<String>, TomlError> {

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::sync::Arc;
+
+use rustix::process::geteuid;
 
 use super::Site;
 use crate::config::{Backend, Nodes};
@@ -97,7 +100,7 @@ async fn command_that_never_ends_is_killed() {
     site.resource("a", NAME, "check_cmd = 'exec tail -f /dev/null'");
     assert_eq!(
         site.once("-command-timeout 5").await,
-        ["cannot run `check_cmd`: `/bin/sh` did not end within 5s and was killed"]
+        ["`check_cmd`, or a daemon that has kept its output open, was killed after 5s"]
     );
     assert_eq!(site.listing(), NONE);
 }
@@ -123,14 +126,47 @@ async fn noop_prints_a_diff_and_changes_nothing() {
 #[tokio::test]
 async fn resource_from_windows_is_read() {
     let site = site().await;
-    site.resource("a", NAME, "");
+    let reload =
+        format!("reload_cmd = \"\"\"\ncd {}\ncp a live\n\"\"\"", site.path("out").display());
+    site.resource("a", NAME, &reload);
+    site.write("confd/conf.d/._a.toml", [0, 5, 22, 7]);
     let text = fs::read_to_string(site.path("confd/conf.d/a.toml")).unwrap();
     site.write(
         "confd/conf.d/a.toml",
         format!("\u{feff}{}", text.replace('\n', "\r\n").replace("src", "Src")),
     );
+    let marked = format!("\u{feff}{NAME}");
+    for template in
+        [marked.encode_utf16().flat_map(u16::to_le_bytes).collect(), marked.into_bytes()]
+    {
+        site.write("confd/templates/a.tmpl", template);
+        assert_eq!(site.once("").await, NONE);
+        assert_eq!(site.out("live"), "web");
+    }
+}
+
+#[tokio::test]
+async fn file_keeps_its_owner_with_its_mode() {
+    let site = site().await;
+    site.write("out/a", "old");
+    // Only root has files of others.
+    let owner = Some(geteuid().as_raw()).filter(|own| *own != 0).unwrap_or(33);
+    chown(site.path("out/a"), Some(owner), None).unwrap();
+    site.resource("a", NAME, "");
     assert_eq!(site.once("").await, NONE);
-    assert_eq!(site.out("a"), "web");
+    assert_eq!(
+        (site.out("a"), fs::metadata(site.path("out/a")).unwrap().uid()),
+        ("web".to_owned(), owner)
+    );
+}
+
+#[tokio::test]
+async fn file_that_cannot_be_replaced_causes_no_reload() {
+    let site = site().await;
+    let [dest, log] = ["out/a", "reloads"].map(|name| site.path(name).display().to_string());
+    site.resource("a", NAME, &format!("check_cmd = 'mkdir {dest}'\nreload_cmd = 'touch {log}'"));
+    assert!(site.once("").await[0].starts_with("cannot replace"));
+    assert_eq!((site.listing(), site.path("reloads").exists()), (vec!["a".to_owned()], false));
 }
 
 #[tokio::test]
