@@ -16,6 +16,7 @@ use crate::host::process;
 use crate::http::listen::connections_within;
 use crate::journal::{self, Encoding, Format};
 use crate::limits::CONNECTIONS_MAX;
+use crate::net::Incoming;
 
 /// Worker threads of a daemon. A single thread would make a lone put up to a quarter faster, but the gets of
 /// 64 clients a quarter slower, and a long request would delay the heartbeats. More would only take the
@@ -135,6 +136,44 @@ pub fn notify_ready() {
 /// Sends the service manager the status text of the service.
 pub fn notify_status(text: &str) {
     notify(&[NotifyState::Status(text)]);
+}
+
+/// Returns the number of sockets that the service manager has passed to this process.
+pub fn inherited_sockets() -> i32 {
+    let number = |name| environment::variable(name).and_then(|value| value.parse::<i64>().ok());
+    let ours = number("LISTEN_PID") == Some(i64::from(std::process::id()));
+    let count = if ours { number("LISTEN_FDS").unwrap_or(0) } else { 0 };
+    i32::try_from(count).unwrap_or(0).max(0)
+}
+
+/// Asks the service manager to keep a socket open, and to pass it to the next process after a restart. The unit
+/// needs `FileDescriptorStoreMax=`.
+pub fn keep_socket(incoming: &dyn Incoming) {
+    let Some(descriptor) = incoming.descriptor() else { return };
+    let states = [NotifyState::FdStore, NotifyState::FdName(&socket_name(incoming))];
+    if let Err(error) = sd_notify::notify_with_fds(&states, &[descriptor]) {
+        tracing::debug!(%error, "cannot pass a socket to the service manager");
+    }
+}
+
+/// Ends the effect of [`keep_socket`].
+pub fn release_socket(incoming: &dyn Incoming) {
+    if incoming.descriptor().is_some() {
+        notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(&socket_name(incoming))]);
+    }
+}
+
+/// Does so for all sockets that this process has inherited.
+pub fn release_inherited_sockets() {
+    let names = environment::variable("LISTEN_FDNAMES").filter(|_| inherited_sockets() > 0);
+    for name in names.iter().flat_map(|names| names.split(':')) {
+        notify(&[NotifyState::FdStoreRemove, NotifyState::FdName(name)]);
+    }
+}
+
+/// Such a name cannot have the `:` of an address.
+fn socket_name(incoming: &dyn Incoming) -> String {
+    hex::encode(incoming.local().to_string())
 }
 
 pub(super) fn notify(states: &[NotifyState<'_>]) {

@@ -7,6 +7,7 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::BorrowedFd;
 use std::path::PathBuf;
 use std::pin::Pin;
 
@@ -98,6 +99,11 @@ pub trait Incoming: Send {
 
     /// Returns where this listens; the port is the real one where port 0 was asked for.
     fn local(&self) -> Address;
+
+    /// Returns its socket, if the kernel has one.
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
 }
 
 /// The network.

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsFd, FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, FromRawFd as _, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
@@ -101,6 +101,10 @@ impl Incoming for TcpListener {
         let unknown = SocketAddr::from(([0, 0, 0, 0], 0));
         Address::Tcp(self.local_addr().unwrap_or(unknown))
     }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.as_fd())
+    }
 }
 
 impl Incoming for UnixListener {
@@ -115,6 +119,10 @@ impl Incoming for UnixListener {
         let addr = self.local_addr().ok();
         let path = addr.as_ref().and_then(|addr| addr.as_pathname()).unwrap_or(Path::new(""));
         Address::Unix(path.to_owned())
+    }
+
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.as_fd())
     }
 }
 

@@ -2,96 +2,27 @@
 //! its services.
 //!
 //! ```text
-//!   text ─▶ expression ─▶ Route: rules joined by `||` ─▶ Rule: tests joined by `&&` ─▶ pattern
+//!   text ─▶ expression ─▶ Route: rules joined by `||` ─▶ Rule: tests joined by `&&` ─▶ pattern ◀─ target
 //! ```
 //! **Not here:** the choice among many routes, which is in the crate `vulcand`.
 
 pub mod expression;
+pub mod options;
 mod pattern;
+mod target;
 
-use std::borrow::Cow;
+use http::HeaderName;
 
-use http::request::Parts;
-use http::{HeaderMap, HeaderName, header};
-use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
-
-use crate::go_path;
 use crate::route::expression::{Call, Constant, Expression};
 use crate::route::pattern::Pattern;
-pub use crate::route::pattern::regex;
+pub use crate::route::pattern::{below, regex};
+pub use crate::route::target::{Readings, Target};
+use crate::route::target::{escaped, normal_path};
 
-/// Request, as a route sees it.
-#[derive(Debug)]
-pub struct Target<'a> {
-    /// Host in lower case, without its port and its last dot.
-    host: Cow<'a, str>,
-    /// Path in its one spelling: see [`normal_path`].
-    path: Cow<'a, str>,
-    method: &'a str,
-    headers: &'a HeaderMap,
-}
+/// Most rules of a route, after its parentheses are multiplied out.
+const RULES_MAX: usize = 2048;
 
-impl<'a> Target<'a> {
-    /// Reads the head of a request.
-    pub fn of(head: &'a Parts) -> Self {
-        let named = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let named = named.unwrap_or_default();
-        let end = named.rfind([':', ']']).filter(|at| named[*at..].starts_with(':'));
-        let host = named[..end.unwrap_or(named.len())].trim_end_matches('.');
-        let is_lower = !host.bytes().any(|byte| byte.is_ascii_uppercase());
-        Self {
-            host: if is_lower { host.into() } else { host.to_ascii_lowercase().into() },
-            path: normal_path(head.uri.path()),
-            method: head.method.as_str(),
-            headers: &head.headers,
-        }
-    }
-
-    /// Returns the host in lower case, without its port.
-    pub fn host(&self) -> &str {
-        &self.host
-    }
-
-    /// Returns the labels of the host and the segments of the path.
-    pub fn words(&self) -> impl Iterator<Item = &str> {
-        self.host.split('.').chain(self.path.split('/')).filter(|word| !word.is_empty())
-    }
-}
-
-/// Returns a path as servers understand it: without escapes of plain characters, `.`, `..` and `//`.
-/// Otherwise `/public/../admin` would get past the middlewares of the route for `/admin`.
-fn normal_path(path: &str) -> Cow<'_, str> {
-    let is_odd = |pair: &[u8]| matches!(pair, [b'%', _] | [b'/', b'.' | b'/']);
-    if path.is_ascii() && !path.as_bytes().windows(2).any(is_odd) {
-        return path.into();
-    }
-    let path = escaped(path);
-    let mut parts = path.split('%');
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        match part.get(..2).and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) if byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte) => {
-                plain.push(byte.into());
-                plain.push_str(&part[2..]);
-            }
-            Some(_) => plain.extend(["%", &part[..2].to_ascii_uppercase(), &part[2..]]),
-            None => plain.extend(["%", part]),
-        }
-    }
-    let mut clean = go_path::clean(&plain);
-    if clean != "/" && matches!(plain.rsplit('/').next(), Some("" | "." | "..")) {
-        clean.push('/');
-    }
-    clean.into()
-}
-
-/// Escapes spaces and all that is not ASCII, as clients do in a path.
-fn escaped(path: &str) -> String {
-    const SPACE: &AsciiSet = &CONTROLS.add(b' ');
-    utf8_percent_encode(path, SPACE).to_string()
-}
-
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Host,
     Path,
@@ -99,18 +30,49 @@ enum Part {
     Header(HeaderName),
 }
 
+impl Part {
+    /// Returns values that have nothing in common. A pattern that matches them all counts as a catch-all.
+    const fn samples(&self) -> &'static [&'static str] {
+        match self {
+            Self::Host => &["a", "192.0.2.1", "bcdefghijklm-nopqrstuvwxyz.example"],
+            Self::Path => &["/", "/a", "/Z9/x.y_~/%20-bcdefghijklmnopqrstuvwz/"],
+            Self::Method => &["GET", "DELETE", "MKCOL"],
+            Self::Header(_) => &["", "a", "Z 9"],
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Test {
+    part: Part,
+    pattern: Pattern,
+    /// [`Pattern::strictness`], or 0 for a catch-all.
+    strictness: usize,
+}
+
+impl Test {
+    fn new(part: Part, pattern: Pattern) -> Self {
+        let takes_all = part.samples().iter().all(|sample| pattern.matches(sample));
+        Self { strictness: if takes_all { 0 } else { pattern.strictness() }, part, pattern }
+    }
+}
+
+/// Rank among rules that match the same request; the greatest wins. It is the strictness of the host, then that
+/// of the path, then the number of tests. A catch-all adds nothing to it.
+pub type Rank = (usize, usize, usize);
+
 /// Tests that a request must all pass.
 #[derive(Debug, Clone)]
-pub struct Rule(Vec<(Part, Pattern)>);
+pub struct Rule(Vec<Test>);
 
 impl Rule {
     /// Returns `true` if the request passes.
     pub fn matches(&self, target: &Target<'_>) -> bool {
-        self.0.iter().all(|(part, pattern)| {
+        self.0.iter().all(|Test { part, pattern, .. }| {
             pattern.matches(match part {
                 Part::Host => &target.host,
                 Part::Path => &target.path,
-                Part::Method => target.method,
+                Part::Method => &target.method,
                 Part::Header(name) => {
                     target.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
                 }
@@ -118,23 +80,33 @@ impl Rule {
         })
     }
 
-    /// Returns the rank among rules that match the same request; the greatest wins. It is the fixed text of
-    /// the host, then that of the path, then the number of tests.
-    pub fn rank(&self) -> (usize, usize, usize) {
-        let (mut host, mut path) = (0, 0);
-        for (part, pattern) in &self.0 {
-            match part {
-                Part::Host => host += pattern.strictness() + 1,
-                Part::Path => path += pattern.strictness(),
-                Part::Method | Part::Header(_) => {}
-            }
-        }
-        (host, path, self.0.len())
+    /// Returns its rank.
+    pub fn rank(&self) -> Rank {
+        let of = |part| self.narrowing().filter(move |test| test.part == part);
+        let sum = |part| of(part).map(|test| test.strictness).sum();
+        (sum(Part::Host), sum(Part::Path), self.narrowing().count())
+    }
+
+    fn narrowing(&self) -> impl Iterator<Item = &Test> {
+        self.0.iter().filter(|test| test.strictness > 0)
+    }
+
+    /// Returns `true` if it is certain to match each request that `other` matches.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.narrowing().all(|own| {
+            other.0.iter().any(|test| test.part == own.part && own.pattern.covers(&test.pattern))
+        })
+    }
+
+    /// Returns its host, if only one matches.
+    pub fn host(&self) -> Option<&str> {
+        let mut hosts = self.0.iter().filter(|test| test.part == Part::Host);
+        hosts.find_map(|test| test.pattern.only_value())
     }
 
     /// Returns some of the [`Target::words`] of every request that passes.
     pub fn words(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().flat_map(|(part, pattern)| match part {
+        self.0.iter().flat_map(|Test { part, pattern, .. }| match part {
             Part::Host => pattern.words('.'),
             Part::Path => pattern.words('/'),
             Part::Method | Part::Header(_) => Vec::new(),
@@ -149,75 +121,141 @@ pub struct Route(pub Vec<Rule>);
 impl Route {
     /// Parses a route.
     pub fn parse(text: &str) -> Result<Self, String> {
-        fn add_tests(of: Expression<(Part, Pattern)>, rule: &mut Rule) -> Result<(), String> {
-            match of {
-                Expression::Term(test) => rule.0.push(test),
-                Expression::All(all) => all.into_iter().try_for_each(|it| add_tests(it, rule))?,
-                Expression::Any(_) => return Err("`||` must stand outside of parentheses".into()),
-            }
-            Ok(())
-        }
-        let choices = match Expression::parse(text, test)? {
-            Expression::Any(choices) => choices,
-            one @ (Expression::Term(_) | Expression::All(_)) => vec![one],
-        };
-        let rule = |choice| {
-            let mut rule = Rule(Vec::new());
-            add_tests(choice, &mut rule).map(|()| rule)
-        };
-        choices.into_iter().map(rule).collect::<Result<_, _>>().map(Self)
+        rules(Expression::parse(text, choices)?).map(Self)
     }
 
     /// Returns `true` if the request passes a rule.
     pub fn matches(&self, target: &Target<'_>) -> bool {
         self.0.iter().any(|rule| rule.matches(target))
     }
+
+    /// Returns `true` if both have a rule for the same requests.
+    pub fn clashes(&self, other: &Self) -> bool {
+        self.0.iter().any(|own| other.0.iter().any(|rule| own.covers(rule) && rule.covers(own)))
+    }
 }
 
-fn test(Call { name, arguments, comparison }: Call) -> Result<(Part, Pattern), String> {
-    let kind = name.strip_suffix("Regexp").unwrap_or(&name);
-    let (part, text, separator) = match (kind, arguments.as_slice(), comparison) {
-        ("Host", [Constant::Text(text)], None) => (Part::Host, text, b'.'),
-        ("Path", [Constant::Text(text)], None) => (Part::Path, text, b'/'),
-        ("Method", [Constant::Text(text)], None) => (Part::Method, text, b'/'),
-        ("Header", [Constant::Text(header), Constant::Text(text)], None) => {
+/// Multiplies the parentheses out.
+fn rules(expression: Expression<Vec<Test>>) -> Result<Vec<Rule>, String> {
+    let limited = |count: usize| {
+        let too_many = || format!("it has more than {RULES_MAX} alternatives");
+        (count <= RULES_MAX).then_some(()).ok_or_else(too_many)
+    };
+    match expression {
+        Expression::Term(tests) => Ok(tests.into_iter().map(|test| Rule(vec![test])).collect()),
+        Expression::Any(parts) => parts.into_iter().try_fold(Vec::new(), |mut all, part| {
+            all.extend(rules(part)?);
+            limited(all.len()).map(|()| all)
+        }),
+        Expression::All(parts) => {
+            parts.into_iter().try_fold(vec![Rule(Vec::new())], |all, part| {
+                let more = rules(part)?;
+                let tests = all.first().map_or(0, |rule| rule.0.len()).max(1);
+                limited(all.len() * more.len() * tests)?;
+                let both = |own: &Rule, other: &Rule| Rule([&own.0[..], &other.0[..]].concat());
+                Ok(all
+                    .iter()
+                    .flat_map(|own| more.iter().map(move |other| both(own, other)))
+                    .collect())
+            })
+        }
+    }
+}
+
+/// Returns the tests of a call, of which a request must pass one.
+fn choices(Call { name, arguments, comparison }: Call) -> Result<Vec<Test>, String> {
+    let kind =
+        if name == "PathPrefix" { "Path" } else { name.strip_suffix("Regexp").unwrap_or(&name) };
+    let texts = arguments.iter().map(|argument| match argument {
+        Constant::Text(text) if comparison.is_none() => Some(text.as_str()),
+        Constant::Text(_) | Constant::Number(_) => None,
+    });
+    let texts = texts.collect::<Option<Vec<_>>>().unwrap_or_default();
+    let (part, texts) = match (kind, &texts[..]) {
+        ("Host", [_, ..]) if kind == name => {
+            (Part::Host, texts.iter().flat_map(|list| list.split(',')).map(str::trim).collect())
+        }
+        ("Host", [_, ..]) => (Part::Host, texts.clone()),
+        ("Path", [_, ..]) => (Part::Path, texts.clone()),
+        ("Method", [_, ..]) => (Part::Method, texts.clone()),
+        ("Header", [header, text]) => {
             let header =
                 header.parse().map_err(|_| format!("{header:?} is not a name of a header"))?;
-            (Part::Header(header), text, b'/')
+            (Part::Header(header), vec![*text])
         }
-        ("Host" | "Path" | "Method", ..) => return Err(format!("`{name}` takes one text")),
-        ("Header", ..) => return Err(format!("`{name}` takes two texts")),
+        ("Host" | "Path" | "Method", _) => return Err(format!("`{name}` takes texts")),
+        ("Header", _) => return Err(format!("`{name}` takes two texts")),
         _ => {
             let known = "`Host`, `Path`, `Method` and `Header`, each also with `Regexp` at its end";
-            return Err(format!("`{name}` is none of {known}"));
+            return Err(format!("`{name}` is none of `PathPrefix`, {known}"));
         }
     };
-    let pattern = match (kind == name, &part) {
-        (true, Part::Host)
-            if text.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok()) =>
-        {
+    let test = |text| Ok(Test::new(part.clone(), pattern(&name, text)?));
+    texts.into_iter().map(test).collect()
+}
+
+fn pattern(function: &str, text: &str) -> Result<Pattern, String> {
+    match function {
+        "Host" if text.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok()) => {
             Err("`Host` has no port; the `Scope` of a listener tells ports apart".to_owned())
         }
-        (true, Part::Path) if !text.starts_with(['/', '<']) => {
-            Err("`Path` begins with `/`".to_owned())
+        "Host" if text == "*" => Pattern::template("<path:any>", b'.'),
+        "Host" => Pattern::template(&ascii_host(text)?.replace('*', "<any>"), b'.'),
+        "Path" | "PathPrefix" if !text.starts_with(['/', '<']) => {
+            Err(format!("`{function}` begins with `/`"))
         }
-        (true, Part::Path) => Pattern::template(&normal_path(&escaped(text)), separator),
-        (false, Part::Path) => Pattern::regex(&escaped(text)),
-        (true, Part::Method) if !text.contains('<') => {
-            Pattern::template(&text.to_ascii_uppercase(), separator)
+        "Path" => {
+            let path = normal_path(&escaped(text)).replace("**", "<path:any>");
+            let path =
+                path.strip_suffix('*').map_or(path.clone(), |start| format!("{start}<path:any>"));
+            Pattern::template(&path.replace('*', "<any>"), b'/')
         }
-        (true, Part::Host) => Pattern::template(&text.to_ascii_lowercase(), separator),
-        (true, _) => Pattern::template(text, separator),
-        (false, Part::Host) if text.contains(|it: char| it.is_ascii_uppercase()) => {
+        "PathPrefix" if text.contains(['<', '*', '{']) => {
+            Err("`PathPrefix` takes a fixed text; `Path` has placeholders".to_owned())
+        }
+        "PathPrefix" => Ok(Pattern::Prefix(normal_path(&escaped(text)).into_owned())),
+        "PathRegexp" => Pattern::regex(&escaped_outside_classes(text)),
+        "Method" if !text.contains('<') => Pattern::template(&text.to_ascii_uppercase(), b'/'),
+        "Method" | "Header" => Pattern::template(text, b'/'),
+        "HostRegexp" if text.contains(|it: char| it.is_ascii_uppercase()) => {
             Pattern::regex(&format!("(?i){text}"))
         }
-        (false, _) => Pattern::regex(text),
+        _ => Pattern::regex(text),
+    }
+}
+
+/// Returns a host as clients send it.
+fn ascii_host(text: &str) -> Result<String, String> {
+    let label = |label: &str| {
+        if label.is_ascii() {
+            return Ok(label.to_ascii_lowercase());
+        }
+        let ascii = idna::domain_to_ascii(label).ok().filter(|_| !label.contains(['<', '*']));
+        ascii.ok_or_else(|| format!("{label:?} is not a part of a hostname"))
     };
-    Ok((part, pattern?))
+    let labels: Result<Vec<_>, String> = text.trim_end_matches('.').split('.').map(label).collect();
+    Ok(labels?.join("."))
+}
+
+/// Escapes a regular expression like a path. In `[^ ]`, the escape of the space would be three other characters.
+fn escaped_outside_classes(text: &str) -> String {
+    let (mut result, mut is_in_class, mut is_quoted) = (String::new(), false, false);
+    for character in text.chars() {
+        match character {
+            ' ' if is_in_class => result.push(' '),
+            _ => result.push_str(&escaped(character.encode_utf8(&mut [0; 4]))),
+        }
+        if !is_quoted && matches!(character, '[' | ']') {
+            is_in_class = character == '[';
+        }
+        is_quoted = !is_quoted && character == '\\';
+    }
+    result
 }
 
 #[cfg(test)]
 mod tests {
+    use http::request::Parts;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -242,6 +280,20 @@ mod tests {
             ("Path(`/a%20b/.well`)", "a", "/a%20b/.well", true),
             ("Path(`/`)", "a", "/x/..", true),
             ("Path(`/x/`)", "a", "/x//y/..", true),
+            ("Host(`*.a.example`)", "www.a.example", "/", true),
+            ("Host(`*.a.example`)", "a.example", "/", false),
+            ("Host(`a.example.`)", "a.example", "/", true),
+            ("Host(`a, b`, `c`) && (Path(`/x`) || Path(`/y`))", "b", "/y", true),
+            ("Host(`Bücher.example`)", "xn--bcher-kva.example", "/", true),
+            ("Host(`<stage>-api.example`)", "my-test-api.example", "/", true),
+            ("Path(`/api/*`)", "a", "/api/users/1", true),
+            ("Path(`/files/<name>.json`)", "a", "/files/a.b.json", true),
+            ("Path(`/files/*.json`)", "a", "/files/a/b.json", false),
+            ("Path(`/v2/<path:image>/tags`)", "a", "/v2/team/app/tags", true),
+            ("PathRegexp(`^/[^ ]+$`)", "a", "/page20", true),
+            ("PathPrefix(`/api`)", "a", "/api", true),
+            ("PathPrefix(`/api`)", "a", "/api/x", true),
+            ("PathPrefix(`/api`)", "a", "/api-docs", false),
             ("Path(`/café au%2dlait`) && Method(`get`)", "a", "/caf%c3%A9%20au-lait", true),
         ] {
             let found = Route::parse(route).unwrap().matches(&Target::of(&head(host, path)));
@@ -260,11 +312,41 @@ mod tests {
             ("Host(`a:80`)", "has no port"),
             ("Header(`a`)", "takes two texts"),
             ("PathRegexp(`(`)", "unclosed group"),
-            ("(Host(`a`) || Host(`b`)) && Path(`/`)", "outside of parentheses"),
+            ("PathPrefix(`/api/*`)", "a fixed text"),
+            (&["Host(`a`, `b`)"; 12].join(" && "), "more than 2048 alternatives"),
             (&deep, "16 levels"),
         ] {
             let why = Route::parse(route).unwrap_err();
             assert!(why.contains(cause), "{route}: {why}");
+        }
+    }
+
+    #[test]
+    fn fixed_start_ranks_before_other_fixed_text() {
+        for (wider, narrower) in [
+            (".*/download/.*", "^/admin"),
+            (r"\.jpeg$", "^/a/"),
+            ("^/app/", "^/app/admin(/|$)"),
+            ("^/app/", "(?i)^/app/(admin|staff)"),
+            ("^/app/", "^/app/[0-9]+/admin"),
+            ("^/.+", r"\.php$"),
+        ] {
+            let rank = |text| Route::parse(&format!("PathRegexp(`{text}`)")).unwrap().0[0].rank();
+            assert!(rank(wider) < rank(narrower), "{wider} and {narrower}");
+        }
+    }
+
+    #[test]
+    fn same_requests_clash_in_any_spelling() {
+        for (one, other, clashes) in [
+            ("Host(`a`)", "PathRegexp(`/.*`) && Host(`b`, `A`)", true),
+            ("Path(`/api/*`)", "PathRegexp(`^/api/`)", true),
+            ("PathPrefix(`/api/`)", "PathRegexp(`^/api/`)", true),
+            ("PathPrefix(`/api`)", "PathRegexp(`^/api`)", false),
+            ("Host(`a`)", "Host(`a`) && Method(`GET`)", false),
+        ] {
+            let [route, other] = [one, other].map(|text| Route::parse(text).unwrap());
+            assert_eq!(route.clashes(&other), clashes, "{one}");
         }
     }
 

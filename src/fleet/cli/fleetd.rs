@@ -180,7 +180,7 @@ async fn serve(
     if let Ok((_, warnings)) = load(file.as_deref()) {
         warn(&warnings);
     }
-    let net: Arc<dyn Net> = Arc::new(TokioNet::with_inherited(inherited_sockets()));
+    let net: Arc<dyn Net> = Arc::new(TokioNet::with_inherited(daemon::inherited_sockets()));
     let incoming = listen(net.as_ref()).await?;
     let tasks = Tasks::default();
     let host = Linux::default();
@@ -248,14 +248,6 @@ fn systemd(config: &Config, tasks: &Tasks) -> Arc<dyn Systemd> {
         return Arc::new(DbusSystemd::with_dial(tasks, dial));
     }
     Arc::new(DbusSystemd::system(tasks))
-}
-
-/// Returns the number of sockets that the service manager passed to this process.
-fn inherited_sockets() -> i32 {
-    let number = |name| environment::variable(name).and_then(|value| value.parse::<i64>().ok());
-    let ours = number("LISTEN_PID") == Some(i64::from(std::process::id()));
-    let count = if ours { number("LISTEN_FDS").unwrap_or(0) } else { 0 };
-    i32::try_from(count).unwrap_or(0).max(0)
 }
 
 /// Returns the inherited sockets, or listens on the default one.

@@ -88,9 +88,23 @@ impl KeyPair {
 
 /// Reads a certificate chain and its private key from texts in PEM.
 pub fn certified_key(certificates: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, &'static str> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificates).collect();
+    let [certificates, key] = [certificates, key].map(in_lines);
+    let chain: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(certificates.as_bytes()).collect();
     let chain = chain.ok().filter(|it| !it.is_empty()).ok_or("there is no PEM certificate")?;
-    certify(chain, &PrivateKeyDer::from_pem_slice(key).map_err(|_| "there is no PEM private key")?)
+    let parsed = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| {
+        if key.contains("ENCRYPTED") {
+            "the private key is encrypted; `openssl pkey` decrypts it"
+        } else {
+            "there is no PEM private key"
+        }
+    });
+    certify(chain, &parsed?)
+}
+
+/// Mends PEM from an editor, or from `cat` of files without a last line break. The parser would skip those sections.
+fn in_lines(pem: &[u8]) -> String {
+    String::from_utf8_lossy(pem).replace("-----BEGIN ", "\n-----BEGIN ")
 }
 
 /// Checks that the key belongs to the first certificate.

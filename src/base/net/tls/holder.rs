@@ -66,7 +66,7 @@ impl Holder {
     }
 
     /// Reads a certificate in DER.
-    pub(super) fn of(certificate: &[u8]) -> Option<Self> {
+    pub fn of(certificate: &[u8]) -> Option<Self> {
         let (_, own) = X509Certificate::from_der(certificate).ok()?;
         let name = own.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let names = own.subject_alternative_name().ok()?;
