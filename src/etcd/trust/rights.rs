@@ -10,7 +10,8 @@ use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers;
 use rpc::wire::trust::{
-    self, CLIENTS, FLEET, GRANTS, Grant, PREFIXES, Prefixes, REPORTS, ROTATION, SERVICES,
+    self, CLIENTS, Client, FLEET, GRANTS, Grant, MEMBER_BALANCER, PREFIXES, Prefixes, REPORTS,
+    ROTATION, SERVICES,
 };
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
@@ -21,6 +22,9 @@ use store::tree_v2::{Depth, TreeV2};
 use store::{Command, Delete, Put};
 
 const VULCAND: &str = "/vulcand";
+/// Keys that the balancers of members write when they order certificates.
+const OF_ACME: [&str; 4] =
+    ["/vulcand/acme/", "/vulcand/certificates/", "/vulcand/challenges/", "/vulcand/issuers/"];
 /// Prefix of the v3 keys of Kubernetes, with its Secrets.
 const KUBERNETES: &str = "/registry";
 /// Longest TTL of a balancer's list, in seconds.
@@ -141,7 +145,8 @@ impl Rights<'_> {
     /// Checks a read or a watch of a v2 key, with all keys below it.
     pub(crate) fn read_v2(&self, path: &str) -> Verdict {
         let is_in = |folders: &[&str]| folders.iter().any(|folder| below(path, folder).is_some());
-        let of_balancers = is_in(&[VULCAND, SERVICES, balancers::PREFIX]);
+        let of_balancers = is_in(&[VULCAND, SERVICES, balancers::PREFIX])
+            || below(path, FLEET).and_then(|rest| below(rest, balancers::ROUTES)).is_some();
         let allows = match self.holder.role {
             Role::Admin | Role::ReadOnly => true,
             Role::Balancer => of_balancers,
@@ -177,6 +182,9 @@ impl Rights<'_> {
             (Role::Worker | Role::Balancer, Some(write)) if path.starts_with(balancers::PREFIX) => {
                 self.write_list(path, write)
             }
+            (Role::Balancer, Some(_)) if self.holder.name == MEMBER_BALANCER => {
+                require(OF_ACME.iter().any(|start| path.starts_with(start)), Denied::Role)
+            }
             (Role::Worker, Some(write)) => self.write_as_worker(path, write),
             (Role::Worker | Role::Balancer | Role::ReadOnly | Role::Joining, _) => {
                 Err(Denied::Role)
@@ -203,8 +211,18 @@ impl Rights<'_> {
         match self.holder.role {
             Role::Admin => Ok(()),
             Role::Worker => require(self.grant().secrets.contains(name), Denied::NotGranted),
-            Role::ReadOnly | Role::Balancer | Role::Joining => Err(Denied::Role),
+            Role::Balancer => {
+                require(name == balancers::SEAL_KEY && self.serves_tls(), Denied::Role)
+            }
+            Role::ReadOnly | Role::Joining => Err(Denied::Role),
         }
+    }
+
+    /// Returns `true` for the balancer of a member, and of a worker whose token has `balancer=true`.
+    fn serves_tls(&self) -> bool {
+        let client: Client = self.document(&format!("{CLIENTS}/{}", self.holder.name));
+        self.holder.name == MEMBER_BALANCER
+            || client.metadata.get("balancer").is_some_and(|value| value == "true")
     }
 
     /// Checks an access to v3 keys.

@@ -3,6 +3,7 @@
 use crate::trust::{Refusal, Trust, refused};
 use base::cli::context::{NAME_RULE, is_name};
 use base::seal;
+use rpc::balancers::SEAL_KEY;
 use rpc::wire::trust::{SECRET_BYTES_MAX, SECRETS};
 use store::Expect;
 
@@ -28,6 +29,15 @@ impl Trust {
 
     pub(crate) async fn secret(&self, name: &str) -> Result<Vec<u8>, Refusal> {
         let keys = self.current_keys().await?;
+        // Several balancers may be the first to ask, and must get the same key.
+        if name == SEAL_KEY
+            && self.stored(&path(name)?).is_none()
+            && let Some(key) = keys.secret_keys.first()
+        {
+            let value = hex::encode(base::random::secret::<32>());
+            self.put(path(name)?, seal::seal(key, name, value.as_bytes()), None, Expect::Absent)
+                .await?;
+        }
         let Some(sealed) = self.stored(&path(name)?) else {
             return refused(format!("there is no secret `{name}`"));
         };

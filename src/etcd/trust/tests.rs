@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use crate::trust::rights::{Denied, Rights, Verdict, allows_method, allows_page};
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
-use rpc::wire::trust::{FLEET, NETWORK, PREFIXES, REBOOT_LOCK};
+use rpc::balancers::SEAL_KEY;
+use rpc::wire::trust::{CLIENTS, FLEET, MEMBER_BALANCER, NETWORK, PREFIXES, REBOOT_LOCK};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
 use store::auth::Access;
@@ -77,6 +78,7 @@ fn each_role_reads_only_its_keys() {
     // Worker, balancer.
     for (path, reads) in [
         ("/_coreos.com/fleet/job", [true, false]),
+        ("/_coreos.com/fleet/_routes", [true, true]),
         ("/coreos.com/network", [true, false]),
         ("/services", [true, true]),
         ("/vulcand/hosts", [true, true]),
@@ -319,6 +321,23 @@ fn secret_goes_only_to_the_machine_with_its_unit() {
     for role in [Role::Balancer, Role::ReadOnly, Role::Joining] {
         assert_eq!(Site::new(role).rights().read_secret("db"), Err(Denied::Role));
     }
+}
+
+#[test]
+fn only_chosen_balancers_get_the_seal_key_and_only_members_order() {
+    let mut site = Site::new(Role::Balancer);
+    let rights = |site: &Site| {
+        let writes = ["/vulcand/certificates/shop.example", "/vulcand/frontends/f/frontend"];
+        let [orders, routes] = writes.map(|path| site.write(path, &json!({})).is_ok());
+        let [seals, other] = [SEAL_KEY, "db"].map(|name| site.rights().read_secret(name).is_ok());
+        assert!(!routes && !other);
+        (seals, orders)
+    };
+    assert_eq!(rights(&site), (false, false));
+    site.set(&format!("{CLIENTS}/me"), &json!({"metadata": {"balancer": "true"}}));
+    assert_eq!(rights(&site), (true, false));
+    MEMBER_BALANCER.clone_into(&mut site.holder.name);
+    assert_eq!(rights(&site), (true, true));
 }
 
 #[test]

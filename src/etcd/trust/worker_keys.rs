@@ -50,6 +50,7 @@ struct Entry {
     host: String,
     port: Option<u16>,
     route: Option<String>,
+    frontend: Option<Box<rpc::balancers::Frontend>>,
     unit: String,
     machine: String,
     registry: String,
@@ -192,11 +193,11 @@ impl Rights<'_> {
                 |old: Stored| old.parsed().is_some_and(|entry: Entry| entry.machine == self.id());
             return require(self.stored(path).is_none_or(is_own), Denied::Conflict);
         };
-        let Entry { host, port, route, unit, machine, registry } = parsed(put)?;
+        let Entry { host, port, route, frontend, unit, machine, registry } = parsed(put)?;
         require(machine == self.id() && registry == FLEET, NOT_OWN)?;
         self.has_host(&host)?;
         require(
-            self.grant().listings.get(path) == Some(&Listing { unit, port, route }),
+            self.grant().listings.get(path) == Some(&Listing { unit, port, route, frontend }),
             Denied::NotGranted,
         )
     }

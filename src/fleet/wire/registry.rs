@@ -17,6 +17,7 @@
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  _feeds/<id>                units of one machine, in a large cluster
 //!  _grants/<id>               units of a worker, by which the store knows its rights
+//!  _routes/<service>          route of a deployed service, for load balancers
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,6 +207,11 @@ impl RegistryPaths {
     /// Returns the path of a machine's [`Feed`].
     pub fn feed(&self, machine: &str) -> String {
         format!("{}/{machine}", self.feeds())
+    }
+
+    /// Returns the directory of the services' routes. Watchers of the registry do not see it.
+    pub fn routes(&self) -> String {
+        format!("{}/{}", self.prefix, rpc::balancers::ROUTES)
     }
 
     /// Returns the directory of the workers' grants. Watchers of the registry do not see it.

@@ -6,8 +6,9 @@ use crate::wire::names::UnitName;
 use crate::wire::registry::Resources;
 use crate::wire::unit_file::UnitFile;
 use base::go_duration;
-use base::route::Route;
+use base::route::{Route, options};
 use base::url::Url;
+use rpc::balancers::Frontend;
 
 /// Name of the section.
 pub const SECTION: &str = "X-Service";
@@ -16,7 +17,8 @@ pub const SECTION: &str = "X-Service";
 pub const INSTANCES_MAX: u32 = 10_000;
 
 /// Keys of the section.
-const KEYS: &str = "Instances, Port, Route, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
+const KEYS: &str = "Instances, Port, Route, RoutePriority, Protocol, StripPrefix, RequestHeader, ResponseHeader, \
+                    Allow, Login, Sticky, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
                     StopAfter, Memory and CPUs";
 
 /// Longest value of a time.
@@ -46,8 +48,8 @@ pub struct ServiceOptions {
     pub instances: Option<u32>,
     /// Port of the machine at which an instance serves.
     pub port: Option<u16>,
-    /// Requests that load balancers send to the instances.
-    pub route: Option<String>,
+    /// Requests that load balancers send to the instances, and how.
+    pub frontend: Frontend,
     /// Check. Without one, an active unit passes.
     pub check: Option<Check>,
     /// Time between two checks.
@@ -68,7 +70,7 @@ impl Default for ServiceOptions {
         Self {
             instances: None,
             port: None,
-            route: None,
+            frontend: Frontend::default(),
             check: None,
             interval: Duration::from_secs(1),
             timeout: Duration::from_secs(2),
@@ -93,8 +95,9 @@ pub enum BadOption {
     },
     #[error("the section [{0}] must be written as [{SECTION}]")]
     Section(String),
-    #[error("`Route` in [{SECTION}] is not valid: {0}")]
-    Route(String),
+    /// A key about the route, and the cause. The value may be secret.
+    #[error("`{0}` in [{SECTION}] is not valid: {1}")]
+    Route(String, String),
     #[error("`Instances` needs a template, such as `{0}@.service`")]
     NoTemplate(String),
 }
@@ -119,8 +122,12 @@ impl ServiceOptions {
             }
             options.set(&line.name, name.expand(&line.value.replace("\\\n", " ")).trim())?;
         }
-        if options.route.is_some() && options.port.is_none() {
-            return Err(BadOption::Route("it needs a `Port`".to_owned()));
+        let incomplete = |why: &str| Err(BadOption::Route("Route".to_owned(), why.to_owned()));
+        if options.is_routed() && options.port.is_none() {
+            return incomplete("it needs a `Port`");
+        }
+        if !options.is_routed() && options.frontend != Frontend::default() {
+            return incomplete("it is missing, and the settings of a route have no effect");
         }
         Ok(Some(options))
     }
@@ -138,10 +145,6 @@ impl ServiceOptions {
                 self.instances = Some(count.ok_or_else(|| bad("a number up to 10000"))?);
             }
             "Port" => self.port = Some(port(value).ok_or_else(|| bad("a port from 1 to 65535"))?),
-            "Route" => {
-                Route::parse(value).map_err(BadOption::Route)?;
-                self.route = Some(value.to_owned());
-            }
             "HealthCheck" => {
                 let wanted = "`http://HOST:PORT/PATH`, `tcp:PORT` or `exec:COMMAND`";
                 self.check = Some(check(value).ok_or_else(|| bad(wanted))?);
@@ -158,17 +161,67 @@ impl ServiceOptions {
                 let millis = scaled(value, 1_000);
                 self.needs.milli_cpus = millis.ok_or_else(|| bad("a number such as `0.5`"))?;
             }
-            _ => return Err(BadOption::Key(key.to_owned())),
+            _ => {
+                let set = set_frontend(&mut self.frontend, key, value);
+                if !set.map_err(|why| BadOption::Route(key.to_owned(), why))? {
+                    return Err(BadOption::Key(key.to_owned()));
+                }
+            }
         }
         Ok(())
     }
 
+    /// Returns `true` if load balancers send requests to the instances.
+    pub fn is_routed(&self) -> bool {
+        !self.frontend.route.is_empty()
+    }
+
     /// Returns the time in which an instance can replace another one. systemd gives a stop 90 s.
     pub fn progress_timeout(&self) -> Duration {
-        let requests = if self.route.is_some() { REQUESTS_TIME_MAX } else { Duration::ZERO };
+        let requests = if self.is_routed() { REQUESTS_TIME_MAX } else { Duration::ZERO };
         let stop = self.stop_after + requests + Duration::from_secs(100);
         self.healthy_within + self.healthy_after + stop
     }
+}
+
+/// Returns `false` for a key that is not about the route.
+fn set_frontend(frontend: &mut Frontend, key: &str, value: &str) -> Result<bool, String> {
+    let header = || {
+        let (name, value) = value.split_once(':').ok_or("write `NAME: VALUE`")?;
+        options::header(name, value).map(|(name, _)| (name.to_string(), value.trim().to_owned()))
+    };
+    match key {
+        "Route" => frontend.route = Route::parse(value).map(|_| value.to_owned())?,
+        "RoutePriority" => frontend.priority = value.parse().map_err(|_| "write a whole number")?,
+        "Protocol" => {
+            frontend.http2 = match value.to_ascii_lowercase().as_str() {
+                "http" => false,
+                "h2c" | "grpc" => true,
+                _ => return Err("write `http`, `h2c` or `grpc`".to_owned()),
+            };
+        }
+        "Sticky" => {
+            frontend.sticky = match value.to_ascii_lowercase().as_str() {
+                "true" | "yes" | "on" | "1" => true,
+                "false" | "no" | "off" | "0" => false,
+                _ => return Err("write `true` or `false`".to_owned()),
+            };
+        }
+        "StripPrefix" => frontend.strip_prefix = Some(options::prefix(value)?),
+        "RequestHeader" => frontend.request_headers.extend([header()?]),
+        "ResponseHeader" => frontend.response_headers.extend([header()?]),
+        "Allow" if value.trim_matches([' ', ',']).is_empty() => {
+            return Err("it is empty".to_owned());
+        }
+        "Allow" => {
+            for word in value.split([' ', ',']).filter(|word| !word.is_empty()) {
+                frontend.allow.push(options::network(word)?.to_string());
+            }
+        }
+        "Login" => frontend.logins.push(options::login(value).map(|_| value.to_owned())?),
+        _ => return Ok(false),
+    }
+    Ok(true)
 }
 
 fn port(text: &str) -> Option<u16> {
@@ -260,6 +313,13 @@ mod tests {
             ("HealthInterval=0", "`HealthInterval=0` in [X-Service] is not a time from"),
             ("Port=1\nRoute=Host(shop)", "`Route` in [X-Service] is not valid: a number or a text"),
             ("Route=Host(`shop`)", "`Route` in [X-Service] is not valid: it needs a `Port`"),
+            ("Port=1\nSticky=yes", "`Route` in [X-Service] is not valid: it is missing"),
+            ("Login=ada:secret", "`Login` in [X-Service] is not valid: a login is `NAME:HASH`"),
+            ("Allow=10.0.0.0/8 office", "`Allow` in [X-Service] is not valid: \"office\" is not"),
+            (
+                "RequestHeader=Content-Length: 1",
+                "`RequestHeader` in [X-Service] is not valid: the header",
+            ),
             ("Memory=1X", "`Memory=1X` in [X-Service] is not a size"),
             ("CPUs=", "`CPUs=` in [X-Service] is not a number"),
             ("[x-service]\nPort=1", "the section [x-service] must be written as [X-Service]"),

@@ -304,6 +304,8 @@ pub struct Listing {
     pub unit: String,
     pub port: Option<u16>,
     pub route: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub frontend: Option<Box<balancers::Frontend>>,
 }
 
 /// Request of a machine to join.

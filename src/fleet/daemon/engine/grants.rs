@@ -75,8 +75,8 @@ fn grant(cluster: &Cluster, machine: &MachineObject) -> Grant {
             grant.secrets.extend(unit.requirements.secrets.iter().cloned());
         }
         if let Some(service) = &unit.service {
-            let listing =
-                Listing { unit: name.clone(), port: service.port, route: service.route.clone() };
+            let (route, frontend) = service.frontend.listed();
+            let listing = Listing { unit: name.clone(), port: service.port, route, frontend };
             grant.listings.insert(directory::path(&directory::place(&unit, &machine.id)), listing);
         }
         grant.units.insert(name);

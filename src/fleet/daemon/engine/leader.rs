@@ -19,6 +19,7 @@ use crate::daemon::engine::drain::{self, Drain, Step};
 use crate::daemon::engine::feeder::Feeder;
 use crate::daemon::engine::grants::Grants;
 use crate::daemon::engine::lease::{self, LeaseAction, SchemaVersion, StoredLease};
+use crate::daemon::engine::routes::Routes;
 use crate::daemon::engine::schedule::{AbsentMachines, Decision, Round, decide};
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
@@ -57,6 +58,7 @@ pub struct Engine {
     drain: Drain,
     rollouts: Rollouts,
     feeder: Feeder,
+    routes: Routes,
     /// `None` if this daemon has no certificate: its store then has no workers.
     grants: Option<Grants>,
     /// Revision of the cluster at which all scheduled units were on suitable machines.
@@ -83,6 +85,7 @@ impl Engine {
             drain: Drain::default(),
             rollouts: Rollouts::default(),
             feeder: Feeder::default(),
+            routes: Routes::default(),
             grants: config.etcd_tls.certificate.as_ref().map(|_| Grants::default()),
             checked_revision: 0,
             idle_revision: None,
@@ -295,7 +298,7 @@ impl Engine {
                 None => return Ok(None),
             },
         };
-        (self.feeder, self.rollouts, self.drain) = Default::default();
+        (self.feeder, self.routes, self.rollouts, self.drain) = Default::default();
         self.grants = self.grants.take().map(|_| Grants::default());
         let held = self.write_lease(expect, wait).await?;
         tracing::info!(machine = %self.machine, "engine leader elected");
@@ -319,7 +322,7 @@ impl Engine {
         Ok(HeldLease { index, expires_at, renew_at, active_from: sent_at + wait })
     }
 
-    /// Writes a step, and then the grants and feeds. Units leave their old machines before others are scheduled.
+    /// Writes a step, and then the grants, feeds and routes. Units leave their old machines before others are scheduled.
     async fn apply(&mut self, Step { orders, decisions }: Step, absent: AbsentMachines) {
         let written = async {
             for order in &orders {
@@ -341,6 +344,9 @@ impl Engine {
             self.feeder.round(&self.view, &self.registry, self.feeds_above, is_settled).await
         {
             tracing::debug!(why = %failure, "feeds not read; retrying");
+        }
+        if let Err(failure) = self.routes.round(&self.view, &self.registry).await {
+            tracing::debug!(why = %failure, "routes not written; retrying");
         }
     }
 

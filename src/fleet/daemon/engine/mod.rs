@@ -17,6 +17,7 @@ pub mod lease;
 mod machine_keys;
 pub mod orders;
 pub mod rebalance;
+mod routes;
 pub mod schedule;
 pub mod vanished;
 

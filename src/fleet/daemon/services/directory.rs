@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::daemon::job::Unit;
+use rpc::balancers::Frontend;
 use rpc::mirror::Change;
 
 /// Directory of the keys in the store.
@@ -27,6 +28,9 @@ pub struct Entry {
     /// Requests that load balancers send to it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
+    /// The same with settings, in place of `route`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub frontend: Option<Box<Frontend>>,
     #[serde(default)]
     pub unit: String,
     /// Id of its machine.

@@ -135,7 +135,7 @@ impl Monitor {
 
     /// Waits until no load balancer uses an instance. Without the store nobody can tell.
     async fn requests_end(&self, options: &ServiceOptions) {
-        let (Some(_), Some(port)) = (&options.route, options.port) else { return };
+        let Some(port) = options.port.filter(|_| options.is_routed()) else { return };
         let MonitorContext { registry, address, .. } = &self.context;
         let address = balancers::address(&address.borrow(), port);
         while registry.is_live() && registry.is_balanced(&address).await.unwrap_or(true) {
@@ -205,10 +205,12 @@ impl Monitor {
         let MonitorContext { registry, directory, machine, address, .. } = &self.context;
         let place = self.place(&watched.unit);
         let own = self.own_entry(&watched.unit);
+        let (route, frontend) = watched.options.frontend.listed();
         let wanted = is_listed.then(|| Entry {
             host: address.borrow().clone(),
             port: watched.options.port,
-            route: watched.options.route.clone(),
+            route,
+            frontend,
             unit: watched.unit.name.to_string(),
             machine: machine.clone(),
             registry: registry.paths().root().to_owned(),

@@ -12,6 +12,7 @@ use crate::wire::service::{BadOption, INSTANCES_MAX, SECTION};
 use crate::wire::service_api::ServiceChange;
 use crate::wire::service_record::{Hold, ServiceRecord};
 use crate::wire::{JobState, ServiceOptions, UnitName};
+use base::route::Route;
 
 /// New record of a service, and the texts that it needs.
 #[derive(Debug)]
@@ -59,6 +60,8 @@ pub enum Refusal {
     Companion { name: UnitName, peer: String },
     #[error("the name `{0}` belongs to the service {1}")]
     NameTaken(String, UnitName),
+    #[error("the service {0} has the same route; change one, or give one a `RoutePriority`")]
+    RouteTaken(UnitName),
     #[error("machines still return from version {0}; wait for that")]
     Returning(u32),
     #[error("version {0} is being deployed; promote it, or cancel it by a rollback")]
@@ -91,6 +94,7 @@ pub fn deploy(
         return Ok(Release { record, texts });
     }
     check_idle(&record)?;
+    check_route(cluster, unit, service)?;
     match hold {
         Some(Hold::Canary(0)) => return Err(Refusal::EmptyCanary),
         Some(Hold::BlueGreen) if unit.requirements.global => return Err(Refusal::GlobalBlueGreen),
@@ -160,6 +164,26 @@ pub fn change(
         }
     }
     Ok(Release::of(record))
+}
+
+/// Refuses the route of another service, unless the running version has it already.
+fn check_route(cluster: &Cluster, unit: &Unit, own: Option<&Service>) -> Result<(), Refusal> {
+    let route = |unit: &Unit| {
+        let frontend = &unit.service.as_ref()?.frontend;
+        Some((frontend.priority, Route::parse(&frontend.route).ok()?))
+    };
+    let Some(new) = route(unit) else { return Ok(()) };
+    let old = own.and_then(Service::stable).and_then(|stable| route(stable));
+    let clash =
+        |one: &(i64, Route), other: &(i64, Route)| one.0 == other.0 && one.1.clashes(&other.1);
+    let mut others = cluster.services().all().filter(|other| other.name != unit.name);
+    let taker = others.find(|other| {
+        let versions = [other.stable(), other.next()].into_iter().flatten();
+        let mut routes = versions.filter_map(|version| route(version));
+        routes
+            .any(|other| clash(&new, &other) && !old.as_ref().is_some_and(|old| clash(old, &other)))
+    });
+    taker.map_or(Ok(()), |other| Err(Refusal::RouteTaken(other.name.clone())))
 }
 
 /// Returns the number of instances in a file that can be deployed.

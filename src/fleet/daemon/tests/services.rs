@@ -259,6 +259,34 @@ async fn broken_instance_leaves_the_lists_is_restarted_and_moves() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn route_belongs_to_its_service_until_that_is_destroyed() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 3).await;
+    let node = &nodes[0];
+    succeeds(node, &format!("deploy {}", shop(node, "one", "Route=Host(`a`)\nAllow=10.0.0.1")))
+        .await;
+    let entry = node.context.directory.get(&("shop".into(), "1".into())).unwrap();
+    assert_eq!(
+        (entry.route, entry.frontend.unwrap().allow),
+        (None, vec!["10.0.0.1/32".to_owned()])
+    );
+    let wiki = |more| {
+        node.file("wiki@.service", &format!("[X-Service]\nPort=81\nRoute=Host(`b`, `A`)\n{more}"))
+    };
+    refuses(node, &format!("deploy {}", wiki("")), "shop@.service has the same route").await;
+    succeeds(node, &format!("deploy {}", wiki("RoutePriority=-1"))).await;
+    let routes = async || {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let folder = crate::wire::RegistryPaths::default().routes();
+        rpc::document::list(&*cluster.keys, &folder).await.unwrap().into_keys().collect::<Vec<_>>()
+    };
+    succeeds(node, "scale shop 0").await;
+    assert_eq!(routes().await, ["shop", "wiki"]);
+    succeeds(node, "destroy shop@.service").await;
+    assert_eq!(routes().await, ["wiki"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn leaving_instance_runs_while_a_balancer_uses_it() {
     let cluster = Cluster::new();
     let nodes = nodes(&cluster, 3).await;

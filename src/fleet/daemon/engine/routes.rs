@@ -1,0 +1,74 @@
+//! The leader tells load balancers the route of each deployed service.
+//!
+//! The key stays while the service has no healthy instance. Its requests then fail, and never reach a wider route.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::daemon::cluster::Cluster;
+use crate::daemon::registry::{RegistryClient, WriteResult};
+use crate::daemon::view::ClusterView;
+use rpc::document;
+use rpc::keys::Write;
+
+/// Writes in one round.
+const WRITES_MAX: usize = 64;
+
+/// Routes during one term of a leader.
+#[derive(Debug, Default)]
+pub(super) struct Routes {
+    /// Texts by service; `None` until those in the store are read.
+    written: Option<BTreeMap<String, String>>,
+    /// Revision of the cluster at which they were right.
+    revision: Option<u64>,
+}
+
+impl Routes {
+    /// Writes the routes that have changed.
+    pub(super) async fn round(
+        &mut self,
+        view: &ClusterView,
+        registry: &RegistryClient,
+    ) -> WriteResult {
+        let changed = |cluster: &Cluster| {
+            (self.revision != Some(cluster.revision()))
+                .then(|| (cluster.revision(), wanted(cluster)))
+        };
+        let Some((revision, wanted)) = view.read(changed) else { return Ok(()) };
+        let (keys, folder) = (registry.keys(), registry.paths().routes());
+        // After a failure, the next round reads them again.
+        let mut written = if let Some(written) = self.written.take() {
+            written
+        } else {
+            let found = document::list(&*keys, &folder).await?.into_iter();
+            found.map(|(name, node)| (name, node.value.unwrap_or_default())).collect()
+        };
+        let names = written.keys().chain(wanted.keys());
+        let names: BTreeSet<_> =
+            names.filter(|name| written.get(*name) != wanted.get(*name)).cloned().collect();
+        let is_complete = names.len() <= WRITES_MAX;
+        for name in names.into_iter().take(WRITES_MAX) {
+            let path = format!("{folder}/{name}");
+            if let Some(text) = wanted.get(&name) {
+                keys.put(&path, Write::set(text)).await?;
+                written.insert(name, text.clone());
+            } else {
+                document::remove(&*keys, &path).await?;
+                written.remove(&name);
+            }
+        }
+        *self = Self { written: Some(written), revision: is_complete.then_some(revision) };
+        Ok(())
+    }
+}
+
+/// Returns the routes of the stable versions. A version that never becomes healthy takes no requests from others.
+fn wanted(cluster: &Cluster) -> BTreeMap<String, String> {
+    let routes = cluster.services().all().filter_map(|service| {
+        let options = service.stable()?.service.as_ref().filter(|options| options.is_routed())?;
+        Some((
+            service.name.prefix().to_lowercase(),
+            serde_json::json!(options.frontend).to_string(),
+        ))
+    });
+    routes.collect()
+}
