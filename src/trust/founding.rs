@@ -70,6 +70,14 @@ pub(crate) fn member_config(secret: &str, members: &Members, ssh_keys: &[String]
     )
 }
 
+/// Adds the setting with which a member's vulcand turns ACME on for the cluster.
+pub(crate) fn with_acme(member: &str, email: &str) -> Result<String> {
+    base::route::options::email(email).map_err(CommandError::Invalid)?;
+    let file =
+        format!("  - path: /etc/default/vulcand\n    content: |\n      VULCAND_ACME={email}\n");
+    Ok(member.replacen("\ncoreos:\n", &format!("\nwrite_files:\n{file}coreos:\n"), 1))
+}
+
 /// Returns the config of a worker.
 pub(crate) fn worker_config(
     secret: &str,

@@ -7,7 +7,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use http::{Method, StatusCode, header};
+use http::request::Parts;
+use http::{Method, StatusCode, Uri, header};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
@@ -19,9 +20,12 @@ use crate::error::ObjectError;
 use crate::follow::{Contact, Follower};
 use crate::metrics;
 use crate::proxy::Proxy;
+use crate::report;
 use crate::settings;
 use crate::stats::Counts;
-use crate::wire::{Host, Key, Kind, Object, json};
+use crate::wire::seal::SealKey;
+use crate::wire::{CertificateRecord, Host, Key, Kind, Object, json};
+use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
 use base::random::Random;
 use base::{go_duration, journal};
@@ -43,6 +47,8 @@ enum ApiError {
     UnknownPath,
     #[error("{} '{}' not found", .0.kind.name().to_lowercase(), .0.id)]
     Missing(Key),
+    #[error("no frontend matches, so the request gets 404")]
+    NoFrontend,
     #[error("no configuration yet: {}", .0.join("; "))]
     NotReady(Vec<String>),
     #[error(transparent)]
@@ -56,7 +62,7 @@ impl ApiError {
         match self {
             Self::BadRequest(_) | Self::Object(_) => StatusCode::BAD_REQUEST,
             Self::FromBrowser => StatusCode::FORBIDDEN,
-            Self::UnknownPath | Self::Missing(_) => StatusCode::NOT_FOUND,
+            Self::UnknownPath | Self::Missing(_) | Self::NoFrontend => StatusCode::NOT_FOUND,
             Self::NotReady(_) | Self::Store(_) | Self::NotInForce => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -72,9 +78,25 @@ fn missing(key: &Key) -> ApiError {
     ApiError::Missing(key.clone())
 }
 
+/// Returns the request that `vctl explain` asks about. `headers` has one on each line.
+fn example(url: &str, method: &str, headers: &str) -> Result<Parts, ApiError> {
+    let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
+    let uri: Uri = url.parse().map_err(|_| bad("the URL is not valid"))?;
+    let mut request = Request::builder().method(if method.is_empty() { "GET" } else { method });
+    for line in headers.lines() {
+        let (name, value) = line.split_once(':').ok_or_else(|| bad("a header is `NAME: VALUE`"))?;
+        request = request.header(name, value.trim());
+    }
+    // A `Host` among the headers comes first, and so counts.
+    let request = request.header(header::HOST, uri.host().unwrap_or_default()).uri(uri).body(());
+    Ok(request.map_err(|error| bad(error.to_string()))?.into_parts().0)
+}
+
 #[derive(Debug)]
 pub(crate) struct Api {
     pub(crate) keys: Arc<dyn Keys>,
+    /// Client that gets the cluster's seal key.
+    pub(crate) secrets: Arc<dyn Keys>,
     pub(crate) follower: Arc<Follower>,
     pub(crate) proxy: Arc<Proxy>,
     /// For each listener, why it is not open.
@@ -89,7 +111,8 @@ impl Api {
         let api = Arc::new(self);
         Router::new().fallback(async move |request: Request| -> Response {
             if request.uri().path() == "/metrics" {
-                let page = metrics::page(&api.proxy, api.problems().len());
+                let problems = api.problems().len();
+                let page = metrics::page(&api.proxy, &api.follower.config.lock(), problems);
                 return ([(header::CONTENT_TYPE, base::metrics::CONTENT_TYPE)], page)
                     .into_response();
             }
@@ -147,6 +170,13 @@ impl Api {
                 let kind = if *of == "servers" { Kind::Server } else { Kind::Frontend };
                 Ok(self.top(kind, &field("backendId"), limit))
             }
+            (&Method::GET, ["v2", "explain"]) => {
+                let head = example(&field("url"), &field("method"), &field("headers"))?;
+                let config = self.follower.config.lock();
+                let explained =
+                    report::explain(&config, &self.proxy.table.read(), &head, SystemClock.now());
+                Ok(explained.ok_or(ApiError::NoFrontend)?.to_string())
+            }
             (method, ["v2", rest @ ..]) => {
                 let key = Key::of_api(rest).ok_or(ApiError::UnknownPath)?;
                 match (method, key.id.is_empty()) {
@@ -161,14 +191,26 @@ impl Api {
     }
 
     fn problems(&self) -> Vec<String> {
-        let mut all = self.follower.config.lock().problems();
+        let mut all = {
+            let config = self.follower.config.lock();
+            let table = self.proxy.table.read();
+            let certificates = report::certificates(&config, &table, SystemClock.now());
+            config
+                .problems()
+                .into_iter()
+                .chain(report::routes(&table))
+                .chain(certificates)
+                .collect::<Vec<_>>()
+        };
         let listeners = self.listeners.borrow();
         all.extend(
             listeners
                 .iter()
                 .filter_map(|(id, why)| Some(format!("listener {id}: {}", why.as_ref()?))),
         );
-        all.extend(match &*self.follower.contacts.borrow() {
+        // A user of the store who was set up for a released version cannot read the routes of services.
+        let [keys, services, _] = self.follower.contacts.borrow().clone();
+        all.extend(match [keys, services] {
             [Contact::Lost(why), _] => Some(format!("the configuration may be outdated: {why}")),
             [_, Contact::Lost(why)] => Some(format!(
                 "`/services` of the v2 API, which `-services=false` does without: {why}"
@@ -187,7 +229,18 @@ impl Api {
             return Ok(json::text(&config.get(key).ok_or_else(|| missing(key))?.object.public()));
         }
         let entries = config.list(key.kind, &key.parent);
-        let all: Vec<Object> = entries.values().map(|entry| entry.object.public()).collect();
+        let mut all: Vec<Object> = entries.values().map(|entry| entry.object.public()).collect();
+        if key.kind == Kind::Certificate {
+            all.extend(self.proxy.table.read().certificates.of_hosts.iter().map(|(name, own)| {
+                let (not_before, not_after) = (own.from.as_secs(), own.until.as_secs());
+                Object::Certificate(CertificateRecord {
+                    name: name.clone(),
+                    not_before,
+                    not_after,
+                    ..Default::default()
+                })
+            }));
+        }
         match key.owner() {
             Some(owner) if all.is_empty() && config.get(&owner).is_none() => Err(missing(&owner)),
             _ => Ok(format!(r#"{{"{}s":{}}}"#, key.kind.name(), json::text(&all))),
@@ -238,15 +291,13 @@ impl Api {
         let mut object =
             Object::decode(key.kind, pack[name].take()).map_err(ObjectError::inside(name))?;
         let id = object.id_mut();
-        if id.is_empty() && key.kind != Kind::Host {
+        if id.is_empty() && !matches!(key.kind, Kind::Host | Kind::Certificate) {
             *id = Random::from_system().hex(8);
         }
         key.id.clone_from(id);
         let path = self.path(&key, &key.to_string())?;
-        if let Object::Host(host) = &mut object {
-            self.seal(&key, host)?;
-        }
-        config::check(&object, &self.follower.settings)?;
+        self.complete(&key, &mut object).await?;
+        self.follower.config.lock().check(&object)?;
         if let Some(needed) = config::needs(&key, &object) {
             self.expect(&needed).await?;
         }
@@ -271,25 +322,44 @@ impl Api {
         Ok(json::text(&object.public()))
     }
 
-    /// Seals the key pair. Without one the host keeps its own, since the API never shows it.
-    fn seal(&self, key: &Key, host: &mut Host) -> Result<(), ApiError> {
-        let pair = &mut host.settings.key_pair;
-        if pair.is_null()
-            && let Some(Object::Host(known)) =
-                self.follower.config.lock().get(key).map(|entry| &entry.object)
-        {
-            pair.clone_from(&known.settings.key_pair);
-        }
-        if pair.get("Key").is_some() {
-            let key = self.follower.settings.seal_key.as_ref();
-            let key = key.ok_or_else(|| {
-                bad("a `KeyPair` needs vulcand's `-sealKey`, or `VULCAND_SEAL_KEY`")
-            })?;
-            let sealed = key.seal(&json::decode(pair.take()).map_err(ObjectError::Json)?);
-            // The original keeps the box as bytes.
-            *pair = json!(json::Blob(sealed.into_bytes()));
+    /// Adds what a client cannot know, since the API never shows it.
+    async fn complete(&self, key: &Key, object: &mut Object) -> Result<(), ApiError> {
+        let known = self.follower.config.lock().get(key).map(|entry| entry.object.clone());
+        match (object, known) {
+            // A write of a certificate only ends its back-off.
+            (Object::Certificate(record), Some(Object::Certificate(known))) => {
+                if known.attempts == 0 && known.outages == 0 {
+                    return Err(bad(format!(
+                        "no order for '{}' has failed; `vctl certificate rm` causes a new one",
+                        key.id
+                    )));
+                }
+                *record = CertificateRecord { retry_at: 0, ..known };
+            }
+            (Object::Certificate(_), _) => return Err(missing(key)),
+            (Object::Issuer(_), _) => self.seal_key().await.map(drop)?,
+            (Object::Host(Host { settings, .. }), known) => {
+                if settings.key_pair.get("Key").is_some() {
+                    let pair = json::decode(settings.key_pair.take()).map_err(ObjectError::Json)?;
+                    settings.key_pair = self.seal_key().await?.seal_value(&pair);
+                } else if !settings.key_pair.is_null() || settings.auto_cert.is_some() {
+                    self.seal_key().await?;
+                }
+                if let (true, Some(Object::Host(known))) = (settings.key_pair.is_null(), known) {
+                    settings.key_pair = known.settings.key_pair;
+                }
+            }
+            _ => {}
         }
         Ok(())
+    }
+
+    async fn seal_key(&self) -> Result<SealKey, ApiError> {
+        let known = || self.follower.config.lock().seal_key().cloned();
+        if known().is_none() {
+            timeout(EFFECT_TIMEOUT, self.follower.fetch_seal_key(&*self.secrets)).await.ok();
+        }
+        known().ok_or_else(|| bad("a `KeyPair` needs vulcand's `-sealKey`, or `VULCAND_SEAL_KEY`"))
     }
 
     async fn delete(&self, key: &Key) -> Result<String, ApiError> {

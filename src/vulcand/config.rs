@@ -3,20 +3,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::json;
-use tokio_rustls::rustls::sign::CertifiedKey;
+use serde_json::Value;
 
+use crate::acme;
+use crate::certificates::Certificate;
 use crate::error::ObjectError;
 use crate::middleware::Stage;
-use crate::proxy::{Policy, Port, Transport, server_origin};
+use crate::proxy::{Endpoint, Policy, Port, Transport};
+use crate::services::Services;
 use crate::settings::Settings;
-use crate::wire::seal::SealError;
-use crate::wire::{Host, Key, Kind, Object, json};
+use crate::wire::seal::{SealError, SealKey};
+use crate::wire::{Frontend, Host, Key, Kind, Object, json};
+use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
-use base::net::tls::certified_key;
-use base::url::Origin;
+
+/// Directories with keys that are no objects: the state of ACME, and that of the original's `AutoCert`.
+const NOT_OBJECTS: [&str; 2] = ["acme/", "autocert_cache/"];
+
+/// Time by which this clock may be behind that of a CA.
+const CLOCK_ERROR: Duration = Duration::from_hours(1);
 
 /// Directory of the store that a key comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,17 +32,22 @@ pub(crate) enum Source {
     Keys,
     /// The healthy instances of fleet's services.
     Services,
+    /// The routes of the deployed ones.
+    Routes,
 }
 
 /// Object in the form that the proxy uses.
 #[derive(Debug, Clone)]
 pub(crate) enum Checked {
-    Host(Option<Arc<CertifiedKey>>),
+    /// That of a host or of a record, if it has one and the seal key is known.
+    Certificate(Option<Arc<Certificate>>),
     Listener(Arc<Port>),
     Backend(Arc<Transport>),
-    Server(Origin),
+    Server(Endpoint),
     Frontend(Arc<Policy>),
     Middleware(Arc<Stage>),
+    /// The object is used as it is.
+    Plain,
 }
 
 /// Accepted value.
@@ -54,46 +66,44 @@ struct Refused {
     why: String,
 }
 
-/// Value of `/services/NAME/INSTANCE`, if its service has a route.
-#[derive(Debug, Deserialize)]
-struct Instance {
-    host: String,
-    port: u16,
-    route: String,
-}
-
 #[derive(Debug)]
 pub(crate) struct Config {
     settings: Arc<Settings>,
+    /// That of the command line, or else the cluster's.
+    seal_key: Option<SealKey>,
+    /// `true` if the store keeps the cluster's seal key from this balancer, which is then not meant to serve TLS.
+    pub(crate) is_without_tls: bool,
     own: BTreeMap<Key, Entry>,
     /// Objects of services. An own one with the same key hides them.
     implied: BTreeMap<Key, Entry>,
-    /// Values of the instances with a route, by service and instance.
-    instances: BTreeMap<String, BTreeMap<String, (String, Instance)>>,
+    pub(crate) services: Services,
     /// By path in the store.
     refused: BTreeMap<String, Refused>,
     /// Keys whose objects have changed since [`Config::take_changes`].
     changed: BTreeSet<Key>,
-    changed_services: BTreeSet<String>,
 }
 
 impl Config {
     pub(crate) fn new(settings: Arc<Settings>) -> Self {
         Self {
+            seal_key: settings.seal_key.clone(),
+            is_without_tls: false,
             settings,
             own: BTreeMap::new(),
             implied: BTreeMap::new(),
-            instances: BTreeMap::new(),
+            services: Services::default(),
             refused: BTreeMap::new(),
             changed: BTreeSet::new(),
-            changed_services: BTreeSet::new(),
         }
     }
 
     /// Sets or removes a key, given by its path below the directory of `source`.
     pub(crate) fn set(&mut self, source: Source, path: &str, text: Option<&str>) {
-        if source == Source::Services {
-            return self.set_instance(path, text);
+        match source {
+            Source::Services => return self.services.set_instance(path, text),
+            Source::Routes => return self.services.set_route(path, text),
+            Source::Keys if NOT_OBJECTS.iter().any(|start| path.starts_with(start)) => return,
+            Source::Keys => {}
         }
         let full = format!("{}/{path}", self.settings.prefix);
         match (Key::of_store(path), text) {
@@ -101,6 +111,46 @@ impl Config {
             (None, Some(text)) => self.refuse(&full, text, "vulcand has no such key".to_owned()),
             (None, None) => drop(self.refused.remove(&full)),
         }
+    }
+
+    pub(crate) const fn seal_key(&self) -> Option<&SealKey> {
+        self.seal_key.as_ref()
+    }
+
+    /// Takes the cluster's seal key, and reads the keys again that depend on it.
+    pub(crate) fn set_seal_key(&mut self, key: SealKey) {
+        self.is_without_tls = false;
+        if self.seal_key.replace(key.clone()) == Some(key) {
+            return;
+        }
+        let depends = |path: &str| {
+            Key::of_store(path).is_some_and(|key| {
+                matches!(key.kind, Kind::Host | Kind::Certificate | Kind::Issuer)
+            })
+        };
+        for (path, text) in self.values(Source::Keys).into_iter().filter(|(path, _)| depends(path))
+        {
+            // A refused value is the newer one.
+            let newer = self.refused.get(&format!("{}/{path}", self.settings.prefix));
+            let text = newer.map_or(text, |refused| refused.text.clone());
+            self.set(Source::Keys, &path, None);
+            self.set(Source::Keys, &path, Some(&text));
+        }
+    }
+
+    /// Returns the keys of the objects that have no effect without a seal key.
+    pub(crate) fn sealed(&self) -> impl Iterator<Item = &Key> {
+        let all =
+            [Kind::Host, Kind::Issuer].into_iter().flat_map(|kind| below(&self.own, kind, ""));
+        all.filter_map(|(key, entry)| {
+            let Object::Host(Host { settings, .. }) = &entry.object else { return Some(key) };
+            (!settings.key_pair.is_null() || settings.auto_cert.is_some()).then_some(key)
+        })
+    }
+
+    /// Returns `true` if ACME is on for the cluster, and this balancer can serve its certificates.
+    pub(crate) fn serves_acme(&self) -> bool {
+        self.seal_key.is_some() && below(&self.own, Kind::Issuer, "").next().is_some()
     }
 
     /// Replaces all keys of `source`.
@@ -116,26 +166,23 @@ impl Config {
     /// Returns the values by their paths below the directory of `source`: those in force, or else the refused
     /// ones. A refused one may keep a frontend closed, or be understood with other settings.
     pub(crate) fn values(&self, source: Source) -> BTreeMap<String, String> {
-        if source == Source::Keys {
-            let prefix = format!("{}/", self.settings.prefix);
-            let refused = self.refused.iter().filter_map(|(path, refused)| {
-                Some((path.strip_prefix(&prefix)?.to_owned(), refused.text.clone()))
-            });
-            return refused
-                .chain(self.own.iter().map(|(key, entry)| (key.to_string(), entry.text.clone())))
-                .collect();
+        match source {
+            Source::Services => return self.services.instance_values(),
+            Source::Routes => return self.services.route_values(),
+            Source::Keys => {}
         }
-        let all = self.instances.iter().flat_map(|(service, instances)| {
-            instances
-                .iter()
-                .map(move |(name, (text, _))| (format!("{service}/{name}"), text.clone()))
+        let prefix = format!("{}/", self.settings.prefix);
+        let refused = self.refused.iter().filter_map(|(path, refused)| {
+            Some((path.strip_prefix(&prefix)?.to_owned(), refused.text.clone()))
         });
-        all.collect()
+        refused
+            .chain(self.own.iter().map(|(key, entry)| (key.to_string(), entry.text.clone())))
+            .collect()
     }
 
     /// Returns the keys whose objects have changed since the last call.
     pub(crate) fn take_changes(&mut self) -> BTreeSet<Key> {
-        for service in std::mem::take(&mut self.changed_services) {
+        for service in self.services.take_changed() {
             self.imply(&service);
         }
         std::mem::take(&mut self.changed)
@@ -148,6 +195,10 @@ impl Config {
     /// Returns `true` if a service implies the object.
     pub(crate) fn is_implied(&self, key: &Key) -> bool {
         self.implied.contains_key(key)
+    }
+
+    pub(crate) fn is_refused(&self, kind: Kind, id: &str) -> bool {
+        self.refused.contains_key(&format!("{}/{}", self.settings.prefix, Key::new(kind, id)))
     }
 
     pub(crate) fn has_own_key(&self, key: &Key) -> bool {
@@ -165,26 +216,50 @@ impl Config {
 
     /// Returns `true` if a frontend lacks a middleware that may be there to keep clients out.
     pub(crate) fn lacks_guard(&self, frontend: &str) -> bool {
-        let folder = format!("{}/frontends/{frontend}/middlewares/", self.settings.prefix);
-        let refused = self.refused.range(folder.clone()..);
-        let mut refused =
-            refused.map_while(|(path, value)| Some((path.strip_prefix(&folder)?, value)));
-        refused.any(|(id, refused)| {
-            let value: serde_json::Value = json::parse(&refused.text).unwrap_or_default();
-            let kind = value["Type"].as_str().unwrap_or("auth").to_ascii_lowercase();
-            kind.contains("auth") && self.get(&Key::below(Kind::Middleware, frontend, id)).is_none()
+        let places = [format!("{}/", self.settings.prefix), service_place(frontend)];
+        places.into_iter().any(|place| {
+            let folder = format!("{place}frontends/{frontend}/middlewares/");
+            let refused = self.refused.range(folder.clone()..);
+            let mut refused =
+                refused.map_while(|(path, value)| Some((path.strip_prefix(&folder)?, value)));
+            refused.any(|(id, refused)| {
+                let value: Value = json::parse(&refused.text).unwrap_or_default();
+                let kind = value["Type"].as_str().unwrap_or("auth").to_ascii_lowercase();
+                (kind.contains("auth") || kind.contains("allow"))
+                    && self.get(&Key::below(Kind::Middleware, frontend, id)).is_none()
+            })
         })
+    }
+
+    /// Returns a policy with only the route of a refused frontend. Its requests must not reach a wider one.
+    pub(crate) fn refused_route(&self, id: &str) -> Option<Policy> {
+        let path = format!("{}/{}", self.settings.prefix, Key::new(Kind::Frontend, id));
+        let value: Value = json::parse(&self.refused.get(&path)?.text).ok()?;
+        let frontend = Frontend {
+            id: id.to_owned(),
+            route: value["Route"].as_str()?.to_owned(),
+            priority: value["Priority"].as_i64(),
+            backend_id: "-".to_owned(),
+            ..Frontend::default()
+        };
+        Policy::new(&frontend, &self.settings).ok()
     }
 
     /// Returns a line for each key that has no effect.
     pub(crate) fn problems(&self) -> Vec<String> {
+        let prefix = &self.settings.prefix;
         let refused = self.refused.iter().map(|(path, refused)| format!("{path}: {}", refused.why));
         let lacking = self.own.iter().filter_map(|(key, entry)| {
             let needed = needs(key, &entry.object).filter(|needed| self.get(needed).is_none())?;
             let kind = needed.kind.name().to_lowercase();
-            Some(format!("{}/{key}: there is no {kind} {:?}", self.settings.prefix, needed.id))
+            Some(format!("{prefix}/{key}: there is no {kind} {:?}", needed.id))
         });
-        refused.chain(lacking).collect()
+        let sealed = self.sealed().filter(|_| self.seal_key.is_none() && !self.is_without_tls);
+        let sealed = sealed.map(|key| format!("{prefix}/{key}: {}", SealError::NoKey));
+        let issuers = below(&self.own, Kind::Issuer, "").skip(1);
+        let issuers =
+            issuers.map(|(key, _)| format!("{prefix}/{key}: only the first issuer is used"));
+        refused.chain(lacking).chain(sealed).chain(issuers).collect()
     }
 
     fn set_object(&mut self, source: Source, key: Key, path: &str, text: Option<&str>) {
@@ -192,12 +267,14 @@ impl Config {
             return;
         }
         let was_refused = self.refused.remove(path).is_some();
-        let layer = if source == Source::Keys { &mut self.own } else { &mut self.implied };
+        let known = if source == Source::Keys { &self.own } else { &self.implied }.get(&key);
         // A heartbeat writes the same value again.
-        if layer.get(&key).map(|entry| &*entry.text) == text && !was_refused {
+        if known.map(|entry| &*entry.text) == text && !was_refused {
             return;
         }
-        match text.map(|text| (text, read(&key, text, &self.settings))) {
+        let read = text.map(|text| (text, self.read(&key, text)));
+        let layer = if source == Source::Keys { &mut self.own } else { &mut self.implied };
+        match read {
             None => drop(layer.remove(&key)),
             Some((text, Ok((object, checked)))) => {
                 layer.insert(key.clone(), Entry { text: text.to_owned(), object, checked, source });
@@ -214,49 +291,92 @@ impl Config {
         self.refused.insert(path.to_owned(), Refused { text: text.to_owned(), why });
     }
 
-    fn set_instance(&mut self, path: &str, text: Option<&str>) {
-        let Some((service, name)) = path.split_once('/') else { return };
-        let instances = self.instances.entry(service.to_owned()).or_default();
-        let read = text.and_then(|text| Some((text.to_owned(), serde_json::from_str(text).ok()?)));
-        let is_routed = read.is_some();
-        let before = match read {
-            Some(read) => instances.insert(name.to_owned(), read),
-            None => instances.remove(name),
-        };
-        if instances.is_empty() {
-            self.instances.remove(service);
-        }
-        if is_routed || before.is_some() {
-            self.changed_services.insert(service.to_owned());
-        }
-    }
-
-    /// Sets the frontend, the backend and the servers of a service.
+    /// Sets the objects of a service.
     fn imply(&mut self, service: &str) {
-        let [frontend, backend] =
-            [Kind::Frontend, Kind::Backend].map(|kind| Key::new(kind, service));
-        let servers = below(&self.implied, Kind::Server, service).map(|(key, _)| key.clone());
-        let mut wanted: BTreeMap<Key, Option<String>> =
-            servers.chain([frontend.clone(), backend.clone()]).map(|key| (key, None)).collect();
-        if let Some(instances) = self.instances.get(service) {
-            for (name, (_, Instance { host, port, .. })) in instances {
-                let url = format!("http://{}", rpc::balancers::address(host, *port));
-                let text = json!({ "URL": url }).to_string();
-                wanted.insert(Key::below(Kind::Server, service, name), Some(text));
-            }
-            // During a deploy, instances may have different routes.
-            let routes: BTreeSet<&str> =
-                instances.values().map(|(_, instance)| &*instance.route).collect();
-            let route = Vec::from_iter(routes).join(" || ");
-            let text = json!({"Type": "http", "BackendId": service, "Route": route}).to_string();
-            wanted.insert(frontend, Some(text));
-            wanted.insert(backend, Some(json!({"Type": "http"}).to_string()));
-        }
+        let place = service_place(service);
+        let parts = [Kind::Server, Kind::Middleware]
+            .into_iter()
+            .flat_map(|kind| below(&self.implied, kind, service));
+        let refused =
+            self.refused.range(place.clone()..).map_while(|(path, _)| path.strip_prefix(&place));
+        let own = [Kind::Frontend, Kind::Backend].map(|kind| Key::new(kind, service));
+        let known =
+            parts.map(|(key, _)| key.clone()).chain(refused.filter_map(Key::of_store)).chain(own);
+        let mut wanted: BTreeMap<Key, Option<String>> = known.map(|key| (key, None)).collect();
+        wanted.extend(
+            self.services.objects(service).into_iter().map(|(key, text)| (key, Some(text))),
+        );
         for (key, text) in wanted {
-            let path = format!("service {service}: {key}");
+            let path = format!("{place}{key}");
             self.set_object(Source::Services, key, &path, text.as_deref());
         }
+        // Its place among equal routes may have changed.
+        self.changed.insert(Key::new(Kind::Frontend, service));
     }
+
+    /// Parses and checks the value of a key.
+    fn read(&self, key: &Key, text: &str) -> Result<(Object, Checked), ObjectError> {
+        let mut object = Object::decode(key.kind, json::parse(text)?)?;
+        object.id_mut().clone_from(&key.id);
+        self.check(&object).map(|checked| (object, checked))
+    }
+
+    pub(crate) fn check(&self, object: &Object) -> Result<Checked, ObjectError> {
+        let settings = &*self.settings;
+        let is_http = |kind: &str| match kind {
+            "http" | "" => Ok(()),
+            _ => Err(ObjectError::unexpected("type", kind, "`http`")),
+        };
+        Ok(match object {
+            Object::Host(host) => Checked::Certificate(self.certificate(host)?),
+            Object::Listener(listener) => Checked::Listener(Port::new(listener, settings)?.into()),
+            Object::Backend(backend) => {
+                is_http(&backend.r#type)?;
+                Checked::Backend(Transport::new(&backend.settings, settings)?.into())
+            }
+            Object::Server(server) => Checked::Server(server.url.parse()?),
+            Object::Frontend(frontend) => {
+                is_http(&frontend.r#type)?;
+                Checked::Frontend(Policy::new(frontend, settings)?.into())
+            }
+            Object::Middleware(middleware) => Checked::Middleware(Stage::new(middleware)?.into()),
+            Object::Issuer(issuer) => acme::Wish::of_issuer(issuer).map(|_| Checked::Plain)?,
+            Object::Certificate(record) => Checked::Certificate(
+                Certificate::open(&record.key_pair, self.seal_key())
+                    .map_err(|why| ObjectError::Record(why.into()))?,
+            ),
+            Object::Challenge(_) => Checked::Plain,
+        })
+    }
+
+    /// Opens the certificate of a host. One that clients would refuse never replaces one that they take.
+    fn certificate(&self, host: &Host) -> Result<Option<Arc<Certificate>>, ObjectError> {
+        if host.settings.ocsp["Enabled"] == true {
+            return Err(ObjectError::Unsupported("OCSP"));
+        }
+        host.settings
+            .auto_cert
+            .as_ref()
+            .map(|auto| acme::Wish::of_host(&host.name, auto))
+            .transpose()?;
+        let new = Certificate::open(&host.settings.key_pair, self.seal_key())?;
+        let flaw = |one: &Certificate| {
+            let now = SystemClock.now();
+            one.flaw(host.own_name(), one.from.clamp(now, now.plus(CLOCK_ERROR)))
+        };
+        let old = self.own.get(&Key::new(Kind::Host, &host.name)).map(|entry| &entry.checked);
+        match (old, new.as_deref().and_then(flaw)) {
+            (Some(Checked::Certificate(Some(old))), Some(worse)) if flaw(old).is_none() => {
+                Err(ObjectError::WorseCertificate(worse))
+            }
+            _ => Ok(new),
+        }
+    }
+}
+
+/// Returns the start of the paths under which the refused objects of a service are listed.
+fn service_place(service: &str) -> String {
+    format!("service {service}: ")
 }
 
 fn below<'a>(
@@ -274,48 +394,4 @@ pub(crate) fn needs(key: &Key, object: &Object) -> Option<Key> {
         return Some(Key::new(Kind::Backend, &frontend.backend_id));
     }
     key.owner()
-}
-
-/// Parses and checks the value of a key.
-fn read(key: &Key, text: &str, settings: &Settings) -> Result<(Object, Checked), ObjectError> {
-    let mut object = Object::decode(key.kind, json::parse(text)?)?;
-    object.id_mut().clone_from(&key.id);
-    check(&object, settings).map(|checked| (object, checked))
-}
-
-pub(crate) fn check(object: &Object, settings: &Settings) -> Result<Checked, ObjectError> {
-    let is_http = |kind: &str| match kind {
-        "http" | "" => Ok(()),
-        _ => Err(ObjectError::unexpected("type", kind, "`http`")),
-    };
-    Ok(match object {
-        Object::Host(host) => Checked::Host(certificate(host, settings)?),
-        Object::Listener(listener) => Checked::Listener(Port::new(listener)?.into()),
-        Object::Backend(backend) => {
-            is_http(&backend.r#type)?;
-            Checked::Backend(Transport::new(&backend.settings, settings)?.into())
-        }
-        Object::Server(server) => Checked::Server(server_origin(&server.url)?),
-        Object::Frontend(frontend) => {
-            is_http(&frontend.r#type)?;
-            Checked::Frontend(Policy::new(frontend, settings)?.into())
-        }
-        Object::Middleware(middleware) => Checked::Middleware(Stage::new(middleware)?.into()),
-    })
-}
-
-fn certificate(host: &Host, settings: &Settings) -> Result<Option<Arc<CertifiedKey>>, ObjectError> {
-    if host.settings.ocsp["Enabled"] == true {
-        return Err(ObjectError::Unsupported("OCSP"));
-    }
-    if !host.settings.auto_cert.is_null() {
-        return Err(ObjectError::Unsupported("AutoCert"));
-    }
-    if host.settings.key_pair.is_null() {
-        return Ok(None);
-    }
-    let key = settings.seal_key.as_ref().ok_or(SealError::NoKey)?;
-    let pair = key.open(&host.settings.key_pair)?;
-    let certified = certified_key(&pair.cert.0, &pair.key.0);
-    certified.map(Some).map_err(|why| ObjectError::Certificate(why.into()))
 }

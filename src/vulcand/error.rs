@@ -21,6 +21,10 @@ pub(crate) enum ObjectError {
     Certificate(Cause),
     #[error(transparent)]
     Regex(Cause),
+    #[error("{0}, so the one in use stays")]
+    WorseCertificate(crate::certificates::Flaw),
+    #[error("check the seal key, or get a new certificate by `vctl certificate rm`")]
+    Record(#[source] Box<Self>),
     #[error("`{field}`")]
     Inside { field: &'static str, source: Cause },
     #[error("it is missing")]
@@ -78,7 +82,7 @@ mod tests {
     fn refusal_does_not_quote_a_password() {
         assert_eq!(
             refusal("auth", r#"{"Username":"a","Password":1234}"#),
-            "`auth` takes exactly two strings, `Username` and `Password`"
+            "`auth` takes two strings, `Username` and `Password`, or a list of `Users`"
         );
     }
 }

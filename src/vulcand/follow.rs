@@ -13,8 +13,13 @@ use crate::settings::Settings;
 use crate::table::SharedTable;
 use crate::usage::Usage;
 use crate::wire::Kind;
+use crate::wire::seal::SealKey;
+use base::backoff::Backoff;
 use base::tasks::blocking;
+use rpc::balancers::SEAL_KEY;
+use rpc::keys::Keys;
 use rpc::mirror::Change;
+use rpc::trust_http::TrustError;
 
 /// Number of changes that take effect in one step.
 const BATCH_MAX: usize = 1024;
@@ -43,8 +48,8 @@ pub(crate) struct Follower {
     pub(crate) changes: watch::Sender<()>,
     /// Signals the changes of listeners.
     pub(crate) listeners: watch::Sender<()>,
-    /// Connections to the keys and to the services.
-    pub(crate) contacts: watch::Sender<[Contact; 2]>,
+    /// Connections to the directories, by [`Source`].
+    pub(crate) contacts: watch::Sender<[Contact; 3]>,
 }
 
 impl Follower {
@@ -63,8 +68,13 @@ impl Follower {
         match saved.as_ref().map(|path| (path, Saved::read(path, prefix))) {
             Some((_, Ok(Some(saved)))) => {
                 follower.change(|config| {
+                    let key = saved.seal_key.and_then(|text| text.parse().ok());
+                    if let Some(key) = key.filter(|_| config.seal_key().is_none()) {
+                        config.set_seal_key(key);
+                    }
                     config.set_all(Source::Keys, &saved.keys);
                     config.set_all(Source::Services, &saved.services);
+                    config.set_all(Source::Routes, &saved.routes);
                 });
                 follower.table.set_known();
             }
@@ -131,13 +141,50 @@ impl Follower {
         let mut config = self.config.lock();
         edit(&mut config);
         let changed = config.take_changes();
-        if changed.iter().any(|key| key.kind == Kind::Listener) {
+        if changed.iter().any(|key| matches!(key.kind, Kind::Listener | Kind::Issuer)) {
             self.listeners.send_replace(());
         }
         if !changed.is_empty() {
             tracing::debug!(objects = changed.len(), "configuration changed");
             self.table.update(&config, changed, &self.usage);
             self.changes.send_replace(());
+        }
+    }
+
+    /// Returns `true` if an object needs a seal key, and the command line has none.
+    pub(crate) fn wants_seal_key(&self) -> bool {
+        self.settings.seal_key.is_none() && self.config.lock().sealed().next().is_some()
+    }
+
+    /// Asks the store for the cluster's seal key.
+    pub(crate) async fn fetch_seal_key(&self, keys: &dyn Keys) -> Result<(), TrustError> {
+        let fetched = keys.secret(SEAL_KEY).await.and_then(|bytes| {
+            let key = String::from_utf8_lossy(&bytes).parse::<SealKey>();
+            key.map_err(|error| TrustError::Refused(format!("the secret `{SEAL_KEY}`: {error}")))
+        });
+        self.change(|config| match &fetched {
+            Ok(key) => config.set_seal_key(key.clone()),
+            Err(error) => {
+                config.is_without_tls = error.to_string().starts_with("permission denied");
+            }
+        });
+        fetched.map(drop)
+    }
+
+    /// Fetches the cluster's seal key once an object needs it. It replaces a saved one.
+    pub(crate) async fn obtain_seal_key(&self, keys: &dyn Keys) {
+        let mut changes = self.changes.subscribe();
+        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
+        let mut known = None;
+        loop {
+            while !self.wants_seal_key() {
+                changes.changed().await.ok();
+            }
+            let Err(error) = self.fetch_seal_key(keys).await else { return };
+            if known.replace(error.clone()).as_ref() != Some(&error) {
+                tracing::warn!(why = %error, "no seal key from the store");
+            }
+            tokio::time::sleep(backoff.next_wait()).await;
         }
     }
 
@@ -152,7 +199,7 @@ impl Follower {
     pub(crate) async fn save(&self) {
         let is_known = self.table.read().is_known;
         if let Some(path) = self.settings.saved.clone().filter(|_| is_known) {
-            let saved = Saved::of(&self.config.lock(), &self.settings.prefix);
+            let saved = Saved::of(&self.config.lock(), &self.settings);
             blocking(move || saved.write(&path)).await;
         }
     }

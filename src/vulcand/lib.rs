@@ -3,13 +3,15 @@
 //! ```text
 //!   vctl ─▶ api ─▶ store ─▶ follow ─▶ config ─▶ table ◀─ proxy ◀─ clients
 //!                    ▲        │        checks    index     │ middleware
-//!                  usage      └─▶ saved                    └─▶ servers
+//!              usage, acme    └─▶ saved  services          └─▶ servers
 //! ```
 //! `wire` has the keys and their JSON. `run` puts the parts together.
 //!
 //! **Not here:** the language of routes (`base::route`), and the health of services (the crate `fleet`).
 
+mod acme;
 mod api;
+mod certificates;
 pub mod cli;
 mod config;
 mod error;
@@ -18,8 +20,10 @@ mod index;
 mod metrics;
 mod middleware;
 mod proxy;
+pub mod report;
 mod run;
 mod saved;
+mod services;
 mod settings;
 mod stats;
 mod table;

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use crate::certificates::Certificates;
+use crate::config::Config;
 use crate::proxy::Proxy;
+use crate::report;
 use crate::stats::Stats;
 use base::metrics::{Kind, Page};
 
@@ -39,7 +42,7 @@ fn label(name: &str, value: &str) -> String {
 }
 
 /// Returns the page. `problems` is the number of lines of `vctl status`.
-pub(crate) fn page(proxy: &Proxy, problems: usize) -> String {
+pub(crate) fn page(proxy: &Proxy, config: &Config, problems: usize) -> String {
     let mut frontends = Samples::default();
     let mut servers = Samples::default();
     let mut up = Vec::new();
@@ -55,9 +58,16 @@ pub(crate) fn page(proxy: &Proxy, problems: usize) -> String {
             servers.add(labels, &health.stats);
         }
     }
+    let Certificates { of_hosts, ordered, .. } = &table.certificates;
+    let ends = [("host", of_hosts), ("acme", ordered)].into_iter().flat_map(|(source, all)| {
+        all.iter().map(move |(name, one)| {
+            (format!("{},source=\"{source}\"", label("name", name)), one.until.as_secs())
+        })
+    });
+    let ends: Vec<_> = ends.collect();
     drop(table);
     let mut page = Page::default();
-    let help = "Keys without effect, and an unreachable store.";
+    let help = "Lines of `vctl status`.";
     page.one(Kind::Gauge, "vulcand_problems", help, problems);
     let help = "Client connections.";
     page.one(Kind::Gauge, "vulcand_connections", help, proxy.connections.get());
@@ -70,5 +80,27 @@ pub(crate) fn page(proxy: &Proxy, problems: usize) -> String {
     frontends.write(&mut page, "frontend");
     servers.write(&mut page, "server");
     page.family(Kind::Gauge, "vulcand_server_up", "0 if its last attempt has failed.", up);
+    page.family(
+        Kind::Gauge,
+        "vulcand_certificate_expiry_timestamp_seconds",
+        "End of a certificate.",
+        ends,
+    );
+    let failures = report::records(config).map(|record| {
+        (
+            label("name", &record.name),
+            if record.failure.is_empty() {
+                0
+            } else {
+                record.attempts.saturating_add(record.outages)
+            },
+        )
+    });
+    page.family(
+        Kind::Gauge,
+        "vulcand_certificate_failures",
+        "Orders since the last success.",
+        failures,
+    );
     page.into_text()
 }

@@ -7,30 +7,32 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::acme::Acme;
 use crate::api::Api;
 use crate::config::Source;
 use crate::follow::{Contact, Follower};
-use crate::proxy::{AccessLog, Backend, ListenError, Listeners, Port, Proxy, bind};
+use crate::proxy::{AccessLog, Backend, ListenError, Listeners, Port, Proxy, Sockets, Unfinished};
 use crate::settings::Settings;
-use crate::wire::{Listener, ListenerAddress};
 use base::exit::Hint;
 use base::http::client::HttpClient;
+use base::http::proxy::Proxies;
 use base::limits::STOP_GRACE;
 use base::metrics::{Counter, Gauge};
 use base::net::{Address, Net};
 use base::random::Random;
 use base::tasks::Tasks;
 use rpc::keys::Keys;
+use rpc::wire::trust::{FLEET, SERVICES};
 use rpc::{balancers, mirror};
 
-/// Directory of the healthy instances of fleet's services.
-const SERVICES: &str = "/services";
 /// Time for which the start waits for the store, so that the first requests see its present keys.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same inside a client, whose store may be far away, and have a member that is off.
 const CLIENT_STORE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for running requests to end after SIGTERM.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for the requests that run at SIGTERM to end. New ones are served meanwhile.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time for all requests to end after the listeners have closed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Failure to start.
@@ -59,6 +61,15 @@ pub(crate) struct World {
     /// Beginning of the balancer's id, which the store demands of a certificate with a role. `None` inside
     /// a client, which balances nothing.
     pub(crate) id_prefix: Option<String>,
+    /// Proxies on the way to a CA.
+    pub(crate) proxies: Proxies,
+}
+
+impl World {
+    /// Returns a client that can ask for secrets, which that of the v3 keys cannot.
+    fn secrets(&self) -> Arc<dyn Keys> {
+        self.services.as_ref().unwrap_or(&self.keys).clone()
+    }
 }
 
 /// Serves until `stop`. Calls `ready` when it listens.
@@ -87,6 +98,8 @@ pub(crate) async fn run(
         access_log: access_log.map_err(StartError::AccessLog)?.map(Arc::new),
         connections: Gauge::default(),
         unrouted: Counter::default(),
+        sockets: Sockets::new(world.net.clone()),
+        unfinished: Unfinished::default(),
     });
     follow(&follower, &world, &tasks).await;
     let listening = listen(&follower, &proxy, &world).await;
@@ -97,8 +110,14 @@ pub(crate) async fn run(
             let id = id.clone();
             tasks.spawn_until_stopped("usage", async move { usage.publish(keys, &id).await });
         }
+        if world.id_prefix.is_some() {
+            let http = HttpClient::new(world.net.clone()).with_proxies(world.proxies.clone());
+            let acme = Acme { follower: follower.clone(), keys: world.keys.clone(), http };
+            tasks.spawn_until_stopped("acme", acme.run());
+        }
         ready();
         stop.cancelled().await;
+        timeout(FINISH_TIMEOUT, proxy.unfinished.finish()).await.ok();
     }
     // The configuration is still followed while the last requests run.
     if let Err(late) = proxy.tasks.clone().drain(DRAIN_TIMEOUT).await {
@@ -120,7 +139,10 @@ async fn follow(follower: &Arc<Follower>, world: &World, tasks: &Tasks) {
     let changes = follower.changes.subscribe();
     tasks.spawn_until_stopped("save", async move { saver.keep_saving(changes).await });
     let own = (Source::Keys, Some(&world.keys), follower.settings.prefix.as_str());
-    for (source, keys, prefix) in [own, (Source::Services, world.services.as_ref(), SERVICES)] {
+    let (services, routes) = (world.services.as_ref(), format!("{FLEET}/{}", balancers::ROUTES));
+    for (source, keys, prefix) in
+        [own, (Source::Services, services, SERVICES), (Source::Routes, services, &routes)]
+    {
         let Some(keys) = keys else {
             follower.do_without(source);
             continue;
@@ -135,6 +157,13 @@ async fn follow(follower: &Arc<Follower>, world: &World, tasks: &Tasks) {
     let mut contacts = follower.contacts.subscribe();
     let limit = if world.id_prefix.is_some() { STORE_TIMEOUT } else { CLIENT_STORE_TIMEOUT };
     timeout(limit, contacts.wait_for(|all| !all.contains(&Contact::Waiting))).await.ok();
+    let (secrets, keeper) = (world.secrets(), follower.clone());
+    if follower.wants_seal_key()
+        && timeout(limit, follower.fetch_seal_key(&*secrets)).await == Ok(Ok(()))
+    {
+        return;
+    }
+    tasks.spawn_until_stopped("seal key", async move { keeper.obtain_seal_key(&*secrets).await });
 }
 
 async fn listen(
@@ -143,21 +172,21 @@ async fn listen(
     world: &World,
 ) -> Result<(), ListenError> {
     let settings = &proxy.settings;
-    let incoming = bind(&*world.net, &settings.api).await;
+    let mut listeners = Listeners::new(proxy.clone());
+    if let Some(address) = settings.listen.clone() {
+        let protocol = if settings.certificate.is_some() { "https" } else { "http" };
+        let port = Port::implied(protocol, address, settings);
+        listeners.open_default(port.map_err(ListenError::Settings)?).await?;
+    }
+    let incoming = proxy.sockets.bind(&settings.api).await;
     let incoming =
         incoming.map_err(|source| ListenError::Bind { address: settings.api.clone(), source })?;
     if matches!(incoming.local(), Address::Tcp(at) if !at.ip().is_loopback()) {
         tracing::warn!(address = %incoming.local(), "whoever reaches the API can change all routes");
     }
-    let mut listeners = Listeners::new(proxy.clone());
-    if let Some(address) = settings.listen.clone() {
-        let protocol = if settings.certificate.is_some() { "https" } else { "http" }.to_owned();
-        let address = ListenerAddress { address, network: String::new() };
-        let port = Port::new(&Listener { protocol, address, ..Listener::default() });
-        listeners.open_default(port.map_err(ListenError::Settings)?).await?;
-    }
     let api = Api {
         keys: world.keys.clone(),
+        secrets: world.secrets(),
         follower: follower.clone(),
         proxy: proxy.clone(),
         listeners: listeners.states.subscribe(),

@@ -4,8 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use crate::wire::Issuer;
 use crate::wire::seal::SealKey;
 
 /// Settings of the daemon. The keys of the store have the others.
@@ -17,6 +19,14 @@ pub(crate) struct Settings {
     pub(crate) listen: Option<String>,
     /// Certificate of that listener, and of clients for which no host has one.
     pub(crate) certificate: Option<Arc<CertifiedKey>>,
+    /// Address of the ports 80 and 443 that ACME opens, or empty for all. `None` inside a client.
+    pub(crate) interface: Option<String>,
+    /// Proxies in front of each listener that names none.
+    pub(crate) trusted_proxies: Vec<IpNet>,
+    /// `true` if the listeners that need no key take the PROXY protocol.
+    pub(crate) has_proxy_protocol: bool,
+    /// Issuer to write to the store, if that has none.
+    pub(crate) issuer: Option<Issuer>,
     pub(crate) api: String,
     pub(crate) seal_key: Option<SealKey>,
     /// Timeout for a client to send the head of a request, or the next piece of its body.

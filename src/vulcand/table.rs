@@ -10,13 +10,16 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
+use crate::certificates::Certificates;
 use crate::config::{Checked, Config, Source};
-use crate::index::Index;
+use crate::index::{Claim, Index, Writer};
 use crate::middleware::Stage;
 use crate::proxy::{Backend, Policy, Server};
 use crate::stats::Stats;
 use crate::usage::Usage;
 use crate::wire::{Key, Kind, Object};
+use base::clock::{Clock as _, SystemClock};
+use base::route::Target;
 
 /// Frontend with its middlewares.
 #[derive(Debug)]
@@ -24,9 +27,19 @@ pub(crate) struct Frontend {
     pub(crate) policy: Arc<Policy>,
     /// Middlewares, in their order.
     pub(crate) stages: Vec<Arc<Stage>>,
-    /// `true` if a refused middleware may be there to keep clients out. Then nobody gets in.
+    /// `true` if it is refused, or lacks a middleware that may be there to keep clients out. Then nobody gets in.
     pub(crate) is_closed: bool,
     pub(crate) stats: Arc<Mutex<Stats>>,
+}
+
+/// Result of a lookup.
+#[derive(Debug)]
+pub(crate) struct Found {
+    pub(crate) frontend: Arc<Frontend>,
+    /// Frontends of other readings of the path. The request must pass their guards too.
+    pub(crate) others: Vec<Arc<Frontend>>,
+    /// `true` if `..` leads into the route for some servers, and out of it for others.
+    pub(crate) is_ambiguous: bool,
 }
 
 #[derive(Debug, Default)]
@@ -35,12 +48,14 @@ pub(crate) struct Table {
     pub(crate) is_known: bool,
     pub(crate) frontends: BTreeMap<String, Arc<Frontend>>,
     pub(crate) backends: BTreeMap<String, Backend>,
-    /// Frontends whose backend exists.
     pub(crate) index: Index<Arc<Frontend>>,
     /// Ids of backends, each with that of a frontend that names it.
     users: BTreeSet<(String, String)>,
-    /// Certificates by host; the default one has the empty name.
-    certificates: BTreeMap<String, Arc<CertifiedKey>>,
+    pub(crate) certificates: Certificates,
+    /// Answers to the challenges of CAs, by token.
+    pub(crate) challenges: BTreeMap<String, String>,
+    /// `true` if port 80 sends the clients of a host with a certificate to HTTPS.
+    pub(crate) redirects: bool,
 }
 
 impl Table {
@@ -50,26 +65,53 @@ impl Table {
         from.take_while(move |(id, _)| id == backend).map(|(_, frontend)| frontend.as_str())
     }
 
+    /// Finds the frontend of a request.
+    pub(crate) fn find(&self, target: &Target<'_>) -> Option<Found> {
+        let usual = self.index.find(target);
+        let Some(readings) = target.readings() else {
+            return Some(Found {
+                frontend: usual?.value.clone(),
+                others: Vec::new(),
+                is_ambiguous: false,
+            });
+        };
+        let segmented = self.index.find(&readings.segmented);
+        let frontend =
+            usual.into_iter().chain(segmented).max_by_key(|filed| filed.order())?.value.clone();
+        let unusual = readings.unusual.each_ref().map(|reading| self.index.find(reading));
+        let (mut others, mut differ) = (Vec::<Arc<Frontend>>::new(), false);
+        for found in [usual, segmented].into_iter().chain(unusual) {
+            let found = found.map(|filed| &filed.value);
+            if found.is_none_or(|found| !Arc::ptr_eq(found, &frontend)) {
+                differ = true;
+                others.extend(
+                    found.filter(|new| !others.iter().any(|old| Arc::ptr_eq(old, new))).cloned(),
+                );
+            }
+        }
+        Some(Found { frontend, others, is_ambiguous: readings.climbs && differ })
+    }
+
     fn update(&mut self, config: &Config, changed: BTreeSet<Key>, usage: &Usage) {
         let changed: BTreeSet<Key> =
             changed.into_iter().map(|key| key.owner().unwrap_or(key)).collect();
         let ids =
             |kind| changed.iter().filter(move |key| key.kind == kind).map(|key| key.id.clone());
-        let mut frontends: BTreeSet<String> = ids(Kind::Frontend).collect();
         for id in ids(Kind::Backend) {
             let before = self.backends.remove(&id);
             let backend = backend(config, &id, before.as_ref(), usage);
-            if before.is_some() != backend.is_some() {
-                frontends.extend(self.users_of(&id).map(str::to_owned));
-            }
             self.backends.extend(backend.map(|backend| (id, backend)));
         }
-        for id in frontends {
+        for id in ids(Kind::Frontend) {
             self.update_frontend(config, id);
         }
-        if ids(Kind::Host).next().is_some() {
-            self.certificates = certificates(config);
+        if ids(Kind::Host).chain(ids(Kind::Certificate)).next().is_some() {
+            self.certificates = Certificates::of(config);
         }
+        if ids(Kind::Challenge).next().is_some() {
+            self.challenges = challenges(config);
+        }
+        self.redirects = config.serves_acme();
     }
 
     fn update_frontend(&mut self, config: &Config, id: String) {
@@ -77,9 +119,13 @@ impl Table {
         if let Some(before) = &before {
             self.users.remove(&(before.policy.backend.clone(), id.clone()));
         }
-        let entry = config.get(&Key::new(Kind::Frontend, &id));
-        let Some(Checked::Frontend(policy)) = entry.map(|entry| &entry.checked) else {
-            return self.index.set(&id, None);
+        let key = Key::new(Kind::Frontend, &id);
+        let accepted = config.get(&key).and_then(|entry| {
+            if let Checked::Frontend(policy) = &entry.checked { Some(policy.clone()) } else { None }
+        });
+        let is_refused = accepted.is_none();
+        let Some(policy) = accepted.or_else(|| config.refused_route(&id).map(Arc::new)) else {
+            return self.index.remove(&id);
         };
         let stages = config.list(Kind::Middleware, &id).into_values().filter_map(|entry| {
             if let Checked::Middleware(stage) = &entry.checked { Some(stage.clone()) } else { None }
@@ -89,46 +135,51 @@ impl Table {
         let frontend = Arc::new(Frontend {
             policy: policy.clone(),
             stages,
-            is_closed: config.lacks_guard(&id),
+            is_closed: is_refused || config.lacks_guard(&id),
             stats: before.map(|frontend| frontend.stats.clone()).unwrap_or_default(),
         });
-        let has_backend = self.backends.contains_key(&policy.backend);
-        self.index.set(&id, has_backend.then(|| (&policy.route, frontend.clone())));
+        // A refused copy of a frontend must not close the one that works.
+        let writer = match (config.has_own_key(&key), config.services.is_deployed(&id)) {
+            (true, _) => Writer::Owner,
+            (false, true) => Writer::Fleet,
+            (false, false) => Writer::Instance,
+        };
+        self.index.set(&id, &policy.route, Claim { priority: policy.priority, writer }, &frontend);
         self.users.insert((policy.backend.clone(), id.clone()));
         self.frontends.insert(id, frontend);
     }
 }
 
 fn backend(config: &Config, id: &str, before: Option<&Backend>, usage: &Usage) -> Option<Backend> {
-    let Checked::Backend(transport) = &config.get(&Key::new(Kind::Backend, id))?.checked else {
+    let key = Key::new(Kind::Backend, id);
+    let Checked::Backend(transport) = &config.get(&key)?.checked else {
         return None;
     };
     let known = before.into_iter().flat_map(Backend::servers);
     let known: BTreeMap<&str, &Arc<Server>> = known.map(|server| (&*server.id, server)).collect();
     let servers = config.list(Kind::Server, id).into_iter().filter_map(|(id, entry)| {
-        let Checked::Server(origin) = &entry.checked else { return None };
-        let same = known.get(id).filter(|server| server.origin == *origin);
+        let Checked::Server(endpoint) = &entry.checked else { return None };
+        let same = known.get(id).filter(|server| server.endpoint == *endpoint);
         let same = same.filter(|server| Arc::ptr_eq(&server.transport, transport));
         Some(same.map_or_else(
             || {
-                let used = (entry.source == Source::Services).then(|| usage.begin(origin));
-                Arc::new(Server::new(id, origin.clone(), transport.clone(), used))
+                let used =
+                    (entry.source == Source::Services).then(|| usage.begin(&endpoint.origin));
+                Arc::new(Server::new(id, endpoint.clone(), transport.clone(), used))
             },
             |same| Arc::clone(same),
         ))
     });
-    Some(Backend::new(servers.collect()))
+    Some(Backend::new(servers.collect(), config.is_implied(&key)))
 }
 
-fn certificates(config: &Config) -> BTreeMap<String, Arc<CertifiedKey>> {
-    let mut all = BTreeMap::new();
-    for (name, entry) in config.list(Kind::Host, "") {
-        if let (Object::Host(host), Checked::Host(Some(key))) = (&entry.object, &entry.checked) {
-            all.insert(name.to_ascii_lowercase(), key.clone());
-            all.extend(host.settings.default.then(|| (String::new(), key.clone())));
-        }
-    }
-    all
+fn challenges(config: &Config) -> BTreeMap<String, String> {
+    let all = config.list(Kind::Challenge, "").into_values().filter_map(|entry| {
+        let Object::Challenge(challenge) = &entry.object else { return None };
+        let answer = &challenge.key_authorization;
+        Some((answer.split_once('.')?.0.to_owned(), answer.clone()))
+    });
+    all.collect()
 }
 
 /// The table, for all threads.
@@ -161,10 +212,8 @@ impl SharedTable {
 impl ResolvesServerCert for SharedTable {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name().unwrap_or_default().to_ascii_lowercase();
-        let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        let names = [&name, wildcard.as_ref().unwrap_or(&name), ""];
-        let table = self.read();
-        let found = names.into_iter().find_map(|name| table.certificates.get(name));
-        found.or(self.certificate.as_ref()).cloned()
+        let Table { certificates, .. } = &*self.read();
+        let found = certificates.find(&name, SystemClock.now()).or(certificates.default.as_ref());
+        found.map(|found| &found.key).or(self.certificate.as_ref()).cloned()
     }
 }

@@ -25,6 +25,7 @@ use fleet::daemon::api::direct;
 use fleet::wire::RegistryPaths;
 use fleet::wire::api::SOCKET;
 use kubernetes::health::Health;
+use rpc::document;
 use rpc::keys::Read;
 use rpc::wire::keys_v2::Code;
 use trust::rotation;
@@ -34,6 +35,7 @@ use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
 use update::locksmith::members::Members;
+use vulcand::report;
 
 /// Timeout for one question.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,7 +81,8 @@ pub(super) async fn cluster(access: &Result<ClusterAccess, String>) -> Vec<Area>
     let [resources, clocks] = conditions::areas(ThisMachine::default(), reported);
     let mut updates = Area::new("updates", "each machine has its own state");
     add_reboots(&mut updates, access).await;
-    vec![resources, clocks, store, machines, services, updates, backup]
+    let areas = [resources, clocks, store, machines, services].into_iter();
+    areas.chain(https(Some(access)).await).chain([updates, backup]).collect()
 }
 
 pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
@@ -107,6 +110,7 @@ pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
         [resources, clocks],
         network,
         kubernetes,
+        https,
     ) = tokio::join!(
         store(has_store.then_some(access)),
         system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),
@@ -114,6 +118,7 @@ pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
         conditions(is_on("fleet.service")),
         network(is_on("flanneld.service")),
         kubernetes(),
+        https(access.as_ref().ok().filter(|_| has_store)),
     );
     let units = listed
         .as_ref()
@@ -121,7 +126,20 @@ pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
     let config = areas::config(&messages());
     let areas =
         [system, units, config, resources, clocks, store, machines, services, network].into_iter();
-    areas.chain(kubernetes).chain([updates, backup]).collect()
+    areas.chain(kubernetes).chain(https).chain([updates, backup]).collect()
+}
+
+/// Returns `None` without certificates from ACME. The area of the store says so if that does not answer.
+async fn https(access: Option<&ClusterAccess>) -> Option<Area> {
+    let records =
+        timeout(TIMEOUT, document::list(&*access?.keys, report::CERTIFICATES)).await.ok()?.ok()?;
+    let values: Vec<_> = records.values().filter_map(|node| node.value.as_deref()).collect();
+    let (summary, problems) = report::certificate_status(&values, SystemClock.now());
+    let mut area = Area::new("https", summary);
+    for text in problems {
+        area.problem(text, "vctl certificate ls");
+    }
+    (!records.is_empty()).then_some(area)
 }
 
 async fn kubernetes() -> Option<Area> {

@@ -26,6 +26,11 @@ pub(super) fn command() -> Command {
                 list("members", "HOSTS", "Addresses or DNS names of the members, usually three"),
                 option("discovery", "URL", "Discovery URL, if the addresses are not known yet"),
                 option(
+                    "acme",
+                    "EMAIL",
+                    "Get HTTPS certificates from Let's Encrypt, and accept its terms",
+                ),
+                option(
                     "ssh-key",
                     "FILE",
                     "Public key for the user `core` [default: those in ~/.ssh]",
@@ -98,7 +103,10 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
     trust::check(&members).map_err(CommandError::Invalid)?;
     let files: Vec<_> = texts(matches, "ssh-key").into_iter().map(PathBuf::from).collect();
     let (secret, ssh_keys) = (founding::new_secret(), founding::ssh_keys(&files)?);
-    let member = founding::member_config(&secret, &members, &ssh_keys);
+    let mut member = founding::member_config(&secret, &members, &ssh_keys);
+    if let Some(email) = matches.get_one::<String>("acme") {
+        member = founding::with_acme(&member, email)?;
+    }
     let worker = founding::worker_config(&secret, &members, &ssh_keys)?;
     founding::check(&member)?;
     if !owner.folder.0.exists() && owner.contexts.names().iter().any(|name| name == owner.name) {

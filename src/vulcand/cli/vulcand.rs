@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgAction, ArgMatches, CommandFactory as _, FromArgMatches as _, Parser};
+use ipnet::IpNet;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::Cause;
+use crate::acme::Wish;
+use crate::error::{Cause, ObjectError};
 use crate::run::{World, run};
 use crate::settings::{self, Settings};
+use crate::wire::Issuer;
 use crate::wire::seal::SealError;
 use base::cli::applet::Applet;
 use base::cli::local_store::{LocalStore, TLS_FOLDER};
@@ -22,6 +25,7 @@ use base::file_error::{FileError, failed};
 use base::go;
 use base::host::process;
 use base::http::client::{HttpClient, Login};
+use base::http::proxy::Proxies;
 use base::limits::DESCRIPTORS_RESERVED;
 use base::net::tls::{Holder, TlsFiles, Trust, certified_key, read_key_file};
 use base::net::{MemoryNet, Net, TokioNet};
@@ -38,6 +42,8 @@ pub const APPLET: Applet =
     Applet { name: "vulcand", about: ABOUT, command: Flags::command, run: main, ..Applet::PLAIN };
 
 pub(super) const API_PORT: u16 = 8182;
+/// Id of the issuer of `-acme`, and of `vctl acme` by default.
+pub(super) const ISSUER: &str = "default";
 /// Name of the private key among the credentials of the image's unit.
 const CREDENTIAL: &str = "store-key";
 /// Maximum number of client connections, whatever the descriptors allow.
@@ -92,13 +98,19 @@ struct Flags {
     /// File with a certificate and its private key: that port speaks TLS
     #[arg(long, value_name = "FILE")]
     cert_path: Option<PathBuf>,
+    /// Turn ACME on for the cluster unless it is, and accept the CA's terms [default: `VULCAND_ACME`]
+    #[arg(long, value_name = "EMAIL")]
+    acme: Option<String>,
+    /// Directory of the CA for that [default: `VULCAND_ACME_DIRECTORY`, or Let's Encrypt]
+    #[arg(long, value_name = "URL")]
+    acme_directory: Option<String>,
     /// API address
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1")]
     api_interface: String,
     /// API port
     #[arg(long, value_name = "PORT", default_value_t = API_PORT)]
     api_port: u16,
-    /// Key that seals the private keys of hosts [default: `VULCAND_SEAL_KEY`]
+    /// Key that seals the private keys of hosts [default: `VULCAND_SEAL_KEY`, or the cluster's]
     #[arg(long, value_name = "HEX")]
     seal_key: Option<String>,
     /// Timeout for request headers, for each read of a request body, and for idle clients
@@ -120,6 +132,12 @@ struct Flags {
     /// Keep the forwarded headers of clients, for all frontends
     #[arg(long)]
     trust_forward_header: bool,
+    /// Keep those of these addresses and networks only
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = base::route::options::network)]
+    trusted_proxies: Vec<IpNet>,
+    /// Take the PROXY protocol at the ports that need no key
+    #[arg(long)]
+    proxy_protocol: bool,
     /// Directory for the last configuration [default: `STATE_DIRECTORY`]
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
@@ -156,6 +174,8 @@ pub(super) enum FlagError {
     Endpoints,
     #[error("cannot use `{}`", path.display())]
     Certificate { path: PathBuf, source: Cause },
+    #[error("cannot use `-acme`")]
+    Acme(#[source] ObjectError),
     #[error(transparent)]
     TlsFile(std::io::Error),
     #[error(transparent)]
@@ -177,20 +197,28 @@ fn time(text: &str) -> Result<Duration, String> {
 }
 
 fn main(matches: &ArgMatches) -> Result<Exit, clap::Error> {
-    let flags = Flags::from_arg_matches(matches)?;
+    let exit = serve(&Flags::from_arg_matches(matches)?);
+    // The next start may fail too. Clients must be refused meanwhile, so that they turn to another balancer.
+    if exit != Exit::Ok {
+        daemon::release_inherited_sockets();
+    }
+    Ok(exit)
+}
+
+fn serve(flags: &Flags) -> Exit {
     let prepared = flags.settings().and_then(|settings| Ok((settings, flags.world()?)));
     let (settings, world) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
             Output::of_process().complain(format_args!("vulcand: {}", chain(&error)));
-            return Ok(Exit::Config);
+            return Exit::Config;
         }
     };
     daemon::start_logging(&settings.severity.to_lowercase());
     // Otherwise the freed buffers of parked connections would stay in memory.
     process::use_small_pages().ok();
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
-    Ok(daemon::run_on(threads, |stop| async move {
+    daemon::run_on(threads, |stop| async move {
         match run(settings, world(), stop, daemon::notify_ready).await {
             Ok(()) => Exit::Ok,
             Err(error) => {
@@ -198,7 +226,7 @@ fn main(matches: &ArgMatches) -> Result<Exit, clap::Error> {
                 Exit::Failure
             }
         }
-    }))
+    })
 }
 
 /// Replaces the machine's certificate by the balancer's, under the image's unit. Only systemd can read its key.
@@ -228,7 +256,8 @@ pub(super) fn api_in_process(
     ready: oneshot::Sender<Arc<dyn Net>>,
 ) -> Result<impl Future<Output = ()>, FlagError> {
     let flags = Flags::parse_from(["vulcand", "--defaultListener=false"]);
-    let (settings, world) = (Settings { saved: None, ..flags.settings()? }, flags.world()?);
+    let (settings, world) =
+        (Settings { saved: None, interface: None, ..flags.settings()? }, flags.world()?);
     Ok(async move {
         let net: Arc<dyn Net> = Arc::new(MemoryNet::default());
         let world = World { net: net.clone(), id_prefix: None, ..world() };
@@ -270,6 +299,10 @@ impl Flags {
             prefix: format!("/{prefix}"),
             listen: self.default_listener.then(|| format!("{}:{}", self.interface, self.port)),
             certificate: certificate.transpose()?,
+            interface: Some(self.interface.clone()),
+            trusted_proxies: self.trusted_proxies.clone(),
+            has_proxy_protocol: self.proxy_protocol,
+            issuer: self.issuer().map_err(FlagError::Acme)?,
             api: format!("{}:{}", self.api_interface, self.api_port),
             seal_key: seal_key.map(|text| text.parse()).transpose()?,
             client_read: self.server_read_timeout,
@@ -283,6 +316,20 @@ impl Flags {
             access_log: self.access_log.clone(),
             severity: self.log_severity,
         })
+    }
+
+    fn issuer(&self) -> Result<Option<Issuer>, ObjectError> {
+        let [email, directory_url] =
+            [(&self.acme, "VULCAND_ACME"), (&self.acme_directory, "VULCAND_ACME_DIRECTORY")].map(
+                |(flag, name)| {
+                    flag.clone().or_else(|| environment::variable(name)).unwrap_or_default()
+                },
+            );
+        if email.is_empty() && directory_url.is_empty() {
+            return Ok(None);
+        }
+        let issuer = Issuer { id: ISSUER.to_owned(), email, directory_url };
+        Wish::of_issuer(&issuer).map(|_| Some(issuer))
     }
 
     /// Checks the way to the store. The result makes the clients, inside of the runtime.
@@ -299,7 +346,7 @@ impl Flags {
         let [authorities, certificate, key] =
             [&self.etcd_ca_file, &self.etcd_cert_file, &self.etcd_key_file].map(Clone::clone);
         let trust = if self.etcd_insecure_skip_verify { Trust::Anybody } else { Trust::Known };
-        let net = Arc::new(TokioNet::default());
+        let net = Arc::new(TokioNet::with_inherited(daemon::inherited_sockets()));
         let tls =
             with_credential(local.complete(TlsFiles { authorities, certificate, key }, &urls));
         let own = tls.certificate.as_ref().and_then(|path| Holder::read(path.as_ref()).ok());
@@ -314,7 +361,7 @@ impl Flags {
             .clone()
             .map(|user| Login::Password { user, password: password.unwrap_or_default() });
         let is_v3 = self.etcd_api_ver == 3;
-        let has_services = self.services;
+        let (has_services, proxies) = (self.services, Proxies::of_process());
         Ok(move || {
             let http = HttpClient::new(secured.clone()).with_login(login.as_ref());
             let v2: Arc<dyn Keys> = Arc::new(KeysClient::new(http, urls.clone()));
@@ -325,7 +372,13 @@ impl Flags {
             } else {
                 v2.clone()
             };
-            World { net, keys, services: has_services.then_some(v2), id_prefix: Some(id_prefix) }
+            World {
+                net,
+                keys,
+                services: has_services.then_some(v2),
+                id_prefix: Some(id_prefix),
+                proxies,
+            }
         })
     }
 }

@@ -75,7 +75,11 @@ impl RateLimit {
             return Err(ObjectError::Invalid("Requests", "and `PeriodSeconds` must be at least 1"));
         }
         let interval = Duration::from_secs(settings.period_seconds.into()) / settings.requests;
-        let burst = interval.saturating_mul(settings.burst.max(1));
+        let burst = interval.saturating_mul(if settings.burst == 0 {
+            settings.requests
+        } else {
+            settings.burst
+        });
         if burst > BURST_TIME_MAX {
             return Err(ObjectError::Invalid("Burst", "is more than the requests of a year"));
         }

@@ -2,33 +2,34 @@
 //!
 //! ```text
 //!   Stage ─┬─▶ limits: ratelimit, connlimit      ├─▶ breaker: cbreaker
-//!          ├─▶ rewrite                           └─▶ auth, in this file
+//!          ├─▶ access: auth, ipauth              ├─▶ rewrite
+//!          └─▶ edit: headers, stripprefix
 //! ```
 //! All counts are those of one balancer.
 //!
 //! **Not here:** their order, which the table sets.
 
+mod access;
 mod breaker;
+mod edit;
 mod limits;
 mod rewrite;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use http::HeaderMap;
 use http::request::Parts;
-use http::{HeaderValue, StatusCode, header};
-use subtle::ConstantTimeEq as _;
 use tokio::time::Instant;
 
 use crate::error::ObjectError;
+use crate::middleware::access::{Allow, Auth};
 use crate::middleware::breaker::Breaker;
 pub(crate) use crate::middleware::breaker::Webhook;
+use crate::middleware::edit::{Headers, StripPrefix};
 pub(crate) use crate::middleware::limits::Slot;
 use crate::middleware::limits::{ConnLimit, RateLimit};
 use crate::middleware::rewrite::Rewrite;
 use crate::proxy::Answer;
 use crate::stats::Outcome;
 use crate::wire::{Middleware, json, middlewares};
-use base::sha256::Sha256;
 
 /// Request, as middlewares see it.
 #[derive(Debug)]
@@ -49,8 +50,10 @@ enum Step {
     ConnLimit(ConnLimit),
     Rewrite(Rewrite),
     Breaker(Box<Breaker>),
-    /// Digest of `user:password`.
-    Auth([u8; 32]),
+    Auth(Auth),
+    Allow(Allow),
+    Headers { request: Headers, response: Headers },
+    StripPrefix(StripPrefix),
 }
 
 /// Middleware with its state.
@@ -71,50 +74,62 @@ impl Stage {
             "connlimit" => Step::ConnLimit(ConnLimit::new(&json::decode(settings)?)?),
             "rewrite" => Step::Rewrite(Rewrite::new(&json::decode(settings)?)?),
             "cbreaker" => Step::Breaker(Breaker::new(&json::decode(settings)?)?.into()),
-            "auth" => Step::Auth(credentials(settings)?),
+            "auth" => Step::Auth(Auth::new(settings)?),
+            middlewares::ALLOW => Step::Allow(Allow::new(&json::decode(settings)?)?),
+            "headers" => {
+                let middlewares::Headers { request, response } = json::decode(settings)?;
+                if request.is_empty() && response.is_empty() {
+                    return Err(ObjectError::Invalid(
+                        "Request",
+                        "or `Response` must have a header",
+                    ));
+                }
+                Step::Headers {
+                    request: Headers::new("Request", &request)?,
+                    response: Headers::new("Response", &response)?,
+                }
+            }
+            "stripprefix" => Step::StripPrefix(StripPrefix::new(&json::decode(settings)?)?),
             other => {
-                let known = "`ratelimit`, `connlimit`, `rewrite`, `cbreaker` or `auth`";
+                let known = "`ratelimit`, `connlimit`, `rewrite`, `cbreaker`, `auth`, `ipauth`, `headers` or `stripprefix`";
                 return Err(ObjectError::unexpected("type", other, known));
             }
         };
         Ok(Self { priority: *priority, step })
     }
 
+    /// Returns `true` if it is there to keep some clients out.
+    pub(crate) const fn is_guard(&self) -> bool {
+        matches!(
+            self.step,
+            Step::RateLimit(_) | Step::ConnLimit(_) | Step::Auth(_) | Step::Allow(_)
+        )
+    }
+
     /// Returns the answer for a request that may not pass.
-    pub(crate) fn before(&self, request: &mut Passing<'_>) -> Option<Answer> {
+    pub(crate) async fn before(&self, request: &mut Passing<'_>) -> Option<Answer> {
         match &self.step {
-            Step::RateLimit(limit) => limit.before(request),
-            Step::ConnLimit(limit) => limit.before(request),
-            Step::Rewrite(rewrite) => rewrite.before(request),
-            Step::Breaker(breaker) => breaker.before(request),
-            Step::Auth(digest) => (!shows(request.head, digest)).then(|| {
-                let challenge =
-                    HeaderValue::from_static("Basic realm=\"vulcand\", charset=\"UTF-8\"");
-                Answer::error(StatusCode::UNAUTHORIZED, "unauthorized")
-                    .with(header::WWW_AUTHENTICATE, challenge)
-            }),
+            Step::RateLimit(limit) => return limit.before(request),
+            Step::ConnLimit(limit) => return limit.before(request),
+            Step::Rewrite(rewrite) => return rewrite.before(request),
+            Step::Breaker(breaker) => return breaker.before(request),
+            Step::Auth(auth) => return auth.before(request.head).await,
+            Step::Allow(allow) => return allow.before(request),
+            Step::Headers { request: headers, .. } => headers.apply(&mut request.head.headers),
+            Step::StripPrefix(prefix) => prefix.apply(request.head),
         }
+        None
     }
 
     /// Takes note of a forwarded request. Returns a webhook that is due.
     pub(crate) fn after(&self, outcome: &Outcome) -> Option<&Webhook> {
         if let Step::Breaker(breaker) = &self.step { breaker.after(outcome) } else { None }
     }
-}
 
-fn credentials(settings: serde_json::Value) -> Result<[u8; 32], ObjectError> {
-    // The message of the parser could quote the password.
-    let auth: Option<middlewares::Auth> = json::decode(settings).ok();
-    let auth = auth.filter(|auth| !auth.username.is_empty() && !auth.password.is_empty());
-    let rule = "takes exactly two strings, `Username` and `Password`";
-    let auth = auth.ok_or(ObjectError::Invalid("auth", rule))?;
-    Ok(Sha256::digest(format!("{}:{}", auth.username, auth.password)))
-}
-
-fn shows(head: &Parts, digest: &[u8; 32]) -> bool {
-    let shown = head.headers.get(header::AUTHORIZATION).and_then(|value| {
-        let (scheme, encoded) = value.to_str().ok()?.split_once(' ')?;
-        STANDARD.decode(encoded.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))
-    });
-    shown.is_some_and(|shown| Sha256::digest(shown).ct_eq(digest).into())
+    /// Changes the headers of a response.
+    pub(crate) fn amend(&self, headers: &mut HeaderMap) {
+        if let Step::Headers { response, .. } = &self.step {
+            response.apply(headers);
+        }
+    }
 }

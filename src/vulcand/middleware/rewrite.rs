@@ -26,6 +26,8 @@ enum Piece {
 #[derive(Debug)]
 pub(super) struct Rewrite {
     regex: Regex,
+    /// `true` if it begins with `^/`, and so is meant for the path.
+    is_of_path: bool,
     replacement: Vec<Piece>,
     redirects: bool,
 }
@@ -50,7 +52,8 @@ impl Rewrite {
         replacement.push(Piece::Text(rest.to_owned()));
         let regex =
             base::route::regex(&settings.regexp).map_err(|why| ObjectError::Regex(why.into()))?;
-        Ok(Self { regex, replacement, redirects: settings.redirect })
+        let is_of_path = settings.regexp.trim_start_matches("(?i)").starts_with("^/");
+        Ok(Self { regex, is_of_path, replacement, redirects: settings.redirect })
     }
 
     pub(super) fn before(&self, request: &mut Passing<'_>) -> Option<Answer> {
@@ -58,8 +61,8 @@ impl Rewrite {
         let value =
             |name: &HeaderName| headers.get(name).map(HeaderValue::as_bytes).unwrap_or_default();
         let target = request.head.uri.to_string();
-        let old =
-            [request.scheme.as_bytes(), b"://", value(&header::HOST), target.as_bytes()].concat();
+        let site = [request.scheme.as_bytes(), b"://", value(&header::HOST)].concat();
+        let old = [if self.is_of_path { &[][..] } else { &site }, target.as_bytes()].concat();
         let new = self.regex.replace_all(&old, |groups: &Captures<'_>| {
             let mut text = Vec::new();
             for piece in &self.replacement {
@@ -75,6 +78,9 @@ impl Rewrite {
         if *new == *old {
             return None;
         }
+        // With the site before it, a new path such as `//other.example` cannot name another one.
+        let is_path = self.is_of_path && new.starts_with(b"/");
+        let new = [if is_path { &site } else { &[][..] }, &new].concat();
         let (Ok(uri), Ok(location)) = (Uri::try_from(&*new), HeaderValue::from_bytes(&new)) else {
             return Some(Answer::error(StatusCode::BAD_REQUEST, "the rewritten URL is not valid"));
         };

@@ -36,6 +36,9 @@ pub(super) struct Line {
     seconds: f64,
     pub(super) frontend: String,
     pub(super) server: String,
+    /// Cause of a 502 or 504.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) error: String,
     agent: String,
 }
 

@@ -23,8 +23,6 @@ const SMALL_BYTES: usize = 4096;
 pub(super) struct Activity {
     /// Number of requests whose responses have not ended.
     pub(super) requests: AtomicU32,
-    /// Number of responses whose last piece hyper has not passed on yet.
-    pub(super) offered: AtomicU32,
     /// `true` if a request has begun, or a response has made progress, since this was reset.
     pub(super) has_moved: AtomicBool,
     /// `true` if a write waits for the client.

@@ -5,19 +5,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use http::HeaderValue;
-use parking_lot::Mutex;
+use http::{HeaderValue, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::proxy::upstream::{Connection, reach};
-use crate::proxy::{Proxy, Transport};
+use crate::proxy::{Answer, Endpoint, Proxy, Transport};
 use crate::stats::{Outcome, Stats};
 use crate::usage::Use;
+use base::sha256::Sha256;
 use base::url::Origin;
 
 /// Time for which a server is left out after its first failure. It doubles with each further one.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// The same after a timeout. The request that tries it again may wait as long.
+const PAUSE_OF_HUNG: Duration = Duration::from_secs(10);
+/// Time after which a request without a response is overdue.
+pub(super) const OVERDUE: Duration = Duration::from_secs(2);
+/// Number of overdue requests at which a silent server gets further ones only if there is no other.
+const OVERDUE_MAX: u32 = 3;
 /// Time for which an idle connection is kept.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time without any response after which a server with a waiting request is probed.
@@ -30,11 +37,39 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Backend {
     servers: Vec<Arc<Server>>,
     turn: AtomicUsize,
+    is_of_service: bool,
 }
 
 impl Proxy {
-    /// Returns the next server of a backend, in round robin order.
-    pub(super) fn pick(
+    /// Returns the server for the first attempt. `tag` names that of the client's session.
+    pub(super) fn pick_first(
+        &self,
+        backend: &str,
+        tag: Option<&[u8]>,
+        now: Instant,
+    ) -> Result<Arc<Server>, Answer> {
+        let table = self.table.read();
+        let backend = table.backends.get(backend);
+        let picked = backend.and_then(|backend| {
+            let own = tag
+                .and_then(|tag| backend.servers.iter().find(|server| server.tag.as_bytes() == tag));
+            let own = own.filter(|server| server.health.lock().pause.is_none());
+            own.cloned().or_else(|| backend.pick(&[], now, self))
+        });
+        picked.ok_or_else(|| {
+            // The original answers 500 for a backend without servers.
+            let is_empty = backend.is_some_and(|backend| !backend.is_of_service);
+            let status = if is_empty {
+                StatusCode::INTERNAL_SERVER_ERROR
+            } else {
+                StatusCode::SERVICE_UNAVAILABLE
+            };
+            Answer::error(status, "the backend has no server")
+        })
+    }
+
+    /// Returns the server for a further attempt.
+    pub(super) fn pick_next(
         &self,
         backend: &str,
         tried: &[Origin],
@@ -45,8 +80,8 @@ impl Proxy {
 }
 
 impl Backend {
-    pub(crate) const fn new(servers: Vec<Arc<Server>>) -> Self {
-        Self { servers, turn: AtomicUsize::new(0) }
+    pub(crate) const fn new(servers: Vec<Arc<Server>>, is_of_service: bool) -> Self {
+        Self { servers, turn: AtomicUsize::new(0), is_of_service }
     }
 
     pub(crate) fn servers(&self) -> &[Arc<Server>] {
@@ -59,7 +94,7 @@ impl Backend {
         let count = self.servers.len();
         let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(count)?;
         let in_turn = (0..count).map(|step| (step, &self.servers[(first + step) % count]));
-        let mut untried = in_turn.filter(|(_, server)| !tried.contains(&server.origin));
+        let mut untried = in_turn.filter(|(_, server)| !tried.contains(&server.endpoint.origin));
         let (skipped, server) = untried
             .clone()
             .find(|(_, server)| server.takes_turn(now, proxy))
@@ -82,17 +117,32 @@ pub(crate) struct Health {
     vanished_at: Option<Instant>,
     /// `true` while its machine does not answer at all. A request would wait for the timeout of the dial.
     is_lost: bool,
+    /// `true` if its last failure was a timeout.
+    is_hung: bool,
+    /// Number of its [`Overdue`] requests.
+    overdue: u32,
+}
+
+/// Request that has waited long for its response. It ends when this value is dropped.
+pub(super) struct Overdue<'a>(&'a Server);
+
+impl Drop for Overdue<'_> {
+    fn drop(&mut self) {
+        self.0.health.lock().overdue -= 1;
+    }
 }
 
 /// Server of a backend. A request holds it until its response has ended.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) id: String,
-    pub(crate) origin: Origin,
+    pub(crate) endpoint: Endpoint,
     pub(crate) transport: Arc<Transport>,
     pub(crate) health: Mutex<Health>,
     /// Its own name, for `Host`.
     pub(super) host: HeaderValue,
+    /// Value of a sticky cookie. It is the same on all balancers.
+    pub(super) tag: String,
     #[expect(clippy::vec_box, reason = "a connection is large, and moves with each request")]
     idle: Mutex<Vec<Box<Connection>>>,
     _use: Option<Use>,
@@ -101,15 +151,16 @@ pub(crate) struct Server {
 impl Server {
     pub(crate) fn new(
         id: &str,
-        origin: Origin,
+        endpoint: Endpoint,
         transport: Arc<Transport>,
         used: Option<Use>,
     ) -> Self {
-        let host = origin.host_header().try_into().unwrap_or(HeaderValue::from_static(""));
+        let host = endpoint.origin.host_header().try_into().unwrap_or(HeaderValue::from_static(""));
         let health = Mutex::default();
         Self {
             id: id.to_owned(),
-            origin,
+            tag: hex::encode(&Sha256::digest(endpoint.to_string())[..8]),
+            endpoint,
             transport,
             health,
             host,
@@ -121,13 +172,16 @@ impl Server {
     /// Returns `false` while it is left out. After the pause, one request at a time tries it; a lost machine has
     /// to answer a probe first.
     fn takes_turn(self: &Arc<Self>, now: Instant, proxy: &Proxy) -> bool {
-        let Health { pause: Some((until, _)), is_lost, .. } = &mut *self.health.lock() else {
-            return true;
-        };
+        let Health { pause, is_lost, is_hung, overdue, answered_at, .. } = &mut *self.health.lock();
+        if *overdue >= OVERDUE_MAX && answered_at.is_none_or(|at| now - at >= OVERDUE) {
+            return false;
+        }
+        let Some((until, _)) = pause else { return true };
         if now < *until {
             return false;
         }
-        *until = now + if *is_lost { PROBE_INTERVAL } else { PAUSE_MIN };
+        let trial = if *is_hung { self.transport.read } else { PAUSE_MIN };
+        *until = now + if *is_lost { PROBE_INTERVAL } else { trial };
         if *is_lost {
             self.probe(proxy);
         }
@@ -141,19 +195,40 @@ impl Server {
             health.answered_at = Some(outcome.at);
             health.is_lost = false;
             if health.pause.take().is_some() {
-                tracing::info!(server = %self.origin, "server answers again");
+                tracing::info!(server = %self.endpoint, "server answers again");
             }
         }
     }
 
     /// Leaves it out for a while.
     pub(super) fn pause(&self, why: &dyn std::fmt::Display) {
-        let pause = &mut self.health.lock().pause;
-        if pause.is_none() {
-            tracing::warn!(server = %self.origin, %why, "server is left out");
+        self.pause_at_least(PAUSE_MIN, why).is_hung = false;
+    }
+
+    /// Leaves it out after a timeout, unless it has answered others `since` the request began.
+    pub(super) fn pause_hung(&self, since: Instant) {
+        if self.health.lock().answered_at.is_none_or(|at| at <= since) {
+            self.pause_at_least(PAUSE_OF_HUNG, &"it answers nothing").is_hung = true;
         }
-        let time = pause.map_or(PAUSE_MIN, |(_, time)| (time * 2).min(PAUSE_MAX));
-        *pause = Some((Instant::now() + time, time));
+    }
+
+    fn pause_at_least(
+        &self,
+        least: Duration,
+        why: &dyn std::fmt::Display,
+    ) -> MutexGuard<'_, Health> {
+        let mut health = self.health.lock();
+        if health.pause.is_none() {
+            tracing::warn!(server = %self.endpoint, %why, "server is left out");
+        }
+        let time = health.pause.map_or(least, |(_, time)| (time * 2).clamp(least, PAUSE_MAX));
+        health.pause = Some((Instant::now() + time, time));
+        health
+    }
+
+    pub(super) fn overdue(&self) -> Overdue<'_> {
+        self.health.lock().overdue += 1;
+        Overdue(self)
     }
 
     /// Leaves it out after a failed dial.
@@ -180,7 +255,7 @@ impl Server {
         let server = self.clone();
         let net = proxy.net.clone();
         proxy.tasks.spawn_short(async move {
-            let failure = reach(&*net, &server.origin, PROBE_TIMEOUT).await.err();
+            let failure = reach(&*net, &server.endpoint.origin, PROBE_TIMEOUT).await.err();
             // A server that refuses may be finishing its last requests.
             if let Some(error) = failure.filter(is_silence) {
                 server.idle.lock().clear();

@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header;
 use http::request::Parts;
+use http::{Version, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::proxy::connection::Client;
 use crate::proxy::request::Running;
+use crate::proxy::upload::BadBody;
 
 /// Time for which the rest of a body is read.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,26 +28,33 @@ pub(super) struct ClientBody {
     rest: Option<(Incoming, Arc<Client>)>,
     /// `true` if the client sends it only after `100 Continue`, and has not got that.
     is_withheld: bool,
+    is_http2: bool,
 }
 
 impl ClientBody {
     pub(super) fn new(head: &Parts, body: Incoming, client: &Arc<Client>) -> Self {
         let rest = (!body.is_end_stream()).then(|| (body, client.clone()));
-        Self { is_withheld: rest.is_some() && head.headers.contains_key(header::EXPECT), rest }
+        let is_withheld = rest.is_some() && head.headers.contains_key(header::EXPECT);
+        Self { rest, is_withheld, is_http2: head.version == Version::HTTP_2 }
     }
 }
 
 impl Body for ClientBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BadBody;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BadBody>>> {
         self.is_withheld = false;
+        let is_http2 = self.is_http2;
         let Some((body, _)) = &mut self.rest else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(&mut *body).poll_frame(context));
+        let frame = match ready!(Pin::new(&mut *body).poll_frame(context)) {
+            // hyper takes a reset with `NO_ERROR` for the end.
+            None if is_http2 && !body.is_end_stream() => Some(Err(BadBody::Broken)),
+            frame => frame.map(|frame| frame.map_err(|_| BadBody::Broken)),
+        };
         if !matches!(frame, Some(Ok(_))) || body.is_end_stream() {
             self.rest = None;
         }

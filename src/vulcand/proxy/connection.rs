@@ -1,8 +1,8 @@
 //! Serves the connection of a client.
 //!
 //! ```text
-//!   TLS ─▶ parked: waits for bytes ─┬─▶ HTTP/1.1 ─ idle ─▶ parked
-//!                                   └─▶ HTTP/2
+//!   PROXY ─▶ TLS ─▶ parked: waits for bytes ─┬─▶ HTTP/1.1 ─ idle ─▶ parked
+//!                                            └─▶ HTTP/2
 //! ```
 //! A parked connection has none of hyper's buffers. One timer looks at the [`Activity`] of a connection that
 //! is not parked, so a request needs no timer of its own.
@@ -27,19 +27,25 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::proxy::activity::{Activity, WatchedIo};
 use crate::proxy::listeners::Entrance;
 use crate::proxy::reply::Reply;
-use crate::proxy::{Proxy, request};
+use crate::proxy::streams::Streams;
+use crate::proxy::{Proxy, preface, request};
 use base::metrics::GaugeGuard;
 use base::net::Io;
-use base::tasks::Tasks;
 
 /// Time without activity after which a connection is parked.
 const IDLE_TICK: Duration = Duration::from_millis(20);
 /// Time between two looks at any other connection.
 const BUSY_TICK: Duration = Duration::from_millis(500);
+/// Time for a new client to send its request after its listener has closed.
+const OPENING_GRACE: Duration = Duration::from_secs(1);
 /// Least limit of hyper's buffer: its default. Large bodies need it for their speed.
 const BUFFER_BYTES: usize = 408 << 10;
 /// Maximum number of concurrent requests on an HTTP/2 connection.
 const STREAMS_MAX: u32 = 250;
+/// Bytes of an upload that an HTTP/2 client may send before the server has taken them.
+const STREAM_WINDOW_BYTES: u32 = 512 << 10;
+/// The same for all its uploads. Those to slow servers leave room for the others.
+const CONNECTION_WINDOW_BYTES: u32 = 16 * STREAM_WINDOW_BYTES;
 /// Time between two pings on a silent HTTP/2 connection.
 const PING_INTERVAL: Duration = Duration::from_mins(1);
 const TOO_SLOW: &[u8] =
@@ -51,19 +57,19 @@ pub(super) struct Client {
     /// IP address; empty for a unix socket.
     pub(super) address: HeaderValue,
     pub(super) is_encrypted: bool,
+    /// `true` for a trusted proxy.
+    pub(super) is_trusted: bool,
     pub(super) activity: Activity,
     _counted: (OwnedSemaphorePermit, GaugeGuard),
 }
 
 impl Client {
-    pub(super) fn new(
-        entrance: Arc<Entrance>,
-        ip: Option<IpAddr>,
-        permit: OwnedSemaphorePermit,
-    ) -> Arc<Self> {
+    fn new(entrance: Arc<Entrance>, ip: Option<IpAddr>, permit: OwnedSemaphorePermit) -> Arc<Self> {
         let address = ip.and_then(|ip| ip.to_canonical().to_string().try_into().ok());
         let is_encrypted = entrance.door.borrow().tls.is_some();
+        let is_trusted = entrance.door.borrow().port.trusts(ip);
         Arc::new(Self {
+            is_trusted,
             address: address.unwrap_or(HeaderValue::from_static("")),
             is_encrypted,
             activity: Activity::default(),
@@ -84,8 +90,29 @@ impl Client {
 }
 
 /// Serves a connection until it ends. The boxes keep the task small while it is parked.
-pub(super) async fn serve(io: Box<dyn Io>, client: Arc<Client>) {
-    let Some(mut io) = Box::pin(secure(io, client)).await else { return };
+pub(super) fn serve(
+    io: Box<dyn Io>,
+    entrance: Arc<Entrance>,
+    ip: Option<IpAddr>,
+    permit: OwnedSemaphorePermit,
+) -> impl Future<Output = ()> {
+    let opening = Box::pin(async move {
+        let (closed, limit) = (entrance.closed.clone(), entrance.proxy.settings.client_read);
+        let first_bytes = async {
+            let mut io = open(io, entrance, ip, permit).await?;
+            poll_fn(|context| io.poll_bytes(context)).await.then_some(io)
+        };
+        tokio::select! {
+            biased;
+            opened = timeout(limit, first_bytes) => opened.ok()?,
+            () = async { closed.cancelled().await; sleep(OPENING_GRACE).await } => None,
+        }
+    });
+    serve_requests(opening)
+}
+
+async fn serve_requests(opening: impl Future<Output = Option<Box<WatchedIo>>>) {
+    let Some(mut io) = opening.await else { return };
     let mut is_first = true;
     while has_bytes(&mut io).await {
         if std::mem::take(&mut is_first) && io.unread.starts_with(b"PRI ") {
@@ -97,11 +124,25 @@ pub(super) async fn serve(io: Box<dyn Io>, client: Arc<Client>) {
     Box::pin(timeout(BUSY_TICK, io.shutdown())).await.ok();
 }
 
-async fn secure(mut io: Box<dyn Io>, client: Arc<Client>) -> Option<Box<WatchedIo>> {
+/// Reads what comes before the first request.
+async fn open(
+    mut io: Box<dyn Io>,
+    entrance: Arc<Entrance>,
+    mut ip: Option<IpAddr>,
+    permit: OwnedSemaphorePermit,
+) -> Option<Box<WatchedIo>> {
+    let port = entrance.door.borrow().port.clone();
+    if port.has_proxy_protocol && (port.proxies.is_empty() || ip.is_none() || port.trusts(ip)) {
+        let Some((rest, named)) = preface::read(io).await else {
+            tracing::debug!(?ip, "no header of the PROXY protocol");
+            return None;
+        };
+        (io, ip) = (rest, named.or(ip));
+    }
+    let client = Client::new(entrance, ip, permit);
     if client.is_encrypted {
         let acceptor = client.entrance.door.borrow().tls.clone()?;
-        let handshake = timeout(client.proxy().settings.client_read, acceptor.accept(io));
-        let secured = client.entrance.closed.run_until_cancelled(handshake).await?.ok()?;
+        let secured = Box::pin(acceptor.accept(io)).await;
         io = Box::new(secured.inspect_err(|error| tracing::debug!(%error, "no handshake")).ok()?);
     }
     Some(Box::new(WatchedIo::new(io, client)))
@@ -138,7 +179,7 @@ impl Look {
     fn at(activity: &Activity) -> Self {
         if activity.has_moved.swap(false, Relaxed) {
             Self::Moving
-        } else if activity.is_blocked.load(Relaxed) || activity.offered.load(Relaxed) > 0 {
+        } else if activity.is_blocked.load(Relaxed) {
             Self::Blocked
         } else if activity.requests.load(Relaxed) > 0 {
             Self::Working
@@ -221,12 +262,15 @@ async fn serve_http2(mut io: Box<WatchedIo>) {
     let client = io.client.clone();
     let Proxy { settings, tasks, .. } = &**client.proxy();
     let service = service_fn(|request| respond(&client, request));
-    let served = http2::Builder::new(Executor(tasks.clone()))
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(settings.head_bytes_max.try_into().unwrap_or(u32::MAX))
-        .serve_connection(TokioIo::new(io), service);
+    let served =
+        http2::Builder::new(Streams { tasks: tasks.clone(), write: settings.client_write })
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .max_concurrent_streams(STREAMS_MAX)
+            .max_header_list_size(settings.head_bytes_max.try_into().unwrap_or(u32::MAX))
+            .serve_connection(TokioIo::new(io), service);
     let mut served = pin!(served);
     let is_over = |look, time| match look {
         Look::Moving | Look::Working => false,
@@ -250,14 +294,4 @@ fn respond(
 ) -> impl Future<Output = Result<http::Response<Reply>, Infallible>> + use<> {
     let running = request::Running::begin(client.clone());
     request::respond(running, request)
-}
-
-/// Runs HTTP/2 requests.
-#[derive(Clone)]
-struct Executor(Tasks);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, work: F) {
-        self.0.spawn_short(work);
-    }
 }

@@ -11,10 +11,10 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::proxy::backend::SILENCE;
+use crate::proxy::backend::{OVERDUE, SILENCE};
 use crate::proxy::upload::{BadBody, Progress, Upload};
 use crate::proxy::upstream::Connection;
-use crate::proxy::{Answer, Policy, Proxy, Server};
+use crate::proxy::{Answer, Policy, Proxy, Server, headers};
 use crate::stats::Outcome;
 use base::exit::chain;
 
@@ -37,6 +37,8 @@ enum Failure {
     Unsent(io::Error, Box<Request<Upload>>),
     /// The connection has ended without a response.
     Broken(hyper::Error),
+    /// The response cannot be passed on, for this reason.
+    Invalid(&'static str),
     TimedOut,
     /// The server's machine is gone.
     Vanished,
@@ -48,6 +50,7 @@ impl Failure {
         match self {
             Self::Unsent(error, _) => chain(error),
             Self::Broken(error) => chain(error),
+            Self::Invalid(why) => (*why).to_owned(),
             Self::TimedOut => "timed out".to_owned(),
             Self::Vanished => "the machine is unreachable".to_owned(),
             Self::Client(bad) => bad.to_string(),
@@ -59,6 +62,7 @@ impl Failure {
             Self::Unsent(error, _) if error.kind() != io::ErrorKind::TimedOut => {
                 Answer::error(StatusCode::BAD_GATEWAY, "no server can be reached")
             }
+            Self::Invalid(_) => Answer::error(StatusCode::BAD_GATEWAY, "the response is not valid"),
             Self::Broken(_) | Self::Vanished => {
                 Answer::error(StatusCode::BAD_GATEWAY, "the server did not answer")
             }
@@ -66,6 +70,26 @@ impl Failure {
                 Answer::error(StatusCode::GATEWAY_TIMEOUT, "the server did not answer in time")
             }
             Self::Client(bad) => (*bad).into(),
+        }
+    }
+}
+
+/// Server that has failed a request which it has received.
+enum Suspect {
+    Broken(Arc<Server>, String),
+    /// The request began at this time.
+    Hung(Arc<Server>, Instant),
+}
+
+/// Leaves the suspects out. A request that fails on several servers, and succeeds on none, is itself the cause.
+fn judge(suspects: Vec<Suspect>, is_answered: bool) {
+    if !is_answered && suspects.len() > 1 {
+        return;
+    }
+    for suspect in suspects {
+        match suspect {
+            Suspect::Broken(server, why) => server.pause(&why),
+            Suspect::Hung(server, since) => server.pause_hung(since),
         }
     }
 }
@@ -83,7 +107,7 @@ pub(super) async fn forward(
     let mut tried = Vec::new();
     let mut attempts = 1;
     let mut may_reuse = true;
-    let mut has_timed_out = false;
+    let mut suspects = Vec::new();
     loop {
         if has_own_host {
             request.headers_mut().insert(header::HOST, server.host.clone());
@@ -115,10 +139,15 @@ pub(super) async fn forward(
                     server.pause_unreached(error);
                 }
             }
-            Err(Failure::Broken(error)) if !is_stale && !error.is_parse() => server.pause(error),
-            // A request that is slow on two servers would be slow on all.
-            Err(Failure::TimedOut) => repeats &= !std::mem::replace(&mut has_timed_out, true),
-            Ok(_) | Err(Failure::Broken(_) | Failure::Vanished) => {}
+            Err(Failure::Broken(error)) if !is_stale && !error.is_parse() => {
+                suspects.push(Suspect::Broken(server.clone(), chain(error)));
+            }
+            Err(Failure::TimedOut) => {
+                // A request that is slow on two servers would be slow on all.
+                repeats &= !suspects.iter().any(|earlier| matches!(earlier, Suspect::Hung(..)));
+                suspects.push(Suspect::Hung(server.clone(), began));
+            }
+            Ok(_) | Err(Failure::Broken(_) | Failure::Invalid(_) | Failure::Vanished) => {}
         }
         let spare = spare.filter(|_| repeats);
         let next = if is_stale && spare.is_some() {
@@ -127,29 +156,25 @@ pub(super) async fn forward(
             server.record(&outcome);
             attempts += 1;
             if spare.is_some() && attempts <= ATTEMPTS_MAX {
-                tried.push(server.origin.clone());
-                proxy.pick(&policy.backend, &tried, at)
+                tried.push(server.endpoint.origin.clone());
+                proxy.pick_next(&policy.backend, &tried, at)
             } else {
                 None
             }
         };
         let (Some(spare), Some(next)) = (spare, next) else {
-            return result.map_err(|failure| {
-                tracing::debug!(
-                    frontend = policy.id, %method, server = %server.origin, why = failure.cause(),
-                    "request failed, no further attempt"
-                );
-                failure.answer()
-            });
+            judge(suspects, result.is_ok());
+            return result
+                .map_err(|failure| failure.answer().blaming(&server.endpoint, failure.cause()));
         };
         tracing::debug!(
-            frontend = policy.id, %method, failed = %server.origin, next = %next.origin, attempt = attempts, is_stale,
+            frontend = policy.id, %method, failed = %server.endpoint, next = %next.endpoint, attempt = attempts, is_stale,
             why = result.as_ref().map_or_else(Failure::cause, |_| status.to_string()),
             "retrying request"
         );
         request = spare;
         server = next;
-        may_reuse = !is_stale;
+        may_reuse &= !is_stale;
         began = at;
     }
 }
@@ -174,7 +199,8 @@ async fn attempt(
     let mut connection = match idle {
         Some(connection) => connection,
         None => {
-            match Box::pin(Connection::open(&*proxy.net, &server.origin, &server.transport)).await {
+            match Box::pin(Connection::open(&*proxy.net, &server.endpoint, &server.transport)).await
+            {
                 Ok(connection) => {
                     began = connection.used_at;
                     connection
@@ -185,8 +211,10 @@ async fn attempt(
     };
     connection.used_at = began;
     let progress = request.body().progress();
+    let may_switch = request.headers().contains_key(header::UPGRADE);
     let read = server.transport.read;
-    let mut answer = pin!(connection.sender.try_send_request(request));
+    let mut answer = pin!(connection.send(request));
+    let mut overdue = None;
     let mut look_at = began + read.min(SILENCE);
     loop {
         let answered = poll_fn(|context| {
@@ -200,6 +228,7 @@ async fn attempt(
         let upload = progress.as_ref().map(|progress| *progress.lock());
         let (deadline, failure) = match (answered, upload) {
             (Some(Ok(response)), _) => {
+                headers::check_response(&response, may_switch).map_err(Failure::Invalid)?;
                 let server = server.clone();
                 return Ok(Forwarded { response, connection, server, progress, at: now });
             }
@@ -222,6 +251,9 @@ async fn attempt(
         };
         if now >= deadline {
             return Err(failure);
+        }
+        if matches!(failure, Failure::TimedOut) && deadline + OVERDUE <= now + read {
+            overdue.get_or_insert_with(|| server.overdue());
         }
         // Without a spare, waiting is better: an overloaded server also fails a probe.
         if server.has_vanished(began, proxy) && has_spare {

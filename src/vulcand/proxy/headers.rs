@@ -1,9 +1,12 @@
 //! Headers that end at a proxy, and those that it adds.
 
+use std::net::{IpAddr, SocketAddr};
+
 use http::header::{self, Entry};
 use http::request::Parts;
 use http::uri::{Authority, PathAndQuery};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri, Version};
+use ipnet::IpNet;
 
 use crate::error::ObjectError;
 use crate::proxy::Answer;
@@ -27,7 +30,7 @@ pub(crate) fn origin_form(uri: &Uri) -> Uri {
 }
 
 /// Checks a request of any version, and turns it into one of HTTP/1.1 for a server. Returns `true` if it
-/// asks for a WebSocket.
+/// asks for another protocol, such as WebSocket.
 pub(super) fn normalize(head: &mut Parts, had_length: bool) -> Result<bool, Answer> {
     let bad = |cause| Err(Answer::error(StatusCode::BAD_REQUEST, cause));
     if head.method == Method::CONNECT {
@@ -47,7 +50,7 @@ pub(super) fn normalize(head: &mut Parts, had_length: bool) -> Result<bool, Answ
     if head.version == Version::HTTP_2 {
         join(&mut head.headers, header::COOKIE, b"; ");
     }
-    head.version = Version::HTTP_11;
+    let is_http11 = std::mem::replace(&mut head.version, Version::HTTP_11) == Version::HTTP_11;
     if !head.headers.keys().any(|name| is_hop_by_hop(name) || name == header::EXPECT) {
         return Ok(false);
     }
@@ -65,16 +68,99 @@ pub(super) fn normalize(head: &mut Parts, had_length: bool) -> Result<bool, Answ
             "the only Transfer-Encoding is chunked",
         ));
     }
-    // After an upgrade to another protocol, such as `h2c`, requests would get past the routes.
-    let is_websocket = headers
-        .get(header::UPGRADE)
-        .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    headers.remove(header::EXPECT);
-    remove_hop_by_hop(headers);
-    if is_websocket {
-        ask_for_websocket(headers);
+    let upgrade =
+        headers.get(header::UPGRADE).filter(|list| is_http11 && may_upgrade(list)).cloned();
+    // gRPC needs this.
+    let takes_trailers =
+        headers.get_all(header::TE).iter().any(|list| words(list).any(|word| word == "trailers"));
+    // Only in HTTP/1.1 can hyper send the client `100 Continue`.
+    if !is_http11
+        || headers
+            .get(header::EXPECT)
+            .is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue"))
+    {
+        headers.remove(header::EXPECT);
     }
-    Ok(is_websocket)
+    remove_hop_by_hop(headers);
+    if takes_trailers {
+        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    }
+    Ok(upgrade.map(|protocol| set_upgrade(headers, protocol)).is_some())
+}
+
+/// Returns the elements of a list in lower case.
+fn words(list: &HeaderValue) -> impl Iterator<Item = String> {
+    list.as_bytes()
+        .split(|byte| *byte == b',')
+        .map(|word| String::from_utf8_lossy(word.trim_ascii()).to_lowercase())
+}
+
+/// Returns `false` for protocols that carry further requests. Those would get past the routes.
+fn may_upgrade(list: &HeaderValue) -> bool {
+    words(list).all(|word| {
+        !word.is_empty() && !["h2", "http", "tls"].iter().any(|start| word.starts_with(start))
+    })
+}
+
+/// Checks that a client can get a response as the server has meant it.
+pub(super) fn check_response<B>(
+    response: &Response<B>,
+    may_switch: bool,
+) -> Result<(), &'static str> {
+    let headers = response.headers();
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS
+        && !(may_switch && headers.get(header::UPGRADE).is_none_or(may_upgrade))
+    {
+        return Err("the server has switched to a protocol that was not asked for");
+    }
+    let mut codings = headers
+        .get_all(header::TRANSFER_ENCODING)
+        .iter()
+        .filter(|list| *list != "chunked")
+        .flat_map(words);
+    if codings.any(|coding| !matches!(coding.as_str(), "chunked" | "identity")) {
+        return Err("the response has a `Transfer-Encoding` other than `chunked`");
+    }
+    Ok(())
+}
+
+/// Makes the length of a response valid in HTTP/2, which is stricter than HTTP/1.1.
+pub(super) fn mend_length(status: StatusCode, headers: &mut HeaderMap) {
+    let Entry::Occupied(mut entry) = headers.entry(header::CONTENT_LENGTH) else { return };
+    let first = entry.get().as_bytes().split(|byte| *byte == b',').next().unwrap_or_default();
+    if status == StatusCode::NO_CONTENT {
+        entry.remove_entry_mult();
+    } else if (first.len() < entry.get().len() || entry.iter().nth(1).is_some())
+        && let Ok(first) = HeaderValue::from_bytes(first.trim_ascii())
+    {
+        entry.insert(first);
+    }
+}
+
+/// Returns the value of a cookie.
+pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+    let mut pairs = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .flat_map(|list| list.as_bytes().split(|byte| *byte == b';'));
+    pairs.find_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+}
+
+/// Returns the client that `X-Forwarded-For` names: the last address that is not of a trusted proxy. The client may
+/// have invented those before it.
+pub(super) fn forwarded_client<'a>(headers: &'a HeaderMap, proxies: &[IpNet]) -> Option<&'a [u8]> {
+    let all =
+        headers.get_all(FOR).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let all: Vec<_> = all.map(<[u8]>::trim_ascii).collect();
+    all.iter().rev().find(|address| !is_among(address, proxies)).or(all.first()).copied()
+}
+
+/// Returns `true` if an address is in one of the networks. Some proxies write it with a port.
+pub(crate) fn is_among(address: &[u8], networks: &[IpNet]) -> bool {
+    let text = str::from_utf8(address).unwrap_or_default();
+    let ip =
+        text.parse::<IpAddr>().or_else(|_| text.parse().map(|address: SocketAddr| address.ip()));
+    ip.is_ok_and(|ip| networks.iter().any(|network| network.contains(&ip.to_canonical())))
 }
 
 fn is_host(host: &[u8]) -> bool {
@@ -82,9 +168,9 @@ fn is_host(host: &[u8]) -> bool {
     host.iter().all(is_plain) || (!host.contains(&b'@') && Authority::try_from(host).is_ok())
 }
 
-pub(super) fn ask_for_websocket(headers: &mut HeaderMap) {
+pub(super) fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+    headers.insert(header::UPGRADE, protocol);
 }
 
 fn is_hop_by_hop(name: &HeaderName) -> bool {

@@ -2,24 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::Checked;
+use crate::config::{Checked, Config};
 use crate::error::ObjectError;
 use crate::follow::Follower;
-use crate::proxy::connection::{self, Client};
+use crate::proxy::connection;
 use crate::proxy::{Port, Proxy};
 use crate::wire::Kind;
+use base::cli::daemon::release_socket;
 use base::exit::chain;
-use base::limits::CONNECT_TIMEOUT;
-use base::net::{Address, Incoming, Net, first_address, within};
+use base::net::Incoming;
 
 /// Time between two attempts to open a listener.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -36,26 +35,6 @@ pub(crate) enum ListenError {
     Settings(ObjectError),
     #[error(transparent)]
     Tls(#[from] tokio_rustls::rustls::Error),
-}
-
-/// Listens at `HOST:PORT`, at all addresses for `:PORT`, or at the path of a unix socket.
-pub(crate) async fn bind(net: &dyn Net, address: &str) -> io::Result<Box<dyn Incoming>> {
-    if address.starts_with('/') {
-        return net.bind(&Address::Unix(address.into())).await;
-    }
-    let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = parts.ok_or(io::ErrorKind::InvalidInput)?;
-    let at = async |ip| net.bind(&Address::Tcp(SocketAddr::new(ip, port))).await;
-    if !host.is_empty() {
-        let until = Some(Instant::now() + CONNECT_TIMEOUT);
-        return at(within(until, first_address(net, host)).await??).await;
-    }
-    match at(Ipv6Addr::UNSPECIFIED.into()).await {
-        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-            at(Ipv4Addr::UNSPECIFIED.into()).await
-        }
-        bound => bound,
-    }
 }
 
 /// Settings of an open listener.
@@ -78,6 +57,8 @@ pub(crate) struct Listeners {
     permits: Arc<Semaphore>,
     /// Listener of the command line. A key with the same address takes its place.
     default: Option<Arc<Port>>,
+    /// Listeners that ACME needs, by id. Any other at the same port takes the place of one.
+    of_acme: Vec<(String, Arc<Port>)>,
     /// By address.
     open: BTreeMap<String, (watch::Sender<Door>, DropGuard)>,
     /// For each listener of the keys, why it is not open.
@@ -87,7 +68,18 @@ pub(crate) struct Listeners {
 impl Listeners {
     pub(crate) fn new(proxy: Arc<Proxy>) -> Self {
         let permits = Arc::new(Semaphore::new(proxy.settings.connections_max));
+        let settings = &proxy.settings;
+        let of_acme =
+            [("http", 80), ("https", 443)].into_iter().filter_map(|(protocol, number)| {
+                let port = Port::implied(
+                    protocol,
+                    format!("{}:{number}", settings.interface.as_ref()?),
+                    settings,
+                );
+                Some((format!("acme-{protocol}"), port.ok()?.into()))
+            });
         Self {
+            of_acme: of_acme.collect(),
             proxy,
             permits,
             default: None,
@@ -105,20 +97,35 @@ impl Listeners {
     pub(crate) async fn run(mut self, follower: Arc<Follower>) {
         let mut changes = follower.listeners.subscribe();
         loop {
-            let port = |(id, entry): (&str, &crate::config::Entry)| {
-                let Checked::Listener(port) = &entry.checked else { return None };
-                Some((id.to_owned(), port.clone()))
-            };
-            let wanted = follower
-                .config
-                .lock()
-                .list(Kind::Listener, "")
-                .into_iter()
-                .filter_map(port)
-                .collect();
-            let delay = if self.apply(wanted).await { Duration::MAX } else { RETRY_DELAY };
-            timeout(delay, changes.changed()).await.ok();
+            let is_known = self.proxy.table.read().is_known;
+            let wanted = self.wanted(&follower.config.lock());
+            let are_open = self.apply(wanted).await;
+            if is_known {
+                self.proxy.sockets.close_unused();
+            }
+            timeout(
+                if are_open && is_known { Duration::MAX } else { RETRY_DELAY },
+                changes.changed(),
+            )
+            .await
+            .ok();
         }
+    }
+
+    fn wanted(&self, config: &Config) -> Vec<(String, Arc<Port>)> {
+        let keys = config.list(Kind::Listener, "").into_iter().filter_map(|(id, entry)| {
+            let Checked::Listener(port) = &entry.checked else { return None };
+            Some((id.to_owned(), port.clone()))
+        });
+        let keys: Vec<_> = keys.collect();
+        let is_free = |port: &Port| {
+            keys.iter()
+                .map(|(_, other)| other)
+                .chain(&self.default)
+                .all(|other| other.number != port.number)
+        };
+        let of_acme = self.of_acme.iter().filter(|(_, port)| config.serves_acme() && is_free(port));
+        keys.iter().chain(of_acme).cloned().collect()
     }
 
     /// Returns `true` if all listeners are open.
@@ -158,8 +165,8 @@ impl Listeners {
             known.send_replace(door);
             return Ok(());
         }
-        let incoming = bind(&*self.proxy.net, &address).await;
-        let incoming =
+        let incoming = self.proxy.sockets.bind(&address).await;
+        let mut incoming =
             incoming.map_err(|source| ListenError::Bind { address: address.clone(), source })?;
         tracing::info!(address = %incoming.local(), "listening");
         let (sender, door) = watch::channel(door);
@@ -167,22 +174,29 @@ impl Listeners {
         self.open.insert(address, (sender, closed.clone().drop_guard()));
         let entrance =
             Arc::new(Entrance { proxy: self.proxy.clone(), door, closed: closed.clone() });
-        let accepting = accept(incoming, entrance, self.permits.clone());
+        let (permits, stopping) = (self.permits.clone(), self.proxy.tasks.stopping());
         self.proxy.tasks.spawn_short(async move {
-            closed.run_until_cancelled(accepting).await;
+            closed.run_until_cancelled(accept(&mut *incoming, entrance, permits)).await;
+            if !stopping.is_cancelled() {
+                release_socket(&*incoming);
+            }
         });
         Ok(())
     }
 }
 
 /// Accepts connections. Beyond their limit, they wait in the queue of the kernel.
-async fn accept(mut incoming: Box<dyn Incoming>, entrance: Arc<Entrance>, permits: Arc<Semaphore>) {
+async fn accept(incoming: &mut dyn Incoming, entrance: Arc<Entrance>, permits: Arc<Semaphore>) {
     loop {
         match incoming.accept().await {
             Ok((io, caller)) => {
                 let Ok(permit) = permits.clone().acquire_owned().await else { return };
-                let client = Client::new(entrance.clone(), caller.ip(), permit);
-                entrance.proxy.tasks.spawn_short(connection::serve(io, client));
+                entrance.proxy.tasks.spawn_short(connection::serve(
+                    io,
+                    entrance.clone(),
+                    caller.ip(),
+                    permit,
+                ));
             }
             Err(error) => {
                 tracing::warn!(%error, address = %incoming.local(), "cannot accept a connection");

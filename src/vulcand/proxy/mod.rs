@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!   listeners ─▶ connection ─▶ request ─▶ forward ─▶ backend: the next server ─▶ upstream
-//!     port        activity     headers    policy                  client_body ─▶ upload
-//!                              answer ◀── reply ─▶ access_log
+//!     port        preface      headers    policy                  client_body ─▶ upload
+//!     sockets     activity     admission
+//!                 streams      answer ◀── reply ─▶ access_log
 //! ```
 //! An HTTP/1.1 request stays in the task of its client's connection, which also drives the connection to
 //! the server.
@@ -12,6 +13,7 @@
 
 mod access_log;
 mod activity;
+mod admission;
 mod answer;
 mod backend;
 mod client_body;
@@ -21,12 +23,18 @@ mod headers;
 mod listeners;
 mod policy;
 mod port;
+mod preface;
 mod reply;
 mod request;
+mod sockets;
+mod streams;
 mod upload;
 mod upstream;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::Duration;
 
 pub(crate) use access_log::AccessLog;
 pub(crate) use answer::Answer;
@@ -35,11 +43,12 @@ use base::http::client::HttpClient;
 use base::metrics::{Counter, Gauge};
 use base::net::Net;
 use base::tasks::Tasks;
-pub(crate) use headers::{header_value, origin_form};
-pub(crate) use listeners::{ListenError, Listeners, bind};
+pub(crate) use headers::{header_value, is_among, origin_form};
+pub(crate) use listeners::{ListenError, Listeners};
 pub(crate) use policy::Policy;
 pub(crate) use port::Port;
-pub(crate) use upstream::{Transport, server_origin};
+pub(crate) use sockets::Sockets;
+pub(crate) use upstream::{Endpoint, Transport};
 
 use crate::settings::Settings;
 use crate::table::SharedTable;
@@ -57,4 +66,34 @@ pub(crate) struct Proxy {
     pub(crate) connections: Gauge,
     /// Requests that have reached no frontend.
     pub(crate) unrouted: Counter,
+    pub(crate) sockets: Sockets,
+    pub(crate) unfinished: Unfinished,
+}
+
+/// Requests that a stop waits for: those that have begun before it.
+#[derive(Debug, Default)]
+pub(crate) struct Unfinished {
+    count: AtomicUsize,
+    is_stopping: AtomicBool,
+}
+
+impl Unfinished {
+    /// Returns `true` if the request counts, and so must call [`Unfinished::end`].
+    fn begin(&self) -> bool {
+        let counts = !self.is_stopping.load(Relaxed);
+        self.count.fetch_add(counts.into(), Relaxed);
+        counts
+    }
+
+    fn end(&self) {
+        self.count.fetch_sub(1, Relaxed);
+    }
+
+    /// Waits for the end of the requests that run now.
+    pub(crate) async fn finish(&self) {
+        self.is_stopping.store(true, Relaxed);
+        while self.count.load(Relaxed) > 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Settings of a frontend, and the decision to repeat a request.
 
-use http::{HeaderValue, Method};
+use http::{HeaderName, HeaderValue, Method};
 
 use crate::error::ObjectError;
 use crate::proxy::header_value;
@@ -41,9 +41,12 @@ impl Test {
 
 #[derive(Debug)]
 pub(crate) struct Policy {
-    pub(super) id: String,
+    pub(crate) id: String,
     pub(crate) route: Route,
+    pub(crate) priority: i64,
     pub(crate) backend: String,
+    /// Name of the cookie that keeps a client with one server.
+    pub(super) sticky_cookie: Option<String>,
     failover: Option<Expression<Test>>,
     pub(super) body_bytes_max: u64,
     /// Longest body that is kept for another attempt.
@@ -57,9 +60,14 @@ pub(crate) struct Policy {
 
 impl Policy {
     pub(crate) fn new(frontend: &Frontend, daemon: &Settings) -> Result<Self, ObjectError> {
-        let Frontend { id, route, backend_id, settings, .. } = frontend;
+        let Frontend { id, route, priority, backend_id, settings, .. } = frontend;
         if backend_id.is_empty() {
             return Err(ObjectError::Missing("BackendId"));
+        }
+        let cookie = Some(settings.sticky_cookie.clone()).filter(|name| !name.is_empty());
+        // Both kinds of names have the same characters.
+        if cookie.as_ref().is_some_and(|name| name.parse::<HeaderName>().is_err()) {
+            return Err(ObjectError::Invalid("StickyCookie", "is not the name of a cookie"));
         }
         let predicate = Some(&settings.failover_predicate).filter(|text| !text.is_empty());
         let failover = predicate.map(|text| Expression::parse(text, Test::of)).transpose();
@@ -68,7 +76,9 @@ impl Policy {
         Ok(Self {
             id: id.clone(),
             route: Route::parse(route).map_err(ObjectError::inside("Route"))?,
+            priority: priority.unwrap_or(0),
             backend: backend_id.clone(),
+            sticky_cookie: cookie,
             failover: failover.map_err(ObjectError::inside("FailoverPredicate"))?,
             body_bytes_max: or(settings.limits.max_body_bytes, u64::MAX),
             kept_bytes_max: if settings.stream { 0 } else { kept },

@@ -1,36 +1,70 @@
 //! Settings of a listener.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring::Ticketer;
 use tokio_rustls::rustls::{self, ServerConfig};
 
 use crate::error::ObjectError;
+use crate::settings::Settings;
 use crate::table::SharedTable;
-use crate::wire::{Listener, Tls};
+use crate::wire::{Listener, ListenerAddress, Tls};
 use base::net::tls::{ProtocolError, Protocols};
-use base::route::Route;
+use base::route::{Route, options};
 
 #[derive(Debug)]
 pub(crate) struct Port {
     /// `HOST:PORT`, where the host may be empty, or the path of a unix socket.
     pub(crate) address: String,
+    /// Its TCP port.
+    pub(super) number: Option<u16>,
     pub(super) scope: Option<Route>,
+    /// Proxies whose word about their clients counts.
+    pub(super) proxies: Vec<IpNet>,
+    /// `true` if those begin with the PROXY protocol. If there are none, all clients must.
+    pub(super) has_proxy_protocol: bool,
     tls: Option<(Protocols, Tls)>,
 }
 
 impl Port {
-    pub(crate) fn new(listener: &Listener) -> Result<Self, ObjectError> {
-        if !matches!(listener.proxy_protocol.as_str(), "" | "NONE") {
-            return Err(ObjectError::Unsupported("ProxyProtocol"));
-        }
+    /// Returns a listener that needs no key.
+    pub(crate) fn implied(
+        protocol: &str,
+        address: String,
+        daemon: &Settings,
+    ) -> Result<Self, ObjectError> {
+        let address = ListenerAddress { address, network: String::new() };
+        let port = Self::new(
+            &Listener { protocol: protocol.to_owned(), address, ..Listener::default() },
+            daemon,
+        )?;
+        Ok(Self { has_proxy_protocol: daemon.has_proxy_protocol, ..port })
+    }
+
+    pub(crate) fn new(listener: &Listener, daemon: &Settings) -> Result<Self, ObjectError> {
+        let has_proxy_protocol = match listener.proxy_protocol.to_ascii_uppercase().as_str() {
+            "" | "NONE" => false,
+            "PROXY_V1" | "PROXY_V2" => true,
+            other => {
+                return Err(ObjectError::unexpected(
+                    "`ProxyProtocol`",
+                    other,
+                    "`NONE`, `PROXY_V1` or `PROXY_V2`",
+                ));
+            }
+        };
+        let proxies: Result<Vec<_>, _> =
+            listener.trusted_proxies.iter().map(|text| options::network(text)).collect();
+        let proxies = proxies.map_err(ObjectError::inside("TrustedProxies"))?;
+        let proxies = if proxies.is_empty() { daemon.trusted_proxies.clone() } else { proxies };
         let address = listener.address.address.clone();
-        let has_port =
-            address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        let number = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let bad_address = |wanted| ObjectError::unexpected("address", &address, wanted);
         match listener.address.network.to_ascii_lowercase().as_str() {
-            "tcp" | "" if has_port && !address.starts_with('/') => {}
+            "tcp" | "" if number.is_some() && !address.starts_with('/') => {}
             "unix" if address.starts_with('/') => {}
             "tcp" | "" => return Err(bad_address("`HOST:PORT`")),
             "unix" => return Err(bad_address("an absolute path")),
@@ -45,7 +79,11 @@ impl Port {
         };
         let scope = (!listener.scope.is_empty()).then(|| Route::parse(&listener.scope));
         let scope = scope.transpose().map_err(ObjectError::inside("Scope"))?;
-        Ok(Self { address, scope, tls })
+        Ok(Self { address, number, scope, proxies, has_proxy_protocol, tls })
+    }
+
+    pub(super) fn trusts(&self, ip: Option<IpAddr>) -> bool {
+        ip.is_some_and(|ip| self.proxies.iter().any(|network| network.contains(&ip.to_canonical())))
     }
 
     /// Returns the server's side of TLS, with the certificates of `table`.
@@ -58,7 +96,7 @@ impl Port {
             .with_protocol_versions(protocols.versions())?
             .with_no_client_auth()
             .with_cert_resolver(table);
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         config.ignore_client_order = settings.prefer_server_cipher_suites;
         if settings.session_tickets_disabled {
             config.send_tls13_tickets = 0;

@@ -1,14 +1,15 @@
-//! Response to a client: the balancer's own, that of a server as it comes, or a WebSocket.
+//! Response to a client: the balancer's own, that of a server as it comes, or a tunnel such as a WebSocket.
 
 use std::error::Error;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::{Response, StatusCode, Version};
+use http::{HeaderValue, Response, StatusCode, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -17,17 +18,17 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::proxy::forward::Forwarded;
-use crate::proxy::request::Running;
+use crate::proxy::request::{Form, Running};
 use crate::proxy::upload::Progress;
 use crate::proxy::upstream::Connection;
-use crate::proxy::{Answer, Server, headers};
+use crate::proxy::{Answer, Server, headers, streams};
 
 type Polled = Poll<Option<Result<Frame<Bytes>, Box<dyn Error + Send + Sync>>>>;
 
 /// Body of a response.
 pub(super) struct Reply {
     source: Source,
-    /// `None` if a WebSocket goes on with the request.
+    /// `None` if a tunnel goes on with the request.
     running: Option<Running>,
 }
 
@@ -36,50 +37,70 @@ enum Source {
     Server(Download),
 }
 
-pub(super) fn own(answer: Answer, mut running: Running) -> Response<Reply> {
+pub(super) fn own(answer: Answer, form: Form, mut running: Running) -> Response<Reply> {
+    let mut response = *if form.is_of_browser { answer.into_page() } else { answer }.0;
     if let Some(line) = &mut running.line {
-        line.status = answer.0.status().as_u16();
+        line.status = response.status().as_u16();
     }
-    answer.0.map(|bytes| Reply { source: Source::Own(bytes), running: Some(running) })
+    // In HTTP/2 hyper would send the body.
+    if form.is_head {
+        let length = std::mem::take(response.body_mut()).len();
+        response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+    }
+    response.map(|bytes| Reply { source: Source::Own(bytes), running: Some(running) })
 }
 
 pub(super) fn of_server(
     forwarded: Forwarded,
     upgrade: Option<OnUpgrade>,
+    form: Form,
     mut running: Running,
 ) -> Response<Reply> {
     let Forwarded { mut response, connection, server, progress, .. } = forwarded;
+    let status = response.status();
     if let Some(line) = &mut running.line {
-        line.status = response.status().as_u16();
-        line.server = server.origin.to_string();
+        line.status = status.as_u16();
+        line.server = server.endpoint.to_string();
     }
-    *response.version_mut() = Version::HTTP_11;
+    // For a response of HTTP/1.1, hyper promises `keep-alive`, also where only the end of the connection ends the body.
+    let must_close =
+        form.version == Version::HTTP_10 && response.body().size_hint().exact().is_none();
+    *response.version_mut() = if must_close { Version::HTTP_10 } else { Version::HTTP_11 };
+    let upgrade = upgrade.filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
+    let protocol = upgrade.as_ref().and_then(|_| response.headers().get(header::UPGRADE).cloned());
     headers::remove_hop_by_hop(response.headers_mut());
-    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+    let Some(upgrade) = upgrade else {
+        if form.version == Version::HTTP_2 {
+            headers::mend_length(status, response.headers_mut());
+        }
+        let is_grpc = |kind: &HeaderValue| kind.as_bytes().starts_with(b"application/grpc");
+        let may_rest = server.endpoint.is_http2
+            && response.headers().get(header::CONTENT_TYPE).is_some_and(is_grpc);
         return response.map(|body| {
+            let connection = Some(connection);
             let download = Download {
                 body,
-                connection: Some(connection),
+                connection,
                 server,
                 progress,
+                may_rest,
                 deadline: None,
                 has_ended: false,
             };
             Reply { source: Source::Server(download), running: Some(running) }
         });
-    }
-    let Some(upgrade) = upgrade else {
-        return own(
-            Answer::error(StatusCode::BAD_GATEWAY, "the server switched the protocol"),
-            running,
-        );
     };
-    headers::ask_for_websocket(response.headers_mut());
+    headers::set_upgrade(
+        response.headers_mut(),
+        protocol.unwrap_or(HeaderValue::from_static("websocket")),
+    );
     let far = hyper::upgrade::on(&mut response);
     let tasks = running.client.proxy().tasks.clone();
-    tasks.spawn_short(async move {
+    // A tunnel may stay open for days, and its client will open another one.
+    running.detach();
+    tasks.spawn_until_stopped("tunnel", async move {
         if let Some(Err(error)) = tunnel(connection, upgrade, far, &server, &mut running).await {
-            tracing::debug!(%error, "WebSocket broken");
+            tracing::debug!(%error, "tunnel broken");
         }
     });
     response.map(|_| Reply { source: Source::Own(Bytes::new()), running: None })
@@ -113,6 +134,8 @@ struct Download {
     connection: Option<Box<Connection>>,
     server: Arc<Server>,
     progress: Option<Arc<Mutex<Progress>>>,
+    /// `true` for a stream of gRPC, which may be silent as long as a WebSocket.
+    may_rest: bool,
     /// Timeout for the next piece, from the time at which it was first asked for.
     deadline: Option<Instant>,
     has_ended: bool,
@@ -124,9 +147,18 @@ impl Download {
         let polled =
             connection.poll_part(context, |quiet| Pin::new(&mut self.body).poll_frame(quiet));
         let Poll::Ready(frame) = polled else {
-            let at =
-                *self.deadline.get_or_insert_with(|| Instant::now() + self.server.transport.read);
-            ready!(connection.poll_until(context, at));
+            if self.may_rest {
+                return Poll::Pending;
+            }
+            let read = self.server.transport.read;
+            let at = *self.deadline.get_or_insert_with(|| Instant::now() + read);
+            // A server may send its head early, and the rest when it has the whole upload.
+            let moved_at = self.progress.as_ref().and_then(|progress| progress.lock().moved_at());
+            ready!(
+                connection
+                    .poll_until(context, moved_at.map_or(at, |moved_at| at.max(moved_at + read)))
+            );
+            tracing::warn!(server = %self.server.endpoint, "response cut: the server has stopped sending");
             return Poll::Ready(Some(Err("the server has stopped sending".into())));
         };
         self.deadline = None;
@@ -163,7 +195,10 @@ impl Body for Reply {
             Source::Server(download) => download.poll(context),
         };
         if let Some(running) = &mut self.running {
-            running.set_offering(matches!(polled, Poll::Ready(Some(_))));
+            streams::set_offering(polled.is_ready());
+            if polled.is_ready() {
+                running.client.activity.has_moved.store(true, Relaxed);
+            }
             if let (Some(line), Poll::Ready(Some(Ok(frame)))) = (&mut running.line, &polled) {
                 line.bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
             }

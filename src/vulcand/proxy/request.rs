@@ -1,4 +1,4 @@
-//! Life of a request: its checks, its frontend, its middlewares, and its response.
+//! Life of a request: its checks, its admission, its way to a server, and its response.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -6,69 +6,83 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Method, Request, Response, Version, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
-use hyper::upgrade::OnUpgrade;
 use tokio::time::Instant;
 
-use crate::middleware::{Passing, Slot, Webhook};
+use crate::middleware::{Slot, Webhook};
 use crate::proxy::access_log::Line;
-use crate::proxy::activity::Activity;
+use crate::proxy::answer::Blame;
 use crate::proxy::client_body::ClientBody;
 use crate::proxy::connection::Client;
 use crate::proxy::forward::{Forwarded, forward};
 use crate::proxy::reply::{self, Reply};
-use crate::proxy::upload::{BadBody, Upload};
-use crate::proxy::{Answer, Policy, Proxy, headers};
+use crate::proxy::upload::{BadBody, Gate, Upload};
+use crate::proxy::{Answer, Policy, Proxy, admission, headers};
 use crate::stats::Outcome;
-use crate::table::Frontend;
+use crate::table::{Found, Frontend};
 use base::exit::chain;
-use base::route::Target;
 
 /// Request whose response has not ended. It ends when this value is dropped.
 pub(super) struct Running {
     pub(super) client: Arc<Client>,
-    began: Instant,
+    pub(super) began: Instant,
     had_length: bool,
-    is_offering: bool,
-    slots: Vec<Slot>,
+    /// `true` if a stop waits for it.
+    delays_stop: bool,
+    pub(super) slots: Vec<Slot>,
     pub(super) line: Option<Box<Line>>,
 }
 
 impl Running {
     pub(super) fn begin(client: Arc<Client>) -> Self {
-        let had_length = client.activity.begin();
+        let (had_length, delays_stop) =
+            (client.activity.begin(), client.proxy().unfinished.begin());
         Self {
             client,
             began: Instant::now(),
             had_length,
-            is_offering: false,
+            delays_stop,
             slots: Vec::new(),
             line: None,
         }
     }
 
-    /// Notes whether a piece of the response waits for the client. In HTTP/2 nothing else shows that.
-    pub(super) fn set_offering(&mut self, is_offering: bool) {
-        let Activity { offered, has_moved, .. } = &self.client.activity;
-        match (std::mem::replace(&mut self.is_offering, is_offering), is_offering) {
-            (false, false) => return,
-            (false, true) => drop(offered.fetch_add(1, Relaxed)),
-            (true, false) => drop(offered.fetch_sub(1, Relaxed)),
-            (true, true) => {}
+    /// Lets a stop go on without it.
+    pub(super) fn detach(&mut self) {
+        if std::mem::take(&mut self.delays_stop) {
+            self.client.proxy().unfinished.end();
         }
-        has_moved.store(true, Relaxed);
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.set_offering(false);
+        self.detach();
+        self.client.activity.has_moved.store(true, Relaxed);
         self.client.activity.requests.fetch_sub(1, Relaxed);
         if let (Some(log), Some(line)) = (&self.client.proxy().access_log, self.line.take()) {
             log.add(line, self.began.elapsed());
         }
+    }
+}
+
+/// The parts of a request that decide the form of its response.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Form {
+    pub(super) version: Version,
+    pub(super) is_head: bool,
+    pub(super) is_of_browser: bool,
+}
+
+impl Form {
+    fn of(head: &Parts) -> Self {
+        let is_of_browser = head
+            .headers
+            .get(header::ACCEPT)
+            .is_some_and(|list| list.as_bytes().starts_with(b"text/html"));
+        Self { version: head.version, is_head: head.method == Method::HEAD, is_of_browser }
     }
 }
 
@@ -77,31 +91,103 @@ pub(super) async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<Reply>, Infallible> {
     let (mut head, body) = request.into_parts();
-    let body = ClientBody::new(&head, body, &running.client);
+    let (form, body) = (Form::of(&head), ClientBody::new(&head, body, &running.client));
     if running.client.proxy().access_log.is_some() {
         running.line = Some(Line::of(&head, &running.client.address));
     }
-    let (frontend, upgrade) = match route(&mut head, &running) {
-        Ok(found) => found,
-        Err(answer) => {
-            running.client.proxy().unrouted.add(1);
-            return Ok(reply::own(answer, running));
-        }
+    let had_length = running.had_length && head.version != Version::HTTP_2;
+    let checked = headers::normalize(&mut head, had_length)
+        .inspect_err(|_| running.client.proxy().unrouted.add(1));
+    let (found, upgrades) = match checked
+        .and_then(|upgrades| Ok((admission::route(&head, &running.client)?, upgrades)))
+    {
+        Ok(routed) => routed,
+        Err(answer) => return Ok(reply::own(answer, form, running)),
     };
+    let upgrade = head.extensions.remove().filter(|_| upgrades);
+    let frontend = &found.frontend;
     if let Some(line) = &mut running.line {
         line.frontend.clone_from(&frontend.policy.id);
     }
-    let (result, was_forwarded) = match admit(&mut head, &frontend, &mut running) {
-        Ok(()) => (
-            pass_on(running.client.proxy(), &frontend.policy, head, body, running.began).await,
-            true,
-        ),
+    let session = Session::of(&head, &running.client, &found);
+    let (result, was_forwarded) = match admission::admit(&mut head, &found, &mut running).await {
+        Ok(()) => {
+            let tag = session.as_ref().and_then(|session| session.tag.as_deref());
+            (
+                pass_on(running.client.proxy(), &frontend.policy, head, body, tag, running.began)
+                    .await,
+                true,
+            )
+        }
         Err(answer) => (Err(answer), false),
     };
-    let (status, at) = match &result {
+    record(frontend, &result, was_forwarded, &mut running);
+    let mut response = match result {
+        Ok(mut forwarded) => {
+            if let Some(cookie) = session.and_then(|session| session.cookie(&forwarded.server.tag))
+            {
+                forwarded.response.headers_mut().append(header::SET_COOKIE, cookie);
+            }
+            reply::of_server(forwarded, upgrade, form, running)
+        }
+        Err(answer) => reply::own(answer, form, running),
+    };
+    for stage in &frontend.stages {
+        stage.amend(response.headers_mut());
+    }
+    Ok(response)
+}
+
+/// Sticky session of a client.
+struct Session<'a> {
+    name: &'a str,
+    /// Its server so far.
+    tag: Option<Vec<u8>>,
+    is_https: bool,
+}
+
+impl<'a> Session<'a> {
+    fn of(head: &Parts, client: &Client, found: &'a Found) -> Option<Self> {
+        let name = found.frontend.policy.sticky_cookie.as_deref()?;
+        let tag = headers::cookie(&head.headers, name).map(<[u8]>::to_vec);
+        Some(Self { name, tag, is_https: admission::is_https(head, client, found) })
+    }
+
+    /// Returns the cookie for a client that has got another server.
+    fn cookie(self, tag: &str) -> Option<HeaderValue> {
+        if self.tag.as_deref() == Some(tag.as_bytes()) {
+            return None;
+        }
+        let secure = if self.is_https { "; Secure" } else { "" };
+        format!("{}={tag}; Path=/; HttpOnly; SameSite=Lax{secure}", self.name).try_into().ok()
+    }
+}
+
+/// Counts the result of a request, and logs the cause of a server's failure.
+fn record(
+    frontend: &Frontend,
+    result: &Result<Forwarded, Answer>,
+    was_forwarded: bool,
+    running: &mut Running,
+) {
+    let (status, at) = match result {
         Ok(forwarded) => (forwarded.response.status(), forwarded.at),
         Err(answer) => (answer.0.status(), Instant::now()),
     };
+    if let Some(Blame { server, why }) =
+        result.as_ref().err().and_then(|answer| answer.0.extensions().get())
+    {
+        tracing::warn!(
+            frontend = frontend.policy.id,
+            status = status.as_u16(),
+            server,
+            why,
+            "request failed"
+        );
+        if let Some(line) = &mut running.line {
+            (line.server, line.error) = (server.clone(), why.clone());
+        }
+    }
     let is_network_error = was_forwarded && result.is_err() && status.is_server_error();
     let outcome =
         Outcome { status: status.as_u16(), is_network_error, latency: at - running.began, at };
@@ -111,91 +197,41 @@ pub(super) async fn respond(
     {
         call(running.client.proxy(), webhook.clone());
     }
-    Ok(match result {
-        Ok(forwarded) => reply::of_server(forwarded, upgrade, running),
-        Err(answer) => reply::own(answer, running),
-    })
-}
-
-/// Checks a request and finds its frontend. A request for a WebSocket also gives the connection to come.
-fn route(
-    head: &mut Parts,
-    running: &Running,
-) -> Result<(Arc<Frontend>, Option<OnUpgrade>), Answer> {
-    let had_length = running.had_length && head.version != Version::HTTP_2;
-    let is_websocket = headers::normalize(head, had_length)?;
-    let upgrade = head.extensions.remove().filter(|_| is_websocket);
-    let target = Target::of(head);
-    let entrance = &running.client.entrance;
-    let is_in_scope =
-        entrance.door.borrow().port.scope.as_ref().is_none_or(|scope| scope.matches(&target));
-    let table = entrance.proxy.table.read();
-    match table.index.find(&target) {
-        Some(frontend) if is_in_scope => Ok((frontend.clone(), upgrade)),
-        _ if table.is_known => Err(Answer::error(StatusCode::NOT_FOUND, "not found")),
-        _ => Err(Answer::error(StatusCode::SERVICE_UNAVAILABLE, "no configuration yet")),
-    }
-}
-
-/// Runs the middlewares, and sets the forwarded headers.
-fn admit(head: &mut Parts, frontend: &Frontend, running: &mut Running) -> Result<(), Answer> {
-    if frontend.is_closed {
-        return Err(Answer::error(StatusCode::SERVICE_UNAVAILABLE, "a middleware is not valid"));
-    }
-    let Running { client, began, slots, .. } = running;
-    if !frontend.policy.trusts_forwarded {
-        headers::distrust(&mut head.headers);
-    }
-    let own_scheme = if client.is_encrypted { "https" } else { "http" };
-    if !frontend.stages.is_empty() {
-        // The last address is the one that the trusted proxy has seen. The client may have invented the others.
-        let named = head.headers.get_all(headers::FOR).iter().next_back().cloned();
-        let addresses = named.as_ref().unwrap_or(&client.address).as_bytes();
-        let address =
-            addresses.rsplit(|byte| *byte == b',').next().unwrap_or_default().trim_ascii();
-        let is_https = head
-            .headers
-            .get(headers::PROTO)
-            .map_or(client.is_encrypted, |scheme| scheme == "https");
-        let scheme = if is_https { "https" } else { "http" };
-        let mut passing = Passing { head, client: address, scheme, now: *began, slots };
-        frontend.stages.iter().find_map(|stage| stage.before(&mut passing)).map_or(Ok(()), Err)?;
-    }
-    headers::add_forwarded(
-        &mut head.headers,
-        &client.address,
-        own_scheme,
-        &frontend.policy.own_name,
-    );
-    Ok(())
 }
 
 async fn pass_on(
     proxy: &Proxy,
     policy: &Policy,
-    mut head: Parts,
+    head: Parts,
     body: ClientBody,
+    tag: Option<&[u8]>,
     mut now: Instant,
 ) -> Result<Forwarded, Answer> {
+    let mut request = Request::from_parts(head, ());
     let upload = match body.size_hint().exact() {
         _ if body.is_end_stream() => Upload::Kept(Bytes::new()),
         Some(length) if length > policy.body_bytes_max => return Err(BadBody::TooLarge.into()),
-        Some(length) if length <= policy.kept_bytes_max && policy.may_repeat(&head.method) => {
+        Some(length) if length <= policy.kept_bytes_max && policy.may_repeat(request.method()) => {
+            request.headers_mut().remove(header::EXPECT);
             let kept = Box::pin(Upload::kept(body, proxy.settings.client_read)).await?;
             now = Instant::now();
             kept
         }
         length => {
             if length.is_none() {
-                head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+                request
+                    .headers_mut()
+                    .insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
             }
-            Upload::streamed(body, policy.body_bytes_max)
+            let gate = request
+                .headers()
+                .contains_key(header::EXPECT)
+                .then(|| Gate::of(&mut request).into());
+            Upload::streamed(body, policy.body_bytes_max, gate)
         }
     };
-    let server = proxy.pick(&policy.backend, &[], now).ok_or_else(|| {
-        Answer::error(StatusCode::INTERNAL_SERVER_ERROR, "the backend has no server")
-    })?;
-    forward(proxy, policy, server, Request::from_parts(head, upload), now).await
+    let server = proxy.pick_first(&policy.backend, tag, now)?;
+    forward(proxy, policy, server, request.map(|()| upload), now).await
 }
 
 fn call(proxy: &Proxy, Webhook { origin, request }: Webhook) {

@@ -2,18 +2,23 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::StatusCode;
+use http::{Request, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::proxy::Answer;
 use crate::proxy::client_body::ClientBody;
+
+/// Time after which a body is sent to a server that ignores `Expect`. curl waits as long.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fault of a client in sending a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -52,6 +57,16 @@ pub(super) enum Progress {
     Failed(BadBody),
 }
 
+impl Progress {
+    /// Returns the time of its last change.
+    pub(super) const fn moved_at(self) -> Option<Instant> {
+        match self {
+            Self::Client(at) | Self::Server(at) | Self::Done(at) => Some(at),
+            Self::Failed(_) => None,
+        }
+    }
+}
+
 pub(super) enum Upload {
     /// All bytes, which can be sent again.
     Kept(Bytes),
@@ -59,13 +74,41 @@ pub(super) enum Upload {
         body: ClientBody,
         bytes_left: u64,
         progress: Arc<Mutex<Progress>>,
+        /// `Some` while the client waits for `100 Continue`, and the server has not sent that.
+        gate: Option<Box<Gate>>,
     },
 }
 
+/// Wait for the server's `100 Continue`. hyper sends the client its own when the body is first read.
+pub(super) struct Gate {
+    is_open: Arc<AtomicBool>,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Gate {
+    /// Makes the server's interim response to this request open the gate.
+    pub(super) fn of<B>(request: &mut Request<B>) -> Self {
+        let is_open = Arc::<AtomicBool>::default();
+        let opens = is_open.clone();
+        hyper::ext::on_informational(request, move |response| {
+            opens.fetch_or(response.status() == StatusCode::CONTINUE, Relaxed);
+        });
+        Self { is_open, timer: None }
+    }
+
+    /// hyper polls the body again after each read, so the flag needs no waker.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.is_open.load(Relaxed) {
+            return Poll::Ready(());
+        }
+        self.timer.get_or_insert_with(|| Box::pin(sleep(CONTINUE_TIMEOUT))).as_mut().poll(context)
+    }
+}
+
 impl Upload {
-    pub(super) fn streamed(body: ClientBody, bytes_max: u64) -> Self {
+    pub(super) fn streamed(body: ClientBody, bytes_max: u64, gate: Option<Box<Gate>>) -> Self {
         let progress = Arc::new(Mutex::new(Progress::Server(Instant::now())));
-        Self::Streamed { body, bytes_left: bytes_max, progress }
+        Self::Streamed { body, bytes_left: bytes_max, progress, gate }
     }
 
     /// Reads a body whose length is known to be short.
@@ -77,9 +120,7 @@ impl Upload {
         while let Some(frame) =
             timeout(read_timeout, body.frame()).await.map_err(|_| BadBody::TooSlow)?
         {
-            bytes.extend_from_slice(
-                &frame.map_err(|_| BadBody::Broken)?.into_data().unwrap_or_default(),
-            );
+            bytes.extend_from_slice(&frame?.into_data().unwrap_or_default());
         }
         Ok(Self::Kept(bytes.freeze()))
     }
@@ -106,7 +147,11 @@ impl Body for Upload {
                 let all = Some(std::mem::take(bytes)).filter(|bytes| !bytes.is_empty());
                 return Poll::Ready(all.map(|bytes| Ok(Frame::data(bytes))));
             }
-            Self::Streamed { body, bytes_left, progress } => (body, bytes_left, progress),
+            Self::Streamed { body, bytes_left, progress, gate } => {
+                ready!(gate.as_mut().map_or(Poll::Ready(()), |gate| gate.poll(context)));
+                *gate = None;
+                (body, bytes_left, progress)
+            }
         };
         let polled = Pin::new(&mut *body).poll_frame(context);
         let mut progress = progress.lock();
@@ -114,7 +159,7 @@ impl Body for Upload {
             *progress = Progress::Client(Instant::now());
         }
         let frame = ready!(polled).map(|frame| {
-            let frame = frame.map_err(|_| BadBody::Broken)?;
+            let frame = frame?;
             let length = frame.data_ref().map_or(0, Bytes::len) as u64;
             *bytes_left = bytes_left.checked_sub(length).ok_or(BadBody::TooLarge)?;
             Ok(frame)

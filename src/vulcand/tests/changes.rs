@@ -6,14 +6,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{API, PROXY, Rig, VANISHED, echo, settings, settle};
+use super::{API, PROXY, Rig, VANISHED, echo, name, settings, settle};
 use crate::settings::Settings;
 use base::exit::Exit;
 use rpc::balancers::is_used;
-
-fn name((status, body): (u16, String)) -> String {
-    if status == 200 { body.split(':').next().unwrap().to_owned() } else { status.to_string() }
-}
 
 #[tokio::test(start_paused = true)]
 async fn clients_notice_no_change_of_servers_and_routes() {

@@ -2,8 +2,10 @@
 
 mod bad_input;
 mod changes;
+mod failures;
 mod protocols;
 mod recording;
+mod routing;
 
 use std::convert::Infallible;
 use std::io;
@@ -12,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
@@ -31,6 +34,7 @@ use base::cli::output::Output;
 use base::clock::{Timestamp, TokioClock};
 use base::exit::Exit;
 use base::http::client::HttpClient;
+use base::http::proxy::Proxies;
 use base::net::{self, Accepted, Address, Call, Caller, Io, MemoryNet, Net};
 use base::tasks::Tasks;
 use rpc::keys::{Delete, Expect, Keys as _, Write};
@@ -89,6 +93,10 @@ pub(crate) fn settings() -> Settings {
         prefix: "/vulcand".to_owned(),
         listen: Some(format!("127.0.0.1:{PROXY}")),
         certificate: None,
+        interface: Some("127.0.0.1".to_owned()),
+        trusted_proxies: Vec::new(),
+        has_proxy_protocol: false,
+        issuer: None,
         api: format!("127.0.0.1:{API}"),
         seal_key: None,
         client_read: Duration::from_mins(1),
@@ -169,6 +177,7 @@ impl Rig {
             net: Arc::new(self.net.clone()),
             keys: self.keys.clone(),
             services: Some(self.keys.clone()),
+            proxies: Proxies::default(),
         };
         let (ready, is_ready) = oneshot::channel();
         self.balancer = Tasks::default();
@@ -252,6 +261,38 @@ impl Rig {
         answer
     }
 
+    /// Returns the response to a `GET` of a URL such as `host/x`, with headers such as `a: 1`.
+    async fn get(&self, url: &str, headers: &[&str]) -> Response<Incoming> {
+        let pairs = headers.iter().map(|line| line.split_once(": ").unwrap());
+        let request = pairs.fold(request(&format!("GET {url}")), |request, (name, value)| {
+            request.header(name, value)
+        });
+        self.connect(PROXY).await.unwrap().send(request.body(Body::empty()).unwrap()).await
+    }
+
+    /// Returns the name of the server that answers such a request, or else the status.
+    async fn who(&self, url: &str, headers: &[&str]) -> String {
+        name(read(self.get(url, headers).await).await)
+    }
+
+    /// Opens a connection of HTTP/2 on which the test opens the windows.
+    async fn http2(&self) -> h2::client::SendRequest<Bytes> {
+        let (sender, driver) = h2::client::Builder::new()
+            .initial_connection_window_size(1 << 30)
+            .handshake(self.net.connect(&at(PROXY)).await.unwrap())
+            .await
+            .unwrap();
+        self.tasks.spawn_short(async { drop(driver.await) });
+        sender
+    }
+
+    /// Runs `vctl` with words that have no spaces. It must succeed.
+    async fn must(&self, line: &str) -> String {
+        let (exit, text) = self.vctl(&line.split(' ').collect::<Vec<_>>()).await;
+        assert_eq!(exit, Exit::Ok, "{line}: {text}");
+        text
+    }
+
     /// Runs `vctl`, and returns its output and its errors.
     async fn vctl(&self, words: &[&str]) -> (Exit, String) {
         let command = (vctl::APPLET.command)();
@@ -263,6 +304,11 @@ impl Rig {
             vctl::run(&command.try_get_matches_from(words).unwrap(), http, &mut output).await;
         (exit, kept.out() + &kept.err())
     }
+}
+
+/// Returns the name of the server that has answered, or else the status.
+fn name((status, body): (u16, String)) -> String {
+    if status == 200 { body.split(':').next().unwrap().to_owned() } else { status.to_string() }
 }
 
 fn full(path: &str) -> String {

@@ -1,4 +1,4 @@
-//! TLS, HTTP/2, WebSocket, streams, headers and the access log.
+//! TLS, ACME, HTTP/2, gRPC, WebSocket, streams, headers and the access log.
 
 use std::time::Duration;
 
@@ -6,20 +6,24 @@ use axum::body::Body;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
-use super::{PROXY, Rig, at, read, request, settings};
+use super::{PROXY, Rig, at, read, request, settings, settle};
 use crate::settings::Settings;
 use crate::wire::seal::{SealError, SealKey};
-use base::clock::{Clock as _, SystemClock};
+use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::exit::Exit;
 use base::net::tls::{Authorities, ClientTls, ClientTlsOptions, Subject, Validity, self_signed};
 use base::net::{Alpn, Net as _};
+use base::sha256::Sha256;
 
 const SEAL_KEY: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
@@ -120,6 +124,137 @@ async fn websocket_outlasts_its_route() {
     sleep(Duration::from_mins(10)).await;
     socket.write_u32(7).await.unwrap();
     assert_eq!(socket.read_u32().await.unwrap(), 7);
+
+    rig.route(&[9100]).await;
+    assert_eq!(rig.connect(PROXY).await.unwrap().send(asking("SPDY/3.1")).await.status(), 101);
+    let began = Instant::now();
+    rig.stop().await;
+    assert!(began.elapsed() < Duration::from_secs(1), "the stop has waited for a tunnel");
+}
+
+#[tokio::test(start_paused = true)]
+async fn grpc_passes_both_ways_with_its_trailers() {
+    let rig = Rig::routed(&[]).await;
+    rig.must("server upsert -b b -id 0 -url h2c://127.0.0.1:9100").await;
+    let mut incoming = rig.net.bind(&at(9100)).await.unwrap();
+    // This server takes one connection, and no other.
+    rig.tasks.spawn_short(async move {
+        let io = TokioIo::new(incoming.accept().await.unwrap().0);
+        drop(incoming);
+        let mirror = service_fn(async |request: Request<Incoming>| {
+            assert_eq!(
+                (request.uri().to_string(), &request.headers()["te"]),
+                ("http://h/Watch".to_owned(), &"trailers".parse().unwrap())
+            );
+            assert!(!request.headers().contains_key("host"));
+            Response::builder().header("content-type", "application/grpc").body(request.into_body())
+        });
+        http2::Builder::new(TokioExecutor::new()).serve_connection(io, mirror).await.ok();
+    });
+    let mut sender = rig.http2().await;
+    for silence in [Duration::ZERO, Duration::from_mins(10)] {
+        let request = Request::post("http://h/Watch").header("te", "trailers").body(()).unwrap();
+        let (response, mut upload) = sender.send_request(request, false).unwrap();
+        let mut download = response.await.unwrap().into_body();
+        sleep(silence).await;
+        upload.send_data(Bytes::from("event"), false).unwrap();
+        assert_eq!(download.data().await.unwrap().unwrap(), "event");
+        let trailers = http::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+        upload.send_trailers(trailers.clone()).unwrap();
+        assert_eq!(download.trailers().await.unwrap(), Some(trailers));
+        settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn certificate_serves_all_its_names_and_no_bad_one_replaces_it() {
+    let rig = Rig::with(Settings { seal_key: SEAL_KEY.parse().ok(), ..settings() }).await;
+    rig.must("listener upsert -id l -proto https -addr 127.0.0.1:443").await;
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("both.pem");
+    let upsert = async |host, names: &[&str], from| {
+        let subject = Subject {
+            name: "shop".to_owned(),
+            hosts: names.iter().map(ToString::to_string).collect(),
+        };
+        let issued = self_signed(&subject, Validity { from, days: 90 }).unwrap();
+        // As from an editor, and from `cat` of a file without a last line break.
+        std::fs::write(&file, format!("\u{feff}{}{}", issued.certificate.trim_end(), issued.key))
+            .unwrap();
+        let file = file.to_str().unwrap();
+        let said = rig
+            .vctl(&["host", "upsert", "-name", host, "-cert", file, "-privateKey", file])
+            .await
+            .1;
+        (said, CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap())
+    };
+    let (now, long_ago) = (SystemClock.now(), Timestamp::from_secs(1 << 30));
+    let (_, good) = upsert("shop.example", &["shop.example", "*.cdn.example"], now).await;
+    assert!(
+        upsert("shop.example", &["shop.example"], long_ago).await.0.contains("has expired at 2004")
+    );
+    assert!(
+        upsert("shop.example", &["wiki.example"], now)
+            .await
+            .0
+            .contains("is for wiki.example, and not")
+    );
+    upsert("old.example", &["old.example", "a.cdn.example"], long_ago).await;
+    let status = rig.vctl(&["status"]).await.1;
+    assert!(status.starts_with("host old.example: the certificate has expired"), "{status}");
+    assert!(rig.must("certificate ls").await.contains("old.example      2004-"));
+    let tls = ClientTls::new(ClientTlsOptions {
+        authorities: Authorities::Known(vec![good]),
+        ..Default::default()
+    });
+    for name in ["shop.example", "a.cdn.example"] {
+        tls.secure(rig.net.connect(&at(443)).await.unwrap(), name, Alpn::Unnamed).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_order_is_named_and_waits_also_after_a_restart() {
+    let sealing = || Settings { seal_key: SEAL_KEY.parse().ok(), ..settings() };
+    let mut rig = Rig::with(sealing()).await;
+    rig.route(&[9001]).await;
+    rig.must("frontend upsert -id shop -b b -route Host(`shop.example`,`intranet`)").await;
+    let auto =
+        r#"{"Settings":{"AutoCert":{"Email":"a@b.example","DirectoryURL":"https://ca.example/"}}}"#;
+    rig.put("hosts/wiki.example/host", auto).await;
+    rig.must("acme upsert -email a@b.example -directory https://ca.example/").await;
+    let attempts = async |rig: &Rig| {
+        sleep(Duration::from_secs(2)).await;
+        let all: Value = rig.must("certificate ls -output json").await.parse().unwrap();
+        json!(
+            all.as_array()
+                .unwrap()
+                .iter()
+                .map(|one| [&one["Name"], &one["Outages"]])
+                .collect::<Vec<_>>()
+        )
+    };
+    let once = json!([["shop.example", 1], ["wiki.example", 1]]);
+    assert_eq!(attempts(&rig).await, once);
+    let status = rig.vctl(&["status"]).await.1;
+    assert!(status.starts_with("shop.example has no certificate; cannot "), "{status}");
+    // The other site goes on, and so does this one without TLS.
+    assert_eq!(rig.connect(80).await.unwrap().ask("GET shop.example/", "").await.0, 200);
+
+    for name in ["shop.example", "wiki.example"] {
+        let record = json!({"Name": name, "AskedURL": "https://ca.example/", "Outages": 1, "Failure": "429", "RetryAt": SystemClock.now().as_secs() + 3600});
+        rig.put(&format!("certificates/{name}"), &record.to_string()).await;
+    }
+    rig.stop().await;
+    rig.start(sealing()).await;
+    assert_eq!(attempts(&rig).await, once);
+    rig.must("certificate retry -name wiki.example").await;
+    assert_eq!(attempts(&rig).await, json!([["shop.example", 1], ["wiki.example", 2]]));
+
+    let account = hex::encode(&Sha256::digest("https://ca.example/ a@b.example")[..12]);
+    rig.put(&format!("acme/accounts/{account}"), "{}").await;
+    rig.must("certificate retry -name shop.example").await;
+    attempts(&rig).await;
+    assert!(rig.vctl(&["status"]).await.1.contains("has another seal key than the account"));
 }
 
 #[tokio::test(start_paused = true)]

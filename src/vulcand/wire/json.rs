@@ -9,15 +9,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 /// Names of all fields.
-const NAMES: &str = "Action Address AutoCert Backend BackendId Body Burst Capacity Cert CheckPeriod CipherSuites \
-    Condition Connections ContentType Default Dial Enabled Encryption FailoverPredicate Fallback \
-    FallbackDuration Form Frontend Headers Host Hostname Id InsecureSkipVerify KeepAlive Key KeyPair Limits \
-    Listener MaxBodyBytes MaxIdleConnsPerHost MaxMemBodyBytes MaxVersion Method Middleware MinVersion Name Network \
-    Nonce OCSP OnStandby OnTripped Pass PassHostHeader Password Period PeriodSeconds PreferServerCipherSuites \
-    PreservePath Priority Protocol ProxyProtocol RateVar Read RecoveryDuration Redirect Regexp Replacement Requests \
-    RewriteBody Route Scope Server SessionCache SessionTicketsDisabled Settings StatusCode Stream \
-    StreamFlushIntervalNanoSecs TLS TLSHandshake TTL Timeouts TrustForwardHeader Type URL User Username Val Value \
-    Variable";
+const NAMES: &str = "Action Address Addresses AutoCert Backend BackendId Body Burst Capacity Cert CheckPeriod \
+    CipherSuites Condition Connections ContentType Default Dial DirectoryURL Email Enabled Encryption \
+    FailoverPredicate Fallback FallbackDuration Form Frontend Headers Host Hostname Id InsecureSkipVerify Issuer \
+    KeepAlive Key KeyPair Limits Listener MaxBodyBytes MaxIdleConnsPerHost MaxMemBodyBytes MaxVersion Method \
+    Middleware MinVersion Name Network Nonce OCSP OnStandby OnTripped Pass PassHostHeader Password Period \
+    PeriodSeconds PreferServerCipherSuites Prefix PreservePath Priority Protocol ProxyProtocol RateVar Read \
+    RecoveryDuration Redirect Regexp RenewBefore Replacement Request Requests Response RewriteBody Route Scope \
+    Server SessionCache SessionTicketsDisabled Settings StatusCode StickyCookie Stream \
+    StreamFlushIntervalNanoSecs Timeouts TLS TLSHandshake TrustedProxies TrustForwardHeader TTL Type URL User \
+    Username Users Val Value Variable";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
@@ -50,7 +51,8 @@ fn respelled(value: Value) -> Value {
     let Value::Object(fields) = value else { return value };
     let field = |(name, value): (String, Value)| {
         let known = NAMES.split(' ').find(|known| known.eq_ignore_ascii_case(&name));
-        let has_names_of_the_user = matches!(known, Some("Headers" | "Form"));
+        let has_names_of_the_user =
+            matches!(known, Some("Headers" | "Form" | "Request" | "Response"));
         let value = if has_names_of_the_user { value } else { respelled(value) };
         (known.map_or(name, str::to_owned), value)
     };

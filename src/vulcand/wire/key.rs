@@ -11,6 +11,9 @@ pub(crate) enum Kind {
     Server,
     Frontend,
     Middleware,
+    Issuer,
+    Certificate,
+    Challenge,
 }
 
 impl Kind {
@@ -23,6 +26,9 @@ impl Kind {
             Self::Server => "Server",
             Self::Frontend => "Frontend",
             Self::Middleware => "Middleware",
+            Self::Issuer => "Issuer",
+            Self::Certificate => "Certificate",
+            Self::Challenge => "Challenge",
         }
     }
 }
@@ -54,6 +60,9 @@ impl Key {
             ["listeners", rest @ ..] => (Kind::Listener, "", rest),
             ["backends", rest @ ..] => (Kind::Backend, "", rest),
             ["frontends", rest @ ..] => (Kind::Frontend, "", rest),
+            ["issuers", rest @ ..] => (Kind::Issuer, "", rest),
+            ["certificates", rest @ ..] => (Kind::Certificate, "", rest),
+            ["challenges", rest @ ..] => (Kind::Challenge, "", rest),
             _ => return None,
         };
         (rest.len() < 2).then(|| Self::below(kind, parent, rest.first().unwrap_or(&"")))
@@ -76,6 +85,9 @@ impl Key {
             Kind::Server => format!("backends/{parent}/servers/{id}"),
             Kind::Frontend => format!("frontends/{id}"),
             Kind::Middleware => format!("frontends/{parent}/middlewares/{id}"),
+            Kind::Issuer => format!("issuers/{id}"),
+            Kind::Certificate => format!("certificates/{id}"),
+            Kind::Challenge => format!("challenges/{id}"),
         }
     }
 
@@ -84,7 +96,13 @@ impl Key {
         match self.kind {
             Kind::Server => Some(Self::new(Kind::Backend, &self.parent)),
             Kind::Middleware => Some(Self::new(Kind::Frontend, &self.parent)),
-            Kind::Host | Kind::Listener | Kind::Backend | Kind::Frontend => None,
+            Kind::Host
+            | Kind::Listener
+            | Kind::Backend
+            | Kind::Frontend
+            | Kind::Issuer
+            | Kind::Certificate
+            | Kind::Challenge => None,
         }
     }
 }
@@ -96,7 +114,12 @@ impl fmt::Display for Key {
             Kind::Host => "/host",
             Kind::Backend => "/backend",
             Kind::Frontend => "/frontend",
-            Kind::Listener | Kind::Server | Kind::Middleware => "",
+            Kind::Listener
+            | Kind::Server
+            | Kind::Middleware
+            | Kind::Issuer
+            | Kind::Certificate
+            | Kind::Challenge => "",
         };
         write!(f, "{}{last}", self.folder())
     }

@@ -6,6 +6,9 @@ use serde_json::Value;
 
 use crate::wire::json::objects;
 
+/// Type of [`Allow`]. A released balancer lacks it, and closes a frontend only for a type with `auth` in its name.
+pub(crate) const ALLOW: &str = "ipauth";
+
 objects! {
     struct RateLimit {
         period_seconds: u32,
@@ -32,6 +35,22 @@ objects! {
         username: String,
         #[serde(alias = "Pass")]
         password: String,
+        /// Lines of `htpasswd`.
+        users: Vec<String>,
+    }
+
+    struct Allow {
+        addresses: Vec<String>,
+    }
+
+    /// Headers to set. An empty value removes one.
+    struct Headers {
+        request: BTreeMap<String, String>,
+        response: BTreeMap<String, String>,
+    }
+
+    struct StripPrefix {
+        prefix: String,
     }
 
     /// Circuit breaker. Its times are in nanoseconds. Each reaction is a [`Reaction`], or its JSON as text.

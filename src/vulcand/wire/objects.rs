@@ -1,4 +1,4 @@
-//! Hosts, listeners, backends, servers and frontends.
+//! Hosts, listeners, backends, servers, frontends, and the objects of ACME.
 
 use std::ops::Not;
 
@@ -22,8 +22,58 @@ objects! {
         key_pair: Value,
         #[serde(rename = "OCSP", skip_serializing)]
         ocsp: Value,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        auto_cert: Option<AutoCert>,
+    }
+
+    /// Wish for a certificate by ACME, for one host.
+    struct AutoCert {
+        email: String,
+        /// Time before the expiry, in nanoseconds.
+        renew_before: u64,
+        #[serde(rename = "DirectoryURL")]
+        directory_url: String,
+        /// Key of the account.
         #[serde(skip_serializing)]
-        auto_cert: Value,
+        key: String,
+    }
+
+    /// Account with a CA, at which the hosts of all routes get their certificates.
+    struct Issuer {
+        id: String,
+        email: String,
+        /// Empty for Let's Encrypt.
+        #[serde(rename = "DirectoryURL")]
+        directory_url: String,
+    }
+
+    /// Certificate from a CA, and the attempts to get the next one. Its times are Unix times.
+    struct CertificateRecord {
+        name: String,
+        /// A sealed [`KeyPair`], once there is one.
+        key_pair: Value,
+        /// Directory of the CA that has issued it.
+        #[serde(rename = "DirectoryURL")]
+        directory_url: String,
+        not_before: u64,
+        not_after: u64,
+        /// Cause of the last failure.
+        failure: String,
+        /// Directory of the CA that the counts and the delay are about.
+        #[serde(rename = "AskedURL")]
+        asked_url: String,
+        /// Number of orders since the last success that it has refused, or that have no result yet.
+        attempts: u32,
+        /// Number of those that have met an outage.
+        outages: u32,
+        /// Time before which no order begins.
+        retry_at: u64,
+    }
+
+    /// Answer to an HTTP-01 challenge. It begins with the token and a dot.
+    struct Challenge {
+        id: String,
+        key_authorization: String,
     }
 
     /// Private key and certificates in PEM.
@@ -41,8 +91,11 @@ objects! {
         scope: String,
         #[serde(skip_serializing_if = "Option::is_none")]
         settings: Option<ListenerSettings>,
-        #[serde(skip_serializing)]
+        #[serde(skip_serializing_if = "String::is_empty")]
         proxy_protocol: String,
+        /// Addresses and networks of the proxies in front of it.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        trusted_proxies: Vec<String>,
     }
 
     struct ListenerAddress {
@@ -106,6 +159,9 @@ objects! {
         route: String,
         r#type: String,
         backend_id: String,
+        /// Of the frontends that match a request, one with the highest gets it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        priority: Option<i64>,
         settings: FrontendSettings,
     }
 
@@ -120,6 +176,9 @@ objects! {
         /// `true` to keep no body of a request for a second attempt.
         #[serde(skip_serializing_if = "Not::not")]
         stream: bool,
+        /// Name of the cookie that keeps a client with one server.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        sticky_cookie: String,
         /// Tuning without an effect: every piece is sent at once.
         #[serde(skip_serializing)]
         stream_flush_interval_nano_secs: i64,
@@ -150,6 +209,9 @@ pub(crate) enum Object {
     Server(Server),
     Frontend(Frontend),
     Middleware(Middleware),
+    Issuer(Issuer),
+    Certificate(CertificateRecord),
+    Challenge(Challenge),
 }
 
 impl Object {
@@ -161,6 +223,9 @@ impl Object {
             Kind::Server => json::decode(value).map(Self::Server),
             Kind::Frontend => json::decode(value).map(Self::Frontend),
             Kind::Middleware => json::decode(value).map(Self::Middleware),
+            Kind::Issuer => json::decode(value).map(Self::Issuer),
+            Kind::Certificate => json::decode(value).map(Self::Certificate),
+            Kind::Challenge => json::decode(value).map(Self::Challenge),
         }
     }
 
@@ -171,7 +236,10 @@ impl Object {
             | Self::Backend(Backend { id, .. })
             | Self::Server(Server { id, .. })
             | Self::Frontend(Frontend { id, .. })
-            | Self::Middleware(Middleware { id, .. }) => id,
+            | Self::Middleware(Middleware { id, .. })
+            | Self::Issuer(Issuer { id, .. })
+            | Self::Certificate(CertificateRecord { name: id, .. })
+            | Self::Challenge(Challenge { id, .. }) => id,
         }
     }
 
@@ -180,15 +248,29 @@ impl Object {
         let mut copy = self.clone();
         match &mut copy {
             Self::Host(host) => host.settings.key_pair = Value::Null,
+            Self::Certificate(record) => record.key_pair = Value::Null,
             Self::Middleware(Middleware { middleware: Value::Object(fields), .. }) => {
                 fields.retain(|name, _| !matches!(name.as_str(), "Password" | "Pass"));
+                let users = fields.get_mut("Users").and_then(Value::as_array_mut);
+                for line in users.into_iter().flatten() {
+                    *line = line.as_str().and_then(|line| line.split(':').next()).into();
+                }
             }
             Self::Listener(_)
             | Self::Backend(_)
             | Self::Server(_)
             | Self::Frontend(_)
-            | Self::Middleware(_) => {}
+            | Self::Middleware(_)
+            | Self::Issuer(_)
+            | Self::Challenge(_) => {}
         }
         copy
+    }
+}
+
+impl Host {
+    /// Returns the name that its certificate must have. That of the default host may be any.
+    pub(crate) fn own_name(&self) -> Option<&str> {
+        (!self.settings.default).then_some(&self.name)
     }
 }

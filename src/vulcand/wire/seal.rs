@@ -32,7 +32,7 @@ objects! {
 /// Failure to open a sealed value. It has no source, since a parser's message could quote a private key.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SealError {
-    #[error("a `KeyPair` needs `-sealKey`")]
+    #[error("a `KeyPair` needs `-sealKey`, or `VULCAND_SEAL_KEY`")]
     NoKey,
     #[error("a seal key has 64 hexadecimal digits, as from `vctl secret new_key`")]
     BadKey,
@@ -47,7 +47,7 @@ pub(crate) enum SealError {
 }
 
 /// Key that all balancers of a cluster share.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SealKey([u8; 32]);
 
 impl fmt::Debug for SealKey {
@@ -75,6 +75,16 @@ impl SealKey {
         let val = Blob([&mac.compute_unpadded(&bytes)[..], &bytes].concat());
         let value = Secretbox { val, nonce: Blob(nonce.to_vec()) };
         json::text(&Sealed { encryption: ENCRYPTION.to_owned(), value })
+    }
+
+    /// Returns the box as the store has it. The original keeps it as bytes.
+    pub(crate) fn seal_value(&self, pair: &KeyPair) -> Value {
+        serde_json::json!(Blob(self.seal(pair).into_bytes()))
+    }
+
+    /// Returns the key in hexadecimal digits.
+    pub(crate) fn text(&self) -> String {
+        hex::encode(self.0)
     }
 
     /// Opens a box that is written as JSON, or as JSON in base64.

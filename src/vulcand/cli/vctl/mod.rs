@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::vctl::subjects::{Flag, KEY_PAIR, SUBJECTS, Subject};
-use crate::cli::vulcand::{API_PORT, api_in_process};
+use crate::cli::vulcand::{API_PORT, ISSUER, api_in_process};
 use crate::error::Cause;
 use crate::wire::seal::{SealError, SealKey};
 use crate::wire::{Key, KeyPair, Kind, json};
@@ -119,8 +119,20 @@ fn command() -> Command {
         )
         .subcommands(SUBJECTS.iter().map(commands_of))
         .subcommand(
-            Command::new("status")
-                .about("List the keys without effect; exits with 1 if there are any"),
+            Command::new("status").about(
+                "List problems of keys, routes and certificates; exits with 1 if there are any",
+            ),
+        )
+        .subcommand(
+            Command::new("explain")
+                .about("Show the frontend, middlewares and servers that a request gets")
+                .args([
+                    Arg::new("url").value_name("URL").required(true).help("URL of the request"),
+                    text("method", "NAME", "Its method").short('X').default_value("GET"),
+                    text("header", "TEXT", "One of its headers, as `NAME: VALUE`")
+                        .short('H')
+                        .action(ArgAction::Append),
+                ]),
         )
         .subcommand(top)
         .subcommand(
@@ -135,28 +147,38 @@ fn command() -> Command {
 
 fn commands_of(subject: &Subject) -> Command {
     let id = Arg::new("id")
-        .long(if subject.kind == Kind::Host { "name" } else { "id" })
+        .long(if matches!(subject.kind, Kind::Host | Kind::Certificate) { "name" } else { "id" })
         .value_name("NAME")
         .help("Its name");
     let parent = match subject.kind {
         Kind::Server => Some(("backend", 'b', "Id of the backend")),
         Kind::Middleware => Some(("frontend", 'f', "Id of the frontend")),
-        Kind::Host | Kind::Listener | Kind::Backend | Kind::Frontend => None,
+        Kind::Host
+        | Kind::Listener
+        | Kind::Backend
+        | Kind::Frontend
+        | Kind::Issuer
+        | Kind::Certificate
+        | Kind::Challenge => None,
     };
     let parent = parent.map(|(name, letter, help)| {
         text("parent", "ID", help).long(name).short(letter).required(true)
     });
     let verb = |name, about| Command::new(name).about(about).args(parent.clone());
     let flags = subject.flags.iter().copied().flatten().map(Flag::argument);
+    let id = if subject.kind == Kind::Issuer { id.default_value(ISSUER) } else { id };
+    let needed = id.clone().required(subject.kind != Kind::Issuer);
+    let write = if subject.kind == Kind::Certificate {
+        verb("retry", "Repeat a failed order at once").arg(needed.clone())
+    } else {
+        let ttl = text("ttl", "TIME", "Remove it after this time");
+        verb("upsert", "Add one, or replace it whole").arg(id).args(flags).arg(ttl)
+    };
     group(subject.name, subject.about).subcommands([
         verb("ls", "List them").arg(format_argument()),
-        verb("show", "Show one").args([id.clone().required(true), format_argument()]),
-        verb("upsert", "Add one, or replace it whole").arg(id.clone()).args(flags).arg(text(
-            "ttl",
-            "TIME",
-            "Remove it after this time",
-        )),
-        verb("rm", "Remove one").arg(id.required(true)),
+        verb("show", "Show one").args([needed.clone(), format_argument()]),
+        write,
+        verb("rm", "Remove one").arg(needed),
     ])
 }
 
@@ -166,11 +188,6 @@ fn main(matches: &ArgMatches) -> Result<Exit, clap::Error> {
     if !uses_store(matches) {
         let http = HttpClient::new(Arc::new(TokioNet::default()));
         return Ok(runtime::on_this_thread(run(matches, http, &mut output)));
-    }
-    if matches.subcommand_name() == Some("host")
-        && environment::variable("VULCAND_SEAL_KEY").is_none()
-    {
-        output.complain("WARNING: without `VULCAND_SEAL_KEY`, hosts with a key are left out");
     }
     let (stop, (ready, net)) = (CancellationToken::new(), oneshot::channel());
     let api = match api_in_process(stop.clone(), ready) {
@@ -195,7 +212,7 @@ fn uses_store(matches: &ArgMatches) -> bool {
     let is_subject = SUBJECTS.iter().any(|subject| subject.name == name);
     let is_context = LocalStore::of_etcdctl().is_context();
     matches.value_source("vulcan") == Some(ValueSource::DefaultValue)
-        && (is_context && (is_subject || name == "status")
+        && (is_context && (is_subject || matches!(name, "status" | "explain"))
             || is_subject && Path::new(CLUSTER_MARK).exists())
 }
 
@@ -250,6 +267,7 @@ impl Vctl<'_> {
                     Err(VctlError::Problems)
                 }
             }
+            (_, "explain", _) => self.explain(matches).await,
             (_, "top", _) => self.top(matches).await,
             (_, "secret", _) => self.secret(verb, matches),
             (_, _, "get_severity") => {
@@ -297,10 +315,12 @@ impl Vctl<'_> {
                 }
                 self.show(matches, &one, &text)
             }
-            "upsert" => {
+            "upsert" | "retry" => {
                 let mut object = match kind {
-                    Kind::Host => json!({"Name": id}),
-                    Kind::Listener | Kind::Server => json!({"Id": id}),
+                    Kind::Host | Kind::Certificate => json!({"Name": id}),
+                    Kind::Listener | Kind::Server | Kind::Issuer | Kind::Challenge => {
+                        json!({"Id": id})
+                    }
                     Kind::Backend | Kind::Frontend => json!({"Id": id, "Type": "http"}),
                     Kind::Middleware => json!({"Id": id, "Type": subject.name, "Middleware": {}}),
                 };
@@ -313,9 +333,15 @@ impl Vctl<'_> {
                     Kind::Host => self.ok("host added"),
                     Kind::Backend => self
                         .ok(format_args!("Backend(id={}) upserted", tables::cell(&stored["Id"]))),
-                    Kind::Listener | Kind::Server | Kind::Frontend | Kind::Middleware => {
-                        self.ok(format_args!("{} upserted", subject.name))
-                    }
+                    Kind::Certificate => self.ok(
+                        "the next order waits no longer; `vctl certificate ls` shows its result",
+                    ),
+                    Kind::Listener
+                    | Kind::Server
+                    | Kind::Frontend
+                    | Kind::Middleware
+                    | Kind::Issuer
+                    | Kind::Challenge => self.ok(format_args!("{} upserted", subject.name)),
                 }
             }
             _ => {
@@ -327,6 +353,32 @@ impl Vctl<'_> {
                 }
             }
         }
+    }
+
+    async fn explain(&mut self, matches: &ArgMatches) -> Result<(), VctlError> {
+        let headers: Vec<_> =
+            matches.get_many::<String>("header").into_iter().flatten().cloned().collect();
+        let [url, method, headers] =
+            [given(matches, "url"), given(matches, "method"), &headers.join("\n")].map(encoded);
+        let answer = self
+            .call(
+                Method::GET,
+                &format!("explain?url={url}&method={method}&headers={headers}"),
+                None,
+            )
+            .await?;
+        let rows = |name| answer[name].as_array().map(Vec::as_slice).unwrap_or_default();
+        for (name, kind) in [
+            ("Frontend", Kind::Frontend),
+            ("Middlewares", Kind::Middleware),
+            ("Servers", Kind::Server),
+        ] {
+            self.output.text(tables::objects(name, kind, rows(name)));
+        }
+        for note in rows("Notes") {
+            self.output.line(format_args!("\n{}", tables::cell(note)));
+        }
+        Ok(())
     }
 
     async fn top(&mut self, matches: &ArgMatches) -> Result<(), VctlError> {

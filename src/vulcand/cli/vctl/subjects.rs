@@ -7,7 +7,8 @@ use crate::cli::vctl::VctlError;
 use crate::error::Cause;
 use crate::wire::Kind;
 use crate::wire::json::Blob;
-use Form::{File, Kilobytes, List, Nanoseconds, Number, Switch, Text, Time};
+use crate::wire::middlewares::ALLOW;
+use Form::{File, Headers, Kilobytes, List, Nanoseconds, Number, Switch, Text, Time};
 use base::cli::go_flags;
 use base::net::tls::read_key_file;
 
@@ -16,6 +17,8 @@ use base::net::tls::read_key_file;
 enum Form {
     Text,
     List,
+    /// Several of `NAME: VALUE`.
+    Headers,
     Switch,
     Number,
     Kilobytes,
@@ -64,7 +67,7 @@ impl Flag {
         }
         match self.form {
             Switch => argument.action(ArgAction::SetTrue),
-            List => argument.action(ArgAction::Append).value_name("TEXT"),
+            List | Headers => argument.action(ArgAction::Append).value_name("TEXT"),
             Text => argument.value_name("TEXT"),
             Number | Kilobytes => argument.value_name("N"),
             Time | Nanoseconds => argument.value_name("TIME"),
@@ -77,6 +80,15 @@ impl Flag {
         let value = match self.form {
             Switch => matches.get_flag(self.name()).then_some(Ok(json!(true))),
             List => matches.get_many::<String>(self.name()).map(|all| Ok(all.cloned().collect())),
+            Headers => matches.get_many::<String>(self.name()).map(|all| {
+                let pair = |line: &String| {
+                    line.split_once(':').map(|(name, value)| (name.to_owned(), json!(value.trim())))
+                };
+                all.map(pair)
+                    .collect::<Option<_>>()
+                    .map(Value::Object)
+                    .ok_or_else(|| "write `NAME: VALUE`".into())
+            }),
             Text | Number | Kilobytes | Time | Nanoseconds | File => {
                 matches.get_one::<String>(self.name()).map(|text| self.convert(text))
             }
@@ -91,7 +103,7 @@ impl Flag {
     fn convert(&self, text: &str) -> Result<Value, Cause> {
         let number = || text.parse::<i32>().map(i64::from).map_err(|_| "write a whole number");
         Ok(match self.form {
-            Text | List | Switch => json!(text),
+            Text | List | Headers | Switch => json!(text),
             Number => json!(number()?),
             Kilobytes => json!(number()? * 1024),
             Time => go_flags::duration(text).map(|_| json!(text))?,
@@ -163,6 +175,8 @@ pub(super) const SUBJECTS: &[Subject] = &[
                 flag("net", "Address.Network", Text, "`tcp` or `unix`").or("tcp"),
                 flag("addr", "Address.Address", Text, "`HOST:PORT`, `:PORT` or the path of a socket"),
                 flag("scope", "Scope", Text, "Route that all its requests must match"),
+                flag("proxy-header", "ProxyProtocol", Text, "`PROXY_V1` or `PROXY_V2`; each takes both versions"),
+                flag("trustedProxy", "TrustedProxies", List, "Address or network of a proxy in front; may be repeated"),
             ],
             TLS,
         ],
@@ -186,7 +200,7 @@ pub(super) const SUBJECTS: &[Subject] = &[
         name: "server",
         about: "Servers of a backend",
         kind: Kind::Server,
-        flags: &[&[flag("url", "URL", Text, "`http://HOST:PORT` or `https://HOST:PORT`")]],
+        flags: &[&[flag("url", "URL", Text, "`http://HOST:PORT` or `https://…`; for HTTP/2 `h2c://…` or `h2://…`")]],
     },
     Subject {
         name: "frontend",
@@ -195,6 +209,8 @@ pub(super) const SUBJECTS: &[Subject] = &[
         flags: &[&[
             flag("route", "Route", Text, "Requests that it takes"),
             flag("backend b", "BackendId", Text, "Id of its backend"),
+            flag("priority", "Priority", Number, "Among matching frontends, the highest wins [default: 0]"),
+            flag("stickyCookie", "Settings.StickyCookie", Text, "Cookie that keeps a client with one server"),
             flag("maxMemBodyKB", "Settings.Limits.MaxMemBodyBytes", Kilobytes, "Largest body kept for a retry"),
             flag("maxBodyKB", "Settings.Limits.MaxBodyBytes", Kilobytes, "Largest request body"),
             flag("failoverPredicate", "Settings.FailoverPredicate", Text, "Condition for a retry"),
@@ -213,7 +229,7 @@ pub(super) const SUBJECTS: &[Subject] = &[
             &[
                 flag("period", "Middleware.PeriodSeconds", Number, "Period in seconds").or("1"),
                 flag("requests", "Middleware.Requests", Number, "Requests in a period").or("1"),
-                flag("burst", "Middleware.Burst", Number, "Requests at once").or("1"),
+                flag("burst", "Middleware.Burst", Number, "Requests at once [default: those of a period]"),
                 flag("rateVar", "Middleware.RateVar", Text, "Is not supported"),
             ],
         ],
@@ -235,7 +251,7 @@ pub(super) const SUBJECTS: &[Subject] = &[
         flags: &[
             PRIORITY,
             &[
-                flag("regexp", "Middleware.Regexp", Text, "Regular expression for the whole URL"),
+                flag("regexp", "Middleware.Regexp", Text, "Regular expression for the URL, or with `^/` for the path"),
                 flag("replacement", "Middleware.Replacement", Text, "Text for each match, with `$1` for a group"),
                 flag("redirect", "Middleware.Redirect", Switch, "Send the client to the new URL"),
                 flag("rewriteBody", "Middleware.RewriteBody", Switch, "Is not supported"),
@@ -270,7 +286,42 @@ pub(super) const SUBJECTS: &[Subject] = &[
             &[
                 flag("username user u", "Middleware.Username", Text, "Username"),
                 flag("password pass p", "Middleware.Password", Text, "Password"),
+                flag("login", "Middleware.Users", List, "Line of `htpasswd -nB`; may be repeated"),
             ],
         ],
     },
+    Subject {
+        name: ALLOW,
+        about: "Addresses that may use a frontend",
+        kind: Kind::Middleware,
+        flags: &[PRIORITY, &[flag("address", "Middleware.Addresses", List, "Address or network; may be repeated")]],
+    },
+    Subject {
+        name: "headers",
+        about: "Headers that a frontend sets",
+        kind: Kind::Middleware,
+        flags: &[
+            PRIORITY,
+            &[
+                flag("request", "Middleware.Request", Headers, "`NAME: VALUE` for servers; `NAME:` removes it"),
+                flag("response", "Middleware.Response", Headers, "The same for clients; both may be repeated"),
+            ],
+        ],
+    },
+    Subject {
+        name: "stripprefix",
+        about: "Starts of paths that a frontend removes",
+        kind: Kind::Middleware,
+        flags: &[PRIORITY, &[flag("prefix", "Middleware.Prefix", Text, "Start of the path, such as `/api`")]],
+    },
+    Subject {
+        name: "acme",
+        about: "The CA at which all routes get their certificates",
+        kind: Kind::Issuer,
+        flags: &[&[
+            flag("email", "Email", Text, "Address of the account; this accepts the CA's terms"),
+            flag("directory", "DirectoryURL", Text, "URL of the CA's directory [default: Let's Encrypt]"),
+        ]],
+    },
+    Subject { name: "certificate", about: "Expiry and failures of certificates", kind: Kind::Certificate, flags: &[] },
 ];

@@ -6,9 +6,12 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::wire::Kind;
+use base::clock::Timestamp;
 
 /// Spaces between two columns.
 const GAP: usize = 5;
+/// Place of the one time in a table.
+const EXPIRY: &str = "/NotAfter";
 
 /// Returns a value as a cell. Control characters of a key would act on the terminal.
 pub(super) fn cell(value: &Value) -> String {
@@ -38,11 +41,19 @@ pub(super) fn objects(title: &str, kind: Kind, all: &[Value]) -> String {
         Kind::Middleware => {
             &[("Id", "/Id"), ("Priority", "/Priority"), ("Type", "/Type"), ("Settings", "")]
         }
+        Kind::Issuer => &[("Id", "/Id"), ("Email", "/Email"), ("Directory", "/DirectoryURL")],
+        Kind::Certificate => {
+            &[("Name", "/Name"), ("Expires", EXPIRY), ("Last failure", "/Failure")]
+        }
+        Kind::Challenge => &[("Id", "/Id")],
     };
     let row = |object: &Value| {
         let cell = |place: &str| {
             if place.is_empty() {
                 settings(object)
+            } else if place == EXPIRY {
+                let end = object.pointer(place).and_then(Value::as_u64).filter(|end| *end > 0);
+                end.map_or_else(|| "-".to_owned(), |end| Timestamp::from_secs(end).rfc3339())
             } else {
                 object.pointer(place).map(cell).unwrap_or_default()
             }
@@ -71,7 +82,10 @@ fn settings(middleware: &Value) -> String {
             is("Redirect")
         ),
         "cbreaker" => format!("condition={}", of("Condition")),
-        _ => format!("username={}{}", of("Username"), of("User")),
+        "auth" if middleware["Middleware"]["Users"].is_null() => {
+            format!("username={}{}", of("Username"), of("User"))
+        }
+        _ => cell(&middleware["Middleware"]),
     }
 }
 

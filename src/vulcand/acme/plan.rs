@@ -1,0 +1,312 @@
+//! Decides which names get a certificate, and when each is ordered. Pure.
+//!
+//! The delays stay below the rate limits that Let's Encrypt publishes: 5 failed validations for a name in an hour, and
+//! 300 orders for an account in three hours.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crate::certificates::Certificate;
+use crate::config::Config;
+use crate::error::ObjectError;
+use crate::table::Table;
+use crate::wire::{AutoCert, CertificateRecord, Issuer, Kind, Object};
+use base::clock::Timestamp;
+use base::route::options;
+use base::url::Url;
+
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// Last labels for which no public CA issues certificates.
+const PRIVATE: [&str; 7] = ["arpa", "cluster", "home", "internal", "lan", "local", "localhost"];
+
+/// First and longest delay after a refusal, in seconds.
+const AFTER_REFUSAL: (u64, u64) = (120, 24 * 3600);
+/// The same if the CA does not work, which counts against no limit.
+const AFTER_OUTAGE: (u64, u64) = (5, 3600);
+/// Longest `Retry-After` that counts, in seconds.
+const RETRY_AFTER_MAX: u64 = 7 * 24 * 3600;
+/// Seconds for which no other balancer takes an order over, even for the shortest certificate.
+const CLAIM_MIN: u64 = 15;
+/// Seconds between two orders of the cluster, once the burst is used up.
+const ORDER_INTERVAL: u64 = 40;
+const ORDER_BURST: u64 = 250;
+
+/// Way to get the certificate of a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Wish {
+    pub(super) email: String,
+    pub(super) directory: String,
+    /// Seconds before the expiry at which it is renewed.
+    renew_before: Option<u64>,
+}
+
+impl Wish {
+    pub(crate) fn of_issuer(issuer: &Issuer) -> Result<Self, ObjectError> {
+        options::email(&issuer.email).map_err(ObjectError::inside("Email"))?;
+        Self::new(&issuer.email, &issuer.directory_url)
+    }
+
+    pub(crate) fn of_host(name: &str, auto: &AutoCert) -> Result<Self, ObjectError> {
+        if !auto.key.is_empty() {
+            return Err(ObjectError::Invalid(
+                "Key",
+                "of `AutoCert` is not supported; without it vulcand makes one",
+            ));
+        }
+        if !is_public(&name.to_ascii_lowercase()) {
+            return Err(ObjectError::Invalid(
+                "AutoCert",
+                "needs a public hostname without a wildcard",
+            ));
+        }
+        let renew_before =
+            Some(Duration::from_nanos(auto.renew_before).as_secs()).filter(|seconds| *seconds > 0);
+        Ok(Self { renew_before, ..Self::new(&auto.email, &auto.directory_url)? })
+    }
+
+    fn new(email: &str, directory: &str) -> Result<Self, ObjectError> {
+        let directory = if directory.is_empty() { LETS_ENCRYPT } else { directory };
+        if !directory.starts_with("https://") || directory.parse::<Url>().is_err() {
+            return Err(ObjectError::Invalid("DirectoryURL", "is not a URL with `https://`"));
+        }
+        Ok(Self { email: email.to_owned(), directory: directory.to_owned(), renew_before: None })
+    }
+}
+
+fn is_public(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..64).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    name.rsplit_once('.').is_some_and(|(_, last)| !PRIVATE.contains(&last))
+        && name.split('.').all(is_label)
+        && name.parse::<IpAddr>().is_err()
+}
+
+/// Returns the names that need a certificate. Only the owner's keys and routes name them, and never a client.
+pub(crate) fn wishes(config: &Config, table: &Table, now: Timestamp) -> BTreeMap<String, Wish> {
+    let issuer = config.list(Kind::Issuer, "").into_values().find_map(|entry| {
+        let Object::Issuer(issuer) = &entry.object else { return None };
+        Wish::of_issuer(issuer).ok()
+    });
+    let mut all = BTreeMap::new();
+    if let Some(wish) = issuer {
+        let rules = table.frontends.values().flat_map(|frontend| &frontend.policy.route.0);
+        let names = rules.filter_map(|rule| rule.host().filter(|name| is_public(name)));
+        all.extend(names.map(|name| (name.to_owned(), wish.clone())));
+    }
+    all.extend(config.list(Kind::Host, "").into_iter().filter_map(|(name, entry)| {
+        let Object::Host(host) = &entry.object else { return None };
+        Some((
+            name.to_ascii_lowercase(),
+            Wish::of_host(name, host.settings.auto_cert.as_ref()?).ok()?,
+        ))
+    }));
+    all.retain(|name, _| !table.certificates.has_own(name, now));
+    all
+}
+
+/// Way in which an order has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setback {
+    /// The CA has refused it. It may have asked for a wait of so many seconds.
+    Refusal(u64),
+    /// The CA or the store does not work.
+    Outage,
+    /// This balancer cannot open the account, so the others could not open its certificates.
+    OtherSealKey,
+}
+
+impl CertificateRecord {
+    const fn lifetime(&self) -> u64 {
+        self.not_after.saturating_sub(self.not_before)
+    }
+
+    /// Returns the time of the next order. A renewal is due when a third of the lifetime is left, and never before half.
+    /// One from another CA, such as that for staging, is replaced at once.
+    pub(super) fn due_at(&self, wish: &Wish, now: u64) -> u64 {
+        // A later time is from a balancer with a wrong clock.
+        let is_possible = self.retry_at <= now + RETRY_AFTER_MAX.max(self.lifetime() / 2);
+        let retry_at =
+            if is_possible && self.asked_url == wish.directory { self.retry_at } else { 0 };
+        if self.directory_url != wish.directory {
+            return retry_at;
+        }
+        let before =
+            wish.renew_before.map_or(self.lifetime() / 3, |before| before.min(self.lifetime() / 2));
+        (self.not_after - before).max(retry_at)
+    }
+
+    /// Returns the time at which a record of a name without a route is removed, or loses its failure. A valid
+    /// certificate stays, since the route may come back.
+    pub(super) const fn forgotten_at(&self) -> u64 {
+        if self.failure.is_empty() && self.not_after > self.retry_at {
+            self.not_after
+        } else {
+            self.retry_at
+        }
+    }
+
+    /// Returns the record during an order. It counts as refused already, in case the balancer dies.
+    pub(super) fn claimed(&self, wish: &Wish, now: u64) -> Self {
+        let (attempts, outages) =
+            if self.asked_url == wish.directory { (self.attempts, self.outages) } else { (0, 0) };
+        let attempts = attempts.saturating_add(1);
+        let retry_at = now + self.delay(AFTER_REFUSAL, attempts, now).max(CLAIM_MIN);
+        Self { asked_url: wish.directory.clone(), attempts, outages, retry_at, ..self.clone() }
+    }
+
+    /// Returns the record of a new certificate. With a wrong clock that would be due at once, so it has a delay too.
+    pub(super) fn issued(
+        &self,
+        wish: &Wish,
+        key_pair: serde_json::Value,
+        new: &Certificate,
+        now: u64,
+    ) -> Self {
+        let (not_before, not_after) = (new.from.as_secs(), new.until.as_secs());
+        let record = Self {
+            name: self.name.clone(),
+            directory_url: wish.directory.clone(),
+            asked_url: wish.directory.clone(),
+            key_pair,
+            not_before,
+            not_after,
+            ..Self::default()
+        };
+        Self { retry_at: now + record.lifetime() / 4, ..record }
+    }
+
+    /// Returns a claimed record after a failure.
+    pub(super) fn failed(mut self, setback: Setback, failure: String, now: u64) -> Self {
+        let delay = match setback {
+            Setback::Refusal(asked) => {
+                self.delay(AFTER_REFUSAL, self.attempts, now).max(asked.min(RETRY_AFTER_MAX))
+            }
+            Setback::Outage | Setback::OtherSealKey => {
+                (self.attempts, self.outages) = (self.attempts - 1, self.outages.saturating_add(1));
+                self.delay(AFTER_OUTAGE, self.outages, now)
+            }
+        };
+        Self { failure, retry_at: now + delay, ..self }
+    }
+
+    /// A certificate with a short life gets several attempts before it expires.
+    fn delay(&self, (first, longest): (u64, u64), count: u32, now: u64) -> u64 {
+        let delay = (first << count.saturating_sub(1).min(20)).min(longest);
+        if now < self.not_after + self.lifetime() {
+            delay.min((self.lifetime() / 20).max(AFTER_OUTAGE.0))
+        } else {
+            delay
+        }
+    }
+}
+
+/// Takes one order from the cluster's allowance, which is kept as the time at which it is full again. Returns the new
+/// time, or the seconds until an order is allowed.
+pub(super) fn pace(full_at: u64, now: u64) -> Result<u64, u64> {
+    let (later, limit) = (full_at.max(now) + ORDER_INTERVAL, now + ORDER_BURST * ORDER_INTERVAL);
+    // A time far ahead is that of a wrong clock.
+    match later.saturating_sub(limit) {
+        0 => Ok(later),
+        wait @ 1..=ORDER_INTERVAL => Err(wait),
+        _ => Ok(limit),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 24 * 3600;
+
+    /// Returns the times of the orders in a period in which each one fails.
+    fn attempts(
+        mut record: CertificateRecord,
+        setback: Setback,
+        from: u64,
+        until: u64,
+    ) -> Vec<u64> {
+        let (wish, mut times) = (Wish::new("", "").unwrap(), Vec::new());
+        loop {
+            let now = record.due_at(&wish, times.last().copied().unwrap_or(from)).max(from);
+            if now > until {
+                return times;
+            }
+            times.push(now);
+            record = record.claimed(&wish, now).failed(setback, "no".to_owned(), now);
+        }
+    }
+
+    fn valid(not_before: u64, not_after: u64) -> CertificateRecord {
+        CertificateRecord {
+            not_before,
+            not_after,
+            directory_url: LETS_ENCRYPT.to_owned(),
+            ..CertificateRecord::default()
+        }
+    }
+
+    #[test]
+    fn failures_stay_below_the_limits_for_a_year() {
+        for record in [valid(0, 0), valid(0, 6 * DAY), valid(0, 90 * DAY)] {
+            let times = attempts(record, Setback::Refusal(0), 1, 365 * DAY);
+            assert!(times.windows(6).all(|six| six[5] - six[0] > 3600), "{times:?}");
+            assert!((300..450).contains(&times.len()), "{}", times.len());
+        }
+        assert_eq!(attempts(valid(0, 0), Setback::Refusal(DAY), 1, DAY + 1), [1, DAY + 1]);
+    }
+
+    #[test]
+    fn short_certificate_is_tried_often_before_it_expires() {
+        assert_eq!(attempts(valid(0, 120), Setback::Outage, 0, 105), [80, 85, 91, 97, 103]);
+        assert_eq!(valid(0, 120).claimed(&Wish::new("", "").unwrap(), 80).retry_at, 95);
+    }
+
+    #[test]
+    fn another_ca_or_a_wrong_clock_delays_no_order() {
+        let wish = Wish::new("", "").unwrap();
+        let of_staging = CertificateRecord {
+            directory_url: "https://staging".to_owned(),
+            retry_at: DAY,
+            ..valid(0, 90 * DAY)
+        };
+        assert_eq!(
+            [of_staging.due_at(&wish, 1), of_staging.claimed(&wish, 1).due_at(&wish, 1)],
+            [0, 121]
+        );
+        assert_eq!(valid(0, 90 * DAY).claimed(&wish, 3650 * DAY).due_at(&wish, DAY), 60 * DAY);
+        let fail = |record: CertificateRecord, setback| {
+            record.claimed(&wish, 0).failed(setback, String::new(), 0)
+        };
+        let after_outage = (0..9).fold(valid(0, 0), |record, _| fail(record, Setback::Outage));
+        assert_eq!(fail(after_outage, Setback::Refusal(0)).retry_at, 120);
+    }
+
+    #[test]
+    fn many_names_are_ordered_within_the_limit_of_the_account() {
+        let (mut full_at, mut now, mut orders) = (0, DAY, 0);
+        while now < DAY + 3 * 3600 {
+            match pace(full_at, now) {
+                Ok(later) => (full_at, orders) = (later, orders + 1),
+                Err(wait) => now += wait,
+            }
+        }
+        // The CA's bucket has 300, and gains one in 36 s.
+        assert_eq!(orders, 519);
+    }
+
+    #[test]
+    fn only_public_names_are_ordered() {
+        let names = [
+            "shop.example",
+            "shop",
+            "10.0.0.1",
+            "db.service.cluster",
+            "*.shop.example",
+            "a_b.example",
+        ];
+        assert_eq!(names.map(is_public), [true, false, false, false, false, false]);
+    }
+}

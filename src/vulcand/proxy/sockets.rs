@@ -1,0 +1,69 @@
+//! Listening sockets. systemd keeps a copy of each, so that a restart refuses no connection.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use base::cli::daemon::{keep_socket, release_socket};
+use base::limits::CONNECT_TIMEOUT;
+use base::net::{Address, Incoming, Net, first_address, within};
+
+pub(crate) struct Sockets {
+    net: Arc<dyn Net>,
+    /// Those of the last process that no listener has taken yet.
+    inherited: Mutex<Vec<Box<dyn Incoming>>>,
+}
+
+impl std::fmt::Debug for Sockets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Sockets")
+    }
+}
+
+impl Sockets {
+    pub(crate) fn new(net: Arc<dyn Net>) -> Self {
+        let inherited = net
+            .inherited()
+            .inspect_err(|error| tracing::warn!(%error, "inherited sockets not used"));
+        Self { net, inherited: Mutex::new(inherited.unwrap_or_default()) }
+    }
+
+    /// Listens at `HOST:PORT`, at all addresses for `:PORT`, or at the path of a unix socket.
+    pub(crate) async fn bind(&self, address: &str) -> io::Result<Box<dyn Incoming>> {
+        if address.starts_with('/') {
+            return self.open(Address::Unix(address.into())).await;
+        }
+        let parts =
+            address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
+        let (host, port) = parts.ok_or(io::ErrorKind::InvalidInput)?;
+        let at = async |ip| self.open(Address::Tcp(SocketAddr::new(ip, port))).await;
+        if !host.is_empty() {
+            let until = Some(Instant::now() + CONNECT_TIMEOUT);
+            return at(within(until, first_address(&*self.net, host)).await??).await;
+        }
+        match at(Ipv6Addr::UNSPECIFIED.into()).await {
+            Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+                at(Ipv4Addr::UNSPECIFIED.into()).await
+            }
+            bound => bound,
+        }
+    }
+
+    async fn open(&self, address: Address) -> io::Result<Box<dyn Incoming>> {
+        let known = self.inherited.lock().extract_if(.., |one| one.local() == address).next();
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        self.net.bind(&address).await.inspect(|incoming| keep_socket(&**incoming))
+    }
+
+    /// Closes the inherited sockets that no listener has taken. Their clients would wait for ever.
+    pub(crate) fn close_unused(&self) {
+        for incoming in self.inherited.lock().drain(..) {
+            release_socket(&*incoming);
+        }
+    }
+}

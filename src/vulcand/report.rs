@@ -1,0 +1,157 @@
+//! Answers to an operator's questions: what is wrong with routes and certificates, and where a request goes. Pure.
+
+use http::request::Parts;
+use serde_json::{Value, json};
+
+use crate::acme;
+use crate::config::{Checked, Config};
+use crate::index::Hidden;
+use crate::proxy::Backend;
+use crate::table::Table;
+use crate::wire::{CertificateRecord, Key, Kind, Object, json};
+use base::clock::Timestamp;
+use base::route::Target;
+
+/// Directory of the certificates from ACME, with the default `-etcdKey`.
+pub const CERTIFICATES: &str = "/vulcand/certificates";
+
+/// Returns a line for each route that loses its requests to another one.
+pub(crate) fn routes(table: &Table) -> impl Iterator<Item = String> {
+    table.index.hidden().into_iter().map(|Hidden { id, winner, is_same }| {
+        let why = if is_same { "has the same route" } else { "comes first" };
+        format!("frontend {id}: its requests go to the frontend {winner}, which {why}")
+    })
+}
+
+/// Returns a line for each certificate that clients refuse or soon will, and for each failed order.
+pub(crate) fn certificates(config: &Config, table: &Table, now: Timestamp) -> Vec<String> {
+    let wishes = acme::wishes(config, table, now);
+    let hosts = config.list(Kind::Host, "").into_iter().filter_map(|(name, entry)| {
+        let (Object::Host(host), Checked::Certificate(Some(own))) = (&entry.object, &entry.checked)
+        else {
+            return None;
+        };
+        // One from ACME takes its place.
+        if table
+            .certificates
+            .ordered
+            .get(&name.to_ascii_lowercase())
+            .is_some_and(|next| !next.ends_soon(now))
+        {
+            return None;
+        }
+        let notice = own
+            .ends_soon(now)
+            .then(|| format!("the certificate expires at {}", own.until.rfc3339()));
+        let why = own.flaw(host.own_name(), now).map(|flaw| flaw.to_string()).or(notice)?;
+        Some(format!("host {name}: {why}"))
+    });
+    let records = records(config).filter(|record| wishes.contains_key(&record.name));
+    hosts.chain(records.filter_map(|record| record.problem(now))).collect()
+}
+
+/// Returns the records of ACME.
+pub(crate) fn records(config: &Config) -> impl Iterator<Item = &CertificateRecord> {
+    let all = config.list(Kind::Certificate, "").into_values();
+    all.filter_map(|entry| {
+        if let Object::Certificate(record) = &entry.object { Some(record) } else { None }
+    })
+}
+
+impl CertificateRecord {
+    fn problem(&self, now: Timestamp) -> Option<String> {
+        let time = |seconds| Timestamp::from_secs(seconds).rfc3339();
+        let state = match self.not_after {
+            0 => "has no certificate".to_owned(),
+            end if end < now.as_secs() => {
+                return Some(format!(
+                    "{}: the certificate has expired at {}{}",
+                    self.name,
+                    time(end),
+                    self.cause()
+                ));
+            }
+            end => format!("has a certificate until {}", time(end)),
+        };
+        (!self.failure.is_empty()).then(|| format!("{} {state}{}", self.name, self.cause()))
+    }
+
+    fn cause(&self) -> String {
+        if self.failure.is_empty() {
+            return String::new();
+        }
+        format!(
+            "; {}; the next attempt is at {}",
+            self.failure,
+            Timestamp::from_secs(self.retry_at).rfc3339()
+        )
+    }
+}
+
+/// Returns a summary of the values below [`CERTIFICATES`], and their problems.
+pub fn certificate_status(values: &[&str], now: Timestamp) -> (String, Vec<String>) {
+    let records: Vec<CertificateRecord> =
+        values.iter().filter_map(|text| json::parse(text).ok()).collect();
+    let valid = records.iter().map(|record| record.not_after).filter(|end| *end > now.as_secs());
+    let first_end = valid
+        .clone()
+        .min()
+        .map(|end| format!("; the first expires at {}", Timestamp::from_secs(end).rfc3339()));
+    let summary = format!(
+        "{} of {} names have a certificate{}",
+        valid.count(),
+        records.len(),
+        first_end.unwrap_or_default()
+    );
+    (summary, records.iter().filter_map(|record| record.problem(now)).collect())
+}
+
+/// Returns the frontend, the middlewares and the servers that a request gets, with notes.
+pub(crate) fn explain(
+    config: &Config,
+    table: &Table,
+    head: &Parts,
+    now: Timestamp,
+) -> Option<Value> {
+    let target = Target::of(head);
+    let found = table.find(&target)?;
+    let policy = &found.frontend.policy;
+    let public =
+        |kind, parent| config.list(kind, parent).into_values().map(|entry| entry.object.public());
+    let mut middlewares: Vec<_> =
+        public(Kind::Middleware, &policy.id).map(|object| json!(object)).collect();
+    middlewares.sort_by_key(|middleware| middleware["Priority"].as_i64());
+    let servers = table.backends.get(&policy.backend).map(Backend::servers).unwrap_or_default();
+    let left_out = servers.iter().filter(|server| server.health.lock().pause.is_some());
+    let mut notes: Vec<_> = left_out
+        .map(|server| format!("The server {} is left out after a failure.", server.id))
+        .collect();
+    notes.extend(found.others.iter().map(|other| {
+        format!(
+            "Some servers read the path as one of the frontend {}, so its guards apply too.",
+            other.policy.id
+        )
+    }));
+    let certificate = table.certificates.find(target.host(), now);
+    let is_https = head.uri.scheme_str() == Some("https");
+    let conditions = [
+        (found.frontend.is_closed, "It gets 503, because a key of the frontend is refused."),
+        (found.is_ambiguous, "It gets 400, because `..` leads out of the route for some servers."),
+        (servers.is_empty(), "It fails, because the backend has no server."),
+        (
+            !is_https && table.redirects && certificate.is_some(),
+            "At port 80 it is redirected to HTTPS.",
+        ),
+        (is_https && certificate.is_none(), "The host has no certificate of its own."),
+    ];
+    notes.extend(
+        conditions.into_iter().filter(|(holds, _)| *holds).map(|(_, note)| note.to_owned()),
+    );
+    let frontend = config.get(&Key::new(Kind::Frontend, &policy.id));
+    Some(json!({
+        "Frontend": [frontend.map_or_else(|| json!({"Id": policy.id}), |entry| json!(entry.object))],
+        "Middlewares": middlewares,
+        "Servers": public(Kind::Server, &policy.backend).collect::<Vec<_>>(),
+        "Notes": notes,
+    }))
+}
