@@ -24,11 +24,15 @@ use testbed::{proc, wait};
 use crate::figures::{Figures, median};
 
 const SOON: Duration = Duration::from_mins(1);
-const ROWS: [&str; 7] = ["plain", "tls", "large", "idle", "key", "changes", "routes"];
+const ROWS: [&str; 8] = ["plain", "tls", "http2", "large", "idle", "key", "changes", "routes"];
 const PROXIES: [&str; 3] = ["vulcand", "nginx", "haproxy"];
 /// Port of the server. The proxies have the next ones, each with TLS at ten more.
 const SERVER: u16 = 18100;
+/// Port of the balancer with one route.
+const ALONE: u16 = SERVER + 50;
 const CONNECTIONS: u32 = 64;
+/// Requests at once on a connection of HTTP/2.
+const STREAMS: u32 = 8;
 const IDLE: usize = 10_000;
 const ROUTES: u32 = 10_000;
 
@@ -58,6 +62,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     crate::measure_rows(&ROWS, &options.rows, |row, figures| match row {
         "plain" => site.compare("1 KB", ("http", "small"), figures),
         "tls" => site.compare("1 KB with TLS", ("https", "small"), figures),
+        "http2" => site.compare("1 KB with HTTP/2", ("h2", "small"), figures),
         "large" => site.compare("10 MB", ("http", "large"), figures),
         "idle" => site.idle(figures),
         "key" => site.key(figures),
@@ -147,7 +152,7 @@ impl Site<'_> {
         let program = match name {
             "nginx" => self.nginx(program, port, &format!(
                 "upstream b {{ server 127.0.0.1:{SERVER}; keepalive 256; keepalive_requests 100000000; }}
-                 server {{ listen 127.0.0.1:{port}; listen 127.0.0.1:{tls} ssl; ssl_protocols TLSv1.3;
+                 server {{ listen 127.0.0.1:{port}; listen 127.0.0.1:{tls} ssl http2; ssl_protocols TLSv1.3;
                    ssl_certificate {pem}; ssl_certificate_key {pem};
                    location / {{ proxy_pass http://b; proxy_http_version 1.1; proxy_set_header Connection '';
                      proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
@@ -157,7 +162,7 @@ impl Site<'_> {
             "haproxy" => program.args(["haproxy", "-db", "-f"]).arg(self.write("haproxy.cfg", format!(
                 "global\n nbthread 1\n maxconn 10500\n no strict-limits\n\
                  listen b\n mode http\n timeout connect 5s\n timeout client 1m\n timeout server 1m\n\
-                 bind 127.0.0.1:{port}\n bind 127.0.0.1:{tls} ssl crt {pem}\n http-reuse always\n option forwardfor\n\
+                 bind 127.0.0.1:{port}\n bind 127.0.0.1:{tls} ssl crt {pem} alpn h2,http/1.1\n http-reuse always\n option forwardfor\n\
                  option splice-auto\n http-request set-header X-Forwarded-Host %[req.hdr(host)]\n\
                  http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]\n server s 127.0.0.1:{SERVER}\n"
             ))?),
@@ -195,6 +200,27 @@ impl Site<'_> {
         }
     }
 
+    /// Runs `h2load`, with as many requests at once as `wrk` has.
+    fn load_http2(&self, proxy: &RunningProgram, port: u16) -> Result<Load, LabError> {
+        let (clients, seconds) = (CONNECTIONS / STREAMS, self.options.seconds);
+        let line = format!(
+            "h2load -c{clients} -m{STREAMS} -D{seconds} -H:authority:h0.example https://127.0.0.1:{port}/small"
+        );
+        let before = proc::cpu(proxy.id())?;
+        let text = beside().args(line.split(' ')).run(SOON * 10)?;
+        let counts =
+            text.lines().find_map(|line| line.strip_prefix("status codes:")).unwrap_or_default();
+        match counts.split(' ').filter_map(|word| word.parse().ok()).collect::<Vec<f64>>()[..] {
+            [requests, a, b, c] if requests > 0.0 => Ok(Load {
+                requests,
+                failures: a + b + c,
+                p99_ms: 0.0,
+                cpu: proc::cpu(proxy.id())? - before,
+            }),
+            _ => Err(LabError::Missing(format!("h2load says {text}"))),
+        }
+    }
+
     fn compare(
         &self,
         what: &str,
@@ -204,9 +230,12 @@ impl Site<'_> {
         let proxies = PROXIES.iter().map(|name| self.proxy(name)).collect::<Result<Vec<_>, _>>()?;
         let all = |script: &str| {
             let loads = proxies.iter().map(|(proxy, port)| {
-                let port = port + if scheme == "https" { 10 } else { 0 };
-                let load =
-                    self.load(proxy, &format!("{scheme}://127.0.0.1:{port}/{file}"), script)?;
+                let port = port + if scheme == "http" { 0 } else { 10 };
+                let load = if scheme == "h2" {
+                    self.load_http2(proxy, port)?
+                } else {
+                    self.load(proxy, &format!("{scheme}://127.0.0.1:{port}/{file}"), script)?
+                };
                 if load.failures > 0.0 {
                     Err(LabError::Missing(format!("requests to port {port} fail")))
                 } else {
@@ -215,21 +244,32 @@ impl Site<'_> {
             });
             loads.collect::<Result<Vec<Load>, LabError>>()
         };
+        let least = match (scheme, file) {
+            ("http", "small") => 0.95,
+            ("https", _) => 1.05,
+            _ => 0.9,
+        };
         for _ in 0..self.options.rounds {
             let loads = all("")?;
             let rate = |load: &Load| load.requests / f64::from(self.options.seconds);
             for (name, load) in PROXIES.iter().zip(&loads) {
                 figures.add(&format!("{what}: {name}"), "a second", None, rate(load));
+                figures.add(
+                    &format!("{what}: CPU time of {name}"),
+                    "µs each",
+                    None,
+                    load.cpu * 1e6 / load.requests,
+                );
             }
             let share =
                 |of: &dyn Fn(&Load) -> f64| of(&loads[0]) / of(&loads[1]).max(of(&loads[2]));
-            figures.add_with_least(&format!("{what}: ÷ the better"), 0.85, share(&rate));
+            figures.add_with_least(&format!("{what}: ÷ the better"), least, share(&rate));
             figures.add_with_least(
                 &format!("{what}: the same by CPU time"),
-                0.85,
+                least,
                 share(&|it| it.requests / it.cpu),
             );
-            if file == "small" {
+            if file == "small" && scheme != "h2" {
                 let pause_ms = (f64::from(CONNECTIONS) * 2000.0
                     / rate(&loads[1]).max(rate(&loads[2])))
                 .round();
@@ -264,7 +304,7 @@ impl Site<'_> {
                 all[all.len() - 1],
             );
         }
-        figures.add("their memory ÷ the better", "", Some(2.0), all[0] / all[1].min(all[2]));
+        figures.add("their memory ÷ the better", "", Some(1.5), all[0] / all[1].min(all[2]));
         Ok(())
     }
 
@@ -314,26 +354,44 @@ impl Site<'_> {
         Ok(())
     }
 
-    /// Compares a balancer with all routes to one that is only asked for, and only has, one.
+    /// Compares a balancer with all routes to one that is only asked for, and only has, one. They take turns.
     fn routes(&self, figures: &mut Figures) -> Result<(), LabError> {
-        let measure = |count: u32| {
+        let saved = self.dir.join("one");
+        // This one keeps the keys of now: it starts from its saved file, and finds no store.
+        let alone = |store: String| {
+            let flags = format!(
+                "vulcand -etcd http://{store} -interface 127.0.0.1 -port {ALONE} -apiPort {} -stateDir",
+                ALONE + 1
+            );
+            self.start(
+                Program::line("taskset -c 0")
+                    .arg(testbed::binary())
+                    .args(flags.split(' '))
+                    .arg(&saved),
+                ALONE,
+            )
+        };
+        let mut first = alone(self.store.client.to_string())?;
+        first.terminate().map_err(LabError::file("stop", &saved))?;
+        first.wait(SOON)?;
+        (0..ROUTES).try_for_each(|number| {
+            self.add_route(&number.to_string(), &format!("h{number}.example"))
+        })?;
+        let (proxy, port) = self.proxy("vulcand")?;
+        let one = alone("127.0.0.1:1".to_owned())?;
+        let rate = |proxy: &RunningProgram, port: u16, count: u32| {
             let script = format!(
                 "local all, at = {{}}, 0
                  function init() for i = 1, {ROUTES} do all[i] = wrk.format(nil, nil, {{Host = 'h' .. i * 7919 % {count} .. '.example'}}) end end
                  function request() at = at % {ROUTES} + 1; return all[at] end"
             );
-            let (proxy, port) = self.proxy("vulcand")?;
-            let loads = (0..self.options.rounds)
-                .map(|_| self.load(&proxy, &format!("http://127.0.0.1:{port}/small"), &script));
-            let rates = loads.map(|load| load.map(|it| (it.requests - it.failures) / it.cpu));
-            Ok::<_, LabError>((median(&rates.collect::<Result<Vec<_>, _>>()?), proxy, port))
+            let load = self.load(proxy, &format!("http://127.0.0.1:{port}/small"), &script)?;
+            Ok::<_, LabError>((load.requests - load.failures) / load.cpu)
         };
-        let one = measure(1)?.0;
-        (0..ROUTES).try_for_each(|number| {
-            self.add_route(&number.to_string(), &format!("h{number}.example"))
-        })?;
-        let (all, proxy, port) = measure(ROUTES)?;
-        figures.add_with_least("10,000 routes, each in turn ÷ one, by CPU time", 0.9, all / one);
+        for _ in 0..self.options.rounds {
+            let share = rate(&proxy, port, ROUTES)? / rate(&one, ALONE, 1)?;
+            figures.add_with_least("10,000 routes, each in turn ÷ one, by CPU time", 0.9, share);
+        }
         figures.add("memory with them", "MiB", None, proc::memory(proxy.id())?);
         self.time_a_key(port, "a further key, until its route answers", figures)
     }
