@@ -6,7 +6,7 @@ use testbed::net::Net;
 use testbed::nodes::Node;
 use testbed::operator::Operator;
 use testbed::process::Lifetime;
-use testbed::progress::Steps;
+use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
 use testbed::{inputs, ports, registry, wait};
 
@@ -15,6 +15,9 @@ use super::{BOOT, MEMBERS, SHUTDOWN, manual};
 const WORKER: u8 = 4;
 /// Worker with Docker and the metadata `role=db`.
 const TRUSTED: u8 = 5;
+/// Unit that serves a page on each machine, behind vulcand.
+const SITE: &str = "[Service]\nExecStart=/usr/bin/busybox httpd -f -p 8080 -h /usr/share/corebox/example\n\
+    [X-Fleet]\nGlobal=true\n[X-Service]\nPort=8080\nRoute=PathPrefix(`/`)\nHealthyAfter=1s\n";
 /// Value of the secret on the page, as a pattern that does not match itself in a journal.
 const PASSWORD: &str = "open-sesam[e]";
 
@@ -163,7 +166,8 @@ fn open_cluster_is_secured_adopted_and_rotated_while_its_service_runs() {
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
     let operator = Operator::of(&cluster).unwrap();
     let key = format!("ssh_authorized_keys: [\"{}\"]\n", cluster.lab().key().public());
-    let open = inputs::cluster(&cluster.discovery_url(MEMBERS.len()).unwrap()) + &key;
+    let vulcand = "    - {name: vulcand.service, command: start}\n";
+    let open = inputs::cluster(&cluster.discovery_url(MEMBERS.len()).unwrap()) + vulcand + &key;
     let all = [1, 2, 3, WORKER];
     for number in all {
         cluster.add(number, &open).unwrap();
@@ -174,9 +178,19 @@ fn open_cluster_is_secured_adopted_and_rotated_while_its_service_runs() {
     let ids = cluster.fleet_ready(1, &all, BOOT).unwrap();
     let ssh = cluster.machine(1).ssh();
     ssh.ready(BOOT).unwrap();
-    ssh.put("all.service", format!("{}[X-Fleet]\nGlobal=true\n", inputs::PLAIN.1).as_bytes())
-        .unwrap();
+    ssh.put("all.service", SITE.as_bytes()).unwrap();
     ssh.run("fleetctl start all.service").unwrap();
+    // Like a browser with several addresses, the client turns to the next machine if one is off.
+    let ask = all.map(|number| {
+        format!("curl -sfo /dev/null -m 9 --connect-timeout 1 {}:8181", Net::address(number))
+    });
+    operator.until(&ask.join(" && "), BOOT).unwrap();
+    let client = format!(
+        "until [ -e stop ]; do {} && echo served || echo lost; sleep 0.1; done",
+        ask.join(" || ")
+    );
+    let log = operator.home.join("client.log");
+    let mut client = operator.program(&client).start(Lifetime::Owned, &log).unwrap();
     // No restart of one machine may disturb the unit on another.
     let restart = |cluster: &mut Cluster, number: u8, config: &str| {
         let others = all.into_iter().filter(|other| *other != number);
@@ -229,4 +243,10 @@ fn open_cluster_is_secured_adopted_and_rotated_while_its_service_runs() {
         assert_eq!(cluster.fleet_ready(1, &all, BOOT).unwrap(), ids);
         operator.until("corebox status | grep 'All is well'", BOOT).unwrap();
     });
+    operator.run("touch stop").unwrap();
+    client.wait(BOOT).unwrap();
+    let results = std::fs::read_to_string(log).unwrap();
+    let [served, lost] = ["served", "lost"].map(|word| results.matches(word).count());
+    say(&format!("  {served} requests served"));
+    assert!(served > 0 && lost == 0, "{lost} requests are lost");
 }
