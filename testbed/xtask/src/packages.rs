@@ -85,6 +85,8 @@ impl Need {
                 ("curl", "/usr/bin/curl"),
                 ("skopeo", "/usr/bin/skopeo"),
                 ("openssl", "/usr/bin/openssl"),
+                // CA for vulcand's certificates.
+                ("pebble", "/usr/bin/pebble"),
             ],
             Self::Image => &[
                 ("debian-archive-keyring", KEYRING),
@@ -115,6 +117,7 @@ impl Need {
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],
             Self::Proxies => &[
                 ("wrk", "/usr/bin/wrk"),
+                ("nghttp2-client", "/usr/bin/h2load"),
                 ("nginx", "/usr/sbin/nginx"),
                 ("haproxy", "/usr/sbin/haproxy"),
             ],

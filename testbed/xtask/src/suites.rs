@@ -358,7 +358,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("soak_disks") {
         packages::ensure(&[Need::Ignition, Need::Tpm])?;
     }
-    if selected.contains("disk_use_levels_off") {
+    if selected.contains("disk_use_levels_off") || selected.contains("soak_renewals") {
         packages::ensure(&[Need::Nodes])?;
     }
     if selected.contains("page_fits") {

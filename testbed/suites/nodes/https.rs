@@ -1,0 +1,67 @@
+//! vulcand under its unit in a secured cluster: certificates from a real CA, and restarts.
+
+use std::time::Instant;
+
+use testbed::acme::{BALANCER, MEMBERS, Site};
+use testbed::net::Net;
+use testbed::progress::{Steps, say};
+
+use super::BOOT;
+
+/// Worker that may not serve TLS.
+const WORKER: u8 = 5;
+
+#[test]
+fn deploy_gives_https_by_one_order() {
+    let steps = Steps::default();
+    let mut site =
+        steps.step("a CA, three members and a worker start", || Site::start(86_400).unwrap());
+    site.cluster.add(WORKER, &site.operator.config("worker").unwrap()).unwrap();
+    let Site { operator, cluster, .. } = &site;
+    steps.step("each balancer serves the site by HTTPS", || {
+        let began = Instant::now();
+        operator.run("fleetctl deploy shop@.service").unwrap();
+        for number in MEMBERS.into_iter().chain([BALANCER]) {
+            operator.until(&format!("{} | grep -i '^x-lab: 1'", Site::curl(number)), BOOT).unwrap();
+        }
+        say(&format!("  after {:.1?}", began.elapsed()));
+        assert_eq!(site.issued(), 1);
+        let plain = "curl -s -H 'Host: shop.example' -w '%{http_code} %{redirect_url}'";
+        let redirect = operator.run(&format!("{plain} 'http://{}/a?b'", Net::address(BALANCER)));
+        assert_eq!(redirect.unwrap(), "308 https://shop.example/a?b");
+        operator.run("corebox status | grep '^https  *1 of 1 names'; vctl status; vctl certificate ls | grep shop").unwrap();
+    });
+    steps.step("another worker has neither the key nor the ports", || {
+        operator.until(&format!("curl -sf -H 'Host: shop.example' {}:8181", Net::address(WORKER)), BOOT).unwrap();
+        let ssh = cluster.machine(WORKER).ssh();
+        ssh.root("vctl status && ! ss -ltn | grep :443 && ! grep 'seal_key\":\"' /var/lib/vulcand/keys.json").unwrap();
+    });
+    steps.step("a name that points elsewhere is named, and the site goes on", || {
+        let script = "curl -sf -d '{\"host\":\"gone.example\",\"addresses\":[\"127.0.0.9\"]}' 127.0.0.1:8055/add-a
+            vctl frontend upsert -id gone -b shop -route 'Host(`gone.example`)'";
+        operator.run(script).unwrap();
+        operator.until("corebox status | grep 'gone.example has no certificate; the CA refuses: .*127.0.0.9'", BOOT).unwrap();
+        operator.run(&Site::curl(1)).unwrap();
+    });
+    steps.step("a restart refuses no connection, also without the store", || {
+        let ssh = cluster.machine(BALANCER).ssh();
+        let ports = || ssh.root("ss -Hltne 'sport = :443' | grep -o 'ino:[0-9]*'").unwrap();
+        let before = ports();
+        ssh.root("systemctl stop corebox-trust && systemctl restart vulcand").unwrap();
+        operator.run(&Site::curl(BALANCER)).unwrap();
+        ssh.root("systemctl kill --signal KILL vulcand").unwrap();
+        operator.run(&Site::curl(BALANCER)).unwrap();
+        assert_eq!(ports(), before);
+    });
+    steps.step("a port that is no longer wanted is closed", || {
+        let is_open = format!("bash -c ': < /dev/tcp/{}/8500'", Net::address(1));
+        operator.run("vctl listener upsert -id more -addr :8500").unwrap();
+        operator.until(&is_open, BOOT).unwrap();
+        operator.run("vctl listener rm -id more").unwrap();
+        operator.until(&format!("! {is_open}"), BOOT).unwrap();
+    });
+    steps.step("without instances the route stays", || {
+        operator.run("fleetctl scale shop 0").unwrap();
+        operator.until(&format!("{} 2>&1 | grep 503", Site::curl(2)), BOOT).unwrap();
+    });
+}
