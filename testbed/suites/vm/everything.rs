@@ -99,7 +99,7 @@ fn soak_everything_survives_a_failure_an_update_and_a_bad_version() {
     });
 }
 
-/// What `corebox cluster new` has written for the members.
+/// Parts of the config that `corebox cluster new` has written for the members.
 struct Founded {
     discovery: String,
     /// Keys `tls-secret` and `cluster`.
