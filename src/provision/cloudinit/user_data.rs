@@ -11,9 +11,9 @@ use crate::wire::cloud_config::multipart::{self, PartsError};
 use crate::wire::cloud_config::substitute::{Addresses, substitute};
 use crate::wire::cloud_config::user_data::{self, TextError, Unrecognized, UserData};
 use crate::wire::cloud_config::validate;
-use crate::wire::cloud_config::yaml::YamlError;
 use base::exit::chain;
 use base::text::UNREADABLE;
+use base::yaml::YamlError;
 
 /// User-data cannot be read as a whole.
 #[derive(Debug, thiserror::Error)]

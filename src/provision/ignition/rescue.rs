@@ -13,11 +13,11 @@ use super::leftovers::Leftovers;
 use super::mounts::Mounts;
 use super::staging::Staging;
 use super::{Prepared, children};
-use crate::wire::cloud_config::yaml;
 use crate::wire::ignition::config::{Config, Passwd, User};
 use crate::wire::ignition::fit::{Dialect, fit};
 use crate::wire::ignition::{self, Report, Version, data_url, schema};
 use base::exit::chain;
+use base::yaml;
 
 /// Number of places with the word `passwd` that are tried as the section.
 const MENTIONS_MAX: usize = 8;

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use super::butane::{self, LocalFiles};
-use super::cloud_config::yaml::{self, Entry, Node};
 use super::ignition::fit::{
     Dialect, elements, elements_mut, fit, inline_bytes, push, remove, visit,
 };
@@ -13,6 +12,7 @@ use super::ignition::merge::DUPLICATE;
 use super::ignition::validate::validate;
 use super::ignition::{Reading, Report, Version, data_url, legacy};
 use base::exit::chain;
+use base::yaml::{self, Entry, Node};
 
 const VERSION: Version = Version { major: 2, minor: 3 };
 

@@ -13,9 +13,9 @@ use super::cloud_config::finding::Finding;
 use super::cloud_config::schema;
 use super::cloud_config::substitute::Addresses;
 use super::cloud_config::tls_secret::TlsSecret;
-use super::cloud_config::yaml::Node;
 use super::extension::{BadExtension, Extension};
 use base::net::tls::Secret;
+use base::yaml::Node;
 use rpc::wire::trust::{Rotation, Step};
 
 /// Name of the section and of its extension.

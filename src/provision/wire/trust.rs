@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::cloud_config::finding::Finding;
 use super::cloud_config::tls_secret::TlsSecret;
-use super::cloud_config::yaml::Node;
 use base::cli::context::{CLIENT_PORT, Members, member_url};
 use base::url::{Origin, Url};
+use base::yaml::Node;
 use rpc::wire::trust::Token;
 
 /// File with the [`AgentSettings`].

@@ -17,8 +17,8 @@ use crate::wire::cloud_config::content::decode;
 use crate::wire::cloud_config::metadata::{
     self, BadMetadata, Metadata, digitalocean, ec2, google, hetzner, keys, no_cloud, object, packet,
 };
-use crate::wire::cloud_config::scalar::as_bool;
 use base::exit::chain;
+use base::yaml::scalar::as_bool;
 
 /// Timeout for one part of the metadata, with all retries.
 const PART_TIMEOUT: Duration = Duration::from_mins(2);

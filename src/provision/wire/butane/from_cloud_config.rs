@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use crate::wire::cloud_config::config::{CloudConfig, Unit, User, WriteFile, clean};
 use crate::wire::cloud_config::finding::{Finding, Kind as FindingKind};
 use crate::wire::cloud_config::outputs;
-use crate::wire::cloud_config::scalar::{Scalar, resolve};
 use crate::wire::cloud_config::substitute::{Addresses, substitute};
 use crate::wire::cloud_config::validate;
-use crate::wire::cloud_config::yaml::{self, Node};
 use crate::wire::extension::{Extension, NO_DOCKER};
 use crate::wire::ignition::fit::{Dialect, Ordered, elements, elements_mut, push};
 use crate::wire::ignition::merge::merge;
 use crate::wire::ignition::schema::{CONFIG, Kind};
 use crate::wire::ignition::{data_url, unit_file};
+use base::yaml::scalar::{Scalar, resolve};
+use base::yaml::{self, Node};
 
 /// Cloud-config that each boot applies, if an Ignition config has written it.
 pub(crate) const CLOUD_CONFIG: &str = "/etc/corebox/cloud-config.yml";

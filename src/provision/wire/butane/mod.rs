@@ -10,7 +10,6 @@ mod local;
 use serde_json::{Value, json};
 
 use crate::wire::cloud_config::config::NO_BREAK_SPACE;
-use crate::wire::cloud_config::yaml::{self, Node};
 use crate::wire::ignition::config::{Config, Filesystem};
 use crate::wire::ignition::fit::{Dialect, elements, elements_mut, fit, is_empty, push, remove};
 use crate::wire::ignition::merge::merge;
@@ -18,6 +17,7 @@ use crate::wire::ignition::report::Finding;
 use crate::wire::ignition::unit_file::escaped_path;
 use crate::wire::ignition::validate::validate;
 use crate::wire::ignition::{self, Reading, Report, Version, schema};
+use base::yaml::{self, Node};
 pub use local::{LocalFileError, LocalFiles, NoFiles, TreeEntry};
 
 /// Versions of each variant, with the minor version of Ignition 3 that they make.

@@ -5,13 +5,13 @@ use std::path::{Component, Path, PathBuf};
 use super::content;
 use super::finding::Finding;
 use super::fit::{Fitted, fit};
-use super::scalar;
 use super::schema::{self, Field, Type};
 use super::tls_secret::TlsSecret;
-use super::yaml::{self, Node, Value, YamlError};
 use crate::wire::extension::{BadExtension, Extension};
 use crate::wire::kubernetes::Kubernetes;
 use crate::wire::trust::Membership;
+use base::yaml::scalar;
+use base::yaml::{self, Node, Value, YamlError};
 
 /// Cloud-config. Missing texts are empty.
 #[derive(Debug, Clone, Default, PartialEq)]

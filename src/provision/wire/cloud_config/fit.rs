@@ -5,10 +5,10 @@
 //! the last one wins.
 
 use super::finding::Finding;
-use super::scalar::{self, Scalar, resolve};
 use super::schema::{self, Field, Type};
-use super::yaml::{Entry, Node, Value};
 use crate::wire::ssh_keys;
+use base::yaml::scalar::{self, Scalar, resolve};
+use base::yaml::{Entry, Node, Value};
 
 /// Valid part of a tree, with the findings. Every value has its type and matches its pattern, and
 /// each key is unique.

@@ -1,7 +1,7 @@
 //! Schema of cloud-config: one table for decoding, validation and generated files.
 
 use super::patterns::{self, Accepts};
-use super::scalar;
+use base::yaml::scalar;
 
 /// Type of a field.
 #[derive(Debug, Clone, Copy)]

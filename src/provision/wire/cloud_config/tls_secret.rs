@@ -4,7 +4,7 @@
 use similar::TextDiff;
 
 use super::finding::Finding;
-use super::yaml::{Entry, Node, Value};
+use base::yaml::{Entry, Node, Value};
 
 /// Shortest secret for certificates that cannot be guessed. Their public keys are known to everybody.
 const CHARS_MIN: usize = 32;

@@ -6,8 +6,8 @@ use super::hostname::to_valid_hostname;
 use super::multipart;
 use super::patterns;
 use super::user_data::{self, UserData};
-use super::yaml::{Node, YamlError};
 use base::exit::chain;
+use base::yaml::{Node, YamlError};
 
 /// Types of units, files of systemd-networkd, and drop-ins in the older syntax.
 const UNIT_ENDINGS: &str = ".service .socket .device .mount .automount .swap .target .path .timer .slice .scope \

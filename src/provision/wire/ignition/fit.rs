@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 use super::Version;
 use super::report::{Finding, Report, snake_case};
 use super::schema::{Field, Kind};
-use crate::wire::cloud_config::scalar::{Scalar, resolve};
-use crate::wire::cloud_config::yaml::{self, Entry, Node};
+use base::yaml::scalar::{Scalar, resolve};
+use base::yaml::{self, Entry, Node};
 
 /// Key of the map that stands for an `inline` that is not text. Its value is base64.
 const BINARY: &str = "binary";

@@ -3,7 +3,7 @@
 use serde::de::IgnoredAny;
 
 use super::report::Report;
-use crate::wire::cloud_config::yaml::{DEPTH_MAX, Entry, NODES_MAX, Node, Value};
+use base::yaml::{DEPTH_MAX, Entry, NODES_MAX, Node, Value};
 
 pub(super) fn parse(text: &str, report: &mut Report) -> Option<Node> {
     if let Err(error) = serde_json::from_str::<IgnoredAny>(text) {

@@ -24,7 +24,7 @@ mod validate_storage;
 use serde_json::Value;
 
 use crate::wire::cloud_config::content::gunzip;
-use crate::wire::cloud_config::yaml::{self, Node};
+use base::yaml::{self, Node};
 use fit::Dialect;
 pub use report::Report;
 

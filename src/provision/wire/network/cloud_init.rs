@@ -7,7 +7,7 @@ use super::error::{Mistake, NetworkError};
 use super::interface::{Automatic, Interface, Kind, Lines, Network, Setup};
 use super::links::{Links, add_gateway, add_names, bond_options, number, route};
 use super::part::Part;
-use crate::wire::cloud_config::scalar::as_bool;
+use base::yaml::scalar::as_bool;
 
 const KINDS: &str = "a supported kind: there are interfaces, bonds and VLANs";
 

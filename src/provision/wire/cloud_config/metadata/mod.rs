@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::content::ContentError;
 use super::substitute::Addresses;
-use super::yaml::YamlError;
+use base::yaml::YamlError;
 
 pub mod azure;
 pub mod cloudsigma;

@@ -49,8 +49,7 @@ pub fn without_proxmox_lines(user_data: Vec<u8>, metadata: &mut Metadata) -> Vec
 pub fn document(bytes: &[u8]) -> Result<Value, BadMetadata> {
     let text = base::text::decode(bytes).unwrap_or_else(|bad| bad.readable);
     // JSON may have tabs where YAML allows none.
-    serde_json::from_str(&text)
-        .or_else(|_| Ok(crate::wire::cloud_config::yaml::parse(&text)?.to_json()))
+    serde_json::from_str(&text).or_else(|_| Ok(base::yaml::parse(&text)?.to_json()))
 }
 
 #[cfg(test)]

@@ -3,6 +3,9 @@
 //! Scalars keep their text, so that `0744`, `off` and `1.10` are not changed. [`resolve`] resolves
 //! the type of a plain scalar.
 
+mod indent;
+pub mod scalar;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
@@ -10,8 +13,8 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 
-use super::scalar::{Scalar, resolve};
-use base::yaml::with_flow_indented;
+pub use indent::with_flow_indented;
+use scalar::{Scalar, resolve};
 
 /// Deepest nesting. A cloud-config needs six levels.
 pub const DEPTH_MAX: usize = 32;
@@ -175,12 +178,38 @@ impl Node {
     }
 }
 
-/// Parses the first document of `text`. An empty one is [`Value::Null`].
+/// Parses the first document of `text`. An empty one is [`Value::Null`]. In keys, `-` and `_` are the same.
 pub fn parse(text: &str) -> Result<Node, YamlError> {
-    parse_strictly(text).or_else(|error| parse_strictly(&with_flow_indented(text).ok_or(error)?))
+    parse_with(text, Entry::name)
 }
 
-fn parse_strictly(text: &str) -> Result<Node, YamlError> {
+/// The same for formats in which they differ. Their readers use [`Node::entries`].
+pub fn parse_exactly(text: &str) -> Result<Node, YamlError> {
+    parse_with(text, |entry| entry.key.clone())
+}
+
+fn parse_with(text: &str, name: fn(&Entry) -> String) -> Result<Node, YamlError> {
+    parse_strictly(text, name)
+        .or_else(|error| parse_strictly(&with_flow_indented(text).ok_or(error)?, name))
+}
+
+/// Returns the line and name of the first tag that YAML itself does not define. The tree has no trace of it.
+pub fn own_tag(text: &str) -> Option<(usize, String)> {
+    let indented = with_flow_indented(text);
+    let mut events =
+        Parser::new_from_str(indented.as_deref().unwrap_or(text)).map_while(Result::ok);
+    events.find_map(|(event, span)| {
+        let (Event::Scalar(.., tag) | Event::SequenceStart(_, tag) | Event::MappingStart(_, tag)) =
+            event
+        else {
+            return None;
+        };
+        tag.filter(|tag| !tag.is_yaml_core_schema())
+            .map(|tag| (span.start.line(), tag.suffix.clone()))
+    })
+}
+
+fn parse_strictly(text: &str, name: fn(&Entry) -> String) -> Result<Node, YamlError> {
     if let Some(line) = lone_tab(text) {
         let message = "found character that cannot start any token".to_owned();
         return Err(YamlError { line, message });
@@ -189,6 +218,7 @@ fn parse_strictly(text: &str) -> Result<Node, YamlError> {
     let end = text.chars().count();
     Builder {
         text,
+        name,
         end,
         parser,
         anchors: BTreeMap::new(),
@@ -242,6 +272,8 @@ fn lone_tab(text: &str) -> Option<usize> {
 
 struct Builder<'a> {
     text: &'a str,
+    /// Spelling by which keys are compared.
+    name: fn(&Entry) -> String,
     /// Length of the text in characters, as the parser counts.
     end: usize,
     parser: Parser<'a, StrInput<'a>>,
@@ -376,8 +408,8 @@ impl<'a> Builder<'a> {
             }
         }
         // Own keys override merged ones, and the first merged mapping overrides later ones.
-        let mut keys: BTreeSet<String> = entries.iter().map(Entry::name).collect();
-        entries.extend(merged.into_iter().filter(|entry: &Entry| keys.insert(entry.name())));
+        let mut keys: BTreeSet<String> = entries.iter().map(self.name).collect();
+        entries.extend(merged.into_iter().filter(|entry: &Entry| keys.insert((self.name)(entry))));
         Ok(Value::Map(entries))
     }
 
@@ -467,6 +499,11 @@ mod tests {
         let used = node.get("use").unwrap();
         let texts = ["x", "y_a", "z"].map(|key| used.get(key).unwrap().text().unwrap());
         assert_eq!(texts, ["1", "2", "4"]);
+        assert_eq!(parse_exactly(text).unwrap().entries()[1].node.to_json()["y-a"], "1");
+        assert_eq!(
+            (own_tag(text), own_tag("a: !!str 1\nb: !reset []")),
+            (None, Some((2, "reset".into())))
+        );
     }
 
     #[test]
