@@ -14,6 +14,7 @@ use crate::follow::{Contact, Follower};
 use crate::proxy::{AccessLog, Backend, ListenError, Listeners, Port, Proxy, Sockets, Unfinished};
 use crate::settings::Settings;
 use base::exit::Hint;
+use base::host::process;
 use base::http::client::HttpClient;
 use base::http::proxy::Proxies;
 use base::limits::STOP_GRACE;
@@ -34,6 +35,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time for all requests to end after the listeners have closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+const MEMORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Failure to start.
 #[derive(Debug, thiserror::Error)]
@@ -198,7 +200,7 @@ async fn listen(
     Ok(())
 }
 
-/// Closes old connections to servers, and writes the access log.
+/// Closes old connections to servers, returns the buffers of parked ones, and writes the access log.
 fn keep_house(follower: &Follower, proxy: &Proxy, tasks: &Tasks) {
     let table = follower.table.clone();
     tasks.spawn_until_stopped("sweep", async move {
@@ -208,6 +210,12 @@ fn keep_house(follower: &Follower, proxy: &Proxy, tasks: &Tasks) {
             for server in table.read().backends.values().flat_map(Backend::servers) {
                 server.sweep(now);
             }
+        }
+    });
+    tasks.spawn_until_stopped("memory", async move {
+        loop {
+            sleep(MEMORY_INTERVAL).await;
+            process::return_free_memory();
         }
     });
     if let Some(log) = proxy.access_log.clone() {

@@ -71,6 +71,18 @@ pub fn use_small_pages() -> io::Result<()> {
     Ok(rustix::thread::disable_transparent_huge_pages(true)?)
 }
 
+/// Returns freed memory to the kernel. By itself mimalloc does so only while the program allocates.
+#[expect(unsafe_code, reason = "the crate `mimalloc` has no function for this")]
+pub fn return_free_memory() {
+    use libmimalloc_sys as _;
+
+    unsafe extern "C" {
+        fn mi_collect(force: bool);
+    }
+    // SAFETY: the declaration is that of `mimalloc.h`. Any thread may call it at any time.
+    unsafe { mi_collect(true) }
+}
+
 fn parse(known: Process, stat: &str, status: &str, system: &str) -> Option<Process> {
     // The program name is in parentheses and may contain any character.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
@@ -131,5 +143,21 @@ mod tests {
         let process = read(Path::new(PROC)).unwrap();
         assert!(process.open_fds > 2 && process.max_fds >= process.open_fds, "{process:?}");
         assert!(process.resident_bytes > 100_000 && !process.arguments.is_empty(), "{process:?}");
+    }
+
+    #[test]
+    #[expect(unsafe_code, reason = "tests have the C library's allocator")]
+    fn freed_memory_is_returned() {
+        const BYTES: usize = 256 << 20;
+        let resident = || usize::try_from(read(Path::new(PROC)).unwrap().resident_bytes).unwrap();
+        // SAFETY: any size may be asked for.
+        let block = unsafe { libmimalloc_sys::mi_malloc(BYTES) };
+        // SAFETY: the block has this size.
+        unsafe { block.cast::<u8>().write_bytes(1, BYTES) };
+        let full = resident();
+        // SAFETY: it is not used again.
+        unsafe { libmimalloc_sys::mi_free(block) };
+        return_free_memory();
+        assert!(resident() < full - BYTES / 2);
     }
 }
