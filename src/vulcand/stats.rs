@@ -100,8 +100,15 @@ pub(crate) struct Stats {
 impl Stats {
     pub(crate) fn record(&mut self, outcome: &Outcome) {
         if self.slots.back().is_none_or(|(began, _)| outcome.at >= *began + SLOT) {
-            self.slots.retain(|(began, _)| outcome.at < *began + WINDOW);
-            self.slots.push_back((outcome.at, Counts::default()));
+            // The oldest slot lends its memory to the new one.
+            let expired =
+                self.slots.front().is_some_and(|(began, _)| outcome.at >= *began + WINDOW);
+            let oldest = expired.then(|| self.slots.pop_front()).flatten();
+            let mut counts = oldest.map(|(_, counts)| counts).unwrap_or_default();
+            counts.statuses.clear();
+            counts.latencies.clear();
+            counts.network_errors = 0;
+            self.slots.push_back((outcome.at, counts));
         }
         let Some((_, slot)) = self.slots.back_mut() else { return };
         let micros = u32::try_from(outcome.latency.as_micros()).unwrap_or(u32::MAX);

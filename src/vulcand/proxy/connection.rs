@@ -25,6 +25,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::proxy::activity::{Activity, WatchedIo};
+use crate::proxy::batches::Batches;
 use crate::proxy::listeners::Entrance;
 use crate::proxy::reply::Reply;
 use crate::proxy::streams::Streams;
@@ -270,7 +271,7 @@ async fn serve_http2(mut io: Box<WatchedIo>) {
             .keep_alive_interval(PING_INTERVAL)
             .max_concurrent_streams(STREAMS_MAX)
             .max_header_list_size(settings.head_bytes_max.try_into().unwrap_or(u32::MAX))
-            .serve_connection(TokioIo::new(io), service);
+            .serve_connection(TokioIo::new(Batches::new(io)), service);
     let mut served = pin!(served);
     let is_over = |look, time| match look {
         Look::Moving | Look::Working => false,
@@ -293,5 +294,6 @@ fn respond(
     request: http::Request<hyper::body::Incoming>,
 ) -> impl Future<Output = Result<http::Response<Reply>, Infallible>> + use<> {
     let running = request::Running::begin(client.clone());
-    request::respond(running, request)
+    // hyper moves it several times.
+    Box::pin(request::respond(running, request))
 }

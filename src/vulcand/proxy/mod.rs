@@ -5,6 +5,7 @@
 //!     port        preface      headers    policy                  client_body ─▶ upload
 //!     sockets     activity     admission
 //!                 streams      answer ◀── reply ─▶ access_log
+//!                 batches
 //! ```
 //! An HTTP/1.1 request stays in the task of its client's connection, which also drives the connection to
 //! the server.
@@ -16,6 +17,7 @@ mod activity;
 mod admission;
 mod answer;
 mod backend;
+mod batches;
 mod client_body;
 mod connection;
 mod forward;
@@ -47,6 +49,8 @@ pub(crate) use headers::{header_value, is_among, origin_form};
 pub(crate) use listeners::{ListenError, Listeners};
 pub(crate) use policy::Policy;
 pub(crate) use port::Port;
+#[cfg(fuzzing)]
+pub use preface::fuzz as fuzz_preface;
 pub(crate) use sockets::Sockets;
 pub(crate) use upstream::{Endpoint, Transport};
 

@@ -77,6 +77,17 @@ fn binary(bytes: &[u8]) -> Preface {
     Preface::Header(BINARY_START.len() + 4 + length, client)
 }
 
+/// Panics unless the result for any bytes follows from the shortest start that has one.
+#[cfg(fuzzing)]
+pub fn fuzz(bytes: &[u8]) {
+    let first = (0..=bytes.len()).map(|end| (end, parse(&bytes[..end])));
+    let Some((end, first)) = { first }.find(|(_, result)| *result != Preface::Incomplete) else {
+        return assert!(bytes.len() < BINARY_START.len() + 4 + BINARY_BYTES_MAX);
+    };
+    assert!(!matches!(first, Preface::Header(length, _) if length != end));
+    assert_eq!(parse(bytes), first);
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
