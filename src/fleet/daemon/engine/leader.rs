@@ -126,6 +126,7 @@ impl Engine {
         self.held.is_some()
             && (self.drain.is_active()
                 || self.feeder.is_behind()
+                || self.routes.is_behind()
                 || self.grants.as_ref().is_some_and(Grants::is_behind))
     }
 

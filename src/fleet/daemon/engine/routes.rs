@@ -23,6 +23,11 @@ pub(super) struct Routes {
 }
 
 impl Routes {
+    /// Returns `true` if routes wait for the next round.
+    pub(super) const fn is_behind(&self) -> bool {
+        self.written.is_some() && self.revision.is_none()
+    }
+
     /// Writes the routes that have changed.
     pub(super) async fn round(
         &mut self,

@@ -57,7 +57,7 @@ enum VctlError {
     NotVulcand(Origin, http::StatusCode),
     #[error("{0}")]
     Refused(String),
-    #[error("not all keys are in force")]
+    #[error("some keys, routes or certificates have problems")]
     Problems,
     #[error(transparent)]
     SealKey(#[from] SealError),
