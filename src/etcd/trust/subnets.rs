@@ -132,6 +132,17 @@ impl Rights<'_> {
         wanted.ok_or(Denied::Value("the network has no such subnet"))
     }
 
+    /// Returns `true` for an address in a subnet of this machine.
+    pub(super) fn has_container(&self, address: IpAddr) -> bool {
+        let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);
+        folder.map(|found| found.node.nodes).unwrap_or_default().iter().any(|node| {
+            let taken = node.key.rsplit('/').next().and_then(subnets).unwrap_or_default();
+            let lease = || serde_json::from_str(node.value.as_deref()?).ok();
+            taken.iter().any(|subnet| subnet.contains(&address))
+                && lease().is_some_and(|lease| self.has_lease(&lease))
+        })
+    }
+
     /// Compares a lease with all others. `wanted` has its subnets if it is new.
     fn check_others(&self, wanted: &[IpNet], lease: &Lease) -> Verdict {
         let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);

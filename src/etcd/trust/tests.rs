@@ -183,14 +183,21 @@ fn worker_removes_only_its_own_keys() {
 
 #[test]
 fn listing_has_the_route_of_its_unit_and_the_own_address() {
-    let site = Site::new(Role::Worker);
+    let mut site = Site::new(Role::Worker);
+    for (subnet, machine) in [("10.42.7.0-24", "me"), ("10.42.8.0-24", "other")] {
+        site.set(&format!("{NETWORK}/subnets/{subnet}"), &json!({"MachineID": machine}));
+    }
     let entry = json!({"host": "10.0.0.5", "port": 80, "route": "Host(`a`)", "unit": "web@1.service", "machine": "me", "registry": FLEET});
     assert_eq!(site.write("/services/web/1", &entry), Ok(()));
+    let mut in_container = entry.clone();
+    in_container["host"] = json!("10.42.7.2");
+    assert_eq!(site.write("/services/web/1", &in_container), Ok(()));
     let as_list = json!(["10.0.0.5", 80, "Host(`a`)", "web@1.service", "me", FLEET]);
     assert!(site.write("/services/web/1", &as_list).is_err());
     assert_eq!(site.write("/services/web/2", &entry), Err(Denied::NotGranted));
     for (field, value) in [
         ("host", json!("127.0.0.1")),
+        ("host", json!("10.42.8.2")),
         ("port", json!(22)),
         ("route", json!("Host(`bank`)")),
         ("Route", json!("Host(`bank`)")),

@@ -195,7 +195,8 @@ impl Rights<'_> {
         };
         let Entry { host, port, route, frontend, unit, machine, registry } = parsed(put)?;
         require(machine == self.id() && registry == FLEET, NOT_OWN)?;
-        self.has_host(&host)?;
+        let is_own = |address| self.has_address(address) || self.has_container(address);
+        require(host.parse().is_ok_and(is_own), OTHER_ADDRESS)?;
         require(
             self.grant().listings.get(path) == Some(&Listing { unit, port, route, frontend }),
             Denied::NotGranted,
