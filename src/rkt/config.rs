@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
 use crate::error::{Result, failure};
@@ -65,6 +67,8 @@ pub(crate) struct Config {
     pub(crate) folders: Vec<PathBuf>,
     /// Docker's configuration directory, whose mirrors and CAs count too.
     pub(crate) docker: PathBuf,
+    /// Directory with the logins of Docker's client, from `DOCKER_CONFIG`.
+    pub(crate) logins: Option<PathBuf>,
     pub(crate) insecure: Vec<Insecure>,
     /// `true` if the TLS certificate of a registry is proof enough of its images.
     pub(crate) trusts_https: bool,
@@ -91,7 +95,16 @@ impl Config {
     }
 
     pub(crate) fn credentials(&self, host: &str) -> Result<Option<Credentials>> {
-        self.setting("auth.d", "dockerAuth", host, |entry| entry.credentials)
+        let own = self.setting("auth.d", "dockerAuth", host, |entry| entry.credentials)?;
+        let Some(folder) = self.logins.as_ref().filter(|_| own.is_none()) else { return Ok(own) };
+        let file = files::read_json::<serde_json::Value>(&folder.join("config.json"))?;
+        Ok(file.and_then(|file| {
+            let (_, login) =
+                file["auths"].as_object()?.iter().find(|(name, _)| host_of(name) == host)?;
+            let text = String::from_utf8(STANDARD.decode(login["auth"].as_str()?).ok()?).ok()?;
+            let (user, password) = text.split_once(':')?;
+            Some(Credentials { user: user.to_owned(), password: password.to_owned() })
+        }))
     }
 
     /// Returns the URLs of the servers that are asked before a registry.
@@ -259,5 +272,19 @@ mod tests {
             config(&[("docker/daemon.json", r#"{"registry-mirrors":["http://m"]}"#)]);
         assert_eq!(config.mirrors(HUB).unwrap(), ["http://m"]);
         assert!(config.mirrors("example.com").unwrap().is_empty());
+    }
+
+    #[test]
+    fn login_of_docker_counts_for_its_registry() {
+        let folder = tempfile::tempdir().unwrap();
+        let text = r#"{"auths": {"https://a.example/v1/": {"auth": "dTpwOnE="}}}"#;
+        std::fs::write(folder.path().join("config.json"), text).unwrap();
+        let config = Config { logins: Some(folder.path().into()), ..Config::default() };
+        let found =
+            |host| config.credentials(host).unwrap().map(|found| (found.user, found.password));
+        assert_eq!(
+            [found("a.example"), found("b.example")],
+            [Some(("u".into(), "p:q".into())), None]
+        );
     }
 }

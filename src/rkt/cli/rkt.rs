@@ -226,6 +226,7 @@ fn config(matches: &ArgMatches) -> Config {
             .filter_map(folder)
             .collect(),
         docker: PathBuf::from(DOCKER_CONFIG),
+        logins: base::cli::environment::variable("DOCKER_CONFIG").map(PathBuf::from),
         insecure: matches
             .get_many::<Vec<Insecure>>("insecure-options")
             .into_iter()
