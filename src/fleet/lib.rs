@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   cli::fleetctl ─┬─▶ client ─HTTP─▶ daemon ─▶ the store, systemd
+//!                  ├─▶ compose: units from Compose files
 //!                  └─▶ ssh: tunnels, journals and shells
 //!   wire: unit files, the registry's keys, the API
 //! ```
@@ -10,6 +11,7 @@
 
 pub mod cli;
 pub mod client;
+pub mod compose;
 pub mod daemon;
 pub mod ssh;
 pub mod wire;

@@ -58,7 +58,12 @@ type Request = (&'static str, &'static str, Value);
 struct Checks;
 
 impl Checker for Checks {
-    fn run<'a>(&'a self, _: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
+    fn run<'a>(
+        &'a self,
+        _: &'a Unit,
+        check: &'a Check,
+        _: Option<std::net::IpAddr>,
+    ) -> BoxFuture<'a, Result<(), String>> {
         let is_bad = matches!(check, Check::Exec(line) if line.starts_with("bad"));
         Box::pin(async move { if is_bad { Err("503".to_owned()) } else { Ok(()) } })
     }

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::daemon::config::{self, Config, ConfigError};
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
-use crate::daemon::services::dns;
+use crate::daemon::services::{dns, steady};
 use crate::wire::api::SOCKET;
 use crate::wire::registry::Resources;
 use base::cli::applet::Applet;
@@ -197,6 +197,10 @@ async fn serve(
             String::new(),
         )
     };
+    let (directory, folder) = (context.directory.clone(), context.run_folder.join("fleet"));
+    tasks
+        .spawn_until_stopped("addresses", directory.clone().kept_in(folder.join("addresses.json")));
+    tasks.spawn_until_stopped("steady", steady::run(directory, context.systemd.clone(), folder));
     if let Some(at) = config.dns_address
         && let Err(error) = dns::serve(&*net, at, context.directory.clone(), &tasks).await
     {

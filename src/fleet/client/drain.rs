@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::{FleetClient, FleetError, StateFilter};
 use crate::wire::JobState;
 use crate::wire::api::UnitState;
-use crate::wire::registry::{DRAIN, MOVE_FAILED};
+use crate::wire::registry::{DRAIN, DRAIN_FOR_RESTART, MOVE_FAILED};
 
 /// Interval between two looks at the units.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -25,7 +25,7 @@ const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Result of a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drained {
-    /// All units run elsewhere, or have done their work.
+    /// All units run elsewhere, have done their work, or wait with their data.
     Empty,
     /// These units are still here, or do not run elsewhere yet. The machine keeps its mark.
     Left(Vec<String>),
@@ -53,6 +53,15 @@ pub async fn drain(
     let units = fleet.units().await?.into_iter();
     let mut left: BTreeSet<_> =
         units.filter(|unit| unit.machine_id == machine).map(|unit| unit.name).collect();
+    let data = fleet.data().await?.into_iter().flatten().filter(|data| data.machine == machine);
+    let with_data: BTreeSet<_> = data.flat_map(|data| data.units).collect();
+    // These stop: with the machine, or else now.
+    let stopping = if reason.starts_with(DRAIN_FOR_RESTART) {
+        left.retain(|unit| !with_data.contains(unit));
+        BTreeSet::new()
+    } else {
+        with_data
+    };
     take_failure(fleet, Some(machine)).await?;
     fleet.set_metadata(machine, DRAIN, Some(reason)).await?;
     let mut moved_at = Instant::now();
@@ -62,7 +71,7 @@ pub async fn drain(
     loop {
         let count = left.len();
         let looked = async {
-            let progress = look(fleet, machine, &mut left).await?;
+            let progress = look(fleet, machine, &mut left, &stopping).await?;
             // The engine leaves its reason before it ends a move.
             failure = take_failure(fleet, Some(machine)).await?.or(failure.clone());
             Ok(progress)
@@ -117,10 +126,17 @@ async fn look(
     fleet: &FleetClient,
     machine: &str,
     left: &mut BTreeSet<String>,
+    stopping: &BTreeSet<String>,
 ) -> Result<Vec<Progress>, FleetError> {
     let mut all = Vec::new();
     for name in left.clone() {
-        let progress = progress(fleet, machine, &name).await?;
+        let progress = if stopping.contains(&name) {
+            let states = fleet.states(StateFilter::Unit(&name)).await?;
+            let is_here = states.iter().any(|state| state.machine_id == machine);
+            if is_here { Progress::Moves } else { Progress::Done }
+        } else {
+            progress(fleet, machine, &name).await?
+        };
         if progress == Progress::Done {
             left.remove(&name);
         }

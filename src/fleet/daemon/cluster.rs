@@ -14,6 +14,7 @@ use crate::daemon::index::JobIndex;
 use crate::daemon::job::{Job, Unit};
 use crate::daemon::services::Services;
 use crate::daemon::states::States;
+use crate::wire::data::Home;
 use crate::wire::registry::{
     Feed, JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, RoomObject,
     StateObject, Transit, UnitObject,
@@ -63,6 +64,8 @@ pub struct Cluster {
     moves: BTreeMap<String, String>,
     /// Moves under way, by unit.
     transits: BTreeMap<String, Transit>,
+    /// Machines by the names of the data that they have.
+    data: BTreeMap<String, String>,
     /// Units that restarts have not made healthy.
     wanting_to_move: BTreeSet<String>,
     services: Services,
@@ -229,6 +232,10 @@ impl Cluster {
             }
             Key::Move(unit) => replace(&mut self.moves, unit, text()),
             Key::Transit(unit) => replace(&mut self.transits, unit, parsed(value)?),
+            Key::Data(name) => {
+                replace(&mut self.data, name, parsed::<Home>(value)?.map(|home| home.machine));
+                self.shared_revision = self.revision + 1;
+            }
             Key::Service(unit) => {
                 self.services.put(&unit.parse()?, parsed(value)?, index);
                 self.shared_revision = self.revision + 1;
@@ -388,6 +395,11 @@ impl Cluster {
         &self.transits
     }
 
+    /// Returns the machines by the names of the data that they have.
+    pub fn data(&self) -> &BTreeMap<String, String> {
+        &self.data
+    }
+
     /// Returns the units that restarts have not made healthy.
     pub fn wanting_to_move(&self) -> &BTreeSet<String> {
         &self.wanting_to_move
@@ -491,7 +503,7 @@ pub(crate) mod build {
     /// Adds a machine.
     pub(crate) fn machine(cluster: &mut Cluster, id: &str, metadata: &[(&str, &str)]) {
         let metadata = metadata.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        put(cluster, &Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0}"#));
+        put(cluster, &Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0,"Stacks":true}"#));
         let object = MachineObject { id: id.into(), metadata, ..MachineObject::default() };
         put(cluster, &Key::Machine(id.into()), Some(&serde_json::to_string(&object).unwrap()));
     }

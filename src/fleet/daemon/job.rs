@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::wire::registry::JobState;
+use crate::wire::service::SECTION;
 use crate::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName};
 
 /// Unit with its file.
@@ -11,6 +12,8 @@ pub struct Unit {
     pub name: UnitName,
     /// Hash of the unit file.
     pub hash: UnitHash,
+    /// Hash of the file without `Instances=`. Instances with the same one need no replacement.
+    pub essence: UnitHash,
     pub file: Arc<UnitFile>,
     /// Scheduling requirements from its `[X-Fleet]` section.
     pub requirements: Requirements,
@@ -28,13 +31,30 @@ impl Unit {
     /// The same for a file whose hash is known.
     pub fn with_hash(name: UnitName, file: Arc<UnitFile>, hash: UnitHash) -> Self {
         let service = ServiceOptions::read(&name, &file).ok().flatten().map(Box::new);
-        Self { requirements: Requirements::read(&name, &file), service, hash, name, file }
+        let is_counted = service.as_ref().is_some_and(|options| options.instances.is_some());
+        let essence = if is_counted { file.without(SECTION, "Instances").hash() } else { hash };
+        Self { requirements: Requirements::read(&name, &file), service, hash, essence, name, file }
     }
 
     /// Returns an instance of this template.
     #[must_use]
     pub fn instance(&self, number: u32) -> Self {
         Self::with_hash(self.name.with_instance(number), self.file.clone(), self.hash)
+    }
+
+    /// Returns `true` if it has `[X-Service]`, and that fulfils `rule`.
+    pub fn is(&self, rule: impl FnOnce(&ServiceOptions) -> bool) -> bool {
+        self.service.as_deref().is_some_and(rule)
+    }
+
+    /// Returns the names of its `Data=`.
+    pub fn data(&self) -> impl Iterator<Item = &str> {
+        self.service.iter().flat_map(|options| &options.data).map(String::as_str)
+    }
+
+    /// Returns a `Data=` that another unit has too.
+    pub fn shared_data(&self, other: &Self) -> Option<&str> {
+        self.data().find(|name| other.is(|options| options.data.contains(*name)))
     }
 
     /// Returns `true` if it has a say in which other units its machine gets.

@@ -11,6 +11,8 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::index::MachineUnits;
 use crate::daemon::job::Unit;
 use crate::wire::registry::{MachineObject, Resources};
+use crate::wire::requirements::SHORT_ID_CHARS;
+use crate::wire::service::ServiceOptions;
 
 /// Reason why a machine cannot run a unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +45,17 @@ pub enum RejectReason {
     Follower { unit: String },
     /// Daemon of the machine runs no health checks.
     NoChecks,
+    /// Daemon of the machine does not know a key of `[X-Service]`.
+    NoStacks,
+    /// Data of the unit is on another machine.
+    Data {
+        name: String,
+        /// Id of that machine.
+        machine: String,
+        is_away: bool,
+    },
+    /// Unit has a `StateDirectory=` on another machine.
+    State,
     /// Daemon of the machine cannot give the unit its secrets.
     NoSecrets,
     /// Only the worker itself says that it meets this requirement, and the unit has secrets.
@@ -91,6 +104,12 @@ impl fmt::Display for RejectReason {
             Self::NoChecks => {
                 f.write_str("its fleetd knows no [X-Service], and would not check the unit")
             }
+            Self::NoStacks => f.write_str("its fleetd is too old for a key of [X-Service]"),
+            Self::Data { name, machine, is_away } => {
+                let away = if *is_away { ", which is away" } else { "" };
+                write!(f, "the data `{name}` is on the machine {machine:.SHORT_ID_CHARS$}{away}")
+            }
+            Self::State => f.write_str("its StateDirectory is on another machine"),
             Self::NoSecrets => {
                 f.write_str("its fleetd is too old for Secret=, or has no certificate")
             }
@@ -145,6 +164,10 @@ pub fn may_have_secrets(unit: &Unit, machine: &MachineObject) -> Result<(), Reje
         .map_or(Ok(()), |requirement| Err(RejectReason::Unproved { requirement }))
 }
 
+fn knows_keys(unit: &Unit, machine: &MachineObject) -> bool {
+    machine.features.stacks || !unit.is(|options| options.needs_stacks)
+}
+
 /// State of a machine's disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Space {
@@ -178,6 +201,7 @@ impl<'a> Candidate<'a> {
         {
             if unit.requirements.unmet_metadata(&machine.metadata).is_none()
                 && may_have_secrets(unit, machine).is_ok()
+                && knows_keys(unit, machine)
                 && candidate.conflict(unit).is_none()
                 && candidate.has_room(&[unit]).is_ok()
             {
@@ -193,13 +217,12 @@ impl<'a> Candidate<'a> {
         let Some(mut free) = self.machine.room.filter(|_| wanted().next().is_some()) else {
             return Ok(());
         };
+        let ports: BTreeSet<_> = wanted().flat_map(ServiceOptions::machine_ports).collect();
         let others = self.scheduled.constrained.values().chain(self.global.iter().copied());
         for other in others.filter(|other| group.iter().all(|unit| unit.name != other.name)) {
             let Some(theirs) = &other.service else { continue };
-            if let Some(port) =
-                theirs.port.filter(|port| wanted().any(|options| options.port == Some(*port)))
-            {
-                return Err(RejectReason::Port { port, unit: other.name.to_string() });
+            if let Some(port) = theirs.machine_ports().find(|port| ports.contains(port)) {
+                return Err(RejectReason::Port { port: port.number, unit: other.name.to_string() });
             }
             free.memory = free.memory.saturating_sub(theirs.needs.memory);
             free.milli_cpus = free.milli_cpus.saturating_sub(theirs.needs.milli_cpus);
@@ -253,6 +276,9 @@ pub fn globals_on<'a>(cluster: &'a Cluster, machine: &'a MachineObject) -> Vec<&
 /// Placement of all units, including the decisions so far.
 #[derive(Debug)]
 pub struct Placements<'a> {
+    cluster: &'a Cluster,
+    /// Machines of the data that the decisions create.
+    new_data: BTreeMap<String, String>,
     candidates: BTreeMap<&'a str, Candidate<'a>>,
     /// Machines that accept new units, by their number of units.
     by_load: BTreeSet<(usize, &'a str)>,
@@ -269,7 +295,8 @@ impl<'a> Placements<'a> {
         let candidates: BTreeMap<_, _> = cluster.machines().values().map(candidate).collect();
         let open = candidates.iter().filter(|(_, candidate)| !candidate.machine.is_drained());
         let by_load = open.map(|(id, candidate)| (candidate.load(), *id)).collect();
-        Self { candidates, by_load, replacing: index.replacing.clone() }
+        let replacing = index.replacing.clone();
+        Self { cluster, new_data: BTreeMap::new(), candidates, by_load, replacing }
     }
 
     /// Returns the present placement, with the units that are between two machines at their destination.
@@ -310,6 +337,9 @@ impl<'a> Placements<'a> {
     /// Puts a unit on a machine.
     pub fn add(&mut self, unit: &Arc<Unit>, machine: &str) {
         self.edit(machine, |units| units.insert(unit.name.as_str(), Some(unit)));
+        for name in unit.data() {
+            self.new_data.entry(name.to_owned()).or_insert_with(|| machine.to_owned());
+        }
         if !unit.requirements.replaces.is_empty() {
             self.replacing.insert(unit.name.to_string(), unit.clone());
         }
@@ -336,6 +366,17 @@ impl<'a> Placements<'a> {
         let candidate = &self.candidates[machine];
         let name = unit.name.as_str();
         let requirements = &unit.requirements;
+        for name in unit.data() {
+            let home = self.cluster.data().get(name).or_else(|| self.new_data.get(name));
+            if let Some(home) = home.filter(|home| *home != machine) {
+                let is_away = !self.has(home);
+                return Err(RejectReason::Data {
+                    name: name.into(),
+                    machine: home.clone(),
+                    is_away,
+                });
+            }
+        }
         if !requirements.accepts_id(&candidate.machine.id) {
             let wanted = requirements.machine_id.clone().unwrap_or_default();
             return Err(RejectReason::OtherMachine { wanted });
@@ -361,6 +402,9 @@ impl<'a> Placements<'a> {
         }
         if unit.service.is_some() && !requirements.global && candidate.machine.room.is_none() {
             return Err(RejectReason::NoChecks);
+        }
+        if !knows_keys(unit, candidate.machine) {
+            return Err(RejectReason::NoStacks);
         }
         // A unit keeps its room, also if the machine returns with less.
         if !candidate.scheduled.names.contains(name) {
@@ -415,6 +459,9 @@ impl<'a> Placements<'a> {
             return Err(RejectReason::Drained { why: why.to_owned() });
         }
         self.fits(&group[0], machine)?;
+        if group.iter().any(|unit| self.has_state_elsewhere(unit, machine)) {
+            return Err(RejectReason::State);
+        }
         if group.len() == 1 {
             return Ok(());
         }
@@ -431,6 +478,13 @@ impl<'a> Placements<'a> {
             }
         });
         rejected.map_or(Ok(()), |unit| Err(RejectReason::Follower { unit: unit.name.to_string() }))
+    }
+
+    fn has_state_elsewhere(&self, unit: &Unit, machine: &str) -> bool {
+        let name = unit.name.as_str();
+        let home = || self.candidates.get(self.cluster.job(name)?.target.as_deref()?);
+        unit.is(|options| options.keeps_state)
+            && home().is_some_and(|home| home.machine.id != machine && home.has(name))
     }
 
     /// Returns `true` if a machine accepts a group in the place of a unit and its followers. Changes nothing.

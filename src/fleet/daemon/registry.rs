@@ -10,6 +10,7 @@ use crate::daemon::metrics::Metrics;
 use crate::daemon::services::directory::{self, Entry, Place};
 use crate::daemon::view::ClusterView;
 use crate::wire::api::{MetadataChange, Move};
+use crate::wire::data::Home;
 use crate::wire::registry::{
     JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, RoomObject, StateObject,
     Transit, UnitObject,
@@ -67,9 +68,30 @@ impl RegistryClient {
     pub async fn create(&self, unit: &Unit, machine: Option<&str>) -> WriteResult {
         self.set_target_state(unit.name.as_str(), JobState::Launched).await?;
         if let Some(machine) = machine {
+            self.settle_data(unit, machine).await?;
             self.set(&Key::JobTarget(unit.name.to_string()), machine.to_owned()).await?;
         }
         self.save_unit(&unit.name, &unit.file).await
+    }
+
+    /// Gives the new data of a unit its machine. Fails if another machine has some of it.
+    pub async fn settle_data(&self, unit: &Unit, machine: &str) -> WriteResult {
+        for name in unit.data() {
+            if self.view.read(|cluster| cluster.data().get(name).is_none_or(|id| id != machine)) {
+                let home = Write::set(to_json(&Home { machine: machine.to_owned() }));
+                self.write(&Key::Data(name.to_owned()), home.expecting(Expect::Absent)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Changes or forgets the machine of data.
+    pub async fn move_data(&self, name: &str, home: Option<&Home>) -> WriteResult {
+        let key = Key::Data(name.to_owned());
+        match home {
+            Some(home) => self.set(&key, to_json(home)).await,
+            None => self.remove(&key, Expect::Anything).await,
+        }
     }
 
     /// Writes the record of a service, if its last write has this index, or if there is none.
@@ -240,6 +262,9 @@ impl RegistryClient {
 
     /// Assigns a unit to a machine, if it has none.
     pub async fn schedule(&self, unit: &str, machine: &str) -> WriteResult {
+        if let Some(unit) = self.view.read(|cluster| cluster.job(unit)?.unit.clone()) {
+            self.settle_data(&unit, machine).await?;
+        }
         self.write(&Key::JobTarget(unit.to_owned()), Write::set(machine).expecting(Expect::Absent))
             .await
     }

@@ -241,6 +241,8 @@ impl Daemon {
         let view = ClusterView::new(&paths, config.agent_ttl);
         let addresses = mirror::follow(keys.clone(), directory::PREFIX, &tasks);
         tasks.spawn_until_stopped("directory", context.directory.clone().follow(addresses));
+        let names = mirror::follow(keys.clone(), &paths.names(), &tasks);
+        tasks.spawn_until_stopped("names", context.directory.clone().follow_names(names));
         let registry = RegistryClient::new(keys, paths, view.clone());
         let me = machine(config, context);
         let source =
@@ -379,11 +381,11 @@ fn machine(config: &Config, context: &Context) -> MachineObject {
     }
 }
 
-/// Returns the features. Secrets need a store with certificates, so other daemons register as they always did.
+/// Returns the features. Secrets need a store with certificates.
 fn features(config: &Config) -> Features {
     let own = config.etcd_tls.certificate.as_ref().map(|path| Holder::read(path.as_ref()));
     let role = own.as_ref().and_then(|own| own.as_ref().ok()?.role);
-    Features { secrets: own.is_some(), worker: role == Some(Role::Worker) }
+    Features { secrets: own.is_some(), worker: role == Some(Role::Worker), stacks: true }
 }
 
 fn start_agent(

@@ -6,11 +6,13 @@
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
-//! These formats are compatible with fleet 1.0.0. `service`, `service_record` and `service_api` are CoreBox's own.
+//! These formats are compatible with fleet 1.0.0. `data`, `login` and the three about services are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; `daemon` has them.
 
 pub mod api;
+pub mod data;
+pub mod login;
 pub mod names;
 pub mod registry;
 pub mod requirements;

@@ -15,9 +15,11 @@
 //!  job/<unit>/version-<hash>  text of a version    transits/<unit>  move under way
 //!  rooms/<id>                 memory, CPUs and conditions of a machine, while it is registered
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
+//!  data/<key>                 machine that has the files of a `Data=`
 //!  _feeds/<id>                units of one machine, in a large cluster
 //!  _grants/<id>               units of a worker, by which the store knows its rights
 //!  _routes/<service>          route of a deployed service, for load balancers
+//!  _names/<name>              service that has this among its `Names=`
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +27,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::wire::data;
 use crate::wire::service_api::Condition;
 use crate::wire::service_record::digits;
 use crate::wire::unit_file::UnitHash;
@@ -125,6 +128,8 @@ pub enum Key {
     Room(String),
     /// `transits/<unit>`: a [`Transit`].
     Transit(String),
+    /// `data/<key>`: a [`Home`](data::Home). This has the name.
+    Data(String),
     /// `job/<unit>/service`: a [`ServiceRecord`](crate::wire::service_record::ServiceRecord).
     Service(String),
     /// `job/<unit>/version-<hash>`: a [`UnitObject`].
@@ -177,6 +182,7 @@ impl RegistryPaths {
             Key::Move(unit) => format!("{prefix}/moves/{unit}"),
             Key::Room(id) => format!("{prefix}/rooms/{id}"),
             Key::Transit(unit) => format!("{prefix}/transits/{unit}"),
+            Key::Data(name) => format!("{prefix}/data/{}", data::key_of(name)),
             Key::Service(unit) => format!("{prefix}/job/{unit}/service"),
             Key::Version { unit, hash } => format!("{prefix}/job/{unit}/version-{hash}"),
             Key::EngineLeader => format!("{prefix}/lease/engine-leader"),
@@ -214,6 +220,11 @@ impl RegistryPaths {
         format!("{}/{}", self.prefix, rpc::balancers::ROUTES)
     }
 
+    /// Returns the directory of the services' `Names=`. Watchers of the registry do not see it.
+    pub fn names(&self) -> String {
+        format!("{}/_names", self.prefix)
+    }
+
     /// Returns the directory of the workers' grants. Watchers of the registry do not see it.
     pub fn grants(&self) -> String {
         format!("{}/{}", self.prefix, rpc::wire::trust::GRANTS)
@@ -237,6 +248,7 @@ impl RegistryPaths {
             },
             ["rooms", id, "", "", ""] if !id.is_empty() => Key::Room(owned(id)),
             ["transits", unit, "", "", ""] if !unit.is_empty() => Key::Transit(owned(unit)),
+            ["data", key, "", "", ""] if !key.is_empty() => Key::Data(data::name_of(key)),
             ["unit", hash, "", "", ""] => Key::Unit(hash.parse().ok()?),
             ["state", unit, "", "", ""] if !unit.is_empty() => Key::LegacyState(owned(unit)),
             ["states", unit, machine, "", ""] if !machine.is_empty() => {
@@ -312,6 +324,9 @@ pub struct Features {
     /// `true` if its machine has joined by a token, and needs a grant.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub worker: bool,
+    /// `true` if it knows `Data=`, `Container=` and the other keys that Compose files need.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stacks: bool,
 }
 
 /// Value of `rooms/<id>`.

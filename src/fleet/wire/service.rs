@@ -1,9 +1,12 @@
 //! Health, port and needs of a unit: its `[X-Service]` section. systemd and fleet 1.0 ignore it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::wire::data;
 use crate::wire::names::UnitName;
 use crate::wire::registry::Resources;
+use crate::wire::requirements::Requirements;
 use crate::wire::unit_file::UnitFile;
 use base::go_duration;
 use base::route::{Route, options};
@@ -19,7 +22,15 @@ pub const INSTANCES_MAX: u32 = 10_000;
 /// Keys of the section.
 const KEYS: &str = "Instances, Port, Route, RoutePriority, Protocol, StripPrefix, RequestHeader, ResponseHeader, \
                     Allow, Login, Sticky, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
-                    StopAfter, Memory and CPUs";
+                    StopAfter, Memory, CPUs, Data, Container, Publish, Job, Needs, Names, HealthFailures and \
+                    StartGrace";
+
+/// Keys that only daemons with [`Features::stacks`](crate::wire::registry::Features::stacks) know.
+const STACK_KEYS: [&str; 8] =
+    ["Data", "Container", "Publish", "Job", "Needs", "Names", "HealthFailures", "StartGrace"];
+
+/// Least `Memory` that can be meant as bytes.
+const MEMORY_MIN: u64 = 1 << 20;
 
 /// Longest value of a time.
 const TIME_MAX: Duration = Duration::from_hours(1);
@@ -41,12 +52,19 @@ pub enum Check {
     Exec(String),
 }
 
+/// Port of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MachinePort {
+    pub number: u16,
+    pub is_udp: bool,
+}
+
 /// Content of the section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceOptions {
     /// Number of instances that `deploy` keeps. Without one, the present number stays.
     pub instances: Option<u32>,
-    /// Port of the machine at which an instance serves.
+    /// Port at which an instance serves: of its container, or else of the machine.
     pub port: Option<u16>,
     /// Requests that load balancers send to the instances, and how.
     pub frontend: Frontend,
@@ -63,6 +81,26 @@ pub struct ServiceOptions {
     pub stop_after: Duration,
     /// Share of the machine.
     pub needs: Resources,
+    /// Volumes and directories with which an instance stays.
+    pub data: BTreeSet<String>,
+    /// `true` if it has a `StateDirectory=` and no `Data=`. It leaves its machine only when that is lost.
+    pub keeps_state: bool,
+    /// Name of the Docker container at whose address an instance serves.
+    pub container: Option<String>,
+    /// Further ports of the machine that an instance takes.
+    pub published: BTreeSet<MachinePort>,
+    /// `true` if it runs once for each version.
+    pub is_job: bool,
+    /// Services whose deploys come first.
+    pub after: BTreeSet<String>,
+    /// Names of its steady address.
+    pub names: BTreeSet<String>,
+    /// Number of failed checks in a row that make an instance unhealthy.
+    pub failures: u32,
+    /// Time for which the instances of the first version may fail.
+    pub start_grace: Duration,
+    /// `true` if the section has a key that older daemons refuse.
+    pub needs_stacks: bool,
 }
 
 impl Default for ServiceOptions {
@@ -78,6 +116,16 @@ impl Default for ServiceOptions {
             healthy_within: Duration::from_mins(5),
             stop_after: Duration::from_millis(300),
             needs: Resources::default(),
+            data: BTreeSet::new(),
+            keeps_state: false,
+            container: None,
+            published: BTreeSet::new(),
+            is_job: false,
+            after: BTreeSet::new(),
+            names: BTreeSet::new(),
+            failures: 1,
+            start_grace: Duration::ZERO,
+            needs_stacks: false,
         }
     }
 }
@@ -100,6 +148,8 @@ pub enum BadOption {
     Route(String, String),
     #[error("`Instances` needs a template, such as `{0}@.service`")]
     NoTemplate(String),
+    #[error("{0} cannot have `{1}`")]
+    Exclusive(&'static str, &'static str),
 }
 
 impl ServiceOptions {
@@ -112,7 +162,9 @@ impl ServiceOptions {
             return Ok(None);
         }
         let name = if name.is_template() { name.with_instance(1) } else { name.clone() };
-        let mut options = Self::default();
+        let state = file.values("Service", "StateDirectory").last();
+        let mut options =
+            Self { keeps_state: state.is_some_and(|list| !list.is_empty()), ..Self::default() };
         for line in lines {
             if line.section != SECTION {
                 return Err(BadOption::Section(line.section.clone()));
@@ -122,6 +174,7 @@ impl ServiceOptions {
             }
             options.set(&line.name, name.expand(&line.value.replace("\\\n", " ")).trim())?;
         }
+        options.check_kind(Requirements::read(&name, file).global)?;
         let incomplete = |why: &str| Err(BadOption::Route("Route".to_owned(), why.to_owned()));
         if options.is_routed() && options.port.is_none() {
             return incomplete("it needs a `Port`");
@@ -132,14 +185,57 @@ impl ServiceOptions {
         Ok(Some(options))
     }
 
+    fn check_kind(&self, is_global: bool) -> Result<(), BadOption> {
+        let clashes = [
+            (is_global && self.is_job, "a global unit", "Job"),
+            (is_global && !self.data.is_empty(), "a global unit", "Data"),
+            (self.is_job && self.instances.is_some(), "a job", "Instances"),
+            (self.is_job && self.check.is_some(), "a job", "HealthCheck"),
+            (self.is_job && self.is_routed(), "a job", "Route"),
+            (self.is_job && !self.names.is_empty(), "a job", "Names"),
+        ];
+        let found = clashes.into_iter().find(|clash| clash.0);
+        found.map_or(Ok(()), |(_, kind, key)| Err(BadOption::Exclusive(kind, key)))
+    }
+
     fn set(&mut self, key: &str, value: &str) -> Result<(), BadOption> {
+        self.needs_stacks |= STACK_KEYS.contains(&key);
         let bad = |wanted| BadOption::Value { line: format!("{key}={value}"), wanted };
         let any_time = || time(value).ok_or_else(|| bad("a time up to an hour, such as `10s`"));
         let check_time = || {
             let found = time(value).filter(|time| *time >= CHECK_TIME_MIN);
             found.ok_or_else(|| bad("a time from `100ms` to `1h`"))
         };
+        let words = |is_valid: fn(&str) -> bool, wanted| {
+            let word =
+                |word: &str| is_valid(word).then(|| word.to_owned()).ok_or_else(|| bad(wanted));
+            value.split_whitespace().map(word).collect::<Result<Vec<_>, _>>()
+        };
         match key {
+            "Data" => {
+                self.data.extend(words(data::is_name, "a list of volumes and absolute paths")?);
+                self.keeps_state = false;
+            }
+            "Container" => {
+                let name = Some(value.to_owned()).filter(|name| data::is_volume(name));
+                self.container = Some(name.ok_or_else(|| bad("the name of a container"))?);
+            }
+            "Publish" => {
+                let all: Option<Vec<_>> = value.split_whitespace().map(machine_ports).collect();
+                let all = all.ok_or_else(|| bad("a list such as `80 53/udp 8000-8009`"))?;
+                self.published.extend(all.into_iter().flatten());
+            }
+            "Job" => self.is_job = flag(value).ok_or_else(|| bad("`true` or `false`"))?,
+            "Needs" => self.after.extend(words(data::is_volume, "a list of services")?),
+            "Names" => {
+                let names = words(is_dns_name, "a list of DNS names")?;
+                self.names.extend(names.iter().map(|name| name.to_lowercase()));
+            }
+            "HealthFailures" => {
+                let count = value.parse().ok().filter(|count| *count > 0);
+                self.failures = count.ok_or_else(|| bad("a number from 1"))?;
+            }
+            "StartGrace" => self.start_grace = any_time()?,
             "Instances" => {
                 let count = value.parse().ok().filter(|count| *count <= INSTANCES_MAX);
                 self.instances = Some(count.ok_or_else(|| bad("a number up to 10000"))?);
@@ -176,11 +272,28 @@ impl ServiceOptions {
         !self.frontend.route.is_empty()
     }
 
+    /// Returns the ports of the machine that an instance takes.
+    pub fn machine_ports(&self) -> impl Iterator<Item = MachinePort> {
+        let own = self.port.filter(|_| self.container.is_none());
+        let own = own.map(|number| MachinePort { number, is_udp: false });
+        own.into_iter().chain(self.published.iter().copied())
+    }
+
+    /// Returns `true` if an instance has files on its machine, and must not leave them.
+    pub fn stays(&self) -> bool {
+        self.keeps_state || !self.data.is_empty()
+    }
+
+    /// Returns `true` if a new version takes the place of an instance, after that has stopped.
+    pub fn is_replaced_in_place(&self) -> bool {
+        self.stays() || !self.published.is_empty()
+    }
+
     /// Returns the time in which an instance can replace another one. systemd gives a stop 90 s.
     pub fn progress_timeout(&self) -> Duration {
         let requests = if self.is_routed() { REQUESTS_TIME_MAX } else { Duration::ZERO };
         let stop = self.stop_after + requests + Duration::from_secs(100);
-        self.healthy_within + self.healthy_after + stop
+        self.healthy_within.max(self.start_grace) + self.healthy_after + stop
     }
 }
 
@@ -200,13 +313,7 @@ fn set_frontend(frontend: &mut Frontend, key: &str, value: &str) -> Result<bool,
                 _ => return Err("write `http`, `h2c` or `grpc`".to_owned()),
             };
         }
-        "Sticky" => {
-            frontend.sticky = match value.to_ascii_lowercase().as_str() {
-                "true" | "yes" | "on" | "1" => true,
-                "false" | "no" | "off" | "0" => false,
-                _ => return Err("write `true` or `false`".to_owned()),
-            };
-        }
+        "Sticky" => frontend.sticky = flag(value).ok_or("write `true` or `false`")?,
         "StripPrefix" => frontend.strip_prefix = Some(options::prefix(value)?),
         "RequestHeader" => frontend.request_headers.extend([header()?]),
         "ResponseHeader" => frontend.response_headers.extend([header()?]),
@@ -222,6 +329,60 @@ fn set_frontend(frontend: &mut Frontend, key: &str, value: &str) -> Result<bool,
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+/// Returns a sentence for each line of a file that is valid, but cannot be meant.
+pub fn warnings(name: &UnitName, file: &UnitFile) -> Vec<String> {
+    let is_key = |name: &str| KEYS.split([',', ' ']).any(|key| key == name);
+    let of_systemd = ["Unit", "Service", "Install", "X-Fleet"];
+    let lines = file.options().iter();
+    let misplaced = lines.filter(|line| of_systemd.contains(&&*line.section) && is_key(&line.name));
+    let mut all: Vec<_> = misplaced
+        .map(|line| {
+            format!(
+                "`{}=` has no effect in [{}]; it belongs in [{SECTION}]",
+                line.name, line.section
+            )
+        })
+        .collect();
+    let Ok(Some(options)) = ServiceOptions::read(name, file) else { return all };
+    if let bytes @ 1..MEMORY_MIN = options.needs.memory {
+        all.push(format!("`Memory=` reserves only {bytes} bytes; write a size such as `512M`"));
+    }
+    if options.keeps_state && name.is_template() {
+        all.push(
+            "the `StateDirectory=` is left behind if its machine is lost, and by `--blue-green`; \
+             `Data=/var/lib/NAME` prevents that, and an empty `Data=` allows it"
+                .to_owned(),
+        );
+    }
+    all
+}
+
+fn flag(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Returns `true` for a name that resolvers pass on. They take `_` too.
+pub fn is_dns_name(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_label = |label: &str| (1..64).contains(&label.len()) && label.bytes().all(is_plain);
+    name.len() <= 200
+        && name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.split('.').all(is_label)
+}
+
+/// Parses `80`, `53/udp` or `8000-8009/tcp`.
+fn machine_ports(text: &str) -> Option<impl Iterator<Item = MachinePort> + use<>> {
+    let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let range = Some(port(first)?..=port(last)?).filter(|range| !range.is_empty())?;
+    let is_udp = protocol == "udp";
+    (is_udp || protocol == "tcp").then(|| range.map(move |number| MachinePort { number, is_udp }))
 }
 
 fn port(text: &str) -> Option<u16> {
@@ -321,6 +482,11 @@ mod tests {
                 "`RequestHeader` in [X-Service] is not valid: the header",
             ),
             ("Memory=1X", "`Memory=1X` in [X-Service] is not a size"),
+            ("Data=a ../b", "`Data=a ../b` in [X-Service] is not a list of volumes"),
+            ("Publish=9-8", "`Publish=9-8` in [X-Service] is not a list such as"),
+            ("Names=a..b", "`Names=a..b` in [X-Service] is not a list of DNS names"),
+            ("Job=yes\nHealthCheck=tcp:1", "a job cannot have `HealthCheck`"),
+            ("Data=a\n[X-Fleet]\nGlobal=true", "a global unit cannot have `Data`"),
             ("CPUs=", "`CPUs=` in [X-Service] is not a number"),
             ("[x-service]\nPort=1", "the section [x-service] must be written as [X-Service]"),
         ] {
@@ -332,7 +498,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_value_is_read_or_refused(
-            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs",
+            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs|Publish|Data|Names",
             value in "(tcp:|exec:|http://)?[-+0-9. ]{0,24}[a-zA-Zµ%]{0,3}",
         ) {
             if let Err(error) = read("a@1.service", &format!("{key}={value}")) {

@@ -6,12 +6,13 @@
 //! | `PUT /services/{unit}` | [`Deploy`] | deploys a file |
 //! | `POST /services/{name}` | [`ServiceChange`] | scales, promotes or rolls back |
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::wire::service_record::{Hold, Version};
-use crate::wire::unit_file::UnitOption;
+use crate::wire::unit_file::{UnitFile, UnitOption};
 
 /// Request to deploy a unit file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +22,13 @@ pub struct Deploy {
     pub options: Vec<UnitOption>,
     /// Point at which the deploy waits for [`ServiceChange::Promote`].
     pub hold: Option<Hold>,
+}
+
+impl Deploy {
+    /// Returns the request for a deploy without a hold.
+    pub fn of(file: &UnitFile) -> Self {
+        Self { options: file.options().to_vec(), hold: None }
+    }
 }
 
 /// Request to change a service.
@@ -54,10 +62,26 @@ pub struct Service {
     pub problem: String,
     /// Seconds that the replacement of one instance may take.
     pub patience: u64,
+    /// Services whose deploys this one waits for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub awaits: Vec<String>,
+    /// Secrets of all its versions.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub secrets: BTreeSet<String>,
+    /// `true` if it runs once for each version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_job: bool,
     /// Last versions, the oldest first.
     pub versions: Vec<Version>,
     /// Instances, by their number or machine.
     pub instances: Vec<Instance>,
+}
+
+impl Service {
+    /// Returns the version that is being deployed, or else the stable one.
+    pub fn current(&self) -> Option<&Version> {
+        self.versions.iter().find(|version| Some(version.number) == self.next.or(self.stable))
+    }
 }
 
 /// Summary of a service.

@@ -1,5 +1,7 @@
 //! Record of a deployed service in the registry, and the rules for changing it. Pure.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::wire::unit_file::UnitHash;
@@ -19,6 +21,9 @@ pub struct ServiceRecord {
     pub stable: Option<u32>,
     /// Deploy that is under way.
     pub rollout: Option<Rollout>,
+    /// `true` if the engine has given up the last deploy, and no command has followed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_returned: bool,
 }
 
 /// One unit file of a service.
@@ -55,6 +60,9 @@ pub struct Rollout {
     pub up_to: String,
     /// Of a global unit: `true` while the machines return to the stable version.
     pub is_returning: bool,
+    /// Versions of other services that must become stable before it begins, by service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub awaits: BTreeMap<String, u32>,
 }
 
 /// Point at which a deploy waits.
@@ -79,6 +87,11 @@ impl ServiceRecord {
     /// Returns the version that is being deployed.
     pub fn next(&self) -> Option<&Version> {
         self.version(self.rollout.as_ref()?.version)
+    }
+
+    /// Returns `true` while a deploy waits for those of other services.
+    pub fn is_awaiting(&self) -> bool {
+        self.rollout.as_ref().is_some_and(|rollout| !rollout.awaits.is_empty())
     }
 
     /// Returns the version that instances with this file belong to.
@@ -110,6 +123,7 @@ impl ServiceRecord {
             version.failure = String::new();
             version.is_hidden = hold == Some(Hold::BlueGreen);
         });
+        self.has_returned = false;
         let instances_before = self.instances;
         self.rollout = Some(Rollout { version, hold, instances_before, ..Rollout::default() });
     }
@@ -134,8 +148,14 @@ impl ServiceRecord {
         }
     }
 
-    /// Gives up the new version. The machines of a global unit then return one by one.
+    /// Gives up the new version, without a command.
     pub fn fail(&mut self, why: &str) {
+        self.cancel(why);
+        self.has_returned = true;
+    }
+
+    /// Gives up the new version. The machines of a global unit then return one by one.
+    pub fn cancel(&mut self, why: &str) {
         let Some(rollout) = self.rollout.take() else { return };
         self.edit(rollout.version, |version| why.clone_into(&mut version.failure));
         self.instances = rollout.instances_before;

@@ -121,6 +121,14 @@ impl UnitFile {
             .map(|option| option.value.as_str())
     }
 
+    /// Returns the file without an option.
+    #[must_use]
+    pub fn without(&self, section: &str, name: &str) -> Self {
+        let others =
+            self.options.iter().filter(|line| line.section != section || line.name != name);
+        Self { options: others.cloned().collect() }
+    }
+
     /// Returns `true` if a section has at least one option.
     pub fn has_section(&self, section: &str) -> bool {
         self.options.iter().any(|option| option.section == section)

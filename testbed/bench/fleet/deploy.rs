@@ -30,7 +30,12 @@ pub(super) struct Checks {
 }
 
 impl Checker for Checks {
-    fn run<'a>(&'a self, _: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
+    fn run<'a>(
+        &'a self,
+        _: &'a Unit,
+        check: &'a Check,
+        _: Option<std::net::IpAddr>,
+    ) -> BoxFuture<'a, Result<(), String>> {
         let fails = self.fails_next.swap(false, Ordering::Relaxed);
         if fails {
             *self.failed_at.lock() = Some(Instant::now());

@@ -1,23 +1,28 @@
 //! The command line of `fleetctl`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::cli::fleetctl::columns::{
     Columns, FieldsError, Ids, Legend, MACHINES, MACHINES_DEFAULT, UNIT_FILES, UNIT_FILES_DEFAULT,
     UNITS, pick,
 };
+use crate::cli::fleetctl::data;
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::settings::{Settings, global_flags};
+use crate::cli::fleetctl::stacks::{StackDeploy, is_compose};
+use crate::compose::Request;
 use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
 use crate::wire::service_api::ServiceChange;
 use crate::wire::service_record::Hold;
 use base::cli::output::{self, Format};
+use base::clock::{Clock as _, SystemClock};
 use base::exit::Hint;
 use base::go;
 use base::url::UrlError;
@@ -117,6 +122,15 @@ pub(super) enum Operation {
         hold: Option<Hold>,
         wait_limit: WaitLimit,
     },
+    /// Deploy Compose files.
+    DeployStack(Box<StackDeploy>),
+    DestroyStack(Box<Request>),
+    Data(data::Verb),
+    /// Run a command in the container of an instance.
+    Exec {
+        name: String,
+        words: Vec<String>,
+    },
     /// `scale`, `promote`, `rollback`.
     ChangeService {
         name: String,
@@ -140,6 +154,8 @@ pub(super) enum Invocation {
     Operation(Box<Settings>, Operation),
     /// Run a verb of `secret` on the store.
     Secret(Box<Settings>, secret::Verb),
+    /// Print the units of Compose files.
+    Translate(Box<Request>),
     /// Connect standard input and output to a socket.
     Forward(PathBuf),
     /// `verify`, which fleet has removed.
@@ -157,6 +173,12 @@ pub(super) enum ArgumentError {
     TwoTargets,
     #[error("Unable to proceed: one machine or unit must be provided")]
     NoTarget,
+    #[error("`--{0}` is for Compose files, whose names end with `.yaml` or `.yml`")]
+    NoCompose(&'static str),
+    #[error("`--canary` and `--blue-green` are for the unit file of one service")]
+    HeldStack,
+    #[error("name either Compose files, or units; `deploy` takes one unit")]
+    MixedFiles,
     #[error("Provide a single argument")]
     NoSocket,
     #[error(transparent)]
@@ -212,7 +234,9 @@ pub(super) fn command() -> Command {
         .subcommand(lists("list-units", "List the systemd state of each unit on each machine"))
         .subcommand(lists("list-unit-files", "List the units that are stored"))
         .subcommand(verb("submit", "Store units").arg(replace()).arg(sign()))
-        .subcommand(waits(verb("load", "Put units on machines").arg(replace()).arg(sign())))
+        .subcommand(
+            waits(verb("load", "Put units on machines").arg(replace()).arg(sign())).alias("lo"),
+        )
         .subcommand(waits(verb("start", "Start units").arg(replace()).arg(sign())))
         .subcommand(waits(verb("stop", "Stop units; they stay on their machines")))
         // The shortest names stay with the older commands.
@@ -223,11 +247,17 @@ pub(super) fn command() -> Command {
                 .arg(ssh_port())
                 .aliases(["r", "re"]),
         )
-        .subcommand(waits(verb("destroy", "Remove units from the cluster")).aliases(["d", "de"]))
+        .subcommand(
+            waits(
+                verb("destroy", "Remove units from the cluster, or the services of a Compose file")
+                    .arg(stack_name()),
+            )
+            .aliases(["d", "de"]),
+        )
         .subcommand(verb("cat", "Show a stored unit's text"))
         .subcommands(remote_commands())
         .subcommands(service_commands())
-        .subcommand(secret::command())
+        .subcommands([data::command(), secret::command(), secret::login_command()])
         .subcommand(
             machine("drain", "Move the units of a machine to others, before you work on it").arg(
                 switch("force").help("Keep new units off the machine even if some cannot leave it"),
@@ -252,7 +282,7 @@ pub(super) fn command() -> Command {
 }
 
 /// Describes the commands for services.
-fn service_commands() -> [Command; 6] {
+fn service_commands() -> [Command; 7] {
     let named = |name, about| {
         Command::new(name).about(about).arg(Arg::new("name").value_name("SERVICE").required(true))
     };
@@ -265,8 +295,10 @@ fn service_commands() -> [Command; 6] {
                 Arg::new("name")
                     .value_name("FILE")
                     .required(true)
-                    .help("A template, or a global unit"),
+                    .num_args(1..)
+                    .help("A template, a global unit, or Compose files"),
             )
+            .args(stack_flags())
             .arg(
                 number("canary", "N")
                     .long("canary")
@@ -286,9 +318,44 @@ fn service_commands() -> [Command; 6] {
             .arg(number("number", "VERSION"))
             .arg(no_block()),
         named("history", "List the last versions of a service").arg(output::format_argument()),
+        named(
+            "exec",
+            "Run a command in the container of a service, or of its instance `SERVICE@N`",
+        )
+        .arg(
+            Arg::new("words")
+                .value_name("COMMAND")
+                .num_args(1..)
+                .required(true)
+                .trailing_var_arg(true),
+        )
+        .arg(ssh_port()),
         Command::new("list-services")
             .about("List the deployed services")
             .arg(output::format_argument()),
+    ]
+}
+
+fn stack_name() -> Arg {
+    Arg::new("stack")
+        .long("name")
+        .value_name("STACK")
+        .help("Name of the stack [default: that of the Compose file's directory]")
+}
+
+fn stack_flags() -> [Arg; 6] {
+    [
+        switch("dry-run").help("Only print the units of the Compose files; this needs no cluster"),
+        stack_name(),
+        value("profile")
+            .value_name("NAME")
+            .action(ArgAction::Append)
+            .help("Deploy the services of this profile too"),
+        value("registry")
+            .value_name("HOST/PREFIX")
+            .help("Build the images that have `build`, and push them there"),
+        switch("pull").help("Pull the images again, and replace all instances"),
+        switch("prune").help("Destroy the services that have left the Compose files"),
     ]
 }
 
@@ -305,7 +372,7 @@ fn remote_commands() -> [Command; 4] {
     let words = Arg::new("words").value_name("TARGET COMMAND").num_args(0..).trailing_var_arg(true);
     [
         verb("status", "Show `systemctl status` for units"),
-        verb("journal", "Show the log of a unit")
+        verb("journal", "Show the log of a unit, a service or a stack")
             .args([lines(), sudo()])
             .arg(switch("follow").short('f').alias("f").help("Go on with new lines"))
             .arg(
@@ -373,11 +440,87 @@ pub(super) fn invocation(
         let settings = Arguments { matches, environment }.settings()?;
         return Ok(Invocation::Secret(Box::new(settings), secret::Verb::of(verb, matches)));
     }
+    if let ("data", Some((verb, matches))) = (name, matches.subcommand()) {
+        let settings = Arguments { matches, environment }.settings()?;
+        return Ok(Invocation::Operation(
+            Box::new(settings),
+            Operation::Data(data::Verb::of(verb, matches)),
+        ));
+    }
     let arguments = Arguments { matches, environment };
-    Ok(Invocation::Operation(Box::new(arguments.settings()?), arguments.operation(name)?))
+    let operation = match (name, arguments.stack(name)?) {
+        ("login", _) => {
+            return Ok(Invocation::Secret(
+                Box::new(arguments.settings()?),
+                secret::Verb::of(name, matches),
+            ));
+        }
+        (_, None) => arguments.operation(name)?,
+        ("destroy", Some(request)) => Operation::DestroyStack(Box::new(request)),
+        (_, Some(request)) if arguments.is_set("dry-run") => {
+            return Ok(Invocation::Translate(Box::new(request)));
+        }
+        (_, Some(request)) => {
+            let (prunes, wait_limit) = (arguments.is_set("prune"), arguments.wait_limit()?);
+            Operation::DeployStack(Box::new(StackDeploy { request, prunes, wait_limit }))
+        }
+    };
+    Ok(Invocation::Operation(Box::new(arguments.settings()?), operation))
 }
 
 impl Arguments<'_> {
+    /// Returns the request for the Compose files of `deploy` or `destroy`, if it has such.
+    fn stack(&self, verb: &str) -> Result<Option<Request>, ArgumentError> {
+        let files = match verb {
+            "deploy" => self.words("name"),
+            "destroy" => self.words("units"),
+            _ => return Ok(None),
+        };
+        let is_given = |id: &str| {
+            self.matches.try_contains_id(id).is_ok()
+                && self.matches.value_source(id) == Some(ValueSource::CommandLine)
+        };
+        // A unit may have such a name too.
+        let is_stack = files
+            .iter()
+            .any(|file| is_compose(file) && (verb == "deploy" || Path::new(file).exists()));
+        if !is_stack {
+            let flags = [
+                ("stack", "name"),
+                ("dry-run", ""),
+                ("profile", ""),
+                ("registry", ""),
+                ("pull", ""),
+                ("prune", ""),
+            ];
+            return match flags.into_iter().find(|(id, _)| is_given(id)) {
+                Some((id, flag)) => {
+                    Err(ArgumentError::NoCompose(if flag.is_empty() { id } else { flag }))
+                }
+                None if verb == "deploy" && files.len() > 1 => Err(ArgumentError::MixedFiles),
+                None => Ok(None),
+            };
+        }
+        if !files.iter().all(|file| is_compose(file)) {
+            return Err(ArgumentError::MixedFiles);
+        }
+        if is_given("canary") || is_given("blue-green") {
+            return Err(ArgumentError::HeldStack);
+        }
+        let absolute = |file: &String| {
+            base::go_path::clean(&std::path::absolute(file).unwrap_or_default().to_string_lossy())
+        };
+        Ok(Some(Request {
+            paths: files.iter().map(absolute).collect(),
+            name: self.words("stack").pop(),
+            profiles: self.words("profile"),
+            variables: base::cli::environment::with_prefix(""),
+            registry: self.text("registry"),
+            stamp: self.is_set("pull").then(|| SystemClock.now().rfc3339()),
+            ..Request::default()
+        }))
+    }
+
     fn operation(&self, name: &str) -> Result<Operation, ArgumentError> {
         let units = || self.words("units");
         let raise = |to, wait_limit| {
@@ -422,6 +565,9 @@ impl Arguments<'_> {
             }
             "deploy" | "scale" | "promote" | "rollback" | "history" | "list-services" => {
                 self.on_service(name)
+            }
+            "exec" => {
+                Operation::Exec { name: self.words("name").concat(), words: self.words("words") }
             }
             "undrain" => Operation::Undrain { machine: self.machine() },
             "destroy" => Operation::Destroy { units: units(), wait_limit: self.wait_limit()? },
@@ -567,6 +713,7 @@ mod tests {
             | Invocation::Version
             | Invocation::Verify
             | Invocation::Secret(..)
+            | Invocation::Translate(_)
             | Invocation::Forward(_)) => {
                 format!("{other:?}")
             }
@@ -580,6 +727,7 @@ mod tests {
             | Invocation::Version
             | Invocation::Verify
             | Invocation::Secret(..)
+            | Invocation::Translate(_)
             | Invocation::Forward(_)) => {
                 panic!("{other:?}")
             }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio::io::AsyncWriteExt as _;
 
+use crate::cli::fleetctl::secret::Vault;
 use crate::cli::fleetctl::settings::{Driver, Settings};
 use crate::cli::fleetctl::shells::{Shells, log_in};
 use crate::client::FleetClient;
@@ -39,16 +40,26 @@ impl Hint for ConnectError {
     }
 }
 
-/// Returns the clients of fleet and of the machines.
+/// Clients of a command.
+#[derive(Debug)]
+pub(super) struct Connections {
+    pub(super) client: FleetClient,
+    pub(super) shells: Shells,
+    /// `None` unless the endpoints are those of a store with TLS.
+    pub(super) vault: Option<Vault>,
+}
+
 pub(super) async fn open(
     settings: Settings,
     net: Arc<dyn Net>,
     tasks: &Tasks,
     output: &mut Output,
-) -> Result<(FleetClient, Shells), ConnectError> {
+) -> Result<Connections, ConnectError> {
     let (http, ssh) = route(&settings, net, tasks, output).await?;
     let shells = Shells { ssh, port: settings.ssh_port };
-    Ok((client(settings, http, tasks).await?, shells))
+    let is_secured = settings.driver != Driver::Api && settings.endpoints[0].origin.is_encrypted();
+    let vault = is_secured.then(|| Vault::new(&settings, &http));
+    Ok(Connections { client: client(settings, http, tasks).await?, shells, vault })
 }
 
 /// Returns clients of HTTP and SSH that go through the tunnel, if there is one.

@@ -51,8 +51,7 @@ impl Session {
         self.warn_of_requirements(&name, &file);
         self.warn_of_secrets(&name, &file).await;
         let stored = self.named_unit(&name).await?.map(|unit| columns::file(&unit).canonical());
-        let answer =
-            self.client.deploy(&name, &Deploy { options: file.options().to_vec(), hold }).await;
+        let answer = self.client.deploy(&name, &Deploy { hold, ..Deploy::of(&file) }).await;
         let service = answer.map_err(|error| self.failed("Error deploying", &error))?;
         let service = service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))?;
         match service.next {
@@ -118,7 +117,10 @@ impl Session {
             self.found(name, answer)?;
         }
         let until = Instant::now() + Duration::from_secs(service.patience) + SLACK;
-        while !self.service(name).await?.instances.is_empty() && Instant::now() < until {
+        // It changes until the removed instances have stopped.
+        let is_empty =
+            |service: Service| service.instances.is_empty() && service.phase != Phase::Changing;
+        while !is_empty(self.service(name).await?) && Instant::now() < until {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -156,13 +158,7 @@ impl Session {
     }
 
     pub(super) async fn list_services(&mut self, format: Format) -> CommandResult {
-        let answer = self
-            .client
-            .services()
-            .await
-            .map_err(|error| self.failed("Error retrieving list of services", &error))?;
-        let services =
-            answer.ok_or_else(|| self.refuse("This version of fleetd has no services"))?;
+        let services = self.services().await?;
         let cells = |service: &Service| {
             let versions: Vec<_> =
                 [service.stable, service.next].iter().flatten().map(u32::to_string).collect();
@@ -180,7 +176,29 @@ impl Session {
         Ok(())
     }
 
-    async fn service(&mut self, typed: &str) -> CommandResult<Service> {
+    pub(super) async fn services(&mut self) -> CommandResult<Vec<Service>> {
+        let answer = self.client.services().await;
+        let answer =
+            answer.map_err(|error| self.failed("Error retrieving list of services", &error))?;
+        answer.ok_or_else(|| self.refuse("This version of fleetd has no services"))
+    }
+
+    /// Waits in silence for the end of a job's deploy. Returns why it has failed.
+    pub(super) async fn failure_of(&mut self, mut job: Service) -> CommandResult<Option<String>> {
+        let until = Instant::now() + Duration::from_secs(job.patience) + SLACK;
+        while job.next.is_some() {
+            if Instant::now() > until {
+                return Ok(Some("no engine of CoreBox runs the job".to_owned()));
+            }
+            sleep(POLL_INTERVAL).await;
+            if let Ok(answer) = self.client.service(&job.name).await {
+                job = self.found(&job.name, Ok(answer))?;
+            }
+        }
+        Ok(job.versions.pop().map(|last| last.failure).filter(|why| !why.is_empty()))
+    }
+
+    pub(super) async fn service(&mut self, typed: &str) -> CommandResult<Service> {
         let answer = self.client.service(base_name(typed)).await;
         self.found(typed, answer)
     }
@@ -200,7 +218,11 @@ impl Session {
     }
 
     /// Shows the changes of the instances until the service is at rest.
-    async fn follow(&mut self, mut service: Service, wait_limit: WaitLimit) -> CommandResult {
+    pub(super) async fn follow(
+        &mut self,
+        mut service: Service,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
         if wait_limit == WaitLimit::None {
             return Ok(());
         }
@@ -208,6 +230,9 @@ impl Session {
         let version = service.next;
         let mut changed_at = Instant::now();
         let mut has_told = false;
+        if !service.awaits.is_empty() {
+            self.output.line(format_args!("{name} comes after {}", service.awaits.join(", ")));
+        }
         loop {
             let tried = service.versions.iter().find(|entry| Some(entry.number) == version);
             let failure = tried.map(|tried| &tried.failure).filter(|failure| !failure.is_empty());
@@ -224,7 +249,14 @@ impl Session {
                 changed_at.elapsed() > Duration::from_secs(service.patience) + SLACK;
             if matches!(service.phase, Phase::Healthy | Phase::Waiting) || is_stuck || has_timed_out
             {
-                let is_good = !is_stuck && !has_timed_out && failure.is_none();
+                // With machines down, a version is deployed if all instances that have a machine are healthy.
+                let is_short = version.is_some()
+                    && service.stable == version
+                    && service.healthy > 0
+                    && service.instances.iter().all(|one| {
+                        matches!(one.condition, Condition::Healthy | Condition::Unplaced)
+                    });
+                let is_good = (!is_stuck || is_short) && !has_timed_out && failure.is_none();
                 return self.conclude(&service, is_good);
             }
             sleep(POLL_INTERVAL).await;
@@ -233,6 +265,7 @@ impl Session {
             let next = self.found(&name, Ok(answer))?;
             if self.show_changes(&service.instances, &next.instances).await
                 || next.phase != service.phase
+                || !next.awaits.is_empty()
             {
                 changed_at = Instant::now();
             }
@@ -242,7 +275,7 @@ impl Session {
 
     fn conclude(&mut self, service: &Service, is_good: bool) -> CommandResult {
         let Service { name, healthy, wanted, problem, .. } = service;
-        let short = name.split(['@', '.']).next().unwrap_or(name);
+        let short = name.trim_end_matches(".service").trim_end_matches('@');
         let line = match (service.phase, service.next, service.stable) {
             (Phase::Waiting, Some(next), _) => {
                 format!(
@@ -253,6 +286,9 @@ impl Session {
                 "Version {next} of {name} makes no progress; is an engine of CoreBox running?"
             ),
             (_, None, None) => format!("No version of {name} runs"),
+            (_, None, Some(stable)) if service.is_job => {
+                format!("{name} has done the work of version {stable}")
+            }
             (_, None, Some(stable)) => {
                 let problem =
                     if problem.is_empty() { String::new() } else { format!("; {problem}") };

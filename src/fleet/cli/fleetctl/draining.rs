@@ -24,6 +24,12 @@ impl Session {
         let id = self.machine(typed).await?;
         let failure = match drain::drain(&self.client, &id, REASON).await {
             Ok(Drained::Empty) => {
+                let data = self.client.data().await.ok().flatten().unwrap_or_default();
+                let waiting =
+                    data.iter().filter(|data| data.machine == id).flat_map(|data| &data.units);
+                for unit in waiting.collect::<std::collections::BTreeSet<_>>() {
+                    self.output.line(format_args!("Unit {unit} is stopped: its data is here, so it waits for `fleetctl undrain`"));
+                }
                 self.output.line(format_args!("Machine {id} has no units left to move"));
                 return Ok(());
             }
@@ -132,7 +138,7 @@ impl Session {
     }
 
     /// Returns the id of a machine from its first digits.
-    async fn machine(&mut self, typed: Option<&str>) -> CommandResult<String> {
+    pub(super) async fn machine(&mut self, typed: Option<&str>) -> CommandResult<String> {
         let Some(typed) = typed.filter(|typed| !typed.is_empty()) else {
             self.output.complain("One machine must be provided");
             return Err(Exit::Failure);

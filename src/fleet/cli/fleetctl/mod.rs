@@ -4,18 +4,19 @@
 //!   command_line, settings ─▶ connect ─▶ session ─┬─▶ content: source of a unit's text
 //!                                                 ├─▶ waiting, why: progress and obstacles
 //!                                                 ├─▶ listings, columns ─▶ output
-//!                                                 ├─▶ remote ─▶ shells ─▶ ssh
+//!                                                 ├─▶ deploying, stacks ─▶ images
+//!                                                 ├─▶ remote, instances, data ─▶ shells ─▶ ssh
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
 //! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance`, `why`,
-//! `secret`, and the commands for services in `deploying`.
+//! `secret`, `login`, and the commands for services and their data.
 
 use std::sync::Arc;
 
 use clap::ArgMatches;
 
-use crate::cli::fleetctl::command_line::Invocation;
+use crate::cli::fleetctl::command_line::{Invocation, Operation};
 use crate::cli::fleetctl::session::Session;
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -28,16 +29,20 @@ mod columns;
 mod command_line;
 mod connect;
 mod content;
+mod data;
 mod deploying;
 mod draining;
 #[cfg(test)]
 mod fake;
+mod images;
+mod instances;
 mod listings;
 mod remote;
 mod secret;
 mod session;
 mod settings;
 mod shells;
+mod stacks;
 mod terminal;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -61,7 +66,8 @@ fn run(matches: &ArgMatches) -> Exit {
     let mut output = Output::of_process();
     let mut invocation = command_line::invocation(matches, &environment::variable);
     let completed = match &mut invocation {
-        Ok(Invocation::Operation(settings, _)) => settings.complete(false),
+        Ok(Invocation::Operation(settings, operation)) => settings
+            .complete(matches!(operation, Operation::DeployStack(_) | Operation::DestroyStack(_))),
         Ok(Invocation::Secret(settings, _)) => settings.complete(true),
         Ok(_) | Err(_) => Ok(()),
     };
@@ -84,6 +90,7 @@ async fn execute(invocation: Invocation, net: Arc<dyn Net>, mut output: Output) 
     match invocation {
         Invocation::Usage => output.text(command_line::command().render_help()),
         Invocation::Version => output.line(concat!("fleetctl version ", env!("CARGO_PKG_VERSION"))),
+        Invocation::Translate(request) => return stacks::print(&request, &mut output),
         Invocation::Verify => {
             output.complain("WARNING: fleet no longer signs units, so there is nothing to verify");
             return REMOVED;
@@ -94,9 +101,7 @@ async fn execute(invocation: Invocation, net: Arc<dyn Net>, mut output: Output) 
             }
             let tasks = Tasks::default();
             let exit = match connect::open(*settings, net, &tasks, &mut output).await {
-                Ok((client, shells)) => {
-                    Box::pin(Session::new(client, shells, output).run(operation)).await
-                }
+                Ok(connections) => Box::pin(Session::new(connections, output).run(operation)).await,
                 Err(why) => {
                     output.complain(with_hint(chain(&why), why.hint().as_deref()));
                     Exit::Failure

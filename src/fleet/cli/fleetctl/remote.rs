@@ -11,7 +11,7 @@ use crate::wire::names::mangle;
 use base::exit::Exit;
 
 /// Exit code if a machine is not reached, as that of `ssh`.
-const UNREACHED: Exit = Exit::Code(255);
+pub(super) const UNREACHED: Exit = Exit::Code(255);
 
 /// Machine for `ssh`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,6 +72,14 @@ impl Session {
         units: &[String],
         options: &JournalOptions,
     ) -> CommandResult {
+        if let [typed] = units
+            && self.unit(typed).await?.is_none_or(|unit| unit.machine_id.is_empty())
+        {
+            let services = self.services_named(typed).await?;
+            if !services.is_empty() {
+                return Box::pin(self.journal_of_services(services, options)).await;
+            }
+        }
         let unit = self.single_unit(units).await?;
         if is_global(&unit) {
             return Err(self
@@ -164,7 +172,7 @@ pub(super) fn label(machine: &Machine) -> String {
     machine_label(&machine.id, &machine.primary_ip, Ids::Short)
 }
 
-fn succeeded(exit: Exit) -> CommandResult {
+pub(super) fn succeeded(exit: Exit) -> CommandResult {
     if exit.code() == 0 { Ok(()) } else { Err(exit) }
 }
 

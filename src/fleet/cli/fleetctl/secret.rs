@@ -1,4 +1,4 @@
-//! `fleetctl secret`: the values that units get by `Secret=`.
+//! `fleetctl secret` and `login`: the values that units get by `Secret=`.
 //!
 //! It talks to the store itself. fleet's socket has no users, and no value is to pass through it.
 
@@ -17,11 +17,13 @@ use crate::client::FleetError;
 use crate::daemon::agent::secrets::{self, SecretFolder};
 use crate::wire::UnitName;
 use crate::wire::api::Unit;
+use crate::wire::login;
 use crate::wire::names::mangle;
 use crate::wire::requirements::Requirements;
 use base::cli::context::{NAME_RULE, is_name};
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::exit::Hint;
+use base::http::client::HttpClient;
 use base::net::Net;
 use base::tasks::Tasks;
 use rpc::document;
@@ -36,6 +38,43 @@ pub(super) enum Verb {
     List(Format),
     Remove(String),
     Fetch(String),
+    /// A registry and a user.
+    Login(String, String),
+}
+
+/// Name of the secret from which those of stacks get the ends of their names.
+const SALT: &str = "compose-salt";
+
+/// The secrets of a cluster.
+#[derive(Debug, Clone)]
+pub(super) struct Vault {
+    keys: Arc<KeysClient>,
+    pub(super) trust: TrustClient,
+}
+
+impl Vault {
+    pub(super) fn new(settings: &Settings, http: &HttpClient) -> Self {
+        let trust = TrustClient { http: http.clone(), endpoints: settings.endpoints.clone() };
+        let keys = KeysClient::new(http.clone(), settings.endpoints.clone());
+        Self { keys: Arc::new(keys.with_deadline(settings.deadline)), trust }
+    }
+
+    pub(super) async fn names(&self) -> Result<BTreeSet<String>, SecretError> {
+        Ok(document::list(&*self.keys, SECRETS).await?.into_keys().collect())
+    }
+
+    /// Returns `false` if there was no such secret.
+    pub(super) async fn remove(&self, name: &str) -> Result<bool, SecretError> {
+        Ok(document::remove(&*self.keys, &format!("{SECRETS}/{name}")).await?)
+    }
+
+    /// Returns the salt of stacks. It is made if it is not among the `names`.
+    pub(super) async fn salt(&self, names: &BTreeSet<String>) -> Result<Vec<u8>, SecretError> {
+        if !names.contains(SALT) {
+            self.trust.set_secret(SALT, &base::random::secret::<32>()).await?;
+        }
+        Ok(self.trust.secret(SALT).await?)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -105,12 +144,23 @@ pub(super) fn command() -> Command {
         ])
 }
 
+pub(super) fn login_command() -> Command {
+    let user = Arg::new("user").long("username").short('u').value_name("USER").required(true);
+    Command::new("login")
+        .about(
+            "Store the login of a container registry as a secret; standard input is the password",
+        )
+        .arg(Arg::new("name").value_name("REGISTRY").required(true))
+        .arg(user.help("User of the registry"))
+}
+
 impl Verb {
     pub(super) fn of(verb: &str, matches: &ArgMatches) -> Self {
         let name = || matches.get_one::<String>("name").cloned().unwrap_or_default();
         match verb {
             "set" => Self::Set(name()),
             "rm" => Self::Remove(name()),
+            "login" => Self::Login(name(), matches.get_one("user").cloned().unwrap_or_default()),
             "fetch" => Self::Fetch(mangle(&name())),
             _ => Self::List(matches.get_one("output").copied().unwrap_or_default()),
         }
@@ -144,15 +194,14 @@ async fn execute(
     tasks: &Tasks,
     output: &mut Output,
 ) -> Result<(), SecretError> {
-    let (endpoints, deadline) = (settings.endpoints.clone(), settings.deadline);
     let (http, _) = connect::route(&settings, net, tasks, output).await?;
-    let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(deadline);
-    let fleet = connect::client(settings, http.clone(), tasks);
+    let vault = Vault::new(&settings, &http);
+    let fleet = connect::client(settings, http, tasks);
     let units = async { Ok::<_, SecretError>(fleet.await?.units().await?) };
     match verb {
         Verb::Set(name) => {
             let users = users(&units.await?, &name);
-            TrustClient { http, endpoints }.set_secret(&name, &input(output)?).await?;
+            vault.trust.set_secret(&name, &input(output)?).await?;
             output.line(format_args!("Secret {name} stored"));
             if !users.is_empty() {
                 output.line(format_args!(
@@ -161,9 +210,17 @@ async fn execute(
                 ));
             }
         }
+        Verb::Login(registry, user) => {
+            let (name, password) = (login::secret_name(&registry), input(output)?);
+            let password = String::from_utf8_lossy(&password);
+            let value =
+                login::secret_value(&registry, &user, password.trim_end_matches(['\r', '\n']));
+            vault.trust.set_secret(&name, value.as_bytes()).await?;
+            output.line(format_args!("Secret {name} stored; stacks use it from their next deploy"));
+        }
         Verb::List(format) => {
             let units = units.await?;
-            let names = document::list(&keys, SECRETS).await?.into_keys();
+            let names = vault.names().await?.into_iter();
             let rows: Vec<_> =
                 names.map(|name| Row { units: users(&units, &name), name }).collect();
             let cells = |row: &Row| vec![row.name.clone(), row.units.join(",")];
@@ -174,7 +231,7 @@ async fn execute(
             if !users.is_empty() {
                 return Err(SecretError::InUse { units: users.join(", "), name });
             }
-            if !document::remove(&keys, &format!("{SECRETS}/{name}")).await? {
+            if !vault.remove(&name).await? {
                 return Err(SecretError::Missing(name));
             }
             output.line(format_args!("Secret {name} removed"));
@@ -184,7 +241,7 @@ async fn execute(
             if UnitName::parse(&unit).is_err() || folder.declared(&unit).is_empty() {
                 return Err(SecretError::NotHere(unit));
             }
-            folder.fetch(&unit, &keys).await?;
+            folder.fetch(&unit, &*vault.keys).await?;
         }
     }
     Ok(())

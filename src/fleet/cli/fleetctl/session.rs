@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cli::fleetctl::columns::{self, Ids, is_global, machine_label};
 use crate::cli::fleetctl::command_line::{Operation, Replace, WaitLimit};
+use crate::cli::fleetctl::connect::Connections;
 use crate::cli::fleetctl::content::{self, FileError, UnitSource};
+use crate::cli::fleetctl::secret::Vault;
 use crate::cli::fleetctl::shells::Shells;
 use crate::cli::fleetctl::waiting::{Goal, is_down};
 use crate::client::{FleetClient, FleetError, StateFilter};
 use crate::wire::api::{Machine, Unit};
 use crate::wire::names::{NameError, mangle};
 use crate::wire::requirements::{ignored_metadata, unknown_keys};
-use crate::wire::service::BadOption;
+use crate::wire::service::{self, BadOption};
 use crate::wire::unit_file::FLEET_SECTION;
 use crate::wire::{JobState, ServiceOptions, UnitFile, UnitName};
 use base::cli::output::Output;
@@ -25,6 +27,7 @@ pub(super) type CommandResult<T = ()> = Result<T, Exit>;
 pub(super) struct Session {
     pub(super) client: FleetClient,
     pub(super) shells: Shells,
+    pub(super) vault: Option<Vault>,
     pub(super) output: Output,
     machines: BTreeMap<String, Machine>,
 }
@@ -106,8 +109,8 @@ const fn verbs(to: JobState) -> (&'static str, &'static str) {
 }
 
 impl Session {
-    pub(super) const fn new(client: FleetClient, shells: Shells, output: Output) -> Self {
-        Self { client, shells, output, machines: BTreeMap::new() }
+    pub(super) fn new(Connections { client, shells, vault }: Connections, output: Output) -> Self {
+        Self { client, shells, vault, output, machines: BTreeMap::new() }
     }
 
     /// Runs the operation and returns the exit code.
@@ -138,6 +141,10 @@ impl Session {
             Operation::ChangeService { name, change, wait_limit } => {
                 self.change_service(&name, change, wait_limit).await
             }
+            Operation::DeployStack(deploy) => Box::pin(self.deploy_stack(*deploy)).await,
+            Operation::DestroyStack(request) => self.destroy_stack(&request).await,
+            Operation::Data(verb) => self.on_data(verb).await,
+            Operation::Exec { name, words } => self.exec(&name, &words).await,
             Operation::History(name, format) => self.history(&name, format).await,
             Operation::ListServices(format) => self.list_services(format).await,
             Operation::Undrain { machine } => self.undrain(machine.as_deref()).await,
@@ -293,6 +300,11 @@ impl Session {
                 "WARNING: Unit {name}: unrecognized requirement in [{FLEET_SECTION}] section: {key:?}"
             ));
         }
+        for why in
+            UnitName::parse(name).map(|name| service::warnings(&name, file)).unwrap_or_default()
+        {
+            self.output.complain(format_args!("WARNING: Unit {name}: {why}"));
+        }
         for value in ignored_metadata(file) {
             self.output.complain(format_args!(
                 "WARNING: Unit {name}: `MachineMetadata={value}` has no effect; write `key=value`"
@@ -351,6 +363,16 @@ impl Session {
             JobState::Inactive => ("unload", "unloaded"),
             JobState::Loaded | JobState::Launched => ("stop", "stopped"),
         };
+        for typed in units {
+            if self.unit(typed).await?.is_none()
+                && let Ok(Some(service)) = self.client.service(typed).await
+            {
+                return Err(self.refuse(format_args!(
+                    "Unable to {verb} {}, which is a deployed service\nhint: `fleetctl scale {typed} 0` stops its instances",
+                    service.name
+                )));
+            }
+        }
         let found = self.stored_units(units).await?;
         if found.is_empty() {
             return Ok(());

@@ -43,18 +43,47 @@ pub(super) struct Shells {
     pub(super) port: u16,
 }
 
+/// Place at which command lines run.
+pub(super) enum Shell {
+    /// This machine, which needs no login.
+    Here,
+    There(Box<Connection>),
+}
+
+impl Shell {
+    pub(super) async fn run(&self, line: &str, input: Input) -> Result<Exit, ShellError> {
+        match self {
+            Self::Here => run_here(
+                line,
+                if matches!(input, Input::Closed) { Stdio::null() } else { Stdio::inherit() },
+            )
+            .await
+            .map_err(ShellError::Local),
+            Self::There(connection) => Ok(Exit::Code(connection.run(line, input).await?)),
+        }
+    }
+}
+
 impl Shells {
-    /// Runs a command line without input. This machine needs no login.
+    pub(super) async fn open(
+        &self,
+        machine: &Machine,
+        output: &mut Output,
+    ) -> Result<Shell, ShellError> {
+        if Linux::default().machine_id().is_ok_and(|id| id == machine.id) {
+            return Ok(Shell::Here);
+        }
+        Ok(Shell::There(Box::new(self.connect(machine, output).await?)))
+    }
+
+    /// Runs a command line without input.
     pub(super) async fn run(
         &self,
         machine: &Machine,
         line: &str,
         output: &mut Output,
     ) -> Result<Exit, ShellError> {
-        if Linux::default().machine_id().is_ok_and(|id| id == machine.id) {
-            return run_here(line).await.map_err(ShellError::Local);
-        }
-        Ok(Exit::Code(self.connect(machine, output).await?.run(line, Input::Closed).await?))
+        self.open(machine, output).await?.run(line, Input::Closed).await
     }
 
     /// Runs a command line with the user's input and terminal, or a shell if it is empty.
@@ -83,9 +112,9 @@ impl Shells {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the program writes to the user's own streams")]
-async fn run_here(line: &str) -> io::Result<Exit> {
+async fn run_here(line: &str, input: Stdio) -> io::Result<Exit> {
     let status =
-        tokio::process::Command::new("sh").args(["-c", line]).stdin(Stdio::null()).status().await?;
+        tokio::process::Command::new("sh").args(["-c", line]).stdin(input).status().await?;
     Ok(status.code().and_then(|code| code.try_into().ok()).map_or(Exit::Failure, Exit::Code))
 }
 

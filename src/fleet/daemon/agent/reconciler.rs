@@ -262,13 +262,21 @@ impl Agent {
             UnitTask::Reload => self.reload_if_due().await,
             UnitTask::Stop(unit) => self.start_job(unit, JobKind::Stop),
             UnitTask::Start(unit) => {
-                let wanted = desired.units.get(&unit).map(|wanted| wanted.unit.hash);
-                if self.loaded.get(&unit).map(|loaded| loaded.hash) == wanted {
+                let wanted = desired.units.get(&unit).map(|wanted| &*wanted.unit);
+                if self.loaded.get(&unit).map(|loaded| loaded.hash) == wanted.map(|unit| unit.hash)
+                    && !wanted.is_some_and(|unit| self.has_writer(unit))
+                {
                     self.forget_failure(&unit).await;
                     self.start_job(unit, JobKind::Start);
                 }
             }
         }
+    }
+
+    /// Returns `true` if a unit has data that an earlier instance may still write.
+    fn has_writer(&self, unit: &Unit) -> bool {
+        let kind = format!("{}@", unit.name.prefix());
+        unit.data().next().is_some() && self.stopping.iter().any(|other| other.starts_with(&kind))
     }
 
     /// Resets an earlier failure, which clients would take for one of the next start.

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  /run/fleet/secrets/UNIT/NAME                      the value, for root alone; from the start to the unload
-//!  /run/systemd/system/UNIT.d/10-fleet-secrets.conf  LoadCredential= for each
+//!  /run/fleet/secrets/UNIT/.docker/config.json       the logins of registries among them
+//!  /run/systemd/system/UNIT.d/10-fleet-secrets.conf  LoadCredential= for each, and DOCKER_CONFIG for logins
 //! ```
 
 use std::fmt::Write as _;
@@ -10,12 +11,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::daemon::job::Unit;
+use crate::wire::login;
 use base::cli::context::{NAME_RULE, is_name};
 use base::durable_file::{self, Attributes, WriteError};
 use rpc::keys::Keys;
 use rpc::trust_http::TrustError;
 
 const DROP_IN: &str = "10-fleet-secrets.conf";
+/// Directory of the logins. No secret has such a name.
+const LOGINS: &str = ".docker";
 
 /// A unit cannot have its secrets.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +76,9 @@ impl SecretFolder {
         for name in &unit.requirements.secrets {
             writeln!(text, "LoadCredential={name}:{}/%n/{name}", self.values.display()).ok();
         }
+        if unit.requirements.secrets.iter().any(|name| name.starts_with(login::PREFIX)) {
+            writeln!(text, "Environment=DOCKER_CONFIG={}/%n/{LOGINS}", self.values.display()).ok();
+        }
         durable_file::replace(
             &self.drop_in(unit.name.as_str()),
             text.as_bytes(),
@@ -95,6 +102,7 @@ impl SecretFolder {
 
     /// Writes their present values.
     pub async fn fetch(&self, unit: &str, keys: &dyn Keys) -> Result<(), SecretError> {
+        let mut logins = Vec::new();
         for name in &self.declared(unit) {
             let value = keys
                 .secret(name)
@@ -103,6 +111,15 @@ impl SecretFolder {
             durable_file::replace(
                 &self.values.join(unit).join(name),
                 &value,
+                Attributes::mode(0o600),
+            )?;
+            logins.extend(name.starts_with(login::PREFIX).then_some(value));
+        }
+        if !logins.is_empty() {
+            let file = self.values.join(unit).join(LOGINS).join("config.json");
+            durable_file::replace(
+                &file,
+                login::joined(&logins).as_bytes(),
                 Attributes::mode(0o600),
             )?;
         }

@@ -64,7 +64,7 @@ pub struct ApiResponse {
 }
 
 impl ApiResponse {
-    fn empty(status: u16) -> Self {
+    pub(super) fn empty(status: u16) -> Self {
         Self { status, body: None }
     }
 
@@ -176,14 +176,15 @@ impl ApiHandler {
                 }
                 None => self.page_of(page, states.starting_at(after.0).filter(asked_for)),
             };
-            let states = found.iter().map(|(name, state)| state_entity(name, state)).collect();
+            let states =
+                found.iter().map(|(name, state)| state_entity(cluster, name, state)).collect();
             ApiResponse::json(&StatePage { states, next_page_token })
         }))
     }
 
     pub(super) fn state(&self, unit: &str) -> HandlerResult {
         self.view.read(|cluster| match cluster.states().of(unit).next() {
-            Some(state) => Ok(ApiResponse::json(&state_entity(unit, state))),
+            Some(state) => Ok(ApiResponse::json(&state_entity(cluster, unit, state))),
             None => Err(ApiResponse::error(404, "unit state does not exist")),
         })
     }
@@ -451,7 +452,18 @@ fn is_launched(cluster: &Cluster, name: &str, job: &Job) -> bool {
     cluster.current_state(name, job) == Some(JobState::Launched)
 }
 
-fn state_entity(name: &str, state: &StateObject) -> api::UnitState {
+/// Returns `true` if a unit has run once on a machine with fleet 1.0, which does not say so itself.
+fn seems_done(cluster: &Cluster, name: &str, state: &StateObject) -> bool {
+    let id = &state.machine_state.id;
+    let is_oneshot = |unit: &Unit| unit.file.values("Service", "Type").last() == Some("oneshot");
+    state.active_state == "inactive"
+        && state.reason.is_empty()
+        && cluster.machines().get(id).is_some_and(|machine| machine.room.is_none())
+        && cluster.heartbeat(name) == Some(id)
+        && cluster.job(name).and_then(|job| job.unit.as_deref()).is_some_and(is_oneshot)
+}
+
+fn state_entity(cluster: &Cluster, name: &str, state: &StateObject) -> api::UnitState {
     api::UnitState {
         name: name.to_owned(),
         hash: state.unit_hash.clone(),
@@ -460,7 +472,7 @@ fn state_entity(name: &str, state: &StateObject) -> api::UnitState {
         systemd_active_state: state.active_state.clone(),
         systemd_sub_state: state.sub_state.clone(),
         reason: state.reason.clone(),
-        has_ended: state.has_ended,
+        has_ended: state.has_ended || seems_done(cluster, name, state),
         health: state.health.as_deref().cloned(),
     }
 }

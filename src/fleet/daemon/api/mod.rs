@@ -1,11 +1,12 @@
 //! HTTP API of fleetd.
 //!
 //! ```text
-//!   socket, direct ─▶ server ─▶ routes ─┬─▶ handlers, service_handlers ─▶ view, registry
+//!   socket, direct ─▶ server ─▶ routes ─┬─▶ handlers, also for services and data ─▶ view, registry
 //!                                       └─▶ discovery
 //! ```
 //! **Not here:** the JSON types (`wire`), and the client (`client`).
 
+mod data_handlers;
 pub mod direct;
 pub mod discovery;
 pub mod handlers;

@@ -43,6 +43,9 @@ impl Default for Routes {
         let service = get(async |call: Call| call.api.service(&call.name))
             .put(async |call: Call| call.api.deploy(&call.name, &call.request).await)
             .post(async |call: Call| call.api.change_service(&call.name, &call.request).await);
+        let data = any(not_allowed)
+            .put(async |call: Call| call.api.move_data(&call.name, Some(&call.request)).await)
+            .delete(async |call: Call| call.api.move_data(&call.name, None).await);
         let only_get = async || bad_request("only GET is supported here");
         let document = async || ApiResponse::json(&discovery::document());
         let resources = Router::new()
@@ -57,6 +60,8 @@ impl Default for Routes {
             .route("/rebalance", rebalance)
             .route("/services", get(async |call: Call| call.api.services()))
             .route("/services/{name}", service)
+            .route("/data", get(async |call: Call| call.api.data()))
+            .route("/data/{name}", data)
             .route("/discovery", any(only_get).head(only_get).get(document));
         let root = async || ApiResponse::error(405, "only resources below /fleet/v1 are served");
         let router = Router::new()

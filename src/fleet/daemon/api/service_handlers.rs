@@ -10,6 +10,7 @@ use crate::daemon::api::handlers::{
 use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
+use crate::daemon::placements::RejectReason;
 use crate::daemon::services::Service;
 use crate::daemon::services::releases::{self, Refusal, Release};
 use crate::daemon::services::survey::{self, Member, Survey};
@@ -124,7 +125,9 @@ impl ApiHandler {
     }
 }
 
-fn decode<T: serde::de::DeserializeOwned>(request: &ApiRequest) -> Result<T, ApiResponse> {
+pub(super) fn decode<T: serde::de::DeserializeOwned>(
+    request: &ApiRequest,
+) -> Result<T, ApiResponse> {
     request.check_type()?;
     serde_json::from_slice(&request.body)
         .map_err(|error| bad_request(&format!("unable to decode body: {error}")))
@@ -167,7 +170,8 @@ fn status<'a>(cluster: &'a Cluster, service: &'a Service) -> Status<'a> {
     } else {
         let survey = Survey::of(cluster, service);
         let is_own = |member: &Member<'_>| {
-            record.next().or(record.stable()).is_some_and(|own| own.hash == member.unit.hash)
+            let own = service.next().or(service.stable());
+            own.is_some_and(|own| own.essence == member.unit.essence)
         };
         let only_leave =
             survey.missing.len() == survey.surplus.len() && survey.surplus.iter().all(is_own);
@@ -189,7 +193,18 @@ fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
         .filter(|member| member.condition > Condition::Starting)
         .max_by_key(|member| member.condition);
     let problem = match (worst, record.versions.last()) {
-        (Some(worst), _) => worst.describe(cluster),
+        (Some(worst), _) => {
+            let away = worst.unit.data().find_map(|name| {
+                let home = cluster.data().get(name)?;
+                Some((name, home)).filter(|_| !cluster.machines().contains_key(home))
+            });
+            let why = away.map(|(name, home)| {
+                let reason =
+                    RejectReason::Data { name: name.into(), machine: home.clone(), is_away: true };
+                format!(": {reason}")
+            });
+            worst.describe(cluster) + &why.unwrap_or_default()
+        }
         (None, Some(last)) if record.stable.is_none() && record.rollout.is_none() => {
             last.failure.clone()
         }
@@ -232,6 +247,13 @@ fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
             .map(|rollout| rollout.version),
         problem,
         patience: service.options().progress_timeout().as_secs(),
+        awaits: record.rollout.iter().flat_map(|rollout| rollout.awaits.keys().cloned()).collect(),
+        secrets: service
+            .units
+            .values()
+            .flat_map(|unit| unit.requirements.secrets.clone())
+            .collect(),
+        is_job: service.is_job(),
         versions: record.versions.clone(),
         instances: members.iter().map(instance).collect(),
     }

@@ -19,10 +19,11 @@ use crate::daemon::engine::drain::{self, Drain, Step};
 use crate::daemon::engine::feeder::Feeder;
 use crate::daemon::engine::grants::Grants;
 use crate::daemon::engine::lease::{self, LeaseAction, SchemaVersion, StoredLease};
-use crate::daemon::engine::routes::Routes;
+use crate::daemon::engine::notices::{self, Notices};
 use crate::daemon::engine::schedule::{AbsentMachines, Decision, Round, decide};
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
+use crate::daemon::services::Service;
 use crate::daemon::services::rollout::Rollouts;
 use crate::daemon::view::{ClusterView, Health, pause_after_round};
 use crate::wire::registry::{ENGINE_VERSION, LeaseObject, MachineObject};
@@ -58,7 +59,8 @@ pub struct Engine {
     drain: Drain,
     rollouts: Rollouts,
     feeder: Feeder,
-    routes: Routes,
+    routes: Notices,
+    names: Notices,
     /// `None` if this daemon has no certificate: its store then has no workers.
     grants: Option<Grants>,
     /// Revision of the cluster at which all scheduled units were on suitable machines.
@@ -85,7 +87,8 @@ impl Engine {
             drain: Drain::default(),
             rollouts: Rollouts::default(),
             feeder: Feeder::default(),
-            routes: Routes::default(),
+            routes: Notices::default(),
+            names: Notices::default(),
             grants: config.etcd_tls.certificate.as_ref().map(|_| Grants::default()),
             checked_revision: 0,
             idle_revision: None,
@@ -127,6 +130,7 @@ impl Engine {
             && (self.drain.is_active()
                 || self.feeder.is_behind()
                 || self.routes.is_behind()
+                || self.names.is_behind()
                 || self.grants.as_ref().is_some_and(Grants::is_behind))
     }
 
@@ -245,7 +249,15 @@ impl Engine {
             && !holder.features.secrets
             && (machines.values().any(|machine| machine.features.worker)
                 || has_unit(|unit| !unit.requirements.secrets.is_empty()));
-        lacks_services || lacks_secrets
+        let needs_stacks = |unit: &Unit| unit.is(|options| options.needs_stacks);
+        let lacks_stacks = !holder.features.stacks
+            && (cluster.jobs().any(|(_, job)| job.unit.as_deref().is_some_and(needs_stacks))
+                || cluster
+                    .services()
+                    .all()
+                    .filter_map(Service::next)
+                    .any(|unit| needs_stacks(unit)));
+        lacks_services || lacks_secrets || lacks_stacks
     }
 
     /// Returns `true` if the engine version in the registry allows this machine to lead.
@@ -299,7 +311,7 @@ impl Engine {
                 None => return Ok(None),
             },
         };
-        (self.feeder, self.routes, self.rollouts, self.drain) = Default::default();
+        (self.feeder, self.routes, self.names, self.rollouts, self.drain) = Default::default();
         self.grants = self.grants.take().map(|_| Grants::default());
         let held = self.write_lease(expect, wait).await?;
         tracing::info!(machine = %self.machine, "engine leader elected");
@@ -323,7 +335,7 @@ impl Engine {
         Ok(HeldLease { index, expires_at, renew_at, active_from: sent_at + wait })
     }
 
-    /// Writes a step, and then the grants, feeds and routes. Units leave their old machines before others are scheduled.
+    /// Writes a step, and then the grants, feeds and notices. Units leave their old machines before others are scheduled.
     async fn apply(&mut self, Step { orders, decisions }: Step, absent: AbsentMachines) {
         let written = async {
             for order in &orders {
@@ -346,8 +358,13 @@ impl Engine {
         {
             tracing::debug!(why = %failure, "feeds not read; retrying");
         }
-        if let Err(failure) = self.routes.round(&self.view, &self.registry).await {
-            tracing::debug!(why = %failure, "routes not written; retrying");
+        let paths = self.registry.paths();
+        let routes =
+            self.routes.round(&self.view, &self.registry, &paths.routes(), notices::routes).await;
+        let names =
+            self.names.round(&self.view, &self.registry, &paths.names(), notices::names).await;
+        if let Err(failure) = routes.and(names) {
+            tracing::debug!(why = %failure, "routes or names not written; retrying");
         }
     }
 

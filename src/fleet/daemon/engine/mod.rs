@@ -3,7 +3,7 @@
 //! ```text
 //!   lease ─▶ leader ─┬─▶ schedule ─────────────────┬─▶ registry
 //!                    ├─▶ drain, rollout ─▶ orders ─┤
-//!                    └─▶ feeder, grants ───────────┘
+//!                    └─▶ feeder, grants, notices ──┘
 //!   rebalance plans moves on request; collector and vanished remove garbage
 //! ```
 //! **Not here:** the placement rules (`placements`), and rolling updates (`services`).
@@ -15,9 +15,9 @@ pub mod grants;
 pub mod leader;
 pub mod lease;
 mod machine_keys;
+mod notices;
 pub mod orders;
 pub mod rebalance;
-mod routes;
 pub mod schedule;
 pub mod vanished;
 

@@ -1,6 +1,6 @@
-//! The leader tells load balancers the route of each deployed service.
+//! The leader tells load balancers the route of each deployed service, and all machines its `Names=`.
 //!
-//! The key stays while the service has no healthy instance. Its requests then fail, and never reach a wider route.
+//! The keys stay while the service has no healthy instance. Its requests then fail, and never reach a wider route.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,38 +13,40 @@ use rpc::keys::Write;
 /// Writes in one round.
 const WRITES_MAX: usize = 64;
 
-/// Routes during one term of a leader.
+/// Keys of one directory during one term of a leader.
 #[derive(Debug, Default)]
-pub(super) struct Routes {
-    /// Texts by service; `None` until those in the store are read.
+pub(super) struct Notices {
+    /// Texts by name; `None` until those in the store are read.
     written: Option<BTreeMap<String, String>>,
     /// Revision of the cluster at which they were right.
     revision: Option<u64>,
 }
 
-impl Routes {
-    /// Returns `true` if routes wait for the next round.
+impl Notices {
+    /// Returns `true` if keys wait for the next round.
     pub(super) const fn is_behind(&self) -> bool {
         self.written.is_some() && self.revision.is_none()
     }
 
-    /// Writes the routes that have changed.
+    /// Writes the keys in `folder` that differ from the `wanted` ones.
     pub(super) async fn round(
         &mut self,
         view: &ClusterView,
         registry: &RegistryClient,
+        folder: &str,
+        wanted: fn(&Cluster) -> BTreeMap<String, String>,
     ) -> WriteResult {
         let changed = |cluster: &Cluster| {
             (self.revision != Some(cluster.revision()))
                 .then(|| (cluster.revision(), wanted(cluster)))
         };
         let Some((revision, wanted)) = view.read(changed) else { return Ok(()) };
-        let (keys, folder) = (registry.keys(), registry.paths().routes());
+        let keys = registry.keys();
         // After a failure, the next round reads them again.
         let mut written = if let Some(written) = self.written.take() {
             written
         } else {
-            let found = document::list(&*keys, &folder).await?.into_iter();
+            let found = document::list(&*keys, folder).await?.into_iter();
             found.map(|(name, node)| (name, node.value.unwrap_or_default())).collect()
         };
         let names = written.keys().chain(wanted.keys());
@@ -67,7 +69,7 @@ impl Routes {
 }
 
 /// Returns the routes of the stable versions. A version that never becomes healthy takes no requests from others.
-fn wanted(cluster: &Cluster) -> BTreeMap<String, String> {
+pub(super) fn routes(cluster: &Cluster) -> BTreeMap<String, String> {
     let routes = cluster.services().all().filter_map(|service| {
         let options = service.stable()?.service.as_ref().filter(|options| options.is_routed())?;
         Some((
@@ -76,4 +78,12 @@ fn wanted(cluster: &Cluster) -> BTreeMap<String, String> {
         ))
     });
     routes.collect()
+}
+
+/// Returns the services by their `Names=`. A first version has them before it starts.
+pub(super) fn names(cluster: &Cluster) -> BTreeMap<String, String> {
+    let names = cluster.services().all().flat_map(|service| {
+        service.names().map(|name| (name.to_owned(), service.name.prefix().to_lowercase()))
+    });
+    names.collect()
 }

@@ -18,6 +18,8 @@ pub enum Order {
     Destroy(String),
     /// Give a unit another file.
     SetFile(Arc<Unit>),
+    /// Give an instance another version on its machine, which is empty if it has none. The agent stops the old one first.
+    Replace(Arc<Unit>, String),
     /// Set the desired state of a unit.
     SetState(String, JobState),
     /// Replace the record of a service, unless it was written after this index.
@@ -43,6 +45,13 @@ impl Order {
                 registry.destroy(unit).await.map(drop)
             }
             Self::SetFile(unit) => registry.save_unit(&unit.name, &unit.file).await,
+            Self::Replace(unit, machine) => {
+                tracing::info!(unit = %unit.name, machine, "instance replaced in place");
+                if !machine.is_empty() {
+                    registry.settle_data(unit, machine).await?;
+                }
+                registry.save_unit(&unit.name, &unit.file).await
+            }
             Self::SetState(unit, state) => registry.set_target_state(unit, *state).await,
             Self::Save(unit, record, index) => {
                 registry.save_service(unit, record, Some(*index)).await

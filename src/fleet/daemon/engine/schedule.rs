@@ -19,7 +19,7 @@ use std::sync::Arc;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::{Job, Unit};
 use crate::daemon::placements::{Placements, RejectReason};
-use crate::wire::registry::{JobState, MachineObject};
+use crate::wire::registry::{DRAIN_FOR_RESTART, JobState, MachineObject};
 
 /// Reason for removing a unit from its machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,6 +34,8 @@ pub enum UnscheduleReason {
     Unsuitable(RejectReason),
     /// Unit moves to another machine.
     Moves,
+    /// Machine is being emptied, and the unit waits for its return.
+    StaysWithData,
 }
 
 impl fmt::Display for UnscheduleReason {
@@ -43,6 +45,7 @@ impl fmt::Display for UnscheduleReason {
             Self::MachineGone => f.write_str("its machine is gone"),
             Self::Global => f.write_str("it is global now"),
             Self::Unsuitable(reason) => reason.fmt(f),
+            Self::StaysWithData => f.write_str("its machine is being emptied, and has its data"),
             Self::Moves => f.write_str("it moves to another machine"),
         }
     }
@@ -115,7 +118,7 @@ fn unschedule(
     loop {
         let before = scheduled.len();
         scheduled.retain(|(name, job)| {
-            let Some(why) = unschedule_reason(placements, job, machine, absent) else {
+            let Some(why) = unschedule_reason(cluster, placements, job, machine, absent) else {
                 return true;
             };
             placements.remove(name, machine);
@@ -135,6 +138,7 @@ fn unschedule(
 }
 
 fn unschedule_reason(
+    cluster: &Cluster,
     placements: &Placements<'_>,
     job: &Job,
     machine: &str,
@@ -149,7 +153,14 @@ fn unschedule_reason(
     if job.is_global() {
         return Some(UnscheduleReason::Global);
     }
-    placements.fits(job.unit.as_ref()?, machine).err().map(UnscheduleReason::Unsuitable)
+    let unit = job.unit.as_ref()?;
+    // Before a reboot it runs as long as it can.
+    let reason = cluster.machines()[machine].drain_reason();
+    if reason.is_some_and(|why| !why.starts_with(DRAIN_FOR_RESTART)) && unit.data().next().is_some()
+    {
+        return Some(UnscheduleReason::StaysWithData);
+    }
+    placements.fits(unit, machine).err().map(UnscheduleReason::Unsuitable)
 }
 
 /// Places as many units as possible, those without peers first.

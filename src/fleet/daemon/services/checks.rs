@@ -1,6 +1,7 @@
 //! Health checks: a request, a connection or a command. The caller sets their timeout.
 
 use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -11,11 +12,45 @@ use base::exit::chain;
 use base::host::{Host, Program};
 use base::http::client::{HttpClient, Request};
 use base::net::{Address, Net};
+use base::url::Origin;
 
 /// Runs checks.
 pub trait Checker: fmt::Debug + Send + Sync {
-    /// Runs the check of a unit. The error is a sentence for its operator.
-    fn run<'a>(&'a self, unit: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>>;
+    /// Runs the check of a unit, at the address of its container or else of the machine. The error is a sentence for
+    /// its operator.
+    fn run<'a>(
+        &'a self,
+        unit: &'a Unit,
+        check: &'a Check,
+        container: Option<IpAddr>,
+    ) -> BoxFuture<'a, Result<(), String>>;
+
+    /// Asks Docker about a running container.
+    fn container<'a>(&'a self, _name: &'a str) -> BoxFuture<'a, Result<Container, String>> {
+        Box::pin(async { Err("this machine has no Docker".to_owned()) })
+    }
+}
+
+/// Container that runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Container {
+    pub address: IpAddr,
+    /// `false` if its image has a check, and that does not pass.
+    pub passes: bool,
+}
+
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+
+impl Container {
+    /// Reads Docker's answer.
+    fn of(answer: &serde_json::Value) -> Option<Self> {
+        let networks = answer["NetworkSettings"]["Networks"].as_object()?;
+        let mut networks = networks.get("bridge").into_iter().chain(networks.values());
+        let address = networks.find_map(|network| network["IPAddress"].as_str()?.parse().ok())?;
+        let passes =
+            answer["State"]["Health"]["Status"].as_str().is_none_or(|word| word == "healthy");
+        (answer["State"]["Running"] == true).then_some(Self { address, passes })
+    }
 }
 
 /// Runs checks on this machine.
@@ -30,13 +65,36 @@ pub struct LocalChecker {
 const UNPROTECTED: &str = "{ echo 0 > /proc/self/oom_score_adj; } 2> /dev/null";
 
 impl Checker for LocalChecker {
-    fn run<'a>(&'a self, unit: &'a Unit, check: &'a Check) -> BoxFuture<'a, Result<(), String>> {
+    fn container<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Container, String>> {
+        Box::pin(async move {
+            let (http, docker) = (HttpClient::new(self.net.clone()), Origin::unix(DOCKER_SOCKET));
+            let response =
+                http.call(&docker, Request::get(format!("/containers/{name}/json"))).await;
+            let response = response.map_err(|error| format!("Docker: {}", chain(&error)))?;
+            let answer = serde_json::from_slice(&response.body).unwrap_or_default();
+            Container::of(&answer)
+                .ok_or_else(|| format!("no container `{name}` runs with an address"))
+        })
+    }
+
+    fn run<'a>(
+        &'a self,
+        unit: &'a Unit,
+        check: &'a Check,
+        container: Option<IpAddr>,
+    ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             match check {
                 Check::Http(url) => {
                     // Each check has a new connection, since an old one may outlive the listener.
                     let http = HttpClient::new(self.net.clone());
-                    let response = http.call(&url.origin, Request::get(&url.target)).await;
+                    let mut origin = url.origin.clone();
+                    if let (true, Origin::Tcp { host, .. }, Some(address)) =
+                        (url.origin.is_loopback(), &mut origin, container)
+                    {
+                        *host = address.to_string();
+                    }
+                    let response = http.call(&origin, Request::get(&url.target)).await;
                     let status = response.map_err(|error| chain(&error))?.status;
                     if status.as_u16() < 400 {
                         Ok(())
@@ -45,8 +103,8 @@ impl Checker for LocalChecker {
                     }
                 }
                 Check::Tcp(port) => {
-                    let connected =
-                        self.net.connect(&Address::Tcp(([127, 0, 0, 1], *port).into())).await;
+                    let address = container.unwrap_or(Ipv4Addr::LOCALHOST.into());
+                    let connected = self.net.connect(&Address::Tcp((address, *port).into())).await;
                     connected.map(drop).map_err(|error| format!("port {port}: {error}"))
                 }
                 Check::Exec(line) => self.execute(unit, line).await,
@@ -105,7 +163,29 @@ mod tests {
             let file = UnitFile::parse(&format!("[X-Service]\nHealthCheck={check}")).unwrap();
             let unit = Unit::new("a.service".parse().unwrap(), Arc::new(file));
             let check = unit.service.as_ref().unwrap().check.as_ref().unwrap();
-            assert_eq!(checker.run(&unit, check).await.err().unwrap_or_default(), failure);
+            assert_eq!(checker.run(&unit, check, None).await.err().unwrap_or_default(), failure);
+        }
+    }
+
+    #[tokio::test]
+    async fn container_is_checked_at_its_own_address() {
+        let (net, tasks) = (Arc::new(MemoryNet::default()), Tasks::default());
+        let answer = r#"{"State": {"Running": true, "Health": {"Status": "starting"}},
+            "NetworkSettings": {"Networks": {"bridge": {"IPAddress": "10.42.7.2"}}}}"#;
+        let docker = net.bind(&Address::Unix(DOCKER_SOCKET.into())).await.unwrap();
+        listen::serve(docker, Router::new().route("/containers/a/json", get(answer)), &tasks);
+        let server = net.bind(&Address::Tcp(([10, 42, 7, 2], 80).into())).await.unwrap();
+        listen::serve(server, Router::new().route("/", get("")), &tasks);
+        let checker = LocalChecker { net, host: Arc::new(Linux::default()) };
+        let address = [10, 42, 7, 2].into();
+        assert_eq!(checker.container("a").await, Ok(Container { address, passes: false }));
+        assert_eq!(
+            checker.container("b").await.unwrap_err(),
+            "no container `b` runs with an address"
+        );
+        let unit = Unit::new("a.service".parse().unwrap(), Arc::default());
+        for check in [Check::Tcp(80), Check::Http("http://localhost/".parse().unwrap())] {
+            assert_eq!(checker.run(&unit, &check, Some(address)).await, Ok(()));
         }
     }
 }

@@ -40,6 +40,20 @@ impl Service {
         self.latest().and_then(|unit| unit.service.as_deref().cloned()).unwrap_or_default()
     }
 
+    /// Returns the `Names=` of the versions that run, or are about to.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let versions = [self.stable(), self.next()].into_iter().flatten();
+        versions
+            .flat_map(|unit| &unit.service)
+            .flat_map(|options| &options.names)
+            .map(String::as_str)
+    }
+
+    /// Returns `true` if it runs once for each version.
+    pub fn is_job(&self) -> bool {
+        self.latest().is_some_and(|unit| unit.is(|options| options.is_job))
+    }
+
     /// Returns `true` if it has an instance on each machine.
     pub fn is_global(&self) -> bool {
         !self.name.is_template()

@@ -4,18 +4,25 @@
 //! units, and the leader removes those of dead machines. Keys of other writers are read, and left alone.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::daemon::job::Unit;
+use crate::daemon::services::steady::Names;
+use base::durable_file::{self, Attributes};
 use rpc::balancers::Frontend;
 use rpc::mirror::Change;
 
 /// Directory of the keys in the store.
 pub const PREFIX: &str = rpc::wire::trust::SERVICES;
+
+/// Least time between two saves of the copy.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Value of a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,17 +70,22 @@ pub fn path((service, instance): &Place) -> String {
 }
 
 /// Entries by service and instance.
-type Entries = BTreeMap<String, BTreeMap<String, Entry>>;
+pub(super) type Entries = BTreeMap<String, BTreeMap<String, Entry>>;
 
-/// Copy of the keys. It is `None` until the store has answered once, and stays while the store is away.
+/// Copy of the keys, and of the services' `Names=`. It stays while the store is away.
 #[derive(Debug, Default)]
-pub struct Directory(RwLock<Option<Entries>>);
+pub struct Directory {
+    /// `None` until the store has answered once.
+    entries: RwLock<Option<Entries>>,
+    pub(super) names: RwLock<Names>,
+    pub(super) changes: watch::Sender<()>,
+}
 
 impl Directory {
     /// Applies the changes of a mirror until it ends.
     pub async fn follow(self: Arc<Self>, mut changes: mpsc::Receiver<Change>) {
         while let Some(change) = changes.recv().await {
-            let mut all = self.0.write();
+            let mut all = self.entries.write();
             match change {
                 Change::Listed(snapshot) => {
                     let all = all.insert(Entries::new());
@@ -86,19 +98,53 @@ impl Directory {
                 }
                 Change::Lost { .. } => {}
             }
+            self.changes.send_replace(());
+        }
+    }
+
+    /// The same for a mirror of the names.
+    pub async fn follow_names(self: Arc<Self>, mut changes: mpsc::Receiver<Change>) {
+        while let Some(change) = changes.recv().await {
+            self.names.write().apply(change);
+            self.changes.send_replace(());
+        }
+    }
+
+    /// Takes over what an earlier daemon has saved. Returns the task that saves each change.
+    pub fn kept_in(self: Arc<Self>, file: PathBuf) -> impl Future<Output = ()> {
+        let saved = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        if let Some((entries, names)) = saved {
+            *self.entries.write() = entries;
+            *self.names.write() = names;
+        }
+        let mut changes = self.changes.subscribe();
+        async move {
+            while changes.changed().await.is_ok() {
+                let text = serde_json::to_vec(&(&*self.entries.read(), &*self.names.read()));
+                let saved = durable_file::replace(
+                    &file,
+                    &text.unwrap_or_default(),
+                    Attributes::mode(0o600),
+                );
+                if let Err(error) = saved {
+                    tracing::debug!(%error, "addresses of services not saved");
+                }
+                tokio::time::sleep(SAVE_INTERVAL).await;
+            }
         }
     }
 
     /// Applies an own write before the mirror delivers it.
     pub fn set(&self, place: &Place, entry: Option<Entry>) {
-        if let Some(all) = &mut *self.0.write() {
+        if let Some(all) = &mut *self.entries.write() {
             put(all, place.clone(), entry);
         }
+        self.changes.send_replace(());
     }
 
     /// Reads the entries. Returns `None` if they are not known.
     pub fn read<T>(&self, look: impl FnOnce(&Entries) -> T) -> Option<T> {
-        self.0.read().as_ref().map(look)
+        self.entries.read().as_ref().map(look)
     }
 
     pub fn get(&self, (service, instance): &Place) -> Option<Entry> {
@@ -122,5 +168,27 @@ fn put(all: &mut Entries, (service, instance): Place, entry: Option<Entry>) {
     };
     if instances.is_empty() {
         all.remove(&service);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn next_daemon_knows_the_addresses_without_the_store() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("fleet/addresses.json");
+        let [first, second] = [(); 2].map(|()| Arc::new(Directory::default()));
+        let saving = first.clone().kept_in(file.clone());
+        let place = ("shop".to_owned(), "1".to_owned());
+        let entry = Entry { host: "10.0.0.1".to_owned(), ..Entry::default() };
+        *first.entries.write() = Some(Entries::new());
+        first.set(&place, Some(entry.clone()));
+        assert_eq!(saving.now_or_never(), None);
+        drop(second.clone().kept_in(file));
+        assert_eq!(second.get(&place), Some(entry));
     }
 }

@@ -3,6 +3,7 @@
 //! | name | records |
 //! |---|---|
 //! | `NAME.service.cluster`, `_NAME._tcp.service.cluster` | A, AAAA and SRV of all healthy instances |
+//! | the same for one of `Names=` | A has the steady address in their place |
 //! | `INSTANCE.NAME.service.cluster` | those of one |
 //! | `service.cluster` | SOA, which also comes with each answer that has no records |
 
@@ -161,6 +162,19 @@ impl NameServer {
         }
         let name =
             name.strip_suffix("._tcp").and_then(|name| name.strip_prefix('_')).unwrap_or(name);
+        let steady =
+            self.directory.names.read().find(name).map(|(service, at)| (service.to_owned(), at));
+        let name = match &steady {
+            Some((service, _)) if query.query_type() == RecordType::SRV => service,
+            Some((_, address)) => {
+                let own =
+                    Record::from_rdata(query.name().clone(), 0, IpAddr::from(*address).into());
+                response
+                    .add_answers(Some(own).filter(|own| own.record_type() == query.query_type()));
+                return Ok(());
+            }
+            None => name,
+        };
         let mut addresses = BTreeSet::new();
         for (instance, entry) in self.instances(name)? {
             let Ok(address) = entry.host.parse::<IpAddr>() else { continue };

@@ -18,7 +18,8 @@ pub fn next(
     service: &Service,
     has_timed_out: impl FnOnce(usize) -> bool,
 ) -> Vec<Order> {
-    let Some(rollout) = &service.record.rollout else { return Vec::new() };
+    let rollout = service.record.rollout.as_ref().filter(|rollout| rollout.awaits.is_empty());
+    let Some(rollout) = rollout else { return Vec::new() };
     let Some(next) = service.next() else { return Vec::new() };
     let name = service.name.to_string();
     let is_first = service.record.stable.is_none();

@@ -25,6 +25,9 @@ const RESTARTS_MAX: u32 = 2;
 /// Time of crashes without health in between after which a unit wants another machine.
 const CRASH_LOOP_MAX: Duration = Duration::from_mins(1);
 
+/// Longest time between two checks until the first one passes.
+const START_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Time after a start in which failed checks are not even reported.
 const QUIET_START: Duration = Duration::from_secs(5);
 
@@ -42,6 +45,8 @@ pub enum Seen {
     Passes,
     /// It is active, and fails its check.
     Fails(String),
+    /// It is a job, and has ended with success.
+    Done,
 }
 
 /// One life of a unit's process.
@@ -52,11 +57,13 @@ struct Run {
     /// `true` if one passed check makes it healthy.
     is_proven: bool,
     passes_since: Option<Instant>,
+    /// Number of failed checks in a row.
+    failures: u32,
 }
 
 impl Run {
     fn at(began: Instant) -> Self {
-        Self { began, was_active: false, is_proven: false, passes_since: None }
+        Self { began, was_active: false, is_proven: false, passes_since: None, failures: 0 }
     }
 }
 
@@ -102,12 +109,21 @@ impl Tracker {
     pub fn observe(&mut self, seen: Seen, now: Instant) -> bool {
         let has_timed_out = now >= self.run.began + self.options.healthy_within;
         let within = self.options.healthy_within;
+        self.run.failures = if matches!(seen, Seen::Fails(_)) { self.run.failures + 1 } else { 0 };
         match seen {
+            Seen::Done => {
+                self.run.is_proven = true;
+                self.pass(now);
+            }
             Seen::Passes => self.pass(now),
+            Seen::Fails(_)
+                if self.run.passes_since.is_some() && self.run.failures < self.options.failures => {
+            }
             Seen::Down(why) => self.end_run(why, now),
             Seen::Starting if self.run.was_active => self.end_run("it has stopped".to_owned(), now),
             Seen::Starting if has_timed_out => {
-                self.fail(format!("it is not active after {within:?}"), now);
+                let state = if self.options.is_job { "done" } else { "active" };
+                self.fail(format!("it is not {state} after {within:?}"), now);
             }
             // A slow start is not cut short by a restart.
             Seen::Starting => self.restart_at = None,
@@ -124,7 +140,7 @@ impl Tracker {
                 }
             }
         }
-        if self.restart_at.take_if(|at| *at <= now).is_none() {
+        if self.restart_at.take_if(|at| *at <= now).is_none() || self.options.is_job {
             return false;
         }
         self.report.wants_to_move |= self.restarts >= RESTARTS_MAX;
@@ -138,7 +154,18 @@ impl Tracker {
     pub fn next_look(&self, now: Instant) -> Instant {
         let proven_at = self.run.passes_since.map(|since| since + self.options.healthy_after);
         let due = [proven_at, self.restart_at].into_iter().flatten().filter(|at| *at > now);
-        due.fold(now + self.options.interval, Instant::min)
+        let interval = match self.run.passes_since {
+            None if !self.run.is_proven => self.options.interval.min(START_INTERVAL),
+            None | Some(_) => self.options.interval,
+        };
+        due.fold(now + interval, Instant::min)
+    }
+
+    /// Returns `true` if clients should find the unit. One that is replaced in place has no other instance to wait
+    /// behind, so it serves while it proves itself.
+    pub fn serves(&self) -> bool {
+        let is_early = self.options.is_replaced_in_place() && self.run.passes_since.is_some();
+        (self.report.condition == Condition::Healthy || is_early) && !self.options.is_job
     }
 
     fn pass(&mut self, now: Instant) {
@@ -164,8 +191,8 @@ impl Tracker {
     fn end_run(&mut self, why: String, now: Instant) {
         // systemd may restart the unit faster than we would.
         let broken_since = *self.down_since.get_or_insert(now);
-        self.report.wants_to_move |=
-            now - broken_since >= self.options.healthy_after + CRASH_LOOP_MAX;
+        self.report.wants_to_move |= !self.options.is_job
+            && now - broken_since >= self.options.healthy_after + CRASH_LOOP_MAX;
         self.run = Run::at(now);
         self.fail(why, now);
     }
@@ -213,6 +240,18 @@ mod tests {
     fn first_failed_checks_do_not_count_and_a_later_one_counts_once() {
         let seen = |second| if second < 5 || second == 30 { fails() } else { Seen::Passes };
         assert_eq!(life(60, seen), "15 healthy, 30 unhealthy, 31 healthy");
+    }
+
+    #[test]
+    fn only_enough_failed_checks_in_a_row_count() {
+        let options = ServiceOptions { failures: 3, ..ServiceOptions::default() };
+        let now = Instant::now();
+        let mut tracker = Tracker::new(options, true, now);
+        let serves = [true, false, false, true, false, false, false].map(|passes| {
+            tracker.observe(if passes { Seen::Passes } else { fails() }, now);
+            tracker.serves()
+        });
+        assert_eq!(serves, [true, true, true, true, true, true, false]);
     }
 
     #[test]

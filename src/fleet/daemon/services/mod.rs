@@ -3,7 +3,7 @@
 //! ```text
 //!   API:           releases ─▶ registry ─▶ deployed
 //!   leader:        deployed ─▶ survey ─▶ rollout, global_rollout ─▶ orders
-//!   each machine:  checks ─▶ monitor, health ─▶ directory ─▶ dns
+//!   each machine:  checks ─▶ monitor, health ─▶ directory ─▶ dns, steady
 //! ```
 //! **Not here:** the HTTP handlers (`api`), and the reverse proxy (vulcand).
 
@@ -16,6 +16,7 @@ pub mod health;
 pub mod monitor;
 pub mod releases;
 pub mod rollout;
+pub mod steady;
 pub mod survey;
 
 pub use deployed::{Service, Services};

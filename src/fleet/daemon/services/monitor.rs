@@ -4,6 +4,7 @@
 //! A unit is listed before its state says `healthy`, so the engine never counts one that clients cannot find.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,6 +69,8 @@ struct Watched {
     unit: Arc<Unit>,
     options: ServiceOptions,
     launch: watch::Sender<Launch>,
+    /// Last address of its container.
+    container: Mutex<Option<IpAddr>>,
     stop: CancellationToken,
     /// Held while the unit's entry and report are written.
     turn: tokio::sync::Mutex<()>,
@@ -103,6 +106,7 @@ impl Monitor {
             unit: unit.clone(),
             options: options.clone(),
             launch: watch::Sender::new(launch),
+            container: Mutex::default(),
             stop: CancellationToken::new(),
             turn: tokio::sync::Mutex::default(),
         });
@@ -128,16 +132,18 @@ impl Monitor {
         if was_listed {
             sleep(watched.options.stop_after).await;
         }
-        if timeout(REQUESTS_TIME_MAX, self.requests_end(&watched.options)).await.is_err() {
+        if timeout(REQUESTS_TIME_MAX, self.requests_end(&watched)).await.is_err() {
             tracing::warn!(unit, "a load balancer still has requests; stopping anyway");
         }
     }
 
     /// Waits until no load balancer uses an instance. Without the store nobody can tell.
-    async fn requests_end(&self, options: &ServiceOptions) {
-        let Some(port) = options.port.filter(|_| options.is_routed()) else { return };
-        let MonitorContext { registry, address, .. } = &self.context;
-        let address = balancers::address(&address.borrow(), port);
+    async fn requests_end(&self, watched: &Watched) {
+        let Some(port) = watched.options.port.filter(|_| watched.options.is_routed()) else {
+            return;
+        };
+        let registry = &self.context.registry;
+        let address = balancers::address(&self.host(watched), port);
         while registry.is_live() && registry.is_balanced(&address).await.unwrap_or(true) {
             sleep(REQUESTS_INTERVAL).await;
         }
@@ -145,7 +151,8 @@ impl Monitor {
 
     async fn run(&self, watched: &Watched, name: &UnitName, mut tracker: Tracker) {
         let systemd = &*self.context.systemd;
-        let mut life = Life { systemd, name, launch: watched.launch.subscribe(), changes: None };
+        let (launch, is_job) = (watched.launch.subscribe(), watched.options.is_job);
+        let mut life = Life { systemd, name, is_job, launch, changes: None };
         let mut trouble = life.trouble().await;
         loop {
             let seen = if let Some(seen) = trouble {
@@ -158,7 +165,7 @@ impl Monitor {
                 }
             };
             let needs_restart = tracker.observe(seen, Instant::now());
-            self.publish(watched, tracker.report().clone()).await;
+            self.publish(watched, &tracker).await;
             // Without its secrets, the agent is still trying to start it, and reports why it cannot.
             if needs_restart && self.context.secrets.has_values(&name.to_string()) {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");
@@ -177,22 +184,52 @@ impl Monitor {
         }
     }
 
-    async fn check(&self, Watched { unit, options, .. }: &Watched) -> Result<(), String> {
-        let Some(check) = &options.check else { return Ok(()) };
-        let checked = timeout(options.timeout, self.context.checker.run(unit, check)).await;
-        checked
-            .map_err(|_| format!("the check has no result after {:?}", options.timeout))?
-            .map_err(shortened)
+    async fn check(&self, watched: &Watched) -> Result<(), String> {
+        let limit = watched.options.timeout;
+        let checked = timeout(limit, self.ask(watched)).await;
+        checked.map_err(|_| format!("the check has no result after {limit:?}"))?.map_err(shortened)
     }
 
-    async fn publish(&self, watched: &Watched, mut report: HealthReport) {
+    /// Docker is asked each time, since it gives the address of a restarted container to another one.
+    async fn ask(&self, Watched { unit, options, container, .. }: &Watched) -> Result<(), String> {
+        let checker = &self.context.checker;
+        let mut address = None;
+        if let Some(name) = &options.container {
+            let found = checker.container(name).await?;
+            address = Some(found.address);
+            *container.lock() = address;
+            if is_of_docker_alone(found.address) && self.has_other_machines() {
+                return Err("other machines cannot reach the container; start flanneld".to_owned());
+            }
+            if options.check.is_none() && !found.passes {
+                return Err("the check of its image does not pass".to_owned());
+            }
+        }
+        let Some(check) = &options.check else { return Ok(()) };
+        checker.run(unit, check, address).await
+    }
+
+    fn has_other_machines(&self) -> bool {
+        let view = self.context.registry.view();
+        view.read(|cluster| cluster.feed().is_some() || cluster.machines().len() > 1)
+    }
+
+    /// Returns the address at which clients reach a unit.
+    fn host(&self, watched: &Watched) -> String {
+        let container = watched.container.lock().map(|address| address.to_string());
+        container.unwrap_or_else(|| self.context.address.borrow().clone())
+    }
+
+    async fn publish(&self, watched: &Watched, tracker: &Tracker) {
         let _turn = watched.turn.lock().await;
-        if report.condition == Condition::Healthy && watched.launch.borrow().is_hidden {
+        let mut report = tracker.report().clone();
+        let is_hidden = watched.launch.borrow().is_hidden;
+        if report.condition == Condition::Healthy && is_hidden {
             report.condition = Condition::Standby;
         }
-        let is_healthy = report.condition == Condition::Healthy;
-        if let Err(failure) = self.list(watched, is_healthy).await
-            && is_healthy
+        let serves = tracker.serves() && !is_hidden;
+        if let Err(failure) = self.list(watched, serves).await
+            && serves
         {
             report.condition = Condition::Starting;
             report.last_failure = shortened(format!("it cannot be listed: {failure}"));
@@ -202,12 +239,12 @@ impl Monitor {
 
     /// Writes or removes the entry of a unit, unless the lists are right.
     async fn list(&self, watched: &Watched, is_listed: bool) -> Result<(), KeysFailure> {
-        let MonitorContext { registry, directory, machine, address, .. } = &self.context;
+        let MonitorContext { registry, directory, machine, .. } = &self.context;
         let place = self.place(&watched.unit);
         let own = self.own_entry(&watched.unit);
         let (route, frontend) = watched.options.frontend.listed();
         let wanted = is_listed.then(|| Entry {
-            host: address.borrow().clone(),
+            host: self.host(watched),
             port: watched.options.port,
             route,
             frontend,
@@ -259,25 +296,37 @@ impl Monitor {
     }
 }
 
+/// Returns `true` for an address of Docker's default network, which each machine has for itself.
+fn is_of_docker_alone(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(address) if address.octets()[..3] == [172, 17, 0])
+}
+
 /// One unit, as systemd and the agent see it.
 struct Life<'a> {
     systemd: &'a dyn Systemd,
     name: &'a UnitName,
+    is_job: bool,
     launch: watch::Receiver<Launch>,
     changes: Option<Changes>,
 }
 
 impl Life<'_> {
-    /// Returns why the unit is not active. If systemd does not answer, the check alone decides.
+    /// Returns why the unit is not active, or the state of a job. If systemd does not answer, the check alone decides.
     async fn trouble(&mut self) -> Option<Seen> {
         if self.changes.is_none() {
             self.changes = self.systemd.changes().await.ok();
         }
         let launch = self.launch.borrow_and_update().clone();
-        let state =
-            self.systemd.states(std::slice::from_ref(self.name)).await.ok()?.remove(self.name)?;
+        let states = self.systemd.states(std::slice::from_ref(self.name)).await;
+        let Some(state) = states.ok().and_then(|mut states| states.remove(self.name)) else {
+            return self.is_job.then_some(Seen::Starting);
+        };
         Some(match (&*state.active, launch.error) {
-            ("active" | "reloading" | "refreshing", _) => return None,
+            ("active", _) if self.is_job && state.sub == "exited" => Seen::Done,
+            ("inactive", None) if self.is_job && launch.has_started => Seen::Done,
+            ("active" | "reloading" | "refreshing", _) => {
+                return self.is_job.then_some(Seen::Starting);
+            }
             (active, _) if active == "failed" || state.sub.starts_with("auto-restart") => {
                 let failure = self.systemd.failure(self.name).await.ok().flatten();
                 let why = failure.map(|failure| shortened(failure.to_string()));

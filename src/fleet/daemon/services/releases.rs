@@ -1,15 +1,16 @@
 //! Rules for the requests that change a service: each gives a new record, or a refusal. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Unit;
-use crate::daemon::placements::Placements;
+use crate::daemon::placements::{Placements, RejectReason};
 use crate::daemon::services::Service;
 use crate::daemon::services::rollout::group;
 use crate::daemon::services::survey;
 use crate::wire::service::{BadOption, INSTANCES_MAX, SECTION};
-use crate::wire::service_api::ServiceChange;
+use crate::wire::service_api::{Condition, ServiceChange};
 use crate::wire::service_record::{Hold, ServiceRecord};
 use crate::wire::{JobState, ServiceOptions, UnitName};
 use base::route::Route;
@@ -38,6 +39,24 @@ pub enum Refusal {
     HoldOnFirstDeploy,
     #[error("a global unit has one instance on each machine")]
     GlobalScale,
+    #[error("a job runs once for each version, so it cannot be scaled, or wait for a promotion")]
+    JobInstances,
+    #[error("a service cannot become a job, nor a job a service; destroy it first")]
+    OtherKind,
+    #[error("two versions would write to the data `{0}`, so it cannot be deployed blue-green")]
+    DataBlueGreen(String),
+    #[error(
+        "all instances would write to the data `{0}`; if they can, say so by `Instances=`, or else put `%i` into its name"
+    )]
+    SharedData(String),
+    #[error("it needs the service `{0}`, which is not deployed")]
+    UnknownNeed(String),
+    #[error("it needs {0}, whose last deploy has failed; deploy that first")]
+    FailedNeed(UnitName),
+    #[error("no instance would prove this version; scale the service up first")]
+    NoInstances,
+    #[error("{0} has its `StateDirectory=` on a machine that the new version does not fit")]
+    StateBehind(UnitName),
     #[error("no deploy waits for a promotion")]
     NothingToPromote,
     #[error("no version has been healthy yet; deploy one")]
@@ -91,29 +110,114 @@ pub fn deploy(
     );
     let current = record.next().or(record.stable());
     if current.is_some_and(|version| version.hash == unit.hash && version.failure.is_empty()) {
+        record.has_returned = false;
         return Ok(Release { record, texts });
     }
     check_idle(&record)?;
     check_route(cluster, unit, service)?;
-    match hold {
-        Some(Hold::Canary(0)) => return Err(Refusal::EmptyCanary),
-        Some(Hold::BlueGreen) if unit.requirements.global => return Err(Refusal::GlobalBlueGreen),
-        Some(_) if record.stable.is_none() => return Err(Refusal::HoldOnFirstDeploy),
-        _ => {}
+    let stable = service.and_then(Service::stable);
+    let is_job = unit.is(|options| options.is_job);
+    if record.stable.is_some() && is_job != service.is_some_and(Service::is_job) {
+        return Err(Refusal::OtherKind);
     }
+    check_hold(unit, stable, hold, &record)?;
+    let is_same = stable.is_some_and(|stable| stable.essence == unit.essence);
+    let hold = hold.filter(|_| !is_same);
+    let awaits = awaited(cluster, unit)?;
     let number = record.add(unit.hash, time);
     record.begin(number, hold);
+    record.rollout.iter_mut().for_each(|rollout| rollout.awaits.clone_from(&awaits));
     // `scale` holds until the file names another number.
-    let before =
-        service.and_then(Service::stable).and_then(|stable| stable.service.as_ref()?.instances);
-    let first = (record.stable.is_none() && !unit.requirements.global).then(|| wanted.unwrap_or(1));
+    let before = stable.and_then(|stable| stable.service.as_ref()?.instances);
+    let is_counted = !unit.requirements.global && !is_job;
+    let first = (record.stable.is_none() && is_counted).then(|| wanted.unwrap_or(1));
     if let Some(count) = first.or(wanted.filter(|_| wanted != before)) {
         record.instances = record.instances.max(count);
         record.rollout.iter_mut().for_each(|rollout| rollout.instances_after = Some(count));
     }
-    check_capacity(cluster, unit, record.instances, hold)?;
+    if is_counted && record.instances == 0 && record.stable.is_some() && !is_same {
+        return Err(Refusal::NoInstances);
+    }
+    // Instances that share data do so already, or the file says how many.
+    if stable.is_none_or(|stable| shared_data(stable).is_none()) {
+        check_writers(unit, record.instances)?;
+    }
+    check_rollout(cluster, unit, &record)?;
     texts.push(unit.clone());
     Ok(Release { record, texts })
+}
+
+fn check_hold(
+    unit: &Unit,
+    stable: Option<&Arc<Unit>>,
+    hold: Option<Hold>,
+    record: &ServiceRecord,
+) -> Result<(), Refusal> {
+    let data = unit.data().chain(stable.into_iter().flat_map(|stable| stable.data())).next();
+    match (hold, data) {
+        (Some(Hold::Canary(0)), _) => Err(Refusal::EmptyCanary),
+        (Some(Hold::BlueGreen), _) if unit.requirements.global => Err(Refusal::GlobalBlueGreen),
+        (Some(Hold::BlueGreen), Some(name)) => Err(Refusal::DataBlueGreen(name.to_owned())),
+        (Some(_), _) if unit.is(|options| options.is_job) => Err(Refusal::JobInstances),
+        (Some(_), _) if record.stable.is_none() => Err(Refusal::HoldOnFirstDeploy),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a `Data=` that all instances of a template have.
+fn shared_data(template: &Unit) -> Option<String> {
+    template.shared_data(&template.instance(2)).map(str::to_owned)
+}
+
+fn check_writers(template: &Unit, count: u32) -> Result<(), Refusal> {
+    let is_meant = template.is(|options| options.instances.is_some_and(|count| count > 1));
+    let shared = shared_data(template).filter(|_| count > 1 && !is_meant);
+    shared.map_or(Ok(()), |name| Err(Refusal::SharedData(name)))
+}
+
+/// Returns the deploys of the services that a unit needs. They have begun earlier, so none waits in a circle.
+fn awaited(cluster: &Cluster, unit: &Unit) -> Result<BTreeMap<String, u32>, Refusal> {
+    let mut all = BTreeMap::new();
+    for name in unit.service.iter().flat_map(|options| &options.after) {
+        let other = cluster.services().named(name).filter(|other| other.name != unit.name);
+        let Service { name, record, .. } =
+            other.ok_or_else(|| Refusal::UnknownNeed(name.clone()))?;
+        if record.has_returned || record.next().or(record.stable()).is_none() {
+            return Err(Refusal::FailedNeed(name.clone()));
+        }
+        let next = record.next().filter(|next| next.failure.is_empty());
+        all.extend(next.map(|next| (name.to_string(), next.number)));
+    }
+    Ok(all)
+}
+
+/// Checks that the version of a deploy fits. While machines are down, it only has to replace what runs.
+fn check_rollout(
+    cluster: &Cluster,
+    unit: &Arc<Unit>,
+    record: &ServiceRecord,
+) -> Result<(), Refusal> {
+    let Some(rollout) = &record.rollout else { return Ok(()) };
+    let mut running = survey::instances(cluster, &unit.name);
+    running.retain(|member| member.condition != Condition::Unplaced && !member.machine.is_empty());
+    let count = if unit.is(|options| options.is_job) { 1 } else { record.instances };
+    match check_capacity(cluster, unit, count, rollout.hold) {
+        Err(Refusal::NoCapacity { placed, .. })
+            if rollout.hold.is_none()
+                && record.instances <= rollout.instances_before
+                && placed as usize >= running.len().max(1) => {}
+        checked => checked?,
+    }
+    if rollout.hold == Some(Hold::BlueGreen) || !unit.is(ServiceOptions::stays) {
+        return Ok(());
+    }
+    let mut placements = Placements::with_transits(cluster);
+    let behind =
+        running.iter().filter(|old| old.unit.is(|options| options.keeps_state)).find(|old| {
+            let group = group(cluster, unit, old.unit.name.number().unwrap_or_default());
+            !placements.accepts_instead(&group, old.unit, old.machine)
+        });
+    behind.map_or(Ok(()), |old| Err(Refusal::StateBehind(old.unit.name.clone())))
 }
 
 /// Scales, promotes or rolls back.
@@ -125,13 +229,22 @@ pub fn change(
     let mut record = service.record.clone();
     match change {
         ServiceChange::Scale(_) if service.is_global() => return Err(Refusal::GlobalScale),
+        ServiceChange::Scale(1..) if service.is_job() => return Err(Refusal::JobInstances),
         ServiceChange::Scale(count) if count > INSTANCES_MAX => {
             return Err(Refusal::TooManyInstances);
         }
         ServiceChange::Scale(count) => {
             let template = service.next().or(service.stable()).ok_or(Refusal::NeverHealthy)?;
             if count > record.instances {
+                service
+                    .stable()
+                    .into_iter()
+                    .chain([template])
+                    .try_for_each(|unit| check_writers(unit, count))?;
                 check_capacity(cluster, template, count, None)?;
+            }
+            if count == 0 && record.stable.is_some() {
+                record.cancel("cancelled by scaling to 0");
             }
             record.instances = count;
             if let Some(rollout) = &mut record.rollout {
@@ -144,26 +257,51 @@ pub fn change(
         ServiceChange::Rollback(None)
             if record.rollout.as_ref().is_some_and(|rollout| !rollout.is_returning) =>
         {
-            record.fail("cancelled by rollback");
+            record.cancel("cancelled by rollback");
         }
-        ServiceChange::Rollback(number) => {
-            check_idle(&record)?;
-            let version = match number {
-                None => record.previous().ok_or(Refusal::NoEarlierVersion)?,
-                Some(number) => record.version(number).ok_or(Refusal::UnknownVersion(number))?,
-            };
-            let unit = service.units.get(&version.hash).ok_or(Refusal::MissingText)?;
-            if record.stable().is_none_or(|stable| stable.hash != version.hash) {
-                record.begin(version.number, None);
-                if record.stable.is_none() {
-                    record.instances =
-                        unit.service.as_ref().and_then(|options| options.instances).unwrap_or(1);
-                }
-                check_capacity(cluster, unit, record.instances, None)?;
-            }
+        // The engine was faster. Whoever asks wants the version before the failed one.
+        ServiceChange::Rollback(None) if record.has_returned && record.stable.is_some() => {
+            record.has_returned = false;
         }
+        ServiceChange::Rollback(number) => return_to(cluster, service, number, &mut record)?,
     }
     Ok(Release::of(record))
+}
+
+fn return_to(
+    cluster: &Cluster,
+    service: &Service,
+    number: Option<u32>,
+    record: &mut ServiceRecord,
+) -> Result<(), Refusal> {
+    check_idle(record)?;
+    let version = match number {
+        None => record.previous().ok_or(Refusal::NoEarlierVersion)?,
+        Some(number) => record.version(number).ok_or(Refusal::UnknownVersion(number))?,
+    };
+    let unit = service.units.get(&version.hash).ok_or(Refusal::MissingText)?;
+    let (number, was_given_up) = (version.number, !version.failure.is_empty());
+    record.has_returned = false;
+    if record.stable().is_some_and(|stable| stable.hash == unit.hash) {
+        return Ok(());
+    }
+    let is_job = unit.is(|options| options.is_job);
+    if is_job != service.is_job() {
+        return Err(Refusal::OtherKind);
+    }
+    record.begin(number, None);
+    if is_job {
+        // A job that has done its work is not repeated.
+        if !was_given_up {
+            record.finish();
+        }
+    } else if record.stable.is_none() {
+        record.instances = unit.service.as_ref().and_then(|options| options.instances).unwrap_or(1);
+    } else if was_given_up && record.instances == 0 && !service.is_global() {
+        return Err(Refusal::NoInstances);
+    }
+    check_writers(unit, record.instances)?;
+    check_rollout(cluster, unit, record)
 }
 
 /// Refuses the route of another service, unless the running version has it already.
@@ -197,10 +335,16 @@ fn check_file(cluster: &Cluster, unit: &Unit) -> Result<Option<u32>, Refusal> {
     if let Some(peer) = unit.requirements.peers.iter().find(|peer| peer.contains("@.")) {
         return Err(Refusal::Companion { name: name.clone(), peer: peer.clone() });
     }
-    match cluster.services().named(prefix).filter(|other| other.name != *name) {
-        Some(other) => Err(Refusal::NameTaken(prefix.to_owned(), other.name.clone())),
-        None => Ok(options.instances),
-    }
+    let mut others = cluster.services().all().filter(|other| other.name != *name);
+    let taken = others.find_map(|other| {
+        let own = other.name.prefix();
+        let is_wanted = |name: &&str| {
+            name.eq_ignore_ascii_case(prefix) || options.names.contains(&name.to_lowercase())
+        };
+        let name = other.names().chain([own]).find(is_wanted)?;
+        Some(Refusal::NameTaken(name.to_owned(), other.name.clone()))
+    });
+    taken.map_or(Ok(options.instances), Err)
 }
 
 fn check_idle(record: &ServiceRecord) -> Result<(), Refusal> {
@@ -237,12 +381,15 @@ pub fn check_capacity(
     let beside = hold == Some(Hold::BlueGreen);
     let mut placements = Placements::with_transits(cluster);
     let reason = |placements: &mut Placements<'_>, group: &[Arc<Unit>]| {
-        let mut machines = cluster.machines().values();
-        let first = machines.find_map(|machine| {
-            let why = placements.accepts(group, &machine.id).err()?;
-            Some(format!("on {}, {why}", machine.public_ip))
+        let reasons = cluster.machines().values().filter_map(|machine| {
+            Some((placements.accepts(group, &machine.id).err()?, &machine.public_ip))
         });
-        first.unwrap_or_else(|| "the cluster has no machines".to_owned())
+        // The machine that has the data tells the most.
+        match reasons.min_by_key(|(why, _)| matches!(why, RejectReason::Data { .. })) {
+            Some((why @ RejectReason::Data { .. }, _)) => why.to_string(),
+            Some((why, address)) => format!("on {address}, {why}"),
+            None => "the cluster has no machines".to_owned(),
+        }
     };
     if template.requirements.global {
         let suits = cluster.machines().values().any(|machine| {
@@ -261,17 +408,23 @@ pub fn check_capacity(
             placements.remove(unit.name.as_str(), old.machine);
         }
     }
-    let taken: std::collections::BTreeSet<_> =
+    let taken: BTreeSet<_> =
         instances.iter().filter(|_| beside).map(|member| member.unit.name.number()).collect();
     let numbers = (1..u32::MAX).filter(|number| !taken.contains(&Some(*number)));
-    for (placed, number) in (0..count).zip(numbers) {
+    let (mut placed, mut obstacle) = (0, None);
+    for number in numbers.take(count as usize) {
         let group = group(cluster, template, number);
-        if placements.relocate(&group, "", |_, _| true).is_none() {
-            let why = reason(&mut placements, &group);
-            return Err(Refusal::NoCapacity { placed, count, beside, why });
+        if placements.relocate(&group, "", |_, _| true).is_some() {
+            placed += 1;
+            continue;
+        }
+        obstacle.get_or_insert_with(|| reason(&mut placements, &group));
+        // The next number may have its data on another machine.
+        if !group[0].data().any(|name| cluster.data().contains_key(name)) {
+            break;
         }
     }
-    Ok(())
+    obstacle.map_or(Ok(()), |why| Err(Refusal::NoCapacity { placed, count, beside, why }))
 }
 
 #[cfg(test)]

@@ -4,12 +4,14 @@
 //!   an instance is missing       ─▶ create it
 //!   one is outdated or must move ─▶ create another one, wait until it is healthy, remove the old one
 //!     … and there is no room     ─▶ remove the old one first
+//!     … and it has data or ports ─▶ give it the new file, so that it stops and starts where it is
 //!   a new version breaks         ─▶ the stable one is the goal again
 //! ```
 //! Each step follows from the registry alone, so another leader continues where this one stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -21,6 +23,7 @@ use crate::daemon::placements::{Placements, Space};
 use crate::daemon::services::Service;
 use crate::daemon::services::global_rollout;
 use crate::daemon::services::survey::{self, Member, Survey};
+use crate::wire::ServiceOptions;
 use crate::wire::service_api::Condition;
 use crate::wire::service_record::ServiceRecord;
 
@@ -64,8 +67,12 @@ impl Rollouts {
                 orders.push(Order::SetFile(unit.clone()));
                 continue;
             }
+            if let Some(order) = end_of_wait(cluster, service) {
+                orders.push(order);
+                continue;
+            }
             // The engine asks only while a deploy waits for an instance.
-            let has_timed_out = |ready| {
+            let mut stalled = |ready| {
                 let name = service.name.to_string();
                 let record_index = service.index;
                 let since = match known.get(&name) {
@@ -75,16 +82,18 @@ impl Rollouts {
                     _ => now,
                 };
                 self.progress.insert(name, Progress { record_index, ready, since });
-                now >= since + service.options().progress_timeout()
+                now - since
             };
             if service.is_global() {
+                let has_timed_out = |ready| stalled(ready) >= service.options().progress_timeout();
                 orders.extend(global_rollout::next(cluster, service, has_timed_out));
             } else {
                 let survey = Survey::of(cluster, service);
                 let mut step =
                     Step { cluster, service, survey: &survey, placements: &mut placements };
+                let changes = step.changes();
                 let changes =
-                    step.verdict(has_timed_out).map_or_else(|| step.changes(), |order| vec![order]);
+                    step.verdict(changes.is_empty(), stalled).map_or(changes, |order| vec![order]);
                 if !changes.is_empty() {
                     tracing::debug!(
                         service = %service.name,
@@ -98,6 +107,25 @@ impl Rollouts {
         }
         orders
     }
+}
+
+/// Lets a deploy begin when those that it waits for are complete, and gives it up with them.
+fn end_of_wait(cluster: &Cluster, service: &Service) -> Option<Order> {
+    let awaits = &service.record.rollout.as_ref()?.awaits;
+    let (name, version, other) = awaits.iter().find_map(|(name, version)| {
+        let other = cluster.services().get(name).map(|other| &other.record);
+        let goes_on =
+            other.and_then(ServiceRecord::next).is_some_and(|next| next.number == *version);
+        (!goes_on).then_some((name, *version, other))
+    })?;
+    Some(edit(service, |record| match &mut record.rollout {
+        Some(rollout) if other.is_some_and(|other| other.stable == Some(version)) => {
+            rollout.awaits.remove(name);
+        }
+        Some(_) | None => {
+            record.fail(&format!("it needs version {version} of {name}, which is given up"));
+        }
+    }))
 }
 
 /// Returns the order to change the record of a service.
@@ -117,6 +145,23 @@ fn create(template: &Unit, number: u32, machine: &str) -> Order {
     Order::Create(Arc::new(template.instance(number)), Some(machine.to_owned()))
 }
 
+/// By machine, the number of instances that will stay, and of all.
+struct Crowds<'a>(BTreeMap<&'a str, (usize, usize)>);
+
+impl<'a> Crowds<'a> {
+    fn of(survey: &Survey<'a>) -> Self {
+        let kept = survey::by_machine(survey.kept.iter());
+        let all = survey::by_machine(survey.members()).into_iter();
+        Self(all.map(|(id, all)| (id, (kept.get(id).copied().unwrap_or(0), all))).collect())
+    }
+
+    fn add(&mut self, machine: &'a str) {
+        let (kept, all) = self.0.entry(machine).or_default();
+        *kept += 1;
+        *all += 1;
+    }
+}
+
 /// One step for the instances of a template.
 struct Step<'a, 'b> {
     cluster: &'a Cluster,
@@ -126,22 +171,30 @@ struct Step<'a, 'b> {
 }
 
 impl<'a> Step<'a, '_> {
-    /// Ends a deploy that has failed or is complete.
-    fn verdict(&self, has_timed_out: impl FnOnce(usize) -> bool) -> Option<Order> {
+    /// Ends a deploy that has failed or is complete. `is_still` if nothing is to be done for its instances now.
+    fn verdict(&self, is_still: bool, stalled: impl FnOnce(usize) -> Duration) -> Option<Order> {
         let Self { cluster, service, survey, .. } = self;
-        let rollout = service.record.rollout.as_ref()?;
-        let next = service.next()?;
+        let rollout =
+            service.record.rollout.as_ref().filter(|rollout| rollout.awaits.is_empty())?;
+        let (next, options) = (service.next()?, service.options());
         let new = || survey.members().filter(|member| member.unit.hash == next.hash);
-        if let Some(broken) = new().find(|member| member.condition.is_broken()) {
+        let ready = new().filter(|member| member.condition.is_ready()).count();
+        let stalled = stalled(ready);
+        let has_grace = service.record.stable.is_none() && stalled < options.start_grace;
+        if let Some(broken) = new().find(|member| member.condition.is_broken() && !has_grace) {
             return Some(edit(service, |record| record.fail(&broken.describe(cluster))));
         }
-        let awaited = new().find(|member| !member.condition.is_ready());
-        if awaited.is_none() && survey.is_complete() {
+        // With machines down, the version is proved by the instances that fit.
+        let is_short = is_still && ready > 0 && rollout.hold.is_none();
+        let may_lack = |member: &Member<'_>| is_short && member.condition == Condition::Unplaced;
+        let awaited = new().find(|member| !member.condition.is_ready() && !may_lack(member));
+        let has_all = survey.missing.is_empty() || is_short;
+        if awaited.is_none() && has_all && survey.surplus.is_empty() && !survey.is_stopping {
             let is_done = rollout.hold.is_none()
-                && new().all(|member| member.condition == Condition::Healthy);
+                && new().all(|member| member.condition != Condition::Standby);
             return is_done.then(|| edit(service, ServiceRecord::finish));
         }
-        has_timed_out(new().filter(|member| member.condition.is_ready()).count()).then(|| {
+        (stalled >= options.progress_timeout()).then(|| {
             let why = awaited.map_or_else(
                 || "no machine has room".to_owned(),
                 |member| member.describe(cluster),
@@ -151,6 +204,9 @@ impl<'a> Step<'a, '_> {
     }
 
     fn changes(&mut self) -> Vec<Order> {
+        if let Some(orders) = self.in_place() {
+            return orders;
+        }
         let removals = self.removals();
         if !removals.is_empty() {
             return removals;
@@ -166,17 +222,69 @@ impl<'a> Step<'a, '_> {
             return orders;
         }
         if let Some(gap) = missing.len().checked_sub(surplus.len()).filter(|gap| *gap > 0) {
-            let mut machines = self.survey.machines();
+            let mut crowds = Crowds::of(self.survey);
             let numbers = self.free_numbers();
             for (template, number) in missing.iter().zip(numbers).take(gap.min(ORDERS_MAX)) {
-                let Some(machine) = self.place(template, number, &machines, None) else { break };
-                machines.insert(machine);
-                orders.push(create(template, number, machine));
+                match self.place(template, number, &crowds, None) {
+                    Some(machine) => {
+                        crowds.add(machine);
+                        orders.push(create(template, number, machine));
+                    }
+                    // It waits for the machine of its own data. A higher number would begin without any.
+                    None if self.has_own_data(template, number) => {
+                        orders.push(Order::Create(Arc::new(template.instance(number)), None));
+                    }
+                    None => break,
+                }
             }
         }
         let is_settled = !self.survey.is_busy()
             && kept.iter().all(|member| member.condition != Condition::Failed);
         if orders.is_empty() && is_settled { self.replacement(missing[0]) } else { orders }
+    }
+
+    fn has_own_data(&self, template: &Unit, number: u32) -> bool {
+        template.instance(number).data().any(|name| self.cluster.data().contains_key(name))
+    }
+
+    /// Gives the next outdated instance the wanted version on its machine. Returns `None` if it is to be replaced by
+    /// another instance.
+    fn in_place(&mut self) -> Option<Vec<Order>> {
+        let Survey { kept, surplus, missing, .. } = self.survey;
+        let template = missing.first()?;
+        let mut outdated: Vec<_> = surplus
+            .iter()
+            .filter(|old| old.unit.essence != template.essence && !old.is_leaving)
+            .filter(|old| {
+                [old.unit, template]
+                    .iter()
+                    .any(|unit| unit.is(ServiceOptions::is_replaced_in_place))
+            })
+            .collect();
+        outdated.sort_by_key(|old| old.unit.name.number());
+        outdated.truncate(missing.len());
+        // One without a machine cannot prove a version, so it comes last. A broken one comes first.
+        let old = *outdated
+            .iter()
+            .min_by_key(|old| (old.machine.is_empty(), old.condition.is_ready()))?;
+        let is_unproved =
+            |own: &Member<'_>| matches!(own.condition, Condition::Starting | Condition::Failed);
+        let is_new = self.service.next().is_some_and(|next| next.hash == template.hash);
+        if template.is(|options| options.is_job) {
+            return None;
+        }
+        if kept.iter().any(is_unproved) && (is_new || old.condition.is_ready()) {
+            return Some(Vec::new());
+        }
+        let group = group(self.cluster, template, old.unit.name.number()?);
+        let must_stay = group[0].shared_data(old.unit).is_some()
+            || (old.unit.is(|options| options.keeps_state) && template.is(ServiceOptions::stays));
+        let fits =
+            Placements::with_transits(self.cluster).accepts_instead(&group, old.unit, old.machine);
+        if fits || (must_stay && (!is_new || old.machine.is_empty())) {
+            return Some(vec![Order::Replace(group[0].clone(), old.machine.to_owned())]);
+        }
+        must_stay.then(Vec::new)
     }
 
     /// Removes the instances that the service can spare.
@@ -192,13 +300,15 @@ impl<'a> Step<'a, '_> {
         let replaced =
             (kept.iter().filter(counts).count() + surplus.len()).saturating_sub(*serving);
         let is_replacing = surplus.iter().any(|member| {
-            member.is_leaving || !kept.iter().any(|own| own.unit.hash == member.unit.hash)
+            member.is_leaving || !kept.iter().any(|own| own.unit.essence == member.unit.essence)
         });
         let too_many = self.survey.excess().saturating_sub(is_replacing.into());
         let goes = |(at, member): &(usize, &Member<'_>)| {
             let version = self.service.record.version_of(member.unit.hash);
             let is_given_up = version.is_some_and(|version| !version.failure.is_empty());
+            // Without a machine it would take the place that is freed for a new one.
             *at < replaced
+                || member.condition == Condition::Unplaced
                 || (member.condition != Condition::Healthy && (*at < too_many || is_given_up))
         };
         let spare = surplus.iter().rev().enumerate().filter(goes);
@@ -240,9 +350,9 @@ impl<'a> Step<'a, '_> {
     fn replacement(&mut self, template: &Arc<Unit>) -> Vec<Order> {
         let Some(old) = self.survey.surplus.last() else { return Vec::new() };
         let Some(number) = self.free_numbers().next() else { return Vec::new() };
-        let machines = self.survey.machines();
+        let crowds = Crowds::of(self.survey);
         let requested = self.cluster.moves().get(old.unit.name.as_str());
-        if let Some(machine) = self.place(template, number, &machines, requested) {
+        if let Some(machine) = self.place(template, number, &crowds, requested) {
             return vec![create(template, number, machine)];
         }
         if requested.is_some() {
@@ -250,8 +360,9 @@ impl<'a> Step<'a, '_> {
         }
         let healthy =
             self.survey.members().filter(|member| member.condition == Condition::Healthy).count();
+        let placed = self.survey.members().filter(|member| !member.machine.is_empty()).count();
         let may_go = |member: &&Member<'_>| {
-            member.condition != Condition::Healthy || healthy >= self.survey.serving
+            member.condition != Condition::Healthy || healthy >= self.survey.serving.min(placed)
         };
         let group = group(self.cluster, template, number);
         let mut placements = Placements::with_transits(self.cluster);
@@ -263,22 +374,25 @@ impl<'a> Step<'a, '_> {
         self.removal(victim)
     }
 
-    /// Chooses a machine for a new instance. It prefers free disk space, then a machine without an instance.
+    /// Chooses a machine for a new instance. It prefers free disk space, then the fewest instances that will stay.
     fn place(
         &mut self,
         template: &Arc<Unit>,
         number: u32,
-        used: &BTreeSet<&str>,
+        crowds: &Crowds<'_>,
         only: Option<&String>,
     ) -> Option<&'a str> {
         let group = group(self.cluster, template, number);
         let placements =
             self.placements.get_or_insert_with(|| Placements::with_transits(self.cluster));
-        let is_allowed = |id: &str| only.is_none_or(|only| only == id);
+        let levels: BTreeSet<_> = crowds.0.values().copied().chain([(0, 0)]).collect();
         Space::ALL.into_iter().find_map(|space| {
-            let is_unused = |id: &str, _| is_allowed(id) && !used.contains(id);
-            let unused = placements.relocate_among(space, &group, "", is_unused);
-            unused.or_else(|| placements.relocate_among(space, &group, "", |id, _| is_allowed(id)))
+            levels.iter().find_map(|level| {
+                placements.relocate_among(space, &group, "", |id, _| {
+                    only.is_none_or(|only| only == id)
+                        && crowds.0.get(id).unwrap_or(&(0, 0)) == level
+                })
+            })
         })
     }
 
@@ -303,8 +417,6 @@ impl<'a> Step<'a, '_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::daemon::cluster::build;
     use crate::wire::Key;

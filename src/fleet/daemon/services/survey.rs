@@ -1,6 +1,6 @@
 //! Compares the instances of a service with what it should have. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
@@ -53,8 +53,8 @@ impl<'a> Member<'a> {
         };
         let reason = state.map_or("", |state| &*state.reason);
         let failure = report.map_or(reason, |report| &*report.last_failure);
-        let is_leaving =
-            cluster.moves().contains_key(name) || host.is_some_and(MachineObject::is_drained);
+        let is_leaving = !unit.is(|options| options.stays() || options.is_job)
+            && (cluster.moves().contains_key(name) || host.is_some_and(MachineObject::is_drained));
         Self { unit, machine, condition, failure, is_leaving }
     }
 
@@ -116,29 +116,23 @@ impl<'a> Survey<'a> {
             member.include(cluster, &followers);
         }
         surplus.sort_by_key(|member| (member.condition, member.unit.name.number()));
-        let mut kept = Vec::new();
-        let mut missing = Vec::new();
-        let has_version = service.next().or(service.stable()).is_some();
-        let serving = if has_version { service.record.instances as usize } else { 0 };
-        let (next, stable) = match service.record.rollout.as_ref().map(|rollout| rollout.hold) {
-            None => (0, serving),
-            Some(None) => (serving, 0),
-            Some(Some(Hold::Canary(count))) => {
-                (serving.min(count as usize), serving.saturating_sub(count as usize))
-            }
-            Some(Some(Hold::BlueGreen)) => (serving, serving),
-        };
+        let (mut kept, mut missing) = (Vec::new(), Vec::new());
+        let (serving, next, stable) = counts(service);
         for (template, count) in [(service.next(), next), (service.stable(), stable)] {
             let Some(template) = template else { continue };
-            let fitting = surplus
-                .extract_if(.., |member| member.unit.hash == template.hash && !member.is_leaving);
-            let fitting: Vec<_> = fitting.take(count).collect();
+            let fits = |member: &mut Member<'_>| {
+                member.unit.essence == template.essence && !member.is_leaving
+            };
+            let mut fitting = spread(surplus.extract_if(.., fits));
+            surplus.extend(fitting.split_off(count.min(fitting.len())));
             missing.extend(std::iter::repeat_n(template, count - fitting.len()));
             kept.extend(fitting);
         }
-        // The lowest number goes first, and is that of the next new instance.
+        // Removal begins on the fullest machine. The lowest number goes first, and is that of the next new instance.
+        let crowds = by_machine(kept.iter().chain(&surplus));
         surplus.sort_by_key(|member| {
-            (member.condition, member.is_leaving, std::cmp::Reverse(member.unit.name.number()))
+            let number = std::cmp::Reverse(member.unit.name.number());
+            (member.condition, member.is_leaving, crowds[member.machine], number)
         });
         let prefix = format!("{}@", service.name.prefix());
         let mut states =
@@ -170,11 +164,50 @@ impl<'a> Survey<'a> {
             || self.excess() > 0
             || self.kept.iter().any(|member| member.condition == Condition::Starting)
     }
+}
 
-    /// Returns the machines that have an instance.
-    pub fn machines(&self) -> BTreeSet<&'a str> {
-        self.members().map(|member| member.machine).collect()
+/// Returns the numbers of instances that should serve, that should have the next version, and the stable one.
+fn counts(service: &Service) -> (usize, usize, usize) {
+    let record = &service.record;
+    let hold =
+        record.rollout.as_ref().filter(|_| !record.is_awaiting()).map(|rollout| rollout.hold);
+    let serving = match hold {
+        _ if service.is_job() => hold.is_some().into(),
+        None if service.stable().is_none() => 0,
+        None | Some(_) => record.instances as usize,
+    };
+    match hold {
+        None => (serving, 0, serving),
+        Some(None) => (serving, serving, 0),
+        Some(Some(Hold::Canary(count))) => {
+            (serving, serving.min(count as usize), serving.saturating_sub(count as usize))
+        }
+        Some(Some(Hold::BlueGreen)) => (serving, serving, serving),
     }
+}
+
+/// Orders instances so that the first ones are the best, and are on as many machines as possible. With data, only
+/// the numbers count.
+fn spread<'a>(members: impl Iterator<Item = Member<'a>>) -> Vec<Member<'a>> {
+    let mut seen = BTreeMap::<_, usize>::new();
+    let ranked = members.map(|member| {
+        let rank = seen.entry(member.machine).or_default();
+        *rank += 1;
+        let worth = member.unit.data().next().is_none().then_some((member.condition, *rank));
+        ((worth, member.unit.name.number()), member)
+    });
+    ranked.collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
+/// Counts instances by their machine.
+pub fn by_machine<'a: 'b, 'b>(
+    members: impl Iterator<Item = &'b Member<'a>>,
+) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
+    for member in members {
+        *counts.entry(member.machine).or_default() += 1;
+    }
+    counts
 }
 
 /// Returns the instances of a template that have a number.

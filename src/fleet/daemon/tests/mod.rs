@@ -29,6 +29,8 @@ use rpc::keys::{Delete, Expect, Keys as _, Read, Write, leaves};
 use store::memory_keys::MemoryKeys;
 
 mod api;
+mod commands;
+mod data;
 mod feeds;
 mod mixed;
 mod moves;

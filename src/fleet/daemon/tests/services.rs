@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::daemon::job;
-use crate::daemon::services::checks::Checker;
+use crate::daemon::services::checks::{Checker, Container};
 use crate::wire::service::Check;
 
 /// Checks by their command: `fail` fails, `hang` hangs, and others pass unless the test has broken their unit.
@@ -23,10 +23,15 @@ impl Checks {
 }
 
 impl Checker for Checks {
+    fn container<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Container, String>> {
+        Box::pin(async { Ok(Container { address: [10, 42, 0, 2].into(), passes: true }) })
+    }
+
     fn run<'a>(
         &'a self,
         unit: &'a job::Unit,
         check: &'a Check,
+        _: Option<std::net::IpAddr>,
     ) -> BoxFuture<'a, Result<(), String>> {
         let is_broken = self.broken.lock().contains(unit.name.as_str());
         match check {
@@ -92,7 +97,7 @@ pub(super) async fn succeeds(node: &Node, typed: &str) -> String {
     said
 }
 
-async fn refuses(node: &Node, typed: &str, why: &str) {
+pub(super) async fn refuses(node: &Node, typed: &str, why: &str) {
     let (exit, said) = node.fleetctl(typed).await;
     assert!(exit == 1 && said.contains(why), "{typed}: {exit} {said}");
 }
@@ -132,6 +137,8 @@ async fn new_version_replaces_the_old_one_and_a_broken_one_does_not() {
             );
             assert_eq!((exit, fewest, serving(&nodes)), (1, promise, vec!["two".to_owned(); 3]));
         }
+        let said = succeeds(&nodes[0], "rollback shop").await;
+        assert!(said.starts_with("Returning shop@.service to version 2\n"), "{said}");
         let (exit, said, fewest) = watched(&nodes, "rollback shop").await;
         assert_eq!(
             (exit, fewest, serving(&nodes)),

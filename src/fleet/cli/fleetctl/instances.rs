@@ -1,0 +1,145 @@
+//! Commands that reach the instances of services on their machines: `journal` and `exec`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal as _;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use crate::cli::fleetctl::columns;
+use crate::cli::fleetctl::remote::{JournalOptions, UNREACHED, label, succeeded};
+use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::compose::STACK_KEY;
+use crate::ssh::command::{Input, quoted};
+use crate::wire::api::Machine;
+use crate::wire::service_api::Service;
+use crate::wire::{ServiceOptions, UnitName};
+
+/// Interval between two looks for new instances.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Session {
+    /// Returns the service with this name, or else the services of such a stack.
+    pub(super) async fn services_named(&mut self, typed: &str) -> CommandResult<Vec<Service>> {
+        match self.client.service(typed).await {
+            Ok(Some(service)) => Ok(vec![service]),
+            Ok(None) if matches!(self.client.services().await, Ok(Some(_))) => {
+                self.members_of(typed).await
+            }
+            Ok(None) | Err(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Shows the journals of all instances, each line behind the name of its instance.
+    pub(super) async fn journal_of_services(
+        &mut self,
+        mut services: Vec<Service>,
+        options: &JournalOptions,
+    ) -> CommandResult {
+        let (mut seen, mut running, mut result) =
+            (BTreeSet::new(), FuturesUnordered::new(), Ok(()));
+        let mut machines = by_id(self.machines().await?);
+        loop {
+            let sources = services.iter().flat_map(|service| sources(service, &machines));
+            for (unit, id) in
+                sources.filter(|source| seen.insert(source.clone())).collect::<Vec<_>>()
+            {
+                if !machines.contains_key(&id) {
+                    machines = by_id(self.machines().await?);
+                }
+                let Some(machine) = machines.get(&id) else { continue };
+                let name = unit.trim_end_matches(".service");
+                let name = if name.ends_with(|last: char| last.is_ascii_digit()) {
+                    name.to_owned()
+                } else {
+                    format!("{name} {}", machine.primary_ip)
+                };
+                let line = format!(
+                    r#"{} --quiet | while IFS= read -r line; do printf '%s | %s\n' {} "$line"; done"#,
+                    options.line(&unit),
+                    quoted(&name)
+                );
+                match self.shells.open(machine, &mut self.output).await {
+                    Ok(shell) => {
+                        running.push(async move { (name, shell.run(&line, Input::Closed).await) });
+                    }
+                    Err(error) => {
+                        self.failed(
+                            &format!("No journal of {unit} from {}", label(machine)),
+                            &error,
+                        );
+                        result = Err(UNREACHED);
+                    }
+                }
+            }
+            let look = tokio::time::sleep(POLL_INTERVAL);
+            let ended = tokio::select! {
+                biased;
+                Some(ended) = running.next() => Some(ended),
+                () = look, if options.follows => None,
+                else => return result,
+            };
+            match ended {
+                // The reader has gone.
+                Some((_, Ok(exit))) => succeeded(exit)?,
+                Some((name, Err(error))) => {
+                    self.failed(&format!("The journal of {name} has ended"), &error);
+                    result = Err(UNREACHED);
+                }
+                None => {
+                    for service in &mut services {
+                        if let Ok(Some(now)) = self.client.service(&service.name).await {
+                            *service = now;
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs a command in the container of an instance.
+    pub(super) async fn exec(&mut self, typed: &str, words: &[String]) -> CommandResult {
+        let short = typed.trim_end_matches(".service");
+        let (name, number) = short.split_once('@').unwrap_or((short, ""));
+        let service = self.service(name).await?;
+        let fitting = service.instances.iter().filter(|one| {
+            !one.machine_id.is_empty()
+                && (number.is_empty() || one.unit.ends_with(&format!("@{number}.service")))
+        });
+        let instance = fitting.min_by_key(|one| one.condition);
+        let instance = instance
+            .ok_or_else(|| self.refuse(format_args!("No instance of {typed} is on a machine")))?;
+        let file =
+            self.named_unit(&instance.unit).await?.as_ref().map(columns::file).unwrap_or_default();
+        let container = UnitName::parse(&instance.unit).ok().and_then(|unit| {
+            let of_stack = file.values("Unit", STACK_KEY).next().map(|_| unit.expand("%p-%i"));
+            ServiceOptions::read(&unit, &file).ok()??.container.or(of_stack)
+        });
+        let container = container.ok_or_else(|| {
+            self.refuse(format_args!(
+                "{} has no `Container=`\nhint: `fleetctl ssh` reaches its machine",
+                instance.unit
+            ))
+        })?;
+        let machine = by_id(self.machines().await?).remove(&instance.machine_id);
+        let machine = machine
+            .ok_or_else(|| self.refuse(format_args!("The machine of {} is away", instance.unit)))?;
+        let terminal = if std::io::stdin().is_terminal() { " -t" } else { "" };
+        let words: Vec<_> = words.iter().map(|word| quoted(word)).collect();
+        let line =
+            format!("sudo docker exec -i{terminal} {} {}", quoted(&container), words.join(" "));
+        let ended = self.shells.attach(&machine, &line, &mut self.output).await;
+        succeeded(ended.map_err(|error| self.failed("Unable to SSH to remote host", &error))?)
+    }
+}
+
+/// Returns the units whose journals tell of a service, each with its machine. Where one without instances has run, as
+/// a job has, is not known.
+fn sources(service: &Service, machines: &BTreeMap<String, Machine>) -> Vec<(String, String)> {
+    if service.is_job || service.stable.or(service.next).is_none() {
+        return machines.keys().map(|id| (service.name.replace("@.", "@*."), id.clone())).collect();
+    }
+    let placed = service.instances.iter().filter(|one| !one.machine_id.is_empty());
+    placed.map(|one| (one.unit.clone(), one.machine_id.clone())).collect()
+}

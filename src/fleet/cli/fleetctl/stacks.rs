@@ -1,0 +1,367 @@
+//! `deploy` and `destroy` of Compose files.
+//!
+//! ```text
+//!   translate ─▶ build and push ─▶ set secrets ─▶ pull ─▶ submit all, in order ─▶ follow ─▶ tidy up
+//! ```
+//! Nothing that runs is changed before all images are there.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use crate::cli::fleetctl::columns;
+use crate::cli::fleetctl::command_line::WaitLimit;
+use crate::cli::fleetctl::images;
+use crate::cli::fleetctl::secret::{self, Vault};
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::compose::{self, FILE_BYTES_MAX, Files, Found, Request, STACK_KEY, Stack};
+use crate::wire::service::SECTION;
+use crate::wire::service_api::{Deploy, Service};
+use crate::wire::{ServiceOptions, UnitFile, UnitName};
+use base::cli::output::Output;
+use base::exit::Exit;
+
+/// Options of `deploy` for a stack.
+#[derive(Debug)]
+pub(super) struct StackDeploy {
+    pub(super) request: Request,
+    /// `true` if services that have left the file are destroyed.
+    pub(super) prunes: bool,
+    pub(super) wait_limit: WaitLimit,
+}
+
+/// Returns `true` for the name of a Compose file.
+pub(super) fn is_compose(typed: &str) -> bool {
+    Path::new(typed)
+        .extension()
+        .is_some_and(|end| ["yaml", "yml"].iter().any(|own| end.eq_ignore_ascii_case(own)))
+}
+
+/// The files of this machine.
+struct Disk;
+
+impl Files for Disk {
+    fn look(&self, path: &str) -> io::Result<Found> {
+        let metadata = match std::fs::metadata(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Missing),
+            found => found?,
+        };
+        if metadata.is_dir() {
+            let name = |entry: io::Result<std::fs::DirEntry>| {
+                entry?
+                    .file_name()
+                    .into_string()
+                    .map_err(|_| io::Error::other("a name in it is not UTF-8"))
+            };
+            return std::fs::read_dir(path)?
+                .map(name)
+                .collect::<Result<_, _>>()
+                .map(Found::Directory);
+        }
+        if !metadata.is_file() {
+            return Err(io::Error::other("it is no ordinary file"));
+        }
+        let mut bytes = Vec::new();
+        std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        Ok(Found::File { bytes, is_executable: metadata.permissions().mode() & 0o100 != 0 })
+    }
+}
+
+/// Prints the warnings and refusals of a translation. Fails if there is a refusal.
+fn tell(stack: &Stack, output: &mut Output) -> CommandResult {
+    let here = std::env::current_dir().unwrap_or_default();
+    for (kind, notes) in [("WARNING", &stack.notes.warnings), ("Error", &stack.notes.refusals)] {
+        for mut note in notes.iter().cloned() {
+            if let Ok(short) = Path::new(&note.file).strip_prefix(&here) {
+                note.file = short.display().to_string();
+            }
+            output.complain(format_args!("{kind}: {note}"));
+        }
+    }
+    if stack.notes.refusals.is_empty() { Ok(()) } else { Err(Exit::Failure) }
+}
+
+/// Prints the units of a stack, as an open cluster would get them.
+pub(super) fn print(request: &Request, output: &mut Output) -> Exit {
+    let stack = compose::translate(request, &Disk);
+    let units = stack
+        .services
+        .iter()
+        .map(|service| format!("# {}\n{}", service.unit, service.file.canonical()));
+    output.text(units.collect::<Vec<_>>().join("\n"));
+    tell(&stack, output).err().unwrap_or(Exit::Ok)
+}
+
+impl Session {
+    pub(super) async fn deploy_stack(
+        &mut self,
+        StackDeploy { mut request, prunes, wait_limit }: StackDeploy,
+    ) -> CommandResult {
+        let mut stack = compose::translate(&request, &Disk);
+        if stack.notes.refusals.is_empty() {
+            self.read_secrets(&stack, &mut request).await?;
+            stack = compose::translate(&request, &Disk);
+        }
+        tell(&stack, &mut self.output)?;
+        let known = self.services().await?;
+        let settled = self.data().await?.into_iter().map(|data| data.name).collect();
+        self.build(&mut stack, &mut request).await?;
+        self.set_secrets(&stack, &request).await?;
+        let is_new = |service: &&compose::Service| {
+            let own = known.iter().find(|own| own.name == service.unit.as_str());
+            own.and_then(Service::current).is_none_or(|version| version.hash != service.file.hash())
+        };
+        self.pull(stack.services.iter().filter(is_new).collect(), &settled).await?;
+        let mut submitted = Vec::new();
+        let mut result = Ok(());
+        for service in &stack.services {
+            match self.submit(&service.unit, &service.file).await {
+                Ok(state) => {
+                    if let Some(version) = state.next {
+                        self.output
+                            .line(format_args!("Deploying version {version} of {}", state.name));
+                    }
+                    submitted.push(state);
+                }
+                Err(exit) => {
+                    result = Err(exit);
+                    break;
+                }
+            }
+        }
+        for state in submitted {
+            result = result.and(self.follow(state, wait_limit).await);
+        }
+        result?;
+        self.show_ports(&stack).await;
+        self.tidy_up(&stack, prunes).await
+    }
+
+    /// Tells the translation which secrets the cluster has.
+    async fn read_secrets(&mut self, stack: &Stack, request: &mut Request) -> CommandResult {
+        let has_secrets = stack.services.iter().any(|service| !service.secrets.is_empty());
+        let has_values = stack.services.iter().any(|service| service.has_private_values);
+        let Some(vault) = self.vault.clone() else {
+            if has_secrets {
+                return Err(self.failed("Error deploying", &secret::SecretError::NoStore));
+            }
+            if has_values {
+                self.output.complain(
+                    "WARNING: every machine can read the values from `.env`, `env_file` and the shell; only a \
+                     cluster with `tls-secret` keeps them as secrets",
+                );
+            }
+            return Ok(());
+        };
+        let read = async {
+            request.secrets = vault.names().await?;
+            if has_secrets || has_values {
+                request.salt = Some(vault.salt(&request.secrets).await?);
+            }
+            Ok::<_, secret::SecretError>(())
+        };
+        read.await.map_err(|error| self.failed("Error reading secrets", &error))
+    }
+
+    async fn set_secrets(&mut self, stack: &Stack, request: &Request) -> CommandResult {
+        let Some(Vault { trust, .. }) = self.vault.clone() else { return Ok(()) };
+        let all = stack.services.iter().flat_map(|service| &service.secrets);
+        for (name, value) in all.filter(|(name, _)| !request.secrets.contains(*name)) {
+            let set = trust.set_secret(name, &value.0).await.map_err(secret::SecretError::from);
+            set.map_err(|error| self.failed("Error storing secrets", &error))?;
+        }
+        Ok(())
+    }
+
+    /// Builds the images, and gives the units their digests.
+    async fn build(&mut self, stack: &mut Stack, request: &mut Request) -> CommandResult {
+        for service in &stack.services {
+            let Some(build) = &service.build else { continue };
+            self.output.line(format_args!("Building {}", build.repository));
+            let image = images::build_and_push(build).await;
+            let image = image
+                .map_err(|error| self.failed(&format!("Error building {}", service.key), &error))?;
+            request.built.insert(service.key.clone(), image);
+        }
+        if !request.built.is_empty() {
+            *stack = compose::translate(request, &Disk);
+            stack.notes.warnings.clear();
+        }
+        tell(stack, &mut self.output)
+    }
+
+    /// Gets the images by jobs: to the machine of the data if that has one, and else to any, as a proof.
+    async fn pull(
+        &mut self,
+        services: Vec<&compose::Service>,
+        settled: &BTreeSet<String>,
+    ) -> CommandResult {
+        let (mut jobs, mut seen, mut result) = (Vec::new(), BTreeSet::new(), Ok(()));
+        for service in services {
+            let Some((name, file)) = &service.pull else { continue };
+            let home = file.values(SECTION, "Data").find(|name| settled.contains(*name));
+            if !seen.insert((&service.image, home)) {
+                continue;
+            }
+            let file = if home.is_some() { file.clone() } else { file.without(SECTION, "Data") };
+            // An interrupted command may have left one.
+            self.remove_service(name.as_str()).await?;
+            let answer = self.client.deploy(name.as_str(), &Deploy::of(&file)).await;
+            match answer {
+                Ok(job) => jobs.extend(job.map(|job| (service, job))),
+                Err(error) => {
+                    result = Err(self.failed(&format!("Error deploying {}", service.unit), &error));
+                    break;
+                }
+            }
+        }
+        for (service, job) in jobs {
+            let name = job.name.clone();
+            if result.is_ok() {
+                self.output.line(format_args!("Getting {}", service.image));
+                if let Some(why) = self.failure_of(job).await? {
+                    let (image, key) = (&service.image, &service.key);
+                    result = Err(self.refuse(format_args!(
+                        "Error deploying: the image `{image}` of {key} cannot be pulled, so nothing is changed\n\
+                         hint: {why}; the journal there has Docker's answer"
+                    )));
+                }
+            }
+            self.remove_service(&name).await?;
+        }
+        result
+    }
+
+    async fn submit(&mut self, name: &UnitName, file: &UnitFile) -> CommandResult<Service> {
+        self.warn_of_secrets(name.as_str(), file).await;
+        let answer = self.client.deploy(name.as_str(), &Deploy::of(file)).await;
+        let service =
+            answer.map_err(|error| self.failed(&format!("Error deploying {name}"), &error))?;
+        service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))
+    }
+
+    /// Removes a service with its instances, if it exists.
+    async fn remove_service(&mut self, name: &str) -> CommandResult {
+        if name.contains("@.") {
+            self.empty_service(name).await?;
+        }
+        let removed = self.client.destroy(name).await;
+        removed.map(drop).map_err(|error| self.failed(&format!("Error destroying {name}"), &error))
+    }
+
+    /// Says where the published ports are.
+    async fn show_ports(&mut self, stack: &Stack) {
+        let machines = self.client.machines().await.unwrap_or_default();
+        for service in &stack.services {
+            let ports: Vec<_> = service.file.values(SECTION, "Publish").collect();
+            let Ok(Some(state)) = self.client.service(service.unit.as_str()).await else {
+                continue;
+            };
+            let hosts = machines
+                .iter()
+                .filter(|machine| state.instances.iter().any(|one| one.machine_id == machine.id));
+            let hosts: Vec<_> = hosts.map(|machine| &*machine.primary_ip).collect();
+            if !ports.is_empty() && !hosts.is_empty() {
+                self.output.line(format_args!(
+                    "{} publishes {} on {}",
+                    service.key,
+                    ports.join(", "),
+                    hosts.join(", ")
+                ));
+            }
+        }
+    }
+
+    /// Returns the deployed services of a stack, each before those that it needs.
+    pub(super) async fn members_of(&mut self, stack: &str) -> CommandResult<Vec<Service>> {
+        let mut left = Vec::new();
+        for service in self
+            .services()
+            .await?
+            .into_iter()
+            .filter(|service| service.name.contains(&format!(".{stack}")))
+        {
+            let file = self
+                .named_unit(&service.name)
+                .await?
+                .as_ref()
+                .map(columns::file)
+                .unwrap_or_default();
+            if let (true, Ok(name)) = (
+                file.values("Unit", STACK_KEY).any(|own| own == stack),
+                UnitName::parse(&service.name),
+            ) {
+                let needs =
+                    ServiceOptions::read(&name, &file).ok().flatten().unwrap_or_default().after;
+                left.push((name, needs, service));
+            }
+        }
+        let mut all = Vec::new();
+        while !left.is_empty() {
+            let is_needed =
+                |name: &UnitName| left.iter().any(|(_, needs, _)| needs.contains(name.prefix()));
+            let free = left.iter().position(|(name, ..)| !is_needed(name)).unwrap_or(0);
+            all.push(left.remove(free).2);
+        }
+        Ok(all)
+    }
+
+    /// Names or destroys the services that have left the file, and removes the secrets of forgotten versions.
+    async fn tidy_up(&mut self, stack: &Stack, prunes: bool) -> CommandResult {
+        for Service { name, .. } in self.members_of(&stack.name).await? {
+            let prefix = name.trim_end_matches(".service").trim_end_matches('@');
+            if stack.services.iter().any(|service| service.unit.as_str() == name)
+                || stack.inactive.contains(prefix)
+            {
+                continue;
+            }
+            if prunes {
+                self.remove_service(&name).await?;
+                self.output.line(format_args!("Destroyed {name}"));
+            } else {
+                self.output.complain(format_args!(
+                    "WARNING: {name} is not in the file; `--prune` destroys it"
+                ));
+            }
+        }
+        self.remove_unused_secrets(&stack.name).await
+    }
+
+    async fn remove_unused_secrets(&mut self, stack: &str) -> CommandResult {
+        let Some(vault) = self.vault.clone() else { return Ok(()) };
+        let remove = async {
+            let mut unused = vault.names().await?;
+            unused.retain(|name| compose::is_secret_of(stack, name));
+            let of_units =
+                self.client.units().await?.iter().flat_map(secret::of_unit).collect::<Vec<_>>();
+            let services = self.client.services().await?.unwrap_or_default();
+            for name in services.iter().flat_map(|service| &service.secrets).chain(&of_units) {
+                unused.remove(name);
+            }
+            for name in &unused {
+                vault.remove(name).await?;
+            }
+            Ok::<_, secret::SecretError>(())
+        };
+        remove.await.map_err(|error| self.failed("Error removing old secrets", &error))
+    }
+
+    /// Destroys all services of a stack. Their data stays.
+    pub(super) async fn destroy_stack(&mut self, request: &Request) -> CommandResult {
+        let stack = compose::translate(request, &Disk);
+        // Only the name matters.
+        if stack.name.is_empty() {
+            return tell(&stack, &mut self.output);
+        }
+        let members = self.members_of(&stack.name).await?;
+        if members.is_empty() {
+            return Err(self.refuse(format_args!("The stack {} has no services", stack.name)));
+        }
+        for Service { name, .. } in members {
+            self.remove_service(&name).await?;
+            self.output.line(format_args!("Destroyed {name}"));
+        }
+        self.remove_unused_secrets(&stack.name).await
+    }
+}

@@ -1,0 +1,121 @@
+//! The keys `image` and `build`.
+
+use crate::compose::draft::{Context, Draft};
+use crate::compose::flags::{self, Shape};
+use crate::compose::tree::{Item, Value};
+use crate::compose::{Build, Note, Notes};
+
+const FLAGS: [(&str, &str, Shape); 10] = [
+    ("additional_contexts", "--build-context", Shape::Pairs),
+    ("cache_from", "--cache-from", Shape::Texts),
+    ("extra_hosts", "--add-host", Shape::Pairs),
+    ("labels", "--label", Shape::Pairs),
+    ("network", "--network", Shape::Texts),
+    ("no_cache", "--no-cache", Shape::Switch),
+    ("pull", "--pull", Shape::Switch),
+    ("shm_size", "--shm-size", Shape::Texts),
+    ("ssh", "--ssh", Shape::Texts),
+    ("target", "--target", Shape::Texts),
+];
+
+/// Returns the directory, or else the URL, from which a service is built.
+pub(super) fn context_of(context: &Context<'_>, service: &Item) -> Result<Option<String>, Note> {
+    let Some(build) = service.get("build") else { return Ok(None) };
+    let text = if let Value::Text(text) = &build.value {
+        Some(&**text)
+    } else {
+        build.text_of("context")?
+    };
+    let text = text.unwrap_or(".");
+    let is_remote = text.contains("://") || text.starts_with("git@");
+    Ok(Some(if is_remote { text.to_owned() } else { context.project.path(text) }))
+}
+
+/// Sets the image of a service, and the way to build it.
+pub(super) fn add_image(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    service: &Item,
+    notes: &mut Notes,
+) -> Result<(), Note> {
+    let named = service.text_of("image")?;
+    match (service.get("build"), &context.request.registry) {
+        (Some(build), Some(registry)) => {
+            let name = format!("{}-{}", context.stack, draft.key.to_lowercase());
+            let repository = format!("{}/{name}", registry.trim_end_matches('/'));
+            draft.image = context.request.built.get(&draft.key).unwrap_or(&repository).clone();
+            draft.build =
+                Some(Build { repository, arguments: arguments(context, service, build, notes)? });
+            return Ok(());
+        }
+        (Some(build), None) if named.is_none() => {
+            return Err(build.note(
+                "machines need the image in a registry; name one by `--registry HOST/PREFIX`",
+            ));
+        }
+        (Some(build), None) => {
+            notes.warn(build.note("without `--registry`, `image` is used as it is"));
+        }
+        (None, _) => {}
+    }
+    let image = named.ok_or_else(|| service.note("it needs `image` or `build`"))?;
+    let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-:/@[]".contains(it);
+    if !image.chars().all(is_plain)
+        || image.starts_with(['-', '/', ':'])
+        || image.ends_with([':', '/', '@'])
+    {
+        return Err(service
+            .get("image")
+            .unwrap_or(service)
+            .note(format!("`{image}` is not the name of an image")));
+    }
+    image.clone_into(&mut draft.image);
+    Ok(())
+}
+
+fn arguments(
+    context: &Context<'_>,
+    service: &Item,
+    build: &Item,
+    notes: &mut Notes,
+) -> Result<Vec<String>, Note> {
+    let directory = context_of(context, service)?.unwrap_or_default();
+    // The machine that builds may have another processor than the cluster.
+    let platform = service.text_of("platform")?.unwrap_or("linux/amd64");
+    let mut all = vec!["--platform".to_owned(), platform.to_owned()];
+    let entries =
+        if matches!(build.value, Value::Text(_)) { Vec::new() } else { build.entries()? };
+    for (key, item) in entries {
+        match key {
+            "context" => {}
+            "tags" | "platforms" | "cache_to" => notes.warn(item.note("it has no effect here")),
+            "dockerfile" => {
+                let file = item.text()?;
+                let is_inside = directory.starts_with('/') && !file.starts_with('/');
+                all.extend([
+                    "-f".to_owned(),
+                    if is_inside { format!("{directory}/{file}") } else { file.to_owned() },
+                ]);
+            }
+            "args" => {
+                for (name, value) in item.pairs()? {
+                    let own = context.project.variables.get(&name).map(String::as_str);
+                    let value =
+                        if matches!(value.value, Value::Null) { own } else { Some(value.text()?) };
+                    all.extend(
+                        value.into_iter().flat_map(|value| {
+                            ["--build-arg".to_owned(), format!("{name}={value}")]
+                        }),
+                    );
+                }
+            }
+            _ => {
+                let (_, flag, shape) =
+                    FLAGS.iter().find(|row| row.0 == key).ok_or_else(|| item.unsupported())?;
+                all.extend(flags::of(flag, *shape, item)?);
+            }
+        }
+    }
+    all.push(directory);
+    Ok(all)
+}

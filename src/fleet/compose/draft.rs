@@ -1,0 +1,299 @@
+//! A service while its keys are read, and the unit that it becomes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use ring::hmac;
+
+use crate::compose::tree::{Item, Project};
+use crate::compose::words::{line, word};
+use crate::compose::{Build, Note, Request, STACK_KEY, Secret, Service};
+use crate::wire::service::SECTION;
+use crate::wire::unit_file::{FLEET_SECTION, UNIT_FILE_BYTES_MAX, UnitFileError};
+use crate::wire::{ServiceOptions, UnitFile, UnitName, UnitOption, login};
+use rpc::wire::trust::SECRET_BYTES_MAX;
+
+pub(super) const DOCKER: &str = "/usr/bin/docker";
+/// Name of an instance's container, and of its directory below `/run`.
+pub(super) const CONTAINER: &str = "%p-%i";
+/// That directory.
+pub(super) const RUNTIME: &str = "%t/%p-%i";
+/// Length of the end of a secret's name, which changes with its value.
+pub(super) const VERSION_DIGITS: usize = 12;
+/// Bytes in a line of `StandardInputData=`.
+const DATA_LINE_BYTES: usize = 1_500;
+
+/// What all services of a stack share.
+pub(super) struct Context<'a> {
+    pub(super) request: &'a Request,
+    pub(super) project: &'a Project<'a>,
+    pub(super) root: &'a Item,
+    pub(super) stack: &'a str,
+}
+
+impl Context<'_> {
+    /// Returns the name of a service, or of an alias, in the cluster.
+    pub(super) fn name_of(&self, key: &str) -> String {
+        format!("{}.{}", key.to_lowercase(), self.stack)
+    }
+}
+
+/// Returns the start of the names of a stack's secrets.
+pub(super) fn secret_prefix(stack: &str) -> String {
+    format!("{stack:.24}.")
+}
+
+/// Network of a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Network {
+    #[default]
+    Bridge,
+    Host,
+    None,
+}
+
+/// Way in which a service runs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Kind {
+    #[default]
+    Replicated,
+    Global,
+    Job,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Draft {
+    pub(super) key: String,
+    pub(super) kind: Kind,
+    pub(super) network: Network,
+    pub(super) image: String,
+    pub(super) pull_policy: String,
+    pub(super) build: Option<Build>,
+    /// Flags of `docker run`, as words of a unit.
+    pub(super) flags: Vec<String>,
+    /// Words after the image.
+    pub(super) arguments: Vec<String>,
+    /// Words before `docker`.
+    pub(super) wrapper: Vec<String>,
+    /// Values of `ExecStartPre=`.
+    pub(super) preparations: Vec<String>,
+    /// Archive that they get as their input.
+    pub(super) archive: Vec<u8>,
+    pub(super) stop_seconds: Option<u64>,
+    /// Lines of `[X-Service]`.
+    pub(super) options: Vec<(String, String)>,
+    pub(super) metadata: Vec<String>,
+    pub(super) data: BTreeSet<String>,
+    pub(super) names: BTreeSet<String>,
+    /// Services that come first, each with `true` if it has to end.
+    pub(super) needs: BTreeMap<String, bool>,
+    /// TCP ports of the container.
+    pub(super) ports: BTreeSet<String>,
+    pub(super) secrets: BTreeMap<String, Secret>,
+    /// Secrets that somebody else has set.
+    pub(super) outer_secrets: BTreeSet<String>,
+    pub(super) has_private_values: bool,
+}
+
+impl Draft {
+    /// Adds a flag with a value.
+    pub(super) fn flag(&mut self, flag: &str, value: &str) {
+        self.flags.extend([flag.to_owned(), word(value)]);
+    }
+
+    /// Adds a line of `[X-Service]`.
+    pub(super) fn set(&mut self, key: &str, value: impl std::fmt::Display) {
+        self.options.push((key.to_owned(), value.to_string()));
+    }
+
+    pub(super) fn has(&self, key: &str) -> bool {
+        self.options.iter().any(|(own, _)| own == key)
+    }
+
+    /// Gives the unit a secret, and returns its name. That tells nothing of the value without the cluster's salt.
+    pub(super) fn secret(
+        &mut self,
+        context: &Context<'_>,
+        label: &str,
+        value: Vec<u8>,
+        item: &Item,
+    ) -> Result<String, Note> {
+        if value.len() > SECRET_BYTES_MAX {
+            return Err(item.note("a secret has at most 64 KiB"));
+        }
+        let label = label.replace(|it: char| !it.is_ascii_alphanumeric() && it != '_', "-");
+        let mut name = format!("{}{label:.24}", secret_prefix(context.stack));
+        if let Some(salt) = &context.request.salt {
+            let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), &value);
+            name = format!("{name}.{:.VERSION_DIGITS$}", hex::encode(digest));
+        }
+        self.secrets.insert(name.clone(), Secret(value));
+        Ok(name)
+    }
+
+    /// Returns the finished service. `item` is its place.
+    pub(super) fn finish(self, context: &Context<'_>, item: &Item) -> Result<Service, Note> {
+        let name = context.name_of(&self.key);
+        let end = if self.kind == Kind::Global { "" } else { "@" };
+        let mut lines = self.head(context, &self.key);
+        self.add_commands(context, &mut lines);
+        self.add_placement(context, &mut lines);
+        lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
+        self.add_options(context, &mut lines);
+        let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
+        let mut pull = self.head(context, &format!("image of {}", self.key));
+        let has_image = r#"docker image inspect "$0" > /dev/null 2>&1 || docker pull -q "$0""#;
+        let words = if self.pulls_again(context) {
+            [DOCKER, "pull", "-q"]
+        } else {
+            ["/bin/sh", "-c", has_image]
+        };
+        pull.add("Service", "Type", "oneshot");
+        pull.add(
+            "Service",
+            "ExecStart",
+            line(&[&words.map(word)[..], &[word(&self.image)]].concat()),
+        );
+        self.add_placement(context, &mut pull);
+        pull.add(SECTION, "Job", "true");
+        pull.add(SECTION, "HealthyWithin", "30min");
+        pull.list(SECTION, "Data", &self.data);
+        let pull = pull.into_unit(&format!("pull.{name}@.service"), item)?;
+        let pull = Some(pull).filter(|_| self.pull_policy != "never");
+        let Self { key, image, build, secrets, has_private_values, .. } = self;
+        Ok(Service { key, unit, file, image, pull, build, secrets, has_private_values })
+    }
+
+    fn pulls_again(&self, context: &Context<'_>) -> bool {
+        let is_asked = self.pull_policy == "always" || context.request.stamp.is_some();
+        is_asked && self.pull_policy != "never" && !self.image.contains('@')
+    }
+
+    fn head(&self, context: &Context<'_>, what: &str) -> Lines {
+        let mut lines = Lines::default();
+        lines.add("Unit", "Description", format!("{what} of {}", context.stack));
+        lines.add("Unit", "Requires", "docker.service");
+        lines.add("Unit", "After", "docker.service");
+        lines.add("Unit", STACK_KEY, context.stack);
+        if let Some(stamp) = context.request.stamp.as_ref().filter(|_| self.pulls_again(context)) {
+            lines.add("Unit", "X-Pulled", stamp);
+        }
+        lines
+    }
+
+    fn add_commands(&self, context: &Context<'_>, lines: &mut Lines) {
+        let mut add = |key, value: &str| lines.add("Service", key, value);
+        if self.kind == Kind::Job {
+            add("Type", "oneshot");
+        } else {
+            add("Restart", "always");
+            add("RestartSec", "5s");
+            add("TimeoutStartSec", "infinity");
+        }
+        if self.preparations.iter().any(|line| line.contains(RUNTIME)) {
+            add("RuntimeDirectory", CONTAINER);
+            add("RuntimeDirectoryMode", "0700");
+        }
+        let remove = format!("-{DOCKER} rm -f {CONTAINER}");
+        add("ExecStartPre", &remove);
+        if self.pulls_again(context) {
+            add("ExecStartPre", &format!("-{DOCKER} pull -q {}", word(&self.image)));
+        }
+        for command in &self.preparations {
+            add("ExecStartPre", command);
+        }
+        let run = [DOCKER, "run", "--rm", "--name", CONTAINER].map(str::to_owned);
+        let words = [&self.wrapper[..], &run, &self.flags, &[word(&self.image)], &self.arguments];
+        add("ExecStart", &line(&words.concat()));
+        if self.kind != Kind::Job {
+            let seconds = self.stop_seconds.unwrap_or(10);
+            add("ExecStop", &format!("-{DOCKER} stop -t {seconds} {CONTAINER}"));
+            add("TimeoutStopSec", &format!("{}s", seconds + 80));
+        }
+        // The container is no child of the unit, and must not outlive it.
+        add("ExecStopPost", &remove);
+        for part in self.archive.chunks(DATA_LINE_BYTES) {
+            add("StandardInputData", &STANDARD.encode(part));
+        }
+    }
+
+    fn add_placement(&self, context: &Context<'_>, lines: &mut Lines) {
+        for pair in &self.metadata {
+            lines.add(FLEET_SECTION, "MachineMetadata", pair);
+        }
+        let login = login::secret_name(login::registry_of(&self.image));
+        lines.list(FLEET_SECTION, "Secret", context.request.secrets.get(&login));
+    }
+
+    fn add_options(&self, context: &Context<'_>, lines: &mut Lines) {
+        let is_in_place = !self.data.is_empty() || self.has("Publish");
+        let mut defaults = Vec::new();
+        match self.kind {
+            Kind::Job => defaults.extend([("Job", "true"), ("HealthyWithin", "1h")]),
+            Kind::Global => lines.add(FLEET_SECTION, "Global", "true"),
+            Kind::Replicated if self.network == Network::Host && !is_in_place => {
+                lines.add(FLEET_SECTION, "Conflicts", "%p@*.service");
+            }
+            Kind::Replicated => {}
+        }
+        if self.kind != Kind::Job {
+            defaults.extend((self.network == Network::Bridge).then_some(("Container", CONTAINER)));
+            // The other machines load their tables of names meanwhile.
+            defaults.extend([
+                ("StopAfter", if is_in_place { "0" } else { "2s" }),
+                ("StartGrace", "2min"),
+            ]);
+            defaults.extend([("HealthTimeout", "10s"), ("HealthFailures", "3")]);
+            lines.list(
+                SECTION,
+                "Names",
+                self.names.iter().filter(|_| self.network != Network::None),
+            );
+        }
+        for (key, value) in defaults.into_iter().filter(|(key, _)| !self.has(key)) {
+            lines.add(SECTION, key, value);
+        }
+        lines.list(SECTION, "Data", &self.data);
+        lines.list(SECTION, "Needs", self.needs.keys().map(|key| context.name_of(key)));
+        for (key, value) in &self.options {
+            lines.add(SECTION, key, value);
+        }
+    }
+}
+
+/// Lines of a unit file.
+#[derive(Default)]
+struct Lines(Vec<UnitOption>);
+
+impl Lines {
+    fn add(&mut self, section: &str, key: &str, value: impl Into<String>) {
+        self.0.push(UnitOption::new(section, key, value));
+    }
+
+    /// Adds a line for each word.
+    fn list(
+        &mut self,
+        section: &str,
+        key: &str,
+        words: impl IntoIterator<Item = impl Into<String>>,
+    ) {
+        words.into_iter().for_each(|word| self.add(section, key, word));
+    }
+
+    fn into_unit(self, name: &str, item: &Item) -> Result<(UnitName, UnitFile), Note> {
+        let name = UnitName::parse(name).map_err(|error| item.note(error))?;
+        let file = UnitFile::from_options(self.0).map_err(|error| {
+            if matches!(error, UnitFileError::LineTooLong { .. }) {
+                item.note("a value has more than 2000 bytes, which no line of a unit holds; put it into a file")
+            } else {
+                item.note(error)
+            }
+        })?;
+        if file.canonical().len() > UNIT_FILE_BYTES_MAX {
+            return Err(item.note("its unit would have more than 256 KiB"));
+        }
+        ServiceOptions::read(&name, &file).map_err(|error| item.note(error))?;
+        Ok((name, file))
+    }
+}

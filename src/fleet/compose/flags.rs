@@ -1,0 +1,213 @@
+//! Keys of a service that are flags of `docker run`, its command, and its environment.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use crate::compose::draft::{Context, Draft};
+use crate::compose::tree::{Item, Value};
+use crate::compose::words::{split, word};
+use crate::compose::{Note, Notes};
+use crate::ssh::command::quoted;
+
+/// Way in which a value becomes flags.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Shape {
+    /// The flag with each text.
+    Texts,
+    /// The flag alone, for `true`.
+    Switch,
+    /// The flag with each `NAME=VALUE`.
+    Pairs,
+    /// The flag with a text that does not name another container.
+    Mode,
+}
+
+use Shape::{Mode, Pairs, Switch, Texts};
+
+const FLAGS: [(&str, &str, Shape); 35] = [
+    ("annotations", "--annotation", Pairs),
+    ("cap_add", "--cap-add", Texts),
+    ("cap_drop", "--cap-drop", Texts),
+    ("cgroup", "--cgroupns", Texts),
+    ("cpu_period", "--cpu-period", Texts),
+    ("cpu_quota", "--cpu-quota", Texts),
+    ("cpu_shares", "--cpu-shares", Texts),
+    ("cpus", "--cpus", Texts),
+    ("cpuset", "--cpuset-cpus", Texts),
+    ("device_cgroup_rules", "--device-cgroup-rule", Texts),
+    ("devices", "--device", Texts),
+    ("dns_opt", "--dns-option", Texts),
+    ("dns_search", "--dns-search", Texts),
+    ("domainname", "--domainname", Texts),
+    ("extra_hosts", "--add-host", Pairs),
+    ("group_add", "--group-add", Texts),
+    ("init", "--init", Switch),
+    ("ipc", "--ipc", Mode),
+    ("mem_limit", "--memory", Texts),
+    ("mem_reservation", "--memory-reservation", Texts),
+    ("memswap_limit", "--memory-swap", Texts),
+    ("oom_score_adj", "--oom-score-adj", Texts),
+    ("pid", "--pid", Mode),
+    ("pids_limit", "--pids-limit", Texts),
+    ("platform", "--platform", Texts),
+    ("privileged", "--privileged", Switch),
+    ("read_only", "--read-only", Switch),
+    ("security_opt", "--security-opt", Texts),
+    ("shm_size", "--shm-size", Texts),
+    ("stop_signal", "--stop-signal", Texts),
+    ("sysctls", "--sysctl", Pairs),
+    ("tmpfs", "--tmpfs", Texts),
+    ("tty", "--tty", Switch),
+    ("user", "--user", Texts),
+    ("working_dir", "--workdir", Texts),
+];
+
+/// Returns the flags for a value.
+pub(super) fn of(flag: &str, shape: Shape, item: &Item) -> Result<Vec<String>, Note> {
+    let mut values = Vec::new();
+    match shape {
+        Switch => return Ok(item.flag()?.then(|| flag.to_owned()).into_iter().collect()),
+        Mode if item.text()?.contains(':') => {
+            return Err(
+                item.note("containers cannot share this, since they may run on different machines")
+            );
+        }
+        Pairs if matches!(item.value, Value::Map(_)) => {
+            for (name, value) in item.pairs()? {
+                values.push(format!("{name}={}", value.text()?));
+            }
+        }
+        Texts | Mode | Pairs => {
+            for element in item.list() {
+                values.push(element.text()?.to_owned());
+            }
+        }
+    }
+    let values = values.into_iter().filter(|value| !value.is_empty());
+    Ok(values.flat_map(|value| [flag.to_owned(), value]).collect())
+}
+
+/// Adds the flags of a key. Refuses any other key.
+pub(super) fn add(draft: &mut Draft, key: &str, item: &Item) -> Result<(), Note> {
+    let (_, flag, shape) =
+        FLAGS.iter().find(|row| row.0 == key).ok_or_else(|| item.unsupported())?;
+    draft.flags.extend(of(flag, *shape, item)?.iter().map(|text| word(text)));
+    Ok(())
+}
+
+pub(super) fn add_ulimits(draft: &mut Draft, item: &Item) -> Result<(), Note> {
+    for (name, limit) in item.entries()? {
+        let value = match (limit.text_of("soft")?, limit.text_of("hard")?) {
+            (Some(soft), Some(hard)) => format!("{soft}:{hard}"),
+            _ => limit.text()?.to_owned(),
+        };
+        draft.flag("--ulimit", &format!("{name}={value}"));
+    }
+    Ok(())
+}
+
+/// Adds `entrypoint` and `command`.
+pub(super) fn add_command(
+    draft: &mut Draft,
+    service: &Item,
+    notes: &mut Notes,
+) -> Result<(), Note> {
+    let mut words = |item: &Item| {
+        let Value::Text(text) = &item.value else {
+            return item.list().iter().map(|word| word.text().map(str::to_owned)).collect();
+        };
+        let (words, operator) = split(text).ok_or_else(|| item.note("a quote is not closed"))?;
+        if let Some(operator) = operator {
+            notes.warn(
+                item.note(format!("no shell runs it, so it ends at `{operator}`; use `sh -c`")),
+            );
+        }
+        Ok::<Vec<_>, _>(words)
+    };
+    let mut entrypoint = service.get("entrypoint").map(&mut words).transpose()?;
+    if let Some(entrypoint) = &mut entrypoint {
+        let program = if entrypoint.is_empty() { String::new() } else { entrypoint.remove(0) };
+        draft.flag("--entrypoint", &program);
+    }
+    let command = service.get("command").map(&mut words).transpose()?;
+    draft.arguments =
+        entrypoint.into_iter().chain(command).flatten().map(|text| word(&text)).collect();
+    Ok(())
+}
+
+/// Variables of a container, each with `true` if its value is not in the Compose file itself.
+type Environment = BTreeMap<String, (String, bool)>;
+
+fn environment(context: &Context<'_>, service: &Item) -> Result<Environment, Note> {
+    let mut all = Environment::new();
+    for file in service.get("env_file").map(Item::list).unwrap_or_default() {
+        let is_long = matches!(file.value, Value::Map(_));
+        if is_long {
+            file.only(&["path", "required"])?;
+        }
+        let name = file.get("path").unwrap_or(file).text()?;
+        let earlier = |name: &str| all.get(name).map(|(value, _)| value.clone());
+        match context.project.variables_in(&context.project.path(name), file, &earlier)? {
+            Some(found) => all.extend(found.into_iter().map(|(name, value)| (name, (value, true)))),
+            None if file.get("required").map_or(Ok(true), Item::flag)? => {
+                return Err(file.note(format!("there is no file `{name}`")));
+            }
+            None => {}
+        }
+    }
+    for (name, item) in service.get("environment").map(Item::pairs).transpose()?.unwrap_or_default()
+    {
+        let value = if matches!(item.value, Value::Null) {
+            context.project.variables.get(&name).map(|value| (value.clone(), true))
+        } else {
+            Some((item.text()?.to_owned(), item.is_private))
+        };
+        match value.filter(|_| !name.is_empty()) {
+            Some(value) => all.insert(name, value),
+            None => all.remove(&name),
+        };
+    }
+    Ok(all)
+}
+
+/// Adds `env_file` and `environment`. On a cluster with secrets, values from outside of the file become one.
+pub(super) fn add_environment(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    service: &Item,
+) -> Result<(), Note> {
+    let (mut lines, mut script) = (String::new(), String::new());
+    for (name, (value, is_private)) in environment(context, service)? {
+        let is_private = is_private && !value.is_empty();
+        draft.has_private_values |= is_private;
+        let is_identifier = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        if value.contains('\0') {
+            return Err(service.note(format!("the variable `{name}` has a zero byte")));
+        } else if !is_private || context.request.salt.is_none() {
+            draft.flag("-e", &format!("{name}={value}"));
+        } else if name.contains(char::is_whitespace) || name.starts_with('#') {
+            return Err(
+                service.note(format!("Docker cannot read a variable `{name}` from a secret"))
+            );
+        } else if !value.contains(['\n', '\r']) {
+            _ = writeln!(lines, "{name}={value}");
+        } else if is_identifier {
+            // Docker's files have no way to write a line break.
+            _ = writeln!(script, "export {name}={}", quoted(&value));
+            draft.flag("-e", &name);
+        } else {
+            return Err(service.note(format!("the variable `{name}` cannot have a line break")));
+        }
+    }
+    let key = draft.key.clone();
+    if !lines.is_empty() {
+        let secret = draft.secret(context, &key, lines.into(), service)?;
+        draft.flags.extend(["--env-file".to_owned(), format!("%d/{secret}")]);
+    }
+    if !script.is_empty() {
+        let secret = draft.secret(context, &key, script.into(), service)?;
+        draft.wrapper = ["/bin/sh", "-c", r#". "$0" && exec "$@""#].map(word).into();
+        draft.wrapper.push(format!("%d/{secret}"));
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! Translates Compose files into services. Pure: texts and variables in, units and warnings out.
+//!
+//! ```text
+//!   files ─▶ tree, variables ─▶ stack ─▶ service ─┬─▶ flags, ports, mounts, build
+//!                                 │               └─▶ traefik
+//!                                 └─▶ draft, words ─▶ unit files
+//! ```
+//! Each key has its effect, a warning, or a refusal with its line. Equal input gives equal units.
+//!
+//! **Not here:** the deploy (`cli`). The engine knows no Compose.
+
+mod build;
+mod draft;
+mod flags;
+mod mounts;
+mod ports;
+mod service;
+mod stack;
+#[cfg(test)]
+mod tests;
+mod traefik;
+mod tree;
+pub mod variables;
+pub mod words;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, io};
+
+use crate::wire::{UnitFile, UnitName};
+pub use stack::translate;
+
+/// Longest file that is read, in bytes.
+pub const FILE_BYTES_MAX: usize = 1 << 20;
+
+/// Key of `[Unit]` with the name of a service's stack.
+pub const STACK_KEY: &str = "X-Stack";
+
+/// What is at a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Found {
+    Missing,
+    /// A file, with at most one byte more than [`FILE_BYTES_MAX`].
+    File {
+        bytes: Vec<u8>,
+        is_executable: bool,
+    },
+    /// A directory with these names.
+    Directory(BTreeSet<String>),
+}
+
+/// The user's files, by absolute paths.
+pub trait Files {
+    fn look(&self, path: &str) -> io::Result<Found>;
+}
+
+/// Input of a translation.
+#[derive(Debug, Clone, Default)]
+pub struct Request {
+    /// Absolute paths of the Compose files. Later ones change earlier ones.
+    pub paths: Vec<String>,
+    /// Name of the stack, from the command line.
+    pub name: Option<String>,
+    pub profiles: Vec<String>,
+    /// Variables of the shell.
+    pub variables: BTreeMap<String, String>,
+    /// `HOST/PREFIX` for the images that are built.
+    pub registry: Option<String>,
+    /// Images that have been built, by service.
+    pub built: BTreeMap<String, String>,
+    /// Text that makes the units new, so that they pull their images again.
+    pub stamp: Option<String>,
+    /// Secret from which those of the stack get their names; `None` on a cluster without secrets.
+    pub salt: Option<Vec<u8>>,
+    /// Names of the cluster's secrets. Units get the logins of their registries.
+    pub secrets: BTreeSet<String>,
+}
+
+/// Sentence about a place in a file.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Note {
+    pub file: String,
+    /// Line, from 1; 0 for the whole file.
+    pub line: usize,
+    /// Path of the key, such as `services.db.image`.
+    pub key: String,
+    pub text: String,
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.file)?;
+        if self.line > 0 {
+            write!(f, ":{}", self.line)?;
+        }
+        if !self.key.is_empty() {
+            write!(f, ": {}", self.key)?;
+        }
+        write!(f, ": {}", self.text)
+    }
+}
+
+/// All that a translation has to say.
+#[derive(Debug, Default)]
+pub struct Notes {
+    pub warnings: BTreeSet<Note>,
+    /// With any of these, no unit may be used.
+    pub refusals: BTreeSet<Note>,
+}
+
+impl Notes {
+    fn warn(&mut self, note: Note) {
+        self.warnings.insert(note);
+    }
+
+    /// Keeps a refusal, so that the user learns of all at once.
+    fn take<T>(&mut self, result: Result<T, Note>) -> Option<T> {
+        result.map_err(|note| self.refusals.insert(note)).ok()
+    }
+}
+
+/// Result of a translation.
+#[derive(Debug, Default)]
+pub struct Stack {
+    pub name: String,
+    /// Services, each after those that it needs.
+    pub services: Vec<Service>,
+    /// Names of the units of inactive profiles, without their ends.
+    pub inactive: BTreeSet<String>,
+    pub notes: Notes,
+}
+
+/// Service of a stack.
+#[derive(Debug)]
+pub struct Service {
+    /// Name in the Compose file.
+    pub key: String,
+    pub unit: UnitName,
+    pub file: UnitFile,
+    pub image: String,
+    /// Job that gets the image; with `Data=` of the service, to its machine.
+    pub pull: Option<(UnitName, UnitFile)>,
+    pub build: Option<Build>,
+    /// Values of its `Secret=`, by name.
+    pub secrets: BTreeMap<String, Secret>,
+    /// `true` if it has values that a cluster with secrets keeps out of the unit.
+    pub has_private_values: bool,
+}
+
+/// Value of a secret.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub Vec<u8>);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// Image that `docker build` makes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Build {
+    /// Name in the registry, without a tag.
+    pub repository: String,
+    /// Flags, and then the context.
+    pub arguments: Vec<String>,
+}
+
+/// Returns `true` for the name of a secret that a translation has made for a stack.
+pub fn is_secret_of(stack: &str, name: &str) -> bool {
+    let Some((start, version)) = name.rsplit_once('.') else { return false };
+    start.starts_with(&draft::secret_prefix(stack))
+        && version.len() == draft::VERSION_DIGITS
+        && version.bytes().all(|digit| digit.is_ascii_hexdigit())
+}

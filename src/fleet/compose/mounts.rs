@@ -1,0 +1,430 @@
+//! The keys `volumes`, `configs` and `secrets` of a service.
+//!
+//! | source | mount |
+//! |---|---|
+//! | a volume, or an absolute path outside of the system | the same; `Data=` |
+//! | a relative file, a relative directory with `ro`, a config | a copy from the unit, read-only |
+//! | another relative directory | one below [`STACKS`]; `Data=`. It gets a copy of each file that the container has not changed. |
+
+use std::collections::BTreeMap;
+
+use crate::compose::build;
+use crate::compose::draft::{Context, DOCKER, Draft, RUNTIME};
+use crate::compose::tree::{Item, Value};
+use crate::compose::words::{line, word, word_after};
+use crate::compose::{Found, Note, Notes};
+use crate::wire::data;
+use base::cli::context::is_name;
+use base::go_path;
+
+/// Directory of the stacks' relative directories on a machine.
+const STACKS: &str = "/var/lib/fleet/data";
+/// Paths that describe a machine, and have no data of an application.
+const SYSTEM: [&str; 14] = [
+    "/bin",
+    "/boot",
+    "/dev",
+    "/etc",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/tmp",
+    "/usr",
+    "/var/lib/docker",
+    "/var/log",
+    "/var/run",
+];
+/// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
+const ARCHIVE_BYTES_MAX: usize = 160 << 10;
+/// Size of a header in it, and of the blocks of a file.
+const BLOCK_BYTES: usize = 512;
+/// Time of each copied file. One that has another time is the container's.
+const COPY_TIME: u64 = 1_234_567_891;
+
+/// Mounts of one service.
+pub(super) struct Mounts<'a> {
+    pub(super) draft: &'a mut Draft,
+    pub(super) context: &'a Context<'a>,
+    pub(super) service: &'a Item,
+    /// Files of the archive by path, each with its mode. A directory has no content.
+    files: BTreeMap<String, (u32, Option<Vec<u8>>)>,
+    archive_bytes: usize,
+    /// Commands after it is unpacked.
+    later: Vec<String>,
+    count: usize,
+}
+
+/// Element of `volumes`.
+struct Volume<'a> {
+    source: &'a str,
+    target: &'a str,
+    options: Vec<&'a str>,
+    is_path: bool,
+}
+
+impl Volume<'_> {
+    /// Returns the end of `-v`.
+    fn end(&self) -> String {
+        let separator = if self.options.is_empty() { "" } else { ":" };
+        format!(":{}{separator}{}", self.target, self.options.join(","))
+    }
+}
+
+impl<'a> Mounts<'a> {
+    pub(super) const fn new(
+        draft: &'a mut Draft,
+        context: &'a Context<'a>,
+        service: &'a Item,
+    ) -> Self {
+        Self {
+            draft,
+            context,
+            service,
+            files: BTreeMap::new(),
+            archive_bytes: 0,
+            later: Vec::new(),
+            count: 0,
+        }
+    }
+
+    /// Adds an element of `volumes`.
+    pub(super) fn volume(&mut self, item: &Item, notes: &mut Notes) -> Result<(), Note> {
+        if item.text_of("type")? == Some("tmpfs") {
+            let size = item
+                .get("tmpfs")
+                .map(|more| more.only(&["size"]).and(more.text_of("size")))
+                .transpose()?;
+            let size = size.flatten().map(|size| format!(":size={size}")).unwrap_or_default();
+            self.draft
+                .flag("--tmpfs", &format!("{}{size}", item.text_of("target")?.unwrap_or_default()));
+            return Ok(());
+        }
+        let volume = parse(item)?;
+        if volume.source.is_empty() {
+            notes.warn(item.note("a volume without a name is empty at each start"));
+            self.draft.flag("-v", volume.target);
+            return Ok(());
+        }
+        let source = if !volume.is_path {
+            self.named(volume.source, item)?
+        } else if volume.source.starts_with('/') {
+            self.absolute(volume.source, item, notes)
+        } else {
+            return self.relative(&volume, item, notes);
+        };
+        self.draft.flag("-v", &format!("{source}{}", volume.end()));
+        Ok(())
+    }
+
+    /// Returns Docker's name of a volume.
+    fn named(&mut self, key: &str, item: &Item) -> Result<String, Note> {
+        let all =
+            self.context.root.get("volumes").map(Item::pairs).transpose()?.unwrap_or_default();
+        let own = all
+            .get(key)
+            .ok_or_else(|| item.note(format!("`volumes` at the top has no `{key}`")))?;
+        own.only(&["name", "external", "driver", "driver_opts", "labels"])?;
+        if let Some(driver) = own.get("driver").filter(|driver| driver.text() != Ok("local")) {
+            return Err(driver.note("the only driver is `local`"));
+        }
+        let name = outer_name(own, key)?
+            .map_or_else(|| format!("{}_{key}", self.context.stack), str::to_owned);
+        if !data::is_volume(&name) {
+            return Err(own.note(format!("`{name}` is not the name of a volume")));
+        }
+        let mut is_remote = false;
+        if let Some(options) = own.get("driver_opts") {
+            let mut words = [DOCKER, "volume", "create", &name].map(word).to_vec();
+            for (key, value) in options.entries()? {
+                words.extend(["--opt".to_owned(), word(&format!("{key}={}", value.text()?))]);
+            }
+            self.draft.preparations.push(line(&words));
+            is_remote = matches!(options.text_of("type")?, Some("nfs" | "nfs4" | "cifs" | "tmpfs"));
+        }
+        self.draft.data.extend((!is_remote).then(|| name.clone()));
+        Ok(name)
+    }
+
+    fn absolute(&mut self, path: &str, item: &Item, notes: &mut Notes) -> String {
+        let path = go_path::clean(path);
+        if path.ends_with("/docker.sock") {
+            notes.warn(item.note("Docker's socket shows only the containers of one machine"));
+        }
+        if path != "/" && !SYSTEM.iter().any(|system| is_within(&path, system)) {
+            self.draft.data.insert(data_name(&path));
+        }
+        path
+    }
+
+    fn relative(
+        &mut self,
+        volume: &Volume<'_>,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<(), Note> {
+        let project = self.context.project;
+        let path = project.path(volume.source);
+        let is_read_only = volume.options.contains(&"ro");
+        let found = project.look(&path, item)?;
+        let has_files = matches!(&found, Found::Directory(names) if !names.is_empty());
+        let built_from = build::context_of(self.context, self.service)?;
+        if has_files && built_from.is_some_and(|directory| is_within(&directory, &path)) {
+            notes
+                .warn(item.note("the sources are not mounted, since the image is built from them"));
+            return Ok(());
+        }
+        if matches!(found, Found::File { .. }) || (has_files && is_read_only) {
+            if !is_read_only {
+                notes.warn(
+                    item.note("the container gets a copy of the file, and cannot write to it"),
+                );
+            }
+            let copy = self.next_name();
+            self.copy(&copy, &path, item, notes)?;
+            self.mount(&copy, volume.target);
+            return Ok(());
+        }
+        let inside = path
+            .strip_prefix(project.directory.trim_end_matches('/'))
+            .filter(|_| is_within(&path, &project.directory));
+        let inside = inside.map_or_else(
+            || format!("/{}", go_path::clean(volume.source).replace("..", "_")),
+            str::to_owned,
+        );
+        let directory = data_name(&format!("{STACKS}/{}{inside}", self.context.stack));
+        if has_files {
+            notes.warn(item.note(format!(
+                "its files are copied to `{directory}`, unless the container has changed them there"
+            )));
+            let copy = self.next_name();
+            self.copy(&copy, &path, item, notes)?;
+            let script = format!(
+                r#"mkdir -p "$1" && find "$1" -xdev -type f -newermt @{} ! -newermt @{COPY_TIME} -delete && tar -cC "$0" . | tar -xC "$1" --skip-old-files"#,
+                COPY_TIME - 1
+            );
+            self.later.push(line(&[
+                word("/bin/sh"),
+                word("-c"),
+                word(&script),
+                format!("{RUNTIME}/{copy}"),
+                word(&directory),
+            ]));
+        } else if is_read_only {
+            notes.warn(item.note(format!("`{}` has no files", volume.source)));
+        }
+        self.draft.flag("-v", &format!("{directory}{}", volume.end()));
+        self.draft.data.insert(directory);
+        Ok(())
+    }
+
+    /// Adds an element of `configs` or of `secrets`, which is the `kind`.
+    pub(super) fn file(&mut self, kind: &str, item: &Item) -> Result<(), Note> {
+        let key = item.get("source").unwrap_or(item).text()?;
+        let own = self.context.root.get(kind).and_then(|all| all.get(key));
+        let own = own.ok_or_else(|| item.note(format!("`{kind}` at the top has no `{key}`")))?;
+        own.only(&["file", "content", "environment", "external", "name", "labels"])?;
+        let target = item.text_of("target")?.unwrap_or(key);
+        let directory = if kind == "secrets" { "/run/secrets" } else { "" };
+        let target = if target.starts_with('/') {
+            target.to_owned()
+        } else {
+            format!("{directory}/{target}")
+        };
+        let content = self.content(own)?;
+        let copy = self.next_name();
+        let mode = item
+            .text_of("mode")?
+            .map_or(Some(0o444), mode)
+            .ok_or_else(|| item.note("`mode` is a number such as `0440`"))?;
+        let path = format!("{RUNTIME}/{copy}");
+        if kind == "secrets" {
+            let name = if let Some(value) = content {
+                self.draft.secret(self.context, key, value, own)?
+            } else {
+                let name = Some(outer_name(own, key)?.unwrap_or(key)).filter(|name| is_name(name));
+                let name =
+                    name.ok_or_else(|| own.note("this cannot name a secret of the cluster"))?;
+                self.draft.outer_secrets.insert(name.to_owned());
+                name.to_owned()
+            };
+            self.later.push(format!("/usr/bin/install -m {mode:o} %d/{name} {path}"));
+        } else {
+            let content = content
+                .ok_or_else(|| own.note("a config needs `file`, `content` or `environment`"))?;
+            self.add_file(&copy, mode, Some(content), item)?;
+        }
+        if let owner @ ([Some(_), _] | [_, Some(_)]) = [item.text_of("uid")?, item.text_of("gid")?]
+        {
+            let owner = word(&owner.map(|id| id.unwrap_or("0")).join(":"));
+            self.later.push(format!("/usr/bin/chown -- {owner} {path}"));
+        }
+        self.mount(&copy, &target);
+        Ok(())
+    }
+
+    /// Returns the content of a config or a secret, unless the cluster has it.
+    fn content(&self, own: &Item) -> Result<Option<Vec<u8>>, Note> {
+        let project = self.context.project;
+        if let Some(name) = own.text_of("file")? {
+            let bytes = project.bytes(&project.path(name), own)?;
+            return bytes.map(Some).ok_or_else(|| own.note(format!("there is no file `{name}`")));
+        }
+        if let Some(name) = own.text_of("environment")? {
+            let value = project.variables.get(name).map(|value| Some(value.clone().into()));
+            return value.ok_or_else(|| own.note(format!("the variable `{name}` is not set")));
+        }
+        Ok(own.get("content").map(Item::text).transpose()?.map(Vec::from))
+    }
+
+    fn next_name(&mut self) -> String {
+        self.count += 1;
+        self.count.to_string()
+    }
+
+    fn mount(&mut self, copy: &str, target: &str) {
+        let value = word_after(&format!("{RUNTIME}/{copy}"), &format!(":{target}:ro"));
+        self.draft.flags.extend(["-v".to_owned(), value]);
+    }
+
+    /// Puts a file, or a directory with all below it, into the archive. Its limit also ends a circle of links.
+    fn copy(&mut self, name: &str, path: &str, item: &Item, notes: &mut Notes) -> Result<(), Note> {
+        match self.context.project.look(path, item)? {
+            Found::Missing => Ok(()),
+            Found::File { bytes, is_executable } => {
+                let text = String::from_utf8_lossy(&bytes);
+                if text.contains("127.0.0.11") {
+                    notes.warn(
+                        item.note(
+                            "the name server is at 169.254.53.53 here, and not at 127.0.0.11",
+                        ),
+                    );
+                }
+                if text.contains("PRIVATE KEY-----") || path.ends_with("/.env") {
+                    notes.warn(item.note(format!(
+                        "every machine can read the copy of `{path}`; use `secrets`"
+                    )));
+                }
+                self.add_file(name, if is_executable { 0o755 } else { 0o644 }, Some(bytes), item)
+            }
+            Found::Directory(names) => {
+                self.add_file(name, 0o755, None, item)?;
+                names.iter().try_for_each(|part| {
+                    self.copy(&format!("{name}/{part}"), &format!("{path}/{part}"), item, notes)
+                })
+            }
+        }
+    }
+
+    fn add_file(
+        &mut self,
+        name: &str,
+        mode: u32,
+        content: Option<Vec<u8>>,
+        item: &Item,
+    ) -> Result<(), Note> {
+        self.archive_bytes +=
+            BLOCK_BYTES + content.as_ref().map_or(0, Vec::len).next_multiple_of(BLOCK_BYTES);
+        if self.archive_bytes > ARCHIVE_BYTES_MAX {
+            return Err(item.note("the files of a service have at most 160 KiB; put more into its image, or into a volume"));
+        }
+        self.files.insert(name.to_owned(), (mode, content));
+        Ok(())
+    }
+
+    /// Gives the unit its archive, and the commands that prepare the mounts.
+    pub(super) fn finish(self) -> std::io::Result<()> {
+        if !self.files.is_empty() {
+            let mut archive = tar::Builder::new(Vec::new());
+            for (name, (mode, content)) in &self.files {
+                let mut header = tar::Header::new_gnu();
+                header.set_entry_type(if content.is_some() {
+                    tar::EntryType::Regular
+                } else {
+                    tar::EntryType::Directory
+                });
+                let content = content.as_deref().unwrap_or_default();
+                header.set_size(content.len() as u64);
+                header.set_mode(*mode);
+                header.set_mtime(COPY_TIME);
+                header.set_uid(0);
+                header.set_gid(0);
+                archive.append_data(&mut header, name, content)?;
+            }
+            self.draft.archive = archive.into_inner()?;
+            self.draft.preparations.push(format!("/usr/bin/tar -xC {RUNTIME}"));
+        }
+        self.draft.preparations.extend(self.later);
+        Ok(())
+    }
+}
+
+fn parse(item: &Item) -> Result<Volume<'_>, Note> {
+    let is_path = |source: &str| source.starts_with(['.', '/', '~']);
+    let mut volume = if let Value::Text(text) = &item.value {
+        let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
+            [target] => ("", target, ""),
+            [source, target] if !source.is_empty() => (source, target, ""),
+            [source, target, options] if !source.is_empty() => (source, target, options),
+            _ => return Err(item.note(format!("`{text}` is not `SOURCE:TARGET[:OPTIONS]`"))),
+        };
+        Volume { source, target, options: options.split(',').collect(), is_path: is_path(source) }
+    } else {
+        item.only(&["type", "source", "target", "read_only", "bind", "volume", "consistency"])?;
+        let mut options = Vec::from_iter(item.is_on("read_only")?.then_some("ro"));
+        if let Some(bind) = item.get("bind") {
+            bind.only(&["propagation", "create_host_path", "selinux"])?;
+            options.extend(bind.text_of("propagation")?);
+        }
+        if let Some(volume) = item.get("volume") {
+            volume.only(&["nocopy"])?;
+            options.extend(volume.is_on("nocopy")?.then_some("nocopy"));
+        }
+        let is_path = match item.text_of("type")? {
+            Some("bind") => true,
+            Some("volume") => false,
+            Some(_) | None => return Err(item.note("`type` is `volume`, `bind` or `tmpfs`")),
+        };
+        let of = |key| item.text_of(key).map(Option::unwrap_or_default);
+        Volume { source: of("source")?, target: of("target")?, options, is_path }
+    };
+    if !volume.target.starts_with('/')
+        || [volume.source, volume.target].iter().any(|path| path.contains(':'))
+    {
+        return Err(item.note("the target is an absolute path, and no path has a `:`"));
+    }
+    // These are for other systems, or the default.
+    volume.options.retain(|option| {
+        !matches!(*option, "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent")
+    });
+    Ok(volume)
+}
+
+/// Returns the name that a volume or a secret has outside of its stack.
+fn outer_name<'a>(own: &'a Item, key: &'a str) -> Result<Option<&'a str>, Note> {
+    let external = match own.get("external") {
+        Some(old @ Item { value: Value::Map(_), .. }) => old.text_of("name")?,
+        Some(_) | None => own.is_on("external")?.then_some(key),
+    };
+    Ok(own.text_of("name")?.or(external))
+}
+
+/// Parses a mode. YAML has made `0440` decimal, unless it was in quotes.
+fn mode(text: &str) -> Option<u32> {
+    u32::from_str_radix(text, if text.starts_with('0') { 8 } else { 10 })
+        .ok()
+        .filter(|mode| *mode <= 0o777)
+}
+
+/// Returns `true` for a directory itself, and for all paths below it.
+pub(super) fn is_within(path: &str, directory: &str) -> bool {
+    std::path::Path::new(path).starts_with(directory)
+}
+
+/// Returns a path with only the characters of `Data=`.
+fn data_name(path: &str) -> String {
+    go_path::clean(
+        &path.replace(|it: char| !it.is_ascii_alphanumeric() && !"/._-".contains(it), "_"),
+    )
+}

@@ -1,0 +1,346 @@
+//! Reads the keys of one service.
+
+use std::time::Duration;
+
+use crate::compose::draft::{CONTAINER, Context, DOCKER, Draft, Kind, Network};
+use crate::compose::mounts::Mounts;
+use crate::compose::tree::{Item, Value};
+use crate::compose::words::check_word;
+use crate::compose::{Note, Notes, build, flags, ports, traefik};
+use base::go_duration;
+
+/// Keys that other steps read.
+const ELSEWHERE: [&str; 18] = [
+    "build",
+    "command",
+    "configs",
+    "container_name",
+    "entrypoint",
+    "env_file",
+    "environment",
+    "hostname",
+    "image",
+    "labels",
+    "links",
+    "network_mode",
+    "networks",
+    "profiles",
+    "restart",
+    "secrets",
+    "volumes",
+    "depends_on",
+];
+/// Keys that change nothing which an application needs.
+const IGNORED: [&str; 7] = [
+    "attach",
+    "cpu_count",
+    "develop",
+    "logging",
+    "mem_swappiness",
+    "oom_kill_disable",
+    "stdin_open",
+];
+/// Address of the machine's resolver, which knows the names of services. Docker may have been given others.
+const RESOLVER: &str = "169.254.53.53";
+/// Longest time of `[X-Service]`.
+const TIME_MAX: Duration = Duration::from_hours(1);
+
+/// Reads a service. Its mistakes go to `notes`.
+pub(super) fn read(
+    context: &Context<'_>,
+    key: &str,
+    service: &Item,
+    middlewares: &traefik::Objects,
+    notes: &mut Notes,
+) -> Draft {
+    let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
+    let results = [
+        network(&mut draft, context, service),
+        build::add_image(&mut draft, context, service, notes),
+        flags::add_command(&mut draft, service, notes),
+        flags::add_environment(&mut draft, context, service),
+        needs(&mut draft, service),
+        labels(&mut draft, service, middlewares, notes),
+    ];
+    notes.refusals.extend(results.into_iter().filter_map(Result::err));
+    for (key, item) in notes.take(service.entries()).unwrap_or_default() {
+        if !ELSEWHERE.contains(&key) && !matches!(item.value, Value::Null) {
+            let result = read_key(&mut draft, key, item, notes);
+            notes.take(result);
+        }
+    }
+    let mut mounts = Mounts::new(&mut draft, context, service);
+    for kind in ["volumes", "configs", "secrets"] {
+        for item in service.get(kind).map(Item::list).unwrap_or_default() {
+            let result = if kind == "volumes" {
+                mounts.volume(item, notes)
+            } else {
+                mounts.file(kind, item)
+            };
+            notes.take(result);
+        }
+    }
+    notes.take(mounts.finish().map_err(|error| service.note(error)));
+    notes.take(own_options(&mut draft, service));
+    let check = service.get("healthcheck").and_then(|check| check.get("test"));
+    let shown = [service.get("command"), service.get("entrypoint"), check].into_iter().flatten();
+    for item in shown.filter(|item| item.has_private() && context.request.salt.is_some()) {
+        notes.warn(item.note(
+            "every machine can read the variables in it; `$$NAME` leaves one to the container",
+        ));
+    }
+    draft
+}
+
+fn read_key(draft: &mut Draft, key: &str, item: &Item, notes: &mut Notes) -> Result<(), Note> {
+    match key {
+        "deploy" => deploy(draft, item, notes)?,
+        "expose" => ports::expose(draft, item)?,
+        "healthcheck" => healthcheck(draft, item)?,
+        "ports" => item.list().iter().try_for_each(|port| ports::publish(draft, port, notes))?,
+        "pull_policy" => item.text()?.clone_into(&mut draft.pull_policy),
+        "scale" => draft.set("Instances", item.text()?),
+        "stop_grace_period" => draft.stop_seconds = Some(time(item)?.as_secs()),
+        "ulimits" => flags::add_ulimits(draft, item)?,
+        "dns" => return Err(item.note("another name server would not know the names of services")),
+        _ if IGNORED.contains(&key) => notes.warn(item.note("it has no effect here")),
+        _ => flags::add(draft, key, item)?,
+    }
+    Ok(())
+}
+
+fn time(item: &Item) -> Result<Duration, Note> {
+    go_duration::parse(item.text()?)
+        .ok_or_else(|| item.note("it must be a time such as `10s` or `1m30s`"))
+}
+
+fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(), Note> {
+    if let Some(mode) = service.get("network_mode") {
+        draft.network = match mode.text()? {
+            "" | "bridge" | "default" => Network::Bridge,
+            "host" => Network::Host,
+            "none" => Network::None,
+            _ => return Err(mode.note("it must be `bridge`, `host` or `none`")),
+        };
+        if draft.network != Network::Bridge {
+            draft.flag("--network", mode.text()?);
+        }
+    }
+    if draft.network != Network::None {
+        draft.flag("--dns", RESOLVER);
+        draft.flag("--dns-search", &format!("{}.service.cluster", context.stack));
+        draft.flag("--dns-option", "ndots:1");
+    }
+    // Under its own name a container finds its own address, to which some programs bind.
+    let own = Some(draft.key.clone()).filter(|_| draft.network == Network::Bridge);
+    if let Some(name) = service.text_of("hostname")?.or(own.as_deref()) {
+        draft.flag("--hostname", name);
+    }
+    let mut aliases: Vec<_> =
+        ["container_name", "hostname"].iter().filter_map(|key| service.get(key)).collect();
+    let networks = service.get("networks").map(Item::pairs).transpose()?.unwrap_or_default();
+    for (name, joined) in &networks {
+        if let Some(fixed) = joined.get("ipv4_address").or(joined.get("ipv6_address")) {
+            return Err(
+                fixed.note("a container gets an address of its machine's subnet; use its name")
+            );
+        }
+        joined.only(&["aliases", "priority"])?;
+        aliases.extend(joined.get("aliases").map(Item::list).unwrap_or_default());
+        let Some(network) = context.root.get("networks").and_then(|all| all.get(name)) else {
+            continue;
+        };
+        let is_closed = network.is_on("internal")? && networks.len() == 1;
+        let is_encrypted =
+            network.get("driver_opts").and_then(|all| all.get("encrypted")).is_some();
+        if is_closed
+            || is_encrypted
+            || matches!(network.text_of("driver")?, Some("macvlan" | "ipvlan"))
+        {
+            return Err(network.note(
+                "all containers share one network, which cannot be internal, encrypted or a LAN",
+            ));
+        }
+    }
+    for alias in aliases {
+        draft.names.insert(context.name_of(alias.text()?));
+    }
+    Ok(())
+}
+
+fn needs(draft: &mut Draft, service: &Item) -> Result<(), Note> {
+    for link in service.get("links").map(Item::list).unwrap_or_default() {
+        draft.needs.insert(link.text()?.split(':').next().unwrap_or_default().to_owned(), false);
+    }
+    for (name, item) in service.get("depends_on").map(Item::pairs).transpose()?.unwrap_or_default()
+    {
+        item.only(&["condition", "restart", "required"])?;
+        draft
+            .needs
+            .insert(name, item.text_of("condition")? == Some("service_completed_successfully"));
+    }
+    Ok(())
+}
+
+fn labels(
+    draft: &mut Draft,
+    service: &Item,
+    middlewares: &traefik::Objects,
+    notes: &mut Notes,
+) -> Result<(), Note> {
+    let labels = traefik::labels(service)?;
+    for (name, item) in
+        labels.iter().filter(|(name, _)| !name.to_lowercase().starts_with(traefik::PREFIX))
+    {
+        draft.flag("--label", &format!("{name}={}", item.text()?));
+    }
+    // A route of its own is the way around a label that is refused.
+    if service.get("x-service").is_some_and(|own| own.get("Route").is_some()) {
+        return Ok(());
+    }
+    traefik::add_route(draft, &labels, middlewares, notes)
+}
+
+fn healthcheck(draft: &mut Draft, check: &Item) -> Result<(), Note> {
+    check.only(&[
+        "test",
+        "interval",
+        "timeout",
+        "retries",
+        "start_period",
+        "start_interval",
+        "disable",
+    ])?;
+    let words = match check.get("test") {
+        Some(Item { value: Value::Text(line), .. }) => vec!["CMD-SHELL", line],
+        test => test
+            .map(Item::list)
+            .unwrap_or_default()
+            .iter()
+            .map(Item::text)
+            .collect::<Result<_, _>>()?,
+    };
+    let command = match words[..] {
+        _ if check.is_on("disable")? => Vec::new(),
+        ["NONE", ..] => Vec::new(),
+        ["CMD", _, ..] => words[1..].to_vec(),
+        ["CMD-SHELL", _, ..] => [&["/bin/sh", "-c"], &words[1..]].concat(),
+        // The image has the test.
+        [] => {
+            for (key, item) in
+                check.entries()?.into_iter().filter(|(key, _)| !["disable", "test"].contains(key))
+            {
+                draft.flag(&format!("--health-{}", key.replace('_', "-")), item.text()?);
+            }
+            return Ok(());
+        }
+        _ => return Err(check.note("`test` begins with `CMD`, `CMD-SHELL` or `NONE`")),
+    };
+    draft.flags.push("--no-healthcheck".to_owned());
+    if command.is_empty() {
+        return Ok(());
+    }
+    let command: Vec<_> = command.into_iter().map(check_word).collect();
+    draft.set("HealthCheck", format_args!("exec:{DOCKER} exec {CONTAINER} {}", command.join(" ")));
+    let of = |key, default| check.get(key).map_or(Ok(Duration::from_secs(default)), time);
+    let (interval, timeout, start) =
+        (of("interval", 30)?, of("timeout", 30)?, of("start_period", 0)?);
+    let retries = check.text_of("retries")?.unwrap_or("3").parse::<u32>();
+    let retries = retries.map_err(|_| check.note("`retries` is a number"))?.max(1);
+    let within = start.saturating_add(interval.saturating_mul(retries)).max(Duration::from_mins(5));
+    for (key, time) in
+        [("HealthInterval", interval), ("HealthTimeout", timeout), ("HealthyWithin", within)]
+    {
+        draft.set(key, format_args!("{}s", time.min(TIME_MAX).as_secs().max(1)));
+    }
+    draft.set("HealthFailures", retries);
+    Ok(())
+}
+
+fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Note> {
+    for (key, item) in deploy.entries()? {
+        match (key, item.text().unwrap_or_default()) {
+            ("labels" | "restart_policy", _) | ("mode", "replicated") => {}
+            ("mode", "global") => draft.kind = Kind::Global,
+            ("mode", "replicated-job") => draft.kind = Kind::Job,
+            ("replicas", _) => draft.set("Instances", item.text()?),
+            ("endpoint_mode" | "update_config" | "rollback_config", _) => {
+                notes.warn(item.note("it has no effect here"));
+            }
+            ("resources", _) => resources(draft, item)?,
+            ("placement", _) => placement(draft, item, notes)?,
+            _ => return Err(item.unsupported()),
+        }
+    }
+    Ok(())
+}
+
+fn resources(draft: &mut Draft, all: &Item) -> Result<(), Note> {
+    for (kind, group) in all.entries()? {
+        for (key, item) in group.entries()? {
+            match (kind, key) {
+                ("limits", "cpus" | "memory") => draft.flag(&format!("--{key}"), item.text()?),
+                ("limits", "pids") => draft.flag("--pids-limit", item.text()?),
+                ("reservations", "cpus") => draft.set("CPUs", item.text()?),
+                ("reservations", "memory") => draft.set("Memory", item.text()?),
+                _ => return Err(item.unsupported()),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn placement(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Result<(), Note> {
+    placement.only(&["constraints", "preferences"])?;
+    notes
+        .warnings
+        .extend(placement.get("preferences").map(|item| item.note("it has no effect here")));
+    for item in placement.get("constraints").map(Item::list).unwrap_or_default() {
+        let rule =
+            item.text()?.trim().strip_prefix("node.labels.").and_then(|rest| rest.split_once("=="));
+        let rule = rule.map(|(key, value)| [key.trim(), value.trim()]);
+        let rule = rule.filter(|pair| pair.iter().all(|word| crate::wire::data::is_volume(word)));
+        let pair = rule.ok_or_else(|| {
+            item.note("the only constraint is `node.labels.KEY == VALUE`, for metadata")
+        })?;
+        draft.metadata.push(pair.join("="));
+    }
+    Ok(())
+}
+
+/// Applies `x-service`, and gives a route its port and its check.
+fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
+    for (key, item) in service.get("x-service").map(Item::entries).transpose()?.unwrap_or_default()
+    {
+        draft.options.retain(|(own, _)| own != key || key == "Publish");
+        for value in item.list() {
+            match key {
+                "Job" if value.flag()? => draft.kind = Kind::Job,
+                "Data" => draft.data.extend(value.text()?.split_whitespace().map(str::to_owned)),
+                _ => draft.set(key, value.text()?.trim()),
+            }
+        }
+    }
+    if draft.has("Route") && !draft.has("Port") {
+        let only = draft.ports.first().filter(|_| draft.ports.len() == 1).cloned();
+        draft.set(
+            "Port",
+            only.ok_or_else(|| service.note("its route needs one port; name it in `expose`"))?,
+        );
+    }
+    let port = draft.options.iter().rfind(|(key, _)| key == "Port").map(|(_, port)| port.clone());
+    if let Some(port) = port.filter(|_| !draft.has("HealthCheck")) {
+        draft.set("HealthCheck", format_args!("tcp:{port}"));
+    }
+    Ok(())
+}
+
+/// Returns `true` if a service is never restarted, and shows no sign of being a server.
+pub(super) fn runs_once(draft: &Draft, service: &Item) -> bool {
+    let policy =
+        service.get("deploy").and_then(|deploy| deploy.get("restart_policy")?.get("condition"));
+    let policy = policy.or(service.get("restart")).and_then(|item| item.text().ok());
+    let serves = !draft.ports.is_empty()
+        || ["Publish", "HealthCheck", "Job"].iter().any(|key| draft.has(key));
+    matches!(policy, Some("no" | "none" | "false")) && !serves
+}

@@ -1,0 +1,268 @@
+//! Puts the services of a stack together: their order, their names, and the data that they share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::compose::draft::{Context, Draft, Kind};
+use crate::compose::mounts::is_within;
+use crate::compose::tree::{Item, PROJECT_NAME, Project};
+use crate::compose::{Files, Note, Notes, Request, Stack, service, traefik};
+use crate::wire::service::is_dns_name;
+
+/// Most services of a stack.
+const SERVICES_MAX: usize = 500;
+
+/// Services by their keys, each with its place.
+type Drafts<'a> = BTreeMap<&'a str, (Draft, &'a Item)>;
+
+/// Translates the files of a request. The result has no services if it has refusals.
+pub fn translate(request: &Request, files: &dyn Files) -> Stack {
+    let mut stack = Stack::default();
+    let result = fill(&mut stack, request, files);
+    stack.notes.take(result);
+    if !stack.notes.refusals.is_empty() {
+        stack.services.clear();
+    }
+    stack
+}
+
+fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), Note> {
+    let first = request.paths.first().map_or("", String::as_str);
+    let directory = first.rsplit_once('/').map_or("", |(directory, _)| directory).to_owned();
+    let mut project = Project { files, directory, variables: request.variables.clone() };
+    let own = project.variables_in(&project.path(".env"), &Item::of_file(first), &|_| None)?;
+    project.variables = own.into_iter().flatten().chain(request.variables.clone()).collect();
+    // The files may use the name that they give.
+    stack.name = name(request, &project, &load(request, &project, &mut Notes::default())?)?;
+    project.variables.insert(PROJECT_NAME.to_owned(), stack.name.clone());
+    let notes = &mut stack.notes;
+    let root = load(request, &project, notes)?;
+    let context = Context { request, project: &project, root: &root, stack: &stack.name };
+    let (active, inactive) = services(&context)?;
+    for all in [&mut notes.warnings, &mut notes.refusals] {
+        let is_unused =
+            |key: &str| inactive.iter().any(|name| key.starts_with(&format!("services.{name}.")));
+        all.retain(|note| !note.key.starts_with("x-") && !is_unused(&note.key));
+    }
+    stack.inactive = inactive.iter().map(|key| context.name_of(key)).collect();
+    notes.take(
+        root.only(&["version", "name", "services", "volumes", "networks", "configs", "secrets"]),
+    );
+    notes.warnings.extend(
+        root.get("networks")
+            .map(|item| item.note("they separate nothing: every container reaches every other")),
+    );
+    let labels =
+        active.values().filter_map(|service| traefik::labels(service).ok()).flatten().collect();
+    let middlewares = traefik::objects(&labels, "middlewares");
+    let read = active
+        .into_iter()
+        .map(|(key, item)| (key, (service::read(&context, key, item, &middlewares, notes), item)));
+    let mut drafts: Drafts<'_> = read.collect();
+    settle_needs(&mut drafts, &inactive, notes);
+    share_images(&mut drafts);
+    share_data(&mut drafts);
+    give_names(&mut drafts, &context, notes);
+    for (draft, item) in in_order(drafts)? {
+        if notes.refusals.is_empty() {
+            stack.services.extend(notes.take(draft.finish(&context, item)));
+        }
+    }
+    Ok(())
+}
+
+fn load(request: &Request, project: &Project<'_>, notes: &mut Notes) -> Result<Item, Note> {
+    let mut root = Item::of_file("");
+    for path in &request.paths {
+        root.merge(project.load(path, notes)?);
+    }
+    Ok(root)
+}
+
+fn name(request: &Request, project: &Project<'_>, root: &Item) -> Result<String, Note> {
+    let given = request
+        .name
+        .as_ref()
+        .or(project.variables.get(PROJECT_NAME))
+        .filter(|name| !name.is_empty());
+    let directory = project.directory.rsplit('/').next().unwrap_or_default();
+    let name =
+        given.map(String::as_str).or(root.text_of("name")?).unwrap_or(directory).to_lowercase();
+    let name = name.replace(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it), "");
+    let name = Some(name.trim_start_matches(['-', '_'])).filter(|name| is_dns_name(name));
+    let why =
+        "the stack needs a name of up to 63 letters, digits, `-` and `_`; give one by `--name`";
+    name.map(str::to_owned).ok_or_else(|| root.note(why))
+}
+
+/// Returns the services of the active profiles, and the keys of the others.
+fn services<'a>(
+    context: &Context<'a>,
+) -> Result<(BTreeMap<&'a str, &'a Item>, BTreeSet<&'a str>), Note> {
+    let Context { request, project, root, .. } = context;
+    let listed = project.variables.get("COMPOSE_PROFILES").filter(|_| request.profiles.is_empty());
+    let listed = listed.into_iter().flat_map(|list| list.split(',')).map(str::trim);
+    let chosen: Vec<_> = request.profiles.iter().map(String::as_str).chain(listed).collect();
+    let all = root.get("services").map(Item::entries).transpose()?.unwrap_or_default();
+    if all.len() > SERVICES_MAX {
+        return Err(root.note(format!("a stack has at most {SERVICES_MAX} services")));
+    }
+    let (active, inactive): (BTreeMap<_, _>, _) = all.into_iter().partition(|(_, service)| {
+        let own = service.get("profiles").map(Item::list).unwrap_or_default();
+        let is_chosen = |profile: &Item| profile.text().is_ok_and(|name| chosen.contains(&name));
+        own.is_empty() || chosen.contains(&"*") || own.iter().any(is_chosen)
+    });
+    if active.is_empty() {
+        let hint = if inactive.is_empty() {
+            "below `services`"
+        } else {
+            "outside of profiles; choose one by `--profile`"
+        };
+        return Err(root.note(format!("there is no service {hint}")));
+    }
+    Ok((active, inactive.into_keys().collect()))
+}
+
+/// Checks that the needed services exist, and finds the jobs.
+fn settle_needs(drafts: &mut Drafts<'_>, inactive: &BTreeSet<&str>, notes: &mut Notes) {
+    let keys: BTreeSet<_> = drafts.keys().copied().collect();
+    let mut awaited = BTreeSet::new();
+    for (draft, item) in drafts.values_mut() {
+        let place = item.get("depends_on").unwrap_or(item);
+        draft.needs.retain(|name, has_to_end| {
+            let is_optional = || {
+                place
+                    .get(name)
+                    .and_then(|own| own.get("required"))
+                    .is_some_and(|it| it.flag() == Ok(false))
+            };
+            if !keys.contains(&**name) && !is_optional() {
+                let why = if inactive.contains(&**name) {
+                    "is in a profile that is not chosen"
+                } else {
+                    "does not exist"
+                };
+                notes.refusals.insert(place.note(format!("the service `{name}` {why}")));
+            }
+            awaited.extend(has_to_end.then(|| name.clone()));
+            keys.contains(&**name)
+        });
+    }
+    for (draft, item) in drafts.values_mut() {
+        let runs_once = draft.kind == Kind::Replicated && service::runs_once(draft, item);
+        if awaited.contains(&draft.key) || runs_once {
+            draft.kind = Kind::Job;
+        }
+        // Anchors give a job the settings of the server that it prepares.
+        let unfit: &[&str] = match draft.kind {
+            Kind::Job => {
+                &["Instances", "HealthCheck", "HealthInterval", "HealthTimeout", "HealthFailures"]
+            }
+            Kind::Global => &["Instances"],
+            Kind::Replicated => &[],
+        };
+        draft.options.retain(|(key, _)| !unfit.contains(&&**key));
+        if draft.kind == Kind::Job {
+            draft.names.clear();
+        }
+    }
+}
+
+/// Gives a service that names the `image` of one that is built that image.
+fn share_images(drafts: &mut Drafts<'_>) {
+    let named = |item: &Item| {
+        item.text_of("image").ok().flatten().map(|name| name.trim_end_matches(":latest").to_owned())
+    };
+    let built = drafts.values().filter(|(draft, _)| draft.build.is_some());
+    let built: BTreeMap<_, _> =
+        built.filter_map(|(draft, item)| Some((named(item)?, draft.image.clone()))).collect();
+    for (draft, item) in drafts.values_mut().filter(|(draft, _)| draft.build.is_none()) {
+        if let Some(image) = named(item).and_then(|name| built.get(&name)) {
+            draft.image.clone_from(image);
+        }
+    }
+}
+
+/// Gives each service all data of those with which it shares some, so that the first of them settles it on one machine.
+fn share_data(drafts: &mut Drafts<'_>) {
+    let touches = |one: &BTreeSet<String>, other: &BTreeSet<String>| {
+        one.iter().any(|a| other.iter().any(|b| is_within(a, b) || is_within(b, a)))
+    };
+    let mut groups = Vec::<BTreeSet<String>>::new();
+    for (draft, _) in drafts.values_mut() {
+        // Each machine has its own.
+        if draft.kind == Kind::Global {
+            draft.data.clear();
+        }
+        let mut joined = draft.data.clone();
+        joined.extend(groups.extract_if(.., |group| touches(group, &draft.data)).flatten());
+        groups.push(joined);
+    }
+    for (draft, _) in drafts.values_mut() {
+        if let Some(group) = groups.iter().find(|group| !group.is_disjoint(&draft.data)) {
+            draft.data.clone_from(group);
+        }
+    }
+}
+
+/// Gives each service its own name, and the aliases that no other one has.
+fn give_names(drafts: &mut Drafts<'_>, context: &Context<'_>, notes: &mut Notes) {
+    let links =
+        drafts.values().flat_map(|(_, item)| item.get("links").map(Item::list).unwrap_or_default());
+    for (key, alias) in
+        links.filter_map(|link| link.text().ok()?.split_once(':')).collect::<Vec<_>>()
+    {
+        if let Some((draft, _)) = drafts.get_mut(key) {
+            draft.names.insert(context.name_of(alias));
+        }
+    }
+    let mut taken = BTreeSet::new();
+    for (key, (_, item)) in &*drafts {
+        if !is_dns_name(&context.name_of(key)) || !taken.insert(context.name_of(key)) {
+            notes.refusals.insert(item.note("the name of a service has letters, digits, `-`, `_` and `.`, and is unique in any case"));
+        }
+    }
+    for (key, (draft, item)) in drafts {
+        let own = context.name_of(key);
+        draft.names.retain(|name| {
+            let is_free = *name == own || (is_dns_name(name) && taken.insert(name.clone()));
+            if !is_free {
+                notes.warn(item.note(format!(
+                    "`{name}` is taken, or is no name for DNS, and does not lead here"
+                )));
+            }
+            is_free
+        });
+        draft.names.insert(own);
+    }
+}
+
+/// Returns each service after those that it needs, and otherwise by name.
+fn in_order(mut drafts: Drafts<'_>) -> Result<Vec<(Draft, &Item)>, Note> {
+    let mut all = Vec::new();
+    while let Some(first) = drafts.keys().next().copied() {
+        let waits = |key: &str| {
+            drafts[key]
+                .0
+                .needs
+                .keys()
+                .find_map(|name| drafts.get_key_value(&**name))
+                .map(|found| *found.0)
+        };
+        if let Some(free) = drafts.keys().copied().find(|key| waits(key).is_none()) {
+            all.extend(drafts.remove(free));
+            continue;
+        }
+        // After so many steps, the way has entered the circle.
+        let start =
+            std::iter::successors(Some(first), |key| waits(key)).nth(drafts.len()).unwrap_or(first);
+        let others =
+            std::iter::successors(waits(start), |key| waits(key)).take_while(|key| *key != start);
+        let circle: Vec<_> = [start].into_iter().chain(others).chain([start]).collect();
+        let item = drafts[start].1;
+        return Err(item
+            .get("depends_on")
+            .unwrap_or(item)
+            .note(format!("the services wait in a cycle: {}", circle.join(", "))));
+    }
+    Ok(all)
+}

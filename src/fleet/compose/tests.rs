@@ -1,0 +1,243 @@
+//! Translations of whole files.
+
+use super::*;
+use crate::wire::ServiceOptions;
+
+impl Files for BTreeMap<String, Vec<u8>> {
+    fn look(&self, path: &str) -> io::Result<Found> {
+        let below = self
+            .keys()
+            .filter_map(|other| other.strip_prefix(path)?.strip_prefix('/')?.split('/').next());
+        let names: BTreeSet<_> = below.map(str::to_owned).collect();
+        Ok(match self.get(path) {
+            Some(bytes) => Found::File { bytes: bytes.clone(), is_executable: false },
+            None if names.is_empty() => Found::Missing,
+            None => Found::Directory(names),
+        })
+    }
+}
+
+/// Translates the files that end with `.yaml` in the directory `shop`.
+fn stack_of(request: Request, files: &[(&str, &str)]) -> Stack {
+    let paths = files.iter().map(|(name, _)| format!("/shop/{name}"));
+    let request =
+        Request { paths: paths.clone().filter(|path| path.contains(".yaml")).collect(), ..request };
+    let files: BTreeMap<_, _> =
+        paths.zip(files.iter().map(|(_, text)| text.as_bytes().to_vec())).collect();
+    translate(&request, &files)
+}
+
+/// Returns the units, with each command on one line.
+fn texts(stack: &Stack) -> Vec<String> {
+    assert_eq!(stack.notes.refusals, BTreeSet::new());
+    stack.services.iter().map(|service| service.file.canonical().replace(" \\\n ", "")).collect()
+}
+
+fn units(text: &str) -> Vec<String> {
+    texts(&stack_of(Request::default(), &[("c.yaml", text)]))
+}
+
+fn has_all(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "{part:?} is not in\n{text}");
+    }
+}
+
+const SHOP: &str = r#"
+x-app: &app
+  image: shop:${TAG:-1}
+  environment: [DB=db]
+services:
+  web:
+    <<: *app
+    command: serve --title "100% $$HOME"
+    expose: [80]
+    deploy: {replicas: 2}
+    x-service: {Route: "Host(`shop.example`)"}
+    depends_on:
+      migrate: {condition: service_completed_successfully}
+  migrate:
+    <<: *app
+    depends_on: [db]
+  db:
+    image: postgres:17
+    container_name: Store
+    ports: ["127.0.0.1:5432:5432"]
+    volumes: [data:/var/lib/postgresql/data]
+    healthcheck: {test: pg_isready -U %p, interval: 5s}
+  debug: {image: "${UNSET:?}", profiles: [debug], runtime: other}
+volumes:
+  data:
+"#;
+
+#[test]
+fn services_come_in_order_with_their_data_jobs_and_routes() {
+    let [db, migrate, web] = &units(SHOP)[..] else { panic!("three services are active") };
+    has_all(
+        db,
+        &[
+            "--dns-search shop.service.cluster --dns-option ndots:1 --hostname db",
+            "-p 127.0.0.1:5432:5432 -v shop_data:/var/lib/postgresql/data postgres:17\n",
+            "Names=db.shop\nNames=store.shop\n",
+            "Data=shop_data\n",
+            "Publish=5432\n",
+            "HealthCheck=exec:/usr/bin/docker exec %p-%i /bin/sh -c 'pg_isready -U %''p'\nHealthInterval=5s\n",
+        ],
+    );
+    has_all(migrate, &["Type=oneshot\n", "Job=true\n", "Needs=db.shop\n", "-e DB=db shop:1\n"]);
+    has_all(
+        web,
+        &[
+            "shop:1 serve --title \"100%% $$HOME\"\n",
+            "Needs=migrate.shop\nInstances=2\nRoute=Host(`shop.example`)\nPort=80\nHealthCheck=tcp:80\n",
+        ],
+    );
+}
+
+#[test]
+fn line_ends_and_a_byte_order_mark_change_nothing() {
+    let of = |change: fn(&str) -> String| {
+        let text = format!("{SHOP}x-text: &text |\n  a\n  b\n")
+            .replace("services:\n", "services:\n  e: {image: e, env_file: e}\n");
+        let files = [text, "TAG=2\n".into(), "A=\"1\n2\"\nB=3\n".into()].map(|text| change(&text));
+        texts(&stack_of(
+            Request::default(),
+            &[("c.yaml", &files[0]), (".env", &files[1]), ("e", &files[2])],
+        ))
+    };
+    assert_eq!(of(|text| format!("\u{feff}{}", text.replace('\n', "\r\n"))), of(str::to_owned));
+    has_all(&of(str::to_owned).concat(), &["shop:2", r#"-e "A=1\n2" -e B=3 e"#]);
+}
+
+#[test]
+fn later_file_replaces_commands_adds_ports_and_matches_volumes() {
+    let first = "services: {a: {image: a, command: [x, y], ports: [1:1], volumes: [/p:/t, /q:/u], environment: [A=1, B=1]}}";
+    let later = "services: {a: {command: [z], ports: [2:2], volumes: [/r:/t], environment: {B: 1.10, C: no, D: 0755}}}";
+    let stack = stack_of(Request::default(), &[("a.yaml", first), ("b.yaml", later)]);
+    has_all(
+        &texts(&stack)[0],
+        &["-e A=1 -e B=1.1 -e C=no -e D=493 -p 1:1 -p 2:2 -v /q:/u -v /r:/t a z\n"],
+    );
+}
+
+#[test]
+fn services_that_share_data_have_all_of_it() {
+    let all = units(
+        "services:\n  a: {image: a, volumes: [x:/x, /etc/hosts:/h]}\n  b: {image: a, volumes: [./up/b:/b, x:/x]}\n  \
+         c: {image: a, volumes: [./up:/c]}\n  d: {image: a, volumes: [/srv/d:/d]}\nvolumes: {x: {}}",
+    );
+    let data = |text: &String| {
+        text.lines().filter_map(|line| line.strip_prefix("Data=")).collect::<Vec<_>>().join(" ")
+    };
+    let shared = "/var/lib/fleet/data/shop/up /var/lib/fleet/data/shop/up/b shop_x";
+    assert_eq!(all.iter().map(data).collect::<Vec<_>>(), [shared, shared, shared, "/srv/d"]);
+}
+
+#[test]
+fn values_from_outside_are_secrets_whose_names_change_with_them() {
+    let text = "services:\n  a: {image: r.example/a, env_file: e, environment: {P: 'u:${P}', OPEN: 1}, secrets: [s]}\n\
+                secrets: {s: {file: s}}";
+    let of = |password: &str| {
+        let secrets = ["registry.r.example", "registry.other"].map(String::from).into();
+        let request = Request { salt: Some(vec![1]), secrets, ..Request::default() };
+        stack_of(
+            request,
+            &[("c.yaml", text), (".env", password), ("e", "KEY='hid\nden'"), ("s", "hidden")],
+        )
+    };
+    let stack = of("P=hidden");
+    let text = &texts(&stack)[0];
+    has_all(
+        text,
+        &[
+            "-e KEY -e OPEN=1 --env-file %d/shop.a.",
+            ":/run/secrets/s:ro",
+            "Secret=registry.r.example\n",
+        ],
+    );
+    assert!(!text.contains("hid") && !text.contains("other"), "{text}");
+    let secrets = &stack.services[0].secrets;
+    let values: BTreeSet<_> =
+        secrets.values().map(|value| String::from_utf8_lossy(&value.0)).collect();
+    assert_eq!(Vec::from_iter(values), ["P=u:hidden\n", "export KEY='hid\nden'\n", "hidden"]);
+    assert!(secrets.keys().all(|name| is_secret_of("shop", name) && !is_secret_of("sho", name)));
+    assert_eq!(texts(&of("P=hidden")), texts(&stack));
+    assert_ne!(texts(&of("P=changed")), texts(&stack));
+}
+
+#[test]
+fn built_image_is_named_by_its_digest_wherever_it_is_used() {
+    let text = "services:\n  a: {image: own, build: {context: app, args: [V=1]}, volumes: [./app:/app]}\n  b: {image: own}";
+    let built = [("a".to_owned(), "r/p/shop-a@sha256:1".to_owned())].into();
+    let request = Request { registry: Some("r/p".to_owned()), built, ..Request::default() };
+    let stack = stack_of(request, &[("c.yaml", text), ("app/Dockerfile", "")]);
+    assert!(
+        texts(&stack)
+            .iter()
+            .all(|text| text.contains(" r/p/shop-a@sha256:1\n") && !text.contains("-v"))
+    );
+    let build = stack.services[0].build.as_ref().unwrap();
+    assert_eq!(build.arguments.join(" "), "--platform linux/amd64 --build-arg V=1 /shop/app");
+}
+
+#[test]
+fn labels_of_traefik_become_a_route_with_its_guards() {
+    let hash = format!("$$2y$$05$${}", "a".repeat(53));
+    let labels = [
+        "routers.plain.rule=Host(`a.example`)",
+        "routers.plain.entrypoints=web",
+        "routers.plain.middlewares=secure",
+        "routers.a.rule=Host(`a.example`) && PathPrefix(`/x`)",
+        "routers.a.middlewares=office@docker,login",
+        "middlewares.secure.redirectscheme.scheme=https",
+        "middlewares.office.ipAllowList.sourceRange=10.0.0.0/8",
+        &format!("middlewares.login.basicauth.users=ada:{hash}"),
+        "services.a.loadbalancer.server.port=3000",
+    ];
+    let labels = labels.map(|label| format!("    - traefik.http.{label}\n")).concat();
+    let stack = stack_of(
+        Request::default(),
+        &[("c.yaml", &format!("services:\n  a:\n    image: a\n    labels:\n{labels}"))],
+    );
+    has_all(&texts(&stack)[0], &["Route=Host(`a.example`) && PathPrefix(`/x`)\n"]);
+    let Service { unit, file, .. } = &stack.services[0];
+    let options = ServiceOptions::read(unit, file).unwrap().unwrap();
+    assert_eq!(
+        (options.port, options.frontend.allow.len(), options.frontend.logins.len()),
+        (Some(3000), 1, 1)
+    );
+}
+
+#[test]
+fn refusal_names_its_line_and_key() {
+    let router =
+        "labels: {traefik.http.routers.a.rule: Host(`a`), traefik.http.routers.a.middlewares: m";
+    for (keys, expected) in [
+        ("extends: b", "services.a.extends: this key is not supported"),
+        ("user: ${U:?name one}", "services.a.user: the variable `U` is required: name one"),
+        ("depends_on: [a]", "services.a.depends_on: the services wait in a cycle: a, a"),
+        ("depends_on: [x]", "services.a.depends_on: the service `x` does not exist"),
+        ("ports: [http]", "services.a.ports: a port is written like"),
+        ("volumes: [v:/v]", "services.a.volumes: `volumes` at the top has no `v`"),
+        ("env_file: .env.local", "services.a.env_file: there is no file `.env.local`"),
+        ("command: echo 'a", "services.a.command: a quote is not closed"),
+        ("ports: !reset []", "the tag `!reset` is not supported"),
+        ("network_mode: service:b", "services.a.network_mode: it must be"),
+        (&format!("{router}}}"), "no label of this stack defines the middleware `m`"),
+        (
+            &format!("{router}, traefik.http.middlewares.m.forwardauth.address: x}}"),
+            "nothing like Traefik's `forwardauth.address`",
+        ),
+    ] {
+        let stack = stack_of(
+            Request::default(),
+            &[("c.yaml", &format!("services:\n  a:\n    image: a\n    {keys}\n"))],
+        );
+        let all: Vec<_> = stack.notes.refusals.iter().map(Note::to_string).collect();
+        assert!(
+            all.len() == 1 && all[0].starts_with("/shop/c.yaml:4: ") && all[0].contains(expected),
+            "{keys}: {all:?}"
+        );
+        assert!(stack.services.is_empty());
+    }
+}

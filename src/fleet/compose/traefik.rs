@@ -1,0 +1,224 @@
+//! Labels for Traefik, as a route of vulcand. What has no counterpart is refused, since it may be a guard.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::compose::draft::Draft;
+use crate::compose::tree::Item;
+use crate::compose::{Note, Notes};
+use base::route::Route;
+
+pub(super) const PREFIX: &str = "traefik.";
+
+/// Settings by name, such as `rule`. Traefik reads names in any case.
+type Settings = BTreeMap<String, Item>;
+
+/// Objects of one kind, by name.
+pub(super) type Objects = BTreeMap<String, Settings>;
+
+/// Lines of `[X-Service]`.
+type Lines = BTreeSet<(&'static str, String)>;
+
+/// Returns the labels of a service, with those below `deploy`.
+pub(super) fn labels(service: &Item) -> Result<BTreeMap<String, Item>, Note> {
+    let mut all = BTreeMap::new();
+    for holder in [Some(service), service.get("deploy")].into_iter().flatten() {
+        all.extend(holder.get("labels").map(Item::pairs).transpose()?.unwrap_or_default());
+    }
+    Ok(all)
+}
+
+/// Returns the routers, services or middlewares among labels.
+pub(super) fn objects(labels: &BTreeMap<String, Item>, kind: &str) -> Objects {
+    let mut all = Objects::new();
+    for (label, item) in labels {
+        let label = label.to_lowercase();
+        let rest = label.strip_prefix(&format!("{PREFIX}http.{kind}."));
+        if let Some((name, setting)) = rest.and_then(|rest| rest.split_once('.')) {
+            all.entry(name.to_owned()).or_default().insert(setting.to_owned(), item.clone());
+        }
+    }
+    all
+}
+
+fn unsupported(item: &Item, setting: &str) -> Note {
+    item.note(format!("vulcand has nothing like Traefik's `{setting}`"))
+}
+
+/// Adds the route of a service. `middlewares` are those of the whole stack.
+pub(super) fn add_route(
+    draft: &mut Draft,
+    labels: &BTreeMap<String, Item>,
+    middlewares: &Objects,
+    notes: &mut Notes,
+) -> Result<(), Note> {
+    let enable = labels.get("traefik.enable");
+    if enable.map(Item::flag).transpose()? == Some(false) {
+        return Ok(());
+    }
+    for (label, item) in labels {
+        let label = label.to_lowercase();
+        let Some(rest) = label.strip_prefix(PREFIX) else { continue };
+        if !["enable", "http.", "docker.", "swarm.", "constraint-label"]
+            .iter()
+            .any(|start| rest.starts_with(start))
+        {
+            return Err(unsupported(item, rest));
+        }
+    }
+    let services = objects(labels, "services");
+    let (mut rules, mut chosen) = (BTreeSet::new(), None::<Lines>);
+    for router in objects(labels, "routers").values() {
+        let Some((rule, lines)) = read_router(router, &services, middlewares, notes)? else {
+            continue;
+        };
+        if *chosen.get_or_insert_with(|| lines.clone()) != lines {
+            return Err(rule.note(
+                "a service has one route, so its routers need the same middlewares and port",
+            ));
+        }
+        rules.insert(route(rule)?);
+    }
+    let Some(lines) = chosen else {
+        notes.warnings.extend(
+            enable.map(|item| {
+                item.note("no router has a rule for this service, so it gets no route")
+            }),
+        );
+        return Ok(());
+    };
+    draft.set("Route", Vec::from_iter(rules).join(" || "));
+    draft.options.extend(lines.into_iter().map(|(key, value)| (key.to_owned(), value)));
+    Ok(())
+}
+
+fn route(rule: &Item) -> Result<String, Note> {
+    let text =
+        line_of(rule)?.replace("Headers(", "Header(").replace("HeadersRegexp(", "HeaderRegexp(");
+    let has_variable = text.split('{').skip(1).any(|rest| rest.starts_with(char::is_alphabetic));
+    if has_variable {
+        return Err(unsupported(rule, "{name:pattern}"));
+    }
+    Route::parse(&text).map_err(|why| rule.note(format!("vulcand cannot use the rule: {why}")))?;
+    Ok(text)
+}
+
+/// Returns a value as a line of `[X-Service]`, in which some `%` would be replaced.
+fn line_of(item: &Item) -> Result<String, Note> {
+    let text = item.text()?.replace('\n', " ");
+    if ["%n", "%N", "%p", "%i"].iter().any(|specifier| text.contains(specifier)) {
+        return Err(item.note("a route cannot have `%n`, `%N`, `%p` or `%i` as text"));
+    }
+    Ok(text.trim().to_owned())
+}
+
+fn list(item: &Item) -> Result<Vec<String>, Note> {
+    Ok(line_of(item)?
+        .split(',')
+        .map(str::trim)
+        .filter(|word| !word.is_empty())
+        .map(str::to_owned)
+        .collect())
+}
+
+/// Returns the rule and the settings of a router, unless it never leads to the container.
+fn read_router<'a>(
+    router: &'a Settings,
+    services: &Objects,
+    middlewares: &Objects,
+    notes: &mut Notes,
+) -> Result<Option<(&'a Item, Lines)>, Note> {
+    let Some(rule) = router.get("rule") else { return Ok(None) };
+    let named = router.get("service").map(Item::text).transpose()?.map(str::to_lowercase);
+    if named.as_ref().is_some_and(|name| name.ends_with("@internal")) {
+        notes.warn(rule.note("it leads to Traefik itself, and has no effect"));
+        return Ok(None);
+    }
+    let mut lines = Lines::new();
+    let entrypoints = router.get("entrypoints");
+    let has_tls = router.keys().any(|setting| setting.starts_with("tls"));
+    for (setting, item) in router {
+        match &**setting {
+            "rule" | "service" | "tls" | "tls.certresolver" => {}
+            "priority" => lines.extend([("RoutePriority", line_of(item)?)]),
+            "middlewares" => {
+                for name in list(item)? {
+                    let name = name.to_lowercase();
+                    let own = middlewares
+                        .get(name.trim_end_matches("@docker").trim_end_matches("@swarm"));
+                    let own = own.ok_or_else(|| {
+                        item.note(format!("no label of this stack defines the middleware `{name}`"))
+                    })?;
+                    if own.contains_key("redirectscheme.scheme")
+                        && !has_tls
+                        && entrypoints.is_some()
+                    {
+                        notes.warn(item.note(
+                            "vulcand itself redirects to HTTPS, once a host has a certificate",
+                        ));
+                        return Ok(None);
+                    }
+                    add_middleware(own, &mut lines, notes)?;
+                }
+            }
+            "entrypoints" => {
+                notes.warn(item.note("vulcand serves the route at all of its listeners"));
+            }
+            _ if setting.starts_with("tls.domains") => {}
+            _ => return Err(unsupported(item, setting)),
+        }
+    }
+    let service =
+        match named.as_ref().and_then(|name| services.get(name.trim_end_matches("@docker"))) {
+            None if services.len() > 1 => {
+                return Err(rule.note("its router must name one of the services"));
+            }
+            found => found.or(services.values().next()),
+        };
+    for (setting, item) in service.into_iter().flatten() {
+        match (setting.trim_start_matches("loadbalancer."), item.text()?) {
+            ("server.port", _) => lines.extend([("Port", line_of(item)?)]),
+            ("server.scheme", "h2c") => lines.extend([("Protocol", "h2c".to_owned())]),
+            ("server.scheme", "http") | ("passhostheader", "true") | ("sticky.cookie", "false") => {
+            }
+            (name, _) if name.starts_with("sticky") => {
+                lines.extend([("Sticky", "true".to_owned())]);
+            }
+            (name, _) if name.starts_with("healthcheck.") => {
+                notes.warn(item.note("`healthcheck` of the service counts instead"));
+            }
+            _ => return Err(unsupported(item, setting)),
+        }
+    }
+    Ok(Some((rule, lines)))
+}
+
+fn add_middleware(settings: &Settings, lines: &mut Lines, notes: &mut Notes) -> Result<(), Note> {
+    for (setting, item) in settings {
+        let parts: Vec<_> = setting.splitn(3, '.').collect();
+        let (key, values) = match parts[..] {
+            ["headers", "customrequestheaders", name] => {
+                ("RequestHeader", vec![format!("{name}: {}", line_of(item)?)])
+            }
+            ["headers", "customresponseheaders", name] => {
+                ("ResponseHeader", vec![format!("{name}: {}", line_of(item)?)])
+            }
+            ["stripprefix", "prefixes"] => ("StripPrefix", list(item)?),
+            ["ipallowlist" | "ipwhitelist", "sourcerange"] => ("Allow", list(item)?),
+            ["basicauth", "users"] => ("Login", list(item)?),
+            ["compress" | "retry" | "redirectscheme", ..]
+            | ["basicauth", "realm"]
+            | ["stripprefix", "forceslash"] => {
+                notes.warn(item.note(format!("Traefik's `{setting}` has no effect here")));
+                continue;
+            }
+            _ => return Err(unsupported(item, setting)),
+        };
+        // An empty list would let everybody in, and a second one more than Traefik does.
+        let is_second = !key.ends_with("Header") && lines.iter().any(|(known, _)| *known == key);
+        if values.is_empty() || is_second || (key == "StripPrefix" && values.len() > 1) {
+            return Err(item.note(format!("a route takes one `{setting}`, which is not empty")));
+        }
+        lines.extend(values.into_iter().map(|value| (key, value.trim_end().to_owned())));
+    }
+    Ok(())
+}

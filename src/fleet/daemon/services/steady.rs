@@ -1,0 +1,214 @@
+//! Steady addresses, for clients that look a name up only once: each service with `Names=` has one on each machine.
+//!
+//! The name server answers with it, also before an instance is healthy. A table of nftables leads each new connection
+//! to a listed instance. The address means nothing to other machines, so they need not agree on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::daemon::services::directory::{Directory, Entries};
+use base::durable_file::{self, Attributes};
+use base::sha256::Sha256;
+use base::systemd::{Systemd, UnitName, Verb};
+use rpc::mirror::Change;
+
+/// First half of the addresses. RFC 2544 keeps them off the internet.
+const NETWORK: [u8; 2] = [198, 18];
+/// Unit that loads the table. The daemon itself may not change the network.
+const UNIT: &str = "fleet-names.service";
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Time after which an unchanged table is loaded again, since a firewall's `flush ruleset` removes it.
+const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Names and their addresses.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Names {
+    /// Services by their names.
+    services: BTreeMap<String, String>,
+    /// Addresses by service.
+    addresses: BTreeMap<String, Ipv4Addr>,
+}
+
+impl Names {
+    /// Applies a change of the directory of the names.
+    pub(super) fn apply(&mut self, change: Change) {
+        let name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
+        match change {
+            Change::Listed(snapshot) => {
+                let all = snapshot.entries.into_iter();
+                self.services = all.map(|(path, entry)| (name(&path), entry.value)).collect();
+            }
+            Change::Changed { path, value: Some(service), .. } => {
+                self.services.insert(name(&path), service);
+            }
+            Change::Changed { path, value: None, .. } => drop(self.services.remove(&name(&path))),
+            Change::Lost { .. } => return,
+        }
+        let wanted: BTreeSet<_> = self.services.values().collect();
+        self.addresses.retain(|service, _| wanted.contains(service));
+        let mut taken: BTreeSet<_> = self.addresses.values().copied().collect();
+        for service in wanted {
+            if !self.addresses.contains_key(service) {
+                let free = candidates(service).find(|address| taken.insert(*address));
+                self.addresses.extend(free.map(|address| (service.clone(), address)));
+            }
+        }
+    }
+
+    /// Returns the service that has a name, and its address.
+    pub(super) fn find(&self, name: &str) -> Option<(&str, Ipv4Addr)> {
+        let service = self.services.get(name)?;
+        Some((service, *self.addresses.get(service)?))
+    }
+
+    /// Returns the commands for `nft` that replace the table. They take effect at once, or not at all.
+    fn table(&self, entries: &Entries) -> String {
+        let mut text = "add table ip fleet-names\ndelete table ip fleet-names\n".to_owned();
+        if self.addresses.is_empty() {
+            return text;
+        }
+        text.push_str("table ip fleet-names {\nchain instances {\n");
+        for (service, address) in &self.addresses {
+            let listed = entries.get(service).into_iter().flat_map(BTreeMap::values);
+            let hosts = listed.filter_map(|entry| entry.host.parse::<Ipv4Addr>().ok());
+            let hosts: Vec<_> =
+                hosts.enumerate().map(|(at, host)| format!("{at}: {host}")).collect();
+            if let count @ 1.. = hosts.len() {
+                let hosts = hosts.join(", ");
+                _ = writeln!(
+                    text,
+                    "ip daddr {address} dnat to numgen random mod {count} map {{ {hosts} }}"
+                );
+            }
+        }
+        text.push_str("}\n");
+        let network = format!("ip daddr {}.{}.0.0/16", NETWORK[0], NETWORK[1]);
+        let lead = format!("{network} jump instances");
+        let refuse = format!("{network} meta l4proto tcp reject with tcp reset; {network} reject");
+        // An instance on the same bridge would answer directly, from an address that the client does not expect.
+        let answer = format!("ct original {network} masquerade");
+        for (kind, hook, priority, rules) in [
+            ("nat", "prerouting", -101, &lead),
+            ("nat", "output", -101, &lead),
+            ("filter", "forward", -1, &refuse),
+            ("filter", "output", -1, &refuse),
+            ("nat", "postrouting", 99, &answer),
+        ] {
+            _ = writeln!(
+                text,
+                "chain {kind}-{hook} {{ type {kind} hook {hook} priority {priority}; {rules}; }}"
+            );
+        }
+        text + "}\n"
+    }
+}
+
+/// Returns all addresses. The first one follows from the name, so a service seldom gets the one that another has left.
+fn candidates(service: &str) -> impl Iterator<Item = Ipv4Addr> {
+    let digest = Sha256::digest(service);
+    let first = u16::from_be_bytes([digest[0], digest[1]]);
+    let all = (0..=u16::MAX).map(move |step| first.wrapping_add(step).to_be_bytes());
+    let hosts = all.filter(|[_, low]| !matches!(low, 0 | 255));
+    hosts.map(|[high, low]| Ipv4Addr::new(NETWORK[0], NETWORK[1], high, low))
+}
+
+/// Keeps the table current, with its files in `folder`. Never returns. A cluster without names gets no table.
+pub async fn run(directory: Arc<Directory>, systemd: Arc<dyn Systemd>, folder: PathBuf) {
+    let mut changes = directory.changes.subscribe();
+    let none = Names::default().table(&Entries::new());
+    let mut loaded =
+        std::fs::read_to_string(folder.join("names.nft")).unwrap_or_else(|_| none.clone());
+    let mut refresh_at = Instant::now();
+    loop {
+        let table = directory.read(|entries| directory.names.read().table(entries));
+        let is_due = Instant::now() >= refresh_at;
+        if let Some(table) = table.filter(|table| *table != loaded || (is_due && *table != none)) {
+            let done = timeout(LOAD_TIMEOUT, load(&*systemd, &folder, &table)).await;
+            if let Err(error) = done.unwrap_or_else(|late| Err(late.into())) {
+                let why = base::exit::chain(&*error);
+                tracing::warn!(
+                    why,
+                    "`Names=` lead to no instance; `journalctl -u {UNIT}` may say more"
+                );
+                loaded.clear();
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+            loaded = table;
+        }
+        if is_due {
+            refresh_at = Instant::now() + REFRESH_INTERVAL;
+        }
+        timeout_at(refresh_at, changes.changed()).await.ok();
+    }
+}
+
+async fn load(
+    systemd: &dyn Systemd,
+    folder: &Path,
+    table: &str,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let (file, unit) = (folder.join("names.nft"), folder.join(UNIT));
+    durable_file::replace(&file, table.as_bytes(), Attributes::mode(0o644))?;
+    if !unit.exists() {
+        let text = format!(
+            "[Unit]\nDescription=Lead the steady addresses of services to their instances\n\
+             DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
+             [Service]\nType=oneshot\nExecStart=nft -f {}\nSyslogLevel=err\nLogLevelMax=notice\n\
+             CapabilityBoundingSet=CAP_NET_ADMIN\nNoNewPrivileges=yes\n",
+            file.display()
+        );
+        durable_file::replace(&unit, text.as_bytes(), Attributes::mode(0o644))?;
+    }
+    let name = UnitName::parse(UNIT)?;
+    if systemd.run(Verb::Restart, &name).await.is_err() {
+        systemd.link(&unit).await?;
+        systemd.run(Verb::Restart, &name).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::services::directory::Entry;
+    use rpc::wire::keys_v2::Action;
+
+    fn set(names: &mut Names, name: &str, service: Option<&str>) {
+        let (path, value) = (format!("/_names/{name}"), service.map(str::to_owned));
+        names.apply(Change::Changed { index: 1, path, value, action: Action::Set });
+    }
+
+    #[test]
+    fn each_service_keeps_an_address_of_its_own() {
+        let mut names = Names::default();
+        let all = || (0..600).map(|number| format!("s{number}"));
+        all().for_each(|name| set(&mut names, &name, Some(&name)));
+        let before = names.addresses.clone();
+        assert!(all().any(|name| candidates(&name).next() != Some(before[&name])), "some collide");
+        assert_eq!(before.values().collect::<BTreeSet<_>>().len(), 600);
+        all().take(300).for_each(|name| set(&mut names, &name, None));
+        set(&mut names, "alias", Some("s599"));
+        assert!(names.addresses.iter().all(|(service, address)| before[service] == *address));
+        assert_eq!((names.find("alias"), names.find("s0")), (Some(("s599", before["s599"])), None));
+    }
+
+    #[test]
+    fn table_has_only_addresses() {
+        let mut names = Names::default();
+        set(&mut names, "db.shop", Some("db.shop"));
+        let entry =
+            |host: &str| (host.to_owned(), Entry { host: host.to_owned(), ..Entry::default() });
+        let listed = ["10.42.1.2", "10.42.2.2", "}; flush ruleset"].map(entry).into();
+        let table = names.table(&[("db.shop".to_owned(), listed)].into());
+        assert!(table.contains(" mod 2 map { 0: 10.42.1.2, 1: 10.42.2.2 }\n}"), "{table}");
+    }
+}

@@ -1,0 +1,198 @@
+//! Services with data, jobs, and stacks of both.
+
+use super::services::{listed, refuses, succeeds};
+use super::*;
+
+const DB: &str = "db@1.service";
+
+fn db(node: &Node, check: &str, more: &str) -> String {
+    let options = format!("HealthyAfter=2s\nHealthyWithin=9s\nHealthCheck=exec:{check}");
+    node.file("db@.service", &format!("[X-Service]\n{options}\n{more}"))
+}
+
+fn home(nodes: &[Node], unit: &str) -> Option<usize> {
+    nodes.iter().position(|node| node.running().iter().any(|name| name == unit))
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_stays_with_its_data_until_that_is_forgotten() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 3).await;
+    let [first, other, _] = &nodes[..] else { unreachable!() };
+    succeeds(other, &format!("deploy {}", db(other, "one", "Data=/srv/db"))).await;
+    first.start("busy.service", &format!("{PLAIN}[X-Fleet]\nMachineID=m1")).await;
+    succeeds(other, &format!("deploy {}", db(other, "two", "Data=/srv/db"))).await;
+    refuses(
+        other,
+        &format!("deploy {}", db(other, "fail", "Data=/srv/db")),
+        "runs version 2: 1 of 1",
+    )
+    .await;
+    refuses(
+        other,
+        &format!("deploy --blue-green {}", db(other, "x", "Data=/srv/db")),
+        "two versions would write",
+    )
+    .await;
+    refuses(other, "scale db 2", "all instances would write to the data `/srv/db`").await;
+    refuses(other, "data forget /srv/db", "db@1.service runs with this data").await;
+    refuses(other, "stop db", "`fleetctl scale db 0`").await;
+    succeeds(other, "destroy busy").await;
+    assert!(succeeds(other, "drain m1").await.contains("Unit db@1.service is stopped"));
+    assert_eq!(home(&nodes, DB), None);
+    succeeds(other, "undrain m1").await;
+    cluster.wait("its return", || home(&nodes, DB) == Some(0)).await;
+    succeeds(other, "destroy db").await;
+    first.start("busy.service", &format!("{PLAIN}[X-Fleet]\nMachineID=m1")).await;
+    succeeds(other, &format!("deploy {}", db(other, "one", "Data=/srv/db"))).await;
+    assert!(succeeds(other, "data list").await.contains("/srv/db"));
+    nodes.remove(0).daemon.halt().await;
+    tokio::time::sleep(SOON).await;
+    let other = &nodes[0];
+    let away = "the data `/srv/db` is on the machine m1, which is away";
+    refuses(other, &format!("deploy {}", db(other, "two", "Data=/srv/db")), away).await;
+    assert!(succeeds(other, "why db@1").await.contains(away));
+    assert!(nodes.iter().all(|node| node.calls("start").is_empty()));
+    succeeds(other, "data forget /srv/db").await;
+    cluster.wait("a new home", || home(&nodes, DB).is_some()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn state_directory_is_left_only_with_its_machine() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 2).await;
+    let state = "Port=5432\n[Service]\nStateDirectory=db\nHealthCheck=x";
+    for check in ["one", "two"] {
+        let said = succeeds(&nodes[1], &format!("deploy {}", db(&nodes[1], check, state))).await;
+        assert!(
+            said.contains("`Data=/var/lib/NAME`") && said.contains("`HealthCheck=` has no effect"),
+            "{said}"
+        );
+    }
+    refuses(&nodes[1], "drain m1", "No other machine runs db@1.service").await;
+    assert_eq!((home(&nodes, DB), nodes[1].calls("start").len()), (Some(0), 0));
+    nodes.remove(0).daemon.halt().await;
+    cluster.wait("a new home", || home(&nodes, DB).is_some()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn instance_in_place_serves_as_soon_as_it_passes() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let node = &nodes[0];
+    succeeds(node, &format!("deploy {}", db(node, "one", "Data=db\nStopAfter=0"))).await;
+    succeeds(node, &format!("deploy --no-block {}", db(node, "two", "Data=db\nStopAfter=0"))).await;
+    cluster.wait("the stop", || !node.calls("stop").is_empty()).await;
+    let away = cluster
+        .wait("its return", || node.calls("start").len() == 2 && !listed(node).is_empty())
+        .await;
+    assert!(away < Duration::from_millis(500), "{away:?}");
+}
+
+/// Runs a command while each job that starts ends with success, unless its text has the word `broken`.
+async fn with_jobs(nodes: &[Node], typed: &str) -> (u8, String) {
+    let end_jobs = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(500)).await;
+            for (node, unit) in nodes
+                .iter()
+                .flat_map(|node| node.running().into_iter().map(move |unit| (node, unit)))
+            {
+                let unit = UnitName::parse(&unit).unwrap();
+                match node.systemd.content(&unit).filter(|text| text.contains("Job=true")) {
+                    Some(text) if text.contains("broken") => {
+                        node.systemd.set_state(&unit, "failed", "failed")
+                    }
+                    Some(_) => node.systemd.set_state(&unit, "inactive", "dead"),
+                    None => {}
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        ran = nodes[0].fleetctl(typed) => ran,
+        never = end_jobs => never,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 2).await;
+    let starts = |name: &str| {
+        let all = nodes.iter().flat_map(|node| node.calls("start"));
+        all.filter(|call| call.starts_with(&format!("start {name}.shop@"))).count()
+    };
+    let deploy = async |flags: &str, image: &str, step: &str, more: &str| {
+        let text = format!(
+            "name: shop\nvolumes: {{data: }}\nservices:\n  db: {{image: db, volumes: [data:/data]}}\n  \
+             migrate: {{image: '{image}', command: {step}, depends_on: [db]}}\n  \
+             web: {{image: '{image}', scale: 3, depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}\n{more}"
+        );
+        let (exit, said) =
+            with_jobs(&nodes, &format!("{flags} {}", nodes[0].file("c.yaml", &text))).await;
+        ((exit, ["db", "migrate", "web"].map(starts)), said)
+    };
+    for (flags, image, step, more, expected, line) in [
+        (
+            "deploy",
+            "app:1",
+            "up",
+            "  old: {image: old}",
+            (0, [1, 1, 3]),
+            "migrate.shop@.service has done the work of version 1",
+        ),
+        ("deploy", "app:1", "up", "", (0, [1, 1, 3]), "old.shop@.service is not in the file"),
+        (
+            "deploy",
+            "app:broken",
+            "up",
+            "",
+            (1, [1, 1, 3]),
+            "the image `app:broken` of migrate cannot be pulled",
+        ),
+        (
+            "deploy",
+            "app:2",
+            "broken",
+            "",
+            (1, [1, 2, 3]),
+            "it needs version 2 of migrate.shop@.service, which is given up",
+        ),
+        ("deploy --prune", "app:2", "up", "", (0, [1, 3, 6]), "Destroyed old.shop@.service"),
+    ] {
+        let (result, said) = deploy(flags, image, step, more).await;
+        assert!(result == expected && said.contains(line), "{result:?} {said}");
+    }
+    succeeds(&nodes[0], "rollback migrate.shop").await;
+    assert_eq!(listed(&nodes[1]).len(), 4);
+    assert!(
+        cluster
+            .keys
+            .get("/services/db.shop/1", Read::QUORUM)
+            .await
+            .unwrap()
+            .event
+            .node
+            .unwrap()
+            .value
+            .unwrap()
+            .contains("10.42.0.2")
+    );
+    assert_eq!(deploy("destroy", "app:2", "up", "").await.0, (0, [1, 3, 6]));
+    assert_eq!(all_running(&nodes), [""; 0]);
+    assert!(succeeds(&nodes[0], "data list").await.contains("shop_data"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn oneshot_counts_as_done_on_a_machine_of_fleet_1() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    cluster.set("machines/m0/object", Write::set(r#"{"ID":"m0"}"#)).await;
+    let state = r#"{"loadState":"loaded","activeState":"inactive","subState":"dead","machineState":{"ID":"m0"}}"#;
+    cluster.set("states/a.service/m0", Write::set(state)).await;
+    cluster.set("job/a.service/job-state", Write::set("m0")).await;
+    let file = nodes[0].file("a.service", "[Service]\nType=oneshot\n[X-Fleet]\nMachineID=m0");
+    succeeds(&nodes[0], &format!("start --block-attempts 9 {file}")).await;
+}

@@ -1,0 +1,181 @@
+//! A Compose file with data, under real Docker and flannel, in a cluster of `corebox cluster new`.
+
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use base::random::Random;
+use testbed::cluster::{Cluster, Kind};
+use testbed::net::Net;
+use testbed::nodes::Node;
+use testbed::operator::Operator;
+use testbed::process::Lifetime;
+use testbed::progress::{Steps, say};
+use testbed::registry;
+use testbed::ssh::quoted;
+
+use super::{BOOT, manual};
+
+const ALL: [u8; 2] = [1, 2];
+const SOON: Duration = Duration::from_secs(45);
+const RECORD: &str = "the record";
+
+/// The operator, with the lab's ssh key in an agent.
+struct Desk {
+    operator: Operator,
+    key: String,
+}
+
+impl Desk {
+    fn line(&self, script: &str) -> String {
+        let script = quoted(&format!("ssh-add -q {}\n{script}", self.key));
+        format!("FLEETCTL_STRICT_HOST_KEY_CHECKING=false ssh-agent bash -euc {script}")
+    }
+
+    fn run(&self, script: &str) -> String {
+        self.operator.run(&self.line(script)).unwrap()
+    }
+
+    fn page(&self, page: &str) {
+        for block in manual::blocks(page, "operator") {
+            block.check(page, &self.run(&block.script)).unwrap();
+        }
+    }
+
+    fn has_record(&self) {
+        assert_eq!(self.operator.until(&read("record"), SOON).unwrap().trim(), RECORD);
+    }
+}
+
+/// Returns the command that reads a file of the store, through vulcand and the web server.
+fn read(file: &str) -> String {
+    format!(
+        "curl -sSf -m 20 -H 'Host: app.example' http://{}:8181/cgi-bin/ask?{file} | grep .",
+        Net::address(1)
+    )
+}
+
+fn boot(cluster: &mut Cluster) -> Desk {
+    cluster.start_registry().unwrap();
+    let operator = Operator::found(cluster, &ALL[..1]).unwrap();
+    let docker = format!(
+        "write_files:\n  - {{path: /etc/docker/daemon.json, content: '{}'}}\n",
+        registry::daemon_json()
+    );
+    for (number, kind) in ALL.into_iter().zip(["member", "worker"]) {
+        let node = Node::create(cluster.lab(), number, &(operator.config(kind).unwrap() + &docker))
+            .unwrap();
+        cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();
+    }
+    cluster.fleet_ready(1, &ALL, BOOT).unwrap();
+    for ssh in ALL.map(|number| cluster.machine(number).ssh()) {
+        ssh.ready(BOOT).unwrap();
+        // nspawn protects the settings of the node's own network too.
+        let start =
+            "mount -o remount,rw /proc/sys && systemctl restart flanneld && systemctl start docker";
+        ssh.run_within(&format!("sudo sh -c '{start}'"), BOOT).unwrap();
+    }
+    Desk { operator, key: cluster.lab().key().path().display().to_string() }
+}
+
+#[test]
+fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
+    let steps = Steps::default();
+    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
+    let desk = steps.step("a member and a worker boot, with Docker", || boot(&mut cluster));
+    steps.step("stacks.md", || desk.page("stacks.md"));
+    steps.step("the store takes a record, and its password is in no unit", || {
+        desk.run(&format!("echo {RECORD} | fleetctl exec db.app -- sh -c 'cat > /data/record'"));
+        desk.has_record();
+        assert_eq!(desk.run("fleetctl exec db.app -- sh -c 'echo $PASSWORD'"), "open-sesame\n");
+        assert!(!desk.run("fleetctl cat db.app@.service").contains("sesame"));
+    });
+    steps.step("a deploy of the web server loses no request", || deploy_under_load(&desk));
+    steps.step("a failed migration and a wrong tag change nothing", || {
+        for (change, why) in [
+            ("s/echo migrated/exit 3;/; s/\\[TITLE\\]/[]/", "it needs version 2 of migrate.app"),
+            ("s|coreos/example|&:none|", "cannot be pulled"),
+        ] {
+            let deploy = format!(
+                "sed '{change}' app/compose.yaml > app/bad.yaml; fleetctl deploy app/bad.yaml"
+            );
+            let said = desk.operator.refused(&deploy).unwrap();
+            assert!(said.contains(why), "{said}");
+        }
+        assert_eq!(desk.run(&read("log")), "migrated\n");
+    });
+    steps.step("another stack has its own store, and gets any value unchanged", || {
+        other_stack(&desk)
+    });
+    steps.step("data.md", || {
+        desk.page("data.md");
+        desk.has_record();
+    });
+    steps.step("the stack is destroyed, and deployed again", || {
+        desk.run("fleetctl destroy app/compose.yaml && ! fleetctl secret list | grep ^app && fleetctl deploy app/compose.yaml");
+        desk.has_record();
+    });
+}
+
+fn deploy_under_load(desk: &Desk) {
+    let is_over = AtomicBool::new(false);
+    let batch = format!("for _ in {{1..10}}; do {}; done", read("record"));
+    std::thread::scope(|threads| {
+        let load = threads.spawn(|| {
+            let batches = std::iter::repeat_with(|| desk.operator.run(&batch).unwrap());
+            batches.take_while(|_| !is_over.load(Ordering::Relaxed)).count()
+        });
+        let said =
+            desk.operator.run("sed -i s/one/two/ app/.env && fleetctl deploy app/compose.yaml");
+        is_over.store(true, Ordering::Relaxed);
+        assert!(said.unwrap().contains("web.app@.service runs version 2"));
+        say(&format!("  {} requests", load.join().unwrap() * 10));
+    });
+}
+
+/// Seeded values go through systemd and Docker: as arguments, as variables of the unit, as secrets, and into a check.
+fn other_stack(desk: &Desk) {
+    let parts = [
+        "$", "%", "%i", "${A}", "\"", "'", "\\", "\n", "\t", " ", ";", "#", "é", "\u{2028}", "a",
+        "`", "-",
+    ];
+    let random = Random::seeded(1);
+    let part = || parts[usize::try_from(random.below(parts.len() as u64)).unwrap()];
+    let values: Vec<String> =
+        (0..40).map(|_| (0..random.between(1, 5)).map(|_| part()).collect()).collect();
+    let escaped = |value: &String| value.replace('$', "$$");
+    let (mut environment, mut shell, mut names) =
+        (serde_json::Map::new(), String::new(), String::new());
+    for (number, value) in values.iter().enumerate() {
+        environment.extend([
+            (format!("U{number}"), escaped(value).into()),
+            (format!("S{number}"), None::<bool>.into()),
+        ]);
+        _ = writeln!(shell, "export S{number}={}", quoted(value));
+        _ = write!(names, r#" "$$U{number}" "$$S{number}""#);
+    }
+    let print = format!(r#"printf '%s\0' "$$@" {names} > /data/got; exec httpd -f -h /data"#);
+    let command: Vec<_> = ["sh".into(), "-c".into(), print, "sh".into()]
+        .into_iter()
+        .chain(values.iter().map(escaped))
+        .collect();
+    let check = format!(
+        "[ \"$$U0\" = {} ] && [ \"$$U1\" = {} ]\n",
+        escaped(&quoted(&values[0])),
+        escaped(&quoted(&values[1]))
+    );
+    let file = serde_json::json!({"name": "other", "services": {
+        "db": {"image": registry::IMAGE, "command": command, "environment": environment, "volumes": ["./seed:/data"],
+               "healthcheck": {"test": check}, "x-service": {"HealthyAfter": "0"}},
+        "ask": {"image": registry::IMAGE, "secrets": ["key"], "user": "7", "x-service": {"HealthyAfter": "0", "StopAfter": "0"}},
+    }, "secrets": {"key": {"file": "seed/first"}}});
+    std::fs::write(desk.operator.home.join("other.yaml"), file.to_string()).unwrap();
+    desk.run(&format!("{shell}mkdir seed; echo seeded > seed/first; fleetctl deploy other.yaml"));
+    let ask =
+        "fleetctl exec ask.other -- sh -c 'cat /run/secrets/key && wget -qO- db/first db/got'";
+    let got = desk.operator.until(&desk.line(ask), SOON).unwrap();
+    let variables = values.iter().flat_map(|value| [value, value]);
+    let expected: Vec<_> = values.iter().chain(variables).map(String::as_str).chain([""]).collect();
+    assert_eq!(got, format!("seeded\nseeded\n{}", expected.join("\0")));
+    desk.run("fleetctl destroy other.yaml");
+}
