@@ -24,3 +24,5 @@ mod tests;
 mod toml;
 
 pub use cli::APPLET;
+#[cfg(fuzzing)]
+pub use template::trial::fuzz as fuzz_template;

@@ -31,3 +31,6 @@ mod table;
 mod tests;
 mod usage;
 mod wire;
+
+#[cfg(fuzzing)]
+pub use proxy::fuzz_preface;

@@ -1,4 +1,4 @@
-//! Parsers of updates with arbitrary input. `cargo xtask fuzz` starts one of them.
+//! Parsers with arbitrary input. `cargo xtask fuzz` starts one of them.
 //!
 //! The first argument is the directory of the inputs. Its name is that of the parser.
 
@@ -7,11 +7,13 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
+use base::route::{Route, Target};
+use fleet::compose::variables::{Used, interpolate, parse_file};
+use libfuzzer_sys::fuzz_target;
 use update::engine::install::fuzz as payload;
 use update::wire::hash_tree::{self, HashTree, SALT, TreeBuilder};
 use update::wire::omaha::request::Request;
 use update::wire::omaha::response::Response;
-use libfuzzer_sys::fuzz_target;
 
 /// Requests and responses of the real `update_engine`.
 const RECORDING: &str = include_str!("../golden/omaha.txt");
@@ -32,6 +34,10 @@ const PARSERS: &[Parser] = &[
     },
     Parser { name: "omaha", seeds: messages, check: check_omaha },
     Parser { name: "verity", seeds: trees, check: check_tree },
+    Parser { name: "route", seeds: routes, check: check_route },
+    Parser { name: "proxy", seeds: prefaces, check: vulcand::fuzz_preface },
+    Parser { name: "template", seeds: templates, check: confd::fuzz_template },
+    Parser { name: "variables", seeds: variables, check: check_variables },
 ];
 
 static INPUTS: LazyLock<PathBuf> =
@@ -88,4 +94,56 @@ fn check_tree(input: &[u8]) {
     if let Ok(verified) = HashTree::verify(input, &tree.root()) {
         assert!(verified.hash_blocks().eq(tree.hash_blocks()));
     }
+}
+
+/// A host, a path and a route, on a line each.
+fn routes() -> Vec<Vec<u8>> {
+    [
+        "a.example\n/api/x\nHost(`*.example`) && (PathPrefix(`/api`) || Path(`/<int:a>/<path:b>`))",
+        "A.example.:80\n/a/%2e./b;c//\nHostRegexp(`(?i)^a`) && PathRegexp(\"^/a/.*$\") && Method(`GET`)",
+        "w.a.example\n/v1/x.js\nHost(`<n>.a.example`) && PathRegexp(`/v1/[a-z]+`) || Header(`A`, `<b>`)",
+    ]
+    .map(Vec::from)
+    .into()
+}
+
+/// A request that a rule matches has the words under which the rule is filed, and passes each rule that covers it.
+fn check_route(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let [host, path, route] = text.splitn(3, '\n').collect::<Vec<_>>()[..] else { return };
+    let Ok(route) = Route::parse(route) else { return };
+    let Ok(request) = http::Request::get(path).header("host", host).body(()) else { return };
+    let head = request.into_parts().0;
+    let target = Target::of(&head);
+    target.readings();
+    for rule in route.0.iter().filter(|rule| rule.matches(&target)) {
+        assert!(rule.words().all(|word| target.words().any(|other| other == word)));
+        if target.path().starts_with('/') {
+            assert!(route.0.iter().all(|wide| !wide.covers(rule) || wide.matches(&target)));
+        }
+    }
+}
+
+fn prefaces() -> Vec<Vec<u8>> {
+    let binary = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x09\x0a\0\0\x01\xc3\x50\x01\xbbGET";
+    vec![b"PROXY TCP6 2001:db8::9 ::1 50000 443\r\nGET".into(), binary.into()]
+}
+
+/// The lines of the language's tests.
+fn templates() -> Vec<Vec<u8>> {
+    let lines = include_str!("../../src/confd/template/tests.rs").lines();
+    lines.filter_map(|line| Some(line.trim().split_once(" => ")?.0.into())).collect()
+}
+
+fn variables() -> Vec<Vec<u8>> {
+    vec!["export A='b' # c\nB=\"$A\\n${N:-${A:+x}}$$\"\nC: ${A?d}\nD\n".into()]
+}
+
+/// With each `$` doubled, a text stays as it is.
+fn check_variables(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    let lookup = |name: &str| name.starts_with('A').then(|| "$A".to_owned());
+    let of = |text: &str| interpolate(text, &lookup, &mut Used::default());
+    drop((of(&text), parse_file(&text, &lookup)));
+    assert_eq!(of(&text.replace('$', "$$")).as_deref(), Ok(&*text));
 }

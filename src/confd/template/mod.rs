@@ -24,9 +24,11 @@ mod parse;
 mod printf;
 mod quote;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod time;
 mod tree;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod trial;
 mod value;
 
 use std::collections::BTreeMap;

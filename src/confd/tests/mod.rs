@@ -20,7 +20,7 @@ use crate::config::{Backend, Config};
 use crate::run::Runner;
 use crate::source::Source;
 use crate::sync::Syncer;
-use crate::template::tests::TestWorld;
+use crate::template::trial::TestWorld;
 use base::cli::output::{Kept, Output};
 use base::clock::SystemClock;
 use base::exit::chain;

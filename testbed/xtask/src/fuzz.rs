@@ -25,7 +25,8 @@ pub(crate) fn run(rest: &[&str]) -> Result<(), Failure> {
         [parser, "--minutes", minutes] => (*parser, number(minutes)?),
         _ => return Err(Failure::Usage("name a parser".to_owned())),
     };
-    if !["payload", "omaha", "verity"].contains(&parser) {
+    if !["payload", "omaha", "verity", "route", "proxy", "template", "variables"].contains(&parser)
+    {
         return Err(Failure::Usage(format!("no parser `{parser}`")));
     }
     let inputs = root().join("target/fuzz").join(parser);

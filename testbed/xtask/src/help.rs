@@ -234,8 +234,8 @@ lost, doubled or out of order, a bookmark is ahead of its events, a read and a w
     },
     Verb {
         name: "fuzz",
-        usage: "payload|omaha|verity [--minutes N]",
-        about: "Give a parser of updates arbitrary input, guided by coverage",
+        usage: "payload|omaha|verity|route|proxy|template|variables [--minutes N]",
+        about: "Give a parser arbitrary input, guided by coverage",
         more: "\
   --minutes N   duration [default: 1]
 
