@@ -80,7 +80,7 @@ fn arguments(
     notes: &mut Notes,
 ) -> Result<Vec<String>, Note> {
     let directory = context_of(context, service)?.unwrap_or_default();
-    // The machine that builds may have another processor than the cluster.
+    // The machine that builds may have another CPU than the cluster.
     let platform = service.text_of("platform")?.unwrap_or("linux/amd64");
     let mut all = vec!["--platform".to_owned(), platform.to_owned()];
     let entries =

@@ -237,6 +237,7 @@ impl Draft {
             }
             Kind::Replicated => {}
         }
+        defaults.extend((self.kind == Kind::Replicated).then_some(("Instances", "1")));
         if self.kind != Kind::Job {
             defaults.extend((self.network == Network::Bridge).then_some(("Container", CONTAINER)));
             // The other machines load their tables of names meanwhile.

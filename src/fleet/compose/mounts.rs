@@ -4,9 +4,11 @@
 //! |---|---|
 //! | a volume, or an absolute path outside of the system | the same; `Data=` |
 //! | a relative file, a relative directory with `ro`, a config | a copy from the unit, read-only |
-//! | another relative directory | one below [`STACKS`]; `Data=`. It gets a copy of each file that the container has not changed. |
+//! | another relative directory | one below [`STACKS`]; `Data=`. While that is empty, it gets a copy. |
 
 use std::collections::BTreeMap;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::compose::build;
 use crate::compose::draft::{Context, DOCKER, Draft, RUNTIME};
@@ -36,12 +38,16 @@ const SYSTEM: [&str; 14] = [
     "/var/log",
     "/var/run",
 ];
+/// Exceptions among them.
+const DATA_IN_SYSTEM: [&str; 2] = ["/usr/local", "/var/lib/docker/volumes"];
 /// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
 const ARCHIVE_BYTES_MAX: usize = 160 << 10;
 /// Size of a header in it, and of the blocks of a file.
 const BLOCK_BYTES: usize = 512;
-/// Time of each copied file. One that has another time is the container's.
+/// Time of each copied file, so that equal files give equal units.
 const COPY_TIME: u64 = 1_234_567_891;
+/// Fills the directory `$1` from `$0`, if it is empty. Later the files are the container's, and no copy may touch them.
+const FILL: &str = r#"[ -n "$(ls -A "$1" 2> /dev/null)" ] || { rm -rf "$1.new" && mkdir -p "$1" && cp -a "$0" "$1.new" && mv -T "$1.new" "$1"; }"#;
 
 /// Mounts of one service.
 pub(super) struct Mounts<'a> {
@@ -107,10 +113,13 @@ impl<'a> Mounts<'a> {
             self.draft.flag("-v", volume.target);
             return Ok(());
         }
+        let project = self.context.project;
+        // `${PWD}` gives an absolute path of the user's own machine.
+        let is_own = item.is_private && is_within(volume.source, &project.directory);
         let source = if !volume.is_path {
-            self.named(volume.source, item)?
-        } else if volume.source.starts_with('/') {
-            self.absolute(volume.source, item, notes)
+            self.named(volume.source, item, notes)?
+        } else if volume.source.starts_with('/') && !is_own {
+            self.absolute(&volume, item, notes)?
         } else {
             return self.relative(&volume, item, notes);
         };
@@ -119,7 +128,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// Returns Docker's name of a volume.
-    fn named(&mut self, key: &str, item: &Item) -> Result<String, Note> {
+    fn named(&mut self, key: &str, item: &Item, notes: &mut Notes) -> Result<String, Note> {
         let all =
             self.context.root.get("volumes").map(Item::pairs).transpose()?.unwrap_or_default();
         let own = all
@@ -134,28 +143,79 @@ impl<'a> Mounts<'a> {
         if !data::is_volume(&name) {
             return Err(own.note(format!("`{name}` is not the name of a volume")));
         }
-        let mut is_remote = false;
+        let mut data = Some(name.clone());
         if let Some(options) = own.get("driver_opts") {
             let mut words = [DOCKER, "volume", "create", &name].map(word).to_vec();
             for (key, value) in options.entries()? {
                 words.extend(["--opt".to_owned(), word(&format!("{key}={}", value.text()?))]);
+                self.warn_if_private(value, notes);
             }
             self.draft.preparations.push(line(&words));
-            is_remote = matches!(options.text_of("type")?, Some("nfs" | "nfs4" | "cifs" | "tmpfs"));
+            if matches!(options.text_of("type")?, Some("nfs" | "nfs4" | "cifs" | "tmpfs")) {
+                data = None;
+            } else if options.text_of("o")?.is_some_and(|list| list.contains("bind")) {
+                data =
+                    Some(directory_name(options.text_of("device")?.unwrap_or_default(), options)?);
+            }
         }
-        self.draft.data.extend((!is_remote).then(|| name.clone()));
+        self.draft.data.extend(data);
         Ok(name)
     }
 
-    fn absolute(&mut self, path: &str, item: &Item, notes: &mut Notes) -> String {
-        let path = go_path::clean(path);
+    fn warn_if_private(&self, item: &Item, notes: &mut Notes) {
+        if item.is_private && self.context.request.salt.is_some() {
+            notes.warn(item.note("every machine can read the variables in it"));
+        }
+    }
+
+    fn absolute(
+        &mut self,
+        volume: &Volume<'_>,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<String, Note> {
+        let path = go_path::clean(volume.source);
+        let is_below = |all: &[&str]| all.iter().any(|directory| is_within(&path, directory));
+        let is_written = !volume.options.contains(&"ro");
         if path.ends_with("/docker.sock") {
             notes.warn(item.note("Docker's socket shows only the containers of one machine"));
+        } else if (path != "/" && !is_below(&SYSTEM)) || (is_written && is_below(&DATA_IN_SYSTEM)) {
+            self.draft.data.insert(directory_name(&path, item)?);
+        } else if is_written
+            && !is_below(&["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"])
+        {
+            notes.warn(item.note("the service may move away from what it writes there; `x-service: {Data: PATH}` prevents that"));
         }
-        if path != "/" && !SYSTEM.iter().any(|system| is_within(&path, system)) {
-            self.draft.data.insert(data_name(&path));
-        }
-        path
+        Ok(path)
+    }
+
+    /// Returns `true` if a relative directory holds the sources of a service's image.
+    fn has_sources(&self, service: &Item, path: &str) -> bool {
+        build::context_of(self.context, service)
+            .is_ok_and(|from| from.is_some_and(|from| is_within(&from, path)))
+    }
+
+    /// Returns `true` if any service writes to a relative directory at, above or below `path`.
+    fn is_written(&self, path: &str) -> bool {
+        let project = self.context.project;
+        let services = self
+            .context
+            .root
+            .get("services")
+            .and_then(|all| all.entries().ok())
+            .unwrap_or_default();
+        services.into_iter().any(|(_, service)| {
+            let volumes = service.get("volumes").map(Item::list).unwrap_or_default();
+            let volumes = volumes.iter().filter_map(|item| parse(item).ok());
+            let mut written =
+                volumes.filter(|volume| volume.is_path && !volume.options.contains(&"ro"));
+            written.any(|volume| {
+                let other = project.path(volume.source);
+                (is_within(path, &other) || is_within(&other, path))
+                    && !(volume.source.starts_with('/') || self.has_sources(service, &other))
+                    && !matches!(project.files.look(&other), Ok(Found::File { .. }))
+            })
+        })
     }
 
     fn relative(
@@ -169,13 +229,13 @@ impl<'a> Mounts<'a> {
         let is_read_only = volume.options.contains(&"ro");
         let found = project.look(&path, item)?;
         let has_files = matches!(&found, Found::Directory(names) if !names.is_empty());
-        let built_from = build::context_of(self.context, self.service)?;
-        if has_files && built_from.is_some_and(|directory| is_within(&directory, &path)) {
+        if has_files && self.has_sources(self.service, &path) {
             notes
                 .warn(item.note("the sources are not mounted, since the image is built from them"));
             return Ok(());
         }
-        if matches!(found, Found::File { .. }) || (has_files && is_read_only) {
+        let is_copy = is_read_only && !self.is_written(&path);
+        if matches!(found, Found::File { .. }) || (has_files && is_copy) {
             if !is_read_only {
                 notes.warn(
                     item.note("the container gets a copy of the file, and cannot write to it"),
@@ -186,32 +246,25 @@ impl<'a> Mounts<'a> {
             self.mount(&copy, volume.target);
             return Ok(());
         }
-        let inside = path
-            .strip_prefix(project.directory.trim_end_matches('/'))
-            .filter(|_| is_within(&path, &project.directory));
-        let inside = inside.map_or_else(
-            || format!("/{}", go_path::clean(volume.source).replace("..", "_")),
-            str::to_owned,
-        );
-        let directory = data_name(&format!("{STACKS}/{}{inside}", self.context.stack));
+        let inside = std::path::Path::new(&path)
+            .strip_prefix(&project.directory)
+            .ok()
+            .and_then(|rest| rest.to_str());
+        let inside =
+            inside.map_or_else(|| go_path::clean(volume.source).replace("..", "_"), str::to_owned);
+        let directory = format!("{STACKS}/{}/{}", self.context.stack, escaped(&inside));
+        let directory = directory_name(&directory, item)?;
         if has_files {
-            notes.warn(item.note(format!(
-                "its files are copied to `{directory}`, unless the container has changed them there"
-            )));
+            notes.warn(item.note(
+                "its files are copied to the machine only once; with `ro`, each deploy copies them",
+            ));
             let copy = self.next_name();
             self.copy(&copy, &path, item, notes)?;
-            let script = format!(
-                r#"mkdir -p "$1" && find "$1" -xdev -type f -newermt @{} ! -newermt @{COPY_TIME} -delete && tar -cC "$0" . | tar -xC "$1" --skip-old-files"#,
-                COPY_TIME - 1
-            );
-            self.later.push(line(&[
-                word("/bin/sh"),
-                word("-c"),
-                word(&script),
-                format!("{RUNTIME}/{copy}"),
-                word(&directory),
-            ]));
-        } else if is_read_only {
+            let fill = ["/usr/bin/flock", "/run/fleet/fill.lock", "/bin/sh", "-c", FILL].map(word);
+            self.later.push(line(
+                &[&fill[..], &[format!("{RUNTIME}/{copy}"), word(&directory)]].concat(),
+            ));
+        } else if is_copy {
             notes.warn(item.note(format!("`{}` has no files", volume.source)));
         }
         self.draft.flag("-v", &format!("{directory}{}", volume.end()));
@@ -220,7 +273,7 @@ impl<'a> Mounts<'a> {
     }
 
     /// Adds an element of `configs` or of `secrets`, which is the `kind`.
-    pub(super) fn file(&mut self, kind: &str, item: &Item) -> Result<(), Note> {
+    pub(super) fn file(&mut self, kind: &str, item: &Item, notes: &mut Notes) -> Result<(), Note> {
         let key = item.get("source").unwrap_or(item).text()?;
         let own = self.context.root.get(kind).and_then(|all| all.get(key));
         let own = own.ok_or_else(|| item.note(format!("`{kind}` at the top has no `{key}`")))?;
@@ -253,6 +306,10 @@ impl<'a> Mounts<'a> {
         } else {
             let content = content
                 .ok_or_else(|| own.note("a config needs `file`, `content` or `environment`"))?;
+            if own.get("environment").is_some() || own.get("content").is_some_and(Item::has_private)
+            {
+                notes.warn(own.note("every machine can read the variables in a config; use `secrets` for a password"));
+            }
             self.add_file(&copy, mode, Some(content), item)?;
         }
         if let owner @ ([Some(_), _] | [_, Some(_)]) = [item.text_of("uid")?, item.text_of("gid")?]
@@ -301,7 +358,7 @@ impl<'a> Mounts<'a> {
                         ),
                     );
                 }
-                if text.contains("PRIVATE KEY-----") || path.ends_with("/.env") {
+                if text.contains("PRIVATE KEY-----") || self.is_private(path) {
                     notes.warn(item.note(format!(
                         "every machine can read the copy of `{path}`; use `secrets`"
                     )));
@@ -315,6 +372,18 @@ impl<'a> Mounts<'a> {
                 })
             }
         }
+    }
+
+    /// Returns `true` for a file of variables, and for that of a secret.
+    fn is_private(&self, path: &str) -> bool {
+        let secrets =
+            self.context.root.get("secrets").and_then(|all| all.entries().ok()).unwrap_or_default();
+        let files = secrets.into_iter().filter_map(|(_, own)| own.get("file"));
+        let files = files.chain(self.service.get("env_file").map(Item::list).unwrap_or_default());
+        path.ends_with("/.env")
+            || files
+                .filter_map(|file| file.text().ok())
+                .any(|name| self.context.project.path(name) == path)
     }
 
     fn add_file(
@@ -410,11 +479,8 @@ fn outer_name<'a>(own: &'a Item, key: &'a str) -> Result<Option<&'a str>, Note> 
     Ok(own.text_of("name")?.or(external))
 }
 
-/// Parses a mode. YAML has made `0440` decimal, unless it was in quotes.
 fn mode(text: &str) -> Option<u32> {
-    u32::from_str_radix(text, if text.starts_with('0') { 8 } else { 10 })
-        .ok()
-        .filter(|mode| *mode <= 0o777)
+    u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(|mode| *mode <= 0o777)
 }
 
 /// Returns `true` for a directory itself, and for all paths below it.
@@ -422,9 +488,19 @@ pub(super) fn is_within(path: &str, directory: &str) -> bool {
     std::path::Path::new(path).starts_with(directory)
 }
 
-/// Returns a path with only the characters of `Data=`.
-fn data_name(path: &str) -> String {
-    go_path::clean(
-        &path.replace(|it: char| !it.is_ascii_alphanumeric() && !"/._-".contains(it), "_"),
-    )
+/// Returns a path with only the characters of `Data=`. Different paths stay different.
+fn escaped(path: &str) -> String {
+    const ODD: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-');
+    utf8_percent_encode(path, ODD).to_string().replace('%', "_-")
+}
+
+/// Returns the `Data=` of a directory.
+fn directory_name(path: &str, item: &Item) -> Result<String, Note> {
+    let name =
+        Some(go_path::clean(path)).filter(|name| name.starts_with('/') && data::is_name(name));
+    name.ok_or_else(|| {
+        item.note(
+            "the path of data is absolute, and has at most 250 letters, digits, `_`, `-` and `.`",
+        )
+    })
 }

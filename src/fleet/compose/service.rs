@@ -75,7 +75,7 @@ pub(super) fn read(
             let result = if kind == "volumes" {
                 mounts.volume(item, notes)
             } else {
-                mounts.file(kind, item)
+                mounts.file(kind, item, notes)
             };
             notes.take(result);
         }
@@ -139,7 +139,7 @@ fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(
     let mut aliases: Vec<_> =
         ["container_name", "hostname"].iter().filter_map(|key| service.get(key)).collect();
     let networks = service.get("networks").map(Item::pairs).transpose()?.unwrap_or_default();
-    for (name, joined) in &networks {
+    for joined in networks.values() {
         if let Some(fixed) = joined.get("ipv4_address").or(joined.get("ipv6_address")) {
             return Err(
                 fixed.note("a container gets an address of its machine's subnet; use its name")
@@ -147,10 +147,13 @@ fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(
         }
         joined.only(&["aliases", "priority"])?;
         aliases.extend(joined.get("aliases").map(Item::list).unwrap_or_default());
-        let Some(network) = context.root.get("networks").and_then(|all| all.get(name)) else {
-            continue;
-        };
-        let is_closed = network.is_on("internal")? && networks.len() == 1;
+    }
+    let names = networks.keys().map(String::as_str).chain(networks.is_empty().then_some("default"));
+    let defined: Vec<_> =
+        names.map(|name| context.root.get("networks").and_then(|all| all.get(name))).collect();
+    let is_closed =
+        defined.iter().all(|network| network.is_some_and(|it| it.is_on("internal") == Ok(true)));
+    for network in defined.into_iter().flatten().filter(|_| draft.network == Network::Bridge) {
         let is_encrypted =
             network.get("driver_opts").and_then(|all| all.get("encrypted")).is_some();
         if is_closed
@@ -196,7 +199,14 @@ fn labels(
     }
     // A route of its own is the way around a label that is refused.
     if service.get("x-service").is_some_and(|own| own.get("Route").is_some()) {
-        return Ok(());
+        let has_guard = ["Allow", "Login"]
+            .iter()
+            .any(|key| service.get("x-service").is_some_and(|own| own.get(key).is_some()));
+        let routers = traefik::objects(&labels, "routers");
+        let dropped =
+            routers.values().find_map(|router| router.get("middlewares")).filter(|_| !has_guard);
+        let why = "`Route` replaces these middlewares; give `x-service` its own `Allow` or `Login`, or remove the label";
+        return dropped.map_or(Ok(()), |item| Err(item.note(why)));
     }
     traefik::add_route(draft, &labels, middlewares, notes)
 }
@@ -312,6 +322,9 @@ fn placement(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Result<(
 fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
     for (key, item) in service.get("x-service").map(Item::entries).transpose()?.unwrap_or_default()
     {
+        if item.list().is_empty() {
+            return Err(item.note("it has no value"));
+        }
         draft.options.retain(|(own, _)| own != key || key == "Publish");
         for value in item.list() {
             match key {
@@ -335,12 +348,14 @@ fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
     Ok(())
 }
 
-/// Returns `true` if a service is never restarted, and shows no sign of being a server.
+/// Returns `true` if a service has a command of its own, is never restarted, and shows no sign of being a server.
 pub(super) fn runs_once(draft: &Draft, service: &Item) -> bool {
     let policy =
         service.get("deploy").and_then(|deploy| deploy.get("restart_policy")?.get("condition"));
     let policy = policy.or(service.get("restart")).and_then(|item| item.text().ok());
     let serves = !draft.ports.is_empty()
         || ["Publish", "HealthCheck", "Job"].iter().any(|key| draft.has(key));
-    matches!(policy, Some("no" | "none" | "false")) && !serves
+    matches!(policy, Some("no" | "none" | "false"))
+        && !serves
+        && service.get("command").or(service.get("entrypoint")).is_some()
 }

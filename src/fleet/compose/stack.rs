@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::compose::draft::{Context, Draft, Kind};
 use crate::compose::mounts::is_within;
-use crate::compose::tree::{Item, PROJECT_NAME, Project};
+use crate::compose::tree::{Item, PROJECT_NAME, Project, Value};
 use crate::compose::{Files, Note, Notes, Request, Stack, service, traefik};
 use crate::wire::service::is_dns_name;
 
@@ -51,9 +51,7 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         root.get("networks")
             .map(|item| item.note("they separate nothing: every container reaches every other")),
     );
-    let labels =
-        active.values().filter_map(|service| traefik::labels(service).ok()).flatten().collect();
-    let middlewares = traefik::objects(&labels, "middlewares");
+    let middlewares = traefik::middlewares(&active, notes);
     let read = active
         .into_iter()
         .map(|(key, item)| (key, (service::read(&context, key, item, &middlewares, notes), item)));
@@ -62,7 +60,12 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
     share_images(&mut drafts);
     share_data(&mut drafts);
     give_names(&mut drafts, &context, notes);
-    for (draft, item) in in_order(drafts)? {
+    // A deploy also waits for what an unchanged service in between needs.
+    let mut needs = BTreeMap::<String, BTreeMap<String, bool>>::new();
+    for (mut draft, item) in in_order(drafts)? {
+        let further: Vec<_> = draft.needs.keys().flat_map(|key| needs[key].clone()).collect();
+        draft.needs.extend(further);
+        needs.insert(draft.key.clone(), draft.needs.clone());
         if notes.refusals.is_empty() {
             stack.services.extend(notes.take(draft.finish(&context, item)));
         }
@@ -102,7 +105,10 @@ fn services<'a>(
     let listed = project.variables.get("COMPOSE_PROFILES").filter(|_| request.profiles.is_empty());
     let listed = listed.into_iter().flat_map(|list| list.split(',')).map(str::trim);
     let chosen: Vec<_> = request.profiles.iter().map(String::as_str).chain(listed).collect();
-    let all = root.get("services").map(Item::entries).transpose()?.unwrap_or_default();
+    let all: Vec<_> = match root.get("services").map(|all| &all.value) {
+        Some(Value::Map(all)) => all.iter().map(|(key, item)| (key.as_str(), item)).collect(),
+        Some(_) | None => Vec::new(),
+    };
     if all.len() > SERVICES_MAX {
         return Err(root.note(format!("a stack has at most {SERVICES_MAX} services")));
     }
@@ -149,6 +155,11 @@ fn settle_needs(drafts: &mut Drafts<'_>, inactive: &BTreeSet<&str>, notes: &mut 
     }
     for (draft, item) in drafts.values_mut() {
         let runs_once = draft.kind == Kind::Replicated && service::runs_once(draft, item);
+        if runs_once && !awaited.contains(&draft.key) {
+            notes.warn(item.note(
+                "it runs once, as a job that must end; `x-service: {Job: false}` makes it a server",
+            ));
+        }
         if awaited.contains(&draft.key) || runs_once {
             draft.kind = Kind::Job;
         }

@@ -89,7 +89,7 @@ fn services_come_in_order_with_their_data_jobs_and_routes() {
         web,
         &[
             "shop:1 serve --title \"100%% $$HOME\"\n",
-            "Needs=migrate.shop\nInstances=2\nRoute=Host(`shop.example`)\nPort=80\nHealthCheck=tcp:80\n",
+            "Needs=db.shop\nNeeds=migrate.shop\nInstances=2\nRoute=Host(`shop.example`)\nPort=80\nHealthCheck=tcp:80\n",
         ],
     );
 }
@@ -111,12 +111,14 @@ fn line_ends_and_a_byte_order_mark_change_nothing() {
 
 #[test]
 fn later_file_replaces_commands_adds_ports_and_matches_volumes() {
-    let first = "services: {a: {image: a, command: [x, y], ports: [1:1], volumes: [/p:/t, /q:/u], environment: [A=1, B=1]}}";
-    let later = "services: {a: {command: [z], ports: [2:2], volumes: [/r:/t], environment: {B: 1.10, C: no, D: 0755}}}";
+    let first = "services: {a: {image: a, tmpfs: /a, command: [x, y], ports: [1:1], volumes: [/p:/t, /q:/u], environment: [A=1, B=1]}}";
+    let later = "services: {a: {tmpfs: /b, command: [z], ports: [2:2], volumes: [/r:/t], environment: {B: 1.10, C: no, D: 0755}}}";
     let stack = stack_of(Request::default(), &[("a.yaml", first), ("b.yaml", later)]);
     has_all(
         &texts(&stack)[0],
-        &["-e A=1 -e B=1.1 -e C=no -e D=493 -p 1:1 -p 2:2 -v /q:/u -v /r:/t a z\n"],
+        &[
+            "-e A=1 -e B=1.1 -e C=no -e D=493 -p 1:1 -p 2:2 --tmpfs /a --tmpfs /b -v /q:/u -v /r:/t a z\n",
+        ],
     );
 }
 
@@ -131,6 +133,21 @@ fn services_that_share_data_have_all_of_it() {
     };
     let shared = "/var/lib/fleet/data/shop/up /var/lib/fleet/data/shop/up/b shop_x";
     assert_eq!(all.iter().map(data).collect::<Vec<_>>(), [shared, shared, shared, "/srv/d"]);
+}
+
+#[test]
+fn reader_of_a_written_directory_shares_it() {
+    let text = "services:\n  a: {image: a, volumes: [./up:/u, ./é:/e, ./è:/f]}\n  b: {image: a, volumes: ['./up:/u:ro', './conf:/c:ro']}";
+    let all =
+        texts(&stack_of(Request::default(), &[("c.yaml", text), ("up/.keep", ""), ("conf/a", "")]));
+    has_all(&all[0], &["shop/_-C3_-A9:/e", "shop/_-C3_-A8:/f"]);
+    has_all(
+        &all[1],
+        &[
+            "-v /var/lib/fleet/data/shop/up:/u:ro -v %t/%p-%i/2:/c:ro",
+            "Data=/var/lib/fleet/data/shop/up\n",
+        ],
+    );
 }
 
 #[test]
@@ -168,8 +185,8 @@ fn values_from_outside_are_secrets_whose_names_change_with_them() {
 #[test]
 fn built_image_is_named_by_its_digest_wherever_it_is_used() {
     let text = "services:\n  a: {image: own, build: {context: app, args: [V=1]}, volumes: [./app:/app]}\n  b: {image: own}";
-    let built = [("a".to_owned(), "r/p/shop-a@sha256:1".to_owned())].into();
-    let request = Request { registry: Some("r/p".to_owned()), built, ..Request::default() };
+    let images = [("a".to_owned(), "r/p/shop-a@sha256:1".to_owned())].into();
+    let request = Request { registry: Some("r/p".to_owned()), built: images, ..Request::default() };
     let stack = stack_of(request, &[("c.yaml", text), ("app/Dockerfile", "")]);
     assert!(
         texts(&stack)
@@ -217,6 +234,20 @@ fn refusal_names_its_line_and_key() {
         ("user: ${U:?name one}", "services.a.user: the variable `U` is required: name one"),
         ("depends_on: [a]", "services.a.depends_on: the services wait in a cycle: a, a"),
         ("depends_on: [x]", "services.a.depends_on: the service `x` does not exist"),
+        ("x-service: {Allow: []}", "services.a.x-service.Allow: it has no value"),
+        ("volumes: ['/srv/a b:/a']", "the path of data is absolute"),
+        (
+            &format!("{router}}}\n    x-service: {{Route: Host(`a`), Port: 1}}"),
+            "`Route` replaces these middlewares",
+        ),
+        (
+            "labels: [traefik.http.routers.a.rule=Path(`/a`), traefik.http.routers.a.service=noop@internal]",
+            "noop@internal",
+        ),
+        (
+            "labels: [traefik.http.middlewares.m.compress=1]\n  '0': {image: a, labels: [traefik.http.middlewares.m.retry=1]}",
+            "in another way",
+        ),
         ("ports: [http]", "services.a.ports: a port is written like"),
         ("volumes: [v:/v]", "services.a.volumes: `volumes` at the top has no `v`"),
         ("env_file: .env.local", "services.a.env_file: there is no file `.env.local`"),

@@ -40,6 +40,28 @@ pub(super) fn objects(labels: &BTreeMap<String, Item>, kind: &str) -> Objects {
     all
 }
 
+/// Returns the middlewares of all services.
+pub(super) fn middlewares(services: &BTreeMap<&str, &Item>, notes: &mut Notes) -> Objects {
+    let texts = |settings: &Settings| -> Vec<_> {
+        settings
+            .iter()
+            .map(|(name, item)| (name.clone(), item.text().ok().map(str::to_owned)))
+            .collect()
+    };
+    let mut all = Objects::new();
+    for (name, own) in services
+        .values()
+        .filter_map(|service| labels(service).ok())
+        .flat_map(|own| objects(&own, "middlewares"))
+    {
+        if texts(all.entry(name.clone()).or_insert_with(|| own.clone())) != texts(&own) {
+            let why = format!("another service defines the middleware `{name}` in another way");
+            notes.refusals.extend(own.values().next().map(|item| item.note(why)));
+        }
+    }
+    all
+}
+
 fn unsupported(item: &Item, setting: &str) -> Note {
     item.note(format!("vulcand has nothing like Traefik's `{setting}`"))
 }
@@ -129,7 +151,7 @@ fn read_router<'a>(
 ) -> Result<Option<(&'a Item, Lines)>, Note> {
     let Some(rule) = router.get("rule") else { return Ok(None) };
     let named = router.get("service").map(Item::text).transpose()?.map(str::to_lowercase);
-    if named.as_ref().is_some_and(|name| name.ends_with("@internal")) {
+    if named.as_ref().is_some_and(|name| name.ends_with("@internal") && name != "noop@internal") {
         notes.warn(rule.note("it leads to Traefik itself, and has no effect"));
         return Ok(None);
     }
@@ -166,6 +188,10 @@ fn read_router<'a>(
             _ if setting.starts_with("tls.domains") => {}
             _ => return Err(unsupported(item, setting)),
         }
+    }
+    // It keeps clients away from what a wider router serves.
+    if named.as_deref() == Some("noop@internal") {
+        return Err(unsupported(rule, "noop@internal"));
     }
     let service =
         match named.as_ref().and_then(|name| services.get(name.trim_end_matches("@docker"))) {

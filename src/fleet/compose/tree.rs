@@ -148,12 +148,29 @@ impl Item {
 
     /// Applies the same key of a later file.
     pub(super) fn merge(&mut self, mut later: Self) {
-        let key = self.key.rsplit('.').next().unwrap_or_default().to_owned();
+        // Deeper keys are the user's own names.
+        let key = self
+            .key
+            .rsplit('.')
+            .next()
+            .filter(|_| !self.key.contains(".environment.") && !self.key.contains(".labels."));
+        let key = key.filter(|_| !self.key.contains(".args.")).unwrap_or_default().to_owned();
         if ["environment", "labels", "args", "sysctls", "depends_on", "networks"].contains(&&*key) {
             for item in [&mut *self, &mut later] {
                 if let (Value::List(_), Ok(pairs)) = (&item.value, item.pairs()) {
                     item.value = Value::Map(pairs);
                 }
+            }
+        }
+        for item in [&mut *self, &mut later] {
+            match (&*key, &item.value) {
+                ("env_file" | "tmpfs" | "dns_search", Value::Text(_)) => {
+                    item.value = Value::List(vec![item.clone()]);
+                }
+                ("build", Value::Text(_)) => {
+                    item.value = Value::Map([("context".to_owned(), item.clone())].into());
+                }
+                _ => {}
             }
         }
         let is_added = !["command", "entrypoint", "test"].contains(&&*key);
@@ -282,6 +299,14 @@ impl Project<'_> {
             yaml::Value::Plain(text) => match scalar::resolve(text) {
                 Scalar::Bool(flag) if text.eq_ignore_ascii_case(&flag.to_string()) => {
                     flag.to_string()
+                }
+                // In quotes, a mode is octal too.
+                Scalar::Integer(mode)
+                    if ["secrets.mode", "configs.mode"]
+                        .iter()
+                        .any(|end| item.key.ends_with(end)) =>
+                {
+                    format!("{mode:o}")
                 }
                 Scalar::Integer(_) | Scalar::Float(_) => {
                     scalar::as_number(text).unwrap_or_default()

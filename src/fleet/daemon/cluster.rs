@@ -400,6 +400,15 @@ impl Cluster {
         &self.data
     }
 
+    /// Returns the machine of data. A new directory belongs to the machine of one above or below it.
+    pub fn home_of(&self, name: &str) -> Option<&String> {
+        let above = name.rmatch_indices('/').find_map(|(end, _)| self.data.get(&name[..end]));
+        let start = format!("{name}/");
+        let below =
+            self.data.range(start.clone()..).next().filter(|(other, _)| other.starts_with(&start));
+        self.data.get(name).or(above).or(below.map(|(_, home)| home))
+    }
+
     /// Returns the units that restarts have not made healthy.
     pub fn wanting_to_move(&self) -> &BTreeSet<String> {
         &self.wanting_to_move

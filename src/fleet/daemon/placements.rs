@@ -367,7 +367,7 @@ impl<'a> Placements<'a> {
         let name = unit.name.as_str();
         let requirements = &unit.requirements;
         for name in unit.data() {
-            let home = self.cluster.data().get(name).or_else(|| self.new_data.get(name));
+            let home = self.cluster.home_of(name).or_else(|| self.new_data.get(name));
             if let Some(home) = home.filter(|home| *home != machine) {
                 let is_away = !self.has(home);
                 return Err(RejectReason::Data {

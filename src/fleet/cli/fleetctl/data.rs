@@ -89,12 +89,13 @@ impl Verb {
 
 /// Returns the command line that runs a script as root, with the directory of some data in `$dir`.
 fn line(name: &str, script: &str) -> String {
-    let find = if name.starts_with('/') {
-        "dir=$0"
-    } else if script == IMPORT {
-        r#"docker volume create "$0" > /dev/null; dir=$(docker volume inspect -f '{{.Mountpoint}}' "$0")"#
-    } else {
-        r#"dir=$(docker volume inspect -f '{{.Mountpoint}}' "$0")"#
+    // Docker mounts a volume with options only while a container uses it.
+    let inspect = r#"dir=$(docker volume inspect -f '{{if not .Options}}{{.Mountpoint}}{{end}}' "$0")
+: "${dir:?the volume has driver options; copy its device}""#;
+    let find = match (name.starts_with('/'), script == IMPORT) {
+        (true, _) => "dir=$0".to_owned(),
+        (false, true) => format!("docker volume create \"$0\" > /dev/null\n{inspect}"),
+        (false, false) => inspect.to_owned(),
     };
     format!("sudo sh -ec {} {}", quoted(&format!("{find}\n{script}")), quoted(name))
 }

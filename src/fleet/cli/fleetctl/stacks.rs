@@ -106,6 +106,13 @@ impl Session {
         tell(&stack, &mut self.output)?;
         let known = self.services().await?;
         let settled = self.data().await?.into_iter().map(|data| data.name).collect();
+        let rivals = self.rivals(&stack).await?;
+        if let Some(name) = rivals.first().filter(|_| !prunes) {
+            return Err(self.refuse(format_args!(
+                "Error deploying: {name} has left the file, and another service takes its data, name, route or port\n\
+                 hint: `--prune` destroys it first"
+            )));
+        }
         self.build(&mut stack, &mut request).await?;
         self.set_secrets(&stack, &request).await?;
         let is_new = |service: &&compose::Service| {
@@ -113,9 +120,19 @@ impl Session {
             own.and_then(Service::current).is_none_or(|version| version.hash != service.file.hash())
         };
         self.pull(stack.services.iter().filter(is_new).collect(), &settled).await?;
+        for name in &rivals {
+            self.remove_service(name).await?;
+            self.output.line(format_args!("Destroyed {name}"));
+        }
         let mut submitted = Vec::new();
         let mut result = Ok(());
         for service in &stack.services {
+            let is_off = |own: &Service| own.name == service.unit.as_str() && own.wanted == 0;
+            if service.file.values(SECTION, "Instances").eq(["0"]) && known.iter().any(is_off) {
+                self.output
+                    .line(format_args!("{} has no instances, and stays as it is", service.unit));
+                continue;
+            }
             match self.submit(&service.unit, &service.file).await {
                 Ok(state) => {
                     if let Some(version) = state.next {
@@ -307,15 +324,39 @@ impl Session {
         Ok(all)
     }
 
+    /// Returns the names of the deployed services that have left the file.
+    async fn departed(&mut self, stack: &Stack) -> CommandResult<Vec<String>> {
+        let is_known = |name: &String| {
+            stack.services.iter().any(|service| service.unit.as_str() == name)
+                || stack.inactive.contains(name.trim_end_matches(".service").trim_end_matches('@'))
+        };
+        let all = self.members_of(&stack.name).await?.into_iter();
+        Ok(all.map(|service| service.name).filter(|name| !is_known(name)).collect())
+    }
+
+    /// Returns those of them whose place a new service takes, as after a change of its name.
+    async fn rivals(&mut self, stack: &Stack) -> CommandResult<Vec<String>> {
+        let deployed: BTreeSet<_> =
+            self.services().await?.into_iter().map(|service| service.name).collect();
+        let mut all = Vec::new();
+        for name in self.departed(stack).await? {
+            let old = self.named_unit(&name).await?.as_ref().map(columns::file).unwrap_or_default();
+            let is_rival = |new: &compose::Service| {
+                let shares = |key| {
+                    old.values(SECTION, key)
+                        .any(|value| new.file.values(SECTION, key).any(|own| own == value))
+                };
+                ["Names", "Route", "Publish"].into_iter().any(shares)
+                    || (shares("Data") && !deployed.contains(new.unit.as_str()))
+            };
+            all.extend(stack.services.iter().any(is_rival).then_some(name));
+        }
+        Ok(all)
+    }
+
     /// Names or destroys the services that have left the file, and removes the secrets of forgotten versions.
     async fn tidy_up(&mut self, stack: &Stack, prunes: bool) -> CommandResult {
-        for Service { name, .. } in self.members_of(&stack.name).await? {
-            let prefix = name.trim_end_matches(".service").trim_end_matches('@');
-            if stack.services.iter().any(|service| service.unit.as_str() == name)
-                || stack.inactive.contains(prefix)
-            {
-                continue;
-            }
+        for name in self.departed(stack).await? {
             if prunes {
                 self.remove_service(&name).await?;
                 self.output.line(format_args!("Destroyed {name}"));

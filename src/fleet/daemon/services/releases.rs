@@ -8,7 +8,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::placements::{Placements, RejectReason};
 use crate::daemon::services::Service;
 use crate::daemon::services::rollout::group;
-use crate::daemon::services::survey;
+use crate::daemon::services::survey::{self, Member};
 use crate::wire::service::{BadOption, INSTANCES_MAX, SECTION};
 use crate::wire::service_api::{Condition, ServiceChange};
 use crate::wire::service_record::{Hold, ServiceRecord};
@@ -57,6 +57,8 @@ pub enum Refusal {
     NoInstances,
     #[error("{0} has its `StateDirectory=` on a machine that the new version does not fit")]
     StateBehind(UnitName),
+    #[error("{0} is stopped, and so could not prove the version; `fleetctl start` it first")]
+    Stopped(UnitName),
     #[error("no deploy waits for a promotion")]
     NothingToPromote,
     #[error("no version has been healthy yet; deploy one")]
@@ -199,6 +201,12 @@ fn check_rollout(
 ) -> Result<(), Refusal> {
     let Some(rollout) = &record.rollout else { return Ok(()) };
     let mut running = survey::instances(cluster, &unit.name);
+    let is_stopped = |old: &&Member<'_>| {
+        old.condition == Condition::Stopped && old.unit.is(ServiceOptions::is_replaced_in_place)
+    };
+    if let Some(old) = running.iter().find(is_stopped) {
+        return Err(Refusal::Stopped(old.unit.name.clone()));
+    }
     running.retain(|member| member.condition != Condition::Unplaced && !member.machine.is_empty());
     let count = if unit.is(|options| options.is_job) { 1 } else { record.instances };
     match check_capacity(cluster, unit, count, rollout.hold) {
@@ -381,12 +389,18 @@ pub fn check_capacity(
     let beside = hold == Some(Hold::BlueGreen);
     let mut placements = Placements::with_transits(cluster);
     let reason = |placements: &mut Placements<'_>, group: &[Arc<Unit>]| {
-        let reasons = cluster.machines().values().filter_map(|machine| {
+        let home = group[0].data().find_map(|name| Some((name, cluster.home_of(name)?)));
+        if let Some((name, id)) = home.filter(|(_, id)| !cluster.machines().contains_key(*id)) {
+            return RejectReason::Data { name: name.into(), machine: id.clone(), is_away: true }
+                .to_string();
+        }
+        let mut machines = cluster
+            .machines()
+            .values()
+            .filter(|machine| home.is_none_or(|(_, id)| *id == machine.id));
+        match machines.find_map(|machine| {
             Some((placements.accepts(group, &machine.id).err()?, &machine.public_ip))
-        });
-        // The machine that has the data tells the most.
-        match reasons.min_by_key(|(why, _)| matches!(why, RejectReason::Data { .. })) {
-            Some((why @ RejectReason::Data { .. }, _)) => why.to_string(),
+        }) {
             Some((why, address)) => format!("on {address}, {why}"),
             None => "the cluster has no machines".to_owned(),
         }

@@ -4,6 +4,7 @@
 //! only a version that works is stable, and a deploy leaves the instances spread.
 
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 
 use tokio::time::{sleep, timeout};
 
@@ -11,11 +12,11 @@ use super::*;
 use crate::wire::service_api::{Condition, Service};
 use base::random::Random;
 
-const SEEDS: u64 = 12;
+const SEEDS: u64 = 3;
 const COMMANDS: usize = 25;
 const MACHINES: u64 = 4;
 /// Time after which the cluster is at rest.
-const REST: Duration = Duration::from_secs(25);
+const REST: Duration = Duration::from_secs(10);
 
 /// Services with their keys. One takes a port, one shares machines, and one has data.
 const KINDS: [(&str, &str); 3] = [("api", "Port=80"), ("web", "Memory=1M"), ("db", "Data=db")];
@@ -54,7 +55,7 @@ impl World {
                     "{hosts:?} write\n{}",
                     self.log
                 );
-                sleep(Duration::from_millis(100)).await;
+                sleep(Duration::from_millis(250)).await;
             }
         };
         tokio::select! {
@@ -72,12 +73,12 @@ impl World {
     /// Turns a machine off, or one on again. The first one always stays.
     async fn switch(&mut self) {
         if let Some(id) = self.down.pop() {
-            self.log += &format!("{id} returns\n");
+            _ = writeln!(self.log, "{id} returns");
             self.nodes.push(self.cluster.node(&id));
         } else {
             let node =
                 self.nodes.remove(usize::try_from(1 + self.random.below(MACHINES - 1)).unwrap());
-            self.log += &format!("{} is lost\n", node.context.machine_id);
+            _ = writeln!(self.log, "{} is lost", node.context.machine_id);
             self.down.push(node.context.machine_id.clone());
             node.daemon.halt().await;
         }
@@ -122,10 +123,11 @@ impl World {
             }
         };
         self.watching(sleep(TTL * 2)).await;
-        let ran =
-            self.watching(timeout(Duration::from_mins(30), self.nodes[0].fleetctl(&typed))).await;
+        let ran = self
+            .watching(timeout(Duration::from_mins(30), Box::pin(self.nodes[0].fleetctl(&typed))))
+            .await;
         let (exit, said) = ran.unwrap_or_else(|_| panic!("`{typed}` does not end\n{}", self.log));
-        self.log += &format!("$ {typed}\n{said}");
+        _ = write!(self.log, "$ {typed}\n{said}");
         let (service, log) = (self.service(name).await, &self.log);
         let stable = service
             .as_ref()

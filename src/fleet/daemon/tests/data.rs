@@ -36,6 +36,17 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     .await;
     refuses(other, "scale db 2", "all instances would write to the data `/srv/db`").await;
     refuses(other, "data forget /srv/db", "db@1.service runs with this data").await;
+    succeeds(other, "stop db@1").await;
+    refuses(
+        other,
+        &format!("deploy {}", db(other, "x", "Data=/srv/db")),
+        "db@1.service is stopped",
+    )
+    .await;
+    succeeds(other, "start db@1").await;
+    other.start("near.service", "[X-Service]\nData=/srv").await;
+    cluster.wait("the directory above", || home(&nodes, "near.service") == Some(0)).await;
+    succeeds(other, "destroy near").await;
     refuses(other, "stop db", "`fleetctl scale db 0`").await;
     succeeds(other, "destroy busy").await;
     assert!(succeeds(other, "drain m1").await.contains("Unit db@1.service is stopped"));
@@ -53,6 +64,7 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     refuses(other, &format!("deploy {}", db(other, "two", "Data=/srv/db")), away).await;
     assert!(succeeds(other, "why db@1").await.contains(away));
     assert!(nodes.iter().all(|node| node.calls("start").is_empty()));
+    succeeds(other, "data forget /srv").await;
     succeeds(other, "data forget /srv/db").await;
     cluster.wait("a new home", || home(&nodes, DB).is_some()).await;
 }
@@ -101,7 +113,7 @@ async fn with_jobs(nodes: &[Node], typed: &str) -> (u8, String) {
                 let unit = UnitName::parse(&unit).unwrap();
                 match node.systemd.content(&unit).filter(|text| text.contains("Job=true")) {
                     Some(text) if text.contains("broken") => {
-                        node.systemd.set_state(&unit, "failed", "failed")
+                        node.systemd.set_state(&unit, "failed", "failed");
                     }
                     Some(_) => node.systemd.set_state(&unit, "inactive", "dead"),
                     None => {}
@@ -165,6 +177,16 @@ async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
         let (result, said) = deploy(flags, image, step, more).await;
         assert!(result == expected && said.contains(line), "{result:?} {said}");
     }
+    let renamed = nodes[0].file(
+        "d.yaml",
+        "name: shop\nvolumes: {data: }\nservices: {pg: {image: db, volumes: [data:/data]}}",
+    );
+    refuses(
+        &nodes[0],
+        &format!("deploy {renamed}"),
+        "db.shop@.service has left the file, and another",
+    )
+    .await;
     succeeds(&nodes[0], "rollback migrate.shop").await;
     assert_eq!(listed(&nodes[1]).len(), 4);
     assert!(

@@ -230,6 +230,37 @@ async fn instances_follow_the_number_with_their_companions() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn fix_is_deployed_while_a_machine_is_down() {
+    let cluster = Cluster::new();
+    let mut nodes = deployed(&cluster, 3).await;
+    nodes.remove(2).daemon.halt().await;
+    tokio::time::sleep(SOON).await;
+    let (exit, said, fewest) =
+        watched(&nodes, &format!("deploy {}", shop(&nodes[0], "two", ""))).await;
+    assert_eq!((exit, fewest, &*serving(&nodes).join(" ")), (0, 1, "two two"), "{said}");
+    nodes.push(cluster.node("m3"));
+    cluster.wait("the third", || serving(&nodes) == ["two"; 3]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn number_changes_without_a_replacement_and_keeps_the_machines() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 1).await;
+    let web = |node: &Node, lines: &str| {
+        format!("deploy {}", node.file("web@.service", &format!("[X-Service]\n{lines}")))
+    };
+    succeeds(&nodes[0], &web(&nodes[0], "Instances=2")).await;
+    nodes.push(cluster.node("m2"));
+    cluster.wait("the machine", || nodes[1].live()).await;
+    succeeds(&nodes[0], &web(&nodes[0], "Instances=3")).await;
+    assert_eq!(nodes[0].calls("stop").len(), 0);
+    succeeds(&nodes[0], "scale web 2").await;
+    assert_eq!(nodes.iter().map(|node| node.running().len()).collect::<Vec<_>>(), [1, 1]);
+    succeeds(&nodes[0], "scale web 0").await;
+    refuses(&nodes[0], &web(&nodes[0], "Port=1"), "no instance would prove this version").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn deploy_outlives_its_client_and_its_leader() {
     let cluster = Cluster::new();
     let mut nodes = deployed(&cluster, 5).await;
