@@ -333,7 +333,7 @@ fn set_frontend(frontend: &mut Frontend, key: &str, value: &str) -> Result<bool,
 
 /// Returns a sentence for each line of a file that is valid, but cannot be meant.
 pub fn warnings(name: &UnitName, file: &UnitFile) -> Vec<String> {
-    let is_key = |name: &str| KEYS.split([',', ' ']).any(|key| key == name);
+    let is_key = |name: &str| KEYS.replace(" and ", ", ").split(", ").any(|key| key == name);
     let of_systemd = ["Unit", "Service", "Install", "X-Fleet"];
     let lines = file.options().iter();
     let misplaced = lines.filter(|line| of_systemd.contains(&&*line.section) && is_key(&line.name));
@@ -462,6 +462,12 @@ mod tests {
             let options = read("a@.service", &format!("HealthyAfter={time}\nPort=%i")).unwrap();
             assert_eq!(options.healthy_after.as_secs(), 90);
         }
+    }
+
+    #[test]
+    fn only_keys_of_the_section_count_as_misplaced() {
+        let file = UnitFile::parse("[Service]\n=a\nand=b\nPort=1\nStartGrace=1").unwrap();
+        assert_eq!(warnings(&"a.service".parse().unwrap(), &file).len(), 2);
     }
 
     #[test]
