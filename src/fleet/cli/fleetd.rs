@@ -197,7 +197,8 @@ async fn serve(
             String::new(),
         )
     };
-    let (directory, folder) = (context.directory.clone(), context.run_folder.join("fleet"));
+    let directory = context.directory.clone();
+    let folder = context.run_folder.join("fleet");
     tasks
         .spawn_until_stopped("addresses", directory.clone().kept_in(folder.join("addresses.json")));
     tasks.spawn_until_stopped("steady", steady::run(directory, context.systemd.clone(), folder));

@@ -16,7 +16,7 @@ use rpc::wire::trust::SECRET_BYTES_MAX;
 
 pub(super) const DOCKER: &str = "/usr/bin/docker";
 /// Name of an instance's container, and of its directory below `/run`.
-pub(super) const CONTAINER: &str = "%p-%i";
+pub const CONTAINER: &str = "%p-%i";
 /// That directory.
 pub(super) const RUNTIME: &str = "%t/%p-%i";
 /// Length of the end of a secret's name, which changes with its value.
@@ -24,7 +24,7 @@ pub(super) const VERSION_DIGITS: usize = 12;
 /// Bytes in a line of `StandardInputData=`.
 const DATA_LINE_BYTES: usize = 1_500;
 
-/// What all services of a stack share.
+/// Inputs that all services of a stack share.
 pub(super) struct Context<'a> {
     pub(super) request: &'a Request,
     pub(super) project: &'a Project<'a>,

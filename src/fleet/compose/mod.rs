@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
 
 use crate::wire::{UnitFile, UnitName};
+pub use draft::CONTAINER;
 pub use stack::translate;
 
 /// Longest file that is read, in bytes.
@@ -35,7 +36,7 @@ pub const FILE_BYTES_MAX: usize = 1 << 20;
 /// Key of `[Unit]` with the name of a service's stack.
 pub const STACK_KEY: &str = "X-Stack";
 
-/// What is at a path.
+/// The file or the directory at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
     Missing,

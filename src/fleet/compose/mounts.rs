@@ -51,9 +51,9 @@ const FILL: &str = r#"[ -n "$(ls -A "$1" 2> /dev/null)" ] || { rm -rf "$1.new" &
 
 /// Mounts of one service.
 pub(super) struct Mounts<'a> {
-    pub(super) draft: &'a mut Draft,
-    pub(super) context: &'a Context<'a>,
-    pub(super) service: &'a Item,
+    draft: &'a mut Draft,
+    context: &'a Context<'a>,
+    service: &'a Item,
     /// Files of the archive by path, each with its mode. A directory has no content.
     files: BTreeMap<String, (u32, Option<Vec<u8>>)>,
     archive_bytes: usize,

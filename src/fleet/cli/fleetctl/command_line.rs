@@ -461,7 +461,8 @@ pub(super) fn invocation(
             return Ok(Invocation::Translate(Box::new(request)));
         }
         (_, Some(request)) => {
-            let (prunes, wait_limit) = (arguments.is_set("prune"), arguments.wait_limit()?);
+            let prunes = arguments.is_set("prune");
+            let wait_limit = arguments.wait_limit()?;
             Operation::DeployStack(Box::new(StackDeploy { request, prunes, wait_limit }))
         }
     };

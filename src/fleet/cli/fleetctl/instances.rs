@@ -7,10 +7,9 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::cli::fleetctl::columns;
 use crate::cli::fleetctl::remote::{JournalOptions, UNREACHED, label, succeeded};
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
-use crate::compose::STACK_KEY;
+use crate::compose::{CONTAINER, STACK_KEY};
 use crate::ssh::command::{Input, quoted};
 use crate::wire::api::Machine;
 use crate::wire::service_api::Service;
@@ -110,10 +109,9 @@ impl Session {
         let instance = fitting.min_by_key(|one| one.condition);
         let instance = instance
             .ok_or_else(|| self.refuse(format_args!("No instance of {typed} is on a machine")))?;
-        let file =
-            self.named_unit(&instance.unit).await?.as_ref().map(columns::file).unwrap_or_default();
+        let file = self.stored_file(&instance.unit).await?;
         let container = UnitName::parse(&instance.unit).ok().and_then(|unit| {
-            let of_stack = file.values("Unit", STACK_KEY).next().map(|_| unit.expand("%p-%i"));
+            let of_stack = file.values("Unit", STACK_KEY).next().map(|_| unit.expand(CONTAINER));
             ServiceOptions::read(&unit, &file).ok()??.container.or(of_stack)
         });
         let container = container.ok_or_else(|| {

@@ -211,7 +211,8 @@ async fn execute(
             }
         }
         Verb::Login(registry, user) => {
-            let (name, password) = (login::secret_name(&registry), input(output)?);
+            let name = login::secret_name(&registry);
+            let password = input(output)?;
             let password = String::from_utf8_lossy(&password);
             let value =
                 login::secret_value(&registry, &user, password.trim_end_matches(['\r', '\n']));

@@ -511,6 +511,11 @@ impl Session {
         unit.map_err(|error| self.failed(&format!("Error retrieving Unit {name}"), &error))
     }
 
+    /// Returns the file of a stored unit, or an empty one.
+    pub(super) async fn stored_file(&mut self, name: &str) -> CommandResult<UnitFile> {
+        Ok(self.named_unit(name).await?.as_ref().map(columns::file).unwrap_or_default())
+    }
+
     pub(super) async fn machines(&mut self) -> CommandResult<Vec<Machine>> {
         let machines = self.client.machines().await;
         machines.map_err(|error| self.failed("Error retrieving list of active machines", &error))

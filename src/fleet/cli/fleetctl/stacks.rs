@@ -10,7 +10,6 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use crate::cli::fleetctl::columns;
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::images;
 use crate::cli::fleetctl::secret::{self, Vault};
@@ -106,7 +105,7 @@ impl Session {
         tell(&stack, &mut self.output)?;
         let known = self.services().await?;
         let settled = self.data().await?.into_iter().map(|data| data.name).collect();
-        let rivals = self.rivals(&stack).await?;
+        let rivals = self.rivals(&stack, &known).await?;
         if let Some(name) = rivals.first().filter(|_| !prunes) {
             return Err(self.refuse(format_args!(
                 "Error deploying: {name} has left the file, and another service takes its data, name, route or port\n\
@@ -121,8 +120,7 @@ impl Session {
         };
         self.pull(stack.services.iter().filter(is_new).collect(), &settled).await?;
         for name in &rivals {
-            self.remove_service(name).await?;
-            self.output.line(format_args!("Destroyed {name}"));
+            self.destroy_member(name).await?;
         }
         let mut submitted = Vec::new();
         let mut result = Ok(());
@@ -214,7 +212,9 @@ impl Session {
         services: Vec<&compose::Service>,
         settled: &BTreeSet<String>,
     ) -> CommandResult {
-        let (mut jobs, mut seen, mut result) = (Vec::new(), BTreeSet::new(), Ok(()));
+        let mut jobs = Vec::new();
+        let mut seen = BTreeSet::new();
+        let mut result = Ok(());
         for service in services {
             let Some((name, file)) = &service.pull else { continue };
             let home = file.values(SECTION, "Data").find(|name| settled.contains(*name));
@@ -238,7 +238,7 @@ impl Session {
             if result.is_ok() {
                 self.output.line(format_args!("Getting {}", service.image));
                 if let Some(why) = self.failure_of(job).await? {
-                    let (image, key) = (&service.image, &service.key);
+                    let compose::Service { image, key, .. } = service;
                     result = Err(self.refuse(format_args!(
                         "Error deploying: the image `{image}` of {key} cannot be pulled, so nothing is changed\n\
                          hint: {why}; the journal there has Docker's answer"
@@ -267,11 +267,21 @@ impl Session {
         removed.map(drop).map_err(|error| self.failed(&format!("Error destroying {name}"), &error))
     }
 
+    /// Removes a service of a stack, and says so.
+    async fn destroy_member(&mut self, name: &str) -> CommandResult {
+        self.remove_service(name).await?;
+        self.output.line(format_args!("Destroyed {name}"));
+        Ok(())
+    }
+
     /// Says where the published ports are.
     async fn show_ports(&mut self, stack: &Stack) {
         let machines = self.client.machines().await.unwrap_or_default();
         for service in &stack.services {
             let ports: Vec<_> = service.file.values(SECTION, "Publish").collect();
+            if ports.is_empty() {
+                continue;
+            }
             let Ok(Some(state)) = self.client.service(service.unit.as_str()).await else {
                 continue;
             };
@@ -279,7 +289,7 @@ impl Session {
                 .iter()
                 .filter(|machine| state.instances.iter().any(|one| one.machine_id == machine.id));
             let hosts: Vec<_> = hosts.map(|machine| &*machine.primary_ip).collect();
-            if !ports.is_empty() && !hosts.is_empty() {
+            if !hosts.is_empty() {
                 self.output.line(format_args!(
                     "{} publishes {} on {}",
                     service.key,
@@ -299,12 +309,7 @@ impl Session {
             .into_iter()
             .filter(|service| service.name.contains(&format!(".{stack}")))
         {
-            let file = self
-                .named_unit(&service.name)
-                .await?
-                .as_ref()
-                .map(columns::file)
-                .unwrap_or_default();
+            let file = self.stored_file(&service.name).await?;
             if let (true, Ok(name)) = (
                 file.values("Unit", STACK_KEY).any(|own| own == stack),
                 UnitName::parse(&service.name),
@@ -335,12 +340,11 @@ impl Session {
     }
 
     /// Returns those of them whose place a new service takes, as after a change of its name.
-    async fn rivals(&mut self, stack: &Stack) -> CommandResult<Vec<String>> {
-        let deployed: BTreeSet<_> =
-            self.services().await?.into_iter().map(|service| service.name).collect();
+    async fn rivals(&mut self, stack: &Stack, known: &[Service]) -> CommandResult<Vec<String>> {
+        let deployed: BTreeSet<_> = known.iter().map(|service| service.name.as_str()).collect();
         let mut all = Vec::new();
         for name in self.departed(stack).await? {
-            let old = self.named_unit(&name).await?.as_ref().map(columns::file).unwrap_or_default();
+            let old = self.stored_file(&name).await?;
             let is_rival = |new: &compose::Service| {
                 let shares = |key| {
                     old.values(SECTION, key)
@@ -358,8 +362,7 @@ impl Session {
     async fn tidy_up(&mut self, stack: &Stack, prunes: bool) -> CommandResult {
         for name in self.departed(stack).await? {
             if prunes {
-                self.remove_service(&name).await?;
-                self.output.line(format_args!("Destroyed {name}"));
+                self.destroy_member(&name).await?;
             } else {
                 self.output.complain(format_args!(
                     "WARNING: {name} is not in the file; `--prune` destroys it"
@@ -400,8 +403,7 @@ impl Session {
             return Err(self.refuse(format_args!("The stack {} has no services", stack.name)));
         }
         for Service { name, .. } in members {
-            self.remove_service(&name).await?;
-            self.output.line(format_args!("Destroyed {name}"));
+            self.destroy_member(&name).await?;
         }
         self.remove_unused_secrets(&stack.name).await
     }

@@ -251,7 +251,7 @@ impl Engine {
                 || has_unit(|unit| !unit.requirements.secrets.is_empty()));
         let needs_stacks = |unit: &Unit| unit.is(|options| options.needs_stacks);
         let lacks_stacks = !holder.features.stacks
-            && (cluster.jobs().any(|(_, job)| job.unit.as_deref().is_some_and(needs_stacks))
+            && (has_unit(needs_stacks)
                 || cluster
                     .services()
                     .all()
