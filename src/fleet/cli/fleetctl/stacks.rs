@@ -199,10 +199,12 @@ impl Session {
                 .map_err(|error| self.failed(&format!("Error building {}", service.key), &error))?;
             request.built.insert(service.key.clone(), image);
         }
-        if !request.built.is_empty() {
-            *stack = compose::translate(request, &Disk);
-            stack.notes.warnings.clear();
+        if request.built.is_empty() {
+            return Ok(());
         }
+        *stack = compose::translate(request, &Disk);
+        // The user has seen them.
+        stack.notes.warnings.clear();
         tell(stack, &mut self.output)
     }
 

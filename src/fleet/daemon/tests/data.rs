@@ -208,6 +208,16 @@ async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deploy_of_a_stack_warns_once() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let file =
+        nodes[0].file("c.yaml", "name: shop\nservices: {web: {image: app, volumes: [/cache]}}");
+    let (exit, said) = with_jobs(&nodes, &format!("deploy {file}")).await;
+    assert_eq!((exit, said.matches("a volume without a name").count()), (0, 1), "{said}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn oneshot_counts_as_done_on_a_machine_of_fleet_1() {
     let cluster = Cluster::new();
     let nodes = nodes(&cluster, 1).await;
