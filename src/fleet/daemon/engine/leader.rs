@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +24,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::Service;
 use crate::daemon::services::rollout::Rollouts;
-use crate::daemon::view::{ClusterView, Health, pause_after_round};
+use crate::daemon::view::{ClusterView, pause_after_round};
 use crate::wire::registry::{ENGINE_VERSION, LeaseObject, MachineObject};
 use rpc::keys::{Expect, KeysFailure};
 
@@ -115,7 +114,7 @@ impl Engine {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => break,
-                () = self.reconcile(&health) => {}
+                () = self.reconcile() => {}
             }
             let fullest = self.view.read(|cluster| {
                 cluster.index().scheduled.values().map(|units| units.names.len()).max()
@@ -134,25 +133,37 @@ impl Engine {
                 || self.grants.as_ref().is_some_and(Grants::is_behind))
     }
 
-    async fn reconcile(&mut self, health: &watch::Receiver<Health>) {
-        let health_now = *health.borrow();
-        if !health_now.knows_all()
-            || !self.view.read(|cluster| cluster.machines().contains_key(&self.machine))
-        {
+    /// Returns how absent machines count at this moment, or `None` if this machine may not decide.
+    /// The answer does not outlast an `await`: an outage of the store may begin and end in it.
+    fn absent_machines(&self) -> Option<AbsentMachines> {
+        let health = *self.view.health().borrow();
+        let may_decide = health.knows_all()
+            && self.view.read(|cluster| cluster.machines().contains_key(&self.machine));
+        may_decide.then(|| {
+            if Instant::now() < health.grace_end {
+                AbsentMachines::MayReturn
+            } else {
+                AbsentMachines::Dead
+            }
+        })
+    }
+
+    fn is_settled(&self) -> bool {
+        self.absent_machines() == Some(AbsentMachines::Dead)
+    }
+
+    async fn reconcile(&mut self) {
+        if self.absent_machines().is_none() {
             return;
         }
-        let absent = if Instant::now() < health_now.grace_end {
-            AbsentMachines::MayReturn
-        } else {
-            AbsentMachines::Dead
-        };
-        let Some(held) = self.ensure_lease(absent).await else { return };
+        let Some(held) = self.ensure_lease().await else { return };
+        let Some(absent) = self.absent_machines() else { return };
         if Instant::now() < held.active_from {
             return;
         }
         let started = Instant::now();
         let step = self.view.clone().read(|cluster| self.plan(cluster, absent));
-        let applied = tokio::time::timeout_at(held.expires_at, self.apply(step, absent)).await;
+        let applied = tokio::time::timeout_at(held.expires_at, self.apply(step)).await;
         self.registry.metrics().round_ended(started.elapsed());
         if applied.is_err() {
             tracing::warn!("the lease expired; remaining decisions dropped");
@@ -198,7 +209,7 @@ impl Engine {
     }
 
     /// Acquires or renews the lease. Returns it if this machine is the leader.
-    async fn ensure_lease(&mut self, absent: AbsentMachines) -> Option<HeldLease> {
+    async fn ensure_lease(&mut self) -> Option<HeldLease> {
         if !self.may_lead().await {
             return None;
         }
@@ -207,6 +218,7 @@ impl Engine {
             return if now < held.renew_at { Some(held) } else { self.renew(held).await };
         }
         self.held = None;
+        let absent = self.absent_machines()?;
         let other_machine_leads = self.view.read(|cluster| {
             cluster.leader().is_some_and(|leader| {
                 let present = cluster.machines().contains_key(&leader.machine_id);
@@ -219,7 +231,7 @@ impl Engine {
         if other_machine_leads {
             return None;
         }
-        match self.elect(absent).await {
+        match self.elect().await {
             Ok(held) => held,
             Err(failure) => {
                 tracing::debug!(why = %failure, "lease not acquired");
@@ -291,12 +303,11 @@ impl Engine {
         self.held
     }
 
-    async fn elect(&mut self, absent: AbsentMachines) -> Result<Option<HeldLease>, KeysFailure> {
+    async fn elect(&mut self) -> Result<Option<HeldLease>, KeysFailure> {
         let found = self.registry.lease().await?;
         let is_gone = |found: &StoredLease| {
             let holder = &found.lease.machine_id;
-            absent == AbsentMachines::Dead
-                && self.view.read(|cluster| !cluster.machines().contains_key(holder))
+            self.is_settled() && self.view.read(|cluster| !cluster.machines().contains_key(holder))
         };
         let holder_is_gone = found.as_ref().is_some_and(is_gone);
         let (expect, wait) = match lease::next_action(found.as_ref(), &self.machine, holder_is_gone)
@@ -336,7 +347,7 @@ impl Engine {
     }
 
     /// Writes a step, and then the grants, feeds and notices. Units leave their old machines before others are scheduled.
-    async fn apply(&mut self, Step { orders, decisions }: Step, absent: AbsentMachines) {
+    async fn apply(&mut self, Step { orders, decisions }: Step) {
         let written = async {
             for order in &orders {
                 order.write(&self.registry).await?;
@@ -347,12 +358,13 @@ impl Engine {
             Ok(()) => self.write_all(decisions).await,
             Err(failure) => tracing::warn!(why = %failure, "change not written; retrying"),
         }
-        let is_settled = absent == AbsentMachines::Dead;
+        let is_settled = self.is_settled();
         if let Some(grants) = &mut self.grants
             && let Err(failure) = grants.round(&self.view, &self.registry, is_settled).await
         {
             tracing::debug!(why = %failure, "grants not read; retrying");
         }
+        let is_settled = self.is_settled();
         if let Err(failure) =
             self.feeder.round(&self.view, &self.registry, self.feeds_above, is_settled).await
         {
