@@ -144,6 +144,6 @@ fn check_variables(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     let lookup = |name: &str| name.starts_with('A').then(|| "$A".to_owned());
     let of = |text: &str| interpolate(text, &lookup, &mut Used::default());
-    drop((of(&text), parse_file(&text, &lookup)));
+    drop((of(&text), parse_file(&text, &lookup, &mut Vec::new())));
     assert_eq!(of(&text.replace('$', "$$")).as_deref(), Ok(&*text));
 }

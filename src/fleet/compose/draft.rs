@@ -24,6 +24,13 @@ pub(super) const VERSION_DIGITS: usize = 12;
 /// Bytes in a line of `StandardInputData=`.
 const DATA_LINE_BYTES: usize = 1_500;
 
+/// Scripts that get an image.
+const PULL: &str = r#"docker pull -q "$0""#;
+const PULL_IF_MISSING: &str =
+    r#"docker image inspect "$0" > /dev/null 2>&1 || docker pull -q "$0""#;
+/// Script that lets Docker open a port, and runs nothing. Docker ends with 125 only if it has failed itself.
+const PROBE: &str = r#"docker run --rm -p "$1" --entrypoint /nonexistent "$0"; [ $? != 125 ]"#;
+
 /// Inputs that all services of a stack share.
 pub(super) struct Context<'a> {
     pub(super) request: &'a Request,
@@ -90,6 +97,8 @@ pub(super) struct Draft {
     pub(super) needs: BTreeMap<String, bool>,
     /// TCP ports of the container.
     pub(super) ports: BTreeSet<String>,
+    /// Values of `-p`, by those of `Publish=`.
+    pub(super) mappings: BTreeMap<String, String>,
     pub(super) secrets: BTreeMap<String, Secret>,
     /// Secrets that somebody else has set.
     pub(super) outer_secrets: BTreeSet<String>,
@@ -142,27 +151,31 @@ impl Draft {
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
         self.add_options(context, &mut lines);
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
-        let mut pull = self.head(context, &format!("image of {}", self.key));
-        let has_image = r#"docker image inspect "$0" > /dev/null 2>&1 || docker pull -q "$0""#;
-        let words = if self.pulls_again(context) {
-            [DOCKER, "pull", "-q"]
-        } else {
-            ["/bin/sh", "-c", has_image]
-        };
-        pull.add("Service", "Type", "oneshot");
-        pull.add(
-            "Service",
-            "ExecStart",
-            line(&[&words.map(word)[..], &[word(&self.image)]].concat()),
-        );
-        self.add_placement(context, &mut pull);
-        pull.add(SECTION, "Job", "true");
-        pull.add(SECTION, "HealthyWithin", "30min");
-        pull.list(SECTION, "Data", &self.data);
-        let pull = pull.into_unit(&format!("pull.{name}@.service"), item)?;
+        let job_name = format!("pull.{name}@.service");
+        let pull = if self.pulls_again(context) { PULL } else { PULL_IF_MISSING };
+        let pull = self.job(context, "image", &[pull, &self.image]).into_unit(&job_name, item)?;
         let pull = Some(pull).filter(|_| self.pull_policy != "never");
+        let mut probes = BTreeMap::new();
+        for (ports, mapping) in self.mappings.iter().filter(|_| pull.is_some()) {
+            let mut job = self.job(context, "ports", &[PROBE, &self.image, mapping]);
+            job.add(SECTION, "Publish", ports);
+            probes.insert(ports.clone(), job.into_unit(&job_name, item)?);
+        }
         let Self { key, image, build, secrets, has_private_values, .. } = self;
-        Ok(Service { key, unit, file, image, pull, build, secrets, has_private_values })
+        Ok(Service { key, unit, file, image, pull, probes, build, secrets, has_private_values })
+    }
+
+    /// Returns a job that runs a script with its arguments on a machine that suits the service.
+    fn job(&self, context: &Context<'_>, subject: &str, script: &[&str]) -> Lines {
+        let mut job = self.head(context, &format!("{subject} of {}", self.key));
+        let words: Vec<_> = ["/bin/sh", "-c"].iter().chain(script).map(|text| word(text)).collect();
+        job.add("Service", "Type", "oneshot");
+        job.add("Service", "ExecStart", line(&words));
+        self.add_placement(context, &mut job);
+        job.add(SECTION, "Job", "true");
+        job.add(SECTION, "HealthyWithin", "30min");
+        job.list(SECTION, "Data", &self.data);
+        job
     }
 
     fn pulls_again(&self, context: &Context<'_>) -> bool {

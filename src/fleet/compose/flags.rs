@@ -138,7 +138,11 @@ pub(super) fn add_command(
 /// Variables of a container, each with `true` if its value is not in the Compose file itself.
 type Environment = BTreeMap<String, (String, bool)>;
 
-fn environment(context: &Context<'_>, service: &Item) -> Result<Environment, Note> {
+fn environment(
+    context: &Context<'_>,
+    service: &Item,
+    notes: &mut Notes,
+) -> Result<Environment, Note> {
     let mut all = Environment::new();
     for file in service.get("env_file").map(Item::list).unwrap_or_default() {
         let is_long = matches!(file.value, Value::Map(_));
@@ -147,7 +151,7 @@ fn environment(context: &Context<'_>, service: &Item) -> Result<Environment, Not
         }
         let name = file.get("path").unwrap_or(file).text()?;
         let earlier = |name: &str| all.get(name).map(|(value, _)| value.clone());
-        match context.project.variables_in(&context.project.path(name), file, &earlier)? {
+        match context.project.variables_in(&context.project.path(name), file, &earlier, notes)? {
             Some(found) => all.extend(found.into_iter().map(|(name, value)| (name, (value, true)))),
             None if file.get("required").map_or(Ok(true), Item::flag)? => {
                 return Err(file.note(format!("there is no file `{name}`")));
@@ -175,9 +179,10 @@ pub(super) fn add_environment(
     draft: &mut Draft,
     context: &Context<'_>,
     service: &Item,
+    notes: &mut Notes,
 ) -> Result<(), Note> {
     let (mut lines, mut script) = (String::new(), String::new());
-    for (name, (value, is_private)) in environment(context, service)? {
+    for (name, (value, is_private)) in environment(context, service, notes)? {
         let is_private = is_private && !value.is_empty();
         draft.has_private_values |= is_private;
         let is_identifier = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');

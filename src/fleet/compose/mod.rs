@@ -140,6 +140,8 @@ pub struct Service {
     pub image: String,
     /// Job that gets the image; with `Data=` of the service, to its machine.
     pub pull: Option<(UnitName, UnitFile)>,
+    /// Jobs that fail if a port is taken on such a machine, by the values of `Publish=`.
+    pub probes: BTreeMap<String, (UnitName, UnitFile)>,
     pub build: Option<Build>,
     /// Values of its `Secret=`, by name.
     pub secrets: BTreeMap<String, Secret>,

@@ -7,14 +7,17 @@
 //! | another relative directory | one below [`STACKS`]; `Data=`. While that is empty, it gets a copy. |
 
 use std::collections::BTreeMap;
+use std::io::Write as _;
 
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::compose::build;
 use crate::compose::draft::{Context, DOCKER, Draft, RUNTIME};
 use crate::compose::tree::{Item, Value};
 use crate::compose::words::{line, word, word_after};
-use crate::compose::{Found, Note, Notes};
+use crate::compose::{FILE_BYTES_MAX, Found, Note, Notes};
 use crate::wire::data;
 use base::cli::context::is_name;
 use base::go_path;
@@ -42,6 +45,9 @@ const SYSTEM: [&str; 14] = [
 const DATA_IN_SYSTEM: [&str; 2] = ["/usr/local", "/var/lib/docker/volumes"];
 /// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
 const ARCHIVE_BYTES_MAX: usize = 160 << 10;
+/// The same before it is compressed.
+const FILES_BYTES_MAX: usize = FILE_BYTES_MAX;
+const TOO_LARGE: &str = "the files of a service have at most 1 MiB, and 160 KiB when compressed; put more into its image, or into a volume";
 /// Size of a header in it, and of the blocks of a file.
 const BLOCK_BYTES: usize = 512;
 /// Time of each copied file, so that equal files give equal units.
@@ -230,8 +236,9 @@ impl<'a> Mounts<'a> {
         let found = project.look(&path, item)?;
         let has_files = matches!(&found, Found::Directory(names) if !names.is_empty());
         if has_files && self.has_sources(self.service, &path) {
-            notes
-                .warn(item.note("the sources are not mounted, since the image is built from them"));
+            notes.warn(
+                item.note("the sources of a build are not mounted; its Dockerfile must copy them"),
+            );
             return Ok(());
         }
         let is_copy = is_read_only && !self.is_written(&path);
@@ -255,9 +262,12 @@ impl<'a> Mounts<'a> {
         let directory = format!("{STACKS}/{}/{}", self.context.stack, escaped(&inside));
         let directory = directory_name(&directory, item)?;
         if has_files {
-            notes.warn(item.note(
-                "its files are copied to the machine only once; with `ro`, each deploy copies them",
-            ));
+            let built_from = build::context_of(self.context, self.service)?;
+            notes.warn(item.note(if built_from.is_some_and(|from| is_within(&path, &from)) {
+                "its files are copied to the machine only once, and hide those of each later image; remove the mount if they are sources"
+            } else {
+                "its files are copied to the machine only once; with `ro`, each deploy copies them"
+            }));
             let copy = self.next_name();
             self.copy(&copy, &path, item, notes)?;
             let fill = ["/usr/bin/flock", "/run/fleet/fill.lock", "/bin/sh", "-c", FILL].map(word);
@@ -395,8 +405,8 @@ impl<'a> Mounts<'a> {
     ) -> Result<(), Note> {
         self.archive_bytes +=
             BLOCK_BYTES + content.as_ref().map_or(0, Vec::len).next_multiple_of(BLOCK_BYTES);
-        if self.archive_bytes > ARCHIVE_BYTES_MAX {
-            return Err(item.note("the files of a service have at most 160 KiB; put more into its image, or into a volume"));
+        if self.archive_bytes > FILES_BYTES_MAX {
+            return Err(item.note(TOO_LARGE));
         }
         self.files.insert(name.to_owned(), (mode, content));
         Ok(())
@@ -421,8 +431,18 @@ impl<'a> Mounts<'a> {
                 header.set_gid(0);
                 archive.append_data(&mut header, name, content)?;
             }
-            self.draft.archive = archive.into_inner()?;
-            self.draft.preparations.push(format!("/usr/bin/tar -xC {RUNTIME}"));
+            let (mut archive, mut flags) = (archive.into_inner()?, "-xC");
+            // Another version of the library may compress to other bytes, which is a new version of the service.
+            if archive.len() > ARCHIVE_BYTES_MAX {
+                let mut packed = GzEncoder::new(Vec::new(), Compression::best());
+                packed.write_all(&archive)?;
+                (archive, flags) = (packed.finish()?, "-xzC");
+            }
+            if archive.len() > ARCHIVE_BYTES_MAX {
+                return Err(std::io::Error::other(TOO_LARGE));
+            }
+            self.draft.archive = archive;
+            self.draft.preparations.push(format!("/usr/bin/tar {flags} {RUNTIME}"));
         }
         self.draft.preparations.extend(self.later);
         Ok(())

@@ -4,9 +4,6 @@ use crate::compose::draft::{Draft, Network};
 use crate::compose::tree::{Item, Value};
 use crate::compose::{Note, Notes};
 
-/// Ports that vulcand takes on each machine if it serves HTTPS.
-const OF_BALANCERS: [u16; 2] = [80, 443];
-
 /// Parses a port, or `FIRST-LAST`.
 fn range(text: &str) -> Option<std::ops::RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
@@ -55,16 +52,15 @@ pub(super) fn publish(draft: &mut Draft, item: &Item, notes: &mut Notes) -> Resu
         _ if address.contains(':') => format!("[{address}]:{outer}:"),
         _ => format!("{address}:{outer}:"),
     };
-    draft.flag("-p", &format!("{start}{inner}{end}"));
+    let mapping = format!("{start}{inner}{end}");
+    if draft.mappings.get(&format!("{outer}{end}")) == Some(&mapping) {
+        return Ok(());
+    }
+    draft.flag("-p", &mapping);
     draft.ports.extend((end.is_empty() && !inner.contains('-')).then(|| inner.to_owned()));
-    if let Some(ports) = range(outer).filter(|ports| !ports.contains(&0)) {
+    if range(outer).is_some_and(|ports| !ports.contains(&0)) {
         draft.set("Publish", format_args!("{outer}{end}"));
-        if let Some(port) = OF_BALANCERS.iter().find(|port| end.is_empty() && ports.contains(port))
-        {
-            notes.warn(item.note(format!(
-                "port {port} is taken where vulcand serves HTTPS; there, give `x-service` a `Route` instead"
-            )));
-        }
+        draft.mappings.insert(format!("{outer}{end}"), mapping);
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Reads the keys of one service.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::compose::draft::{CONTAINER, Context, DOCKER, Draft, Kind, Network};
@@ -54,11 +55,16 @@ pub(super) fn read(
     notes: &mut Notes,
 ) -> Draft {
     let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
+    // What else is missing may be in the other service.
+    if let Some(item) = service.get("extends") {
+        notes.refusals.insert(item.unresolved());
+        return draft;
+    }
     let results = [
         network(&mut draft, context, service),
         build::add_image(&mut draft, context, service, notes),
         flags::add_command(&mut draft, service, notes),
-        flags::add_environment(&mut draft, context, service),
+        flags::add_environment(&mut draft, context, service, notes),
         needs(&mut draft, service),
         labels(&mut draft, service, middlewares, notes),
     ];
@@ -71,7 +77,13 @@ pub(super) fn read(
     }
     let mut mounts = Mounts::new(&mut draft, context, service);
     for kind in ["volumes", "configs", "secrets"] {
-        for item in service.get(kind).map(Item::list).unwrap_or_default() {
+        let all = service.get(kind).map(Item::list).unwrap_or_default();
+        let last: BTreeMap<_, _> = all.iter().map(Item::target).zip(0..).collect();
+        for (at, item) in all.iter().enumerate() {
+            if kind == "volumes" && item.target().is_some() && last[&item.target()] != at {
+                notes.warn(item.note("a later volume has the same target, and replaces it"));
+                continue;
+            }
             let result = if kind == "volumes" {
                 mounts.volume(item, notes)
             } else {

@@ -29,13 +29,21 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
     let first = request.paths.first().map_or("", String::as_str);
     let directory = first.rsplit_once('/').map_or("", |(directory, _)| directory).to_owned();
     let mut project = Project { files, directory, variables: request.variables.clone() };
-    let own = project.variables_in(&project.path(".env"), &Item::of_file(first), &|_| None)?;
+    let own = project.variables_in(
+        &project.path(".env"),
+        &Item::of_file(first),
+        &|_| None,
+        &mut stack.notes,
+    )?;
     project.variables = own.into_iter().flatten().chain(request.variables.clone()).collect();
     // The files may use the name that they give.
     stack.name = name(request, &project, &load(request, &project, &mut Notes::default())?)?;
     project.variables.insert(PROJECT_NAME.to_owned(), stack.name.clone());
     let notes = &mut stack.notes;
     let root = load(request, &project, notes)?;
+    if let Some(item) = root.get("include") {
+        return Err(item.unresolved());
+    }
     let context = Context { request, project: &project, root: &root, stack: &stack.name };
     let (active, inactive) = services(&context)?;
     for all in [&mut notes.warnings, &mut notes.refusals] {
@@ -57,7 +65,7 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         .map(|(key, item)| (key, (service::read(&context, key, item, &middlewares, notes), item)));
     let mut drafts: Drafts<'_> = read.collect();
     settle_needs(&mut drafts, &inactive, notes);
-    share_images(&mut drafts);
+    share_images(&mut drafts, context.stack);
     share_data(&mut drafts);
     give_names(&mut drafts, &context, notes);
     // A deploy also waits for what an unchanged service in between needs.
@@ -178,14 +186,16 @@ fn settle_needs(drafts: &mut Drafts<'_>, inactive: &BTreeSet<&str>, notes: &mut 
     }
 }
 
-/// Gives a service that names the `image` of one that is built that image.
-fn share_images(drafts: &mut Drafts<'_>) {
+/// Gives a service that names the image of one that is built that image. Compose calls it `STACK-SERVICE` by default.
+fn share_images(drafts: &mut Drafts<'_>, stack: &str) {
     let named = |item: &Item| {
         item.text_of("image").ok().flatten().map(|name| name.trim_end_matches(":latest").to_owned())
     };
     let built = drafts.values().filter(|(draft, _)| draft.build.is_some());
+    let name =
+        |draft: &Draft, item| named(item).unwrap_or_else(|| format!("{stack}-{}", draft.key));
     let built: BTreeMap<_, _> =
-        built.filter_map(|(draft, item)| Some((named(item)?, draft.image.clone()))).collect();
+        built.map(|(draft, item)| (name(draft, item), draft.image.clone())).collect();
     for (draft, item) in drafts.values_mut().filter(|(draft, _)| draft.build.is_none()) {
         if let Some(image) = named(item).and_then(|name| built.get(&name)) {
             draft.image.clone_from(image);

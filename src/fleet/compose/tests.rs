@@ -271,4 +271,40 @@ fn refusal_names_its_line_and_key() {
         );
         assert!(stack.services.is_empty());
     }
+    let included = stack_of(Request::default(), &[("c.yaml", "include: [a.yaml]")]).notes.refusals;
+    assert_eq!(
+        Vec::from_iter(included.iter().map(|note| (note.line, &*note.key))),
+        [(1, "include")]
+    );
+}
+
+#[test]
+fn what_is_named_twice_counts_once_and_a_cut_password_is_told() {
+    let text = "services:\n  a: {build: ., env_file: e, ports: [80:80, 80:80], volumes: [/srv/a:/x, /srv/b:/x]}\n  b: {image: shop-a}";
+    let request = Request { registry: Some("r".to_owned()), ..Request::default() };
+    let stack = stack_of(request, &[("c.yaml", text), ("e", "\nA='$x'\n\nexport\tB=ab$hidden\n")]);
+    has_all(&texts(&stack)[0], &["-e B=ab -p 80:80 -v /srv/b:/x r/shop-a\n"]);
+    has_all(&texts(&stack)[1], &[" r/shop-a\n"]);
+    let said: Vec<_> = stack.notes.warnings.iter().map(Note::to_string).collect();
+    assert!(
+        said.len() == 2
+            && said[1].starts_with("/shop/e:4: a variable")
+            && !said[1].contains("hidden"),
+        "{said:?}"
+    );
+}
+
+#[test]
+fn large_files_are_compressed_up_to_a_limit() {
+    let of = |content: &str| {
+        let text = "services: {a: {image: a, volumes: ['./f:/f:ro']}}";
+        stack_of(Request::default(), &[("c.yaml", text), ("f", content)])
+    };
+    has_all(&texts(&of("small"))[0], &["tar -xC"]);
+    has_all(&texts(&of(&"large".repeat(200_000)))[0], &["tar -xzC"]);
+    let random = base::random::Random::seeded(1);
+    let noise: Vec<_> = (0..30_000).map(|_| random.below(u64::MAX).to_string()).collect();
+    for content in [noise.concat(), "x".repeat(FILE_BYTES_MAX)] {
+        assert!(of(&content).notes.refusals.iter().any(|note| note.text.contains("at most 1 MiB")));
+    }
 }

@@ -119,6 +119,11 @@ impl Item {
         self.note("this key is not supported")
     }
 
+    /// Refuses a key that refers to other files.
+    pub(super) fn unresolved(&self) -> Note {
+        self.note("this key is not supported; deploy the output of `docker compose config`")
+    }
+
     /// Returns a map, or a list of `NAME=VALUE` as one. A name alone has null.
     pub(super) fn pairs(&self) -> Result<BTreeMap<String, Self>, Note> {
         if let Value::Map(all) = &self.value {
@@ -141,7 +146,7 @@ impl Item {
     }
 
     /// Returns the target of a mount.
-    fn target(&self) -> Option<&str> {
+    pub(super) fn target(&self) -> Option<&str> {
         let short = || self.text().ok().and_then(|text| text.split(':').take(2).last());
         self.text_of("target").ok().flatten().or_else(short)
     }
@@ -244,11 +249,19 @@ impl Project<'_> {
         path: &str,
         item: &Item,
         earlier: &dyn Fn(&str) -> Option<String>,
+        notes: &mut Notes,
     ) -> Result<Option<BTreeMap<String, String>>, Note> {
         let Some(text) = self.text(path, item)? else { return Ok(None) };
         let lookup = |name: &str| self.variables.get(name).cloned().or_else(|| earlier(name));
-        let read = variables::parse_file(&text, &lookup);
-        read.map(Some).map_err(|(line, error)| Note { line, ..Item::of_file(path).note(error) })
+        let at =
+            |line, text: &dyn std::fmt::Display| Note { line, ..Item::of_file(path).note(text) };
+        let mut gaps = Vec::new();
+        let read = variables::parse_file(&text, &lookup, &mut gaps);
+        for line in gaps {
+            // The name may be a part of a password.
+            notes.warn(at(line, &"a variable in the value is not set, and counts as empty; single quotes keep a `$`"));
+        }
+        read.map(Some).map_err(|(line, error)| at(line, &error))
     }
 
     /// Reads a Compose file.

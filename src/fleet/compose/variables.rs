@@ -125,21 +125,27 @@ fn value_of(
     }
 }
 
-/// Parses a file of variables. Those of `lookup` win over earlier lines. The error has its line.
+/// Parses a file of variables. Those of `lookup` win over earlier lines. The error has its line, and `gaps` gets the
+/// lines that use an unset variable.
 pub fn parse_file(
     text: &str,
     lookup: Lookup<'_>,
+    gaps: &mut Vec<usize>,
 ) -> Result<BTreeMap<String, String>, (usize, VariableError)> {
     let mut all = BTreeMap::<String, String>::new();
     let (mut rest, mut bytes) = (text.trim_start(), 0);
+    let (mut line, mut counted) = (1, 0);
     while !rest.is_empty() {
         let start = text.len() - rest.len();
+        line += text[std::mem::replace(&mut counted, start)..start].matches('\n').count();
         let known = |name: &str| lookup(name).or_else(|| all.get(name).cloned());
-        let read = assignment(&mut rest, &known).and_then(|found| {
+        let mut used = Used::default();
+        let read = assignment(&mut rest, &known, &mut used).and_then(|found| {
             bytes += found.as_ref().map_or(0, |(_, value)| value.len());
             if bytes > 4 * VALUE_BYTES_MAX { Err(VariableError::TooLarge) } else { Ok(found) }
         });
-        all.extend(read.map_err(|error| (text[..start].matches('\n').count() + 1, error))?);
+        all.extend(read.map_err(|error| (line, error))?);
+        gaps.extend((!used.unset.is_empty()).then_some(line));
         rest = rest.trim_start();
     }
     Ok(all)
@@ -149,8 +155,10 @@ pub fn parse_file(
 fn assignment(
     rest: &mut &str,
     lookup: Lookup<'_>,
+    used: &mut Used,
 ) -> Result<Option<(String, String)>, VariableError> {
-    let text = rest.strip_prefix("export ").map_or(*rest, |after| after.trim_start_matches(' '));
+    let exported = rest.strip_prefix("export").filter(|after| after.starts_with([' ', '\t']));
+    let text = exported.map_or(*rest, |after| after.trim_start_matches([' ', '\t']));
     let (line, later) = text.split_once('\n').unwrap_or((text, ""));
     *rest = later;
     if line.starts_with('#') {
@@ -166,11 +174,11 @@ fn assignment(
     let value = if let Some(quote @ ('"' | '\'')) = value.chars().next() {
         let (inside, after) = quoted(&value[1..], quote).ok_or(VariableError::Quote)?;
         *rest = after;
-        if quote == '"' { interpolate(&inside, lookup, &mut Used::default())? } else { inside }
+        if quote == '"' { interpolate(&inside, lookup, used)? } else { inside }
     } else {
         let line = value.lines().next().unwrap_or_default();
         let plain = line.split_once(" #").map_or(line, |(before, _)| before);
-        interpolate(plain.trim_end(), lookup, &mut Used::default())?
+        interpolate(plain.trim_end(), lookup, used)?
     };
     Ok(Some((name.to_owned(), value)))
 }
@@ -229,12 +237,13 @@ mod tests {
     #[test]
     fn file_has_quotes_comments_and_variables() {
         let text = "# c\nexport X = 1#2 # c\nY='$X\\n'  # c\nZ=\"$X\\n\\$X\n\\\"\"\nA\nN\nA2: $A\nEMPTY=\n";
-        let all = parse_file(text, &lookup).unwrap();
+        let parse = |text: &str| parse_file(text, &lookup, &mut Vec::new());
+        let all = parse(text).unwrap();
         let all: Vec<_> = all.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(all, ["A=a$B", "A2=a$B", "EMPTY=", "X=1#2", "Y=$X\\n", "Z=1#2\n$X\n\""]);
-        assert_eq!(parse_file("A=1\n\nB=\"x\n", &lookup), Err((3, VariableError::Quote)));
-        assert_eq!(parse_file("a b\n", &lookup), Err((1, VariableError::Line)));
+        assert_eq!(parse("A=1\n\nB=\"x\n"), Err((3, VariableError::Quote)));
+        assert_eq!(parse("a b\n"), Err((1, VariableError::Line)));
         let doubling = format!("X=x\n{}", "X=$X$X\n".repeat(64));
-        assert_eq!(parse_file(&doubling, &lookup), Err((22, VariableError::TooLarge)));
+        assert_eq!(parse(&doubling), Err((22, VariableError::TooLarge)));
     }
 }

@@ -1,9 +1,9 @@
 //! `deploy` and `destroy` of Compose files.
 //!
 //! ```text
-//!   translate ─▶ build and push ─▶ set secrets ─▶ pull ─▶ submit all, in order ─▶ follow ─▶ tidy up
+//!   translate ─▶ build and push ─▶ set secrets ─▶ pull ─▶ try new ports ─▶ submit all, in order ─▶ follow ─▶ tidy up
 //! ```
-//! Nothing that runs is changed before all images are there.
+//! Nothing that runs is changed before all images are there, and all ports are free.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read as _};
@@ -118,7 +118,9 @@ impl Session {
             let own = known.iter().find(|own| own.name == service.unit.as_str());
             own.and_then(Service::current).is_none_or(|version| version.hash != service.file.hash())
         };
-        self.pull(stack.services.iter().filter(is_new).collect(), &settled).await?;
+        let changed: Vec<_> = stack.services.iter().filter(is_new).collect();
+        self.pull(&changed, &settled).await?;
+        self.try_ports(&stack.name, &changed, &settled).await?;
         for name in &rivals {
             self.destroy_member(name).await?;
         }
@@ -211,7 +213,7 @@ impl Session {
     /// Gets the images by jobs: to the machine of the data if that has one, and else to any, as a proof.
     async fn pull(
         &mut self,
-        services: Vec<&compose::Service>,
+        services: &[&compose::Service],
         settled: &BTreeSet<String>,
     ) -> CommandResult {
         let mut jobs = Vec::new();
@@ -223,14 +225,10 @@ impl Session {
             if !seen.insert((&service.image, home)) {
                 continue;
             }
-            let file = if home.is_some() { file.clone() } else { file.without(SECTION, "Data") };
-            // An interrupted command may have left one.
-            self.remove_service(name.as_str()).await?;
-            let answer = self.client.deploy(name.as_str(), &Deploy::of(&file)).await;
-            match answer {
-                Ok(job) => jobs.extend(job.map(|job| (service, job))),
-                Err(error) => {
-                    result = Err(self.failed(&format!("Error deploying {}", service.unit), &error));
+            match self.start_job(service, (name, file), settled).await {
+                Ok(job) => jobs.push((service, job)),
+                Err(exit) => {
+                    result = Err(exit);
                     break;
                 }
             }
@@ -250,6 +248,63 @@ impl Session {
             self.remove_service(&name).await?;
         }
         result
+    }
+
+    /// Lets Docker open the ports that the stack does not have yet. Programs outside of fleet reserve none.
+    async fn try_ports(
+        &mut self,
+        stack: &str,
+        services: &[&compose::Service],
+        settled: &BTreeSet<String>,
+    ) -> CommandResult {
+        if services.iter().all(|service| service.probes.is_empty()) {
+            return Ok(());
+        }
+        let ports_of = |name: &UnitName, file: &UnitFile| {
+            let options = ServiceOptions::read(name, file).ok().flatten().unwrap_or_default();
+            options.machine_ports().collect::<BTreeSet<_>>()
+        };
+        let mut held = BTreeSet::new();
+        for Service { name, .. } in self.members_of(stack).await? {
+            let file = self.stored_file(&name).await?;
+            held.extend(UnitName::parse(&name).iter().flat_map(|name| ports_of(name, &file)));
+        }
+        for service in services {
+            for (port, (name, file)) in &service.probes {
+                if !ports_of(name, file).is_disjoint(&held) {
+                    continue;
+                }
+                let job = self.start_job(service, (name, file), settled).await?;
+                let failure = self.failure_of(job).await?;
+                self.remove_service(name.as_str()).await?;
+                if let Some(why) = failure {
+                    return Err(self.refuse(format_args!(
+                        "Error deploying: port {port} of {} is taken, so nothing is changed\n\
+                         hint: {why}; the journal there has Docker's answer\n\
+                         hint: where vulcand has the ports 80 and 443, give `x-service` a `Route` instead",
+                        service.key
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts a job that prepares a service. It does not choose a machine for data that has none.
+    async fn start_job(
+        &mut self,
+        service: &compose::Service,
+        (name, file): (&UnitName, &UnitFile),
+        settled: &BTreeSet<String>,
+    ) -> CommandResult<Service> {
+        let has_home = file.values(SECTION, "Data").any(|name| settled.contains(name));
+        let file = if has_home { file.clone() } else { file.without(SECTION, "Data") };
+        // An interrupted command may have left one.
+        self.remove_service(name.as_str()).await?;
+        let answer = self.client.deploy(name.as_str(), &Deploy::of(&file)).await;
+        let job = answer
+            .map_err(|error| self.failed(&format!("Error deploying {}", service.unit), &error))?;
+        job.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))
     }
 
     async fn submit(&mut self, name: &UnitName, file: &UnitFile) -> CommandResult<Service> {

@@ -208,6 +208,23 @@ async fn stack_migrates_once_for_each_version_and_stops_at_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn taken_port_is_refused_before_anything_stops() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    let deploy = async |name: &str, ports: &str| {
+        let text = format!("name: {name}\nservices: {{web: {{image: app, ports: [{ports}]}}}}");
+        with_jobs(&nodes, &format!("deploy {}", nodes[0].file("c.yaml", &text))).await
+    };
+    for ports in ["8000-8001:80-81", "8001:80, 9000:90"] {
+        let (exit, said) = deploy("shop", ports).await;
+        assert_eq!(exit, 0, "{said}");
+    }
+    let (exit, said) = deploy("blog", "9000:80").await;
+    assert!(exit == 1 && said.contains("9000") && said.contains("web.shop@1"), "{said}");
+    assert_eq!(all_running(&nodes), ["web.shop@1.service"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn deploy_of_a_stack_warns_once() {
     let cluster = Cluster::new();
     let nodes = nodes(&cluster, 1).await;
