@@ -74,7 +74,41 @@ pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
             took.as_secs_f64() * 1e3,
         );
     }
+    figures.add("a database is away during its deploy", "s", Some(2.0), outage()?.as_secs_f64());
     Ok(())
+}
+
+/// Returns the time for which a machine does not name an instance with data during its deploy. It stops and starts
+/// at once, but fails its first check, as a container does.
+fn outage() -> Result<Duration, LabError> {
+    let cluster = Cluster::start(3)?;
+    let is_named = |wanted: usize| {
+        listed(&cluster).all(|count| count == wanted).then_some(()).ok_or("not yet")
+    };
+    // These are the options of a stack.
+    let version = |check| {
+        format!(
+            "Data=db\nStopAfter=0\nHealthFailures=3\nHealthyAfter=0\nHealthInterval=1h\nHealthCheck=exec:{check}"
+        )
+    };
+    submit(&cluster, &version("one"))?;
+    wait::until("the database", LIMIT, || is_named(1))?;
+    cluster.checks.fails_next.store(true, Ordering::Relaxed);
+    submit(&cluster, &version("two"))?;
+    wait::until_exactly("its stop", LIMIT, || is_named(1).err().ok_or("not yet"))?;
+    let begun = Instant::now();
+    wait::until_exactly("its return", LIMIT, || is_named(1))?;
+    Ok(begun.elapsed())
+}
+
+fn submit(cluster: &Cluster, options: &str) -> Result<(), LabError> {
+    let file = UnitFile::parse(&format!("[X-Service]\n{options}")).map_err(failed)?;
+    let request = Deploy { options: file.options().to_vec(), hold: None };
+    cluster
+        .clients
+        .block_on(cluster.client.deploy("shop@.service", &request))
+        .map(drop)
+        .map_err(failed)
 }
 
 /// Returns the number of instances that each machine's name server has.
@@ -87,12 +121,12 @@ fn listed(cluster: &Cluster) -> impl Iterator<Item = usize> {
 
 /// Deploys a version to its end. Returns the fewest instances that a machine has named meanwhile.
 fn deploy(cluster: &Cluster, check: &str) -> Result<usize, LabError> {
-    let text = format!(
-        "[X-Service]\nInstances={INSTANCES}\nPort=80\nHealthyAfter={HEALTHY_AFTER:?}\nHealthyWithin=2s\nHealthCheck=exec:{check}"
-    );
-    let request =
-        Deploy { options: UnitFile::parse(&text).map_err(failed)?.options().to_vec(), hold: None };
-    cluster.clients.block_on(cluster.client.deploy("shop@.service", &request)).map_err(failed)?;
+    submit(
+        cluster,
+        &format!(
+            "Instances={INSTANCES}\nPort=80\nHealthyAfter={HEALTHY_AFTER:?}\nHealthyWithin=2s\nHealthCheck=exec:{check}"
+        ),
+    )?;
     let mut fewest = usize::MAX;
     wait::until_exactly("the deploy", LIMIT, || {
         fewest = listed(cluster).fold(fewest, usize::min);
