@@ -39,7 +39,21 @@ pub struct Site {
 impl Site {
     /// Starts a CA whose certificates last so many seconds, the members, and a worker that may serve TLS.
     pub fn start(validity: u32) -> Result<Self, LabError> {
-        let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned)?;
+        let (mut site, member) = Self::without_machines(Kind::Containers, validity)?;
+        let Self { cluster, operator, .. } = &mut site;
+        MEMBERS.into_iter().try_for_each(|number| cluster.add(number, &member))?;
+        cluster.fleet_ready(1, &MEMBERS, BOOT)?;
+        operator.run(&format!(
+            "sed \"s/token: .*/token: $(corebox token new --metadata balancer=true)/\" {NAME}/worker.yml > {NAME}/edge.yml"
+        ))?;
+        cluster.add(BALANCER, &operator.config("edge")?)?;
+        cluster.fleet_ready(1, &[1, 2, 3, BALANCER], BOOT)?;
+        Ok(site)
+    }
+
+    /// Starts only the CA. Also returns the config of the members, whose `write_files` ends before `coreos:`.
+    pub fn without_machines(kind: Kind, validity: u32) -> Result<(Self, String), LabError> {
+        let mut cluster = Cluster::empty(kind, Lifetime::Owned)?;
         let operator = Operator::of(&cluster)?;
         let (dir, host) = (operator.home.clone(), Net::host());
         let secret = Secret::new(crate::inputs::TLS_SECRET);
@@ -86,15 +100,11 @@ impl Site {
             json!(own.certificate)
         );
         let member = operator.config("member")?.replacen("coreos:\n", &more, 1);
-        MEMBERS.into_iter().try_for_each(|number| cluster.add(number, &member))?;
-        cluster.fleet_ready(1, &MEMBERS, BOOT)?;
-        operator.run(&format!(
-            "curl -sSf --cacert ca.pem https://{host}:15000/roots/0 > root.pem
-            sed \"s/token: .*/token: $(corebox token new --metadata balancer=true)/\" {NAME}/worker.yml > {NAME}/edge.yml"
-        ))?;
-        cluster.add(BALANCER, &operator.config("edge")?)?;
-        cluster.fleet_ready(1, &[1, 2, 3, BALANCER], BOOT)?;
-        Ok(Self { pebble, _names: names, log: dir.join("pebble.log"), operator, cluster })
+        operator.until(
+            &format!("curl -sSf --cacert ca.pem https://{host}:15000/roots/0 > root.pem"),
+            BOOT,
+        )?;
+        Ok((Self { pebble, _names: names, log: dir.join("pebble.log"), operator, cluster }, member))
     }
 
     /// Returns the command that fetches the page by HTTPS from one balancer.

@@ -41,8 +41,10 @@ impl Operator {
         let lab = cluster.lab();
         let operator =
             Self { lab: Some(lab.id().to_owned()), ..Self::at(&lab.folder("operator")?)? };
-        operator
-            .run(&format!("mkdir .ssh; echo '{}' > .ssh/id_ed25519.pub", lab.key().public()))?;
+        let (public, private) = (lab.key().public(), lab.key().path().display());
+        operator.run(&format!(
+            "mkdir .ssh; echo '{public}' > .ssh/id_ed25519.pub; ln -s '{private}' .ssh/lab"
+        ))?;
         Ok(operator)
     }
 
@@ -110,4 +112,11 @@ impl Operator {
             self.run(script).map_err(|error| chain(&error))
         })?)
     }
+}
+
+/// Returns a script that runs this one with the lab's ssh key in an agent.
+#[must_use]
+pub fn with_agent(script: &str) -> String {
+    let script = crate::ssh::quoted(&format!("ssh-add -q ~/.ssh/lab\n{script}"));
+    format!("FLEETCTL_STRICT_HOST_KEY_CHECKING=false ssh-agent bash -euc {script}")
 }

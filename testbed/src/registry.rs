@@ -18,6 +18,9 @@ use crate::wait;
 /// Name of the image.
 pub const IMAGE: &str = "coreos/example";
 
+/// The user `ann` with the password `pw`.
+pub const HTPASSWD: &str = "ann:$2y$04$dwziuiAW3Lr9RhYN5LO7r..rjn8PM.3BhHn4.eFA4tN9sfm26h8mO";
+
 const PORT: u16 = 5000;
 /// Timeout for the start and for a request, on a loaded machine.
 const STEP: Duration = Duration::from_mins(1);
@@ -27,7 +30,7 @@ const OCI: &str = "application/vnd.oci.image";
 /// Returns the `daemon.json` of a machine that uses the registry.
 #[must_use]
 pub fn daemon_json() -> String {
-    json!({ "registry-mirrors": [url()] }).to_string()
+    json!({ "registry-mirrors": [url()], "insecure-registries": [private()] }).to_string()
 }
 
 /// The same for a container node, which may not change the settings of its network.
@@ -41,31 +44,55 @@ pub(crate) fn url() -> String {
     format!("http://{}:{PORT}", Net::host())
 }
 
+/// Returns the host and port of the registry that needs a login.
+#[must_use]
+pub fn private() -> String {
+    format!("{}:{}", Net::host(), PORT + 1)
+}
+
 /// Returns the path of the registry's program.
 #[must_use]
 pub fn program() -> PathBuf {
-    PathBuf::from(std::env::var_os("COREBOX_PEERS").unwrap_or_default())
-        .join("registry/docker-registry")
+    peers().join("registry/docker-registry")
 }
 
-/// Starts the registry, and pushes the image.
-pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
-    let dir = lab.folder("registry")?;
-    let config = json!({
-        "version": "0.1",
-        "http": { "addr": format!("{}:{PORT}", Net::host()) },
-        "storage": { "filesystem": { "rootdirectory": dir.join("data") } },
-    });
+fn peers() -> PathBuf {
+    std::env::var_os("COREBOX_PEERS").unwrap_or_default().into()
+}
+
+/// Starts an empty registry for the user of [`HTPASSWD`].
+pub fn start_private(lab: &Lab) -> Result<RunningProgram, LabError> {
+    let path = lab.dir().join("htpasswd");
+    fs::write(&path, HTPASSWD).map_err(LabError::file("write", &path))?;
+    serve(lab, "private", &private(), json!({"auth": {"htpasswd": {"realm": "lab", "path": path}}}))
+}
+
+fn serve(
+    lab: &Lab,
+    name: &str,
+    address: &str,
+    mut config: Value,
+) -> Result<RunningProgram, LabError> {
+    let dir = lab.folder(name)?;
+    config["version"] = json!("0.1");
+    config["http"] = json!({ "addr": address });
+    config["storage"] = json!({ "filesystem": { "rootdirectory": dir.join("data") } });
     let mut running = Program::new(program())
         .arg("serve")
         .arg(write(&dir, "config.yml", &config)?)
         .inside(lab.id())
-        .start(lab.lifetime(), &lab.dir().join("registry.log"))?;
+        .start(lab.lifetime(), &lab.dir().join(format!("{name}.log")))?;
     wait::until("the registry", STEP, || {
         let answer =
-            running.check().and_then(|()| curl(lab).arg(format!("{}/v2/", url())).run(STEP));
+            running.check().and_then(|()| curl(lab).arg(format!("http://{address}/")).run(STEP));
         answer.map_err(|error| chain(&error))
     })?;
+    Ok(running)
+}
+
+/// Starts the registry, and pushes the image.
+pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
+    let running = serve(lab, "registry", &format!("{}:{PORT}", Net::host()), json!({}))?;
     let example =
         "cp -r \"$0/share/corebox/example\" www && mkdir bin && cp \"$0/bin/busybox\" bin &&
                    for name in cat httpd sh wget; do ln -s busybox bin/$name; done";
@@ -105,6 +132,23 @@ pub fn push_bulk(lab: &Lab, tag: &str, mebibytes: u32) -> Result<(), LabError> {
     push_image(lab, ("library/bulk", tag), (&fill, &crate::nodes::usr::unpacked()?), &settings)
 }
 
+/// Pushes the stand-ins for official images that `testbed/inputs/applications` has the recipes of.
+pub fn push_applications(lab: &Lab) -> Result<(), LabError> {
+    let gitea = ["GITEA_WORK_DIR=/data", "GITEA_CUSTOM=/data"];
+    for (name, user, signal, variables) in [
+        ("library/postgres", "app", "SIGINT", &[][..]),
+        ("gitea/gitea", "app", "SIGTERM", &gitea),
+        ("library/mariadb", "app", "SIGTERM", &[]),
+        ("library/wordpress", "root", "SIGQUIT", &[]),
+        ("library/nginx", "root", "SIGQUIT", &[]),
+    ] {
+        let layer = peers().join("applications").join(name.rsplit('/').next().unwrap_or(name));
+        let settings = json!({"Entrypoint": ["/entrypoint"], "User": user, "StopSignal": signal, "Env": variables});
+        push_layer(lab, (name, "latest"), &layer.with_extension("tar"), &settings)?;
+    }
+    Ok(())
+}
+
 /// Pushes an image with one layer. A script fills that, and gets a path as `$0`.
 fn push_image(
     lab: &Lab,
@@ -117,7 +161,17 @@ fn push_image(
         "mkdir \"$1/box\" && cd \"$1/box\" && {fill} && tar -cf ../layer.tar . && rm -r \"$1/box\""
     );
     Program::line("sh -c").arg(pack).args([source, dir]).run(STEP)?;
-    let layer = push_blob(lab, name, &dir.join("layer.tar"), "layer.v1.tar")?;
+    push_layer(lab, (name, tag), &dir.join("layer.tar"), settings)
+}
+
+fn push_layer(
+    lab: &Lab,
+    (name, tag): (&str, &str),
+    layer: &Path,
+    settings: &Value,
+) -> Result<(), LabError> {
+    let dir = &lab.folder(&format!("registry/{name}"))?;
+    let layer = push_blob(lab, name, layer, "layer.v1.tar")?;
     let config = json!({
         "architecture": "amd64",
         "os": "linux",

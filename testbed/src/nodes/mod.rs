@@ -30,6 +30,9 @@ use cgroup::Cgroup;
 /// Path at which a node looks for the cloud-config that its installer left.
 const USER_DATA: &str = "var/lib/coreos-install/user_data";
 
+/// Command that starts Docker on flannel. nspawn protects the settings of the node's own network too.
+pub const START_DOCKER: &str = "sudo sh -c 'mount -o remount,rw /proc/sys && systemctl restart flanneld && systemctl start docker'";
+
 /// Container node.
 #[derive(Debug)]
 pub struct Node {
@@ -81,7 +84,8 @@ impl Node {
         })
     }
 
-    /// Adds Docker. Its containers must use the node's network: see [`crate::registry::daemon_json_of_a_node`].
+    /// Adds Docker. Its containers use the node's network, with [`crate::registry::daemon_json_of_a_node`], or
+    /// flannel's, after [`START_DOCKER`].
     pub fn with_docker(self) -> Result<Self, LabError> {
         let docker = self.usr.join("share/corebox/extensions/docker.raw");
         self.with_extension(&docker)

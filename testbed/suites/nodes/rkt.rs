@@ -19,8 +19,6 @@ const RECORDING: &str = include_str!("../../golden/rkt.txt");
 const DIFFERENCES: &str = include_str!("../../golden/rkt-differences.txt");
 const ADDITIONS: &str = include_str!("../../golden/rkt-additions.txt");
 const FUNCTIONS: &str = include_str!("rkt/functions.sh");
-/// The user `ann` with the password `pw`.
-const HTPASSWD: &str = "ann:$2y$04$dwziuiAW3Lr9RhYN5LO7r..rjn8PM.3BhHn4.eFA4tN9sfm26h8mO";
 
 /// Parts of an output that differ in each run.
 const VARYING: [(&str, &str); 8] = [
@@ -83,7 +81,7 @@ fn start_registries(cluster: &Cluster) {
     };
     script(include_str!("rkt/token.sh"));
     std::fs::copy(registry::program(), folder.join("docker-registry")).unwrap();
-    std::fs::write(folder.join("htpasswd"), HTPASSWD).unwrap();
+    std::fs::write(folder.join("htpasswd"), registry::HTPASSWD).unwrap();
     let token = json!({"realm": "http://127.0.0.2:5003/token", "service": "lab", "issuer": "lab", "rootcertbundle": "/var/w/token.pem"});
     let redirect =
         json!({"storage": [{"name": "redirect", "options": {"baseurl": "http://127.0.0.2:5003"}}]});

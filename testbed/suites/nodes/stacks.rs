@@ -7,8 +7,8 @@ use std::time::Duration;
 use base::random::Random;
 use testbed::cluster::{Cluster, Kind};
 use testbed::net::Net;
-use testbed::nodes::Node;
-use testbed::operator::Operator;
+use testbed::nodes::{Node, START_DOCKER};
+use testbed::operator::{Operator, with_agent};
 use testbed::process::Lifetime;
 use testbed::progress::{Steps, say};
 use testbed::registry;
@@ -23,17 +23,11 @@ const RECORD: &str = "the record";
 /// The operator, with the lab's ssh key in an agent.
 struct Desk {
     operator: Operator,
-    key: String,
 }
 
 impl Desk {
-    fn line(&self, script: &str) -> String {
-        let script = quoted(&format!("ssh-add -q {}\n{script}", self.key));
-        format!("FLEETCTL_STRICT_HOST_KEY_CHECKING=false ssh-agent bash -euc {script}")
-    }
-
     fn run(&self, script: &str) -> String {
-        self.operator.run(&self.line(script)).unwrap()
+        self.operator.run(&with_agent(script)).unwrap()
     }
 
     fn page(&self, page: &str) {
@@ -70,12 +64,9 @@ fn boot(cluster: &mut Cluster) -> Desk {
     cluster.fleet_ready(1, &ALL, BOOT).unwrap();
     for ssh in ALL.map(|number| cluster.machine(number).ssh()) {
         ssh.ready(BOOT).unwrap();
-        // nspawn protects the settings of the node's own network too.
-        let start =
-            "mount -o remount,rw /proc/sys && systemctl restart flanneld && systemctl start docker";
-        ssh.run_within(&format!("sudo sh -c '{start}'"), BOOT).unwrap();
+        ssh.run_within(START_DOCKER, BOOT).unwrap();
     }
-    Desk { operator, key: cluster.lab().key().path().display().to_string() }
+    Desk { operator }
 }
 
 #[test]
@@ -91,10 +82,11 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         assert!(!desk.run("fleetctl cat db.app@.service").contains("sesame"));
     });
     steps.step("a deploy of the web server loses no request", || deploy_under_load(&desk));
-    steps.step("a failed migration and a wrong tag change nothing", || {
+    steps.step("a failed migration, a wrong tag and a taken port change nothing", || {
         for (change, why) in [
             ("s/echo migrated/exit 3;/; s/\\[TITLE\\]/[]/", "it needs version 2 of migrate.app"),
             ("s|coreos/example|&:none|", "cannot be pulled"),
+            ("s/environment: .PASSWORD./ports: [8181:80]/", "port 8181 of db is taken"),
         ] {
             let deploy = format!(
                 "sed '{change}' app/compose.yaml > app/bad.yaml; fleetctl deploy app/bad.yaml"
@@ -107,6 +99,9 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     steps.step("another stack has its own store, and gets any value unchanged", || {
         other_stack(&desk)
     });
+    steps.step("a build is pushed to a private registry, and both machines pull it", || {
+        private_build(&cluster, &desk);
+    });
     steps.step("data.md", || {
         desk.page("data.md");
         desk.has_record();
@@ -115,6 +110,35 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         desk.run("fleetctl destroy app/compose.yaml && ! fleetctl secret list | grep ^app && fleetctl deploy app/compose.yaml");
         desk.has_record();
     });
+}
+
+/// The member is also the developer's computer, since it has Docker.
+fn private_build(cluster: &Cluster, desk: &Desk) {
+    let _registry = registry::start_private(cluster.lab()).unwrap();
+    let (ssh, host) = (cluster.machine(1).ssh(), registry::private());
+    let files = format!(
+        "mkdir own; printf 'FROM {}\\nCOPY index.html /www/\\n' > own/Dockerfile; echo built here > own/index.html
+        echo 'services: {{site: {{build: ., deploy: {{mode: global}}, x-service: {{HealthyAfter: 0}}}}}}' > own/compose.yaml",
+        registry::IMAGE
+    );
+    ssh.run(&files).unwrap();
+    let deploy = format!("fleetctl deploy --registry {host}/team own/compose.yaml");
+    for (hint, login) in [
+        (
+            "needs a login of docker",
+            format!("echo pw | docker login -u ann --password-stdin {host}"),
+        ),
+        ("cannot be pulled", format!("echo pw | fleetctl login -u ann {host}")),
+    ] {
+        let said = ssh.attempt(&deploy, BOOT).unwrap();
+        assert!(!said.status.success() && said.stderr.contains(hint), "{said:?}");
+        ssh.run(&login).unwrap();
+    }
+    ssh.run_within(&deploy, BOOT).unwrap();
+    assert!(desk.run("fleetctl cat site.own.service").contains("@sha256:"));
+    let page = "docker exec $(docker ps -qf name=site.own) cat /www/index.html";
+    assert_eq!(cluster.machine(2).ssh().run(page).unwrap(), "built here\n");
+    ssh.run_within("fleetctl destroy own/compose.yaml", BOOT).unwrap();
 }
 
 fn deploy_under_load(desk: &Desk) {
@@ -165,15 +189,15 @@ fn other_stack(desk: &Desk) {
         escaped(&quoted(&values[1]))
     );
     let file = serde_json::json!({"name": "other", "services": {
-        "db": {"image": registry::IMAGE, "command": command, "environment": environment, "volumes": ["./seed:/data"],
+        "db": {"image": registry::IMAGE, "command": command, "environment": environment, "volumes": ["./seed:/data"], "ports": ["8080:80"],
                "healthcheck": {"test": check}, "x-service": {"HealthyAfter": "0"}},
         "ask": {"image": registry::IMAGE, "secrets": ["key"], "user": "7", "x-service": {"HealthyAfter": "0", "StopAfter": "0"}},
     }, "secrets": {"key": {"file": "seed/first"}}});
     std::fs::write(desk.operator.home.join("other.yaml"), file.to_string()).unwrap();
-    desk.run(&format!("{shell}mkdir seed; echo seeded > seed/first; fleetctl deploy other.yaml"));
+    desk.run(&format!("{shell}mkdir seed; echo seeded > seed/first; seq 40000 > seed/large; fleetctl deploy other.yaml"));
     let ask =
         "fleetctl exec ask.other -- sh -c 'cat /run/secrets/key && wget -qO- db/first db/got'";
-    let got = desk.operator.until(&desk.line(ask), SOON).unwrap();
+    let got = desk.operator.until(&with_agent(ask), SOON).unwrap();
     let variables = values.iter().flat_map(|value| [value, value]);
     let expected: Vec<_> = values.iter().chain(variables).map(String::as_str).chain([""]).collect();
     assert_eq!(got, format!("seeded\nseeded\n{}", expected.join("\0")));

@@ -44,8 +44,8 @@ pub(crate) enum Need {
     Ignition,
     /// The peer of rkt, and the programs that both call.
     Podman,
-    /// Kubernetes for the lab. It needs micromamba, which Debian does not have.
-    Kubernetes,
+    /// Kubernetes and Gitea for the lab. They need micromamba, which Debian does not have.
+    CondaForge,
     /// User namespaces that reach the checkout.
     Sandbox,
     /// Package managers for the third-party etcd clients.
@@ -139,7 +139,7 @@ impl Need {
                 ("crun", "/usr/bin/crun"),
                 ("tini", "/usr/bin/tini-static"),
             ],
-            Self::Kubernetes | Self::Sandbox => &[],
+            Self::CondaForge | Self::Sandbox => &[],
             Self::Clients => &[
                 // Serves the SRV records of a cluster.
                 ("dnsmasq-base", "/usr/sbin/dnsmasq"),
@@ -207,9 +207,9 @@ pub(crate) fn unmet(needs: &[Need]) -> Option<String> {
         let hints = format!("hint: run `{}`\nhint: {WITHOUT_NEEDS}", with_sudo());
         return Some(format!("it needs root, for the image and for network namespaces\n{hints}"));
     }
-    if needs.contains(&Need::Kubernetes) && !Invocation::line("micromamba --version").silently() {
+    if needs.contains(&Need::CondaForge) && !Invocation::line("micromamba --version").silently() {
         return Some(
-            "it needs `micromamba`, which fetches Kubernetes from conda-forge\n\
+            "it needs `micromamba`, which fetches programs from conda-forge\n\
              hint: install it as its manual says, into a directory of root's PATH"
                 .to_owned(),
         );

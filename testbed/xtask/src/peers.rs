@@ -7,6 +7,7 @@
 //!   target/peers/newest/etcd   etcd of Debian unstable, for benchmarks, with its etcdutl
 //!   target/peers/registry      docker-registry of Debian
 //!   target/peers/kubernetes-*  Kubernetes and CoreDNS of conda-forge
+//!   target/peers/applications  images of Gitea, WordPress and their databases
 //! ```
 //! Debian's packages have the revision that the archive serves, and apt verifies them. The other one has a
 //! fixed checksum.
@@ -103,11 +104,32 @@ pub(crate) fn unpack() -> Result<(), Failure> {
 
 /// Installs a version of Kubernetes and `coredns` from conda-forge if they are missing. Returns the directory of the programs.
 pub(crate) fn kubernetes(version: &str) -> Result<PathBuf, Failure> {
-    let prefix = folder().join(format!("kubernetes-{version}"));
+    let packages = format!("kubernetes-server={version} kubernetes-client={version} coredns");
+    from_conda_forge(&format!("kubernetes-{version}"), &packages)
+}
+
+/// Makes the images of `testbed/inputs/applications` if they are missing.
+pub(crate) fn applications() -> Result<(), Failure> {
+    let (images, apt) = (folder().join("applications"), folder().join("apt-bookworm"));
+    if images.exists() {
+        return Ok(());
+    }
+    let gitea = from_conda_forge("gitea", "--no-deps gitea=1.25")?.join("gitea");
+    mirror::write_sources("bookworm", &apt)?;
+    say("making the images of Gitea and WordPress");
+    let script = "mkdir -p \"$0.new\"; cd \"$0.new\"; sh \"$@\"; mv \"$0.new\" \"$0\"";
+    let recipe = root().join("testbed/inputs/applications/images/build.sh");
+    Invocation::line("sh -euc")
+        .args([script])
+        .args([images, recipe, apt.join("sources.list"), gitea])
+        .run()
+}
+
+fn from_conda_forge(name: &str, packages: &str) -> Result<PathBuf, Failure> {
+    let prefix = folder().join(name);
     let installed = prefix.join("installed");
     if !installed.exists() {
-        say(&format!("fetching Kubernetes {version} of conda-forge"));
-        let packages = format!("kubernetes-server={version} kubernetes-client={version} coredns");
+        say(&format!("fetching {name} of conda-forge"));
         let line =
             format!("micromamba create --quiet --yes --channel conda-forge {packages} --prefix");
         Invocation::line(&line).args([&prefix]).run()?;

@@ -82,7 +82,7 @@ const SUITES: &[Suite] = &[
     Suite { name: "dist", needs: &[Need::Image, Need::Dist], turn: Late, run: dist },
     Suite {
         name: "kubernetes",
-        needs: &[Need::Network, Need::Nodes, Need::Image, Need::Kubernetes],
+        needs: &[Need::Network, Need::Nodes, Need::Image, Need::CondaForge],
         turn: Foreground,
         run: kubernetes,
     },
@@ -361,6 +361,10 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("disk_use_levels_off") || selected.contains("soak_renewals") {
         packages::ensure(&[Need::Nodes])?;
     }
+    if selected.contains("soak_applications") {
+        packages::ensure(&[Need::Nodes, Need::Archive, Need::CondaForge])?;
+        peers::applications()?;
+    }
     if selected.contains("page_fits") {
         packages::ensure(&[Need::Browser])?;
     }
@@ -372,7 +376,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     }
     if selected.contains("soak_kubernetes") {
         // The control plane of two cases is on a container node.
-        packages::ensure(&[Need::Kubernetes, Need::Nodes])?;
+        packages::ensure(&[Need::CondaForge, Need::Nodes])?;
         build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
     }
     if selected.contains("soak_production") || selected.contains("releases_are_made") {

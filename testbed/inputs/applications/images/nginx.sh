@@ -1,0 +1,2 @@
+#!/bin/sh -e
+exec nginx -e stderr -g 'daemon off;'
