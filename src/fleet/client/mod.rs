@@ -2,7 +2,7 @@
 //!
 //! Lists are read to their last page. A missing object is `None`, not an error.
 //!
-//! **Not here:** retries, except while a daemon of a large cluster reads the registry.
+//! **Not here:** retries, except while a daemon of a large cluster reads the registry, and those of a patient client.
 
 pub mod drain;
 
@@ -28,8 +28,10 @@ use base::url::Url;
 /// Maximum number of pages in a list. Page numbers in tokens have 16 bits.
 const PAGES_MAX: usize = 65_536;
 
-/// Time for a daemon to read the registry.
+/// Time for a daemon to read the registry, or to find the store again.
 const READING_TIMEOUT: Duration = Duration::from_mins(2);
+/// Time before a patient client repeats a request.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Encoded characters in a path or a query.
 const ENCODED_CHARS: &AsciiSet =
@@ -131,12 +133,18 @@ pub struct FleetClient {
     http: HttpClient,
     endpoint: Url,
     deadline: Duration,
+    is_patient: bool,
 }
 
 impl FleetClient {
     /// Creates a client with a timeout for each request.
     pub const fn new(http: HttpClient, endpoint: Url, deadline: Duration) -> Self {
-        Self { http, endpoint, deadline }
+        Self { http, endpoint, deadline, is_patient: false }
+    }
+
+    /// Repeats later requests while the daemon has no store, so that a command of many steps is not left half-done.
+    pub fn become_patient(&mut self) {
+        self.is_patient = true;
     }
 
     pub const fn endpoint(&self) -> &Url {
@@ -246,8 +254,11 @@ impl FleetClient {
         name: &str,
         change: ServiceChange,
     ) -> Result<Option<Service>, FleetError> {
+        // Any other change has the same result if it arrives twice.
+        let is_patient = self.is_patient && matches!(change, ServiceChange::Scale(_));
+        let client = Self { is_patient, ..self.clone() };
         let answer = found(
-            self.send(http::Method::POST, &format!("/services/{}", encoded(name)), &change).await,
+            client.send(http::Method::POST, &format!("/services/{}", encoded(name)), &change).await,
         )?;
         answer.map(|answer| self.parse(&answer)).transpose()
     }
@@ -318,6 +329,11 @@ impl FleetClient {
             match self.call_once(path, request.clone()).await {
                 Err(FleetError::Refused { code: 503, message })
                     if message == READING && Instant::now() < until => {}
+                Err(FleetError::Refused { code: 503, .. })
+                    if self.is_patient && Instant::now() < until =>
+                {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
                 result => return result,
             }
         }

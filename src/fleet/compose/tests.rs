@@ -272,10 +272,7 @@ fn refusal_names_its_line_and_key() {
         assert!(stack.services.is_empty());
     }
     let included = stack_of(Request::default(), &[("c.yaml", "include: [a.yaml]")]).notes.refusals;
-    assert_eq!(
-        Vec::from_iter(included.iter().map(|note| (note.line, &*note.key))),
-        [(1, "include")]
-    );
+    assert!(included.iter().map(|note| (note.line, &*note.key)).eq([(1, "include")]));
 }
 
 #[test]

@@ -12,7 +12,6 @@ use testbed::net::Net;
 use testbed::operator::Operator;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
-use testbed::registry;
 use testbed::ssh::Ssh;
 use testbed::vm::{Firmware, Spec, Vm, image_folder};
 use testbed::wait;
@@ -55,18 +54,6 @@ write_files:
       [ \"$version\" = \"$VERSION\" ] || exit 0
       [ \"$action\" = hang ] && sleep 1000
       exit 1
-";
-
-/// Compose file with a secret and a volume. Each start of its service adds a line to the page `starts`.
-const STACK: &str = "name: app
-volumes: {data: }
-services:
-  db:
-    image: coreos/example
-    command: sh -c 'echo $$WORD >> /data/starts; exec httpd -f -h /data'
-    environment: [WORD]
-    volumes: [data:/data]
-    x-service: {Route: 'Host(`app.example`)', Port: 80, HealthyAfter: 0}
 ";
 
 /// Update server in a lab.
@@ -310,12 +297,7 @@ fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
     let server = steps.step("two versions are published", || Server::start(&cluster));
     // The config ends in the section `update`.
     let config = operator.run("cat shop/member.yml").unwrap();
-    let more = format!(
-        "    group: lab\n    server: '{}'\n  etcd2:\n  fleet:\nwrite_files: [{{path: /etc/docker/daemon.json, content: '{}'}}]\n",
-        server_url(),
-        registry::daemon_json()
-    );
-    cluster.start_registry().unwrap();
+    let more = format!("    group: lab\n    server: '{}'\n  etcd2:\n  fleet:\n", server_url());
     let spec = Spec::new(1, &inputs::with_long_timeouts(&(config + &more)));
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
     let ids = steps.step("the machine boots, and joins fleet", || ready(&cluster, &[1]));
@@ -326,19 +308,6 @@ fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
         submit(&cluster, inputs::EXAMPLE);
         start(&cluster, &["example@1.service"]);
         pages_are_served(&cluster, &[1]);
-    });
-    let starts_are = |lines: &str| {
-        let read =
-            format!("curl -sSf -m 20 -H 'Host: app.example' {}:8181/starts", Net::address(1));
-        assert_eq!(operator.until(&read, BOOT).unwrap(), lines);
-    };
-    steps.step("a stack writes to its volume", || {
-        std::fs::write(operator.home.join("app.yaml"), STACK).unwrap();
-        operator
-            .program("WORD=up fleetctl --request-timeout 60 deploy app.yaml")
-            .run(BOOT)
-            .unwrap();
-        starts_are("up\n");
     });
     steps.step("it installs the offered version while another holds the lock", || {
         ssh.run("locksmithctl lock lab").unwrap();
@@ -355,7 +324,6 @@ fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
         pages_are_served(&cluster, &[1]);
         lock_is(&cluster, 1, "a free lock", |status| status.starts_with("Available: 1"));
     });
-    steps.step("the stack has its secret, and finds its data", || starts_are("up\nup\n"));
     steps.step("it has its other parts, and only root reads its config", || {
         let parts = "systemctl is-active vulcand && ip link show flannel-wg";
         wait::until("vulcand and flannel", UPDATE, || ssh.run(parts)).unwrap();

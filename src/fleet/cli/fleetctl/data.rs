@@ -179,6 +179,7 @@ impl Session {
     ) -> CommandResult {
         let shell = self.shells.open(machine, &mut self.output).await;
         let shell = shell.map_err(|error| self.failed("Unable to SSH to remote host", &error))?;
+        self.client.become_patient();
         let mut stopped = Vec::new();
         let mut result = self.stop_units(units, &mut stopped).await;
         if result.is_ok() {

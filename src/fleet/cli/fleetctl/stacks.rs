@@ -104,6 +104,7 @@ impl Session {
         }
         tell(&stack, &mut self.output)?;
         let known = self.services().await?;
+        self.client.become_patient();
         let settled = self.data().await?.into_iter().map(|data| data.name).collect();
         let rivals = self.rivals(&stack, &known).await?;
         if let Some(name) = rivals.first().filter(|_| !prunes) {
@@ -459,6 +460,7 @@ impl Session {
         if members.is_empty() {
             return Err(self.refuse(format_args!("The stack {} has no services", stack.name)));
         }
+        self.client.become_patient();
         for Service { name, .. } in members {
             self.destroy_member(&name).await?;
         }

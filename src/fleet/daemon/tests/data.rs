@@ -225,6 +225,29 @@ async fn taken_port_is_refused_before_anything_stops() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deploy_of_a_stack_outlasts_the_store_at_any_step() {
+    for start_ms in (50..1500).step_by(240) {
+        let cluster = Cluster::new();
+        let nodes = nodes(&cluster, 1).await;
+        let file =
+            nodes[0].file("c.yaml", "name: shop\nservices: {web: {image: app, ports: [80:80]}}");
+        let outage = async {
+            tokio::time::sleep(Duration::from_millis(start_ms)).await;
+            cluster.keys.set_reachable(false);
+            tokio::time::sleep(Duration::from_secs(40)).await;
+            cluster.keys.set_reachable(true);
+        };
+        let typed = format!("deploy {file}");
+        let ((exit, said), ()) = tokio::join!(biased; with_jobs(&nodes, &typed), outage);
+        assert_eq!(
+            (exit, all_running(&nodes)),
+            (0, vec!["web.shop@1.service".to_owned()]),
+            "{start_ms}: {said}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn deploy_of_a_stack_warns_once() {
     let cluster = Cluster::new();
     let nodes = nodes(&cluster, 1).await;
