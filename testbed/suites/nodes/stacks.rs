@@ -97,7 +97,7 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         assert_eq!(desk.run(&read("log")), "migrated\n");
     });
     steps.step("another stack has its own store, and gets any value unchanged", || {
-        other_stack(&desk)
+        other_stack(&desk);
     });
     steps.step("a build is pushed to a private registry, and both machines pull it", || {
         private_build(&cluster, &desk);

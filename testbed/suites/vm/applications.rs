@@ -1,5 +1,5 @@
-//! Gitea with PostgreSQL, and WordPress with nginx and MariaDB, from Compose files and by HTTPS. A record that is written
-//! through each survives what an operator does to it.
+//! A code host and a blog with their databases, from Compose files and by HTTPS. A record that is written through each
+//! survives what an operator does to it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
