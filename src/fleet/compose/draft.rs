@@ -28,7 +28,7 @@ const DATA_LINE_BYTES: usize = 1_500;
 const PULL: &str = r#"docker pull -q "$0""#;
 const PULL_IF_MISSING: &str =
     r#"docker image inspect "$0" > /dev/null 2>&1 || docker pull -q "$0""#;
-/// Script that lets Docker open a port, and runs nothing. Docker ends with 125 only if it has failed itself.
+/// Script that lets Docker open a port, and runs nothing. Docker exits with 125 only if it has failed itself.
 const PROBE: &str = r#"docker run --rm -p "$1" --entrypoint /nonexistent "$0"; [ $? != 125 ]"#;
 
 /// Inputs that all services of a stack share.
