@@ -21,12 +21,16 @@ use crate::fleet::{LIMIT, failed};
 
 const INSTANCES: usize = 6;
 const HEALTHY_AFTER: Duration = Duration::from_secs(1);
+/// Time that a database needs to start: so short that it waits for nearly the whole time between two checks.
+const START: Duration = Duration::from_millis(100);
 
 /// Checks that pass, unless their command is `broken`, or one of them is asked to fail.
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     fails_next: AtomicBool,
     failed_at: Mutex<Option<Instant>>,
+    /// Time of the first check whose command is `slow`. Those fail for [`START`].
+    started_at: Mutex<Option<Instant>>,
 }
 
 impl Checker for Checks {
@@ -40,7 +44,10 @@ impl Checker for Checks {
         if fails {
             *self.failed_at.lock() = Some(Instant::now());
         }
-        let passes = !fails && *check != Check::Exec("broken".to_owned());
+        let is = |command: &str| *check == Check::Exec(command.to_owned());
+        let starts =
+            is("slow") && self.started_at.lock().get_or_insert_with(Instant::now).elapsed() < START;
+        let passes = !fails && !starts && !is("broken");
         Box::pin(async move { passes.then_some(()).ok_or_else(String::new) })
     }
 }
@@ -78,8 +85,7 @@ pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
     Ok(())
 }
 
-/// Returns the time for which a machine does not name an instance with data during its deploy. It stops and starts
-/// at once, but fails its first check, as a container does.
+/// Returns the time for which a machine does not name an instance with data during its deploy, beyond its own start.
 fn outage() -> Result<Duration, LabError> {
     let cluster = Cluster::start(3)?;
     let is_named = |wanted: usize| {
@@ -93,12 +99,11 @@ fn outage() -> Result<Duration, LabError> {
     };
     submit(&cluster, &version("one"))?;
     wait::until("the database", LIMIT, || is_named(1))?;
-    cluster.checks.fails_next.store(true, Ordering::Relaxed);
-    submit(&cluster, &version("two"))?;
+    submit(&cluster, &version("slow"))?;
     wait::until_exactly("its stop", LIMIT, || is_named(1).err().ok_or("not yet"))?;
     let begun = Instant::now();
     wait::until_exactly("its return", LIMIT, || is_named(1))?;
-    Ok(begun.elapsed())
+    Ok(begun.elapsed().saturating_sub(START))
 }
 
 fn submit(cluster: &Cluster, options: &str) -> Result<(), LabError> {
