@@ -254,7 +254,7 @@ impl FleetClient {
         name: &str,
         change: ServiceChange,
     ) -> Result<Option<Service>, FleetError> {
-        // Any other change has the same result if it arrives twice.
+        // Only scaling has the same result if it arrives twice.
         let is_patient = self.is_patient && matches!(change, ServiceChange::Scale(_));
         let client = Self { is_patient, ..self.clone() };
         let answer = found(

@@ -431,18 +431,20 @@ impl<'a> Mounts<'a> {
                 header.set_gid(0);
                 archive.append_data(&mut header, name, content)?;
             }
-            let (mut archive, mut flags) = (archive.into_inner()?, "-xC");
+            let mut archive = archive.into_inner()?;
+            let mut tar_flags = "-xC";
             // Another version of the library may compress to other bytes, which is a new version of the service.
             if archive.len() > ARCHIVE_BYTES_MAX {
                 let mut packed = GzEncoder::new(Vec::new(), Compression::best());
                 packed.write_all(&archive)?;
-                (archive, flags) = (packed.finish()?, "-xzC");
+                archive = packed.finish()?;
+                tar_flags = "-xzC";
             }
             if archive.len() > ARCHIVE_BYTES_MAX {
                 return Err(std::io::Error::other(TOO_LARGE));
             }
             self.draft.archive = archive;
-            self.draft.preparations.push(format!("/usr/bin/tar {flags} {RUNTIME}"));
+            self.draft.preparations.push(format!("/usr/bin/tar {tar_flags} {RUNTIME}"));
         }
         self.draft.preparations.extend(self.later);
         Ok(())

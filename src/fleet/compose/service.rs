@@ -55,7 +55,7 @@ pub(super) fn read(
     notes: &mut Notes,
 ) -> Draft {
     let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
-    // What else is missing may be in the other service.
+    // Further refusals would mislead: the missing keys may be in the other service.
     if let Some(item) = service.get("extends") {
         notes.refusals.insert(item.unresolved());
         return draft;

@@ -134,10 +134,12 @@ pub fn parse_file(
 ) -> Result<BTreeMap<String, String>, (usize, VariableError)> {
     let mut all = BTreeMap::<String, String>::new();
     let (mut rest, mut bytes) = (text.trim_start(), 0);
-    let (mut line, mut counted) = (1, 0);
+    let mut line = 1;
+    let mut last_start = 0;
     while !rest.is_empty() {
         let start = text.len() - rest.len();
-        line += text[std::mem::replace(&mut counted, start)..start].matches('\n').count();
+        line += text[last_start..start].matches('\n').count();
+        last_start = start;
         let known = |name: &str| lookup(name).or_else(|| all.get(name).cloned());
         let mut used = Used::default();
         let read = assignment(&mut rest, &known, &mut used).and_then(|found| {

@@ -302,17 +302,24 @@ impl Session {
         let file = if has_home { file.clone() } else { file.without(SECTION, "Data") };
         // An interrupted command may have left one.
         self.remove_service(name.as_str()).await?;
-        let answer = self.client.deploy(name.as_str(), &Deploy::of(&file)).await;
-        let job = answer
-            .map_err(|error| self.failed(&format!("Error deploying {}", service.unit), &error))?;
-        job.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))
+        self.begin_deploy(name, &file, &service.unit).await
     }
 
     async fn submit(&mut self, name: &UnitName, file: &UnitFile) -> CommandResult<Service> {
         self.warn_of_secrets(name.as_str(), file).await;
+        self.begin_deploy(name, file, name).await
+    }
+
+    /// Begins a deploy. A refusal names `subject`.
+    async fn begin_deploy(
+        &mut self,
+        name: &UnitName,
+        file: &UnitFile,
+        subject: &UnitName,
+    ) -> CommandResult<Service> {
         let answer = self.client.deploy(name.as_str(), &Deploy::of(file)).await;
         let service =
-            answer.map_err(|error| self.failed(&format!("Error deploying {name}"), &error))?;
+            answer.map_err(|error| self.failed(&format!("Error deploying {subject}"), &error))?;
         service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))
     }
 
