@@ -168,6 +168,8 @@ fn longest_request_reaches_all_members_and_their_disks() {
     const BYTES: usize = 32 << 20;
     let test_env = super::test_env("long-requests");
     let mut members = super::started_with(&test_env, &["a", "b", "c"], |member| {
+        // On a busy computer, an entry of this size holds up the heartbeats for more than a second.
+        let member = member.flag("election-timeout", "6000");
         member.flag("max-request-bytes", BYTES.to_string()).flag("max-txn-ops", "1000")
     });
     let leader = members[0].leader().unwrap();
