@@ -45,7 +45,7 @@ fn fleet_answers_as_recorded() {
         replay.run("fleet.txt", &golden("fleet-setup.txt"), &golden("fleet-differences.txt"));
     });
     steps.step("our additions", || replay.run("fleet-additions.txt", "", ""));
-    assert_eq!(replay.failures, 0, "commands with other results");
+    assert!(replay.failures.is_empty(), "{}", replay.failures.join("\n"));
 }
 
 fn golden(name: &str) -> String {
@@ -56,7 +56,8 @@ struct Replay {
     cluster: Cluster,
     /// Words of the recording, with the real ones.
     names: Vec<(String, String)>,
-    failures: usize,
+    /// Commands with other results.
+    failures: Vec<String>,
 }
 
 impl Replay {
@@ -81,7 +82,7 @@ impl Replay {
                 (format!("address-{number}"), Net::address(number).to_string()),
             ]);
         }
-        Self { cluster, names, failures: 0 }
+        Self { cluster, names, failures: Vec::new() }
     }
 
     fn run(&mut self, file: &str, setup: &str, differences: &str) {
@@ -102,8 +103,7 @@ impl Replay {
             if let Err(wrong) =
                 self.check(step, &differences.remove(&step.line).unwrap_or_default())
             {
-                say(&format!("{file}:{}: {}\n{wrong}", step.line, step.command));
-                self.failures += 1;
+                self.failures.push(format!("{file}:{}: {}\n{wrong}", step.line, step.command));
             }
         }
         say(&format!("  {} commands", steps.len()));
@@ -119,7 +119,7 @@ impl Replay {
         let only_reads = READERS.iter().any(|reader| step.command.starts_with(reader));
         let once = (!only_reads).then(|| self.output(step));
         // After a failure, the other steps only add to the report.
-        let limit = if self.failures == 0 { EFFECT } else { EFFECT / 10 };
+        let limit = if self.failures.is_empty() { EFFECT } else { EFFECT / 10 };
         let compared = wait::until("the recorded result", limit, || {
             let mut ours = once.clone().unwrap_or_else(|| self.output(step));
             let registry = self.registry();
