@@ -19,6 +19,9 @@ use base::backoff::Backoff;
 const RESTART_DELAY: Duration = Duration::from_secs(10);
 const RESTART_DELAY_MAX: Duration = Duration::from_mins(5);
 
+/// The same for a unit with data whose process runs. A database that is busy would be away for longer.
+const DATA_RESTART_DELAY: Duration = Duration::from_mins(5);
+
 /// Restarts after which a broken unit wants another machine.
 const RESTARTS_MAX: u32 = 2;
 
@@ -131,6 +134,9 @@ impl Tracker {
                 self.run.was_active = true;
                 self.run.passes_since = None;
                 if has_timed_out || (self.run.is_proven && self.was_healthy) {
+                    if self.options.stays() {
+                        self.restart_at.get_or_insert(now + DATA_RESTART_DELAY);
+                    }
                     self.fail(why, now);
                 } else {
                     self.restart_at = None;
@@ -194,6 +200,7 @@ impl Tracker {
         self.report.wants_to_move |= !self.options.is_job
             && now - broken_since >= self.options.healthy_after + CRASH_LOOP_MAX;
         self.run = Run::at(now);
+        self.restart_at = self.restart_at.map(|at| at.min(now + self.backoff.clone().next_wait()));
         self.fail(why, now);
     }
 
@@ -211,8 +218,11 @@ mod tests {
 
     /// Looks at a unit each second. Returns the changes of its health and its restarts, with their seconds.
     fn life(seconds: u64, seen: impl Fn(u64) -> Seen) -> String {
-        let options =
-            ServiceOptions { healthy_within: Duration::from_secs(20), ..ServiceOptions::default() };
+        life_with(ServiceOptions::default(), seconds, seen)
+    }
+
+    fn life_with(options: ServiceOptions, seconds: u64, seen: impl Fn(u64) -> Seen) -> String {
+        let options = ServiceOptions { healthy_within: Duration::from_secs(20), ..options };
         let start = Instant::now();
         let mut events = Vec::new();
         let mut tracker = Tracker::new(options, false, start);
@@ -266,6 +276,17 @@ mod tests {
         let expected = "10 healthy, 15 unhealthy, 25 restart, 65 restart, 125 restart, 125 move";
         assert_eq!(life(130, seen), expected);
         assert_eq!(life(25, |_| Seen::Starting), "20 failed");
+    }
+
+    #[test]
+    fn unit_with_data_is_restarted_late_unless_it_has_ended() {
+        let options =
+            || ServiceOptions { data: ["db".to_owned()].into(), ..ServiceOptions::default() };
+        let seen = |second| if second < 15 { Seen::Passes } else { fails() };
+        assert_eq!(life_with(options(), 320, seen), "10 healthy, 15 unhealthy, 315 restart");
+        let ends =
+            |second| if second < 40 { seen(second) } else { Seen::Down("status 1".to_owned()) };
+        assert_eq!(life_with(options(), 51, ends), "10 healthy, 15 unhealthy, 50 restart");
     }
 
     #[test]
