@@ -20,7 +20,7 @@ use crate::daemon::agent::secrets::SecretFolder;
 use crate::daemon::agent::unit_jobs::to_systemd_name;
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
-use crate::daemon::services::checks::Checker;
+use crate::daemon::services::checks::{Checker, Container};
 use crate::daemon::services::directory::{self, Directory, Entry, Place};
 use crate::daemon::services::health::{Seen, Tracker};
 use crate::wire::ServiceOptions;
@@ -154,17 +154,24 @@ impl Monitor {
         let (launch, is_job) = (watched.launch.subscribe(), watched.options.is_job);
         let mut life = Life { systemd, name, is_job, launch, changes: None };
         let mut trouble = life.trouble().await;
+        let mut last = None;
         loop {
             let seen = if let Some(seen) = trouble {
                 seen
             } else {
                 tokio::select! {
                     biased;
-                    checked = self.check(watched) => checked.map_or_else(Seen::Fails, |()| Seen::Passes),
+                    checked = self.check(watched, &mut last) => checked.map_or_else(Seen::Fails, |()| Seen::Passes),
                     seen = life.next_trouble() => seen,
                 }
             };
+            let is_active = matches!(seen, Seen::Passes | Seen::Fails(_));
+            let served = tracker.serves();
             let needs_restart = tracker.observe(seen, Instant::now());
+            if served && !tracker.serves() {
+                tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit gets no more clients");
+            }
+            last = last.filter(|_| is_active && !needs_restart);
             self.publish(watched, &tracker).await;
             // Without its secrets, the agent is still trying to start it, and reports why it cannot.
             if needs_restart && self.context.secrets.has_values(&name.to_string()) {
@@ -184,18 +191,20 @@ impl Monitor {
         }
     }
 
-    async fn check(&self, watched: &Watched) -> Result<(), String> {
-        let limit = watched.options.timeout;
-        let checked = timeout(limit, self.ask(watched)).await;
-        checked.map_err(|_| format!("the check has no result after {limit:?}"))?.map_err(shortened)
-    }
-
-    /// Docker is asked each time, since it gives the address of a restarted container to another one.
-    async fn ask(&self, Watched { unit, options, container, .. }: &Watched) -> Result<(), String> {
-        let checker = &self.context.checker;
+    /// Checks an active unit. `last` is Docker's last answer since the start of the unit.
+    async fn check(&self, watched: &Watched, last: &mut Option<Container>) -> Result<(), String> {
+        let (Watched { unit, options, container, .. }, checker) = (watched, &self.context.checker);
+        let limit = options.timeout;
         let mut address = None;
         if let Some(name) = &options.container {
-            let found = checker.container(name).await?;
+            // Docker is asked each time, since it gives the address of a restarted container to another one. But a
+            // Docker that is busy with other containers says nothing about this one.
+            if let Ok(answer) = timeout(limit, checker.container(name)).await {
+                *last = answer.clone().ok();
+                answer.map_err(shortened)?;
+            }
+            let found =
+                last.as_ref().ok_or_else(|| format!("Docker does not answer within {limit:?}"))?;
             address = Some(found.address);
             *container.lock() = address;
             if is_of_docker_alone(found.address) && self.has_other_machines() {
@@ -206,7 +215,8 @@ impl Monitor {
             }
         }
         let Some(check) = &options.check else { return Ok(()) };
-        checker.run(unit, check, address).await
+        let checked = timeout(limit, checker.run(unit, check, address)).await;
+        checked.map_err(|_| format!("the check has no result after {limit:?}"))?.map_err(shortened)
     }
 
     fn has_other_machines(&self) -> bool {

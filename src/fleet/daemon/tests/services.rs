@@ -14,6 +14,7 @@ use crate::wire::service::Check;
 #[derive(Debug, Default)]
 pub(super) struct Checks {
     broken: Mutex<BTreeSet<String>>,
+    docker_hangs: Mutex<bool>,
 }
 
 impl Checks {
@@ -24,6 +25,9 @@ impl Checks {
 
 impl Checker for Checks {
     fn container<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<Container, String>> {
+        if *self.docker_hangs.lock() {
+            return Box::pin(std::future::pending());
+        }
         Box::pin(async { Ok(Container { address: [10, 42, 0, 2].into(), passes: true }) })
     }
 
@@ -111,6 +115,18 @@ pub(super) async fn deployed(cluster: &Cluster, count: usize) -> Vec<Node> {
         "{said}"
     );
     nodes
+}
+
+#[tokio::test(start_paused = true)]
+async fn instances_keep_their_clients_while_docker_is_busy() {
+    let cluster = Cluster::new();
+    let nodes = nodes(&cluster, 1).await;
+    succeeds(&nodes[0], &format!("deploy {}", shop(&nodes[0], "one", "Container=shop-%i"))).await;
+    *cluster.checks.docker_hangs.lock() = true;
+    tokio::time::sleep(SOON).await;
+    assert_eq!(serving(&nodes), ["one"; 3]);
+    cluster.checks.set_broken(&["shop@1.service"]);
+    cluster.wait("a failed check to count", || serving(&nodes).len() == 2).await;
 }
 
 #[tokio::test(start_paused = true)]
