@@ -57,7 +57,16 @@ const APPLICATIONS: [Application; 2] = [
 ];
 
 #[test]
-fn soak_applications_keep_their_records_on_machines() {
+fn soak_applications_gitea_keeps_its_record_on_machines() {
+    on_machines(&APPLICATIONS[0]);
+}
+
+#[test]
+fn soak_applications_wordpress_keeps_its_record_on_machines() {
+    on_machines(&APPLICATIONS[1]);
+}
+
+fn on_machines(application: &Application) {
     let steps = Steps::default();
     let (mut site, config) = begin(Kind::Vms);
     let server = steps.step("two versions are published", || Server::start(&site.cluster));
@@ -77,12 +86,10 @@ fn soak_applications_keep_their_records_on_machines() {
             ssh.run_within("systemctl is-system-running --wait; docker ps", BOOT).unwrap();
         });
     });
-    for application in &APPLICATIONS {
-        Stack { site: &site, application }.lives(&steps, Some(&server));
-    }
+    Stack { site: &site, application }.lives(&steps, Some(&server));
 }
 
-/// The same without the update, in a tenth of the time.
+/// Both without the update, in a tenth of the time.
 #[test]
 fn soak_applications_keep_their_records_on_nodes() {
     let steps = Steps::default();
