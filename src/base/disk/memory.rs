@@ -361,7 +361,20 @@ impl Disk for MemoryDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.admit(true)?;
-        let mut tree = guard(&self.tree);
+        let tree = &mut *guard(&self.tree);
+        if tree.folders.contains(from) {
+            // Like the creation of a directory, this is durable at once.
+            let moved = |path: PathBuf| match path.strip_prefix(from) {
+                Ok(rest) => to.iter().chain(rest).collect(),
+                Err(_) => path,
+            };
+            tree.folders = std::mem::take(&mut tree.folders).into_iter().map(moved).collect();
+            for names in [&mut tree.files, &mut tree.durable] {
+                let files = std::mem::take(names).into_iter();
+                *names = files.map(|(path, content)| (moved(path), content)).collect();
+            }
+            return Ok(());
+        }
         let content = tree.files.remove(from).ok_or(io::ErrorKind::NotFound)?;
         tree.files.insert(to.to_owned(), content);
         Ok(())

@@ -100,7 +100,7 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// Returns the files and directories in a directory, sorted.
     fn list(&self, folder: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Renames a file and replaces an existing one.
+    /// Renames a file and replaces an existing one, or gives a directory a name that is free.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
@@ -129,6 +129,25 @@ pub fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let mut data = vec![0; bytes];
     file.read_at(0, &mut data)?;
     Ok(data)
+}
+
+/// Writes a whole file durably. After a crash it has the old or the new content.
+pub fn replace(disk: &dyn Disk, path: &Path, data: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let file = disk.open(&temporary)?;
+    file.set_len(0)?;
+    file.write_at(0, data)?;
+    file.sync()?;
+    disk.rename(&temporary, path)?;
+    disk.sync_folder(path.parent().unwrap_or(path))
+}
+
+/// Removes a file, unless it is missing.
+pub fn remove_if_present(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    match disk.remove(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// Returns `true` if a file or directory exists.
@@ -193,7 +212,11 @@ pub(crate) fn contract(disk: &dyn Disk, folder: &Path) {
     assert_eq!(disk.remove(&other).unwrap_err().kind(), io::ErrorKind::NotFound);
     let inner = folder.join("c");
     disk.create_folder(&inner).unwrap();
-    drop(disk.open(&inner.join("one")).unwrap());
+    replace(disk, &inner.join("one"), b"kept").unwrap();
+    let (before, inner) = (inner, folder.join("d"));
+    disk.rename(&before, &inner).unwrap();
+    assert_eq!(read(disk, &inner.join("one")).unwrap(), b"kept");
+    assert!(!exists(disk, &before).unwrap());
     disk.remove_folder(&inner).expect_err("it is not empty");
     disk.remove(&inner.join("one")).unwrap();
     disk.remove_folder(&inner).unwrap();
