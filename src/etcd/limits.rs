@@ -50,3 +50,6 @@ pub const COMPACT_EVENTS_MAX: usize = 500;
 
 /// Number of versions that one step frees after a checkpoint. A step takes well below a millisecond.
 pub const SETTLE_VERSIONS_MAX: usize = 100;
+
+/// Default time without an answer after which a spare takes the place of a voter. A reboot is shorter.
+pub const REPLACE_MEMBER_AFTER: std::time::Duration = std::time::Duration::from_mins(10);

@@ -43,6 +43,7 @@ pub fn remove_others(
     let Some(own) = members.remove(&id).filter(|_| !members.is_empty()) else {
         return Ok(Vec::new());
     };
+    let own = if own.is_learner() { Peer::joining(own.peer_urls, false) } else { own };
     let records = records(&log, &position, (id, own));
     let records: Vec<_> = records.iter().map(encoded).collect();
     let state = encode(&LogRecord::State(log.state));

@@ -24,6 +24,8 @@ pub struct Peer {
 
 /// Name that marks a learner in the log. It cannot be a real name, since those have no `=`.
 const LEARNER: &str = "=learner";
+/// Name that marks a learner which is to take the place of a lost voter.
+const SPARE: &str = "=spare";
 
 impl Peer {
     /// Creates the entry for a member that joins a running cluster. The member publishes its name
@@ -35,9 +37,19 @@ impl Peer {
         Self { name, peer_urls }
     }
 
+    /// Creates the entry for a learner that takes the place of a lost voter once it has caught up.
+    pub fn spare(peer_urls: Vec<String>) -> Self {
+        Self { name: SPARE.to_owned(), peer_urls }
+    }
+
     /// Returns `true` for a learner that is not promoted yet.
     pub fn is_learner(&self) -> bool {
-        self.name == LEARNER
+        self.name == LEARNER || self.is_spare()
+    }
+
+    /// Returns `true` for an entry of [`Self::spare`].
+    pub fn is_spare(&self) -> bool {
+        self.name == SPARE
     }
 }
 
@@ -108,11 +120,16 @@ impl Cluster {
         if members.is_empty() || members.len() > MEMBERS_MAX {
             return Err(ClusterError::Count { count: members.len() });
         }
+        Ok(Self::of(members))
+    }
+
+    /// Creates a cluster of members that have their ids.
+    pub fn of(members: BTreeMap<u64, Peer>) -> Self {
         let mut hash = Sha1::new();
         for id in members.keys() {
             hash.update(id.to_be_bytes());
         }
-        Ok(Self { id: first_eight(hash), members })
+        Self { id: first_eight(hash), members }
     }
 
     /// Returns the id of this cluster if it begins with a snapshot whose content has this checksum.

@@ -3,6 +3,7 @@
 //! ```text
 //!  change ─▶ the leader checks it ─▶ openraft: nodes, voters
 //!  add:      a node at once; `reconcile` makes it a voter once it has caught up
+//!  heal:     a machine claims a place, and `healing` decides
 //!  remove:   its published name stays, so that its calls are answered with `Removed`
 //! ```
 //! Unlike in etcd, an added member does not count for the quorum before it has caught up. A new
@@ -16,9 +17,11 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::consensus::healing::{self, Claim, SpareStep, Step, Verdict};
 use crate::consensus::identity::{Peer, member_id};
 use crate::consensus::leader_watch::LeaderWatch;
 use crate::consensus::membership_rules::{ChangeRules, MemberState, check};
@@ -84,6 +87,10 @@ pub(super) struct Context {
     pub(super) wanted_version: u32,
     /// Time without an answer after which a member counts as unreachable.
     pub(super) silence: Duration,
+    /// Time without an answer after which a spare takes the place of a voter.
+    pub(super) replace_after: Duration,
+    /// Term, and the time at which this leader last heard from each member, or first saw it.
+    pub(super) heard: Mutex<(u64, BTreeMap<u64, Instant>)>,
     /// Held during a change, so that there is one at a time.
     pub(super) changing: tokio::sync::Mutex<()>,
 }
@@ -168,9 +175,8 @@ impl Context {
         let _changing = self.changing.lock().await;
         let mut members = self.member_states();
         if check(change, &members, self.rules).is_err_and(|refusal| !refusal.is_temporary()) {
-            // The caller will rely on this refusal, but the membership may be uncommitted, or that
-            // of a former leader. A committed empty change rules out both.
-            if self.write(ChangeMembers::AddVoterIds(BTreeSet::new())).await?.is_none() {
+            // The caller will rely on this refusal.
+            if !self.confirm().await? {
                 return Ok(Attempt::NotLeader);
             }
             members = self.member_states();
@@ -191,10 +197,7 @@ impl Context {
                 let peer = Peer::joining(peer_urls.clone(), *learner);
                 (id, ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])))
             }
-            MemberChange::Remove(id) if self.voters().contains(id) => {
-                (*id, ChangeMembers::RemoveVoters(BTreeSet::from([*id])))
-            }
-            MemberChange::Remove(id) => (*id, ChangeMembers::RemoveNodes(BTreeSet::from([*id]))),
+            MemberChange::Remove(id) => (*id, self.removal(*id)),
             MemberChange::Update { id, peer_urls } => {
                 let peer = Peer { peer_urls: peer_urls.clone(), ..peer_of(*id) };
                 (*id, ChangeMembers::SetNodes(BTreeMap::from([(*id, peer)])))
@@ -212,6 +215,57 @@ impl Context {
             self.record_removal(id).await;
         }
         Ok(Attempt::Done { id, index })
+    }
+
+    /// Decides the claim of a machine. Returns `None` if this member does not lead.
+    pub(super) async fn heal(&self, claim: &Claim) -> Result<Option<Verdict>, ChangeError> {
+        let _changing = self.changing.lock().await;
+        let decide = || {
+            let claim = Claim {
+                was_member: claim.was_member || self.has_removed(claim.id),
+                ..claim.clone()
+            };
+            healing::decide(&claim, &self.member_states(), self.transport.me, self.replace_after)
+        };
+        if self.leader_watch.leading_term().is_none() {
+            return Ok(None);
+        }
+        let needs_quorum =
+            !matches!(decide(), Step::Answer(verdict) if verdict != Verdict::Removed);
+        if needs_quorum && !self.confirm().await? {
+            return Ok(None);
+        }
+        let step = decide();
+        let own = |peer: &Peer| BTreeMap::from([(claim.id, peer.clone())]);
+        let changes = match &step {
+            Step::Answer(verdict) => return Ok(Some(verdict.clone())),
+            Step::Move(peer) => vec![ChangeMembers::SetNodes(own(peer))],
+            Step::Add(peer) => vec![ChangeMembers::AddNodes(own(peer))],
+            Step::Replace(old, peer) => {
+                vec![self.removal(*old), ChangeMembers::AddNodes(own(peer))]
+            }
+        };
+        for change in changes {
+            if self.write(change).await?.is_none() {
+                return Ok(None);
+            }
+        }
+        tracing::warn!(member = format_args!("{:x}", claim.id), "membership healed: {step}");
+        Ok(Some(Verdict::Member))
+    }
+
+    /// Returns `true` once the newest membership is committed, and this member still leads.
+    async fn confirm(&self) -> Result<bool, ChangeError> {
+        Ok(self.write(ChangeMembers::AddVoterIds(BTreeSet::new())).await?.is_some())
+    }
+
+    fn removal(&self, id: u64) -> ChangeMembers<u64, Peer> {
+        let ids = BTreeSet::from([id]);
+        if self.voters().contains(&id) {
+            ChangeMembers::RemoveVoters(ids)
+        } else {
+            ChangeMembers::RemoveNodes(ids)
+        }
     }
 
     /// Writes a change through openraft and returns the index of its log entry, or `None` if this
@@ -270,17 +324,26 @@ impl Context {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log_index.unwrap_or(0);
+        let (now, mut heard) = (Instant::now(), self.heard.lock());
+        let known = std::mem::replace(&mut *heard, (metrics.current_term, BTreeMap::new()));
+        let known = if known.0 == metrics.current_term { known.1 } else { BTreeMap::new() };
         let one = |(id, peer): (&u64, &Peer)| {
             let answered_at =
                 metrics.heartbeat.as_ref().and_then(|heartbeat| heartbeat.get(id)?.as_ref());
+            let since_answer = answered_at.map(|at| openraft::Instant::elapsed(&**at));
+            let since_answer =
+                if *id == self.transport.me { Some(Duration::ZERO) } else { since_answer };
+            let heard_at = since_answer.and_then(|since| now.checked_sub(since));
+            let heard_at = heard_at.max(known.get(id).copied()).unwrap_or(now);
+            heard.1.insert(*id, heard_at);
             let matched = matched(&metrics, *id).unwrap_or(0);
             MemberState {
                 id: *id,
                 peer: peer.clone(),
                 started: published.get(id).is_some_and(|published| !published.name.is_empty()),
-                answers: *id == self.transport.me
-                    || answered_at
-                        .is_some_and(|at| openraft::Instant::elapsed(&**at) < self.silence),
+                answers: since_answer.is_some_and(|since| since < self.silence),
+                silent_for: now - heard_at,
+                is_voter: metrics.membership_config.voter_ids().any(|voter| voter == *id),
                 in_sync: matched * 100 >= last * IN_SYNC_PERCENT && matched > 0,
             }
         };
@@ -343,7 +406,7 @@ impl Context {
     }
 
     /// Takes the next step towards a stable membership: finishes a joint change, promotes a member
-    /// that has caught up, or raises the cluster's version.
+    /// that has caught up, swaps a spare for a lost voter, or raises the cluster's version.
     ///
     /// Returns the time until the next check, or `None` if there is nothing to do until the
     /// membership changes.
@@ -366,10 +429,38 @@ impl Context {
             let promoted = ChangeMembers::AddVoterIds(BTreeSet::from([*id]));
             return self.write_step(promoted, "member has caught up and is a voter now").await;
         }
+        let members = self.member_states();
+        if let Some(spare) = members.iter().find(|member| member.is_spare()) {
+            return self.advance_spare(spare, &members).await;
+        }
         if !joining.is_empty() {
             return Some(CATCH_UP_INTERVAL);
         }
         self.raise_version(membership.nodes().map(|(id, _)| *id)).await
+    }
+
+    async fn advance_spare(
+        &self,
+        spare: &MemberState,
+        members: &[MemberState],
+    ) -> Option<Duration> {
+        match healing::advance(spare, members, self.replace_after) {
+            SpareStep::Swap(lost) if self.has_caught_up(spare.id) => {
+                let mut voters = self.voters();
+                voters.remove(&lost);
+                voters.insert(spare.id);
+                let peer = Peer::joining(spare.peer.peer_urls.clone(), false);
+                let as_voter = ChangeMembers::SetNodes(BTreeMap::from([(spare.id, peer)]));
+                let swap =
+                    ChangeMembers::Batch(vec![as_voter, ChangeMembers::ReplaceAllVoters(voters)]);
+                let done = format!("member {:x} has taken the place of {lost:x}", spare.id);
+                self.write_step(swap, &done).await
+            }
+            SpareStep::Dismiss => {
+                self.write_step(self.removal(spare.id), "spare member removed").await
+            }
+            SpareStep::Swap(_) | SpareStep::Wait => Some(CATCH_UP_INTERVAL),
+        }
     }
 
     async fn write_step(&self, changes: ChangeMembers<u64, Peer>, done: &str) -> Option<Duration> {

@@ -1,5 +1,7 @@
 //! Rules for membership changes, as in etcd. Pure.
 
+use std::time::Duration;
+
 use crate::consensus::identity::{MEMBERS_MAX, Peer};
 use crate::consensus::messages::{ChangeRefusal, MemberChange};
 
@@ -21,6 +23,7 @@ impl Default for ChangeRules {
 
 /// Member as the leader sees it.
 #[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent observations")]
 pub(super) struct MemberState {
     pub(super) id: u64,
     pub(super) peer: Peer,
@@ -28,13 +31,16 @@ pub(super) struct MemberState {
     pub(super) started: bool,
     /// `true` if the member has answered lately.
     pub(super) answers: bool,
+    /// Time since its last answer, or since this leader has known it.
+    pub(super) silent_for: Duration,
+    pub(super) is_voter: bool,
     /// `true` if the member has most of the leader's log.
     pub(super) in_sync: bool,
 }
 
 impl MemberState {
     /// Returns `true` for a voter, and for a member that becomes one when it has caught up.
-    fn counts(&self) -> bool {
+    pub(super) fn counts(&self) -> bool {
         !self.peer.is_learner()
     }
 }
@@ -123,7 +129,16 @@ mod tests {
 
     fn member(id: u64) -> MemberState {
         let peer = Peer::joining(vec![format!("http://{id}:1")], false);
-        MemberState { id, peer, started: true, answers: true, in_sync: true }
+        let silent_for = Duration::ZERO;
+        MemberState {
+            id,
+            peer,
+            started: true,
+            answers: true,
+            in_sync: true,
+            silent_for,
+            is_voter: true,
+        }
     }
 
     fn add(urls: &str, learner: bool) -> MemberChange {

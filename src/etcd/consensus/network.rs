@@ -59,7 +59,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Remote;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Remote {
-        let client = PeerClient::new(self.0.transport.clone(), target, node.clone());
+        let client = PeerClient::new(self.0.transport.clone(), target, node.clone()).exact();
         Remote {
             target,
             shared: self.0.clone(),

@@ -347,8 +347,10 @@ impl Context {
         question: impl Fn() -> Request,
         within: Duration,
     ) -> FuturesUnordered<impl Future<Output = (u64, io::Result<Reply>)>> {
-        let known = self.transport.peers().members.clone();
-        let members = if known.is_empty() { &self.cluster.members } else { &known };
+        let peers = self.transport.peers();
+        let known = if peers.members.is_empty() { &self.cluster.members } else { &peers.members };
+        let mut members = known.clone();
+        members.extend(peers.heard_of.clone());
         let others = members.iter().filter(|(id, _)| **id != self.transport.me);
         let one = |(id, peer): (&u64, &Peer)| {
             let mut client = PeerClient::new(self.transport.clone(), *id, peer.clone());

@@ -56,6 +56,8 @@ pub enum Rejection {
 pub struct PeerState {
     /// Members in the newest membership of the log.
     pub members: BTreeMap<u64, Peer>,
+    /// Members as another one has described them.
+    pub(super) heard_of: BTreeMap<u64, Peer>,
     /// Supported versions by member.
     pub versions: BTreeMap<u64, Versions>,
     /// Time of the last append from a leader.
@@ -196,6 +198,8 @@ pub struct PeerClient {
     pub(super) transport: Arc<Transport>,
     /// Id of the other member.
     target: u64,
+    /// `true` if no member with another id may answer.
+    is_exact: bool,
     peer: Peer,
     io: Option<(Box<dyn Io>, Instant)>,
     /// Index of the peer URL for the next connection.
@@ -212,7 +216,13 @@ impl PeerClient {
     /// Creates a client without a connection. Each new connection uses the current URLs of the
     /// member.
     pub fn new(transport: Arc<Transport>, target: u64, peer: Peer) -> Self {
-        Self { transport, target, peer, io: None, next_url: 0 }
+        Self { transport, target, is_exact: false, peer, io: None, next_url: 0 }
+    }
+
+    /// Refuses any other member at the address. Raft would count its answers twice.
+    #[must_use]
+    pub fn exact(self) -> Self {
+        Self { is_exact: true, ..self }
     }
 
     /// Sends a request and waits for the answer within `timeout`.
@@ -319,7 +329,13 @@ impl PeerClient {
         io.write_all(MAGIC).await?;
         send(&mut *io, &Hello { cluster: transport.cluster, from: transport.me }).await?;
         let (welcome, reported) = receive_welcome(&mut *io).await?;
-        self.target = reported.map_or(self.target, |reported| reported.member);
+        let found = reported.map_or(self.target, |reported| reported.member);
+        if !self.is_exact {
+            self.target = found;
+        } else if found != self.target && matches!(welcome, Welcome::Ok) {
+            let why = format!("the member {found:x} has this address now");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
         let mut peers = transport.peers();
         let rejection = match welcome {
             Welcome::Ok => {
@@ -362,6 +378,7 @@ fn is_open(io: &mut dyn Io) -> bool {
 pub(super) mod tests {
     use super::*;
     use crate::consensus::frames::{IDLE_MAX, receive, receive_hello};
+    use crate::consensus::messages::MemberVersions;
     use base::clock::Timestamp;
     use base::net::{Address, Incoming, MemoryNet};
     use std::net::SocketAddr;
@@ -414,6 +431,25 @@ pub(super) mod tests {
             reply = client.call_without_timeout(&Request::ReadIndex) => (reply, started.elapsed()),
             () = member => panic!("the member waits for ever"),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn exact_client_refuses_another_member_at_the_address() {
+        let net = MemoryNet::default();
+        let mut incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 2380).into())).await.unwrap();
+        let (transport, peer) = transport_and_peer(net);
+        let member = async {
+            let (mut io, _) = incoming.accept().await.unwrap();
+            io.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
+            receive_hello(&mut *io).await.unwrap();
+            let reported =
+                MemberVersions { member: 4, versions: Versions::OWN, cluster_version: 1 };
+            send(&mut *io, &(Welcome::Ok, reported)).await.unwrap();
+            io
+        };
+        let mut client = PeerClient::new(transport, 3, peer).exact();
+        let (opened, _io) = tokio::join!(client.open(), member);
+        assert_eq!(opened.unwrap_err().to_string(), "the member 4 has this address now");
     }
 
     #[tokio::test(start_paused = true)]

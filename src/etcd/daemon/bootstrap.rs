@@ -155,11 +155,7 @@ pub async fn identify(
         }
         InitialMembers::Static { cluster, .. } => cluster.clone(),
         InitialMembers::Discovery(discovery) => {
-            let own: Vec<_> =
-                config.advertise_peer.iter().map(|url| format!("{}={url}", config.name)).collect();
-            let id = format!("{:x}", member_id(&config.advertise_peer, token));
-            let own = Registration { id, value: own.join(",") };
-            discovery.find(net.clone(), Some(&own), &report_status).await?
+            discovery.find(net.clone(), Some(&registration(config)), &report_status).await?
         }
     };
     let identity = if config.joins {
@@ -176,6 +172,14 @@ pub async fn identify(
     };
     data.write_identity(&identity)?;
     Ok(identity)
+}
+
+/// Returns the entry of this member for a discovery service.
+pub(super) fn registration(config: &Config) -> Registration {
+    let own: Vec<_> =
+        config.advertise_peer.iter().map(|url| format!("{}={url}", config.name)).collect();
+    let id = member_id(&config.advertise_peer, config.initial_members.token());
+    Registration { id: format!("{id:x}"), value: own.join(",") }
 }
 
 /// Returns the peer URLs of all members but this one.

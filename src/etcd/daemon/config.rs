@@ -126,6 +126,10 @@ pub struct Config {
     pub joins: bool,
     /// Use of the other members in the data of this one.
     pub other_members: OtherMembers,
+    /// `true` if the machine finds its place among the members by itself.
+    pub heals: bool,
+    /// Time without an answer after which a spare takes the place of a voter.
+    pub replace_after: Duration,
     /// Settings for membership changes.
     pub change_rules: ChangeRules,
     /// Heartbeat interval in milliseconds.
@@ -227,6 +231,7 @@ impl Config {
         let listen_peer = listeners("listen-peer-urls", &value("listen-peer-urls"))?;
         let listen_client = listeners("listen-client-urls", &value("listen-client-urls"))?;
         Ok(Self {
+            heals: heals(value, &proxy)?,
             data_dir,
             wal_dir: given("wal-dir").filter(|path| !path.is_empty()).map(PathBuf::from),
             security: Security::read(
@@ -249,6 +254,7 @@ impl Config {
                 "true" => OtherMembers::Remove,
                 _ => OtherMembers::Keep,
             },
+            replace_after: replace_after(value)?,
             change_rules: change_rules(value, &mut ignored),
             lease_checkpoints: gates.lease_checkpoints,
             checks: checks(value, gates)?,
@@ -340,6 +346,20 @@ fn initial_members(
             Ok(InitialMembers::Static { cluster: own.join(","), token })
         }
     }
+}
+
+fn heals(value: impl Fn(&'static str) -> String, proxy: &ProxyConfig) -> Result<bool, ConfigError> {
+    // A log on another disk could not be moved aside together with its data.
+    let other = ["wal-dir", "discovery-srv"].into_iter().find(|flag| !value(flag).is_empty());
+    match (value("self-healing") == "true", other.or(proxy.mode.map(|_| "proxy"))) {
+        (true, Some(other)) => Err(ConfigError::NoHealing(other)),
+        (heals, _) => Ok(heals),
+    }
+}
+
+fn replace_after(value: impl Fn(&'static str) -> String) -> Result<Duration, ConfigError> {
+    let flag = "replace-member-after";
+    interval(flag, &value(flag))?.ok_or_else(|| invalid(flag, &value(flag), "a time such as `10m`"))
 }
 
 fn change_rules(value: impl Fn(&'static str) -> String, ignored: &mut Ignored) -> ChangeRules {

@@ -29,6 +29,8 @@ pub enum ConfigError {
         /// Name of the other one.
         missing: &'static str,
     },
+    #[error("`--self-healing` cannot be used with `--{0}`")]
+    NoHealing(&'static str),
     /// A port is to be encrypted, and has no certificate.
     #[error("TLS key/cert (--{certificate}/--{key}) must be provided for {url}")]
     NoCertificate {
@@ -57,7 +59,7 @@ impl Hint for ConfigError {
                 "`corebox certs` makes certificates for a cluster; `etcd --auto-tls` and `etcd \
                  --peer-auto-tls` encrypt without proving who is who"
             }
-            Self::MembersAndDiscovery => "give only one of them",
+            Self::MembersAndDiscovery | Self::NoHealing(_) => "give only one of them",
             Self::AdvertiseMissing => {
                 "name the address at which clients reach this member: `etcd --advertise-client-urls`"
             }

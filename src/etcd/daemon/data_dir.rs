@@ -3,9 +3,12 @@
 //! ```text
 //!  DATA_DIR/member/lock          locked by the running process
 //!  DATA_DIR/member/identity      JSON: format, cluster, member, token, initial members
+//!  DATA_DIR/member/candidate     id of a healing machine that is no member yet
 //!  DATA_DIR/member/wal/          the log, or a link to it
 //!  DATA_DIR/member/checkpoint/   checkpoints of the state
 //!  DATA_DIR/proxy/               data of a proxy; excludes `member`
+//!  DATA_DIR/healing/cluster      peer URLs that a healing machine has last seen
+//!  DATA_DIR/former-N/            data that a healing machine has moved aside
 //! ```
 
 use std::fmt;
@@ -27,6 +30,8 @@ pub(super) const UNFINISHED: &str = "unfinished";
 
 /// Name of the lock file.
 const LOCK: &str = "lock";
+/// Name of the file with the id of a candidate, and of its temporary file.
+const CANDIDATE: [&str; 2] = ["candidate", "candidate.tmp"];
 
 /// Failure to use a data directory.
 #[derive(Debug, thiserror::Error)]
@@ -102,6 +107,10 @@ pub struct Identity {
     /// `true` if the member joined a running cluster. Earlier releases ignore this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joins: bool,
+    /// Time of the cluster's last recovery or restoration, in seconds since 1970; 0 if there was none. A healing
+    /// member leaves its cluster for one with a higher epoch. Earlier releases ignore this field.
+    #[serde(default)]
+    pub epoch: u64,
 }
 
 #[derive(Deserialize)]
@@ -114,13 +123,19 @@ impl Identity {
     pub fn new(cluster: &Cluster, member: u64, token: &str) -> Self {
         let members = cluster.members.iter().map(|(id, peer)| (*id, peer.clone())).collect();
         let token = token.to_owned();
-        Self { format: FORMAT, cluster: cluster.id, member, token, members, joins: false }
+        Self { format: FORMAT, cluster: cluster.id, member, token, members, joins: false, epoch: 0 }
     }
 
     /// Marks the member as one that joins a running cluster.
     #[must_use]
     pub fn joining(self) -> Self {
         Self { joins: true, ..self }
+    }
+
+    /// Gives the member's cluster an epoch.
+    #[must_use]
+    pub fn in_epoch(self, epoch: u64) -> Self {
+        Self { epoch, ..self }
     }
 
     /// Returns the cluster with its initial members.
@@ -150,8 +165,10 @@ impl Role {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             files => files.map_err(failed)?,
         };
-        // A member that has found no cluster yet has created only the lock.
-        let is_member = files.iter().any(|file| *file != member.join(LOCK));
+        // A member that has found no cluster yet has created only these.
+        let is_early =
+            |file: &PathBuf| CANDIDATE.iter().chain(&[LOCK]).any(|name| file.ends_with(name));
+        let is_member = !files.iter().all(is_early);
         if !is_member && disk::exists(disk, &path.join(UNFINISHED)).map_err(failed)? {
             return Err(DataDirError::Unfinished { path: path.to_owned() });
         }
@@ -200,13 +217,54 @@ impl DataDir {
     /// Removes the files of a member that has found no cluster.
     pub fn remove(self) -> Result<(), DataDirError> {
         let member = self.member();
-        let removed = match self.disk.remove(&member.join(LOCK)) {
-            // Some implementations of `Disk` have no lock files.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        };
+        // Some implementations of `Disk` have no lock files.
+        let removed = disk::remove_if_present(&*self.disk, &member.join(LOCK));
         let removed = removed.and_then(|()| self.disk.remove_folder(&member));
         removed.map_err(|source| DataDirError::Disk { operation: "remove", path: member, source })
+    }
+
+    /// Renames the directory of the member to `former-N`, and returns that.
+    pub fn move_aside(self) -> Result<PathBuf, DataDirError> {
+        let moved = || {
+            let taken = self.disk.list(&self.path)?;
+            let mut names = (1..=u32::MAX).map(|number| self.path.join(format!("former-{number}")));
+            let free =
+                names.find(|name| !taken.contains(name)).ok_or(io::ErrorKind::StorageFull)?;
+            // The directory is a data directory again, which `etcdctl backup` can read.
+            self.disk.create_folder(&free)?;
+            self.disk.sync_folder(&self.path)?;
+            self.disk.rename(&self.member(), &free.join("member"))?;
+            self.disk.sync_folder(&free)?;
+            self.disk.sync_folder(&self.path).map(|()| free)
+        };
+        moved().map_err(|source| DataDirError::Disk {
+            operation: "move",
+            path: self.member(),
+            source,
+        })
+    }
+
+    /// Returns the id with which this machine wants to be a member. It becomes `drawn` if there is none.
+    pub fn candidate(&self, drawn: u64) -> Result<u64, DataDirError> {
+        let path = self.member().join(CANDIDATE[0]);
+        let kept = disk::read(&*self.disk, &path).ok();
+        if let Some(id) = kept.and_then(|text| serde_json::from_slice(&text).ok()) {
+            return Ok(id);
+        }
+        let written = disk::replace(&*self.disk, &path, drawn.to_string().as_bytes());
+        written.map(|()| drawn).map_err(|source| DataDirError::Disk {
+            operation: "write",
+            path,
+            source,
+        })
+    }
+
+    /// Forgets that id, so that it is never used twice.
+    pub fn forget_candidate(&self) -> Result<(), DataDirError> {
+        let path = self.member().join(CANDIDATE[0]);
+        let removed = disk::remove_if_present(&*self.disk, &path);
+        let removed = removed.and_then(|()| self.disk.sync_folder(&self.member()));
+        removed.map_err(|source| DataDirError::Disk { operation: "remove", path, source })
     }
 
     /// Returns the directory with the log and the checkpoints of the member.
@@ -233,19 +291,9 @@ impl DataDir {
     /// Writes and syncs the identity.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let path = self.identity_file();
-        let folder = self.member();
-        let temporary = folder.join("identity.tmp");
         let text = serde_json::to_vec_pretty(identity).map_err(io::Error::other);
-        let write = || {
-            let file = self.disk.open(&temporary)?;
-            file.set_len(0)?;
-            file.write_at(0, &text?)?;
-            file.sync()?;
-            self.disk.rename(&temporary, &path)?;
-            self.disk.sync_folder(&folder)
-        };
-        let failed = |source| DataDirError::Disk { operation: "write", path: path.clone(), source };
-        write().map_err(failed)
+        let written = text.and_then(|text| disk::replace(&*self.disk, &path, &text));
+        written.map_err(|source| DataDirError::Disk { operation: "write", path, source })
     }
 
     fn identity_file(&self) -> PathBuf {

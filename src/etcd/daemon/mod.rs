@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  config ─▶ data_dir ─▶ bootstrap (static, discovery, or joining) ─▶ run: Member, peer port, client port
+//!                      └▶ healing: waits for a place, and runs the member again after each loss of it
 //! ```
 
 pub mod backup;
@@ -16,6 +17,7 @@ pub mod discovery_v3;
 pub mod existing_cluster;
 pub mod flag;
 pub mod full_disk;
+pub mod healing;
 pub mod log_folder;
 mod new_data_dir;
 pub mod old_addresses;

@@ -84,7 +84,7 @@ impl Drop for NewDataDir<'_> {
 }
 
 /// Removes a directory with its content.
-fn remove_all(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
+pub(super) fn remove_all(disk: &dyn Disk, folder: &Path) -> io::Result<()> {
     for path in disk.list(folder)? {
         // A directory cannot be removed like a file.
         if disk.remove(&path).is_err() {

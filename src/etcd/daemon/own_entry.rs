@@ -17,27 +17,30 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Gives the member the name and the host of its entry, if `--own-hosts` asks for that. Waits until it has one.
 pub(super) async fn adopt(config: &mut Config, net: &dyn Net, report_status: impl Fn(&str)) {
-    let InitialMembers::Static { cluster, .. } = &config.initial_members else { return };
+    let mut has_reported = false;
+    while let Err(listed) = try_adopt(config, net).await {
+        if !std::mem::replace(&mut has_reported, true) {
+            report_status(&format!(
+                "this machine ({}) is none of the members {listed}; further machines take the config of workers",
+                config.own_hosts.join(", "),
+            ));
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Does that once. The error has the listed hosts.
+pub(super) async fn try_adopt(config: &mut Config, net: &dyn Net) -> Result<(), String> {
+    let InitialMembers::Static { cluster, .. } = &config.initial_members else { return Ok(()) };
     if config.own_hosts.is_empty() {
-        return;
+        return Ok(());
     }
     let entries = parts(cluster).filter_map(|entry| entry.split_once('='));
     let entries: Vec<_> =
         entries.filter_map(|(name, url)| Some((name, url.parse().ok()?))).collect();
-    let mut has_reported = false;
-    let (name, url) = loop {
-        if let Some(found) = find(&entries, &config.own_hosts, net).await {
-            break found;
-        }
-        if !std::mem::replace(&mut has_reported, true) {
-            let listed: Vec<_> = entries.iter().map(|(_, url)| url.origin.server_name()).collect();
-            report_status(&format!(
-                "this machine ({}) is none of the members {}; further machines take the config of workers",
-                config.own_hosts.join(", "),
-                listed.join(", ")
-            ));
-        }
-        sleep(RETRY_DELAY).await;
+    let Some((name, url)) = find(&entries, &config.own_hosts, net).await else {
+        let listed: Vec<_> = entries.iter().map(|(_, url)| url.origin.server_name()).collect();
+        return Err(listed.join(", "));
     };
     let at_own_host = |text: &String| match text.parse::<Url>().map(|url| url.origin) {
         Ok(origin @ Origin::Tcp { port, .. }) => {
@@ -49,6 +52,7 @@ pub(super) async fn adopt(config: &mut Config, net: &dyn Net, report_status: imp
     config.advertise_client = config.advertise_client.iter().map(at_own_host).collect();
     config.advertise_peer = vec![url.origin.to_string()];
     (*name).clone_into(&mut config.name);
+    Ok(())
 }
 
 /// Returns the entry with one of the `own` hosts, or else one with an address of an interface.

@@ -22,6 +22,8 @@ pub struct RestoreOptions {
     pub hash_check: HashCheck,
     /// Number that is added to the revision. Unless it is 0, the history before is dropped.
     pub bump_revision: u64,
+    /// Epoch of the new cluster: the present time, in seconds since 1970.
+    pub epoch: u64,
 }
 
 /// A snapshot cannot be restored.
@@ -111,7 +113,7 @@ pub fn restore(
         let written = write_storage(&**disk, &data.member(), &cluster, saved);
         identity.cluster = cluster.id_when_restored(written.map_err(RestoreError::Storage)?);
         log_folder::place(&data.member(), config.wal_dir.as_deref())?;
-        Ok::<_, RestoreError>(data.write_identity(&identity)?)
+        Ok::<_, RestoreError>(data.write_identity(&identity.in_epoch(options.epoch))?)
     })?;
     Ok(new.finish()?)
 }
@@ -126,7 +128,7 @@ mod tests {
 
     const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");
     const OPTIONS: RestoreOptions =
-        RestoreOptions { hash_check: HashCheck::Required, bump_revision: 0 };
+        RestoreOptions { hash_check: HashCheck::Required, bump_revision: 0, epoch: 0 };
 
     /// Writes a snapshot of stock etcd whose bytes `change` may change, and restores it.
     fn restored(

@@ -15,6 +15,7 @@ use crate::daemon::config::{Checks, Config, DiscoveryFallback, OtherMembers};
 use crate::daemon::corruption::{self, CorruptError, Due};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity, Role};
 use crate::daemon::discovery::DiscoveryError;
+use crate::daemon::healing::{self, Healer};
 use crate::daemon::log_folder::{self, LogFolderError};
 use crate::daemon::own_entry;
 use crate::daemon::security::{SecurityError, SelfSigned};
@@ -26,8 +27,8 @@ use crate::server::client_port::{ClientPort, Protocols, metrics_router};
 use crate::server::v3::deletions::Deletions;
 use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
-use crate::trust::Trust;
 use crate::trust::securing::Securing;
+use crate::trust::{Trust, Unknown};
 use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
@@ -245,7 +246,7 @@ fn self_signed(context: &Context, config: &Config, port: &str, urls: &[String]) 
 }
 
 /// Returns the network for calls to other members, with the certificate of this one.
-fn to_members(context: &Context, config: &Config) -> Result<Arc<dyn Net>, RunError> {
+pub(super) fn to_members(context: &Context, config: &Config) -> Result<Arc<dyn Net>, RunError> {
     let tls = config.security.to_peers()?;
     Ok(Arc::new(SecureNet::new(context.seams.net.clone(), tls)))
 }
@@ -260,6 +261,9 @@ pub async fn run(
         tracing::warn!(flag, why, "flag has no effect");
     }
     stock_data::refuse(&*context.seams.disk, &config)?;
+    if config.heals {
+        return Box::pin(healing::run(config, context, stop)).await;
+    }
     let role = Role::read(&*context.seams.disk, &config.data_dir)?;
     match (role, config.proxy.mode) {
         (Role::Member, Some(_)) => {
@@ -275,14 +279,27 @@ pub async fn run(
         let members = to_members(&context, &config)?;
         return Box::pin(proxy::run::run(config, context, members, listeners, stop)).await;
     }
-    run_member(config, context, stop).await
+    run_member(config, context, stop, None).await
 }
 
-/// Runs a member until `stop`. Then it transfers the leadership and finishes open requests.
-async fn run_member(
+/// Opens the peer port. Returns its TLS too.
+pub(super) async fn bind_peers(
+    config: &Config,
+    context: &Context,
+) -> Result<(Vec<Box<dyn Incoming>>, Option<ServerTls>), RunError> {
+    let own = self_signed(context, config, "peer", &config.advertise_peer);
+    let tls = config.security.for_peers(&own, context.seams.net.clone())?;
+    warn_if_plain(tls.as_ref(), &config.listen_peer);
+    Ok((bind(&*context.seams.net, &config.listen_peer, tls.as_ref()).await?, tls))
+}
+
+/// Runs a member until `stop`, or until its `healer` needs it to end. Then it transfers the leadership and finishes
+/// open requests.
+pub(super) async fn run_member(
     mut config: Config,
     context: Context,
     stop: CancellationToken,
+    healer: Option<&Arc<Healer>>,
 ) -> Result<(), RunError> {
     let report_status = |text: &str| {
         tracing::info!("{text}");
@@ -291,10 +308,7 @@ async fn run_member(
     let tasks = Tasks::default();
     let data = DataDir::open(context.seams.disk.clone(), &config.data_dir)?;
     log_folder::place(&data.member(), config.wal_dir.as_deref())?;
-    let own = self_signed(&context, &config, "peer", &config.advertise_peer);
-    let tls = config.security.for_peers(&own, context.seams.net.clone())?;
-    warn_if_plain(tls.as_ref(), &config.listen_peer);
-    let peers = bind(&*context.seams.net, &config.listen_peer, tls.as_ref()).await?;
+    let (peers, tls) = bind_peers(&config, &context).await?;
     let listeners = ClientListeners::bind(&context, &config).await?;
     let members = to_members(&context, &config)?;
     let http = HttpClient::new(members.clone());
@@ -335,7 +349,8 @@ async fn run_member(
         "member started"
     );
     let trust = config.security.trust.clone().zip(listeners.tls.clone()).map(|(files, clients)| {
-        Trust::new(member.clone(), files, (clients, tls), config.request_deadline())
+        let unknown = unknown_workers(&config, &identity);
+        Trust::new(member.clone(), files, (clients, tls), config.request_deadline(), unknown)
     });
     let mut own = MemberAttributes {
         name: config.name.clone(),
@@ -350,8 +365,9 @@ async fn run_member(
             tasks.spawn_until_stopped("securing", securing.run());
         }
     }
+    let more = healer.map(|healer| healer.router(&member, &identity, &config)).unwrap_or_default();
     for incoming in peers {
-        peer::serve(incoming, &member, &tasks);
+        peer::serve_with(incoming, &member, more.clone(), &tasks);
     }
     if config.checks.at_start {
         let check = corruption::check_start(&member, &http);
@@ -364,8 +380,19 @@ async fn run_member(
     check_regularly(&config, &member, &http, &tasks);
     publish(own, &member, &tasks, ready);
     let servers = tasks.child();
-    listeners.serve(&config, &context, &member, (users, trust), &servers);
-    let ended = supervise(&member, &context, stop).await;
+    let serve = || listeners.serve(&config, &context, &member, (users, trust), &servers);
+    let watched = async {
+        let Some(healer) = healer else {
+            serve();
+            return warn_if_moved(&member, &config).await;
+        };
+        Box::pin(healer.watch(&member, &identity, &config, serve)).await;
+    };
+    let ended = tokio::select! {
+        biased;
+        ended = supervise(&member, &context, stop, config.heals) => ended,
+        () = watched => Ok(()),
+    };
     // Open requests are finished first, while the member can still answer them.
     let drained = servers.drain(STOP_GRACE / 2).await;
     let stopped = member.stop(STOP_GRACE / 2).await;
@@ -375,6 +402,28 @@ async fn run_member(
     }
     drop(data);
     ended
+}
+
+/// Returns the treatment of workers without a record. A restored store has none of those that joined after the backup.
+fn unknown_workers(config: &Config, identity: &Identity) -> Unknown {
+    if config.heals && identity.epoch == 0 { Unknown::Refused } else { Unknown::Served }
+}
+
+/// Warns if the other members call this one at another address, and it has no leader. Never returns.
+async fn warn_if_moved(member: &Member, config: &Config) {
+    tokio::time::sleep(config.request_deadline()).await;
+    let listed = member.leader_watch().members().remove(&member.id()).unwrap_or_default().peer_urls;
+    if !member.has_leader()
+        && !listed.is_empty()
+        && !listed.iter().any(|url| config.advertise_peer.contains(url))
+    {
+        let (id, listed, own) = (member.id(), listed.join(","), config.advertise_peer.join(","));
+        tracing::warn!(
+            "the other members call this one at {listed}, but it advertises {own}; \
+             if it has moved, run `etcdctl member update {id:x} --peer-urls={own}`"
+        );
+    }
+    std::future::pending::<()>().await;
 }
 
 /// Compares the data with those of the other members regularly, if the settings say so.
@@ -401,6 +450,7 @@ fn member_options(
         auto_compaction: config.auto_compaction,
         joins: identity.joins,
         change_rules: config.change_rules,
+        replace_after: config.replace_after,
         lease_checkpoints: config.lease_checkpoints,
         trial_mark: Some(base::image::TRIAL_MARK.into()),
         ..Options::new(identity.member, identity.initial_cluster(), data.member())
@@ -518,6 +568,7 @@ async fn supervise(
     member: &Member,
     context: &Context,
     stop: CancellationToken,
+    heals: bool,
 ) -> Result<(), RunError> {
     let mut before: Option<Status> = None;
     let mut had_leader = false;
@@ -531,8 +582,8 @@ async fn supervise(
         had_leader |= status.leader.is_some();
         match member.rejection() {
             // A member that had a leader is configured well: another program may use a peer's
-            // address now.
-            Some(Rejection::OtherCluster { .. }) if had_leader => {}
+            // address now. One that heals compares the epochs.
+            Some(Rejection::OtherCluster { .. }) if had_leader || heals => {}
             Some(rejection @ Rejection::OtherCluster { .. }) => {
                 return Err(RunError::OtherCluster { rejection, cluster: member.cluster() });
             }

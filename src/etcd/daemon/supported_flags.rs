@@ -38,6 +38,16 @@ pub(super) const FLAGS: &[Flag] = &[
         "",
         "Names and addresses of this machine: it takes its name and URLs from its entry in --initial-cluster",
     ),
+    used(
+        "self-healing",
+        "false",
+        "Rejoin after a loss of data or a new address, and stand in for lost members",
+    ),
+    used(
+        "replace-member-after",
+        "10m",
+        "Silence after which a spare machine replaces a member; the leader's value counts",
+    ),
     used("initial-cluster-state", "new", "`new`: begin a cluster; `existing`: join one that runs"),
     used(
         "force-new-cluster",

@@ -27,6 +27,11 @@ impl PeerUrlsFile {
         Self { disk, folder: data_dir.join("proxy") }
     }
 
+    /// Names the same file for a healing machine, which keeps it as a member too.
+    pub fn of_healing(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
+        Self { disk, folder: data_dir.join("healing") }
+    }
+
     /// Returns the path of the file.
     pub fn path(&self) -> PathBuf {
         self.folder.join("cluster")
@@ -45,13 +50,18 @@ impl PeerUrlsFile {
     /// Writes the peer URLs atomically: after a crash, the file has the old or the new ones.
     pub fn write(&self, peer_urls: &[String]) -> io::Result<()> {
         self.disk.create_folder(&self.folder)?;
-        let temporary = self.folder.join("cluster.bak");
-        let file = self.disk.open(&temporary)?;
-        file.set_len(0)?;
-        file.write_at(0, &serde_json::to_vec(&Content { peer_urls: peer_urls.to_vec() })?)?;
-        file.sync()?;
-        self.disk.rename(&temporary, &self.path())?;
-        self.disk.sync_folder(&self.folder)
+        let text = serde_json::to_vec(&Content { peer_urls: peer_urls.to_vec() })?;
+        disk::replace(&*self.disk, &self.path(), &text)
+    }
+
+    /// Removes the directory, which ends the role of a proxy.
+    pub fn remove(&self) -> io::Result<()> {
+        if !disk::exists(&*self.disk, &self.folder)? {
+            return Ok(());
+        }
+        self.disk.list(&self.folder)?.iter().try_for_each(|file| self.disk.remove(file))?;
+        self.disk.sync_folder(&self.folder)?;
+        self.disk.remove_folder(&self.folder)
     }
 }
 

@@ -22,8 +22,13 @@ const DETECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves both protocols on `incoming` until the tasks stop.
 pub fn serve(incoming: Box<dyn Incoming>, member: &Member, tasks: &Tasks) {
+    serve_with(incoming, member, Router::new(), tasks);
+}
+
+/// Like [`serve`], with `more` endpoints.
+pub fn serve_with(incoming: Box<dyn Incoming>, member: &Member, more: Router, tasks: &Tasks) {
     let member = member.clone();
-    let router = router(member.clone());
+    let router = router(member.clone()).merge(more);
     listen::accept(incoming, &ConnectionLimit::default(), tasks, move |(io, _from), stop| {
         let (member, router) = (member.clone(), router.clone());
         async move { serve_connection(io, &member, router, stop).await }

@@ -42,6 +42,14 @@ pub struct TrustFiles {
     pub authorities: PathBuf,
 }
 
+/// Treatment of a worker whose certificate is valid, but of which the store has no record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Unknown {
+    Served,
+    /// It belongs to an earlier cluster with the same secret. This one's empty registry would stop its units.
+    Refused,
+}
+
 /// A call has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
@@ -62,6 +70,7 @@ pub(crate) fn refused<T>(why: impl Into<String>) -> Result<T, Refusal> {
 pub struct Trust {
     pub(crate) member: Member,
     files: TrustFiles,
+    unknown: Unknown,
     /// TLS of the client port, and of the peer port.
     clients: ServerTls,
     peers: Option<ServerTls>,
@@ -79,10 +88,11 @@ impl Trust {
         files: TrustFiles,
         (clients, peers): (ServerTls, Option<ServerTls>),
         timeout: Duration,
+        unknown: Unknown,
     ) -> Arc<Self> {
-        clients.admit_roles(revocations::rules(&member, &files));
+        clients.admit_roles(revocations::rules(&member, &files, unknown));
         let (started, counting) = (Instant::now(), tokio::sync::Mutex::default());
-        Arc::new(Self { member, files, clients, peers, timeout, started, counting })
+        Arc::new(Self { member, files, unknown, clients, peers, timeout, started, counting })
     }
 
     /// Reads the keys. They change during a rotation.

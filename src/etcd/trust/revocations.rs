@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consensus::Member;
-use crate::trust::{Refusal, Trust, TrustFiles, stored};
+use crate::trust::{Refusal, Trust, TrustFiles, Unknown, stored};
 use base::net::tls::{Role, RoleHolder, RoleRules};
 use rpc::wire::trust::{CLIENTS, Client, MemberStatus, PREFIXES, Prefixes, is_of_secret};
 use store::history::WatchTarget;
@@ -17,18 +17,20 @@ const FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two looks at the keys, so that a busy store pays for few of them.
 const KEYS_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(super) fn rules(member: &Member, files: &TrustFiles) -> RoleRules {
+pub(super) fn rules(member: &Member, files: &TrustFiles, unknown: Unknown) -> RoleRules {
     let member = member.clone();
     RoleRules {
         authorities: files.authorities.clone(),
-        is_revoked: Arc::new(move |holder| is_revoked(&member, holder)),
+        is_revoked: Arc::new(move |holder| is_revoked(&member, holder, unknown)),
     }
 }
 
-fn is_revoked(member: &Member, holder: &RoleHolder) -> bool {
+fn is_revoked(member: &Member, holder: &RoleHolder, unknown: Unknown) -> bool {
+    let needs_record =
+        unknown == Unknown::Refused && matches!(holder.role, Role::Worker | Role::Balancer);
     !is_of_secret(&holder.name)
         && stored(member, &format!("{CLIENTS}/{}", holder.name))
-            .is_some_and(|record| Client::refuses(&record.value, holder))
+            .map_or(needs_record, |record| Client::refuses(&record.value, holder))
 }
 
 impl Trust {
@@ -79,7 +81,7 @@ impl Trust {
         let mut known = BTreeMap::new();
         self.clients.close_roles(|holder| {
             let key = (holder.name.clone(), holder.role, holder.public_key.clone());
-            *known.entry(key).or_insert_with(|| is_revoked(&self.member, holder))
+            *known.entry(key).or_insert_with(|| is_revoked(&self.member, holder, self.unknown))
         });
     }
 

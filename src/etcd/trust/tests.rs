@@ -158,6 +158,24 @@ fn worker_writes_only_about_itself() {
 }
 
 #[test]
+fn worker_takes_only_the_lease_of_its_own_unit() {
+    let mut site = Site::new(Role::Worker);
+    let [web, db] = ["web@1", "db"].map(|unit| format!("{FLEET}/_fences/{unit}.service"));
+    let take = |site: &Site, path, id, expect| site.rights().write_v2(&put(path, id, None, expect));
+    assert_eq!(take(&site, &web, "me", Expect::Absent), Ok(()));
+    assert_eq!(take(&site, &db, "me", Expect::Absent), Err(Denied::NotGranted));
+    take(&site, &web, "other", Expect::Absent).unwrap_err();
+    take(&site, &web, "me", Expect::Anything).unwrap_err();
+    let after = site.set(&db, &json!("other"));
+    take(&site, &db, "me", after).unwrap_err();
+    site.rights().write_v2(&delete(&db, false)).unwrap_err();
+    site.tree.apply(&put(&db, "me", None, Expect::Anything), NOW);
+    let after = Expect::Equal(Compare { value: String::new(), index: site.tree.index() });
+    assert_eq!(take(&site, &db, "me", after), Ok(()), "it may still be stopping");
+    assert_eq!(site.rights().write_v2(&delete(&db, false)), Ok(()));
+}
+
+#[test]
 fn worker_removes_only_its_own_keys() {
     let mut site = Site::new(Role::Worker);
     site.set(&format!("{FLEET}/state/mine.service"), &state("me"));

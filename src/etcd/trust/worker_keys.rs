@@ -154,8 +154,21 @@ impl Rights<'_> {
             (["job", unit, "job-state"], _) => {
                 self.write_of_unit(path, unit, write, |text| text == own)
             }
+            (["_fences", unit], _) => self.write_fence(path, unit, write),
             _ => Err(Denied::Role),
         }
+    }
+
+    /// Checks a write of a fenced unit's lease. A machine keeps its own one while the unit stops, without a grant.
+    fn write_fence(&self, path: &str, unit: &str, write: KeyWrite<'_>) -> Verdict {
+        let old = self.stored(path);
+        let had_it = old.as_ref().map(|old| *old.value == *self.id());
+        let KeyWrite::Put(put) = write else {
+            return require(had_it != Some(false), Denied::Conflict);
+        };
+        is_pinned(&put.expect, old.as_ref())?;
+        require(!put.refresh && put.ttl.is_none() && put.value == self.id(), NOT_OWN)?;
+        require(had_it == Some(true) || self.grant().units.contains(unit), Denied::NotGranted)
     }
 
     fn register(&self, put: &Put) -> Verdict {

@@ -10,6 +10,7 @@ use crate::v3::keys::word;
 use crate::v3::show::{Format, OutputOptions};
 use crate::v3::{CommandError, CommandResult};
 use base::cli::output::Output;
+use base::clock::{Clock as _, SystemClock};
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint, chain};
 use etcd::daemon::config::Config;
@@ -102,7 +103,8 @@ fn restore_file(file: &Path, words: &ArgMatches) -> CommandResult<()> {
     let skip = words.get_flag("skip-hash-check");
     let hash_check = if skip { HashCheck::Skip } else { HashCheck::Required };
     let disk: Arc<dyn Disk> = Arc::new(Files);
-    restore(&disk, file, &config, RestoreOptions { hash_check, bump_revision })
+    let epoch = SystemClock.now().as_secs();
+    restore(&disk, file, &config, RestoreOptions { hash_check, bump_revision, epoch })
         .map_err(|error| failed(&error))
 }
 

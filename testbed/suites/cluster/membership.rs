@@ -20,7 +20,7 @@ fn ask(member: &Member, method: &str, path: &str, body: Option<&str>) -> HttpRes
 }
 
 /// Returns the member list of one member.
-fn listed(member: &Member) -> Vec<Value> {
+pub(super) fn listed(member: &Member) -> Vec<Value> {
     member.json("/v2/members").unwrap()["members"].as_array().unwrap().clone()
 }
 
@@ -49,7 +49,7 @@ fn add(through: &Member, running: &[&Member], joins: Member) -> Member {
 }
 
 /// Waits until a member is a voter.
-fn wait_until_voter(member: &Member) {
+pub(super) fn wait_until_voter(member: &Member) {
     wait::until("the member to vote", START, || {
         let text = member.log().map_err(|error| error.to_string())?;
         let metrics = member.get("/metrics").map_err(|error| error.to_string())?.body;

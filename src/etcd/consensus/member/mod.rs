@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::clock::ClusterClock;
+use crate::consensus::healing::{Claim, Verdict};
 use crate::consensus::identity::Peer;
 use crate::consensus::leader_watch::LeaderWatch;
 use crate::consensus::leases::{self, LeaseError};
@@ -242,6 +243,23 @@ impl Member {
         self.run_in_task("change members", Box::pin(changed))
             .await
             .unwrap_or_else(|| Err(stopped()))
+    }
+
+    /// Decides the claim of a machine to be a member. Returns `None` unless this member leads a quorum.
+    pub async fn heal(&self, claim: Claim, timeout: Duration) -> Option<Verdict> {
+        let membership = self.inner.membership.clone();
+        let healed = async move { tokio::time::timeout(timeout, membership.heal(&claim)).await };
+        self.run_in_task("heal", Box::pin(healed)).await?.ok()?.ok()?
+    }
+
+    /// Names further members that the recovery asks for the leader. The log may be too old to have them.
+    pub fn hear_of(&self, members: impl IntoIterator<Item = (u64, Peer)>) {
+        self.inner.transport.peers().heard_of = members.into_iter().collect();
+    }
+
+    /// Returns the index of the last entry in the log or the checkpoint.
+    pub fn last_index(&self) -> u64 {
+        self.inner.log.last_index().unwrap_or(0).max(self.applied())
     }
 
     /// Returns the clock of the cluster, by which the v2 keys expire.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
@@ -11,7 +12,7 @@ use crate::consensus::log_writer::WriterKind;
 use crate::consensus::membership_rules::ChangeRules;
 use crate::consensus::mistakes::{Mistake, Mistakes};
 use crate::consensus::versions::{self, Versions};
-use crate::limits::QUOTA_BYTES;
+use crate::limits::{QUOTA_BYTES, REPLACE_MEMBER_AFTER};
 use base::clock::Clock;
 use base::disk::Disk;
 use base::net::Net;
@@ -68,6 +69,8 @@ pub struct Options {
     pub auto_compaction: Option<AutoCompaction>,
     /// Settings for membership changes.
     pub change_rules: ChangeRules,
+    /// Time without an answer after which a spare takes the place of a voter.
+    pub replace_after: Duration,
     /// `true` if the leader records the remaining time of long leases.
     pub lease_checkpoints: bool,
     /// Supported versions of messages and log entries.
@@ -95,6 +98,7 @@ impl Options {
             auto_compaction: None,
             joins: false,
             change_rules: ChangeRules::default(),
+            replace_after: REPLACE_MEMBER_AFTER,
             lease_checkpoints: false,
             versions: Versions::OWN,
             trial_mark: None,

@@ -113,6 +113,8 @@ impl Member {
             rules: options.change_rules,
             wanted_version: options.wanted_version(),
             silence: election * SILENT_ELECTIONS,
+            replace_after: options.replace_after,
+            heard: Mutex::default(),
             changing: tokio::sync::Mutex::default(),
         });
         tasks.spawn("membership", |stop| membership.clone().run(stop));

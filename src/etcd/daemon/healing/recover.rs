@@ -1,0 +1,142 @@
+//! Continues as a cluster of one, on the request of `corebox cluster recover`.
+//!
+//! The cluster gets a new id and a higher epoch. So the other members cannot take part with their old data, and
+//! leave it when they hear of this one. Each step may be repeated after a crash.
+
+use std::io;
+use std::path::PathBuf;
+
+use crate::consensus::force_new;
+use crate::daemon::config::{Config, InitialMembers};
+use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
+use crate::daemon::healing::standing::{Standing, objection};
+use crate::daemon::new_data_dir::remove_all;
+use crate::daemon::restore::{RestoreOptions, restore};
+use crate::daemon::run::Context;
+use base::disk;
+use base::exit::chain;
+use base::tasks::blocking;
+use rpc::wire::recovery::{OUTCOME, Outcome, REQUEST, Request, SNAPSHOT, Source, TAKEN};
+use store::snapshot::HashCheck;
+
+/// Directory in which a snapshot is restored before it replaces anything.
+const RESTORED: &str = "restored";
+/// Number that is added to the revision of a snapshot. Clients such as Kubernetes have seen later ones.
+const REVISION_BUMP: u64 = 1_000_000_000;
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Files of a recovery.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Recovery<'a> {
+    pub(super) config: &'a Config,
+    pub(super) context: &'a Context,
+}
+
+impl Recovery<'_> {
+    fn path(self, name: &str) -> PathBuf {
+        self.config.data_dir.join(name)
+    }
+
+    fn read(self, name: &str) -> Option<Request> {
+        serde_json::from_slice(&disk::read(&*self.context.seams.disk, &self.path(name)).ok()?).ok()
+    }
+
+    /// Returns the source of the recovery for which somebody waits.
+    pub(super) fn requested(self) -> Option<Source> {
+        let request = self.read(REQUEST)?;
+        (self.context.seams.clock.now().as_secs() <= request.until).then_some(request.source)
+    }
+
+    /// Takes a request, or refuses it. After `true`, the member must stop for [`Self::finish`].
+    pub(super) fn take(self, own: &Standing, others: &[Standing]) -> bool {
+        let Some(source) = self.requested() else { return false };
+        let done = match objection(own, others, source == Source::OwnData) {
+            None => self
+                .context
+                .seams
+                .disk
+                .rename(&self.path(REQUEST), &self.path(TAKEN))
+                .map(|()| true),
+            Some(why) => self.answer(REQUEST, &Err(why)).map(|()| false),
+        };
+        done.inspect_err(
+            |error| tracing::error!(%error, "the request to recover cannot be handled"),
+        )
+        .unwrap_or(false)
+    }
+
+    /// Carries out a request that was taken.
+    pub(super) async fn finish(self) -> Result<(), DataDirError> {
+        let Some(request) = self.read(TAKEN) else { return Ok(()) };
+        let data = DataDir::open(self.context.seams.disk.clone(), &self.config.data_dir)?;
+        let done = match request.source {
+            Source::OwnData => self.keep_data(&data),
+            Source::Snapshot => self.replace_data(data).await,
+        };
+        let outcome = done.map_err(|error| chain(&*error));
+        match &outcome {
+            Ok(()) => {
+                tracing::warn!(source = ?request.source, "cluster recovered: this member continues alone");
+            }
+            Err(why) => tracing::error!(why, "cluster not recovered"),
+        }
+        let failed =
+            |source| DataDirError::Disk { operation: "write", path: self.path(OUTCOME), source };
+        self.answer(TAKEN, &outcome).map_err(failed)
+    }
+
+    fn answer(self, request: &str, outcome: &Outcome) -> io::Result<()> {
+        let disk = &*self.context.seams.disk;
+        // A second recovery after the answer would lose the writes since the first.
+        disk.remove(&self.path(request))?;
+        disk.sync_folder(&self.config.data_dir)?;
+        disk::replace(disk, &self.path(OUTCOME), &serde_json::to_vec(outcome)?)
+    }
+
+    /// Returns the identity in a cluster that follows one with the epoch `before`.
+    fn renewed(self, mut identity: Identity, before: u64) -> Identity {
+        let seams = &self.context.seams;
+        identity.cluster = seams.random.next_u64();
+        identity.in_epoch(seams.clock.now().as_secs().max(before + 1))
+    }
+
+    fn keep_data(self, data: &DataDir) -> Result<(), Failure> {
+        let identity = data.read_identity()?.ok_or("this machine has no data")?;
+        let (member, epoch) = (identity.member, identity.epoch);
+        // The id changes first: with the old one and without the others, this would be a second cluster.
+        data.write_identity(&self.renewed(identity.joining(), epoch))?;
+        force_new::remove_others(&self.context.seams.disk, &data.member(), member)?;
+        Ok(())
+    }
+
+    async fn replace_data(self, data: DataDir) -> Result<(), Failure> {
+        let (disk, folder) = (self.context.seams.disk.clone(), self.path(RESTORED));
+        if disk::exists(&*disk, &folder)? {
+            remove_all(&*disk, &folder)?;
+        }
+        let own =
+            self.config.advertise_peer.iter().map(|url| format!("{}={url}", self.config.name));
+        let token = self.config.initial_members.token().to_owned();
+        let initial_members =
+            InitialMembers::Static { cluster: own.collect::<Vec<_>>().join(","), token };
+        let alone = Config { data_dir: folder.clone(), initial_members, ..self.config.clone() };
+        let options = RestoreOptions {
+            hash_check: HashCheck::Required,
+            bump_revision: REVISION_BUMP,
+            epoch: 0,
+        };
+        let (files, snapshot) = (disk.clone(), self.path(SNAPSHOT));
+        blocking(move || restore(&files, &snapshot, &alone, options)).await?;
+        let restored = DataDir::open(disk.clone(), &folder)?;
+        let identity = restored.read_identity()?.ok_or("the restored data has no identity")?;
+        let before = data.read_identity()?.map_or(0, |old| old.epoch);
+        restored.write_identity(&self.renewed(identity, before))?;
+        let member = data.member();
+        let former = data.move_aside()?;
+        tracing::warn!(path = %former.display(), "former data moved aside");
+        disk.rename(&restored.member(), &member)?;
+        disk.remove_folder(&folder)?;
+        Ok(disk.sync_folder(&self.config.data_dir)?)
+    }
+}
