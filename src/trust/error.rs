@@ -32,6 +32,12 @@ pub enum CommandError {
     HasSecret(String),
     #[error("nothing was changed, because the list was not confirmed")]
     NotConfirmed,
+    #[error("cannot read the store's data directory `{}`", .0.display())]
+    NoStore(PathBuf, #[source] io::Error),
+    #[error("nothing was changed, because the other members may still run")]
+    OthersMayRun,
+    #[error("nothing was changed, because the store has not taken the request")]
+    NotTaken,
     /// These machines have not taken a step of a rotation.
     #[error("the rotation waits for {}", .0.join(", "))]
     Absent(Vec<String>),
@@ -70,6 +76,13 @@ impl Hint for CommandError {
             Self::HasSecret(_) => "change the secret with `corebox cluster rotate`",
             Self::NotConfirmed => {
                 "revoke what you do not know, then confirm, or give `corebox cluster rotate --yes`"
+            }
+            Self::NoStore(..) => "run the command as root, on a machine with the members' config",
+            Self::OthersMayRun => {
+                "turn them off, then confirm, or give `corebox cluster recover --yes`"
+            }
+            Self::NotTaken => {
+                "the store must run, with `etcd --self-healing`; see `journalctl -u etcd2`"
             }
             Self::Absent(_) | Self::TooFewMembers(_) => {
                 "start them, with the new config if they have the secret, and repeat the command; \

@@ -1,5 +1,6 @@
 //! The directory of a cluster: the configs of its members and workers, which have all of its secrets.
 
+use std::fmt::Write as _;
 use std::fs::DirBuilder;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -16,6 +17,7 @@ use provision::wire::cloud_config::config::CloudConfig;
 use provision::wire::cloud_config::tls_secret::TlsSecret;
 use provision::wire::cloud_config::validate;
 use provision::wire::kubernetes::Kubernetes;
+use provision::wire::trust::Membership;
 use rpc::wire::trust::{OWNER, Token};
 
 const MEMBER: &str = "member.yml";
@@ -27,6 +29,13 @@ const FORMER_SECRETS: &str = "former-secrets";
 const SSH_KEYS: [&str; 3] = ["id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"];
 /// The container network. Only WireGuard keeps others on the network out of it.
 const NETWORK: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "wireguard"}}"#;
+/// File with the settings of `etcd-backup.service`.
+pub(crate) const BACKUP_SETTINGS: &str = "/etc/corebox/backup.env";
+/// Number of backups that are kept: those of a week, from three members.
+const BACKUPS_KEPT: u32 = 3 * 7 * 24;
+/// Variables for S3 that go into the config.
+pub(crate) const S3_VARIABLES: [&str; 4] =
+    ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION", "AWS_ENDPOINT_URL"];
 const REBOOTS: &str = "  update:\n    reboot-strategy: etcd-lock\n";
 
 pub(crate) fn new_secret() -> String {
@@ -75,7 +84,71 @@ pub(crate) fn with_acme(member: &str, email: &str) -> Result<String> {
     base::route::options::email(email).map_err(CommandError::Invalid)?;
     let file =
         format!("  - path: /etc/default/vulcand\n    content: |\n      VULCAND_ACME={email}\n");
-    Ok(member.replacen("\ncoreos:\n", &format!("\nwrite_files:\n{file}coreos:\n"), 1))
+    Ok(with_file(member, &file))
+}
+
+/// Adds hourly backups to a place. `variables` are those of [`S3_VARIABLES`] that are set.
+pub(crate) fn with_backups(
+    member: &str,
+    place: &str,
+    variables: &[(&str, String)],
+) -> Result<String> {
+    let is_s3 =
+        place.strip_prefix("s3://").is_some_and(|bucket| bucket.starts_with(char::is_alphanumeric));
+    if !is_s3 && !place.starts_with('/') {
+        return invalid(format!("`{place}` is neither `s3://BUCKET/PREFIX` nor an absolute path"));
+    }
+    let is_set = |name: &&str| variables.iter().any(|(set, _)| set == name);
+    if let Some(name) = S3_VARIABLES[..2].iter().find(|name| is_s3 && !is_set(name)) {
+        return invalid(format!("the members need keys for `{place}`; set `{name}`"));
+    }
+    let own = [("BACKUP_PLACE", place.to_owned()), ("BACKUP_KEEP", BACKUPS_KEPT.to_string())];
+    let mut content = String::new();
+    for (name, value) in own.iter().chain(variables.iter().filter(|_| is_s3)) {
+        if value.contains(|letter: char| letter == '\'' || letter.is_control()) {
+            return invalid(format!("`{name}` cannot have a `'` or a control character"));
+        }
+        _ = writeln!(content, "      {name}='{value}'");
+    }
+    let file = format!(
+        "  - path: {BACKUP_SETTINGS}\n    permissions: \"0600\"\n    content: |\n{content}"
+    );
+    let timer = "\ncoreos:\n  units:\n    - name: etcd-backup.timer\n      command: start\n";
+    Ok(with_file(member, &file).replacen("\ncoreos:\n", timer, 1))
+}
+
+/// Adds an element of `write_files`, which is the section before `coreos`.
+fn with_file(config: &str, file: &str) -> String {
+    let section = if config.contains("\nwrite_files:\n") { "" } else { "write_files:\n" };
+    config.replacen("\ncoreos:\n", &format!("\n{section}{file}coreos:\n"), 1)
+}
+
+/// Returns a config with other members. Only the line that names them changes.
+pub(crate) fn with_members(config: &str, members: &Members) -> Option<String> {
+    let listed =
+        |text: &str| match CloudConfig::parse(&provision::cli::config_file::cloud_config_in(text))
+            .ok()?
+            .coreos
+            .membership
+        {
+            Membership::Member(members) | Membership::Worker(_, members) => Some(members),
+            Membership::Absent => None,
+        };
+    let lines: Vec<_> = config.split_inclusive('\n').collect();
+    let is_way = |at: &usize| {
+        ["members:", "discovery:"].iter().any(|key| lines[*at].trim_start().starts_with(key))
+    };
+    let replaced = |at: usize| {
+        let line = lines[at];
+        let (indent, end) =
+            (&line[..line.len() - line.trim_start().len()], &line[line.trim_end().len()..]);
+        [&lines[..at].concat(), indent, way_to(members).trim(), end, &lines[at + 1..].concat()]
+            .concat()
+    };
+    (0..lines.len())
+        .filter(is_way)
+        .map(replaced)
+        .find(|text| listed(text).as_ref() == Some(members))
 }
 
 /// Returns the config of a worker.
@@ -286,7 +359,6 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use provision::wire::trust::Membership;
 
     const SSH_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl a: \"b\" #c";
 
@@ -313,6 +385,45 @@ mod tests {
             CloudConfig::parse(&worker).unwrap().coreos.membership,
             Membership::Worker(token, members)
         );
+    }
+
+    #[test]
+    fn backups_get_their_keys_beside_acme() {
+        let members = Members { hosts: vec!["one".into()], discovery: None };
+        let member =
+            with_acme(&member_config(&"a".repeat(64), &members, &[]), "a@b.example").unwrap();
+        let keys = [(S3_VARIABLES[0], "id".to_owned()), (S3_VARIABLES[1], "a#b $c\\d".to_owned())];
+        let config = with_backups(&member, "s3://backups/shop", &keys).unwrap();
+        check(&config).unwrap();
+        let config = CloudConfig::parse(&config).unwrap();
+        let settings = base::env_file::parse(&config.write_files[1].content);
+        assert_eq!(
+            (&*settings["BACKUP_PLACE"], &settings[S3_VARIABLES[1]]),
+            ("s3://backups/shop", &keys[1].1)
+        );
+        assert_eq!(
+            (config.write_files[1].mode, &*config.coreos.units[0].name),
+            (0o600, "etcd-backup.timer")
+        );
+        for (place, keys) in
+            [("s3://backups", &keys[..1]), ("gs://backups", &keys), ("/a\nb", &keys)]
+        {
+            with_backups(&member, place, keys).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn new_members_replace_only_their_line() {
+        let secret = "a".repeat(64);
+        let before = Members { hosts: Vec::new(), discovery: Some("http://d/1".into()) };
+        let after = Members { hosts: vec!["one".into(), "fd00::2".into()], discovery: None };
+        let own =
+            |config: String| (config + "  etcd2:\n    discovery: mine\n").replace('\n', "\r\n");
+        let member = |members| own(member_config(&secret, members, &[]));
+        assert_eq!(with_members(&member(&before), &after), Some(member(&after)));
+        let worker = |members| worker_config(&secret, members, &[]).unwrap();
+        assert_eq!(with_members(&worker(&before), &after), Some(worker(&after)));
+        assert_eq!(with_members("#cloud-config\n", &after), None);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! ```text
 //!  cli ─┬─▶ founding: configs and the owner's context
 //!       ├─▶ machines, rotation, securing ─▶ store ─▶ the members
+//!       ├─▶ recovery ─▶ the data directory of this machine's store
 //!       └─▶ agent ─┬─▶ worker ─▶ identity, gateway
 //!                  └─▶ holder: a machine with the secret
 //! ```
@@ -14,6 +15,7 @@ pub mod cli;
 mod error;
 mod founding;
 mod machines;
+mod recovery;
 pub mod rotation;
 pub mod securing;
 pub mod store;

@@ -86,6 +86,9 @@ fn member(store: &mut Vec<Setting>, members: &Members, hostname: &str, addresses
     let (has_list, has_url) = (has(INITIAL_CLUSTER), has("ETCD_INITIAL_ADVERTISE_PEER_URLS"));
     let discovery = members.discovery.as_ref().filter(|_| !has_list);
     let needs_no_list = discovery.is_some() || has("ETCD_DISCOVERY");
+    if !["ETCD_WAL_DIR", "ETCD_DISCOVERY_SRV", "ETCD_PROXY"].into_iter().any(has) {
+        set(store, "ETCD_SELF_HEALING", "true");
+    }
     set(store, "ETCD_ADVERTISE_CLIENT_URLS", &url(own, 2379));
     set(store, "ETCD_INITIAL_ADVERTISE_PEER_URLS", &url(own, PEER_PORT));
     if let Some(discovery) = discovery {
@@ -193,6 +196,13 @@ mod tests {
             "one.example=https://one.example:2380,fd00::2=https://[fd00::2]:2380"
         );
         assert_eq!(value("ETCD_LISTEN_CLIENT_URLS"), "https://[::]:2379");
+        assert_eq!(value("ETCD_SELF_HEALING"), "true");
+        for own in ["self-healing: false", "wal-dir: /log"] {
+            let store = expanded(&format!("{section}\n  etcd2: {{{own}}}")).coreos.etcd2;
+            assert!(
+                !store.iter().any(|it| it.variable == "ETCD_SELF_HEALING" && it.value == "true")
+            );
+        }
         let own = expanded(&format!("{section}\n  units: [{{name: vulcand.service, mask: true}}]"));
         assert!(!started(&own).contains(&VULCAND));
     }

@@ -1,4 +1,4 @@
-//! `corebox cluster`: founds a cluster, and changes how it is secured.
+//! `corebox cluster`: founds a cluster, changes how it is secured, and recovers it.
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
@@ -8,6 +8,7 @@ use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 use crate::cli::{group, list, name_argument, option, switch, text, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::{self, Folder, MemberFile};
+use crate::recovery::Recovery;
 use crate::rotation::{Absent, Owner};
 use crate::securing;
 use crate::store::Store;
@@ -15,11 +16,11 @@ use base::cli::context::{self, Access, Contexts, Members, NAME_RULE, is_name};
 use base::cli::output::Output;
 use base::cli::{environment, runtime};
 use provision::wire::trust;
-use rpc::wire::trust::{Call, MemberStatus};
+use rpc::wire::trust::{Call, MemberStatus, ROTATION, Rotation};
 
 pub(super) fn command() -> Command {
     let name = |help: &'static str| Arg::new("name").value_name("NAME").help(help);
-    group("cluster", "Set up a secured cluster, and change its secret").subcommands([
+    group("cluster", "Set up a secured cluster, change its secret, and recover it").subcommands([
         verb("new", "Write the configs of a new cluster to the directory NAME, and its context")
             .args([
                 name_argument("NAME"),
@@ -29,6 +30,11 @@ pub(super) fn command() -> Command {
                     "acme",
                     "EMAIL",
                     "Get HTTPS certificates from Let's Encrypt, and accept its terms",
+                ),
+                option(
+                    "backup",
+                    "URL",
+                    "Back up the store hourly to `s3://BUCKET/PREFIX`, with the keys in AWS_*",
                 ),
                 option(
                     "ssh-key",
@@ -46,6 +52,20 @@ pub(super) fn command() -> Command {
             name("Name of the directory and the context").default_value("cluster"),
             option("secret-from", "FILE", "Config of a member").required(true),
             list("server", "HOSTS", "Members, as this computer reaches them").required(true),
+        ]),
+        verb("config", "Write the present members into the configs and the context")
+            .arg(name("Directory of the cluster [default: the name of the context]")),
+        verb("recover", "On a member: continue alone, after the quorum is lost for good").args([
+            option(
+                "from",
+                "PLACE",
+                "Use a snapshot file, or the newest backup there [default: that of --backup]",
+            )
+            .num_args(0..=1)
+            .default_missing_value(""),
+            switch("yes", "Do not ask whether the other members are off"),
+            option("data-dir", "DIR", "Data directory of the store")
+                .default_value("/var/lib/etcd2"),
         ]),
         verb("rotate", "Change the secret without a stop").args([
             name("Directory of the cluster [default: the name of the context]"),
@@ -71,6 +91,19 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         output.line("The store serves only clients with a certificate.");
         return Ok(());
     }
+    if verb == "recover" {
+        let recovery = Recovery { data_dir: text(matches, "data-dir").into() };
+        let from = matches.get_one::<String>("from").map(String::as_str);
+        let confirm = |output: &mut Output| {
+            matches.get_flag("yes") || is_confirmed("Are the other members off?", output)
+        };
+        return runtime::on_this_thread(Box::pin(recovery.run(
+            from,
+            Store::of_user().ok(),
+            output,
+            confirm,
+        )));
+    }
     let contexts = Contexts::of_user()?;
     let given = Some(text(matches, "name").trim_end_matches('/').to_owned())
         .filter(|name| !name.is_empty());
@@ -84,14 +117,15 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     match verb {
         "new" => new(&mut owner, matches),
         "adopt" => runtime::on_this_thread(adopt(&mut owner, matches)),
+        "config" => runtime::on_this_thread(config(&mut owner)),
         "reseal" => runtime::on_this_thread(owner.reseal()),
         _ if matches.get_flag("finish") => {
             let absent = if matches.get_flag("force") { Absent::Leave } else { Absent::Await };
             runtime::on_this_thread(Box::pin(owner.finish(absent)))
         }
-        _ => runtime::on_this_thread(
-            owner.begin(|output| matches.get_flag("yes") || is_confirmed(output)),
-        ),
+        _ => runtime::on_this_thread(owner.begin(|output| {
+            matches.get_flag("yes") || is_confirmed("Do you know all of them?", output)
+        })),
     }
 }
 
@@ -106,6 +140,12 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
     let mut member = founding::member_config(&secret, &members, &ssh_keys);
     if let Some(email) = matches.get_one::<String>("acme") {
         member = founding::with_acme(&member, email)?;
+    }
+    if let Some(place) = matches.get_one::<String>("backup") {
+        let set =
+            |name| Some((name, environment::variable(name).filter(|value| !value.is_empty())?));
+        let variables: Vec<_> = founding::S3_VARIABLES.into_iter().filter_map(set).collect();
+        member = founding::with_backups(&member, place, &variables)?;
     }
     let worker = founding::worker_config(&secret, &members, &ssh_keys)?;
     founding::check(&member)?;
@@ -181,15 +221,56 @@ async fn adopt(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
     Ok(())
 }
 
+async fn config(owner: &mut Owner<'_>) -> Result<()> {
+    let mut context = owner.contexts.open(owner.name)?;
+    let access = context.access()?;
+    let store = Store::with_access(&access).await?;
+    // A member that is cut off may list members of long ago.
+    store.read::<Option<Rotation>>(ROTATION).await?;
+    if let Some(member) = store.members().await?.iter().find(|member| member.client_urls.is_empty())
+    {
+        return invalid(format!("the member {} has not started; try again later", member.id));
+    }
+    let mut members = store.advertised().await?;
+    members.hosts.sort();
+    let mut changed = Vec::new();
+    for path in [owner.folder.member(), owner.folder.worker()] {
+        let Some(text) = founding::with_members(&founding::read(&path)?, &members) else {
+            return invalid(format!(
+                "`{}` must have `members` or `discovery` on one line",
+                path.display()
+            ));
+        };
+        changed.push((path, text));
+    }
+    changed.iter().try_for_each(|(path, text)| founding::write(path, text))?;
+    owner.output.line(format_args!(
+        "The configs in {} name the members {}.",
+        owner.name,
+        members.hosts.join(", ")
+    ));
+    // Advertised addresses may be out of this computer's reach.
+    if Store::with_access(&Access { members: members.clone(), ..access })
+        .await?
+        .members()
+        .await
+        .is_ok()
+    {
+        context.members = members;
+        context.save_members()?;
+    }
+    Ok(())
+}
+
 fn select(owner: &Owner<'_>, access: &Access) -> Result<()> {
     Ok(owner.contexts.select(Some(&owner.contexts.save(owner.name, access)?))?)
 }
 
-fn is_confirmed(output: &mut Output) -> bool {
+fn is_confirmed(question: &str, output: &mut Output) -> bool {
     if !io::stdin().is_terminal() {
         return false;
     }
-    output.prompt("Do you know all of them? [y/N] ");
+    output.prompt(format_args!("{question} [y/N] "));
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).is_ok()
         && ["y", "yes"].contains(&&*answer.trim().to_lowercase())

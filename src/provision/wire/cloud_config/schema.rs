@@ -223,6 +223,9 @@ pub const ETCD2: &[Field] = &[
     Field::new("proxy_read_timeout", Type::Integer),
     Field::new("proxy_refresh_interval", Type::Integer),
     Field::new("proxy_write_timeout", Type::Integer),
+    Field::new("replace_member_after", Type::Text),
+    // A flag is left out if it is false, and the section `cluster` would then turn it on.
+    Field::new("self_healing", Type::Text),
     Field::new("snapshot_count", Type::Integer),
     Field::new("strict_reconfig_check", Type::Flag),
     Field::new("trusted_ca_file", Type::Text),
@@ -436,7 +439,7 @@ mod tests {
     #[test]
     fn every_section_has_all_its_keys() {
         let counts = [ETCD, ETCD2, FLEET, FLANNEL, LOCKSMITH].map(<[Field]>::len);
-        assert_eq!(counts, [49, 41, 24, 12, 10]);
+        assert_eq!(counts, [49, 43, 24, 12, 10]);
     }
 
     #[test]

@@ -1,0 +1,129 @@
+//! Members with `--self-healing`, and `corebox cluster recover`. The simulation has the many orders of faults.
+
+use std::fs;
+
+use testbed::etcd::{Member, START, TestEnv};
+use testbed::operator::Operator;
+use testbed::wait;
+use testbed::writer::Writer;
+
+use super::membership::{listed, wait_until_voter};
+
+fn healing(member: Member) -> Member {
+    member.flag("self-healing", "true").flag("replace-member-after", "3s")
+}
+
+fn started(case: &str) -> (TestEnv, Vec<Member>, Operator) {
+    let test_env = super::test_env(case);
+    let members = super::started_with(&test_env, &["a", "b", "c"], healing);
+    members[0].set("/paid", "yes").unwrap();
+    let operator = Operator::at(&test_env.dir.join("operator")).unwrap();
+    (test_env, members, operator)
+}
+
+fn reinstall(member: &mut Member) {
+    member.kill();
+    fs::remove_dir_all(&member.data).unwrap();
+    member.start().unwrap();
+}
+
+fn logs(member: &Member, words: &str) {
+    wait::until(words, START, || {
+        let log = member.log().unwrap();
+        if log.contains(words) { Ok(()) } else { Err(log) }
+    })
+    .unwrap();
+}
+
+/// Waits until exactly these are the members, and each votes and has the first write.
+fn are_members(members: &[&Member]) {
+    let mut wanted: Vec<_> =
+        members.iter().map(|member| format!("http://{}", member.peer)).collect();
+    wanted.sort();
+    for member in members {
+        wait::until("the members", START, || {
+            assert_eq!(member.value("/paid").map_err(|error| error.to_string())?, "yes");
+            let all = listed(member);
+            let mut found: Vec<_> =
+                all.iter().map(|one| one["peerURLs"][0].as_str().unwrap()).collect();
+            found.sort_unstable();
+            if found == wanted { Ok(()) } else { Err(format!("{all:?}")) }
+        })
+        .unwrap();
+        wait_until_voter(member);
+    }
+}
+
+fn recover(member: &Member, more: &str) -> String {
+    format!("corebox cluster recover --data-dir {} {more}", member.data.display())
+}
+
+#[test]
+fn members_return_after_a_reinstall_a_move_and_a_replacement() {
+    let (test_env, mut members, _) = started("healing");
+    let writer = Writer::start(&members);
+    for _ in 0..2 {
+        reinstall(&mut members[2]);
+        are_members(&Vec::from_iter(&members));
+    }
+    let list = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let machine =
+        |name| healing(Member::new(&test_env, name).unwrap().flag("initial-cluster", &list));
+    members[1] = machine("b");
+    members[1].start().unwrap();
+    are_members(&Vec::from_iter(&members));
+    let mut spare = machine("d");
+    spare.start_healthy().unwrap();
+    are_members(&Vec::from_iter(&members));
+    members[0].kill();
+    are_members(&[&members[1], &members[2], &spare]);
+    members[0].start_healthy().unwrap();
+    logs(&members[0], "spare: forwards its clients");
+    assert!(members[0].data.join("former-1/member/identity").exists());
+    writer.stop().check(&spare).unwrap();
+}
+
+#[test]
+fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
+    let (_, mut members, operator) = started("healing-survivor");
+    let said = operator.refused(&recover(&members[0], "--yes")).unwrap();
+    assert!(said.contains("has a quorum"), "{said}");
+    members.iter_mut().for_each(Member::kill);
+    members[1..].iter_mut().for_each(reinstall);
+    logs(&members[1], &format!("waiting for http://{}: a new cluster needs all", members[0].peer));
+    members[0].start().unwrap();
+    logs(&members[1], "has no quorum; if its members are lost for good");
+    for (at, flag, why) in [(0, "", "may still run"), (1, "--yes", "has no data")] {
+        let said = operator.refused(&recover(&members[at], flag)).unwrap();
+        assert!(said.contains(why), "{said}");
+    }
+    operator.run(&recover(&members[0], "--yes")).unwrap();
+    are_members(&Vec::from_iter(&members));
+}
+
+#[test]
+fn old_members_join_a_cluster_from_a_backup() {
+    let (_, mut members, operator) = started("healing-backup");
+    operator
+        .run(&format!(
+            "ETCDCTL_API=3 etcdctl --endpoints {} snapshot archive backups",
+            members[0].client
+        ))
+        .unwrap();
+    members[0].set("/paid", "later").unwrap();
+    let said = operator
+        .refused(&format!("seq 5000 > junk; {}", recover(&members[0], "--yes --from junk")))
+        .unwrap();
+    members[0].healthy().unwrap();
+    assert_eq!(members[0].value("/paid").unwrap(), "later", "{said}");
+    members.iter_mut().for_each(Member::kill);
+    reinstall(&mut members[0]);
+    wait::until("its data directory", START, || fs::metadata(&members[0].data)).unwrap();
+    let said = operator.run(&recover(&members[0], "--yes --from backups")).unwrap();
+    assert!(said.contains("returns to the backup snapshot-"), "{said}");
+    for member in &mut members[1..] {
+        member.start().unwrap();
+    }
+    are_members(&Vec::from_iter(&members));
+    logs(&members[1], "data moved aside: the cluster was recovered");
+}
