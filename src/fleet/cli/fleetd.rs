@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::cli::fence;
 use crate::daemon::config::{self, Config, ConfigError};
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
 use crate::daemon::services::{dns, steady};
@@ -71,6 +72,7 @@ fn command() -> Command {
                 .help("Print the version and exit"),
         )
         .arg(Arg::new("word").hide(true).value_parser(["version"]))
+        .args(fence::arguments())
 }
 
 /// Longest configuration file, in bytes. All settings together need a few hundred.
@@ -103,6 +105,9 @@ fn run_applet(matches: &ArgMatches) -> Exit {
     if matches.get_flag("version") || matches.contains_id("word") {
         Output::of_process().line(format_args!("{NAME} version {FLEET_VERSION}"));
         return Exit::Ok;
+    }
+    if let Some(exit) = fence::run(matches) {
+        return exit;
     }
     let file = matches.get_one::<String>("config").map(PathBuf::from);
     let config = match load(file.as_deref()) {

@@ -9,7 +9,7 @@
 //! Every machine runs all parts. The one with the lease is the leader and schedules units. While
 //! the store is unavailable, units keep running, nothing is scheduled and the API answers 503.
 //!
-//! **Not here:** the formats, which belong to `wire`. Fencing is not supported.
+//! **Not here:** the formats, which belong to `wire`.
 
 pub mod agent;
 pub mod api;

@@ -47,6 +47,8 @@ pub enum RejectReason {
     NoChecks,
     /// Daemon of the machine does not know a key of `[X-Service]`.
     NoStacks,
+    /// Daemon of the machine would not fence the unit.
+    NoFences,
     /// Data of the unit is on another machine.
     Data {
         name: String,
@@ -105,6 +107,7 @@ impl fmt::Display for RejectReason {
                 f.write_str("its fleetd knows no [X-Service], and would not check the unit")
             }
             Self::NoStacks => f.write_str("its fleetd is too old for a key of [X-Service]"),
+            Self::NoFences => f.write_str("its fleetd is too old for Fence="),
             Self::Data { name, machine, is_away } => {
                 let away = if *is_away { ", which is away" } else { "" };
                 write!(f, "the data `{name}` is on the machine {machine:.SHORT_ID_CHARS$}{away}")
@@ -405,6 +408,9 @@ impl<'a> Placements<'a> {
         }
         if !knows_keys(unit, candidate.machine) {
             return Err(RejectReason::NoStacks);
+        }
+        if requirements.fence && !candidate.machine.features.fences {
+            return Err(RejectReason::NoFences);
         }
         // A unit keeps its room, also if the machine returns with less.
         if !candidate.scheduled.names.contains(name) {

@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::daemon::agent::fence::{self, FenceContext, Fences, Uptime};
 use crate::daemon::agent::presence::Presence;
 use crate::daemon::agent::publisher::Publisher;
 use crate::daemon::agent::secrets::SecretFolder;
@@ -112,8 +113,11 @@ pub struct Context {
     pub checker: Arc<dyn Checker>,
     /// Addresses of the services. They outlast a reload.
     pub directory: Arc<Directory>,
-    /// Directory of the machine that is in memory, for the secrets of units.
+    /// Directory of the machine that is in memory, for the secrets and fences of units.
     pub run_folder: PathBuf,
+    /// Path of this program, which fences run too.
+    pub program: PathBuf,
+    pub uptime: Uptime,
 }
 
 impl Context {
@@ -138,6 +142,8 @@ impl Context {
             }),
             directory: Arc::default(),
             run_folder: PathBuf::from("/run"),
+            program: std::env::current_exe().unwrap_or_default(),
+            uptime: Arc::new(fence::uptime),
         }
     }
 }
@@ -227,7 +233,7 @@ pub struct Daemon {
     loaded_units: watch::Receiver<LoadedUnits>,
     agent: oneshot::Receiver<Agent>,
     tasks: Tasks,
-    /// Task that renews the registration. It outlasts the units, or a slow one would run twice.
+    /// Tasks that renew the registration and the leases. They outlast the units, or a slow one would run twice.
     registration: Tasks,
 }
 
@@ -275,7 +281,8 @@ impl Daemon {
         tasks.spawn("drain", |stop| {
             drain::end_after_reboot(drained, writer, machine_id, boot_id, stop)
         });
-        let (loaded_units, agent) = start_agent(config, context, &me, &registry, address, &tasks);
+        let (loaded_units, agent) =
+            start_agent(config, context, &me, &registry, address, (&tasks, &registration));
         let api = Arc::new(ApiHandler::new(view.clone(), registry.clone(), config.token_limit));
         let watched = view.clone();
         let servers = config.etcd_servers.join(", ");
@@ -385,7 +392,12 @@ fn machine(config: &Config, context: &Context) -> MachineObject {
 fn features(config: &Config) -> Features {
     let own = config.etcd_tls.certificate.as_ref().map(|path| Holder::read(path.as_ref()));
     let role = own.as_ref().and_then(|own| own.as_ref().ok()?.role);
-    Features { secrets: own.is_some(), worker: role == Some(Role::Worker), stacks: true }
+    Features {
+        secrets: own.is_some(),
+        worker: role == Some(Role::Worker),
+        stacks: true,
+        fences: true,
+    }
 }
 
 fn start_agent(
@@ -394,7 +406,7 @@ fn start_agent(
     me: &MachineObject,
     registry: &RegistryClient,
     address: watch::Receiver<String>,
-    tasks: &Tasks,
+    (tasks, registration): (&Tasks, &Tasks),
 ) -> (watch::Receiver<LoadedUnits>, oneshot::Receiver<Agent>) {
     let loaded_units = watch::Sender::new(LoadedUnits::default());
     let subscription = loaded_units.subscribe();
@@ -417,7 +429,17 @@ fn start_agent(
         secrets: SecretFolder::below(&context.run_folder),
         loaded_units: loaded_units.clone(),
     };
+    let fences = FenceContext {
+        machine: me.id.clone(),
+        keys: registry.keys(),
+        folder: registry.paths().fences(),
+        systemd: context.systemd.clone(),
+        run: context.run_folder.clone(),
+        program: context.program.clone(),
+        uptime: context.uptime.clone(),
+    };
     let agent_context = AgentContext {
+        fences: Fences::new(fences, registration),
         registry: registry.clone(),
         monitor: Monitor::new(monitor, tasks),
         me: me.clone(),

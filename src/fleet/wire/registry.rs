@@ -210,6 +210,11 @@ impl RegistryPaths {
         format!("{}/_feeds", self.prefix)
     }
 
+    /// Returns the directory with the leases of fenced units. Watchers of the registry do not see it.
+    pub fn fences(&self) -> String {
+        format!("{}/_fences", self.prefix)
+    }
+
     /// Returns the path of a machine's [`Feed`].
     pub fn feed(&self, machine: &str) -> String {
         format!("{}/{machine}", self.feeds())
@@ -317,6 +322,7 @@ pub struct MachineObject {
 /// Features of a daemon that older ones lack.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the format")]
 pub struct Features {
     /// `true` if it knows `Secret=`, and as the leader writes grants.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -327,6 +333,9 @@ pub struct Features {
     /// `true` if it knows `Data=`, `Container=` and the other keys that Compose files need.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stacks: bool,
+    /// `true` if it knows `Fence=`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub fences: bool,
 }
 
 /// Value of `rooms/<id>`.

@@ -12,7 +12,7 @@ use crate::wire::unit_file::{FLEET_SECTION, UnitFile};
 use base::glob;
 
 /// Keys of the section. The deprecated ones are last.
-pub const KEYS: [&str; 12] = [
+pub const KEYS: [&str; 13] = [
     "MachineID",
     "MachineOf",
     "MachineMetadata",
@@ -20,6 +20,7 @@ pub const KEYS: [&str; 12] = [
     "Global",
     "Replaces",
     "Secret",
+    "Fence",
     "X-ConditionMachineID",
     "X-ConditionMachineBootID",
     "X-ConditionMachineOf",
@@ -29,6 +30,9 @@ pub const KEYS: [&str; 12] = [
 
 /// Values that mean `true`, in any case.
 const TRUE: [&str; 5] = ["true", "yes", "1", "on", "t"];
+
+/// Values that turn `Fence` off. A mistyped one must not.
+const FALSE: [&str; 6] = ["false", "no", "0", "off", "f", ""];
 
 /// Length of a short machine id, in characters.
 pub const SHORT_ID_CHARS: usize = 8;
@@ -50,6 +54,8 @@ pub struct Requirements {
     pub global: bool,
     /// Names of the secrets that the unit gets.
     pub secrets: BTreeSet<String>,
+    /// `true` if the unit stops when its machine loses the store, so that it never runs twice.
+    pub fence: bool,
 }
 
 /// Error for requirements that no machine can meet.
@@ -98,6 +104,9 @@ impl Requirements {
             conflicts: words(&["Conflicts", "X-Conflicts"]),
             replaces: words(&["Replaces"]),
             secrets: words(&["Secret"]),
+            fence: values(&["Fence"])
+                .last()
+                .is_some_and(|value| !FALSE.contains(&&*value.to_ascii_lowercase())),
             global: global
                 .last()
                 .is_some_and(|value| TRUE.contains(&value.to_ascii_lowercase().as_str())),
@@ -130,6 +139,7 @@ impl Requirements {
             (global, peers),
             (global, replaces),
             (conflicts, replaces),
+            (global, ("Fence", self.fence)),
         ];
         match excluded.iter().find(|(one, other)| one.1 && other.1) {
             Some((one, other)) => Err(Contradiction::Exclusive(one.0, other.0)),

@@ -1,11 +1,12 @@
 //! Runs the units that the registry assigns to this machine, and reports their states.
 //!
 //! ```text
-//!   view ─▶ reconciler ─▶ plan ─▶ unit_jobs ─▶ unit_folder, systemd
+//!   view ─▶ reconciler ─▶ plan ─▶ unit_jobs ─▶ unit_folder, secrets, fence, systemd
 //!               └─▶ publisher, reasons ─▶ registry ◀─ presence
 //! ```
 //! **Not here:** health checks (`services`).
 
+pub mod fence;
 pub mod plan;
 pub mod presence;
 pub mod publisher;

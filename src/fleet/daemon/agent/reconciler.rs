@@ -196,6 +196,7 @@ impl Agent {
         });
         if std::mem::take(&mut self.folder_check_due) {
             self.forget_units_without_files(&desired);
+            self.forget_fenced_starts(&desired).await;
         }
         for task in plan::plan(&desired, &self.loaded) {
             self.execute(task, &desired).await;
@@ -238,6 +239,19 @@ impl Agent {
                 self.loaded.remove(name);
                 // systemd may remember the unit as missing.
                 self.reload_due = true;
+            }
+        }
+    }
+
+    /// Forgets the start of the units that their fences have stopped, so that the plan starts them again.
+    async fn forget_fenced_starts(&mut self, desired: &DesiredUnits) {
+        for unit in self.context.fences.tripped().await {
+            let is_wanted = desired.units.get(&unit).is_some_and(|wanted| wanted.launched);
+            if let Some(loaded) =
+                self.loaded.get_mut(&unit).filter(|loaded| loaded.launched && is_wanted)
+            {
+                tracing::warn!(%unit, "unit was fenced; starting it again");
+                loaded.launched = false;
             }
         }
     }
@@ -438,6 +452,7 @@ impl Agent {
             let AgentContext { registry, me, .. } = &self.context;
             let launched = runs || (in_memory && registry.is_launched(name.as_str(), &me.id).await);
             tracing::info!(unit = %name, launched, "unit of an earlier run adopted");
+            self.context.fences.hold(name.as_str());
             self.ran_before.extend(runs.then(|| name.to_string()));
             self.loaded.insert(
                 name.to_string(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::daemon::agent::fence::Fences;
 use crate::daemon::agent::secrets::{SecretError, SecretFolder};
 use crate::daemon::agent::unit_folder::UnitFolder;
 use crate::daemon::job::Unit;
@@ -27,6 +28,7 @@ pub struct AgentContext {
     /// Directory for unit files.
     pub folder: UnitFolder,
     pub secrets: SecretFolder,
+    pub fences: Arc<Fences>,
     pub registry: RegistryClient,
     /// Watches the health of units.
     pub monitor: Arc<Monitor>,
@@ -77,10 +79,9 @@ pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitErr
     let states = states.map_err(failed("query", &name))?;
     let in_memory = states.get(&systemd_name).is_some_and(|state| state.load != "not-found");
     let has_secrets = context.secrets.declare(unit)?;
-    context
-        .folder
-        .write(&unit.name, &unit.file)
-        .map_err(|source| UnitError::Write { unit: name.clone(), source })?;
+    let unwritten = |source| UnitError::Write { unit: name.clone(), source };
+    let has_fence = context.fences.declare(unit).map_err(unwritten)?;
+    context.folder.write(&unit.name, &unit.file).map_err(unwritten)?;
     let file = context.folder.file(&unit.name);
     context.systemd.link(&file).await.map_err(failed("link", &name))?;
     let installs = unit.file.has_section("Install");
@@ -94,7 +95,12 @@ pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitErr
             return Err(failed("enable", &name)(source));
         }
     }
-    Ok(if in_memory || installs || has_secrets { Reload::Needed } else { Reload::Unneeded })
+    context.fences.hold(&name);
+    Ok(if in_memory || installs || has_secrets || has_fence {
+        Reload::Needed
+    } else {
+        Reload::Unneeded
+    })
 }
 
 /// Runs a job, and waits for its end.
@@ -111,18 +117,19 @@ pub async fn job(
     context.systemd.run(verb, &systemd_name).await.map_err(failed(what, unit))
 }
 
-/// Gets the secrets of a unit and starts it, unless a stop has come meanwhile.
+/// Gets the secrets and the lease of a unit and starts it, unless a stop has come meanwhile.
 pub async fn start(
     context: &AgentContext,
     unit: &str,
     overtaken: &CancellationToken,
 ) -> Result<(), UnitError> {
     let keys = context.registry.keys();
-    let Some(fetched) = overtaken.run_until_cancelled(context.secrets.fetch(unit, &*keys)).await
-    else {
-        return Ok(());
+    let prepare = async {
+        context.secrets.fetch(unit, &*keys).await?;
+        context.fences.open(unit).await.map_err(failed("fence", unit))
     };
-    fetched?;
+    let Some(prepared) = overtaken.run_until_cancelled(prepare).await else { return Ok(()) };
+    prepared?;
     job(context, Verb::Start, "start", unit).await
 }
 
@@ -134,6 +141,7 @@ pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError>
         Ok(()) | Err(SystemdError::NotFound { .. }) => {}
         Err(source) => return Err(failed("stop", unit)(source)),
     }
+    context.fences.release(unit).await.map_err(failed("stop the fence of", unit))?;
     let disabled =
         context.systemd.disable(std::slice::from_ref(&systemd_name), Lasting::Runtime).await;
     if let Err(error) = disabled {
@@ -142,8 +150,7 @@ pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError>
     context.systemd.reset_failed(&systemd_name).await.map_err(failed("reset", unit))?;
     let Ok(name) = UnitName::parse(unit) else { return Ok(()) };
     context.secrets.remove(unit)?;
-    context
-        .folder
-        .remove(&name)
-        .map_err(|source| UnitError::Remove { unit: unit.to_owned(), source })
+    // The drop-in goes last: a unit file without it could run unfenced.
+    let removed = context.folder.remove(&name).and_then(|()| context.fences.remove(unit));
+    removed.map_err(|source| UnitError::Remove { unit: unit.to_owned(), source })
 }

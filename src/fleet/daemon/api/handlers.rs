@@ -279,6 +279,7 @@ impl ApiHandler {
         };
         let wanted =
             file.as_ref().map(|file| Arc::new(Unit::new(name.clone(), Arc::new(file.clone()))));
+        wanted.as_deref().map_or(Ok(()), |unit| self.check_fence(unit))?;
         if let Some(unit) = wanted.or_else(|| known.as_ref()?.unit.clone())
             && given.desired_state == Some(JobState::Launched)
         {
@@ -308,6 +309,30 @@ impl ApiHandler {
                 Ok(ApiResponse::empty(204))
             }
         }
+    }
+
+    /// Refuses `Fence=` where it would not hold.
+    pub(super) fn check_fence(&self, unit: &Unit) -> Result<(), ApiResponse> {
+        if !unit.requirements.fence {
+            return Ok(());
+        }
+        if unit.name.as_str().strip_suffix(".service").is_none()
+            || unit.is(|options| options.is_job)
+        {
+            return Err(bad_request("only a service that is no job can have `Fence=`"));
+        }
+        let older = self.view.read(|cluster| {
+            let mut machines = cluster.machines().values();
+            machines
+                .find(|machine| machine.may_lead() && !machine.features.fences)
+                .map(|machine| machine.id.clone())
+        });
+        older.map_or(Ok(()), |id| {
+            Err(ApiResponse::error(
+                409,
+                &format!("the machine {id} may lead, and is too old for `Fence=`; update it"),
+            ))
+        })
     }
 
     /// Refuses a unit that could not start for lack of a secret.

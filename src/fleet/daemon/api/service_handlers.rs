@@ -43,6 +43,7 @@ impl ApiHandler {
         let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
         let file = unit_body::file(&name, options)?;
         let unit = Arc::new(Unit::new(name.clone(), Arc::new(file)));
+        self.check_fence(&unit)?;
         if name.is_template() {
             self.check_secrets(&unit.instance(1)).await?;
         } else {

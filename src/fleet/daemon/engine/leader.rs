@@ -269,7 +269,8 @@ impl Engine {
                     .all()
                     .filter_map(Service::next)
                     .any(|unit| needs_stacks(unit)));
-        lacks_services || lacks_secrets || lacks_stacks
+        let lacks_fences = !holder.features.fences && has_unit(|unit| unit.requirements.fence);
+        lacks_services || lacks_secrets || lacks_stacks || lacks_fences
     }
 
     /// Returns `true` if the engine version in the registry allows this machine to lead.

@@ -1,13 +1,16 @@
-//! Removes what vanished machines leave in the registry: their directories, and after 30 days their dynamic metadata.
+//! Removes what vanished machines leave in the registry: their directories, their leases of fenced units, and after 30
+//! days their dynamic metadata.
 //!
 //! The leader marks an absent machine by a key whose TTL counts the days, so the count outlasts leaders and needs no
 //! clock of theirs. A directory is removed only while it is empty, so no registration is lost.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::daemon::registry::{RegistryClient, WriteResult};
 use crate::daemon::view::ClusterView;
+use rpc::document;
 use rpc::keys::{Delete, Expect, Keys, Write};
 use rpc::wire::keys_v2::{Code, Node};
 
@@ -20,14 +23,37 @@ const MARK: &str = "absent";
 
 /// Sweeps while `machine` is the leader. Never returns.
 pub async fn run(view: Arc<ClusterView>, registry: RegistryClient, machine: String) {
+    let (keys, paths, mut leases) = (registry.keys(), registry.paths(), BTreeMap::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if view.read(|cluster| cluster.leader().is_some_and(|lease| lease.machine_id == machine))
-            && let Err(failure) = sweep(&*registry.keys(), &registry.paths().machines()).await
-        {
+        if !view.read(|cluster| cluster.leader().is_some_and(|lease| lease.machine_id == machine)) {
+            continue;
+        }
+        let swept = sweep(&*keys, &paths.machines()).await;
+        if let Err(failure) = swept.and(sweep_leases(&*keys, &paths.fences(), &mut leases).await) {
             tracing::debug!(why = %failure, "records of vanished machines not removed; retrying");
         }
     }
+}
+
+/// Removes the leases that nobody has renewed since the last sweep, which has `seen` them.
+async fn sweep_leases(
+    keys: &dyn Keys,
+    folder: &str,
+    seen: &mut BTreeMap<String, Node>,
+) -> WriteResult {
+    let before = std::mem::replace(seen, document::list(keys, folder).await?);
+    for (unit, lease) in &*seen {
+        if before.get(unit).is_some_and(|before| before.modified_index == lease.modified_index) {
+            let delete = Delete {
+                recursive: false,
+                dir: false,
+                expect: Expect::Index(lease.modified_index),
+            };
+            keys.delete(&lease.key, delete).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn sweep(keys: &dyn Keys, machines: &str) -> WriteResult {

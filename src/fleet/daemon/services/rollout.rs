@@ -256,9 +256,9 @@ impl<'a> Step<'a, '_> {
             .iter()
             .filter(|old| old.unit.essence != template.essence && !old.is_leaving)
             .filter(|old| {
-                [old.unit, template]
-                    .iter()
-                    .any(|unit| unit.is(ServiceOptions::is_replaced_in_place))
+                [old.unit, template].iter().any(|unit| {
+                    unit.requirements.fence || unit.is(ServiceOptions::is_replaced_in_place)
+                })
             })
             .collect();
         outdated.sort_by_key(|old| old.unit.name.number());
@@ -353,7 +353,12 @@ impl<'a> Step<'a, '_> {
         let crowds = Crowds::of(self.survey);
         let requested = self.cluster.moves().get(old.unit.name.as_str());
         if let Some(machine) = self.place(template, number, &crowds, requested) {
-            return vec![create(template, number, machine)];
+            // Another instance has a lease of its own, and would run beside the old one.
+            return if template.requirements.fence {
+                self.removal(old)
+            } else {
+                vec![create(template, number, machine)]
+            };
         }
         if requested.is_some() {
             return vec![Order::EndMove(old.unit.name.to_string())];

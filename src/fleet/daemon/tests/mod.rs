@@ -32,6 +32,7 @@ mod api;
 mod commands;
 mod data;
 mod feeds;
+mod fences;
 mod mixed;
 mod moves;
 mod secrets;
@@ -93,7 +94,9 @@ impl Cluster {
         let keys = self.keys.clone();
         let address = format!("10.0.0.{}", id.trim_start_matches('m'));
         let conditions = watch::Sender::default();
+        let booted = Instant::now();
         let context = Context {
+            uptime: Arc::new(move || Some(booted.elapsed())),
             conditions: conditions.subscribe(),
             boot_id: "boot".to_owned(),
             room: Resources { memory: 1 << 30, milli_cpus: 2_000 },
