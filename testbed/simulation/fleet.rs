@@ -1,11 +1,13 @@
 //! Machines with the product's `fleetd` and a simulated systemd.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::systemd::{MemorySystemd, Systemd as _};
+use base::systemd::{MemorySystemd, Systemd as _, UnitName};
 use base::tasks::Tasks;
+use fleet::daemon::agent::fence;
 use fleet::daemon::api::handlers::ApiHandler;
 use fleet::daemon::api::routes::Routes;
 use fleet::daemon::config;
@@ -26,8 +28,14 @@ use crate::net::TurmoilNet;
 /// Time after which a silent machine counts as dead, in milliseconds.
 pub const TTL_MS: u64 = 20_000;
 
-/// Units, each with an option of `[X-Fleet]`.
-const UNITS: [(&str, &str, &str); 7] = [
+/// Name of a unit, with the key and the value of an option of `[X-Fleet]`.
+pub type UnitWith = (&'static str, &'static str, &'static str);
+
+/// The unit of the runs with a fence.
+pub const FENCED: UnitWith = ("one.service", "Fence", "true");
+
+/// The units of the other runs.
+pub const UNITS: [UnitWith; 7] = [
     ("a.service", "Global", "false"),
     ("b.service", "Global", "false"),
     ("db.service", "Global", "false"),
@@ -45,6 +53,8 @@ pub const INSTANCES: usize = 2;
 #[derive(Debug, Default)]
 pub struct Fleet {
     machines: Mutex<BTreeMap<u64, Machine>>,
+    /// Their directories `/run`.
+    run_folders: Mutex<BTreeMap<u64, PathBuf>>,
     requests: Mutex<VecDeque<Request>>,
 }
 
@@ -71,7 +81,7 @@ impl Checker for Checks {
 
 impl Fleet {
     /// Runs a machine from its boot to its crash. It submits the units, and gets them started.
-    pub async fn boot(&self, number: u64, servers: &str) -> turmoil::Result {
+    pub async fn boot(&self, number: u64, servers: &str, units: &[UnitWith]) -> turmoil::Result {
         let (folder, tasks) = (tempfile::tempdir()?, Tasks::default());
         let settings = format!(
             "etcd_servers={servers}\nagent_ttl={TTL_MS}ms\nunits_directory={}",
@@ -82,6 +92,8 @@ impl Fleet {
         let (keys, name) = (connect_through(Arc::new(TurmoilNet)), number.to_string());
         let context = Context {
             checker: Arc::new(Checks),
+            run_folder: folder.path().join("run"),
+            uptime: Arc::new(turmoil::sim_elapsed),
             ..Context::new(keys, Arc::new(systemd.clone()), name.clone(), name)
         };
         let daemon = Daemon::start(
@@ -89,6 +101,7 @@ impl Fleet {
             &context,
             &tasks,
         );
+        locked(&self.run_folders).insert(number, context.run_folder);
         locked(&self.machines).insert(number, (systemd, daemon.api().clone(), context.directory));
         let routes = Routes::default();
         let send = async |method: &str, path: &str, body: &Value| {
@@ -104,7 +117,7 @@ impl Fleet {
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         };
-        for (unit, name, value) in UNITS {
+        for (unit, name, value) in units {
             let options = json!([{"section": "X-Fleet", "name": name, "value": value}]);
             send(
                 "PUT",
@@ -169,9 +182,9 @@ impl Fleet {
                     .filter(|it| it.machine == number.to_string());
                 let running =
                     own.filter(|it| places.get(&it.unit).is_some_and(|on| on.contains(number)));
-                all.extend(running.filter_map(|it| {
-                    systemd.content(&base::systemd::UnitName::parse(&it.unit).ok()?)
-                }));
+                all.extend(
+                    running.filter_map(|it| systemd.content(&UnitName::parse(&it.unit).ok()?)),
+                );
             });
         }
         all
@@ -206,6 +219,24 @@ impl Fleet {
         left.map_or(Ok(()), |(unit, _)| Err(format!("{unit} is still on {machine}")))
     }
 
+    /// Does the work of the fences, at the last moment that they may take.
+    pub fn enforce_fences(&self, now: Duration) {
+        let (Ok(unit), Ok(name)) = (UnitName::parse(FENCED.0), fence::name(FENCED.0)) else {
+            return;
+        };
+        for number in self.places(None).remove(FENCED.0).unwrap_or_default() {
+            let deadline = fence::deadline(&fence::deadline_file(
+                &locked(&self.run_folders)[&number],
+                FENCED.0,
+            ));
+            if deadline.is_some_and(|deadline| now >= deadline + fence::KILL_DELAY) {
+                let systemd = &locked(&self.machines)[&number].0;
+                systemd.set_state(&name, "failed", "failed");
+                systemd.set_state(&unit, "inactive", "dead");
+            }
+        }
+    }
+
     /// Forgets a machine that has lost power.
     pub fn crashed(&self, number: u64) {
         locked(&self.machines).remove(&number);
@@ -233,7 +264,8 @@ impl Fleet {
             locked(&self.machines).iter().filter(|(it, _)| Some(**it) != apart)
         {
             let units = systemd.list().now_or_never().and_then(Result::ok).unwrap_or_default();
-            for (unit, _) in units.into_iter().filter(|(_, state)| state.active != "inactive") {
+            let units = units.into_iter().filter(|(unit, _)| !unit.starts_with(fence::PREFIX));
+            for (unit, _) in units.filter(|(_, state)| state.active != "inactive") {
                 places.entry(unit).or_default().push(*number);
             }
         }

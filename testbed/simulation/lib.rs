@@ -10,6 +10,8 @@
 //!        ├─▶ member_writer: changes the v3 keys through each member
 //!        ├─▶ faults: partitions, delays, crashes, slow and failing disks, leadership transfers
 //!        └─▶ invariants after every step; linearizability and guarantees of the history at the end
+//!
+//!   healing ─▶ whole daemons with `--self-healing`, whose machines are wiped, moved and lost
 //! ```
 //! The same seed gives the same run, event by event. `docs/adr/0004-simulation.md` has the reasons.
 
@@ -17,6 +19,7 @@ pub mod context;
 pub mod daemons;
 pub mod fleet;
 pub mod guarantees;
+pub mod healing;
 pub mod invariants;
 pub mod linearizability;
 pub mod member_writer;

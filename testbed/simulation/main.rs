@@ -23,12 +23,41 @@ struct Arguments {
     /// Run machines with fleet instead of the clients
     #[arg(long)]
     fleet: bool,
+    /// Run machines with a fenced unit instead of the clients
+    #[arg(long, conflicts_with = "fleet")]
+    fence: bool,
+    /// Run members that heal, on machines that are wiped, moved and lost
+    #[arg(long, conflicts_with_all = ["fleet", "fence", "break"])]
+    healing: bool,
 }
 
 fn main() -> ExitCode {
-    let Arguments { seed, seeds, r#break, fleet } = Arguments::parse();
-    let setup = if fleet { Setup::with_fleet } else { Setup::new };
+    let Arguments { seed, seeds, r#break, fleet, fence, healing } = Arguments::parse();
+    if healing {
+        return heal(seed.map_or(seeds, |seed| seed..seed + 1));
+    }
+    let setup = match (fleet, fence) {
+        (true, _) => Setup::with_fleet,
+        (_, true) => Setup::with_fence,
+        _ => Setup::new,
+    };
     simulate(setup, seed, seeds, r#break.as_deref())
+}
+
+fn heal(seeds: std::ops::Range<u64>) -> ExitCode {
+    let (mut runs, mut writes, mut found) = (0, 0, 0);
+    for seed in seeds {
+        runs += 1;
+        match simulation::healing::run(seed) {
+            Ok(acknowledged) => writes += acknowledged,
+            Err(violation) => {
+                found += 1;
+                say(&format!("seed {seed}: {violation}"));
+            }
+        }
+    }
+    say(&format!("seeds: {runs}; writes: {writes}; seeds with a violation: {found}"));
+    ExitCode::from(u8::from(found > 0))
 }
 
 /// Runs seeds. The exit code is a success if no seed found a violation, or if one found a planted

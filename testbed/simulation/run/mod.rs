@@ -6,6 +6,7 @@
 
 mod deploys;
 mod faults;
+mod fences;
 mod losses;
 mod outages;
 
@@ -93,6 +94,8 @@ pub struct Setup {
     pub users: u64,
     /// Number of machines with fleet. They replace the other clients, too.
     pub machines: u64,
+    /// `true` if those machines have a fenced unit, and no other.
+    pub has_fence: bool,
     /// Delay of every message, in milliseconds; `None` for random ones.
     pub latency_ms: Option<u64>,
     /// `true` to keep the lines of the trace besides their hash.
@@ -114,6 +117,7 @@ impl Setup {
             restarts,
             users,
             machines,
+            has_fence: false,
             latency_ms: None,
             keep_lines,
         }
@@ -122,6 +126,11 @@ impl Setup {
     /// Returns the parameters for a seed with machines of fleet.
     pub fn with_fleet(seed: u64) -> Self {
         Self { machines: 4, repair_ms: 600_000, ..Self::new(seed) }
+    }
+
+    /// Returns the parameters for a seed with a fenced unit.
+    pub fn with_fence(seed: u64) -> Self {
+        Self { machines: 3, has_fence: true, fault_ms: 3_000, ..Self::with_fleet(seed) }
     }
 }
 
@@ -263,7 +272,7 @@ impl Host {
     }
 }
 
-fn ip(number: u64) -> IpAddr {
+pub(crate) fn ip(number: u64) -> IpAddr {
     Ipv4Addr::new(192, 168, 0, u8::try_from(number).unwrap_or(u8::MAX)).into()
 }
 
@@ -302,7 +311,7 @@ pub fn run(setup: &Setup) -> Outcome {
 /// The ids increase for the lifetime of the process, and a runtime drops its tasks in an order that
 /// depends on the lowest bits of their ids. So they would decide the order in which connections of
 /// a crashed member close.
-fn align_task_numbers() {
+pub(crate) fn align_task_numbers() {
     /// Larger than the number of lists in which a runtime keeps its tasks, and like that a power of
     /// two.
     const PERIOD: u64 = 1 << 10;
@@ -663,7 +672,9 @@ impl Simulation {
         self.repair();
         self.connect_daemons()?;
         self.finish_restarts()?;
-        if self.setup.machines > 0 {
+        if self.setup.has_fence {
+            self.run_fences()?;
+        } else if self.setup.machines > 0 {
             self.run_outages()?;
         }
         self.permissions.stop.cancel();

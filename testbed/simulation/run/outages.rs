@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::fleet::TTL_MS;
+use crate::fleet::{FENCED, TTL_MS, UNITS};
 use crate::run::{FIRST_DAEMON, Simulation, ip};
 
 /// Number of faults in a run.
@@ -14,7 +14,7 @@ const OUTAGES: u64 = 5;
 pub(super) const CHECK_MS: u64 = 100;
 
 impl Simulation {
-    fn machines(&self) -> Range<u64> {
+    pub(super) fn machines(&self) -> Range<u64> {
         FIRST_DAEMON..FIRST_DAEMON + self.setup.machines
     }
 
@@ -23,9 +23,10 @@ impl Simulation {
             let mut urls: Vec<_> = self.client(number).urls.into_values().collect();
             urls.rotate_left(usize::try_from(number % self.members).unwrap_or_default());
             let fleet = self.fleet.clone();
+            let units: &[_] = if self.setup.has_fence { &[FENCED] } else { &UNITS };
             self.sim.host(ip(number), move || {
                 let (fleet, servers) = (fleet.clone(), urls.join(","));
-                async move { fleet.boot(number, &servers).await }
+                async move { fleet.boot(number, &servers, units).await }
             });
         }
     }
@@ -92,7 +93,7 @@ impl Simulation {
         }
     }
 
-    fn crash_store(&mut self, until: u64) {
+    pub(super) fn crash_store(&mut self, until: u64) {
         (1..=self.members).for_each(|number| self.crash(number, until));
     }
 

@@ -358,7 +358,10 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("soak_disks") {
         packages::ensure(&[Need::Ignition, Need::Tpm])?;
     }
-    if selected.contains("disk_use_levels_off") || selected.contains("soak_renewals") {
+    if ["disk_use_levels_off", "soak_renewals", "soak_healing"]
+        .iter()
+        .any(|name| selected.contains(name))
+    {
         packages::ensure(&[Need::Nodes])?;
     }
     if selected.contains("soak_applications") {
