@@ -32,6 +32,8 @@ pub struct Site {
     pub pebble: RunningProgram,
     _names: RunningProgram,
     log: PathBuf,
+    /// What the config of a member needs for this CA.
+    settings: String,
     pub operator: Operator,
     pub cluster: Cluster,
 }
@@ -94,17 +96,24 @@ impl Site {
             "corebox cluster new {NAME} --members {members} --acme ops@shop.example"
         ))?;
         cluster.credentials = Some(operator.credentials()?);
-        let more = format!(
+        let settings = format!(
             "      VULCAND_ACME_DIRECTORY=https://{host}:{PORT}/dir\n      SSL_CERT_FILE=/etc/pebble.pem\n  \
              - {{path: /etc/pebble.pem, content: {}}}\ncoreos:\n",
             json!(own.certificate)
         );
-        let member = operator.config("member")?.replacen("coreos:\n", &more, 1);
         operator.until(
             &format!("curl -sSf --cacert ca.pem https://{host}:15000/roots/0 > root.pem"),
             BOOT,
         )?;
-        Ok((Self { pebble, _names: names, log: dir.join("pebble.log"), operator, cluster }, member))
+        let log = dir.join("pebble.log");
+        let site = Self { pebble, _names: names, log, settings, operator, cluster };
+        let member = site.member_config()?;
+        Ok((site, member))
+    }
+
+    /// Returns the operator's present config of the members, for this CA.
+    pub fn member_config(&self) -> Result<String, LabError> {
+        Ok(self.operator.config("member")?.replacen("coreos:\n", &self.settings, 1))
     }
 
     /// Returns the command that fetches the page by HTTPS from one balancer.

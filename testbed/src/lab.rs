@@ -225,12 +225,19 @@ pub fn take_down(id: &str) {
         if entry.file_name() == "failures" {
             continue;
         }
+        unmount(&path);
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         removed.ok();
     }
     // Fails on purpose if there are logs of a failure.
     fs::remove_dir(&dir).ok();
+}
+
+/// Detaches the loop disk of a node, if it has one.
+pub(crate) fn unmount(path: &Path) {
+    use rustix::mount::UnmountFlags;
+    rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).ok();
 }
 
 /// Kills the process that runs the cluster, if there is one, and waits for its end.

@@ -142,11 +142,16 @@ pub fn push_applications(lab: &Lab) -> Result<(), LabError> {
         ("library/wordpress", "root", "SIGQUIT", &[]),
         ("library/nginx", "root", "SIGQUIT", &[]),
     ] {
-        let layer = peers().join("applications").join(name.rsplit('/').next().unwrap_or(name));
+        let layer = application_layer(name.rsplit('/').next().unwrap_or(name));
         let settings = json!({"Entrypoint": ["/entrypoint"], "User": user, "StopSignal": signal, "Env": variables});
-        push_layer(lab, (name, "latest"), &layer.with_extension("tar"), &settings)?;
+        push_layer(lab, (name, "latest"), &layer, &settings)?;
     }
     Ok(())
+}
+
+/// Returns the archive with the files of such an image.
+pub(crate) fn application_layer(name: &str) -> PathBuf {
+    peers().join(format!("applications/{name}.tar"))
 }
 
 /// Pushes an image with one layer. A script fills that, and gets a path as `$0`.

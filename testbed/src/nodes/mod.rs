@@ -38,6 +38,8 @@ pub const START_DOCKER: &str = "sudo sh -c 'mount -o remount,rw /proc/sys && sys
 pub struct Node {
     name: String,
     number: u8,
+    /// Machine id.
+    id: String,
     dir: PathBuf,
     usr: PathBuf,
     /// Files of its extensions.
@@ -66,22 +68,47 @@ impl Node {
         let release = dir.join("root/usr/lib/os-release");
         fs::copy(usr.join("lib/os-release"), &release)
             .map_err(LabError::file("write", &release))?;
-        let path = dir.join("root").join(USER_DATA);
-        fs::write(&path, with_key(user_data, lab.key().public()))
-            .map_err(LabError::file("write", &path))?;
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
-            .map_err(LabError::file("protect", &path))?;
-        let ssh = lab.ssh(number);
-        Ok(Self {
+        let node = Self {
             name,
             number,
+            id: machine_id(lab.id(), number),
             dir,
             usr,
             extensions: Vec::new(),
             lab: lab.shared(),
             nspawn: None,
-            ssh,
-        })
+            ssh: lab.ssh(number),
+        };
+        node.set_user_data(lab, user_data)?;
+        Ok(node)
+    }
+
+    /// Sets the config of its next boot.
+    pub fn set_user_data(&self, lab: &Lab, user_data: &str) -> Result<(), LabError> {
+        let path = self.dir.join("root").join(USER_DATA);
+        fs::write(&path, with_key(user_data, lab.key().public()))
+            .map_err(LabError::file("write", &path))?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+            .map_err(LabError::file("protect", &path))
+    }
+
+    /// Writes a file below `/etc` while the node is off.
+    pub fn put_in_etc(&self, path: &str, text: &str) -> Result<(), LabError> {
+        let path = self.dir.join("etc-upper").join(path);
+        let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+        made.and_then(|()| fs::write(&path, text)).map_err(LabError::file("write", &path))
+    }
+
+    /// Sets the machine id.
+    #[must_use]
+    pub fn with_id(mut self, id: &str) -> Self {
+        id.clone_into(&mut self.id);
+        self
+    }
+
+    /// Gives a node that is off the address of another number. It keeps its name, id and files.
+    pub fn readdress(&mut self, lab: &Lab, number: u8) {
+        (self.number, self.ssh) = (number, lab.ssh(number));
     }
 
     /// Adds Docker. Its containers use the node's network, with [`crate::registry::daemon_json_of_a_node`], or
@@ -111,7 +138,7 @@ impl Node {
             .args(["--kill-signal=SIGRTMIN+4", "--capability=all"])
             .arg(format!("--machine={}", self.name))
             .arg(format!("--hostname={}", self.name))
-            .arg(format!("--uuid={}", machine_id(self.lab.namespace(), self.number)))
+            .arg(format!("--uuid={}", self.id))
             .arg(format!("--network-namespace-path=/run/netns/{namespace}"))
             .arg(format!("--directory={}", root.display()))
             .arg(match &layers[..] {

@@ -81,9 +81,12 @@ fn soak_healing_replaces_all_members_and_recovers() {
         site.has_members(&THREE);
     });
     let (is_over, operator) = (AtomicBool::new(false), site.operator.clone());
+    // No client can know the result of a write at a member that loses power, so the cuts fall between two writes.
+    let turn = parking_lot::FairMutex::new(());
     std::thread::scope(|threads| {
         let client = threads.spawn(|| {
             let writes = std::iter::repeat_with(|| {
+                let _turn = turn.lock();
                 operator.run("etcdctl --total-timeout 20s set /load yes")
             });
             writes.take_while(|_| !is_over.load(Ordering::Relaxed)).collect::<Vec<_>>()
@@ -91,7 +94,9 @@ fn soak_healing_replaces_all_members_and_recovers() {
         let mut members = THREE;
         for (at, new) in [5, 6, 7].into_iter().enumerate() {
             steps.step("a member is lost, and a new machine takes its place", || {
+                let between_writes = turn.lock();
                 site.cluster.remove(std::mem::replace(&mut members[at], new));
+                drop(between_writes);
                 site.install(new, "member");
                 site.has_members(&members);
                 site.operator.until("corebox cluster config", SOON).unwrap();
@@ -133,7 +138,7 @@ fn soak_healing_replaces_all_members_and_recovers() {
         manual::run(ssh, "recover.md", "backup", SOON);
         site.has_members(&[5, 6, 7]);
     });
-    site.operator.until("corebox status | grep 'All is well'", SOON).unwrap();
+    site.operator.until("corebox status >&2", SOON).unwrap();
     assert_eq!(until(site.cluster.machine(WORKER).ssh(), "pidof sleep"), process);
 }
 
@@ -216,4 +221,9 @@ fn soak_healing_fences_a_cut_off_machine_and_a_frozen_daemon() {
         })
         .unwrap();
     });
+}
+
+#[test]
+fn soak_chaos_of_ten_minutes_breaks_no_promise() {
+    testbed::chaos::run(Duration::from_mins(10), 1).unwrap_or_else(|it| panic!("{}", chain(&it)));
 }

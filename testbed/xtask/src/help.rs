@@ -211,6 +211,16 @@ does nothing else. The newest etcd of Debian is fetched once and unpacked into t
 nothing is installed. docs/benchmarks.md describes each row.",
     },
     Verb {
+        name: "chaos",
+        usage: "[--minutes N] [--seed N]",
+        about: "Let six nodes with a site and a database live through planned work and faults",
+        more: "\
+  --minutes N   for how long new rounds begin [default: 60]
+  --seed N      the work and the faults depend on it [default: 1]
+
+The first broken promise makes the exit code 1, and keeps the logs. It needs root.",
+    },
+    Verb {
         name: "kill",
         usage: "[--times N] [--seed N]",
         about: "Kill members of a store while clients write, and look for lost writes",

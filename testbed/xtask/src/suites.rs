@@ -364,7 +364,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     {
         packages::ensure(&[Need::Nodes])?;
     }
-    if selected.contains("soak_applications") {
+    if selected.contains("soak_applications") || selected.contains("soak_chaos") {
         packages::ensure(&[Need::Nodes, Need::Archive, Need::CondaForge])?;
         peers::applications()?;
     }

@@ -1,0 +1,114 @@
+//! `cargo xtask chaos`: one cluster lives through rounds of planned work and faults, while clients record.
+//!
+//! A seed determines what is drawn. The timing is real, so a failure need not return with its seed.
+
+mod clients;
+mod faults;
+mod usage;
+mod work;
+mod world;
+
+use std::time::{Duration, Instant};
+
+use base::random::Random;
+
+use self::clients::Clients;
+use self::faults::Fault;
+use self::usage::Usage;
+use self::work::Work;
+use self::world::World;
+use crate::error::{LabError, chain};
+use crate::progress::say;
+
+/// Time after the last repair within which all must be well again.
+const RECOVERY: Duration = Duration::from_mins(2);
+/// Seconds for which a fault lasts. The longest outlast the leases of machines and fences.
+const FAULT_SECONDS: (u64, u64) = (2, 70);
+
+/// Begins rounds until the time is over. Fails at the first broken promise, and then keeps the logs of the machines.
+pub fn run(length: Duration, seed: u64) -> Result<(), LabError> {
+    let mut world = World::new()?;
+    let lived = world.start().and_then(|()| live(&mut world, length, &Random::seeded(seed)));
+    lived.inspect_err(|_| say(&format!("seed {seed}, logs: {}", world.keep_logs().display())))
+}
+
+fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabError> {
+    let (clients, mut usage, begun) = (Clients::of(world), Usage::default(), Instant::now());
+    clients.record_during(|| {
+        clients.all_succeed(RECOVERY)?;
+        while begun.elapsed() < length {
+            let minute = begun.elapsed().as_secs_f64() / 60.0;
+            say(&format!("minute {minute:.1}"));
+            if random.one_in(3) {
+                calm(world, &clients, random)?;
+            } else {
+                storm(world, &clients, random)?;
+            }
+            clients.check()?;
+            usage.measure(world, begun.elapsed())?;
+        }
+        Ok::<_, LabError>(())
+    })?;
+    say(&format!("{clients}\n{usage}"));
+    usage.levels_off(length)
+}
+
+/// Does planned work alone. It must succeed, and so must each request.
+fn calm(world: &mut World, clients: &Clients, random: &Random) -> Result<(), LabError> {
+    let work = Work::any(random);
+    say(&format!("  {work:?}"));
+    clients.take_failures();
+    work.run(world)?;
+    settle(world, clients)?;
+    let mut failures = clients.take_failures();
+    // The database waits for its machine.
+    failures.retain(|(client, _)| *client != clients::DATABASE || !matches!(work, Work::Drain(_)));
+    match failures.first() {
+        None => Ok(()),
+        Some((client, why)) => Err(LabError::Missing(format!(
+            "{} requests have failed during planned work, first one to {client}: {why}",
+            failures.len()
+        ))),
+    }
+}
+
+/// Lets one or two faults overlap with a command, which may fail.
+fn storm(world: &mut World, clients: &Clients, random: &Random) -> Result<(), LabError> {
+    let (work, faults) = (Work::command(random), Fault::draw(random));
+    let command = world.operator().program(&work.script(world));
+    let pauses: Vec<_> =
+        faults.iter().map(|_| random.between(FAULT_SECONDS.0, FAULT_SECONDS.1)).collect();
+    say(&format!("  {work:?}, {faults:?}, repaired after {pauses:?} s"));
+    std::thread::scope(|threads| {
+        let command = threads.spawn(|| command.run(work::LIMIT));
+        faults.iter().try_for_each(|fault| fault.begin(world))?;
+        let begun = Instant::now();
+        let mut repairs: Vec<_> = pauses.into_iter().zip(&faults).collect();
+        repairs.sort_by_key(|(pause, _)| *pause);
+        for (pause, fault) in repairs {
+            std::thread::sleep(Duration::from_secs(pause).saturating_sub(begun.elapsed()));
+            fault.repair(world)?;
+        }
+        settle(world, clients)?;
+        match command.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+            Err(late @ LabError::Late { .. }) => return Err(late),
+            Err(error) => say(&format!("  {}", chain(&error))),
+            Ok(_) => {}
+        }
+        settle(world, clients)
+    })?;
+    world.refresh_configs()
+}
+
+/// Waits until `corebox status` is content, and each client is served.
+fn settle(world: &World, clients: &Clients) -> Result<(), LabError> {
+    let begun = Instant::now();
+    world.is_well(RECOVERY)?;
+    clients.all_succeed(RECOVERY.saturating_sub(begun.elapsed()))?;
+    say(&format!("  all is well after {} s", begun.elapsed().as_secs()));
+    Ok(())
+}
+
+fn pick<T: Copy>(random: &Random, choices: &[T]) -> T {
+    choices[usize::try_from(random.below(choices.len() as u64)).unwrap_or(0)]
+}

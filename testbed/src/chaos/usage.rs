@@ -1,0 +1,108 @@
+//! What the daemons and the store hold over time.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use super::world::{BOOT, World};
+use crate::error::LabError;
+use crate::machine::Machine as _;
+
+/// Shortest run whose figures are judged. Before its first quarter is over, caches and histories still fill.
+const JUDGED_FROM: Duration = Duration::from_hours(1);
+/// Limit for the highest value of the last quarter, divided by that of the first.
+const GROWTH_MAX: f64 = 1.2;
+/// Number of columns of the report.
+const COLUMNS: usize = 8;
+
+/// Prints two figures for each daemon that runs.
+const DAEMONS: &str = "for unit in etcd2 fleet flanneld vulcand locksmithd trust-agent; do
+    pid=$(systemctl show -P MainPID $unit); [ $pid != 0 ] || continue
+    echo $unit, KiB: $(awk '/^RssAnon/ {print $2}' /proc/$pid/status)
+    echo $unit, descriptors: $(ls /proc/$pid/fd | wc -l)
+done";
+/// Prints the keys of the store, without those of the client.
+const KEYS: &str =
+    "echo v2 keys: $(for dir in / /_coreos.com; do etcdctl ls --recursive $dir; done | wc -l)
+    echo v3 keys: $(ETCDCTL_API=3 etcdctl get --prefix '' --keys-only | grep -cv '^/chaos/\\|^$')";
+
+/// Highest value of each figure among the machines, after each round.
+#[derive(Debug, Default)]
+pub(super) struct Usage(Vec<(Duration, BTreeMap<String, u32>)>);
+
+impl Usage {
+    pub(super) fn measure(&mut self, world: &World, time: Duration) -> Result<(), LabError> {
+        let mut lines = world.operator().run(KEYS)?;
+        for host in &world.hosts {
+            host.node.ssh().ready(BOOT)?;
+            lines += &host.node.ssh().root(DAEMONS)?;
+        }
+        self.add(time, &lines);
+        Ok(())
+    }
+
+    fn add(&mut self, time: Duration, lines: &str) {
+        let mut figures = BTreeMap::<String, u32>::new();
+        for (name, value) in lines.lines().filter_map(|line| line.split_once(": ")) {
+            let highest = figures.entry(name.to_owned()).or_default();
+            *highest = value.parse().unwrap_or(0).max(*highest);
+        }
+        self.0.push((time, figures));
+    }
+
+    /// Fails if a figure of a long run has kept growing.
+    pub(super) fn levels_off(&self, length: Duration) -> Result<(), LabError> {
+        let highest = |name, times: std::ops::Range<Duration>| {
+            let samples = self.0.iter().filter(|(time, _)| times.contains(time));
+            f64::from(samples.filter_map(|(_, it)| it.get(name).copied()).max().unwrap_or(0))
+        };
+        let quarter = length / 4;
+        let grown: Vec<_> = (self.names().filter(|_| length >= JUDGED_FROM))
+            .map(|name| {
+                let first = highest(name, Duration::ZERO..quarter);
+                (name, highest(name, quarter * 3..Duration::MAX) / first)
+            })
+            .filter(|(_, growth)| *growth > GROWTH_MAX)
+            .map(|(name, growth)| format!("{name} × {growth:.2}"))
+            .collect();
+        if grown.is_empty() {
+            return Ok(());
+        }
+        Err(LabError::Missing(format!("these have not levelled off: {}", grown.join("; "))))
+    }
+
+    fn names(&self) -> impl Iterator<Item = &String> {
+        self.0.last().into_iter().flat_map(|(_, figures)| figures.keys())
+    }
+}
+
+impl fmt::Display for Usage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut samples: Vec<_> =
+            self.0.iter().rev().step_by(self.0.len().div_ceil(COLUMNS).max(1)).collect();
+        samples.reverse();
+        write!(f, "{:<26}", "minute")?;
+        samples.iter().try_for_each(|(time, _)| write!(f, "{:>8}", time.as_secs() / 60))?;
+        for name in self.names() {
+            write!(f, "\n{name:<26}")?;
+            samples
+                .iter()
+                .try_for_each(|(_, it)| write!(f, "{:>8}", it.get(name).unwrap_or(&0)))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_on_one_machine_fails_a_long_run() {
+        let mut usage = Usage::default();
+        usage.add(Duration::from_mins(10), "a: 100\na: 90\nb: 10\n");
+        usage.add(Duration::from_mins(59), "a: 100\na: 130\nb: 12\n");
+        let failure = usage.levels_off(JUDGED_FROM).unwrap_err().to_string();
+        assert_eq!(failure, "these have not levelled off: a × 1.30");
+    }
+}

@@ -1,0 +1,92 @@
+//! What an operator does.
+
+use std::time::Duration;
+
+use base::random::Random;
+
+use super::pick;
+use super::world::{BOOT, GUEST, MEMBERS, WORKERS, World};
+use crate::error::LabError;
+use crate::machine::Machine as _;
+
+/// Timeout for a command, which also waits for the repairs.
+pub(super) const LIMIT: Duration = Duration::from_mins(6);
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Work {
+    /// A new version of this service.
+    Deploy(&'static str),
+    /// A canary, and the way back.
+    RollBack,
+    Scale(u64),
+    /// The worker in this place is drained, and gets units again.
+    Drain(usize),
+    /// A further worker joins, or is revoked if it is there.
+    Guest,
+    /// The cluster gets a new secret.
+    Rotate,
+}
+
+impl Work {
+    /// Draws work that is one script.
+    pub(super) fn command(random: &Random) -> Self {
+        let scale = Self::Scale(random.between(2, 5));
+        pick(random, &[Self::Deploy("shop"), Self::Deploy("fenced"), Self::RollBack, scale])
+    }
+
+    pub(super) fn any(random: &Random) -> Self {
+        let drain = Self::Drain(pick(random, &WORKERS.collect::<Vec<_>>()));
+        let (one, other) = (Self::command(random), Self::command(random));
+        pick(random, &[one, other, drain, drain, Self::Guest, Self::Guest, Self::Rotate])
+    }
+
+    /// Returns the commands that do it, or that begin it.
+    pub(super) fn script(self, world: &World) -> String {
+        let deploy = |name| {
+            format!(
+                "sed -i \"s/^Description=.*/Description=$(date +%s%N)/\" {name}@.service; fleetctl deploy {name}@.service"
+            )
+        };
+        match self {
+            Self::Deploy(name) => deploy(name),
+            // The operator does not leave a canary behind, whatever has become of the first command.
+            Self::RollBack => format!(
+                "{} --canary 1 || status=$?; until fleetctl rollback shop || ! fleetctl history shop | grep -q waits; \
+                 do sleep 1; done; exit ${{status:-0}}",
+                deploy("shop")
+            ),
+            Self::Scale(count) => format!("fleetctl scale shop {count}"),
+            Self::Drain(place) => {
+                format!("fleetctl drain {0}; fleetctl undrain {0}", world.hosts[place].id)
+            }
+            Self::Guest => world.hosts.get(GUEST).map_or_else(String::new, |guest| {
+                format!("fleetctl drain {0}; corebox machine revoke {0}", guest.id)
+            }),
+            Self::Rotate => "corebox cluster rotate --yes".to_owned(),
+        }
+    }
+
+    pub(super) fn run(self, world: &mut World) -> Result<(), LabError> {
+        world.operator().program(&self.script(world)).run(LIMIT)?;
+        match self {
+            Self::Guest if world.hosts.len() > GUEST => world.remove_guest(),
+            Self::Guest => {
+                world.install(GUEST)?;
+                world.is_well(BOOT)?;
+                world.operator().run("fleetctl rebalance")?;
+            }
+            Self::Rotate => {
+                for place in MEMBERS {
+                    world.reconfigure(place)?;
+                    world.hosts[place].node.shut_down(BOOT)?;
+                    world.hosts[place].node.power_on()?;
+                    world.is_well(BOOT)?;
+                }
+                world.operator().until("corebox cluster rotate --finish", BOOT)?;
+                MEMBERS.into_iter().try_for_each(|place| world.reconfigure(place))?;
+            }
+            Self::Deploy(_) | Self::RollBack | Self::Scale(_) | Self::Drain(_) => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,172 @@
+//! The machines of a run, each on a loop disk, and their services.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::random::Random;
+use parking_lot::Mutex;
+
+use crate::acme::Site;
+use crate::cluster::Kind;
+use crate::error::LabError;
+use crate::lab::{self, Lab};
+use crate::machine::{self, Machine as _};
+use crate::nodes::Node;
+use crate::operator::Operator;
+use crate::process::Program;
+use crate::registry;
+
+/// Places of the members. The CA and the operator's context rely on the address of the first.
+pub(super) const MEMBERS: std::ops::Range<usize> = 0..3;
+/// Places of the workers that stay.
+pub(super) const WORKERS: std::ops::Range<usize> = 3..6;
+/// Place of the worker that is added and revoked.
+pub(super) const GUEST: usize = 6;
+/// Timeout for a boot or a shutdown.
+pub(super) const BOOT: Duration = Duration::from_mins(3);
+/// Lifetime of the site's certificate, so that a run has renewals.
+const CERTIFICATE_SECONDS: u32 = 900;
+/// Files below `/etc/systemd/system` that let flanneld change the settings of the node's own network, which nspawn protects.
+const OWN_NETWORK: [(&str, &str); 2] = [
+    ("flanneld.service.d/lab.conf", "[Unit]\nWants=lab.service\nAfter=lab.service\n"),
+    ("lab.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/mount -o remount,rw /proc/sys\n"),
+];
+
+/// Machine in one place of the cluster.
+#[derive(Debug)]
+pub(super) struct Host {
+    pub node: Node,
+    pub id: String,
+    /// Mount point of its disk.
+    pub disk: PathBuf,
+}
+
+#[derive(Debug)]
+pub(super) struct World {
+    /// Declared first, so that the machines stop before the lab is removed.
+    pub hosts: Vec<Host>,
+    /// Numbers of the members and of the workers that stay. Clients follow them, as they would by DNS.
+    pub numbers: Arc<Mutex<Vec<u8>>>,
+    site: Site,
+}
+
+impl World {
+    pub(super) fn new() -> Result<Self, LabError> {
+        let (mut site, _) = Site::without_machines(Kind::Containers, CERTIFICATE_SECONDS)?;
+        site.cluster.start_registry()?;
+        registry::push_applications(site.cluster.lab())?;
+        Ok(Self { hosts: Vec::new(), numbers: Arc::new(Mutex::new((1..=6).collect())), site })
+    }
+
+    /// Boots the machines, and deploys the services.
+    pub(super) fn start(&mut self) -> Result<(), LabError> {
+        (MEMBERS.start..WORKERS.end).try_for_each(|place| self.install(place))?;
+        self.is_well(BOOT)?;
+        let (units, postgres) = (
+            concat!(env!("CARGO_MANIFEST_DIR"), "/inputs/chaos"),
+            registry::application_layer("postgres"),
+        );
+        self.operator().run(&format!(
+            "cp '{units}'/* .; sed -i s/MARK/{}/ fenced@.service
+            mkdir postgres; tar -C postgres -xf '{}'; touch postgres/dev/null
+            for unit in db shop fenced; do fleetctl deploy $unit@.service; done",
+            std::process::id(),
+            postgres.display()
+        ))?;
+        Ok(())
+    }
+
+    pub(super) fn operator(&self) -> &Operator {
+        &self.site.operator
+    }
+
+    pub(super) fn lab(&self) -> &Lab {
+        self.site.cluster.lab()
+    }
+
+    /// Boots a new machine with an empty disk, instead of any other in this place.
+    pub(super) fn install(&mut self, place: usize) -> Result<(), LabError> {
+        if let Some(old) = self.hosts.get_mut(place) {
+            old.node.kill();
+            lab::unmount(&old.disk);
+        }
+        let number = self.numbers.lock().get(place).copied().unwrap_or(7);
+        let disk = self.lab().folder(&format!("node{number}"))?;
+        let format = "truncate -s 4G $0.disk; mkfs.ext4 -q -E lazy_journal_init $0.disk
+            mount -o loop,noinit_itable $0.disk $0; rm $0.disk";
+        Program::line("sh -euc").arg(format).arg(&disk).run(BOOT)?;
+        let id = Random::from_system().hex(16);
+        let mut node = Node::create(self.lab(), number, &self.config(place)?)?.with_id(&id);
+        for (path, text) in OWN_NETWORK {
+            node.put_in_etc(&format!("systemd/system/{path}"), text)?;
+        }
+        if !MEMBERS.contains(&place) {
+            node.put_in_etc("docker/daemon.json", &registry::daemon_json())?;
+            node = node.with_docker()?;
+        }
+        node.power_on()?;
+        let host = Host { node, id, disk };
+        match self.hosts.get_mut(place) {
+            Some(old) => *old = host,
+            None => self.hosts.push(host),
+        }
+        Ok(())
+    }
+
+    /// Turns the guest off for good.
+    pub(super) fn remove_guest(&mut self) {
+        for mut guest in self.hosts.split_off(GUEST) {
+            guest.node.kill();
+            lab::unmount(&guest.disk);
+        }
+    }
+
+    /// Gives a machine that is off the other of its two addresses.
+    pub(super) fn readdress(&mut self, place: usize) {
+        let number = &mut self.numbers.lock()[place];
+        *number ^= 16;
+        self.hosts[place].node.readdress(self.site.cluster.lab(), *number);
+    }
+
+    /// Writes the present members into the configs, as the manual asks after a change.
+    pub(super) fn refresh_configs(&self) -> Result<(), LabError> {
+        self.operator().run("corebox cluster config").map(drop)
+    }
+
+    /// Gives a machine the operator's present config, for its next boot.
+    pub(super) fn reconfigure(&self, place: usize) -> Result<(), LabError> {
+        self.hosts[place].node.set_user_data(self.lab(), &self.config(place)?)
+    }
+
+    fn config(&self, place: usize) -> Result<String, LabError> {
+        if MEMBERS.contains(&place) {
+            return self.site.member_config();
+        }
+        Ok(self.operator().config("worker")? + "  fleet: {metadata: docker=true}\n")
+    }
+
+    /// Waits until fleet has exactly these machines, and `corebox status` finds nothing.
+    pub(super) fn is_well(&self, limit: Duration) -> Result<(), LabError> {
+        let mut ids: Vec<_> = self.hosts.iter().map(|host| host.id.as_str()).collect();
+        ids.sort_unstable();
+        let script = format!(
+            "sleep 0.5; machines=$(fleetctl list-machines --no-legend --full --fields machine | sort | xargs)
+            corebox status >&2; echo $machines >&2; [ \"$machines\" = '{}' ]",
+            ids.join(" ")
+        );
+        self.operator().until(&script, limit).map(drop)
+    }
+
+    pub(super) fn keep_logs(&mut self) -> PathBuf {
+        let failures = self.lab().failures();
+        for host in &mut self.hosts {
+            machine::collect(&mut host.node, &failures);
+        }
+        let state = "corebox status; fleetctl list-units; fleetctl list-machines; true";
+        let state = self.operator().run(&format!("set +e; ({state}) 2>&1")).unwrap_or_default();
+        fs::write(failures.join("status.txt"), state).ok();
+        failures
+    }
+}
