@@ -80,7 +80,10 @@ impl Work {
                     world.reconfigure(place)?;
                     world.hosts[place].node.shut_down(BOOT)?;
                     world.hosts[place].node.power_on()?;
-                    world.is_well(BOOT)?;
+                    // Until the rotation is finished, `corebox status` is never content.
+                    world.hosts[place].node.ssh().ready(BOOT)?;
+                    world.hosts[place].node.ssh().root("systemctl start fleet vulcand")?;
+                    world.operator().until("corebox status | grep '3 of 3 members'", BOOT)?;
                 }
                 world.operator().until("corebox cluster rotate --finish", BOOT)?;
                 MEMBERS.into_iter().try_for_each(|place| world.reconfigure(place))?;

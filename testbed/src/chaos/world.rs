@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 
 use crate::acme::Site;
 use crate::cluster::Kind;
-use crate::error::LabError;
+use crate::error::{LabError, chain};
 use crate::lab::{self, Lab};
 use crate::machine::{self, Machine as _};
 use crate::nodes::Node;
 use crate::operator::Operator;
 use crate::process::Program;
-use crate::registry;
+use crate::{registry, wait};
 
 /// Places of the members. The CA and the operator's context rely on the address of the first.
 pub(super) const MEMBERS: std::ops::Range<usize> = 0..3;
@@ -156,7 +156,11 @@ impl World {
             corebox status >&2; echo $machines >&2; [ \"$machines\" = '{}' ]",
             ids.join(" ")
         );
-        self.operator().until(&script, limit).map(drop)
+        let ask = || match self.operator().run(&script) {
+            Err(LabError::Failed { output, .. }) => Err(output),
+            answer => answer.map(drop).map_err(|error| chain(&error)),
+        };
+        Ok(wait::until("all to be well", limit, ask)?)
     }
 
     pub(super) fn keep_logs(&mut self) -> PathBuf {
