@@ -55,6 +55,11 @@ pub struct WatchTarget {
 }
 
 impl EventHistory {
+    /// Creates a history that has forgotten all changes up to an index.
+    pub fn cleared(cleared_index: u64) -> Self {
+        Self { cleared_index, ..Self::default() }
+    }
+
     /// Adds a change and removes the oldest ones beyond the limits.
     pub fn push(&mut self, event: Arc<Event>) {
         self.bytes += bytes_of(&event);

@@ -91,6 +91,11 @@ impl TreeV2 {
         self.history.find(target, since, self.index)
     }
 
+    /// Forgets the history, so that a watcher from the past has to read the keys again.
+    pub fn clear_history(&mut self) {
+        self.history = EventHistory::cleared(self.index);
+    }
+
     /// Applies a command at the time `now`. Ignores commands for other data.
     pub fn apply(&mut self, command: &Command, now: Timestamp) -> Outcome {
         let event = match command {

@@ -56,7 +56,7 @@ impl<'a> SavedStore<'a> {
         Ok(Self { machine, keys: StoreHeader { revision, compact_revision, leases }, versions })
     }
 
-    /// Adds to the revision, and drops the history before the new one. So clients that have seen
+    /// Adds to the revision, and drops the history of both APIs. So clients that have seen
     /// later revisions of the lost store do not mistake new ones for them. 0 changes nothing.
     pub fn bump_revision(&mut self, by: u64) -> Result<(), SnapshotError> {
         if by > 0 {
@@ -64,6 +64,7 @@ impl<'a> SavedStore<'a> {
             self.keys.revision =
                 bumped.ok_or_else(|| damaged("its revision would be too large"))?;
             self.keys.compact_revision = self.keys.revision;
+            self.machine.keys_v2.clear_history();
         }
         Ok(())
     }
