@@ -126,11 +126,14 @@ pub(super) struct Context {
 
 /// State of a member at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(super) struct RecoveryOptions {
     /// `true` if the log and the checkpoint are empty.
     pub(super) empty: bool,
     /// `true` if the member joins a running cluster, even if that cluster looks new.
     pub(super) joins: bool,
+    /// `true` if it cannot have lost anything. After a restart it is then needed for a quorum like any other.
+    pub(super) has_new_id: bool,
     /// `true` if the member is the only voter.
     pub(super) alone: bool,
     pub(super) election: Duration,
@@ -144,10 +147,12 @@ impl Recovery {
         folder: &Path,
         options: RecoveryOptions,
     ) -> io::Result<Self> {
-        let RecoveryOptions { mut empty, joins, alone, election } = options;
+        let RecoveryOptions { mut empty, joins, has_new_id, alone, election } = options;
         let marker = folder.join(MARKER);
         if alone {
             remove_marker(&*disk, folder)?;
+        } else if has_new_id {
+            empty = false;
         } else if empty {
             disk.create_folder(folder)?;
             disk.open(&marker)?.sync()?;
@@ -407,6 +412,7 @@ mod tests {
         let disk = Arc::new(MemoryDisk::new(Random::seeded(1), 0));
         let folder = Path::new("/member");
         let start = RecoveryOptions {
+            has_new_id: false,
             empty: true,
             joins: false,
             alone: false,

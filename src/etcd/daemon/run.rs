@@ -337,17 +337,14 @@ pub(super) async fn run_member(
     if config.other_members == OtherMembers::Remove {
         remove_other_members(&context, &data, &identity)?;
     }
-    let options = member_options(&config, &context, &identity, &data);
     warn_about_quota(config.quota_bytes);
     let seams = Seams { net: members, ..context.seams.clone() };
     let mut users = config.users.load(config.users.passwords(), context.seams.clock.clone())?;
     users.for_status = config.access.status_needs_user;
-    let member = Member::start(options, seams).await?;
-    tracing::info!(
-        member = format_args!("{:x}", member.id()),
-        cluster = format_args!("{:x}", member.cluster()),
-        "member started"
-    );
+    let options = member_options(&config, &context, &identity, &data);
+    let has_new_id = healer.is_some_and(|healer| healer.take_new_id());
+    let member = Member::start(Options { has_new_id, ..options }, seams).await?;
+    log_start(&member);
     let trust = config.security.trust.clone().zip(listeners.tls.clone()).map(|(files, clients)| {
         let unknown = unknown_workers(&config, &identity);
         Trust::new(member.clone(), files, (clients, tls), config.request_deadline(), unknown)
@@ -455,6 +452,14 @@ fn member_options(
         trial_mark: Some(base::image::TRIAL_MARK.into()),
         ..Options::new(identity.member, identity.initial_cluster(), data.member())
     }
+}
+
+fn log_start(member: &Member) {
+    tracing::info!(
+        member = format_args!("{:x}", member.id()),
+        cluster = format_args!("{:x}", member.cluster()),
+        "member started"
+    );
 }
 
 /// Removes the other members from the data of this one.

@@ -97,7 +97,13 @@ fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
         let said = operator.refused(&recover(&members[at], flag)).unwrap();
         assert!(said.contains(why), "{said}");
     }
+    members[2].kill();
     operator.run(&recover(&members[0], "--yes")).unwrap();
+    // From here on there is no quorum without the new member.
+    logs(&members[0], "is a voter now");
+    members[1].kill();
+    members[1].start_healthy().unwrap();
+    members[2].start().unwrap();
     are_members(&Vec::from_iter(&members));
 }
 
@@ -121,6 +127,11 @@ fn old_members_join_a_cluster_from_a_backup() {
     wait::until("its data directory", START, || fs::metadata(&members[0].data)).unwrap();
     let said = operator.run(&recover(&members[0], "--yes --from backups")).unwrap();
     assert!(said.contains("returns to the backup snapshot-"), "{said}");
+    // A watcher of the replaced store must not continue in the history of this one.
+    let watch =
+        format!("etcdctl --endpoints http://{} watch --after-index 1 /paid", members[0].client);
+    let said = operator.refused(&format!("timeout 20 {watch}")).unwrap();
+    assert!(said.contains("history has been cleared"), "{said}");
     for member in &mut members[1..] {
         member.start().unwrap();
     }

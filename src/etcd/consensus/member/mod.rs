@@ -262,6 +262,11 @@ impl Member {
         self.inner.log.last_index().unwrap_or(0).max(self.applied())
     }
 
+    /// Returns the term of that entry.
+    pub fn last_term(&self) -> u64 {
+        self.inner.log.memory().last().map_or(0, |id| id.leader_id.term)
+    }
+
     /// Returns the clock of the cluster, by which the v2 keys expire.
     pub fn clock(&self) -> Arc<ClusterClock> {
         self.inner.state_machine.clock()

@@ -48,6 +48,8 @@ pub struct Options {
     pub cluster: Cluster,
     /// `true` if the member joins a running cluster, `false` if it bootstraps a new one.
     pub joins: bool,
+    /// `true` if no member has ever run with this id, so that it has no vote and no entries to lose.
+    pub has_new_id: bool,
     /// Directory for the log and the checkpoints.
     pub folder: PathBuf,
     /// Interval between heartbeats of the leader, in milliseconds.
@@ -97,6 +99,7 @@ impl Options {
             quota_bytes: Some(QUOTA_BYTES),
             auto_compaction: None,
             joins: false,
+            has_new_id: false,
             change_rules: ChangeRules::default(),
             replace_after: REPLACE_MEMBER_AFTER,
             lease_checkpoints: false,

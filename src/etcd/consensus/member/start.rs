@@ -268,6 +268,7 @@ impl LogSummary {
         let state = recovery::RecoveryOptions {
             empty: self.empty,
             joins: options.joins,
+            has_new_id: options.has_new_id,
             alone: self.alone || options.mistakes.makes(Mistake::SkipRecovery),
             election: Duration::from_millis(options.election_ms),
         };

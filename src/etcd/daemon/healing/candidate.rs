@@ -1,6 +1,7 @@
 //! A machine without data waits for its place: in a new cluster, or in one that lacks a member.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -79,6 +80,7 @@ pub(super) async fn run(
     })?;
     if let Some(identity) = ended? {
         data.write_identity(&identity)?;
+        healer.has_new_id.store(true, Ordering::Relaxed);
     }
     Ok(())
 }

@@ -13,11 +13,12 @@ use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 
 use crate::consensus::Member;
 use crate::consensus::healing::{Claim, Verdict};
 use crate::consensus::identity::MEMBERS_MAX;
-use crate::daemon::healing::standing::{Standing, newest};
+use crate::daemon::healing::standing::{Standing, newest, superseded_by};
 use crate::proxy::peer_urls_file::PeerUrlsFile;
 use crate::server::response::{empty, json_response};
 use base::http::body;
@@ -51,6 +52,8 @@ pub(super) struct Exchange {
     pub(super) file: PeerUrlsFile,
     /// Peer URLs of members that have called since the last round.
     pub(super) callers: Mutex<BTreeSet<String>>,
+    /// Reason to leave, as soon as a recovered member calls. Each write until the next round would be lost.
+    pub(super) superseded: watch::Sender<String>,
 }
 
 impl Exchange {
@@ -122,6 +125,11 @@ impl Exchange {
                 return empty(StatusCode::BAD_REQUEST);
             };
             let (own, mut callers) = (own(), exchange.callers.lock());
+            if caller.token == own.token
+                && let Some(why) = own.cluster.as_ref().and_then(|own| superseded_by(own, &caller))
+            {
+                exchange.superseded.send_replace(why);
+            }
             if caller.token == own.token && caller.cluster.is_some() && callers.len() < CALLERS_MAX
             {
                 callers.extend(caller.peer_urls.into_iter().next());

@@ -17,6 +17,7 @@ mod standing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -58,6 +59,8 @@ pub struct Healer {
     /// Reason for which the member has ended, and its data is to be moved aside.
     leaves: Mutex<Option<String>>,
     reported: Mutex<String>,
+    /// `true` from a candidate's success until its first start as a member.
+    has_new_id: AtomicBool,
 }
 
 /// Runs a machine until `stop`: as a member whenever it has a place.
@@ -66,6 +69,12 @@ pub(super) async fn run(
     context: Context,
     stop: CancellationToken,
 ) -> Result<(), RunError> {
+    if config.security.trust.is_none() {
+        tracing::warn!(
+            "--self-healing lets each machine join that can use the peer port: require certificates there, and give each \
+             cluster its own --initial-cluster-token"
+        );
+    }
     let healer = Arc::new(Healer::new(config, context)?);
     while !stop.is_cancelled() {
         Box::pin(healer.run_once(&stop)).await?;
@@ -91,6 +100,7 @@ impl Healer {
             change_timeout: config.request_deadline(),
             file: PeerUrlsFile::of_healing(context.seams.disk.clone(), &config.data_dir),
             callers: Mutex::default(),
+            superseded: tokio::sync::watch::Sender::default(),
         });
         Ok(Self {
             config,
@@ -99,7 +109,13 @@ impl Healer {
             exchange,
             leaves: Mutex::default(),
             reported: Mutex::default(),
+            has_new_id: AtomicBool::new(false),
         })
+    }
+
+    /// Returns `true` if the member that starts now is the first with its id.
+    pub(super) fn take_new_id(&self) -> bool {
+        self.has_new_id.swap(false, Ordering::Relaxed)
     }
 
     /// Takes the role that the data directory has, until it changes.
@@ -200,9 +216,16 @@ impl Healer {
             if members.is_empty() {
                 members.clone_from(&fixed.members);
             }
-            let (leader, last_index) = (member.leader(), member.last_index());
+            let (leader, last_term, last_index) =
+                (member.leader(), member.last_term(), member.last_index());
             Standing {
-                cluster: Some(Belonging { members, leader, last_index, ..fixed.clone() }),
+                cluster: Some(Belonging {
+                    members,
+                    leader,
+                    last_term,
+                    last_index,
+                    ..fixed.clone()
+                }),
                 ..own.clone()
             }
         }
@@ -217,6 +240,21 @@ impl Healer {
     /// Looks after a member, and returns when it has to end. Calls `serve` once no later epoch was found: two old
     /// members would otherwise elect a leader, and take writes.
     pub(super) async fn watch(
+        &self,
+        member: &Member,
+        identity: &Identity,
+        config: &Config,
+        serve: impl FnOnce(),
+    ) {
+        let mut superseded = self.exchange.superseded.subscribe();
+        tokio::select! {
+            biased;
+            Ok(()) = superseded.changed() => *self.leaves.lock() = Some(superseded.borrow().clone()),
+            () = self.make_rounds(member, identity, config, serve) => {}
+        }
+    }
+
+    async fn make_rounds(
         &self,
         member: &Member,
         identity: &Identity,

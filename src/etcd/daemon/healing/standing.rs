@@ -36,10 +36,24 @@ pub(super) struct Belonging {
     /// Newest members in its log.
     pub(super) members: Vec<(u64, Peer)>,
     pub(super) leader: Option<u64>,
-    /// Index of its last entry. Entry 0 only names the founders.
+    /// Term of its last entry.
+    pub(super) last_term: u64,
+    /// Index of that entry. Entry 0 only names the founders.
     pub(super) last_index: u64,
     /// Client URLs of this member.
     pub(super) client_urls: Vec<String>,
+}
+
+impl Belonging {
+    /// Returns what orders clusters: the later recovery wins, and of two in one second the higher id.
+    fn rank(&self) -> (u64, u64) {
+        (self.epoch, if self.epoch == 0 { 0 } else { self.id })
+    }
+
+    /// Returns what orders logs, as in an election. A longer one may end in entries that were never committed.
+    fn progress(&self) -> (u64, u64) {
+        (self.last_term, self.last_index)
+    }
 }
 
 impl Standing {
@@ -62,10 +76,10 @@ fn members(others: &[Standing]) -> impl Iterator<Item = (&Standing, &Belonging)>
 pub(super) fn newest(others: &[Standing]) -> Option<(&Standing, &Belonging)> {
     members(others).max_by_key(|(other, cluster)| {
         (
-            cluster.epoch,
+            cluster.rank(),
             cluster.leader.is_some(),
             cluster.leader == Some(other.id),
-            cluster.last_index,
+            cluster.progress(),
         )
     })
 }
@@ -104,11 +118,16 @@ pub(super) fn founding(own: &Standing, others: &[Standing]) -> Result<Cluster, S
     Ok(Cluster::of(founders))
 }
 
+/// Returns the reason to leave a cluster for that of another machine.
+pub(super) fn superseded_by(own: &Belonging, other: &Standing) -> Option<String> {
+    let later = other.cluster.as_ref().filter(|it| it.id != own.id && it.rank() > own.rank());
+    later.map(|_| format!("the cluster was recovered, and continues at {}", other.urls()))
+}
+
 /// Returns the reason for which a member must leave its cluster.
 pub(super) fn reason_to_leave(own: &Belonging, others: &[Standing]) -> Option<String> {
-    let mut strangers = members(others).filter(|(_, cluster)| cluster.id != own.id);
-    if let Some((other, _)) = strangers.find(|(_, cluster)| cluster.epoch > own.epoch) {
-        return Some(format!("the cluster was recovered, and continues at {}", other.urls()));
+    if let Some(why) = others.iter().find_map(|other| superseded_by(own, other)) {
+        return Some(why);
     }
     let has_left = |(id, peer): &&(u64, Peer)| {
         let is_elsewhere =
@@ -131,7 +150,7 @@ pub(super) fn objection(own: &Standing, others: &[Standing], keeps_data: bool) -
         members(others).find(|(_, cluster)| cluster.leader.is_some() && !is_own(cluster))
     {
         return Some(format!(
-            "a cluster runs at {}; recover on one of its members, or turn them off",
+            "another cluster runs at {}; to continue with the data of this machine, turn its members off first",
             other.urls()
         ));
     }
@@ -144,12 +163,21 @@ pub(super) fn objection(own: &Standing, others: &[Standing], keeps_data: bool) -
         });
     };
     let mut fellows = members(others).filter(|(_, cluster)| is_own(cluster));
+    let voters = || own.members.iter().filter(|(_, peer)| !peer.is_learner());
+    let runs = |voter| fellows.clone().any(|(other, it)| other.id == voter && it.last_index > 0);
+    let has_majority =
+        2 * voters().filter(|(voter, _)| *voter == id || runs(*voter)).count() > voters().count();
     if !keeps_data {
         None
     } else if own.leader.is_some() || fellows.clone().any(|(_, cluster)| cluster.leader.is_some()) {
         Some("the cluster has a quorum, and replaces its lost members by itself".to_owned())
+    } else if has_majority {
+        Some(
+            "most members run, and should elect a leader; if they do not, turn the others off"
+                .to_owned(),
+        )
     } else {
-        let (other, _) = fellows.find(|(_, cluster)| cluster.last_index > own.last_index)?;
+        let (other, _) = fellows.find(|(_, cluster)| cluster.progress() > own.progress())?;
         Some(format!("the member at {} has later writes; recover there", other.urls()))
     }
 }
@@ -209,10 +237,31 @@ mod tests {
     }
 
     #[test]
+    fn one_of_two_recoveries_in_the_same_second_wins() {
+        let [one, two] = [1, 2].map(|id| Belonging { epoch: 5, ..cluster(id) });
+        assert!(superseded_by(&one, &member(2, two.clone())).is_some());
+        assert_eq!(superseded_by(&two, &member(1, one)), None);
+        assert_eq!(superseded_by(&cluster(1), &member(2, cluster(2))), None);
+    }
+
+    #[test]
+    fn survivor_with_the_later_term_has_the_later_writes() {
+        let members: Vec<_> = (1..=5).map(|host| (host, peer(host))).collect();
+        let [longer, later] = [(1, 2, 20), (2, 3, 12)].map(|(host, last_term, last_index)| {
+            member(
+                host,
+                Belonging { members: members.clone(), last_term, last_index, ..cluster(1) },
+            )
+        });
+        assert_eq!(objection(&later, std::slice::from_ref(&longer), true), None);
+        assert!(objection(&longer, &[later], true).unwrap().contains("has later writes"));
+    }
+
+    #[test]
     fn recovery_is_refused_while_something_better_runs() {
         let (own, led) = (member(1, cluster(1)), |id| Belonging { leader: Some(2), ..cluster(id) });
-        assert_eq!(objection(&own, &[member(2, cluster(1)), empty(3)], true), None);
-        for other in [led(1), led(2), Belonging { last_index: 10, ..cluster(1) }] {
+        assert_eq!(objection(&own, &[empty(2), empty(3)], true), None);
+        for other in [led(1), led(2), cluster(1)] {
             assert!(objection(&own, &[member(2, other)], true).is_some());
         }
         for unfit in

@@ -215,8 +215,8 @@ impl Monitor {
             }
         }
         let Some(check) = &options.check else { return Ok(()) };
-        let checked = timeout(limit, checker.run(unit, check, address)).await;
-        checked.map_err(|_| format!("the check has no result after {limit:?}"))?.map_err(shortened)
+        let result = timeout(limit, checker.run(unit, check, address)).await;
+        result.map_err(|_| format!("the check has no result after {limit:?}"))?.map_err(shortened)
     }
 
     fn has_other_machines(&self) -> bool {
