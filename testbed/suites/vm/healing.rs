@@ -9,7 +9,7 @@ use testbed::error::chain;
 use testbed::net::Net;
 use testbed::nodes::{Node, START_DOCKER};
 use testbed::operator::Operator;
-use testbed::process::Lifetime;
+use testbed::process::{Lifetime, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
 use testbed::{registry, wait};
@@ -57,11 +57,31 @@ fn until(ssh: &Ssh, command: &str) -> String {
     wait::until(command, SOON, || ssh.root(&script).map_err(|error| chain(&error))).unwrap()
 }
 
+/// Starts SeaweedFS as a server for S3, and runs `corebox cluster new` with backups to it.
+fn found_with_backups(cluster: &mut Cluster) -> (Operator, RunningProgram) {
+    let (operator, host) = (Operator::of(cluster).unwrap(), Net::host());
+    let weed = format!("{}/seaweedfs/bin/weed", std::env::var("COREBOX_PEERS").unwrap());
+    let keys = "AWS_ACCESS_KEY_ID=lab AWS_SECRET_ACCESS_KEY=open-sesame";
+    let server = format!(
+        "mkdir s3; {keys} exec '{weed}' server -s3 -dir s3 -ip {host} -master.telemetry=false -master.volumeSizeLimitMB 16"
+    );
+    let s3 = operator.program(&server).start(Lifetime::Owned, &operator.home.join("s3.log"));
+    let bucket = format!(
+        "curl -fX PUT --aws-sigv4 aws:amz:us-east-1:s3 -u lab:open-sesame -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' {host}:8333/backups"
+    );
+    operator.until(&bucket, SOON).unwrap();
+    let members = THREE.map(|number| Net::address(number).to_string()).join(",");
+    let new = format!("corebox cluster new shop --members {members} --backup s3://backups/shop");
+    operator.run(&format!("{keys} AWS_ENDPOINT_URL=http://{host}:8333 {new}")).unwrap();
+    cluster.credentials = Some(operator.credentials().unwrap());
+    (operator, s3.unwrap())
+}
+
 #[test]
 fn soak_healing_replaces_all_members_and_recovers() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
-    let operator = Operator::found(&mut cluster, &THREE).unwrap();
+    let (operator, _s3) = found_with_backups(&mut cluster);
     let mut site = Site { cluster, operator };
     let process = steps.step("three members boot, and a worker with a unit", || {
         for number in THREE {
@@ -122,9 +142,8 @@ fn soak_healing_replaces_all_members_and_recovers() {
         }
         site.has_members(&[5, 6, 7]);
     });
-    steps.step("recover.md: from a backup, after all members were reinstalled", || {
-        let save = "ETCDCTL_API=3 etcdctl snapshot save backup.db";
-        site.operator.run(save).unwrap();
+    steps.step("recover.md: from S3, after all members were reinstalled", || {
+        site.cluster.machine(6).ssh().root("systemctl start etcd-backup.service").unwrap();
         for number in [5, 6, 7] {
             site.cluster.remove(number);
         }
@@ -134,7 +153,6 @@ fn soak_healing_replaces_all_members_and_recovers() {
         let ssh = site.cluster.machine(5).ssh();
         until(ssh, "etcdctl set /new yes");
         until(site.cluster.machine(WORKER).ssh(), "grep revoked /run/motd.d/*");
-        ssh.put("backup.db", &fs::read(site.operator.home.join("backup.db")).unwrap()).unwrap();
         manual::run(ssh, "recover.md", "backup", SOON);
         site.has_members(&[5, 6, 7]);
     });

@@ -108,6 +108,11 @@ pub(crate) fn kubernetes(version: &str) -> Result<PathBuf, Failure> {
     from_conda_forge(&format!("kubernetes-{version}"), &packages)
 }
 
+/// Installs SeaweedFS, a server for S3, if it is missing.
+pub(crate) fn s3() -> Result<(), Failure> {
+    from_conda_forge("seaweedfs", "seaweedfs=4").map(drop)
+}
+
 /// Makes the images of `testbed/inputs/applications` if they are missing.
 pub(crate) fn applications() -> Result<(), Failure> {
     let (images, apt) = (folder().join("applications"), folder().join("apt-bookworm"));

@@ -368,6 +368,10 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::Nodes, Need::Archive, Need::CondaForge])?;
         peers::applications()?;
     }
+    if selected.contains("soak_healing_replaces") {
+        packages::ensure(&[Need::CondaForge])?;
+        peers::s3()?;
+    }
     if selected.contains("page_fits") {
         packages::ensure(&[Need::Browser])?;
     }
