@@ -57,7 +57,7 @@ fn until(ssh: &Ssh, command: &str) -> String {
     wait::until(command, SOON, || ssh.root(&script).map_err(|error| chain(&error))).unwrap()
 }
 
-/// Starts SeaweedFS as a server for S3, and runs `corebox cluster new` with backups to it.
+/// Starts a real server for S3, and runs `corebox cluster new` with backups to it.
 fn found_with_backups(cluster: &mut Cluster) -> (Operator, RunningProgram) {
     let (operator, host) = (Operator::of(cluster).unwrap(), Net::host());
     let weed = format!("{}/seaweedfs/bin/weed", std::env::var("COREBOX_PEERS").unwrap());

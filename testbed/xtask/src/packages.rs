@@ -44,7 +44,7 @@ pub(crate) enum Need {
     Ignition,
     /// The peer of rkt, and the programs that both call.
     Podman,
-    /// Kubernetes, Gitea and SeaweedFS for the lab. They need micromamba, which Debian does not have.
+    /// Kubernetes, Gitea and an S3 server for the lab. They need micromamba, which Debian does not have.
     CondaForge,
     /// User namespaces that reach the checkout.
     Sandbox,

@@ -108,7 +108,7 @@ pub(crate) fn kubernetes(version: &str) -> Result<PathBuf, Failure> {
     from_conda_forge(&format!("kubernetes-{version}"), &packages)
 }
 
-/// Installs SeaweedFS, a server for S3, if it is missing.
+/// Installs a server for S3 if it is missing.
 pub(crate) fn s3() -> Result<(), Failure> {
     from_conda_forge("seaweedfs", "seaweedfs=4").map(drop)
 }
