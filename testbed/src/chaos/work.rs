@@ -85,7 +85,8 @@ impl Work {
                     world.hosts[place].node.ssh().root("systemctl start fleet vulcand")?;
                     world.operator().until("corebox status | grep '3 of 3 members'", BOOT)?;
                 }
-                world.operator().until("corebox cluster rotate --finish", BOOT)?;
+                // Wiped members are still on record. A machine that runs and is left behind fails the next check.
+                world.operator().run("corebox cluster rotate --finish --force")?;
                 MEMBERS.into_iter().try_for_each(|place| world.reconfigure(place))?;
             }
             Self::Deploy(_) | Self::RollBack | Self::Scale(_) | Self::Drain(_) => {}
