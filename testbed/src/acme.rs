@@ -32,7 +32,7 @@ pub struct Site {
     pub pebble: RunningProgram,
     _names: RunningProgram,
     log: PathBuf,
-    /// What the config of a member needs for this CA.
+    /// Lines that the config of a member needs for this CA.
     settings: String,
     pub operator: Operator,
     pub cluster: Cluster,

@@ -1,4 +1,4 @@
-//! What happens to a machine, and its repair.
+//! Faults of a machine, and their repairs.
 
 use std::fs;
 

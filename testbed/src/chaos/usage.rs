@@ -1,4 +1,4 @@
-//! What the daemons and the store hold over time.
+//! Memory and descriptors of the daemons, and keys of the store, over time.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! What an operator does.
+//! Planned work of an operator.
 
 use std::time::Duration;
 
