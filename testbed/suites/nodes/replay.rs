@@ -52,6 +52,16 @@ fn golden(name: &str) -> String {
     std::fs::read_to_string(format!("{GOLDEN}/{name}")).unwrap()
 }
 
+/// Returns `true` for a line by which `fleetctl` explains a long wait. If the wait succeeds, the line only shows
+/// that the machines were slow.
+fn is_progress(line: &str) -> bool {
+    match line.split(' ').collect::<Vec<_>>()[..] {
+        ["Unit", _, "on", _, "is", _, _, _] | ["Unit", _, "is", "on", ..] => true,
+        ["", "", machine, ..] => machine.contains(".../"),
+        _ => false,
+    }
+}
+
 struct Replay {
     cluster: Cluster,
     /// Words of the recording, with the real ones.
@@ -136,7 +146,10 @@ impl Replay {
             .lines()
             .filter(is_no_hint)
             .map(|it| recording::canonical(it.trim_end_matches('\\')));
-        let errors = stderr.lines().filter(is_no_hint).map(|line| format!("! {line}"));
+        let has_waited = status.success() && !step.command.contains("--block-attempts");
+        let errors = stderr.lines().filter(is_no_hint);
+        let errors = errors.filter(|line| !(has_waited && is_progress(line)));
+        let errors = errors.map(|line| format!("! {line}"));
         out.chain(errors)
             .map(|line| self.as_recorded(&line))
             .chain([format!("[{}]", status.code().unwrap())])
