@@ -2,7 +2,8 @@
 //!
 //! The publisher reads a state when systemd reports a change, writes it if it differs, and renews
 //! it before it expires. It also repairs its keys: a daemon of CoreOS deletes the states of all machines
-//! when it unloads a unit, and keys expire during an outage.
+//! when it unloads a unit, and keys expire during an outage. While systemd does not answer, as during a slow
+//! `daemon-reload`, the last states are renewed: the leader would take an instance without a state off the lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const STATES_PER_TTL: usize = 1_000;
 /// TTLs up to this length are renewed after half of their time.
 const SHORT_TTL: Duration = Duration::from_secs(10);
+/// Divisor of the TTL for the wait until systemd counts as busy. Renewals begin with a fifth of the TTL left.
+const BUSY_DIVISOR: u32 = 20;
 
 /// Returns the interval for renewing unchanged states.
 pub fn renewal_interval(ttl: Duration) -> Duration {
@@ -173,48 +176,56 @@ impl Publisher {
         self.dirty.extend(changed.cloned());
         self.reports = reports;
         let now = Instant::now();
-        let (gone, ttl) = self.view.read(|cluster| {
+        let (gone, intact, ttl) = self.view.read(|cluster| {
             let stored = cluster.states().by_machine().get(&self.machine).into_iter().flatten();
             let known = stored.chain(self.published.keys());
             let gone: BTreeSet<_> =
                 known.filter(|unit| !loaded_units.contains_key(*unit)).cloned().collect();
-            self.published.retain(|unit, state| now < state.renew_at && state.is_in(cluster, unit));
-            (gone, state_ttl(self.ttl, cluster.state_count()))
+            let all = self.published.iter().map(|(unit, state)| (unit.as_str(), state));
+            let intact: BTreeMap<_, _> = all
+                .filter(|(unit, state)| now < state.renew_at && state.is_in(cluster, unit))
+                .collect();
+            (gone, intact, state_ttl(self.ttl, cluster.state_count()))
         });
         let outdated = loaded_units.iter().filter(|(unit, loaded)| {
             self.dirty.contains(*unit)
-                || self.published.get(*unit).is_none_or(|published| published.loaded != **loaded)
+                || intact.get(unit.as_str()).is_none_or(|published| published.loaded != **loaded)
         });
-        let outdated: Vec<String> = outdated.map(|(unit, _)| unit.clone()).collect();
-        let states =
-            self.states(&outdated).await.map_err(|source| PublishError::States { source })?;
+        let outdated: Vec<_> =
+            outdated.filter_map(|(unit, _)| UnitName::parse(unit).ok()).collect();
+        let read = read_states(&*self.systemd, &mut self.reasons, &outdated, &self.start_errors);
+        let renew = async {
+            tokio::time::sleep(self.ttl / BUSY_DIVISOR).await;
+            loop {
+                let units = self.loaded_units.borrow().units.clone();
+                for (unit, Published { state, loaded, .. }) in &self.published {
+                    if units.get(unit) == Some(loaded) {
+                        let loaded = Some((*loaded, state.clone()));
+                        let update = StateUpdate { unit: unit.clone(), loaded, before: None };
+                        update.write(&self.registry, &self.machine, ttl).await.ok();
+                    }
+                }
+                tokio::time::sleep(ttl / 4).await;
+            }
+        };
+        let states = tokio::select! {
+            biased;
+            read = read => read.map_err(|source| PublishError::States { source })?,
+            never = renew => never,
+        };
         self.dirty.clear();
         let mut updates = Vec::new();
         for unit in gone {
             self.reasons.forget(&unit);
             updates.push(StateUpdate { unit, loaded: None, before: None });
         }
-        for (unit, state) in &states {
+        for (unit, state, reason) in states {
             let Some(&loaded) = loaded_units.get(unit.as_str()) else { continue };
-            let start_error = self.start_errors.get(unit.as_str());
-            let reason = self.reasons.find(&*self.systemd, unit, state, start_error).await;
-            let before = self.published.get(unit.as_str()).cloned();
-            let loaded = Some((loaded, self.state_object(&loaded, unit, state, reason)));
+            let before = intact.get(unit.as_str()).copied().cloned();
+            let loaded = Some((loaded, self.state_object(&loaded, &unit, &state, reason)));
             updates.push(StateUpdate { unit: unit.to_string(), loaded, before });
         }
         self.write(updates, now + renewal_interval(ttl), ttl).await
-    }
-
-    async fn states(
-        &self,
-        units: &[String],
-    ) -> Result<BTreeMap<UnitName, UnitState>, SystemdError> {
-        let names: Vec<UnitName> =
-            units.iter().filter_map(|unit| UnitName::parse(unit).ok()).collect();
-        if names.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        self.systemd.states(&names).await
     }
 
     fn state_object(
@@ -276,6 +287,24 @@ impl Publisher {
         }
         refusal
     }
+}
+
+/// Asks systemd for the states of units, each with the reason for which it does not run.
+async fn read_states(
+    systemd: &dyn Systemd,
+    reasons: &mut Reasons,
+    units: &[UnitName],
+    start_errors: &BTreeMap<String, String>,
+) -> Result<Vec<(UnitName, UnitState, String)>, SystemdError> {
+    let mut all = Vec::new();
+    if !units.is_empty() {
+        for (unit, state) in systemd.states(units).await? {
+            let reason =
+                reasons.find(systemd, &unit, &state, start_errors.get(unit.as_str())).await;
+            all.push((unit, state, reason));
+        }
+    }
+    Ok(all)
 }
 
 impl Published {

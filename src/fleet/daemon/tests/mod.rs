@@ -29,6 +29,7 @@ use rpc::keys::{Delete, Expect, Keys as _, Read, Write, leaves};
 use store::memory_keys::MemoryKeys;
 
 mod api;
+mod busy;
 mod commands;
 mod data;
 mod feeds;
