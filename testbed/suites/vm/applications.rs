@@ -1,6 +1,7 @@
 //! A code host and a blog with their databases, from Compose files and by HTTPS. A record that is written through each
 //! survives what an operator does to it.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -138,7 +139,8 @@ impl Stack<'_> {
             self.until("ask / --head --no-fail");
             self.run(write);
         });
-        step("a deploy under load", &|| self.deploy_under_load());
+        let failures = OnceLock::new();
+        step("a deploy under load", &|| drop(failures.set(self.deploy_under_load())));
         step("a migration fails, and the next version does not start", &|| {
             let said = self
                 .run("! MIGRATION=--nonsense\\ here RELEASE=3 fleetctl deploy compose.yaml 2>&1");
@@ -159,9 +161,12 @@ impl Stack<'_> {
             self.run("fleetctl destroy compose.yaml && fleetctl deploy compose.yaml");
         });
         self.run("fleetctl destroy compose.yaml");
+        // Judged last, since a run takes most of an hour.
+        assert_eq!(failures.get(), Some(&Vec::new()));
     }
 
-    fn deploy_under_load(&self) {
+    /// Returns the failures of requests that should have been served.
+    fn deploy_under_load(&self) -> Vec<String> {
         let (is_over, read) = (AtomicBool::new(false), self.program(&self.read()));
         let answers: Vec<_> = std::thread::scope(|threads| {
             let load = threads.spawn(|| {
@@ -177,9 +182,8 @@ impl Stack<'_> {
         let failures: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
         say(&format!("  {} of {} requests have failed", failures.len(), answers.len()));
         assert!(failures.len() < answers.len());
-        for failure in failures.into_iter().map(|failure| chain(failure)) {
-            assert!(!self.application.has_spare && failure.contains("error: 503"), "{failure}");
-        }
+        let failures = failures.into_iter().map(|failure| chain(failure));
+        failures.filter(|why| self.application.has_spare || !why.contains("error: 503")).collect()
     }
 
     /// Gives the database's machine the other version. locksmithd restarts it.
