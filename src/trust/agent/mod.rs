@@ -29,6 +29,7 @@ use base::net::tls::{TlsFiles, read_key_file};
 use base::url::{Origin, Url};
 use provision::cloudinit::Root;
 use provision::wire::trust::{AgentSettings, SETTINGS};
+use rpc::document;
 use rpc::wire::trust::{REPORTS, Report, Rotation};
 
 /// Agent of one machine.
@@ -132,10 +133,25 @@ impl Agent {
             has_secret: settings.token.is_none(),
             rotation,
         };
-        store
-            .change(&format!("{REPORTS}/{id}"), |report: &mut Report| report.clone_from(&own))
-            .await
+        let path = format!("{REPORTS}/{id}");
+        let (known, _) = store.read::<Option<Report>>(&path).await?;
+        if known.is_none() && own.has_secret {
+            for (former, report) in store.list::<Report>(REPORTS).await? {
+                if former != id && is_reinstalled(&report, &own) {
+                    document::remove(&store.keys, &format!("{REPORTS}/{former}")).await?;
+                }
+            }
+        }
+        if known.as_ref() == Some(&own) {
+            return Ok(());
+        }
+        store.change(&path, |report: &mut Report| report.clone_from(&own)).await
     }
+}
+
+/// Returns `true` if a new machine has taken the place of one with the secret. A rotation would wait for that one in vain.
+fn is_reinstalled(former: &Report, new: &Report) -> bool {
+    former.has_secret && !new.addresses.is_empty() && former.addresses == new.addresses
 }
 
 /// Returns the addresses by which other machines may reach this one.

@@ -59,22 +59,22 @@ impl Work {
             Self::Drain(place) => {
                 format!("fleetctl drain {0}; fleetctl undrain {0}", world.hosts[place].id)
             }
-            Self::Guest => world.hosts.get(GUEST).map_or_else(String::new, |guest| {
-                format!("fleetctl drain {0}; corebox machine revoke {0}", guest.id)
-            }),
+            Self::Guest => {
+                format!("fleetctl drain {0}; corebox machine revoke {0}", world.hosts[GUEST].id)
+            }
             Self::Rotate => "corebox cluster rotate --yes".to_owned(),
         }
     }
 
     pub(super) fn run(self, world: &mut World) -> Result<(), LabError> {
+        if matches!(self, Self::Guest) && world.hosts.len() == GUEST {
+            world.install(GUEST)?;
+            world.is_well(BOOT)?;
+            return world.operator().run("fleetctl rebalance").map(drop);
+        }
         world.operator().program(&self.script(world)).run(LIMIT)?;
         match self {
-            Self::Guest if world.hosts.len() > GUEST => world.remove_guest(),
-            Self::Guest => {
-                world.install(GUEST)?;
-                world.is_well(BOOT)?;
-                world.operator().run("fleetctl rebalance")?;
-            }
+            Self::Guest => world.remove_guest(),
             Self::Rotate => {
                 for place in MEMBERS {
                     world.reconfigure(place)?;
@@ -85,8 +85,7 @@ impl Work {
                     world.hosts[place].node.ssh().root("systemctl start fleet vulcand")?;
                     world.operator().until("corebox status | grep '3 of 3 members'", BOOT)?;
                 }
-                // Wiped members are still on record. A machine that runs and is left behind fails the next check.
-                world.operator().run("corebox cluster rotate --finish --force")?;
+                world.operator().run("corebox cluster rotate --finish")?;
                 MEMBERS.into_iter().try_for_each(|place| world.reconfigure(place))?;
             }
             Self::Deploy(_) | Self::RollBack | Self::Scale(_) | Self::Drain(_) => {}

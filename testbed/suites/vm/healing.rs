@@ -20,6 +20,8 @@ const SOON: Duration = Duration::from_mins(2);
 const WORKER: u8 = 4;
 /// Unit of the worker that must never be interrupted.
 const STEADY: &str = "[Service]\nExecStart=/usr/bin/sleep infinity\n[X-Fleet]\nMachineID=";
+/// Unit that only starts with the secret from before the backup.
+const KNOWS: &str = "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=/usr/bin/grep -q open-sesame %d/word\n[X-Fleet]\nSecret=word\n";
 
 struct Site {
     cluster: Cluster,
@@ -99,6 +101,7 @@ fn soak_healing_replaces_all_members_and_recovers() {
     steps.step("a member is reinstalled", || {
         site.install(2, "member");
         site.has_members(&THREE);
+        site.operator.until("[ $(corebox machine list | grep -c secret) = 3 ]", SOON).unwrap();
     });
     let (is_over, operator) = (AtomicBool::new(false), site.operator.clone());
     // No client can know the result of a write at a member that loses power, so the cuts fall between two writes.
@@ -143,6 +146,7 @@ fn soak_healing_replaces_all_members_and_recovers() {
         site.has_members(&[5, 6, 7]);
     });
     steps.step("recover.md: from S3, after all members were reinstalled", || {
+        site.operator.until("printf open-sesame | fleetctl secret set word", SOON).unwrap();
         site.cluster.machine(6).ssh().root("systemctl start etcd-backup.service").unwrap();
         for number in [5, 6, 7] {
             site.cluster.remove(number);
@@ -158,6 +162,8 @@ fn soak_healing_replaces_all_members_and_recovers() {
     });
     site.operator.until("corebox status >&2", SOON).unwrap();
     assert_eq!(until(site.cluster.machine(WORKER).ssh(), "pidof sleep"), process);
+    fs::write(site.operator.home.join("knows.service"), KNOWS).unwrap();
+    site.operator.run("fleetctl start knows").unwrap();
 }
 
 /// Unit whose container notes the time, ignores all signals that it can, and outlives its client.
