@@ -34,7 +34,7 @@ pub fn run(length: Duration, seed: u64) -> Result<(), LabError> {
 
 fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabError> {
     let (clients, mut usage, begun) = (Clients::of(world), Usage::default(), Instant::now());
-    clients.record_during(|| {
+    let lived = clients.record_during(|| {
         clients.all_succeed(RECOVERY)?;
         while begun.elapsed() < length {
             let minute = begun.elapsed().as_secs_f64() / 60.0;
@@ -48,9 +48,9 @@ fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabE
             usage.measure(world, begun.elapsed())?;
         }
         Ok::<_, LabError>(())
-    })?;
+    });
     say(&format!("{clients}\n{usage}"));
-    usage.levels_off(length)
+    lived.and_then(|()| usage.levels_off(length))
 }
 
 /// Does planned work alone. It must succeed, and so must each request.

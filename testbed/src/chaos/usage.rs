@@ -12,6 +12,8 @@ use crate::machine::Machine as _;
 const JUDGED_FROM: Duration = Duration::from_hours(1);
 /// Limit for the highest value of the last quarter, divided by that of the first.
 const GROWTH_MAX: f64 = 1.2;
+/// Growth that never counts. A further worker or instance adds up to so many descriptors, or keys to a directory.
+const GROWTH_MIN: f64 = 20.0;
 /// Number of columns of the report.
 const COLUMNS: usize = 8;
 
@@ -21,9 +23,9 @@ const DAEMONS: &str = "for unit in etcd2 fleet flanneld vulcand locksmithd trust
     echo $unit, KiB: $(awk '/^RssAnon/ {print $2}' /proc/$pid/status)
     echo $unit, descriptors: $(ls /proc/$pid/fd | wc -l)
 done";
-/// Prints the keys of the store, without those of the client.
-const KEYS: &str =
-    "echo v2 keys: $(for dir in / /_coreos.com; do etcdctl ls --recursive $dir; done | wc -l)
+/// Prints the number of keys in each directory of the store, without those of the client.
+const KEYS: &str = "for dir in / /_coreos.com /_corebox; do etcdctl ls --recursive $dir; done |
+    awk -F/ '{ keys[\"/\" $2 ($2 ~ /^_/ && NF > 4 ? \"/\" $3 \"/\" $4 : \"\")]++ } END { for (dir in keys) print dir \": \" keys[dir] }'
     echo v3 keys: $(ETCDCTL_API=3 etcdctl get --prefix '' --keys-only | grep -cv '^/chaos/\\|^$')";
 
 /// Highest value of each figure among the machines, after each round.
@@ -52,23 +54,25 @@ impl Usage {
 
     /// Fails if a figure of a long run has kept growing.
     pub(super) fn levels_off(&self, length: Duration) -> Result<(), LabError> {
-        let highest = |name, times: std::ops::Range<Duration>| {
-            let samples = self.0.iter().filter(|(time, _)| times.contains(time));
-            f64::from(samples.filter_map(|(_, it)| it.get(name).copied()).max().unwrap_or(0))
-        };
-        let quarter = length / 4;
         let grown: Vec<_> = (self.names().filter(|_| length >= JUDGED_FROM))
-            .map(|name| {
-                let first = highest(name, Duration::ZERO..quarter);
-                (name, highest(name, quarter * 3..Duration::MAX) / first)
-            })
-            .filter(|(_, growth)| *growth > GROWTH_MAX)
-            .map(|(name, growth)| format!("{name} × {growth:.2}"))
+            .map(|name| (name, self.first_and_last(name)))
+            .filter(|(_, (first, last))| *last > (first * GROWTH_MAX).max(first + GROWTH_MIN))
+            .map(|(name, (first, last))| format!("{name} × {:.2}", last / first))
             .collect();
         if grown.is_empty() {
             return Ok(());
         }
         Err(LabError::Missing(format!("these have not levelled off: {}", grown.join("; "))))
+    }
+
+    /// Returns the highest values of a figure in the first and in the last quarter.
+    fn first_and_last(&self, name: &str) -> (f64, f64) {
+        let highest = |times: std::ops::Range<Duration>| {
+            let samples = self.0.iter().filter(|(time, _)| times.contains(time));
+            f64::from(samples.filter_map(|(_, it)| it.get(name).copied()).max().unwrap_or(0))
+        };
+        let quarter = self.0.last().map_or(Duration::ZERO, |(time, _)| *time / 4);
+        (highest(Duration::ZERO..quarter), highest(quarter * 3..Duration::MAX))
     }
 
     fn names(&self) -> impl Iterator<Item = &String> {
@@ -81,13 +85,16 @@ impl fmt::Display for Usage {
         let mut samples: Vec<_> =
             self.0.iter().rev().step_by(self.0.len().div_ceil(COLUMNS).max(1)).collect();
         samples.reverse();
-        write!(f, "{:<26}", "minute")?;
+        write!(f, "{:<34}", "minute")?;
         samples.iter().try_for_each(|(time, _)| write!(f, "{:>8}", time.as_secs() / 60))?;
+        write!(f, "  growth")?;
         for name in self.names() {
-            write!(f, "\n{name:<26}")?;
+            write!(f, "\n{name:<34}")?;
             samples
                 .iter()
                 .try_for_each(|(_, it)| write!(f, "{:>8}", it.get(name).unwrap_or(&0)))?;
+            let (first, last) = self.first_and_last(name);
+            write!(f, "{:>8.2}", last / first)?;
         }
         Ok(())
     }
@@ -101,7 +108,7 @@ mod tests {
     fn growth_on_one_machine_fails_a_long_run() {
         let mut usage = Usage::default();
         usage.add(Duration::from_mins(10), "a: 100\na: 90\nb: 10\n");
-        usage.add(Duration::from_mins(59), "a: 100\na: 130\nb: 12\n");
+        usage.add(Duration::from_mins(59), "a: 100\na: 130\nb: 15\n");
         let failure = usage.levels_off(JUDGED_FROM).unwrap_err().to_string();
         assert_eq!(failure, "these have not levelled off: a × 1.30");
     }
