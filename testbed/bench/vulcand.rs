@@ -24,12 +24,15 @@ use testbed::{proc, wait};
 use crate::figures::{Figures, median};
 
 const SOON: Duration = Duration::from_mins(1);
-const ROWS: [&str; 8] = ["plain", "tls", "http2", "large", "idle", "key", "changes", "routes"];
+const ROWS: [&str; 9] =
+    ["plain", "tls", "http2", "large", "idle", "key", "changes", "power", "routes"];
 const PROXIES: [&str; 3] = ["vulcand", "nginx", "haproxy"];
 /// Port of the server. The proxies have the next ones, each with TLS at ten more.
 const SERVER: u16 = 18100;
 /// Port of the balancer with one route.
 const ALONE: u16 = SERVER + 50;
+/// Port of the server whose machine loses power.
+const DOOMED: u16 = SERVER + 60;
 const CONNECTIONS: u32 = 64;
 /// Requests at once on a connection of HTTP/2.
 const STREAMS: u32 = 8;
@@ -67,6 +70,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
         "idle" => site.idle(figures),
         "key" => site.key(figures),
         "changes" => site.changes(figures),
+        "power" => site.power(figures),
         _ => site.routes(figures),
     })?;
     drop((server, store));
@@ -354,6 +358,37 @@ impl Site<'_> {
         Ok(())
     }
 
+    /// Measures for how long a server without power gets requests, at 20 a second. `HAProxy` has its default checks.
+    fn power(&self, figures: &mut Figures) -> Result<(), LabError> {
+        let port = DOOMED + 1;
+        let config = self.write("checks.cfg", format!(
+            "listen b\n mode http\n timeout connect 5s\n timeout client 1m\n timeout server 5s\n option redispatch\n\
+             bind 127.0.0.1:{port}\n server a 127.0.0.1:{SERVER} check\n server b 127.0.0.1:{DOOMED} check\n"
+        ))?;
+        self.add_server("doomed", DOOMED)?;
+        for _ in 0..self.options.rounds {
+            let text = format!("server {{ listen 127.0.0.1:{DOOMED} backlog=1; return 200; }}");
+            let server = self.start(self.nginx(beside(), DOOMED, &text)?, DOOMED)?;
+            let (_ours, our_port) = self.proxy("vulcand")?;
+            let _peer = self.start(Program::line("haproxy -db -f").arg(&config), port)?;
+            (0..4).try_for_each(|_| get(our_port, "h0.example").map(drop))?;
+            // A stopped server whose queue is full answers neither requests nor new connections.
+            Program::line("sh -c").arg(format!("kill -STOP {}", server.id())).run(SOON)?;
+            let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, DOOMED).into();
+            let _queue: Vec<_> = std::iter::from_fn(|| {
+                TcpStream::connect_timeout(&address, Duration::from_millis(20)).ok()
+            })
+            .collect();
+            let [ours, peer] = std::thread::scope(|threads| {
+                let both = [our_port, port].map(|port| threads.spawn(move || last_wait(port)));
+                both.map(|thread| thread.join().expect("it does not panic"))
+            });
+            figures.add("a server without power gets requests for", "s", Some(3.0), ours);
+            figures.add("the same ÷ haproxy", "", None, ours / peer);
+        }
+        self.add_server("doomed", SERVER)
+    }
+
     /// Compares a balancer with all routes to one that is only asked for, and only has, one. They take turns.
     fn routes(&self, figures: &mut Figures) -> Result<(), LabError> {
         let saved = self.dir.join("one");
@@ -401,6 +436,24 @@ impl Site<'_> {
 fn beside() -> Program {
     let last = std::thread::available_parallelism().map_or(0, |count| count.get() - 1);
     Program::line(&format!("taskset -c {}-{last}", last.min(1)))
+}
+
+/// Begins requests for 15 s. Returns the second in which the last one began that had to wait.
+fn last_wait(port: u16) -> f64 {
+    let first = Instant::now();
+    let ask = move || {
+        let began = Instant::now();
+        let is_late = get(port, "h0.example").is_err() || began.elapsed() > Duration::from_secs(1);
+        if is_late { (began - first).as_secs_f64() } else { 0.0 }
+    };
+    std::thread::scope(|threads| {
+        let begin = |_| {
+            sleep(Duration::from_millis(50));
+            threads.spawn(ask)
+        };
+        let all: Vec<_> = (0..300).map(begin).collect();
+        all.into_iter().map(|thread| thread.join().expect("it does not panic")).fold(0.0, f64::max)
+    })
 }
 
 /// Asks for the small page, and returns the connection.

@@ -1,13 +1,14 @@
 //! Servers, their idle connections, and whose turn it is.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::proxy::upstream::{Connection, reach};
 use crate::proxy::{Answer, Endpoint, Proxy, Transport};
@@ -28,9 +29,11 @@ const OVERDUE_MAX: u32 = 3;
 /// Time for which an idle connection is kept.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Time without any response after which a server with a waiting request is probed.
-pub(super) const SILENCE: Duration = Duration::from_secs(1);
+pub(super) const SILENCE: Duration = Duration::from_millis(500);
 /// Timeout of a probe. It allows for one lost packet.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a server that has not answered its probe gets requests only if there is no other.
+const PROBE_LATE: Duration = Duration::from_millis(250);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -113,6 +116,8 @@ pub(crate) struct Health {
     pub(crate) pause: Option<(Instant, Duration)>,
     answered_at: Option<Instant>,
     probed_at: Option<Instant>,
+    /// `true` while that probe has no result, and no request has been answered.
+    is_probed: bool,
     /// Time at which a probe found no machine.
     vanished_at: Option<Instant>,
     /// `true` while its machine does not answer at all. A request would wait for the timeout of the dial.
@@ -121,6 +126,14 @@ pub(crate) struct Health {
     is_hung: bool,
     /// Number of its [`Overdue`] requests.
     overdue: u32,
+}
+
+impl Health {
+    /// Returns `true` if it keeps requests or a probe waiting, though none has failed yet.
+    fn is_silent(&self, now: Instant) -> bool {
+        (self.overdue >= OVERDUE_MAX && self.answered_at.is_none_or(|at| now - at >= OVERDUE))
+            || (self.is_probed && self.probed_at.is_some_and(|at| now - at >= PROBE_LATE))
+    }
 }
 
 /// Request that has waited long for its response. It ends when this value is dropped.
@@ -172,10 +185,11 @@ impl Server {
     /// Returns `false` while it is left out. After the pause, one request at a time tries it; a lost machine has
     /// to answer a probe first.
     fn takes_turn(self: &Arc<Self>, now: Instant, proxy: &Proxy) -> bool {
-        let Health { pause, is_lost, is_hung, overdue, answered_at, .. } = &mut *self.health.lock();
-        if *overdue >= OVERDUE_MAX && answered_at.is_none_or(|at| now - at >= OVERDUE) {
+        let mut health = self.health.lock();
+        if health.is_silent(now) {
             return false;
         }
+        let Health { pause, is_lost, is_hung, .. } = &mut *health;
         let Some((until, _)) = pause else { return true };
         if now < *until {
             return false;
@@ -194,6 +208,7 @@ impl Server {
         if !outcome.is_network_error {
             health.answered_at = Some(outcome.at);
             health.is_lost = false;
+            health.is_probed = false;
             if health.pause.take().is_some() {
                 tracing::info!(server = %self.endpoint, "server answers again");
             }
@@ -245,9 +260,21 @@ impl Server {
         let is_older = |at: Option<Instant>, time| at.is_none_or(|at| now - at >= time);
         if is_older(health.answered_at, SILENCE) && is_older(health.probed_at, PROBE_INTERVAL) {
             health.probed_at = Some(now);
+            health.is_probed = true;
             self.probe(proxy);
         }
         health.vanished_at.is_some_and(|at| at > since)
+    }
+
+    /// Opens a connection. If that takes long, a probe keeps further requests from waiting too.
+    pub(super) async fn connect(self: &Arc<Self>, proxy: &Proxy) -> io::Result<Box<Connection>> {
+        let began = Instant::now();
+        let mut opening = pin!(Connection::open(&*proxy.net, &self.endpoint, &self.transport));
+        if let Ok(opened) = timeout(SILENCE, &mut opening).await {
+            return opened;
+        }
+        self.has_vanished(began, proxy);
+        opening.await
     }
 
     /// Dials it in the background.
@@ -256,6 +283,7 @@ impl Server {
         let net = proxy.net.clone();
         proxy.tasks.spawn_short(async move {
             let failure = reach(&*net, &server.endpoint.origin, PROBE_TIMEOUT).await.err();
+            server.health.lock().is_probed = false;
             // A server that refuses may be finishing its last requests.
             if let Some(error) = failure.filter(is_silence) {
                 server.idle.lock().clear();

@@ -198,16 +198,13 @@ async fn attempt(
 ) -> Result<Forwarded, Failure> {
     let mut connection = match idle {
         Some(connection) => connection,
-        None => {
-            match Box::pin(Connection::open(&*proxy.net, &server.endpoint, &server.transport)).await
-            {
-                Ok(connection) => {
-                    began = connection.used_at;
-                    connection
-                }
-                Err(error) => return Err(Failure::Unsent(error, Box::new(request))),
+        None => match Box::pin(server.connect(proxy)).await {
+            Ok(connection) => {
+                began = connection.used_at;
+                connection
             }
-        }
+            Err(error) => return Err(Failure::Unsent(error, Box::new(request))),
+        },
     };
     connection.used_at = began;
     let progress = request.body().progress();
@@ -259,6 +256,6 @@ async fn attempt(
         if server.has_vanished(began, proxy) && has_spare {
             return Err(Failure::Vanished);
         }
-        look_at = deadline.min(now + SILENCE / 4);
+        look_at = deadline.min(now + SILENCE / 2);
     }
 }

@@ -105,6 +105,31 @@ async fn vanished_machine_is_left_out_until_it_is_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn vanished_machine_gets_requests_for_less_than_a_second() {
+    for has_connection in [false, true] {
+        let rig = Rig::routed(&[VANISHED, 9001]).await;
+        let net = rig.net.clone();
+        rig.serve(VANISHED, move |request| {
+            let is_off = net.1.load(Ordering::Relaxed);
+            async move { if is_off { std::future::pending().await } else { echo("on", request).await } }
+        }).await;
+        if has_connection {
+            assert_eq!(name(rig.ask("GET /", "").await), "on");
+        }
+        rig.net.1.store(true, Ordering::Relaxed);
+        let has_waited = async |ms| {
+            sleep(Duration::from_millis(ms)).await;
+            let began = Instant::now();
+            assert_eq!(name(rig.ask("GET /", "").await), "a");
+            (began.elapsed() > Duration::from_millis(500)).then_some(ms)
+        };
+        let all = futures_util::future::join_all((0..8000).step_by(50).map(&has_waited)).await;
+        let last = all.into_iter().flatten().max().unwrap();
+        assert!(last < 1000, "{last} ms; with a connection: {has_connection}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn last_configuration_outlasts_the_store_and_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let saving = || Settings { saved: Some(folder.path().join("keys.json")), ..settings() };
