@@ -252,9 +252,14 @@ impl Server {
         self.pause(error);
     }
 
-    /// Returns `true` if its machine has vanished after `since`. Nothing ends the connections to a machine
-    /// that has lost its power, so a silent server is probed with a new one.
+    /// Returns `true` if its machine has vanished after `since`.
     pub(super) fn has_vanished(self: &Arc<Self>, since: Instant, proxy: &Proxy) -> bool {
+        self.probe_if_silent(proxy);
+        self.health.lock().vanished_at.is_some_and(|at| at > since)
+    }
+
+    /// Probes a silent server with a new connection. Nothing ends those to a machine that has lost its power.
+    fn probe_if_silent(self: &Arc<Self>, proxy: &Proxy) {
         let mut health = self.health.lock();
         let now = Instant::now();
         let is_older = |at: Option<Instant>, time| at.is_none_or(|at| now - at >= time);
@@ -263,17 +268,15 @@ impl Server {
             health.is_probed = true;
             self.probe(proxy);
         }
-        health.vanished_at.is_some_and(|at| at > since)
     }
 
     /// Opens a connection. If that takes long, a probe keeps further requests from waiting too.
     pub(super) async fn connect(self: &Arc<Self>, proxy: &Proxy) -> io::Result<Box<Connection>> {
-        let began = Instant::now();
         let mut opening = pin!(Connection::open(&*proxy.net, &self.endpoint, &self.transport));
         if let Ok(opened) = timeout(SILENCE, &mut opening).await {
             return opened;
         }
-        self.has_vanished(began, proxy);
+        self.probe_if_silent(proxy);
         opening.await
     }
 
