@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use base::clock::{Clock as _, SystemClock};
 use base::net::tls::{Subject, Validity, self_signed};
 use clap::Args;
+use rustix::process::Signal;
 use serde_json::json;
 use testbed::error::LabError;
 use testbed::etcd::{Member, TestEnv};
@@ -373,7 +374,7 @@ impl Site<'_> {
             let _peer = self.start(Program::line("haproxy -db -f").arg(&config), port)?;
             (0..4).try_for_each(|_| get(our_port, "h0.example").map(drop))?;
             // A stopped server whose queue is full answers neither requests nor new connections.
-            Program::line("sh -c").arg(format!("kill -STOP {}", server.id())).run(SOON)?;
+            server.signal(Signal::STOP).map_err(LabError::file("stop the server in", self.dir))?;
             let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, DOOMED).into();
             let _queue: Vec<_> = std::iter::from_fn(|| {
                 TcpStream::connect_timeout(&address, Duration::from_millis(20)).ok()

@@ -212,8 +212,12 @@ impl RunningProgram {
 
     /// Sends `SIGTERM`, like a service manager.
     pub fn terminate(&self) -> io::Result<()> {
-        let id = Pid::from_child(&self.child);
-        Ok(rustix::process::kill_process(id, Signal::TERM)?)
+        self.signal(Signal::TERM)
+    }
+
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(rustix::process::kill_process(Pid::from_child(&self.child), signal)?)
     }
 
     /// Waits until the program ends by itself.

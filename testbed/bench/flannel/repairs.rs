@@ -17,7 +17,7 @@ use flannel::netlink::{Entry, Netlink as _, Ports, Rtnetlink};
 use futures_util::StreamExt as _;
 use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use testbed::error::LabError;
 use testbed::net;
 use testbed::process::RunningProgram;
@@ -62,9 +62,7 @@ pub(super) fn measure(nodes: &Nodes, figures: &mut Figures) -> Result<(), LabErr
             begun.elapsed().as_secs_f64() * 1000.0,
         );
     }
-    let pid = i32::try_from(daemon.id()).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or_else(|| LabError::Missing("the daemon's id".to_owned()))?;
-    let signal = |signal| kill_process(pid, signal).map_err(|error| failed(error.into()));
+    let signal = |signal| daemon.signal(signal).map_err(failed);
 
     signal(Signal::STOP)?;
     inside(nodes, || block_on(add_peers()))?;
