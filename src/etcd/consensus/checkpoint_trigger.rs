@@ -7,6 +7,8 @@ use tokio::sync::Notify;
 
 /// Time without writes after which the log counts as idle.
 const IDLE_TIME: Duration = Duration::from_millis(500);
+/// Longest wait for the log to become idle. The agents of a cluster never stop writing.
+const IDLE_WAIT_MAX: Duration = Duration::from_mins(2);
 /// Divisor of the limit for an idle log: 2 MiB of the usual 16. The checkpoint frees the memory of
 /// those versions.
 const IDLE_DIVISOR: u64 = 8;
@@ -66,15 +68,19 @@ impl CheckpointTrigger {
 
     /// Waits until a checkpoint is due. It does not wake up below the lower limit.
     pub(super) async fn due(&self) {
+        while self.bytes.load(Ordering::Relaxed) < self.idle_limit() {
+            self.reached_limit.notified().await;
+        }
+        tokio::time::timeout(IDLE_WAIT_MAX, self.idle_or_full()).await.ok();
+    }
+
+    async fn idle_or_full(&self) {
         loop {
             let seen = self.bytes.load(Ordering::Relaxed);
             if seen >= self.limit {
                 return;
             }
-            let reached_limit = self.reached_limit.notified();
-            if seen < self.idle_limit() {
-                reached_limit.await;
-            } else if tokio::time::timeout(IDLE_TIME, reached_limit).await.is_err()
+            if tokio::time::timeout(IDLE_TIME, self.reached_limit.notified()).await.is_err()
                 && seen == self.bytes.load(Ordering::Relaxed)
             {
                 return;
@@ -132,5 +138,23 @@ mod tests {
             written
         );
         assert!(at >= 80, "due at {at} bytes while the log was not idle");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steady_writes_delay_a_checkpoint_only_for_a_while() {
+        let trigger = CheckpointTrigger::new(80_000);
+        trigger.add(10_000);
+        let start = tokio::time::Instant::now();
+        let writes = async {
+            loop {
+                tokio::time::sleep(IDLE_TIME / 2).await;
+                trigger.add(1);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = trigger.due() => assert_eq!(start.elapsed(), IDLE_WAIT_MAX),
+            () = writes => {}
+        }
     }
 }
