@@ -43,6 +43,8 @@ pub(crate) struct Settings {
     pub(crate) connections_max: usize,
     /// File with the last configuration.
     pub(crate) saved: Option<PathBuf>,
+    /// Path that exists during a stop which no restart follows.
+    pub(crate) stop_mark: Option<PathBuf>,
     /// File of the access log; `-` is standard output.
     pub(crate) access_log: Option<PathBuf>,
     /// Log level at the start.

@@ -296,6 +296,8 @@ impl Flags {
         let connections =
             process::descriptors().unwrap_or(u64::MAX).saturating_sub(DESCRIPTORS_RESERVED) * 2 / 3;
         Ok(Settings {
+            stop_mark: environment::variable("RUNTIME_DIRECTORY")
+                .map(|run| Path::new(&run).join("stopping")),
             prefix: format!("/{prefix}"),
             listen: self.default_listener.then(|| format!("{}:{}", self.interface, self.port)),
             certificate: certificate.transpose()?,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,10 +14,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::config::{Checked, Config};
 use crate::error::ObjectError;
 use crate::follow::Follower;
-use crate::proxy::connection;
 use crate::proxy::{Port, Proxy};
+use crate::proxy::{connection, sockets};
 use crate::wire::Kind;
-use base::cli::daemon::release_socket;
 use base::exit::chain;
 use base::net::Incoming;
 
@@ -24,6 +24,9 @@ use base::net::Incoming;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Pause after a failed accept. The usual cause is that the process has no free descriptor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Time for taking the connections that wait in the queue at the last stop. Closing would reset them.
+const LAST_ACCEPTS: Duration = Duration::from_millis(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ListenError {
@@ -176,17 +179,23 @@ impl Listeners {
             Arc::new(Entrance { proxy: self.proxy.clone(), door, closed: closed.clone() });
         let (permits, stopping) = (self.permits.clone(), self.proxy.tasks.stopping());
         self.proxy.tasks.spawn_short(async move {
-            closed.run_until_cancelled(accept(&mut *incoming, entrance, permits)).await;
-            if !stopping.is_cancelled() {
-                release_socket(&*incoming);
+            closed.run_until_cancelled(accept(&mut *incoming, &entrance, &permits)).await;
+            let stop_mark = entrance.proxy.settings.stop_mark.as_deref();
+            if stopping.is_cancelled() && !stop_mark.is_some_and(Path::exists) {
+                // Clients wait in the queue for the next process.
+                return;
             }
+            if stopping.is_cancelled() {
+                timeout(LAST_ACCEPTS, accept(&mut *incoming, &entrance, &permits)).await.ok();
+            }
+            sockets::close(&*incoming);
         });
         Ok(())
     }
 }
 
 /// Accepts connections. Beyond their limit, they wait in the queue of the kernel.
-async fn accept(incoming: &mut dyn Incoming, entrance: Arc<Entrance>, permits: Arc<Semaphore>) {
+async fn accept(incoming: &mut dyn Incoming, entrance: &Arc<Entrance>, permits: &Arc<Semaphore>) {
     loop {
         match incoming.accept().await {
             Ok((io, caller)) => {

@@ -67,3 +67,14 @@ impl Sockets {
         }
     }
 }
+
+/// Refuses new clients from now on, so that they try another machine. systemd's copy of the socket would accept them
+/// until it is closed too, and then reset them.
+pub(super) fn close(incoming: &dyn Incoming) {
+    if let Some(descriptor) = incoming.descriptor()
+        && let Err(error) = rustix::net::shutdown(descriptor, rustix::net::Shutdown::Read)
+    {
+        tracing::debug!(%error, "the socket listens until systemd closes it");
+    }
+    release_socket(incoming);
+}

@@ -107,6 +107,7 @@ pub(crate) fn settings() -> Settings {
         trusts_forwarded: false,
         connections_max: 100,
         saved: None,
+        stop_mark: None,
         access_log: None,
         severity: "INFO",
     }

@@ -53,6 +53,13 @@ fn deploy_gives_https_by_one_order() {
         operator.run(&Site::curl(BALANCER)).unwrap();
         assert_eq!(ports(), before);
     });
+    steps.step("a stop refuses new clients, and resets none", || {
+        // The silent connection keeps vulcand for a second. curl exits with 7 if it is refused.
+        let script = "exec 3<> /dev/tcp/127.0.0.1/8181; systemctl stop --no-block vulcand
+            while curl -so /dev/null 127.0.0.1:8181; status=$?; [ $status = 0 ]; do :; done; echo $status";
+        let ssh = cluster.machine(WORKER).ssh();
+        assert_eq!(ssh.root(&format!("bash -c '{script}'")).unwrap(), "7\n");
+    });
     steps.step("a port that is no longer wanted is closed", || {
         let is_open = format!("bash -c ': < /dev/tcp/{}/8500'", Net::address(1));
         operator.run("vctl listener upsert -id more -addr :8500").unwrap();
