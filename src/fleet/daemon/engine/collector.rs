@@ -141,11 +141,12 @@ async fn execute(registry: &RegistryClient, chore: Chore) -> WriteResult {
         Chore::RemoveFile { hash, index } => registry.remove_file(hash, index).await,
         Chore::RemoveState { unit, machine } => registry.remove_state(&unit, &machine).await,
         Chore::Unlist(place, entry) => {
+            registry.unlist(&place, &entry).await?;
             tracing::info!(
                 unit = entry.unit,
                 "address removed, since its machine does not report it"
             );
-            registry.unlist(&place, &entry).await
+            Ok(())
         }
     }
 }
