@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::fence;
+use crate::daemon::agent::vitals;
 use crate::daemon::config::{self, Config, ConfigError};
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
 use crate::daemon::services::{dns, steady};
@@ -190,17 +191,15 @@ async fn serve(
     let tasks = Tasks::default();
     let host = Linux::default();
     let machine_id = host.machine_id().map_err(|source| StartError::MachineId { source })?;
+    let systemd = systemd(&config, &tasks);
     let context = Context {
+        vitals: vitals::follow(systemd.clone(), &tasks),
+        store_net: Some(net.clone()),
         boot_id: host.boot_id(),
         address: follow_address(&tasks),
         room: room(),
         conditions: follow_conditions(&tasks),
-        ..Context::new(
-            run::connect_through(net.clone()),
-            systemd(&config, &tasks),
-            machine_id,
-            String::new(),
-        )
+        ..Context::new(run::connect_through(net.clone()), systemd, machine_id, String::new())
     };
     let directory = context.directory.clone();
     let folder = context.run_folder.join("fleet");

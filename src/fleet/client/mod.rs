@@ -20,7 +20,7 @@ use crate::wire::api::{
     Placement, READING, Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
 use crate::wire::data::{self, Data, Home};
-use crate::wire::service_api::{Deploy, Service, ServiceChange};
+use crate::wire::service_api::{AUTHOR, Deploy, Service, ServiceChange};
 use base::exit::Hint;
 use base::http::client::{HttpClient, HttpError, Request, Response};
 use base::url::Url;
@@ -134,12 +134,20 @@ pub struct FleetClient {
     endpoint: Url,
     deadline: Duration,
     is_patient: bool,
+    /// Author of deploys and other changes of services.
+    author: String,
 }
 
 impl FleetClient {
     /// Creates a client with a timeout for each request.
     pub const fn new(http: HttpClient, endpoint: Url, deadline: Duration) -> Self {
-        Self { http, endpoint, deadline, is_patient: false }
+        Self { http, endpoint, deadline, is_patient: false, author: String::new() }
+    }
+
+    /// Names the author of changes of services, for the events.
+    #[must_use]
+    pub fn with_author(self, author: String) -> Self {
+        Self { author, ..self }
     }
 
     /// Repeats later requests while the daemon has no store, so that a command of many steps is not left half-done.
@@ -242,9 +250,7 @@ impl FleetClient {
 
     /// Begins to deploy a file. `None` if the daemon has no such route.
     pub async fn deploy(&self, name: &str, deploy: &Deploy) -> Result<Option<Service>, FleetError> {
-        let answer = found(
-            self.send(http::Method::PUT, &format!("/services/{}", encoded(name)), deploy).await,
-        )?;
+        let answer = found(self.send(http::Method::PUT, &self.signed_path(name), deploy).await)?;
         answer.map(|answer| self.parse(&answer)).transpose()
     }
 
@@ -257,10 +263,19 @@ impl FleetClient {
         // Only scaling has the same result if it arrives twice.
         let is_patient = self.is_patient && matches!(change, ServiceChange::Scale(_));
         let client = Self { is_patient, ..self.clone() };
-        let answer = found(
-            client.send(http::Method::POST, &format!("/services/{}", encoded(name)), &change).await,
-        )?;
+        let answer =
+            found(client.send(http::Method::POST, &self.signed_path(name), &change).await)?;
         answer.map(|answer| self.parse(&answer)).transpose()
+    }
+
+    /// Returns the path of a service with the author, if there is one.
+    fn signed_path(&self, name: &str) -> String {
+        let path = format!("/services/{}", encoded(name));
+        if self.author.is_empty() {
+            path
+        } else {
+            format!("{path}?{AUTHOR}={}", encoded(&self.author))
+        }
     }
 
     /// Lists the data that keeps units on their machines. `None` if the daemon has no such route.

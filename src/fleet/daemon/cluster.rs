@@ -15,15 +15,21 @@ use crate::daemon::job::{Job, Unit};
 use crate::daemon::services::Services;
 use crate::daemon::states::States;
 use crate::wire::data::Home;
+use crate::wire::events::Attendance;
 use crate::wire::registry::{
     Feed, JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, RoomObject,
     StateObject, Transit, UnitObject,
 };
+use crate::wire::vitals::Vitals;
 use crate::wire::{UnitFile, UnitHash, UnitName};
 use rpc::mirror::{Change, Snapshot};
+use rpc::wire::keys_v2::Action;
 
 /// Number of own writes at which those are forgotten that the mirror has passed without delivering them.
 const OWN_WRITES_MAX: usize = 16_384;
+
+/// Number of machines whose orderly leave is remembered.
+const LEFT_MAX: usize = 1_024;
 
 /// Tasks that a change triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +65,8 @@ pub struct Cluster {
     rooms: BTreeMap<String, RoomObject>,
     /// Machine objects merged with their rooms and dynamic metadata.
     machines: BTreeMap<String, MachineObject>,
+    /// Machines whose registration was removed before it expired.
+    left: BTreeSet<String>,
     states: States,
     /// Requested moves: machines by unit.
     moves: BTreeMap<String, String>,
@@ -98,7 +106,10 @@ impl Cluster {
                 self.relist(snapshot);
                 Impact::Deciders
             }
-            Change::Changed { index, path, value, .. } => {
+            Change::Changed { index, path, value, action } => {
+                if value.is_none() {
+                    self.note_removal(path, *action);
+                }
                 self.mirrored_index = *index;
                 if self.own_writes.get(path).is_some_and(|ours| ours > index) {
                     return Impact::None;
@@ -108,6 +119,14 @@ impl Cluster {
             }
             Change::Lost { .. } => Impact::None,
         }
+    }
+
+    fn note_removal(&mut self, path: &str, action: Action) {
+        let Some(Key::Machine(id)) = self.paths.key(path) else { return };
+        if self.left.len() >= LEFT_MAX {
+            self.left.clear();
+        }
+        self.left.extend((action != Action::Expire).then_some(id));
     }
 
     /// Applies an own write, which has this index in the store.
@@ -168,8 +187,13 @@ impl Cluster {
     }
 
     fn relist(&mut self, snapshot: &Snapshot) {
-        let revision = self.revision + 1;
-        *self = Self { revision, mirrored_index: snapshot.index, ..Self::new(self.paths.clone()) };
+        let (revision, left) = (self.revision + 1, std::mem::take(&mut self.left));
+        *self = Self {
+            revision,
+            left,
+            mirrored_index: snapshot.index,
+            ..Self::new(self.paths.clone())
+        };
         // In this order, `unit/` comes before the jobs that need its files.
         for (path, entry) in snapshot.entries.iter().rev() {
             self.put(path, Some(&entry.value), entry.modified_index);
@@ -219,11 +243,16 @@ impl Cluster {
                 if object.as_ref().is_some_and(|object| object.id != id) {
                     return Err("`ID` differs from the key".into());
                 }
+                if object.is_some() {
+                    self.left.remove(&id);
+                }
                 replace(&mut self.machine_objects, id.clone(), object);
                 return Ok(self.merge_metadata(&id));
             }
             Key::Room(id) => {
-                replace(&mut self.rooms, id.clone(), parsed(value)?);
+                let mut room = parsed::<RoomObject>(value)?;
+                room.iter_mut().flat_map(|room| &mut room.vitals).for_each(Vitals::tame);
+                replace(&mut self.rooms, id.clone(), room);
                 return Ok(self.merge_metadata(&id));
             }
             Key::Metadata { machine, key } => {
@@ -373,6 +402,16 @@ impl Cluster {
     /// Returns the registered machines with all metadata, by id.
     pub fn machines(&self) -> &BTreeMap<String, MachineObject> {
         &self.machines
+    }
+
+    /// Returns the way in which an absent machine has gone. It is lost unless it was seen to leave.
+    pub fn absence_of(&self, id: &str) -> Attendance {
+        if self.left.contains(id) { Attendance::Left } else { Attendance::Lost }
+    }
+
+    /// Returns the report of a machine about itself. Older daemons have none.
+    pub fn vitals(&self, id: &str) -> Option<&Vitals> {
+        self.rooms.get(id)?.vitals.as_ref()
     }
 
     /// Returns the dynamic metadata of a machine, even if it is not registered.

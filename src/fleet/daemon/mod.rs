@@ -4,7 +4,8 @@
 //!   store (v2 keys) ─▶ source ─▶ view of the cluster ─┬─▶ engine: schedules units
 //!        ▲                                            ├─▶ agent: runs them
 //!        │                                            ├─▶ services: checks and updates them
-//!     registry: the writes of all four                └─▶ api: answers fleetctl
+//!        │                                            ├─▶ chronicle: writes events
+//!     registry: the writes of all                     └─▶ api: answers fleetctl
 //! ```
 //! Every machine runs all parts. The one with the lease is the leader and schedules units. While
 //! the store is unavailable, units keep running, nothing is scheduled and the API answers 503.
@@ -13,6 +14,7 @@
 
 pub mod agent;
 pub mod api;
+pub mod chronicle;
 pub mod cluster;
 pub mod config;
 pub mod engine;

@@ -16,6 +16,7 @@ use crate::wire::registry::{
     Transit, UnitObject,
 };
 use crate::wire::service_record::ServiceRecord;
+use crate::wire::vitals::Vitals;
 use crate::wire::{UnitFile, UnitHash, UnitName};
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write, leaves};
 use rpc::wire::keys_v2::Code;
@@ -344,10 +345,19 @@ impl RegistryClient {
     }
 
     /// Writes or renews the room of a machine. It must come before the registration, and outlast it.
-    pub async fn save_room(&self, machine: &MachineObject, ttl: Duration) -> WriteResult {
+    pub async fn save_room(
+        &self,
+        machine: &MachineObject,
+        vitals: Option<Vitals>,
+        ttl: Duration,
+    ) -> WriteResult {
         let Some(room) = machine.room else { return Ok(()) };
-        let object =
-            RoomObject { room, conditions: machine.conditions.clone(), features: machine.features };
+        let object = RoomObject {
+            room,
+            conditions: machine.conditions.clone(),
+            features: machine.features,
+            vitals,
+        };
         self.renew(&Key::Room(machine.id.clone()), &to_json(&object), ttl * 2).await
     }
 

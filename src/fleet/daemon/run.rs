@@ -25,6 +25,7 @@ use crate::daemon::agent::unit_jobs::AgentContext;
 use crate::daemon::agent::{Agent, LoadedUnits};
 use crate::daemon::api::handlers::ApiHandler;
 use crate::daemon::api::server;
+use crate::daemon::chronicle::{self, Chronicler};
 use crate::daemon::config::Config;
 use crate::daemon::engine::Engine;
 use crate::daemon::engine::collector;
@@ -38,6 +39,7 @@ use crate::daemon::source::Source;
 use crate::daemon::view::ClusterView;
 use crate::wire::RegistryPaths;
 use crate::wire::registry::{DISABLE_ENGINE, Features, MachineObject, Resources};
+use crate::wire::vitals::Vitals;
 use base::host::Linux;
 use base::host::conditions::Conditions;
 use base::http::client::HttpClient;
@@ -48,8 +50,10 @@ use base::net::tls::{Holder, Role, Trust};
 use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::Systemd;
 use base::tasks::Tasks;
+use base::url::Url;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
+use rpc::members_http::MembersClient;
 use rpc::mirror;
 
 /// Version of fleet with the same formats and protocols.
@@ -78,18 +82,19 @@ pub type Connect = Box<dyn Fn(&Config) -> Arc<dyn Keys> + Send + Sync>;
 /// Returns clients that connect through `net`.
 pub fn connect_through(net: Arc<dyn Net>) -> Connect {
     Box::new(move |config| {
-        let endpoints =
-            config.etcd_servers.iter().filter_map(|server| server.parse().ok()).collect();
-        let net =
-            config.etcd_tls.clone().secure(net.clone(), Trust::Known).unwrap_or_else(|error| {
-                tracing::error!(%error, "the certificates for the store cannot be used");
-                net.clone()
-            });
-        let http = HttpClient::new(net)
-            .with_login(config.etcd_user.as_ref())
-            .with_idle_max(IDLE_CONNECTIONS_MAX);
+        let (http, endpoints) = way_to_store(&net, config);
         Arc::new(KeysClient::new(http, endpoints).with_deadline(config.request_timeout))
     })
+}
+
+fn way_to_store(net: &Arc<dyn Net>, config: &Config) -> (HttpClient, Vec<Url>) {
+    let endpoints = config.etcd_servers.iter().filter_map(|server| server.parse().ok()).collect();
+    let net = config.etcd_tls.clone().secure(net.clone(), Trust::Known).unwrap_or_else(|error| {
+        tracing::error!(%error, "the certificates for the store cannot be used");
+        net.clone()
+    });
+    let http = HttpClient::new(net).with_login(config.etcd_user.as_ref());
+    (http.with_idle_max(IDLE_CONNECTIONS_MAX), endpoints)
 }
 
 /// Returns an address that never changes.
@@ -110,6 +115,10 @@ pub struct Context {
     pub room: Resources,
     /// Dangers to this machine, and their changes.
     pub conditions: watch::Receiver<Conditions>,
+    /// Report of this machine about itself, if it makes one.
+    pub vitals: watch::Receiver<Option<Vitals>>,
+    /// Network on which the store lists its members, for the events. A store in memory has none.
+    pub store_net: Option<Arc<dyn Net>>,
     pub checker: Arc<dyn Checker>,
     /// Addresses of the services. They outlast a reload.
     pub directory: Arc<Directory>,
@@ -136,6 +145,8 @@ impl Context {
             address: fixed_address(address),
             room: Resources { memory: u64::MAX, milli_cpus: u64::MAX },
             conditions: watch::channel(Conditions::default()).1,
+            vitals: watch::channel(None).1,
+            store_net: None,
             checker: Arc::new(LocalChecker {
                 net: Arc::new(TokioNet::default()),
                 host: Arc::new(Linux::default()),
@@ -257,22 +268,11 @@ impl Daemon {
         let address =
             config.public_ip.clone().map_or_else(|| context.address.clone(), fixed_address);
         let presence = Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl);
-        let conditions = context.conditions.clone();
-        registration.spawn("presence", |stop| presence.run(address.clone(), conditions, stop));
+        let (conditions, vitals) = (context.conditions.clone(), context.vitals.clone());
+        registration
+            .spawn("presence", |stop| presence.run(address.clone(), conditions, vitals, stop));
         if !config.disable_engine {
-            let engine = Engine::new(&me.id, registry.clone(), view.clone(), config);
-            tasks.spawn("engine", |stop| engine.run(stop));
-            let forgetting = vanished::run(view.clone(), registry.clone(), me.id.clone());
-            tasks.spawn_until_stopped("vanished", forgetting);
-            tasks.spawn_until_stopped(
-                "collector",
-                collector::run(
-                    view.clone(),
-                    registry.clone(),
-                    context.directory.clone(),
-                    me.id.clone(),
-                ),
-            );
+            start_leader(config, context, &registry, &tasks);
         }
         let drained = view.clone();
         let writer = registry.clone();
@@ -398,6 +398,24 @@ fn features(config: &Config) -> Features {
         stacks: true,
         fences: true,
     }
+}
+
+/// Starts the tasks that work while this machine is the leader.
+fn start_leader(config: &Config, context: &Context, registry: &RegistryClient, tasks: &Tasks) {
+    let (id, view) = (&context.machine_id, registry.view());
+    let (decided, decisions) = mpsc::channel(chronicle::DECISIONS_MAX);
+    let engine = Engine::new(id, registry.clone(), view.clone(), config, decided);
+    tasks.spawn("engine", |stop| engine.run(stop));
+    tasks
+        .spawn_until_stopped("vanished", vanished::run(view.clone(), registry.clone(), id.clone()));
+    let collecting = collector::run(view, registry.clone(), context.directory.clone(), id.clone());
+    tasks.spawn_until_stopped("collector", collecting);
+    let members = context.store_net.as_ref().map(|net| {
+        let (http, endpoints) = way_to_store(net, config);
+        (MembersClient::new(http, config.request_timeout), endpoints)
+    });
+    let chronicler = Chronicler { machine: id.clone(), registry: registry.clone(), members };
+    tasks.spawn_until_stopped("chronicle", chronicler.run(decisions, tasks.clone()));
 }
 
 fn start_agent(

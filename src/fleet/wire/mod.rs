@@ -6,12 +6,14 @@
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
-//! These formats are compatible with fleet 1.0.0. `data`, `login` and the three about services are CoreBox's own.
+//! These formats are compatible with fleet 1.0.0. `data`, `events`, `login`, `vitals` and the three about services are
+//! CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; `daemon` has them.
 
 pub mod api;
 pub mod data;
+pub mod events;
 pub mod login;
 pub mod names;
 pub mod registry;
@@ -20,6 +22,7 @@ pub mod service;
 pub mod service_api;
 pub mod service_record;
 pub mod unit_file;
+pub mod vitals;
 
 pub use names::UnitName;
 pub use registry::{JobState, Key, RegistryPaths};

@@ -13,13 +13,14 @@
 //! ```text
 //!  job/<unit>/service         a deployed service   moves/<unit>     requested machine
 //!  job/<unit>/version-<hash>  text of a version    transits/<unit>  move under way
-//!  rooms/<id>                 memory, CPUs and conditions of a machine, while it is registered
+//!  rooms/<id>                 memory, CPUs, conditions and vitals of a machine, while it is registered
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  data/<key>                 machine that has the files of a `Data=`
 //!  _feeds/<id>                units of one machine, in a large cluster
 //!  _grants/<id>               units of a worker, by which the store knows its rights
 //!  _routes/<service>          route of a deployed service, for load balancers
 //!  _names/<name>              service that has this among its `Names=`
+//!  _events/<slot>, _facts/…   the last events, and what they have told
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use crate::wire::data;
 use crate::wire::service_api::Condition;
 use crate::wire::service_record::digits;
 use crate::wire::unit_file::UnitHash;
+use crate::wire::vitals::Vitals;
 use base::host::conditions::Conditions;
 
 /// Default prefix of fleet's keys.
@@ -230,6 +232,16 @@ impl RegistryPaths {
         format!("{}/_names", self.prefix)
     }
 
+    /// Returns the directory of the events. Watchers of the registry do not see it.
+    pub fn events(&self) -> String {
+        format!("{}/_events", self.prefix)
+    }
+
+    /// Returns the directory of the facts that events have told. Watchers of the registry do not see it.
+    pub fn facts(&self) -> String {
+        format!("{}/_facts", self.prefix)
+    }
+
     /// Returns the directory of the workers' grants. Watchers of the registry do not see it.
     pub fn grants(&self) -> String {
         format!("{}/{}", self.prefix, rpc::wire::trust::GRANTS)
@@ -350,6 +362,8 @@ pub struct RoomObject {
     pub conditions: Conditions,
     #[serde(flatten)]
     pub features: Features,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vitals: Option<Vitals>,
 }
 
 /// Memory and CPUs, of a machine or for a unit.

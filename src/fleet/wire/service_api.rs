@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::wire::service_record::{Hold, Version};
 use crate::wire::unit_file::{UnitFile, UnitOption};
 
+/// Query parameter of a deploy or a change: its author, for the events.
+pub const AUTHOR: &str = "by";
+
 /// Request to deploy a unit file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -24,6 +24,9 @@ pub struct ServiceRecord {
     /// `true` if the engine has given up the last deploy, and no command has followed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_returned: bool,
+    /// Author of the last command, as the client has named it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub asked_by: String,
 }
 
 /// One unit file of a service.

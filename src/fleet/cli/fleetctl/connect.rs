@@ -12,13 +12,16 @@ use crate::cli::fleetctl::shells::{Shells, log_in};
 use crate::client::FleetClient;
 use crate::daemon::api::direct;
 use crate::ssh::{SshClient, SshError};
+use base::cli::environment;
 use base::cli::output::Output;
 use base::exit::Hint;
+use base::host::{Host as _, Linux};
 use base::http::client::{HttpClient, Login};
-use base::net::tls::Trust;
+use base::net::tls::{Holder, Trust};
 use base::net::{Address, Net};
 use base::tasks::Tasks;
 use rpc::keys_http::KeysClient;
+use rpc::wire::trust::OWNER;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
@@ -91,15 +94,29 @@ pub(super) async fn client(
     http: HttpClient,
     tasks: &Tasks,
 ) -> Result<FleetClient, ConnectError> {
+    let author = author(&settings);
     let Settings { mut endpoints, deadline, .. } = settings;
-    Ok(match settings.driver {
+    let client = match settings.driver {
         Driver::Api => FleetClient::new(http, endpoints.swap_remove(0), deadline),
         Driver::Etcd(paths) => {
             // One request leaves time for several members.
             let keys = Arc::new(KeysClient::new(http, endpoints).with_deadline(deadline / 4));
             direct::client(keys, paths, deadline, tasks).await.map_err(ConnectError::Store)?
         }
-    })
+    };
+    Ok(client.with_author(author))
+}
+
+/// Returns `USER@HOSTNAME`, after the name in the certificate of a colleague or a CI job.
+fn author(settings: &Settings) -> String {
+    let user = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(environment::variable);
+    let hostname = Linux::default().hostname().unwrap_or_default();
+    let login = user.map(|user| format!("{user}@")).unwrap_or_default() + &hostname;
+    let holder =
+        settings.tls.certificate.as_ref().and_then(|path| Holder::read(path.as_ref()).ok());
+    let name = holder.filter(|holder| holder.role.is_some()).map(|holder| holder.subject.name);
+    name.filter(|name| name != OWNER)
+        .map_or_else(|| login.clone(), |name| format!("{name} ({login})"))
 }
 
 /// Reads the token in a file.

@@ -15,5 +15,6 @@ pub mod reconciler;
 pub mod secrets;
 pub mod unit_folder;
 pub mod unit_jobs;
+pub mod vitals;
 
 pub use reconciler::{Agent, LoadedUnits};

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, Health};
 use crate::wire::registry::{Features, MachineObject};
+use crate::wire::vitals::Vitals;
 use base::backoff::Backoff;
 use base::host::conditions::Conditions;
 use rpc::keys::{Expect, KeysFailure};
@@ -27,6 +28,10 @@ const STORE_RETRY_MAX: Duration = Duration::from_secs(1);
 /// Retry delays while another machine has the same id.
 const ID_RETRY_MIN: Duration = Duration::from_secs(1);
 const ID_RETRY_MAX: Duration = Duration::from_mins(1);
+
+/// Interval of a machine's usage in a cluster with feeds. The store remembers 1000 changes. If more came during
+/// one poll, each quiet watcher of each machine would have to list its keys again.
+const LARGE_USAGE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Registration failed.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +57,8 @@ pub struct Presence {
     registered: bool,
     /// `true` if an unanswered write may have registered the machine.
     maybe_registered: bool,
+    /// Published vitals, and the time at which they were taken.
+    vitals: Option<(Vitals, Instant)>,
 }
 
 impl Presence {
@@ -62,15 +69,16 @@ impl Presence {
         view: Arc<ClusterView>,
         ttl: Duration,
     ) -> Self {
-        Self { me, registry, view, ttl, registered: false, maybe_registered: false }
+        Self { me, registry, view, ttl, registered: false, maybe_registered: false, vitals: None }
     }
 
     /// Renews the registration until `stop`. The key stays; leaving the cluster removes it.
-    /// A change of `address` or `conditions` is published at once.
+    /// A change of `address` or `conditions` is published at once, and one of `vitals` with a renewal.
     pub async fn run(
         mut self,
         mut address: watch::Receiver<String>,
         mut conditions: watch::Receiver<Conditions>,
+        vitals: watch::Receiver<Option<Vitals>>,
         stop: CancellationToken,
     ) {
         let mut store_backoff = Backoff::new(STORE_RETRY_MIN, STORE_RETRY_MAX);
@@ -81,6 +89,7 @@ impl Presence {
         loop {
             self.me.public_ip.clone_from(&address.borrow_and_update());
             self.me.conditions.clone_from(&conditions.borrow_and_update());
+            self.take_vitals(vitals.borrow().clone());
             let wait = match self.register_in_time().await {
                 Ok(()) => {
                     store_backoff = Backoff::new(STORE_RETRY_MIN, STORE_RETRY_MAX);
@@ -116,13 +125,29 @@ impl Presence {
         }
     }
 
+    fn take_vitals(&mut self, new: Option<Vitals>) {
+        let Some(new) = new else { return };
+        let is_large = self.view.read(|cluster| {
+            cluster.feed().is_some()
+                || cluster.leader().is_some_and(|lease| lease.feeding.is_some())
+        });
+        let can_wait = self.vitals.as_ref().is_some_and(|(old, since)| {
+            since.elapsed() < LARGE_USAGE_INTERVAL
+                && *old == Vitals { usage: old.usage, ..new.clone() }
+        });
+        if !(is_large && can_wait) {
+            self.vitals = Some((new, Instant::now()));
+        }
+    }
+
     async fn register_in_time(&mut self) -> Result<(), PresenceError> {
         let limit = self.ttl / 3;
         tokio::time::timeout(limit, self.register()).await.unwrap_or(Err(PresenceError::Timeout))
     }
 
     async fn register(&mut self) -> Result<(), PresenceError> {
-        self.registry.save_room(&self.me, self.ttl).await.map_err(PresenceError::Store)?;
+        let vitals = self.vitals.as_ref().map(|(vitals, _)| vitals.clone());
+        self.registry.save_room(&self.me, vitals, self.ttl).await.map_err(PresenceError::Store)?;
         if self.registered {
             return self
                 .registry

@@ -229,16 +229,7 @@ impl ApiHandler {
     }
 
     pub(super) fn conditions(&self) -> ApiResponse {
-        self.view.read(|cluster| {
-            let troubled =
-                cluster.machines().values().filter(|machine| !machine.conditions.is_healthy());
-            let entity = |machine: &MachineObject| MachineConditions {
-                machine_id: machine.id.clone(),
-                primary_ip: machine.public_ip.clone(),
-                conditions: machine.conditions.clone(),
-            };
-            ApiResponse::json(&troubled.map(entity).collect::<Vec<_>>())
-        })
+        ApiResponse::json(&self.view.read(conditions))
     }
 
     pub(super) fn placement(&self, name: &str) -> HandlerResult {
@@ -371,17 +362,12 @@ impl ApiHandler {
     }
 
     fn unit_entity(&self, cluster: &Cluster, name: &str, job: &Job) -> api::Unit {
-        let global = job.is_global();
-        let still_launched =
-            self.stopping.lock().get(name).is_some_and(|until| *until > Instant::now());
-        let state = cluster.current_state(name, job);
-        api::Unit {
-            name: name.to_owned(),
-            options: job.unit.as_ref().map(|unit| unit.file.options().to_vec()).unwrap_or_default(),
-            desired_state: Some(job.target_state),
-            current_state: if still_launched { Some(JobState::Launched) } else { state },
-            machine_id: job.target.clone().filter(|_| !global).unwrap_or_default(),
+        let mut unit = bare_unit_entity(cluster, name, job);
+        unit.options.extend(job.unit.iter().flat_map(|unit| unit.file.options().to_vec()));
+        if self.stopping.lock().get(name).is_some_and(|until| *until > Instant::now()) {
+            unit.current_state = Some(JobState::Launched);
         }
+        unit
     }
 
     fn page<'a>(&self, request: &'a ApiRequest) -> Result<Page<'a>, ApiResponse> {
@@ -429,7 +415,7 @@ impl ApiRequest {
     }
 
     /// Returns a non-empty query parameter.
-    fn parameter<'a>(&'a self, name: &'a str) -> Option<&'a str> {
+    pub(super) fn parameter<'a>(&'a self, name: &'a str) -> Option<&'a str> {
         self.parameters(name).find(|value| !value.is_empty())
     }
 }
@@ -488,7 +474,7 @@ fn seems_done(cluster: &Cluster, name: &str, state: &StateObject) -> bool {
         && cluster.job(name).and_then(|job| job.unit.as_deref()).is_some_and(is_oneshot)
 }
 
-fn state_entity(cluster: &Cluster, name: &str, state: &StateObject) -> api::UnitState {
+pub(super) fn state_entity(cluster: &Cluster, name: &str, state: &StateObject) -> api::UnitState {
     api::UnitState {
         name: name.to_owned(),
         hash: state.unit_hash.clone(),
@@ -502,7 +488,29 @@ fn state_entity(cluster: &Cluster, name: &str, state: &StateObject) -> api::Unit
     }
 }
 
-fn machine_entity(machine: &MachineObject) -> api::Machine {
+/// Returns a unit without its options.
+pub(super) fn bare_unit_entity(cluster: &Cluster, name: &str, job: &Job) -> api::Unit {
+    api::Unit {
+        name: name.to_owned(),
+        options: Vec::new(),
+        desired_state: Some(job.target_state),
+        current_state: cluster.current_state(name, job),
+        machine_id: job.target.clone().filter(|_| !job.is_global()).unwrap_or_default(),
+    }
+}
+
+/// Returns the machines that are in danger.
+pub(super) fn conditions(cluster: &Cluster) -> Vec<MachineConditions> {
+    let troubled = cluster.machines().values().filter(|machine| !machine.conditions.is_healthy());
+    let entity = |machine: &MachineObject| MachineConditions {
+        machine_id: machine.id.clone(),
+        primary_ip: machine.public_ip.clone(),
+        conditions: machine.conditions.clone(),
+    };
+    troubled.map(entity).collect()
+}
+
+pub(super) fn machine_entity(machine: &MachineObject) -> api::Machine {
     api::Machine {
         id: machine.id.clone(),
         primary_ip: machine.public_ip.clone(),

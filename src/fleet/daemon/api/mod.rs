@@ -10,6 +10,7 @@ mod data_handlers;
 pub mod direct;
 pub mod discovery;
 pub mod handlers;
+pub mod inventory;
 pub mod routes;
 pub mod server;
 pub mod service_handlers;

@@ -15,8 +15,9 @@ use crate::daemon::services::Service;
 use crate::daemon::services::releases::{self, Refusal, Release};
 use crate::daemon::services::survey::{self, Member, Survey};
 use crate::wire::UnitName;
-use crate::wire::service_api::{self, Condition, Deploy, Instance, Phase, ServiceChange};
-use crate::wire::service_record::Hold;
+use crate::wire::events::printable;
+use crate::wire::service_api::{self, AUTHOR, Condition, Deploy, Instance, Phase, ServiceChange};
+use crate::wire::service_record::{Hold, ServiceRecord};
 use base::clock::{Clock as _, SystemClock};
 use rpc::keys::KeysFailure;
 
@@ -50,7 +51,7 @@ impl ApiHandler {
             self.check_secrets(&unit).await?;
         }
         let time = SystemClock.now().as_secs();
-        self.release(&name, |cluster| {
+        self.release(&name, request, |cluster| {
             releases::deploy(cluster, &unit, hold, time).map_err(ApiResponse::from)
         })
         .await
@@ -64,13 +65,14 @@ impl ApiHandler {
         let changed = |cluster: &Cluster| {
             releases::change(cluster, named(cluster, typed)?, change).map_err(ApiResponse::from)
         };
-        self.release(&name, changed).await
+        self.release(&name, request, changed).await
     }
 
     /// Writes a new record, with its texts before it.
     async fn release(
         &self,
         name: &UnitName,
+        request: &ApiRequest,
         make: impl Fn(&Cluster) -> Result<Release, ApiResponse>,
     ) -> HandlerResult {
         let registry = self.registry();
@@ -83,10 +85,11 @@ impl ApiHandler {
                     .map(|service| (service.record.clone(), service.index));
                 (make(cluster), before, cluster.job(key).is_some())
             });
-            let Release { record, texts } = release?;
+            let Release { mut record, texts } = release?;
             if before.as_ref().is_some_and(|(before, _)| *before == record) {
                 return self.service(key);
             }
+            record.asked_by = printable(request.parameter(AUTHOR).unwrap_or_default());
             for unit in &texts {
                 with_retries(|| registry.save_version(key, &unit.file)).await?;
             }
@@ -184,7 +187,7 @@ fn status<'a>(cluster: &'a Cluster, service: &'a Service) -> Status<'a> {
     }
 }
 
-fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
+pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
     let record = &service.record;
     let Status { mut members, wanted, is_complete, is_busy } = status(cluster, service);
     members.sort_by_key(|member| (member.unit.name.number(), member.machine));
@@ -228,13 +231,6 @@ fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
         None if is_busy || problem.is_empty() => Phase::Changing,
         None => Phase::Degraded,
     };
-    let instance = |member: &Member<'_>| Instance {
-        unit: member.unit.name.to_string(),
-        machine_id: member.machine.to_owned(),
-        version: record.version_of(member.unit.hash).map(|version| version.number),
-        condition: member.condition,
-        failure: member.failure.to_owned(),
-    };
     service_api::Service {
         name: service.name.to_string(),
         phase,
@@ -256,6 +252,16 @@ fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
             .collect(),
         is_job: service.is_job(),
         versions: record.versions.clone(),
-        instances: members.iter().map(instance).collect(),
+        instances: members.iter().map(|member| instance(member, Some(record))).collect(),
+    }
+}
+
+pub(super) fn instance(member: &Member<'_>, record: Option<&ServiceRecord>) -> Instance {
+    Instance {
+        unit: member.unit.name.to_string(),
+        machine_id: member.machine.to_owned(),
+        version: record.and_then(|record| Some(record.version_of(member.unit.hash)?.number)),
+        condition: member.condition,
+        failure: member.failure.to_owned(),
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -66,6 +67,8 @@ pub struct Engine {
     checked_revision: u64,
     /// Revision at which there was nothing to do.
     idle_revision: Option<u64>,
+    /// Queue of the written decisions, for the events.
+    decided: mpsc::Sender<Decision>,
 }
 
 impl Engine {
@@ -75,6 +78,7 @@ impl Engine {
         registry: RegistryClient,
         view: Arc<ClusterView>,
         config: &Config,
+        decided: mpsc::Sender<Decision>,
     ) -> Self {
         Self {
             machine: machine.to_owned(),
@@ -91,6 +95,7 @@ impl Engine {
             grants: config.etcd_tls.certificate.as_ref().map(|_| Grants::default()),
             checked_revision: 0,
             idle_revision: None,
+            decided,
         }
     }
 
@@ -403,8 +408,12 @@ impl Engine {
             }
         };
         self.registry.metrics().decided(&decision, written.is_ok());
-        if let Err(failure) = written {
-            tracing::warn!(?decision, why = %failure, "decision not written; retrying");
+        match written {
+            // The engine never waits for events.
+            Ok(()) => drop(self.decided.try_send(decision)),
+            Err(failure) => {
+                tracing::warn!(?decision, why = %failure, "decision not written; retrying");
+            }
         }
     }
 

@@ -32,6 +32,7 @@ mod api;
 mod busy;
 mod commands;
 mod data;
+mod events;
 mod feeds;
 mod fences;
 mod mixed;
@@ -94,11 +95,12 @@ impl Cluster {
         let (config, _) = config::read(None, &environment).unwrap();
         let keys = self.keys.clone();
         let address = format!("10.0.0.{}", id.trim_start_matches('m'));
-        let conditions = watch::Sender::default();
+        let (conditions, vitals) = (watch::Sender::default(), watch::Sender::default());
         let booted = Instant::now();
         let context = Context {
             uptime: Arc::new(move || Some(booted.elapsed())),
             conditions: conditions.subscribe(),
+            vitals: vitals.subscribe(),
             boot_id: "boot".to_owned(),
             room: Resources { memory: 1 << 30, milli_cpus: 2_000 },
             checker: self.checks.clone(),
@@ -111,7 +113,7 @@ impl Cluster {
             )
         };
         let daemon = Daemon::start(&config, &context, &tasks);
-        Node { config, context, daemon, systemd, conditions, tasks, folder }
+        Node { config, context, daemon, systemd, conditions, vitals, tasks, folder }
     }
 
     /// Waits until `there` returns `true`, and returns the time that this took.
@@ -140,6 +142,7 @@ struct Node {
     daemon: Daemon,
     systemd: MemorySystemd,
     conditions: watch::Sender<Conditions>,
+    vitals: watch::Sender<Option<crate::wire::vitals::Vitals>>,
     tasks: Tasks,
     folder: tempfile::TempDir,
 }

@@ -1,0 +1,120 @@
+//! Collects the facts whose changes are events. Pure.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use crate::daemon::cluster::Cluster;
+use crate::wire::events::{Attendance, Fact, MachineFact, printable};
+use crate::wire::registry::{MachineObject, StateObject};
+use rpc::members_http::Member;
+
+/// Facts by the names of their keys. The names sort so that causes come before their effects.
+pub(super) type Facts = BTreeMap<String, Fact>;
+
+pub(super) const CERTIFICATE: &str = "certificate-";
+pub(super) const MEMBER: &str = "member-";
+const MACHINE: &str = "machine-";
+
+pub(super) fn with_prefix(facts: &Facts, prefix: &str) -> Facts {
+    let fitting = facts.iter().filter(|(name, _)| name.starts_with(prefix));
+    fitting.map(|(name, fact)| (name.clone(), fact.clone())).collect()
+}
+
+/// Returns the name of a machine for people.
+pub(super) fn machine_name<'a>(facts: &'a Facts, id: &'a str) -> &'a str {
+    machine(facts, id).map_or(id, MachineFact::name)
+}
+
+fn machine<'a>(facts: &'a Facts, id: &str) -> Option<&'a MachineFact> {
+    if let Fact::Machine(fact) = facts.get(&format!("{MACHINE}{id}"))? { Some(fact) } else { None }
+}
+
+/// Returns the facts of machines, services and units.
+pub(super) fn of_registry(cluster: &Cluster, known: &Facts) -> Facts {
+    let mut facts = with_prefix(known, MACHINE);
+    for fact in facts.values_mut() {
+        if let Fact::Machine(machine) = fact
+            && machine.attendance == Attendance::Present
+        {
+            machine.attendance = cluster.absence_of(&machine.id);
+        }
+    }
+    for object in cluster.machines().values() {
+        let fact = present(cluster, object, machine(known, &object.id));
+        facts.insert(format!("{MACHINE}{}", object.id), Fact::Machine(fact));
+    }
+    for service in cluster.services().all() {
+        let (name, mut record) = (service.name.prefix().to_owned(), service.record.clone());
+        // The progress of a deploy is no event.
+        record.rollout.iter_mut().for_each(|rollout| rollout.up_to.clear());
+        facts.insert(format!("service-{name}"), Fact::Service { name, record });
+    }
+    facts.extend(failures(cluster, known));
+    facts
+}
+
+fn present(cluster: &Cluster, object: &MachineObject, known: Option<&MachineFact>) -> MachineFact {
+    let mut fact = MachineFact {
+        id: object.id.clone(),
+        address: printable(&object.public_ip),
+        drain: printable(object.drain_reason().unwrap_or_default()),
+        attendance: Attendance::Present,
+        ..known.cloned().unwrap_or_default()
+    };
+    if let Some(vitals) = cluster.vitals(&object.id) {
+        [fact.hostname, fact.os_version, fact.boot_id] =
+            [&vitals.hostname, &vitals.os_version, &vitals.boot_id].map(String::clone);
+    }
+    fact
+}
+
+/// Returns the units that have failed. One stays so while it starts again, so that a crash loop is one event.
+fn failures(cluster: &Cluster, known: &Facts) -> Facts {
+    let mut facts = known.clone();
+    facts.retain(|_, fact| {
+        matches!(fact, Fact::Failure { unit, machine, .. }
+            if cluster.state(unit, machine).is_some_and(|state| !works(state)))
+    });
+    for (unit, state) in cluster.states().starting_at("").filter(|(_, state)| is_broken(state)) {
+        let machine = state.machine_state.id.clone();
+        let why = state.health.as_ref().map_or(&state.reason, |health| &health.last_failure);
+        let name = format!("unit-{unit}-{machine}");
+        let fact = Fact::Failure { unit: unit.to_owned(), machine, why: printable(why) };
+        facts.entry(name).or_insert(fact);
+    }
+    facts
+}
+
+fn is_broken(state: &StateObject) -> bool {
+    let health = state.health.as_ref();
+    health.map_or(state.active_state == "failed", |health| health.condition.is_broken())
+}
+
+pub(super) fn works(state: &StateObject) -> bool {
+    let health = state.health.as_ref();
+    health.map_or(state.active_state == "active", |health| health.condition.is_ready())
+}
+
+/// Returns the facts of the members that have started.
+pub(super) fn of_members(members: Vec<Member>) -> Facts {
+    let started = members.into_iter().filter(|member| !member.name.is_empty());
+    let fact = |Member { id, name, peer_urls, .. }| {
+        (format!("{MEMBER}{id}"), Fact::Member { name, peer_urls })
+    };
+    started.map(fact).collect()
+}
+
+/// Reads the public parts of vulcand's record of a certificate.
+pub(super) fn of_certificate(text: &str) -> Option<(String, Fact)> {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "PascalCase")]
+    struct Record {
+        name: String,
+        not_after: u64,
+        failure: String,
+    }
+    let Record { name, not_after, failure } = serde_json::from_str(text).ok()?;
+    let key = format!("{CERTIFICATE}{}", name.replace('/', "_"));
+    Some((key, Fact::Certificate { name, not_after, failure: printable(&failure) }))
+}

@@ -1,0 +1,208 @@
+//! The leader writes the events of the cluster.
+//!
+//! ```text
+//!   registry, members, certificates ─▶ facts ─▶ compared with the stored ones ─▶ sentences ─┬─▶ journal ─▶ store
+//!   decisions of the engine ─────────▶ moves ───────────────────────────────────────────────┘
+//! ```
+//! An event is written before its fact. So a new leader tells what has happened while there was none, and at worst
+//! repeats one event. There is one writer, so the limits need no coordination, and no worker has a right to write.
+//!
+//! **Not here:** the readers, which are in the crate `status`.
+
+mod facts;
+mod journal;
+mod moves;
+mod sentences;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::daemon::chronicle::facts::Facts;
+use crate::daemon::chronicle::journal::Journal;
+use crate::daemon::chronicle::moves::Moves;
+use crate::daemon::engine::schedule::Decision;
+use crate::daemon::registry::RegistryClient;
+use crate::daemon::view::ClusterView;
+use crate::wire::events::{Attendance, Fact};
+use base::tasks::Tasks;
+use base::url::Url;
+use rpc::document;
+use rpc::keys::{KeysFailure, Write};
+use rpc::members_http::MembersClient;
+use rpc::mirror::{self, Change};
+
+/// Decisions that wait for a round. More than these would exceed the rate of events anyway.
+pub const DECISIONS_MAX: usize = 4_096;
+/// Directory of vulcand's certificates from ACME.
+const CERTIFICATES: &str = "/vulcand/certificates";
+/// Longest time between two rounds, and between two looks at the members.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Shortest time between two rounds, and the further time for each state, since a round reads all.
+const PAUSE: Duration = Duration::from_millis(200);
+const PAUSE_PER_STATE: Duration = Duration::from_micros(50);
+/// Facts that one round writes.
+const WRITES_MAX: usize = 64;
+/// Time for which an absent machine is remembered.
+const ABSENCE_TTL: Duration = Duration::from_hours(24);
+/// Time after which the facts are read again, since some expire.
+const READ_INTERVAL: Duration = Duration::from_mins(10);
+
+/// Facts from another source than the registry; `None` while it has not answered.
+type Outside = watch::Sender<Option<Facts>>;
+
+/// Writer of events on one machine.
+#[derive(Debug)]
+pub struct Chronicler {
+    pub machine: String,
+    pub registry: RegistryClient,
+    /// Client and endpoints for the list of members; `None` for a store without one.
+    pub members: Option<(MembersClient, Vec<Url>)>,
+}
+
+impl Chronicler {
+    /// Writes events while this machine is the leader. Never returns.
+    pub async fn run(self, mut decisions: mpsc::Receiver<Decision>, tasks: Tasks) {
+        let (view, mut moves) = (self.registry.view(), Moves::default());
+        let mut journal = Journal::new(self.registry.keys(), self.registry.paths().events());
+        loop {
+            while !self.leads(&view) {
+                sleep(INTERVAL / 4).await;
+            }
+            let term = tasks.child();
+            let _ends = term.stopping().drop_guard();
+            let (members, certificates) = (Outside::default(), Outside::default());
+            let changes = mirror::follow(self.registry.keys(), CERTIFICATES, &term);
+            let rounds =
+                self.rounds(&mut journal, &mut moves, &mut decisions, [&members, &certificates]);
+            let ended = tokio::select! {
+                biased;
+                ended = rounds => ended,
+                never = self.follow_members(&members) => match never {},
+                () = follow_certificates(changes, &certificates) => Ok(()),
+            };
+            if let Err(failure) = ended {
+                tracing::debug!(why = %failure, "events not written; retrying");
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+
+    /// Returns `true` if this machine is the leader, and absent machines have had time to return from an outage.
+    fn leads(&self, view: &ClusterView) -> bool {
+        let health = *view.health().borrow();
+        health.knows_all()
+            && tokio::time::Instant::now() >= health.grace_end
+            && view.read(|cluster| {
+                cluster.leader().is_some_and(|lease| lease.machine_id == self.machine)
+            })
+    }
+
+    /// Writes events until this machine no longer leads, or a write fails.
+    async fn rounds(
+        &self,
+        journal: &mut Journal,
+        moves: &mut Moves,
+        decisions: &mut mpsc::Receiver<Decision>,
+        [members, certificates]: [&Outside; 2],
+    ) -> Result<(), KeysFailure> {
+        let view = self.registry.view();
+        let mut triggers = view.triggers();
+        journal.open().await?;
+        let (mut known, mut read_at) = (self.read().await?, tokio::time::Instant::now());
+        while self.leads(&view) {
+            let mut current = view.read(|cluster| facts::of_registry(cluster, &known));
+            for (prefix, source) in [(facts::MEMBER, members), (facts::CERTIFICATE, certificates)] {
+                // No answer is not the same as no facts.
+                let unchanged = || facts::with_prefix(&known, prefix);
+                current.extend(source.borrow().clone().unwrap_or_else(unchanged));
+            }
+            self.tell(journal, &mut known, &current).await?;
+            let decided = std::iter::from_fn(|| decisions.try_recv().ok());
+            for event in view.read(|cluster| moves.events(decided, cluster, &known)) {
+                journal.add(&event.subject.clone(), event).await?;
+            }
+            journal.tell_omissions().await?;
+            let states = view.read(|cluster| u32::try_from(cluster.state_count()).unwrap_or(0));
+            sleep(PAUSE + PAUSE_PER_STATE * states).await;
+            if known == current {
+                timeout(INTERVAL, triggers.changed()).await.ok();
+            }
+            if read_at.elapsed() >= READ_INTERVAL {
+                (known, read_at) = (self.read().await?, tokio::time::Instant::now());
+            }
+        }
+        Ok(())
+    }
+
+    async fn read(&self) -> Result<Facts, KeysFailure> {
+        let keys = document::list(&*self.registry.keys(), &self.registry.paths().facts()).await?;
+        let parsed = keys
+            .into_iter()
+            .filter_map(|(name, node)| Some((name, serde_json::from_str(&node.value?).ok()?)));
+        Ok(parsed.collect())
+    }
+
+    /// Writes the events of some facts that differ, and then these facts.
+    async fn tell(
+        &self,
+        journal: &mut Journal,
+        known: &mut Facts,
+        current: &Facts,
+    ) -> Result<(), KeysFailure> {
+        let (keys, folder) = (self.registry.keys(), self.registry.paths().facts());
+        let names = known.keys().chain(current.keys());
+        let names: BTreeSet<_> =
+            names.filter(|name| known.get(*name) != current.get(*name)).cloned().collect();
+        for name in names.into_iter().take(WRITES_MAX) {
+            let (before, after) = (known.get(&name), current.get(&name));
+            let view = self.registry.view();
+            for event in view.read(|cluster| sentences::events(before, after, cluster, known)) {
+                journal.add(&name, event).await?;
+            }
+            let path = format!("{folder}/{name}");
+            let Some(fact) = after else {
+                document::remove(&*keys, &path).await?;
+                known.remove(&name);
+                continue;
+            };
+            let is_absent =
+                matches!(fact, Fact::Machine(machine) if machine.attendance != Attendance::Present);
+            let write = Write::set(serde_json::json!(fact).to_string());
+            keys.put(&path, Write { ttl: is_absent.then_some(ABSENCE_TTL), ..write }).await?;
+            known.insert(name, fact.clone());
+        }
+        Ok(())
+    }
+
+    async fn follow_members(&self, found: &Outside) -> Infallible {
+        let Some((client, endpoints)) = &self.members else { return std::future::pending().await };
+        loop {
+            let listed = client.list(endpoints).await.ok().filter(|all| !all.is_empty());
+            found.send_replace(listed.map(facts::of_members));
+            sleep(INTERVAL).await;
+        }
+    }
+}
+
+async fn follow_certificates(mut changes: mpsc::Receiver<Change>, found: &Outside) {
+    let mut all = BTreeMap::new();
+    while let Some(change) = changes.recv().await {
+        match change {
+            Change::Listed(snapshot) => {
+                let entries = snapshot.entries.into_iter();
+                all =
+                    entries.map(|(path, key)| (path, facts::of_certificate(&key.value))).collect();
+            }
+            Change::Changed { path, value: Some(value), .. } => {
+                all.insert(path, facts::of_certificate(&value));
+            }
+            Change::Changed { path, value: None, .. } => drop(all.remove(&path)),
+            Change::Lost { .. } => continue,
+        }
+        found.send_replace(Some(all.values().flatten().cloned().collect()));
+    }
+}

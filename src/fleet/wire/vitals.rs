@@ -1,0 +1,64 @@
+//! A machine's report about itself, for people and for monitoring. No decision depends on it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Units of the system's daemons, without `.service`.
+pub const DAEMONS: [&str; 9] = [
+    "containerd",
+    "corebox-trust",
+    "docker",
+    "etcd",
+    "etcd2",
+    "flanneld",
+    "locksmithd",
+    "update-engine",
+    "vulcand",
+];
+
+/// Longest hostname of Linux.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Part of the value of `rooms/<id>`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Vitals {
+    pub hostname: String,
+    /// Version of CoreBox OS, or on another system that of the program.
+    pub os_version: String,
+    pub boot_id: String,
+    /// Those of [`DAEMONS`] that are started. `false` stands for one that has failed, or waits for its restart.
+    pub daemons: BTreeMap<String, bool>,
+    pub usage: Usage,
+}
+
+impl Vitals {
+    /// Cuts the texts and figures to what an honest machine reports, since a worker may write anything.
+    pub fn tame(&mut self) {
+        for text in [&mut self.hostname, &mut self.os_version, &mut self.boot_id] {
+            text.retain(|letter| letter.is_ascii_alphanumeric() || "-._+~".contains(letter));
+            text.truncate(NAME_BYTES_MAX);
+        }
+        let Usage { cpu, memory, disk } = &mut self.usage;
+        for percent in [cpu, memory, disk] {
+            *percent = (*percent).min(100);
+        }
+    }
+
+    /// Returns the started daemons, each with `true` if it runs. A worker may write any name, so only known ones count.
+    pub fn known_daemons(&self) -> impl Iterator<Item = (&'static str, bool)> {
+        DAEMONS.into_iter().filter_map(|name| Some((name, *self.daemons.get(name)?)))
+    }
+}
+
+/// Use of a machine's resources, in percent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    pub cpu: u8,
+    /// Memory that the kernel cannot free.
+    pub memory: u8,
+    /// The fullest disk of the system.
+    pub disk: u8,
+}
