@@ -12,6 +12,7 @@ use crate::apt::{self, AptError};
 use crate::files::{self, FileError};
 use crate::filesystems::{self, Compression, FilesystemError};
 use crate::initrd::lines;
+use crate::licenses;
 use crate::lock::Locked;
 
 pub(crate) const PACKAGES: &str = include_str!("../extensions/docker/packages.list");
@@ -43,15 +44,18 @@ pub enum ExtensionError {
     Filesystem(#[from] FilesystemError),
 }
 
-/// Builds the extension for a tree from the package sources in a file. Returns its packages.
+/// Builds the extension for a tree from the package sources in a file. Returns its packages, and keeps their
+/// copyright files in a directory.
 pub(crate) fn build(
     tree: &Path,
     sources: &Path,
     out: &Path,
+    copyrights: &Path,
 ) -> Result<Vec<(String, Locked)>, ExtensionError> {
     let scratch = out.with_extension("scratch");
     let root = scratch.join("root");
     let locked = apt::unpack(PACKAGES, tree, sources, &root)?;
+    licenses::keep(&root, copyrights)?;
     keep_usr(&root)?;
     files::write(&root.join(RELEASE), "ID=_any\n")?;
     filesystems::compressed(&root, out, Compression::Small)?;

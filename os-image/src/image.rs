@@ -275,6 +275,7 @@ impl Build<'_> {
             progress.say(&format!("{changes} packages differ from the tracked packages.lock"));
         }
         files::write(&self.out(lock::NAME), tree.lock.to_string())?;
+        crate::licenses::write(&tree.lock, &tree.licenses, &self.out(""))?;
         Ok(tree)
     }
 

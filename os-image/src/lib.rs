@@ -30,6 +30,7 @@ pub mod image;
 pub mod initrd;
 pub mod kubernetes;
 pub mod layout;
+mod licenses;
 pub mod live;
 pub mod lock;
 pub mod manifest;

@@ -8,6 +8,7 @@ use crate::files::{self, FileError};
 use crate::grub;
 use crate::ids;
 use crate::initrd::lines;
+use crate::licenses;
 use crate::lock::{self, Lock};
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
@@ -29,6 +30,9 @@ const DOCKER: &str = "docker.raw";
 
 /// Directory with GRUB.
 const GRUB: &str = "grub";
+
+/// Directory with the copyright file of each package.
+const LICENSES: &str = "licenses";
 
 /// Paths that are not unpacked, because the image does not need them.
 const EXCLUDED: &[&str] = &[
@@ -66,6 +70,8 @@ pub struct Tree {
     pub docker: PathBuf,
     /// Root directory of GRUB's packages.
     pub grub: PathBuf,
+    /// Directory with the copyright file of each package.
+    pub licenses: PathBuf,
     /// File with the sources of packages.
     pub sources: PathBuf,
     /// Packages of all three.
@@ -106,6 +112,7 @@ fn open(folder: &Path) -> Result<Tree, TreeError> {
         root: folder.join("tree"),
         docker: folder.join(DOCKER),
         grub: folder.join(GRUB),
+        licenses: folder.join(LICENSES),
         sources: folder.with_file_name(SOURCES),
         lock,
     })
@@ -116,7 +123,12 @@ fn key() -> String {
     let mut sum = Sha256::default();
     let lists =
         [RELEASE, PACKAGES, ids::PINNED, extension::PACKAGES, extension::DROPPED, grub::PACKAGES];
-    for part in lists.into_iter().flat_map(lines).chain(EXCLUDED.iter().copied()) {
+    for part in lists
+        .into_iter()
+        .flat_map(lines)
+        .chain(EXCLUDED.iter().copied())
+        .chain([licenses::INCLUDED])
+    {
         sum.update(part);
         sum.update([0]);
     }
@@ -143,13 +155,17 @@ fn unpack(list: &Path, folder: &Path) -> Result<(), TreeError> {
         "--dpkgopt=force-unsafe-io",
     ];
     let excluded = EXCLUDED.iter().map(|path| format!("--dpkgopt=path-exclude={path}"));
+    let excluded = excluded.chain([format!("--dpkgopt=path-include={}", licenses::INCLUDED)]);
     let places = [RELEASE.to_owned(), tree.display().to_string(), list.display().to_string()];
     let arguments = options.map(str::to_owned).into_iter().chain(excluded);
     tools::run("mmdebstrap", arguments.chain([include, add_users, keep_indexes]).chain(places))?;
     let mut lock = lock::read(&tree.join("var/lib/dpkg/status"), &indexes)?;
     files::remove(&indexes)?;
-    lock.extend(extension::build(&tree, list, &folder.join(DOCKER))?);
+    lock.extend(extension::build(&tree, list, &folder.join(DOCKER), &folder.join(LICENSES))?);
     lock.extend(apt::unpack(grub::PACKAGES, &tree, list, &folder.join(GRUB))?);
+    for root in [tree, folder.join(GRUB)] {
+        licenses::keep(&root, &folder.join(LICENSES))?;
+    }
     files::write(&folder.join(FINISHED), lock.to_string())?;
     Ok(())
 }

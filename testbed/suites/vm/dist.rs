@@ -13,6 +13,9 @@ use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit
 /// Script that checks the files in its directory. `$1` is an empty directory, `$2` the private key.
 const CHECK: &str = r#"
 grep -q '"flavour": "production"' manifest.json
+[ "$(grep -c ^deb components.tsv)" = "$(grep -cv '^#' packages.lock)" ]
+grep -P '^deb\tsystemd\t.*LGPL' components.tsv
+grep -P '^crate\ttokio\t1\S+\tMIT$' components.tsv
 ./corebox omahad key "$2" > "$1/key.pem"
 # A signature fits the listed checksum only if both are right.
 for file in SHA256SUMS corebox.{img.zst,qcow2,vhd,vmdk,iso} corebox-{gce.tar.gz,pxe.initrd} vmlinuz; do

@@ -1,6 +1,7 @@
 //! The files for distribution: the tested program, its Debian package and the image.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use crate::build::{self, Build, UPDATE_KEY};
 use crate::formats::{self, Format};
@@ -74,6 +75,7 @@ impl Dist {
         let program = out.join("corebox");
         std::fs::copy(build.program("corebox"), &program)
             .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
+        list_crates(&out.join("components.tsv"))?;
         formats::write(&self.formats, &out, build)?;
         formats::sign(&out, &program, &key)?;
         say("the suite `cli` runs on the program");
@@ -89,6 +91,21 @@ impl Dist {
         }
         Ok(())
     }
+}
+
+/// Adds the crates of both programs to the image's list of packages. Macros and build scripts are not in them.
+fn list_crates(list: &Path) -> Result<(), Failure> {
+    let tree = "tree --locked -p corebox -p init --edges normal,no-proc-macro --prefix none --format {p}|{l}";
+    let tree = Invocation::cargo(tree).text()?;
+    let rows = tree.lines().filter_map(|line| {
+        let (package, license) = line.trim_end_matches(" (*)").split_once('|')?;
+        let mut words = package.split(' ');
+        Some(format!("crate\t{}\t{}\t{license}\n", words.next()?, words.next()?.strip_prefix('v')?))
+    });
+    let rows: String = rows.collect::<BTreeSet<_>>().into_iter().collect();
+    let written =
+        std::fs::read_to_string(list).and_then(|packages| std::fs::write(list, packages + &rows));
+    written.map_err(|error| Failure::Start(format!("write {}", list.display()), error))
 }
 
 fn existing(path: &str) -> Result<PathBuf, Failure> {

@@ -292,6 +292,7 @@ All of it is in target/dist:
   corebox.iso, corebox.ipxe    the system that runs from memory; the script needs vmlinuz and corebox-pxe.initrd
   SHA256SUMS, *.sig            checksums of all files; signatures of this list and of the images
   packages.lock                those packages, with versions and SHA-256
+  components.tsv               all packages and crates, with versions and licenses; copyright.txt has the packages' texts
   manifest.json                the image's files, with sizes and SHA-256
 
 The build fails if the system does not fit the slots and the EFI system partition of released disks.",
