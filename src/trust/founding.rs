@@ -117,6 +117,14 @@ pub(crate) fn with_backups(
     Ok(with_file(member, &file).replacen("\ncoreos:\n", timer, 1))
 }
 
+/// Adds the server from which a machine updates.
+pub(crate) fn with_update_server(config: &str, url: &str) -> Result<String> {
+    if !url.starts_with("http") || url.parse::<base::url::Url>().is_err() {
+        return invalid(format!("`{url}` is not a URL such as `http://HOST:8000/v1/update/`"));
+    }
+    Ok(config.replacen(REBOOTS, &format!("{REBOOTS}    server: {}\n", json!(url)), 1))
+}
+
 /// Adds an element of `write_files`, which is the section before `coreos`.
 fn with_file(config: &str, file: &str) -> String {
     let section = if config.contains("\nwrite_files:\n") { "" } else { "write_files:\n" };

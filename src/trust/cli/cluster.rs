@@ -37,6 +37,11 @@ pub(super) fn command() -> Command {
                     "Back up the store hourly to `s3://BUCKET/PREFIX`, with the keys in AWS_*",
                 ),
                 option(
+                    "update-server",
+                    "URL",
+                    "Update all machines from this `omahad`, as in `http://HOST:8000/v1/update/`",
+                ),
+                option(
                     "ssh-key",
                     "FILE",
                     "Public key for the user `core` [default: those in ~/.ssh]",
@@ -147,7 +152,11 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
         let variables: Vec<_> = founding::S3_VARIABLES.into_iter().filter_map(set).collect();
         member = founding::with_backups(&member, place, &variables)?;
     }
-    let worker = founding::worker_config(&secret, &members, &ssh_keys)?;
+    let mut worker = founding::worker_config(&secret, &members, &ssh_keys)?;
+    if let Some(url) = matches.get_one::<String>("update-server") {
+        member = founding::with_update_server(&member, url)?;
+        worker = founding::with_update_server(&worker, url)?;
+    }
     founding::check(&member)?;
     if !owner.folder.0.exists() && owner.contexts.names().iter().any(|name| name == owner.name) {
         return Err(CommandError::ContextExists(owner.name.to_owned()));

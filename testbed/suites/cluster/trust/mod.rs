@@ -47,11 +47,13 @@ fn new_cluster_replaces_nothing() {
         ("--members 'a b'", "not an address"),
         ("--members a:1", "without a port"),
         ("--discovery nowhere", "not valid"),
+        ("--members a --update-server nowhere", "not a URL"),
         ("--members a --ssh-key .ssh/id_ed25519", "not a public ssh key"),
     ] {
         is_refused(&owner, &format!("corebox cluster new shop {flags}"), words);
     }
-    owner.run(&format!("[ ! -e shop ]; {new}")).unwrap();
+    owner.run(&format!("[ ! -e shop ]; {new} --update-server http://a/")).unwrap();
+    assert_eq!(owner.run("cat shop/* | grep -c '^    server: \"http://a/\"'").unwrap(), "2\n");
     let files = "cat shop/* .config/corebox/contexts/shop/*";
     let before = owner.run(files).unwrap();
     is_refused(&owner, new, "`shop` exists");
