@@ -27,7 +27,6 @@ mod memory_guard;
 pub mod multicall;
 mod prune;
 mod reset;
-mod status;
 
 /// Every applet, in the order in which a machine needs them.
 ///
@@ -76,7 +75,8 @@ pub fn command(applets: &[Applet]) -> Command {
             "corebox APPLET [ARGUMENTS]…\n       \
             corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       \
             corebox cluster new|adopt|rotate|reseal|secure\n       \
-            corebox context|access|token|machine VERB\n       corebox extensions apply\n       \
+            corebox context|access|token|machine VERB\n       corebox dashboard [--port PORT]\n       \
+            corebox events [--follow] [--since TIME]\n       corebox exporter\n       corebox extensions apply\n       \
             corebox kubeconfig [--server HOST] [--secret-from FILE]\n       \
             corebox kubernetes drain|resume\n       corebox memory-guard\n       \
             corebox prune-images [--above PERCENT]\n       corebox reset [--keep PATH]…\n       \
@@ -95,7 +95,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .subcommand(memory_guard::command())
         .subcommand(prune::command())
         .subcommand(reset::command())
-        .subcommand(status::command())
+        .subcommands(status::cli::commands())
         .subcommands(trust::cli::commands())
         .after_help(format!("Applets:\n{}", list_of(applets)))
 }
@@ -115,9 +115,9 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((memory_guard::NAME, _)) => return memory_guard::run(),
         Some((prune::NAME, matches)) => return prune::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
-        Some((status::NAME, matches)) => return status::run(matches, output),
         Some((name, matches)) => {
-            return trust::cli::run(name, matches, output).unwrap_or(Exit::Usage);
+            let ran = status::cli::run(name, matches, output);
+            return ran.or_else(|| trust::cli::run(name, matches, output)).unwrap_or(Exit::Usage);
         }
         None => {}
     }

@@ -151,7 +151,7 @@ pub(crate) async fn grant(store: &Store, id: &str) -> Result<Grant> {
 pub(crate) async fn forget(store: &Store, id: &str) -> Result<()> {
     let mut paths =
         ["machines", "rooms", GRANTS].map(|folder| format!("{FLEET}/{folder}/{id}")).to_vec();
-    paths.push(format!("{REPORTS}/{id}"));
+    paths.extend([format!("{REPORTS}/{id}"), format!("{FLEET}/_facts/machine-{id}")]);
     for (folder, field) in
         [(SERVICES.to_owned(), "machine"), (format!("{NETWORK}/subnets"), "MachineID")]
     {

@@ -17,7 +17,7 @@ mod config;
 mod error;
 mod follow;
 mod index;
-mod metrics;
+pub mod metrics;
 mod middleware;
 mod proxy;
 pub mod report;

@@ -37,7 +37,8 @@ impl Samples {
     }
 }
 
-fn label(name: &str, value: &str) -> String {
+/// Returns a label with its value escaped.
+pub fn label(name: &str, value: &str) -> String {
     format!("{name}=\"{}\"", value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
 }
 

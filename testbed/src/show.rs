@@ -21,7 +21,8 @@ pub(crate) fn status() -> Result<(), LabError> {
     match &running.kind {
         LabKind::Machines(..) => Ok(()),
         LabKind::Local(layout) => testbed::progress::print(&format!(
-            "\nTo use it from a shell, run `. {}`, which sets\n\n{}",
+            "\nTo use it from a shell, run `. {}`, which sets\n\n{}\n\
+             Then `corebox dashboard` prints the URL of a live page.\n",
             lab::environment().display(),
             layout.environment()
         )),

@@ -56,6 +56,9 @@ impl Start for Local {
     /// Links the applets, and writes the environment for shells.
     fn detach(&mut self) -> Result<(), LabError> {
         Program::new(testbed::binary()).arg("--install").arg(self.layout.applets()).run(COMMAND)?;
+        let own = self.layout.applets().join("corebox");
+        std::os::unix::fs::symlink(testbed::binary(), &own)
+            .map_err(LabError::file("link", &own))?;
         let path = lab::environment();
         fs::write(&path, self.layout.environment()).map_err(LabError::file("write", &path))
     }

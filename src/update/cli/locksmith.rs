@@ -11,6 +11,7 @@ use crate::locksmith::RebootLock;
 use crate::locksmith::logind::LoginClient;
 use crate::locksmith::machine::{LocalMachine, MachineError};
 use crate::locksmith::members::Members;
+use base::cli::environment;
 use base::disk::Files;
 use base::go;
 use base::host::Linux;
@@ -123,7 +124,25 @@ pub struct ClusterAccess {
 impl ClusterAccess {
     /// Reads the variables and the files of this machine. The error is for the user.
     pub fn of_this_machine() -> Result<Self, String> {
-        let place = LockFlags::default().place("LOCKSMITHCTL", base::cli::environment::variable)?;
+        Self::by(environment::variable)
+    }
+
+    /// Like [`Self::of_this_machine`], but the variables of `etcdctl` come first.
+    pub fn of_user() -> Result<Self, String> {
+        Self::by(|name| {
+            let of_etcdctl = match name {
+                "LOCKSMITHCTL_ENDPOINT" => "ETCDCTL_ENDPOINTS",
+                "LOCKSMITHCTL_ETCD_CAFILE" => "ETCDCTL_CACERT",
+                "LOCKSMITHCTL_ETCD_CERTFILE" => "ETCDCTL_CERT",
+                "LOCKSMITHCTL_ETCD_KEYFILE" => "ETCDCTL_KEY",
+                other => other,
+            };
+            [of_etcdctl, name].into_iter().find_map(environment::variable)
+        })
+    }
+
+    fn by(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        let place = LockFlags::default().place("LOCKSMITHCTL", variable)?;
         let (keys, lock, is_remote) = (place.store.keys(), place.lock(), place.is_remote());
         let Connection { http, endpoints } = place.store;
         Ok(Self { members: Members { http, endpoints }, keys, lock, is_remote })

@@ -27,16 +27,20 @@ pub struct Members {
 impl Members {
     /// Returns an error unless each member answers a read with a quorum, which one that is behind cannot.
     pub async fn check(&self) -> Result<(), MachineError> {
-        let checked = self.each(TIMEOUT).await.and_then(|each| each.into_iter().collect());
-        checked.map_err(MachineError::Members)
+        let each = self.each(TIMEOUT).await.map_err(MachineError::Members)?;
+        each.into_iter().try_for_each(|(_, health)| health.map_err(MachineError::Members))
     }
 
     /// Returns the result for each member.
-    pub async fn each(&self, deadline: Duration) -> Result<Vec<Result<(), String>>, String> {
+    pub async fn each(
+        &self,
+        deadline: Duration,
+    ) -> Result<Vec<(Member, Result<(), String>)>, String> {
         let listed = MembersClient::new(self.http.clone(), deadline).list(&self.endpoints).await;
         let members = listed
             .map_err(|why| format!("the members are not known: {}", why.reasons.join("; ")))?;
-        Ok(join_all(members.iter().map(|member| self.check_one(member, deadline))).await)
+        let checked = join_all(members.iter().map(|member| self.check_one(member, deadline))).await;
+        Ok(members.into_iter().zip(checked).collect())
     }
 
     async fn check_one(&self, member: &Member, deadline: Duration) -> Result<(), String> {

@@ -21,7 +21,9 @@ use base::systemd::MemorySystemd;
 use base::tasks::Tasks;
 use etcd::consensus::Seams;
 use etcd::consensus::log_writer::WriterKind;
-use tokio::sync::{mpsc, oneshot};
+use fleet::daemon::agent::vitals;
+use fleet::wire::vitals::Vitals;
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::{LabError, chain};
 use crate::local::layout::{self, LocalLayout};
@@ -174,17 +176,38 @@ async fn fleet(
     let incoming = incoming.map_err(|source| NodeError::Listen { path, source })?;
     let systemd = MemorySystemd::below(tasks, &layout.folder(number));
     systemd.set_job_time(JOB_TIME);
-    let context = fleet::daemon::run::Context::new(
-        fleet::daemon::run::connect_through(net),
-        Arc::new(systemd),
+    let systemd = Arc::new(systemd);
+    let mut context = fleet::daemon::run::Context::new(
+        fleet::daemon::run::connect_through(net.clone()),
+        systemd.clone(),
         layout::machine_id(number),
         layout.address(number).to_string(),
     );
+    context.store_net = Some(net);
+    context.vitals = named(vitals::follow(systemd, tasks), layout::name(number), tasks);
     // No commands are sent: a local node only has its power switch.
     let (_sender, commands) = mpsc::channel(1);
     let config = fleet_config(layout, number);
     fleet::daemon::run::run(config, context, vec![incoming], commands, tasks.clone()).await;
     Ok(())
+}
+
+/// Returns the vitals of this computer with the hostname of a node.
+fn named(
+    mut own: watch::Receiver<Option<Vitals>>,
+    name: String,
+    tasks: &Tasks,
+) -> watch::Receiver<Option<Vitals>> {
+    let rename = move |own: &watch::Receiver<Option<Vitals>>| {
+        own.borrow().clone().map(|vitals| Vitals { hostname: name.clone(), ..vitals })
+    };
+    let (sender, named) = watch::channel(rename(&own));
+    tasks.spawn_until_stopped("hostname", async move {
+        while own.changed().await.is_ok() {
+            sender.send_replace(rename(&own));
+        }
+    });
+    named
 }
 
 fn fleet_config(layout: &LocalLayout, number: u8) -> fleet::daemon::config::Config {

@@ -69,7 +69,8 @@ impl Package {
 fn products_use_only_the_shared_crates() {
     let metadata = Metadata::read();
     let mut others = BTreeSet::new();
-    for product in metadata.products() {
+    // `status` stands above the products.
+    for product in metadata.products().filter(|product| product.name != "status") {
         let below = SHARED.iter().take_while(|shared| **shared != product.name);
         let allowed: Vec<_> = below.chain(&["features"]).copied().collect();
         let ours = product.dependencies.iter().filter(|used| used.path.is_some());

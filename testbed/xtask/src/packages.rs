@@ -110,7 +110,11 @@ impl Need {
                 ("openssl", "/usr/bin/openssl"),
             ],
             Self::Tpm => &[("swtpm", "/usr/bin/swtpm")],
-            Self::Browser => &[("chromium", "/usr/bin/chromium")],
+            Self::Browser => &[
+                ("chromium", "/usr/bin/chromium"),
+                ("chromium-driver", "/usr/bin/chromedriver"),
+                ("fonts-dejavu-core", "/usr/share/fonts/truetype/dejavu/DejaVuSans.ttf"),
+            ],
             Self::Archive => {
                 &[("debian-archive-keyring", KEYRING), ("mmdebstrap", "/usr/bin/mmdebstrap")]
             }

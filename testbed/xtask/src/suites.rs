@@ -364,7 +364,11 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     {
         packages::ensure(&[Need::Nodes])?;
     }
-    if selected.contains("soak_applications") || selected.contains("soak_chaos") {
+    if selected.contains("soak_guide") {
+        peers::prometheus()?;
+    }
+    if ["soak_applications", "soak_chaos", "soak_guide"].iter().any(|name| selected.contains(name))
+    {
         packages::ensure(&[Need::Nodes, Need::Archive, Need::CondaForge])?;
         peers::applications()?;
     }
@@ -372,7 +376,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::CondaForge])?;
         peers::s3()?;
     }
-    if selected.contains("page_fits") {
+    if selected.contains("page_fits") || selected.contains("soak_browser") {
         packages::ensure(&[Need::Browser])?;
     }
     if selected.contains("testbed::vm") {

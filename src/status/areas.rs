@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::status::Area;
+use serde::Serialize;
+
+use crate::findings::Checked;
 use base::clock::Timestamp;
 use base::systemd::UnitState;
 use flannel::wire::status::{NodeStatus, Path};
@@ -12,11 +14,48 @@ use fleet::wire::api;
 use fleet::wire::registry::{DRAIN, MOVE_FAILED};
 use fleet::wire::service_api::Service;
 use update::engine::status::{NO_SERVER, UP_TO_DATE};
+use update::wire::locksmith::Holder;
 
 /// Age of the last backup that is a problem. The timer makes one each hour.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(25);
 
-pub(super) fn units(states: &BTreeMap<String, UnitState>) -> Area {
+/// Command that tells more about the store.
+pub(crate) const STORE_COMMAND: &str = "etcdctl cluster-health";
+
+/// State of one part of the system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Area {
+    pub(crate) name: &'static str,
+    pub(crate) summary: String,
+    pub(crate) problems: Vec<Problem>,
+}
+
+/// Something that is wrong.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Problem {
+    pub(crate) text: String,
+    /// Command that tells more.
+    pub(crate) command: String,
+}
+
+impl Area {
+    pub(crate) fn new(name: &'static str, summary: impl Into<String>) -> Self {
+        Self { name, summary: summary.into(), problems: Vec::new() }
+    }
+
+    /// Returns an area that cannot be asked.
+    pub(crate) fn unknown(name: &'static str, why: impl Into<String>, command: &str) -> Self {
+        let mut area = Self::new(name, "unknown");
+        area.problem(why, command);
+        area
+    }
+
+    pub(crate) fn problem(&mut self, text: impl Into<String>, command: impl Into<String>) {
+        self.problems.push(Problem { text: text.into(), command: command.into() });
+    }
+}
+
+pub(crate) fn units(states: &BTreeMap<String, UnitState>) -> Area {
     let failed: Vec<_> =
         states.iter().filter(|(_, state)| state.active == "failed").map(|(name, _)| name).collect();
     let mut area = Area::new("units", format!("{} have failed on this machine", failed.len()));
@@ -27,7 +66,7 @@ pub(super) fn units(states: &BTreeMap<String, UnitState>) -> Area {
 }
 
 /// Reads the login messages, by their paths. Headings and warnings are not errors.
-pub(super) fn config(messages: &BTreeMap<String, String>) -> Area {
+pub(crate) fn config(messages: &BTreeMap<String, String>) -> Area {
     let mut area = Area::new("config", "no errors");
     for (path, text) in messages {
         let lines =
@@ -42,17 +81,25 @@ pub(super) fn config(messages: &BTreeMap<String, String>) -> Area {
     area
 }
 
-pub(super) fn members(checked: Vec<Result<(), String>>) -> Area {
-    let healthy = checked.iter().flatten().count();
+pub(crate) fn members(checked: &Checked) -> Area {
+    let mut failures: Vec<_> =
+        checked.iter().filter_map(|(_, health)| health.as_ref().err()).collect();
+    let healthy = checked.len() - failures.len();
     let mut area =
         Area::new("store", format!("{healthy} of {} members are healthy", checked.len()));
-    for why in checked.into_iter().filter_map(Result::err) {
-        area.problem(why, "etcdctl cluster-health");
+    failures.dedup();
+    for why in failures {
+        area.problem(why, STORE_COMMAND);
     }
     area
 }
 
-pub(super) fn machines(machines: &[api::Machine]) -> Area {
+/// Returns the areas of a fleet that does not answer. `command` tells more.
+pub(crate) fn without_fleet(why: &str, command: &str) -> [Area; 2] {
+    [Area::unknown("machines", why, command), Area::new("services", "unknown")]
+}
+
+pub(crate) fn machines(machines: &[api::Machine]) -> Area {
     let drained = machines.iter().filter(|machine| machine.metadata.contains_key(DRAIN)).count();
     let mut area =
         Area::new("machines", format!("{} in fleet, {drained} of them drained", machines.len()));
@@ -67,7 +114,7 @@ pub(super) fn machines(machines: &[api::Machine]) -> Area {
     area
 }
 
-pub(super) fn services(
+pub(crate) fn services(
     services: &[Service],
     units: &[api::Unit],
     states: &[api::UnitState],
@@ -110,7 +157,7 @@ pub(super) fn services(
     area
 }
 
-pub(super) fn network(status: &NodeStatus) -> Area {
+pub(crate) fn network(status: &NodeStatus) -> Area {
     let closed: Vec<_> = status.peers.iter().filter(|peer| peer.path != Path::Open).collect();
     let (reached, all) = (status.peers.len() - closed.len(), status.peers.len());
     let subnets = status.subnets.replace('-', "/");
@@ -127,7 +174,7 @@ pub(super) fn network(status: &NodeStatus) -> Area {
 }
 
 /// Adds the reasons for which a machine is not updated. Some are not failures.
-pub(super) fn add_update_results(area: &mut Area, reasons: [String; 2]) {
+pub(crate) fn add_update_results(area: &mut Area, reasons: [String; 2]) {
     for why in reasons.into_iter().filter(|why| !why.is_empty()) {
         if [NO_SERVER, UP_TO_DATE].contains(&&*why) {
             area.summary = format!("{}; {why}", area.summary);
@@ -137,23 +184,69 @@ pub(super) fn add_update_results(area: &mut Area, reasons: [String; 2]) {
     }
 }
 
-/// Reads the record of `etcd-backup.service`: a Unix time and a hostname.
-pub(super) fn backup(record: Option<&str>, now: Timestamp) -> Area {
-    let parsed = record
-        .and_then(|text| text.split_once(' '))
-        .and_then(|(time, host)| Some((time.parse().ok()?, host)));
-    let Some((time, host)) = parsed.map(|(time, host)| (Timestamp::from_secs(time), host)) else {
-        return Area::new("backup", "none is recorded");
-    };
-    let mut area = Area::new("backup", format!("{} by {host}", time.rfc3339()));
-    if now.since(time) > BACKUP_AGE_MAX {
-        let hours = now.since(time).as_secs() / 3_600;
-        area.problem(
-            format!("the last one is {hours} hours old"),
-            format!("ssh {host} journalctl -u etcd-backup"),
+pub(crate) fn add_reboots(updates: &mut Area, holders: &BTreeMap<String, Holder>, now: Timestamp) {
+    updates.summary.extend(
+        (!holders.is_empty()).then(|| format!("; {} machines are rebooting", holders.len())),
+    );
+    for (id, _) in holders.iter().filter(|(_, holder)| holder.trouble(now).is_some()) {
+        updates.problem(
+            format!("machine {id} keeps the reboot lock"),
+            "locksmithctl status --verbose",
         );
     }
-    area
+}
+
+/// Reads the records of certificates from ACME. Returns `None` if there are none.
+pub(crate) fn https(records: &[&str], now: Timestamp) -> Option<Area> {
+    let (summary, problems) = vulcand::report::certificate_status(records, now);
+    let mut area = Area::new("https", summary);
+    for text in problems {
+        area.problem(text, "vctl certificate ls");
+    }
+    (!records.is_empty()).then_some(area)
+}
+
+/// Last success of `etcd-backup.service`.
+#[derive(Debug, Default)]
+pub(crate) enum Backup {
+    /// The store has not answered.
+    #[default]
+    Unknown,
+    Never,
+    Made {
+        time: Timestamp,
+        host: String,
+    },
+}
+
+impl Backup {
+    /// Reads the record: a Unix time and a hostname.
+    pub(crate) fn parse(record: &str) -> Self {
+        let made = record.split_once(' ').and_then(|(time, host)| {
+            Some(Self::Made {
+                time: Timestamp::from_secs(time.parse().ok()?),
+                host: host.to_owned(),
+            })
+        });
+        made.unwrap_or(Self::Never)
+    }
+
+    pub(crate) fn area(&self, now: Timestamp) -> Area {
+        let (time, host) = match self {
+            Self::Unknown => return Area::new("backup", "unknown"),
+            Self::Never => return Area::new("backup", "none is recorded"),
+            Self::Made { time, host } => (*time, host),
+        };
+        let mut area = Area::new("backup", format!("{} by {host}", time.rfc3339()));
+        if now.since(time) > BACKUP_AGE_MAX {
+            let hours = now.since(time).as_secs() / 3_600;
+            area.problem(
+                format!("the last one is {hours} hours old"),
+                format!("ssh {host} journalctl -u etcd-backup"),
+            );
+        }
+        area
+    }
 }
 
 #[cfg(test)]
@@ -204,8 +297,9 @@ mod tests {
 
     #[test]
     fn old_backup_is_a_problem_and_none_is_not() {
-        let at = |hours: u64, record| backup(record, Timestamp::from_secs(hours * 3_600));
-        assert_eq!([at(99, None), at(2, Some("0 a"))].map(|area| area.problems.len()), [0, 0]);
-        assert_eq!(problems(&at(30, Some("0 a"))), ["the last one is 30 hours old"]);
+        let at =
+            |hours: u64, record| Backup::parse(record).area(Timestamp::from_secs(hours * 3_600));
+        assert_eq!([at(99, ""), at(2, "0 a")].map(|area| area.problems.len()), [0, 0]);
+        assert_eq!(problems(&at(30, "0 a")), ["the last one is 30 hours old"]);
     }
 }

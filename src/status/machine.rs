@@ -1,14 +1,14 @@
-//! Asks the parts of the system. One that neither runs nor is set up here is not asked, and is no problem.
+//! Asks the parts of the system on this machine. One that neither runs nor is set up here is not asked, and is no problem.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::status::conditions::{self, ThisMachine};
-use crate::status::{Area, areas};
+use crate::areas::{self, Area, STORE_COMMAND};
+use crate::conditions::{self, ThisMachine};
+use crate::observer::{FIRST_TIMEOUT, TIMEOUT, last_backup};
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
 use base::host::conditions::{Conditions, oom_kills_since_boot};
@@ -21,71 +21,19 @@ use base::tasks::{Tasks, blocking};
 use base::url::{Origin, Url};
 use flannel::wire::status::STATUS_SOCKET;
 use fleet::client::{FleetClient, FleetError, StateFilter};
-use fleet::daemon::api::direct;
-use fleet::wire::RegistryPaths;
 use fleet::wire::api::SOCKET;
 use kubernetes::health::Health;
 use rpc::document;
-use rpc::keys::Read;
-use rpc::wire::keys_v2::Code;
-use trust::rotation;
-use trust::securing::Awaited;
-use trust::store::Store;
 use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
-use update::locksmith::members::Members;
 use vulcand::report;
-
-/// Timeout for one question.
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Timeout for one area. fleet may have to read a large registry first.
-const AREA_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// Key in which `etcd-backup.service` records its last success.
-const LAST_BACKUP: &str = "/_corebox/last-backup";
 
 const SETTINGS: &str = "20-cloudinit.conf";
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 const OFF: &str = "not running on this machine";
 
-/// Asks the cluster of a context. Only a machine knows the other areas.
-pub(super) async fn cluster(access: &Result<ClusterAccess, String>) -> Vec<Area> {
-    let [mut store, backup] = store(Some(access)).await;
-    let Some(access) = access.as_ref().ok().filter(|_| store.summary != "unknown") else {
-        return vec![store];
-    };
-    let Members { http, endpoints } = access.members.clone();
-    let members = Store::of(http, endpoints);
-    if let Ok(Ok(Some(awaited))) = timeout(TIMEOUT, Awaited::of(&members)).await {
-        store.problem(awaited.problem(), "corebox cluster secure");
-    }
-    if timeout(TIMEOUT, rotation::is_under_way(&members)).await == Ok(true) {
-        store.problem(
-            "the old secret still opens the cluster".to_owned(),
-            "corebox cluster rotate --finish",
-        );
-    }
-    let tasks = Tasks::default();
-    let client =
-        direct::client(access.keys.clone(), RegistryPaths::default(), AREA_TIMEOUT, &tasks).await;
-    let client = client.map_err(|error| chain(&error));
-    let [machines, services] =
-        fleet_areas(client.as_ref().map_err(Clone::clone), "fleetctl list-machines").await;
-    let reported = match &client {
-        Ok(client) => client.conditions().await.ok().flatten(),
-        Err(_) => None,
-    };
-    tasks.stop();
-    let [resources, clocks] = conditions::areas(ThisMachine::default(), reported);
-    let mut updates = Area::new("updates", "each machine has its own state");
-    add_reboots(&mut updates, access).await;
-    let areas = [resources, clocks, store, machines, services].into_iter();
-    areas.chain(https(Some(access)).await).chain([updates, backup]).collect()
-}
-
-pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
+pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area> {
     let tasks = Tasks::default();
     let listed =
         within(async { DbusSystemd::system(&tasks).list().await.map_err(|error| chain(&error)) })
@@ -113,12 +61,12 @@ pub(super) async fn all(access: &Result<ClusterAccess, String>) -> Vec<Area> {
         https,
     ) = tokio::join!(
         store(has_store.then_some(access)),
-        system(is_on("update-engine.service"), access.as_ref().ok().filter(|_| has_store)),
+        system(is_on("update-engine.service"), access.as_deref().ok().filter(|_| has_store)),
         fleet(is_on("fleet.service")),
         conditions(is_on("fleet.service")),
         network(is_on("flanneld.service")),
         kubernetes(),
-        https(access.as_ref().ok().filter(|_| has_store)),
+        https(access.as_deref().ok().filter(|_| has_store)),
     );
     let units = listed
         .as_ref()
@@ -134,12 +82,7 @@ async fn https(access: Option<&ClusterAccess>) -> Option<Area> {
     let records =
         timeout(TIMEOUT, document::list(&*access?.keys, report::CERTIFICATES)).await.ok()?.ok()?;
     let values: Vec<_> = records.values().filter_map(|node| node.value.as_deref()).collect();
-    let (summary, problems) = report::certificate_status(&values, SystemClock.now());
-    let mut area = Area::new("https", summary);
-    for text in problems {
-        area.problem(text, "vctl certificate ls");
-    }
-    (!records.is_empty()).then_some(area)
+    areas::https(&values, SystemClock.now())
 }
 
 async fn kubernetes() -> Option<Area> {
@@ -152,7 +95,7 @@ async fn kubernetes() -> Option<Area> {
 }
 
 async fn within<T>(ask: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    timeout(AREA_TIMEOUT, ask).await.map_err(|_| format!("no answer within {AREA_TIMEOUT:?}"))?
+    timeout(FIRST_TIMEOUT, ask).await.map_err(|_| format!("no answer within {FIRST_TIMEOUT:?}"))?
 }
 
 fn http() -> HttpClient {
@@ -201,55 +144,27 @@ async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
             Err(why) => updates = Area::unknown("updates", why, "systemctl status update-engine"),
         }
     }
-    if let Some(access) = access {
-        add_reboots(&mut updates, access).await;
+    // The area of the store says so if it does not answer.
+    if let Some(access) = access
+        && let Ok(Ok(holders)) = timeout(TIMEOUT, access.lock.holders()).await
+    {
+        areas::add_reboots(&mut updates, &holders, SystemClock.now());
     }
     [system, updates]
 }
 
-async fn add_reboots(updates: &mut Area, access: &ClusterAccess) {
-    // The area of the store says so if it does not answer.
-    if let Ok(Ok(holders)) = timeout(TIMEOUT, access.lock.holders()).await {
-        updates.summary.extend(
-            (!holders.is_empty()).then(|| format!("; {} machines are rebooting", holders.len())),
-        );
-        for (id, _) in holders
-            .iter()
-            .filter(|(_, holder)| holder.is_stale(SystemClock.now()) || !holder.problem.is_empty())
-        {
-            updates.problem(
-                format!("machine {id} keeps the reboot lock"),
-                "locksmithctl status --verbose",
-            );
-        }
-    }
-}
-
-async fn store(access: Option<&Result<ClusterAccess, String>>) -> [Area; 2] {
+async fn store(access: Option<&Result<Arc<ClusterAccess>, String>>) -> [Area; 2] {
     let Some(access) = access else {
         return [Area::new("store", OFF), Area::new("backup", "unknown")];
     };
     let asked = async {
         let access = access.as_ref()?;
-        let (members, backup) = tokio::join!(
-            access.members.each(TIMEOUT),
-            timeout(TIMEOUT, access.keys.get(LAST_BACKUP, Read::default()))
-        );
-        let backup = match backup {
-            Ok(Ok(found)) => areas::backup(
-                found.event.node.and_then(|node| node.value).as_deref(),
-                SystemClock.now(),
-            ),
-            Ok(Err(failure)) if failure.is(Code::KeyNotFound) => {
-                areas::backup(None, SystemClock.now())
-            }
-            _ => Area::new("backup", "unknown"),
-        };
-        Ok([areas::members(members?), backup])
+        let (members, backup) =
+            tokio::join!(access.members.each(TIMEOUT), last_backup(&*access.keys));
+        Ok([areas::members(&members?), backup.area(SystemClock.now())])
     };
-    let unknown = |why| {
-        [Area::unknown("store", why, "etcdctl cluster-health"), Area::new("backup", "unknown")]
-    };
+    let unknown =
+        |why| [Area::unknown("store", why, STORE_COMMAND), Area::new("backup", "unknown")];
     within(asked).await.unwrap_or_else(unknown)
 }
 
@@ -263,7 +178,7 @@ async fn conditions(has_fleet: bool) -> [Area; 2] {
     // The area of the machines says so if fleet does not answer.
     let reported = if has_fleet { within(asked).await.ok().flatten() } else { None };
     // A dead mount never answers.
-    let read = timeout(AREA_TIMEOUT, blocking(Conditions::read)).await;
+    let read = timeout(FIRST_TIMEOUT, blocking(Conditions::read)).await;
     let has_hung = read.is_err();
     let this = ThisMachine {
         id: Linux::default().machine_id().unwrap_or_default(),
@@ -281,24 +196,16 @@ async fn fleet(is_on: bool) -> [Area; 2] {
     if !is_on {
         return ["machines", "services"].map(|name| Area::new(name, OFF));
     }
-    fleet_areas(Ok(&fleet_client()), "systemctl status fleet").await
-}
-
-/// `command` tells more if fleet does not answer.
-async fn fleet_areas(client: Result<&FleetClient, String>, command: &str) -> [Area; 2] {
-    let ask = async |client: &FleetClient| {
+    let asked = async {
+        let client = fleet_client();
         let (services, units) =
             (client.services().await?.unwrap_or_default(), client.units().await?);
         let states = client.states(StateFilter::All).await?;
-        Ok::<_, FleetError>([
-            areas::machines(&client.machines().await?),
-            areas::services(&services, &units, &states),
-        ])
+        let machines = areas::machines(&client.machines().await?);
+        Ok::<_, FleetError>([machines, areas::services(&services, &units, &states)])
     };
-    let unknown = |why| [Area::unknown("machines", why, command), Area::new("services", "unknown")];
-    within(async { ask(client?).await.map_err(|error| chain(&error)) })
-        .await
-        .unwrap_or_else(unknown)
+    let answered = within(async { asked.await.map_err(|error| chain(&error)) }).await;
+    answered.unwrap_or_else(|why| areas::without_fleet(&why, "systemctl status fleet"))
 }
 
 async fn network(is_on: bool) -> Area {

@@ -2,20 +2,22 @@
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use serde::Serialize;
 
+use crate::areas::{Area, Problem, STORE_COMMAND};
+use crate::machine;
+use crate::observer::{Observer, Pace};
 use base::cli::local_store::LocalStore;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
+use base::clock::{Clock as _, SystemClock};
 use base::exit::Exit;
+use base::tasks::Tasks;
+use fleet::daemon::api::inventory::Inventory;
 use update::cli::locksmith::ClusterAccess;
-
-mod areas;
-mod conditions;
-mod look;
 
 /// Name of the command.
 pub(super) const NAME: &str = "status";
@@ -25,39 +27,6 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Problems of one area on the screen. JSON has all.
 const PROBLEMS_MAX: usize = 5;
-
-/// State of one part of the system.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct Area {
-    name: &'static str,
-    summary: String,
-    problems: Vec<Problem>,
-}
-
-/// Something that is wrong.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct Problem {
-    text: String,
-    /// Command that tells more.
-    command: String,
-}
-
-impl Area {
-    fn new(name: &'static str, summary: impl Into<String>) -> Self {
-        Self { name, summary: summary.into(), problems: Vec::new() }
-    }
-
-    /// Returns an area that cannot be asked.
-    fn unknown(name: &'static str, why: impl Into<String>, command: &str) -> Self {
-        let mut area = Self::new(name, "unknown");
-        area.problem(why, command);
-        area
-    }
-
-    fn problem(&mut self, text: impl Into<String>, command: impl Into<String>) {
-        self.problems.push(Problem { text: text.into(), command: command.into() });
-    }
-}
 
 pub(super) fn command() -> Command {
     Command::new(NAME)
@@ -75,13 +44,13 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     let (format, watches) =
         (matches.get_one("output").copied().unwrap_or_default(), matches.get_flag("watch"));
     let (is_context, access) =
-        (LocalStore::of_etcdctl().is_context(), ClusterAccess::of_this_machine());
+        (LocalStore::of_etcdctl().is_context(), ClusterAccess::of_this_machine().map(Arc::new));
     runtime::on_this_thread(async {
         loop {
             let areas = if is_context {
-                Box::pin(look::cluster(&access)).await
+                Box::pin(of_context(&access)).await
             } else {
-                Box::pin(look::all(&access)).await
+                Box::pin(machine::all(&access)).await
             };
             if format == Format::Table {
                 let clear =
@@ -103,6 +72,17 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     })
+}
+
+async fn of_context(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area> {
+    let access = match access {
+        Ok(access) => access,
+        Err(why) => return vec![Area::unknown("store", why, STORE_COMMAND)],
+    };
+    let tasks = Tasks::default();
+    let findings = Observer::start(access, Pace::CALM, &tasks).await.findings;
+    tasks.stop();
+    findings.areas(&Inventory::of(&findings.cluster), SystemClock.now())
 }
 
 fn screen(areas: &[Area]) -> String {

@@ -1,6 +1,6 @@
 //! The areas `resources` and `clocks`: full disks, OOM kills and unsynchronized clocks of all machines. Pure.
 
-use crate::status::Area;
+use crate::areas::Area;
 use base::clock::Timestamp;
 use base::host::conditions::{Conditions, NEARLY_FULL_PERCENT, OomKills};
 use fleet::wire::api::MachineConditions;
@@ -10,14 +10,14 @@ const NAMES_MAX: usize = 5;
 
 /// Findings about the machine on which the command runs.
 #[derive(Default)]
-pub(super) struct ThisMachine {
-    pub(super) id: String,
-    pub(super) conditions: Conditions,
-    pub(super) oom_kills_since_boot: u64,
+pub(crate) struct ThisMachine {
+    pub(crate) id: String,
+    pub(crate) conditions: Conditions,
+    pub(crate) oom_kills_since_boot: u64,
 }
 
 /// Joins the findings about this machine with fleet's about all of them, if there are any.
-pub(super) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>) -> [Area; 2] {
+pub(crate) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>) -> [Area; 2] {
     let has_fleet = reported.is_some();
     let (own, others): (Vec<_>, Vec<_>) =
         reported.into_iter().flatten().partition(|machine| machine.machine_id == this.id);
@@ -35,8 +35,11 @@ pub(super) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>)
     let mut resources = Area::new("resources", "");
     for (name, ssh, conditions) in &machines {
         for disk in &conditions.full_disks {
-            let command =
-                format!("{ssh}df -h --output=source,size,pcent,ipcent,target {}", disk.path);
+            // A worker may report any text, and the operator's shell gets the command.
+            let is_plain =
+                disk.path.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'/');
+            let path = if is_plain { &disk.path } else { "" };
+            let command = format!("{ssh}df -h --output=source,size,pcent,ipcent,target {path}");
             resources.problem(format!("{name}: {disk}"), command);
         }
         if let Some(OomKills { count, last }) = conditions.oom_kills {
@@ -118,6 +121,14 @@ mod tests {
         assert!(resources.problems[1].command.starts_with("ssh 10.0.0.2 df "));
         assert!(clocks.summary.starts_with("not synchronized on 10.0.0.2;"), "{clocks:?}");
         assert_eq!(clocks.problems, []);
+    }
+
+    #[test]
+    fn reported_path_is_no_shell_code() {
+        let mut conditions = full();
+        conditions.full_disks[0].path = "/; reboot".into();
+        let [resources, _] = areas(this(conditions), None);
+        assert!(!resources.problems[0].command.contains("reboot"), "{resources:?}");
     }
 
     #[test]

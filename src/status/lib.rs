@@ -1,0 +1,20 @@
+//! Shows a cluster: `corebox status`, `events`, `dashboard` and `exporter`. They only read.
+//!
+//! ```text
+//!   store ─▶ observer ─▶ findings ─▶ overview ─┬─▶ page     the dashboard
+//!                                       │      └─▶ metrics  the exporter
+//!   daemons of this machine ─▶ machine ─┴─▶ areas           summaries and problems, for all three
+//! ```
+//! This crate stands above the products, since it reads the formats of each.
+//!
+//! **Not here:** the writer of events, which is fleet's leader.
+
+mod areas;
+pub mod cli;
+mod conditions;
+mod findings;
+mod machine;
+mod metrics;
+mod observer;
+mod overview;
+mod web;

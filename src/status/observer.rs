@@ -1,0 +1,201 @@
+//! Follows a cluster through its store, and keeps the findings current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::areas::Backup;
+use crate::findings::{Findings, Upkeep};
+use base::clock::{Clock as _, SystemClock};
+use base::tasks::Tasks;
+use fleet::daemon::cluster::Cluster;
+use fleet::wire::RegistryPaths;
+use rpc::keys::{Keys, Read};
+use rpc::members_http::MembersClient;
+use rpc::mirror::{self, Change};
+use rpc::wire::keys_v2::Code;
+use trust::rotation;
+use trust::securing::Awaited;
+use trust::store::Store;
+use update::cli::locksmith::ClusterAccess;
+use update::locksmith::members::Members;
+use vulcand::report::CERTIFICATES;
+
+/// Timeout for one question.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the first answers of all sources. A large registry takes long.
+pub(crate) const FIRST_TIMEOUT: Duration = Duration::from_mins(1);
+/// Interval between two looks at the findings that change seldom.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// Edits that wait for the observer. Their sources wait when there are more.
+const EDITS_MAX: usize = 4_096;
+/// Key in which `etcd-backup.service` records its last success.
+const LAST_BACKUP: &str = "/_corebox/last-backup";
+/// Directory of the routes that `vctl` writes.
+const FRONTENDS: &str = "/vulcand/frontends";
+
+type Edit = Box<dyn FnOnce(&mut Findings) + Send>;
+
+/// Frequency of the checks of the store.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pace {
+    pub(crate) interval: Duration,
+    /// Time without an answer after which a check has failed.
+    pub(crate) timeout: Duration,
+}
+
+impl Pace {
+    /// For a person who watches. The timeout covers an election.
+    pub(crate) const LIVE: Self =
+        Self { interval: Duration::from_millis(400), timeout: Duration::from_millis(1_400) };
+    /// For a verdict.
+    pub(crate) const CALM: Self = Self { interval: TIMEOUT, timeout: TIMEOUT };
+}
+
+/// Owner of the findings.
+#[derive(Debug)]
+pub(crate) struct Observer {
+    pub(crate) findings: Findings,
+    edits: mpsc::Receiver<Edit>,
+}
+
+impl Observer {
+    /// Follows a cluster until `tasks` stop. Returns once all sources have answered or failed.
+    pub(crate) async fn start(access: &Arc<ClusterAccess>, pace: Pace, tasks: &Tasks) -> Self {
+        let (sender, edits) = mpsc::channel(EDITS_MAX);
+        let (sources, paths) =
+            (Sources { access: access.clone(), sender }, RegistryPaths::default());
+        sources.follow(paths.root(), |all, change| all.apply_to_registry(&change), tasks);
+        sources.follow(&paths.events(), |all, change| all.events.apply(change), tasks);
+        sources.follow(&paths.facts(), |all, change| all.facts.apply(change), tasks);
+        sources.follow(CERTIFICATES, |all, change| all.certificates.apply(change), tasks);
+        sources.follow(FRONTENDS, |all, change| all.frontends.apply(change), tasks);
+        tasks.spawn_until_stopped("quorum", sources.clone().check_quorum(pace));
+        tasks.spawn_until_stopped("members", sources.clone().check_members(pace));
+        tasks.spawn_until_stopped("upkeep", sources.check_upkeep());
+        let findings = Findings { cluster: Cluster::new(paths), ..Findings::default() };
+        let mut observer = Self { findings, edits };
+        let completed = async {
+            while !observer.findings.is_complete() {
+                observer.changed().await;
+            }
+        };
+        // The areas name what is missing then.
+        timeout(FIRST_TIMEOUT, completed).await.ok();
+        observer
+    }
+
+    /// Waits for news, and applies all that have arrived. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        let mut edits = Vec::new();
+        if self.edits.recv_many(&mut edits, EDITS_MAX).await == 0 {
+            return std::future::pending().await;
+        }
+        for edit in edits {
+            edit(&mut self.findings);
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Sources {
+    access: Arc<ClusterAccess>,
+    sender: mpsc::Sender<Edit>,
+}
+
+impl Sources {
+    async fn send(&self, edit: impl FnOnce(&mut Findings) + Send + 'static) {
+        // The tasks stop with the observer.
+        self.sender.send(Box::new(edit)).await.ok();
+    }
+
+    fn follow(&self, path: &str, apply: fn(&mut Findings, Change), tasks: &Tasks) {
+        let (sources, mut changes) =
+            (self.clone(), mirror::follow(self.access.keys.clone(), path, tasks));
+        tasks.spawn_until_stopped("copy", async move {
+            while let Some(change) = changes.recv().await {
+                sources.send(move |findings| apply(findings, change)).await;
+            }
+        });
+    }
+
+    async fn check_quorum(self, pace: Pace) {
+        loop {
+            let mut call = self.access.keys.confirm("/");
+            let answer = if let Ok(answer) = timeout(pace.timeout, &mut call).await {
+                answer
+            } else {
+                let why = format!("no answer within {:?}", pace.timeout);
+                self.send(|findings| findings.quorum = Some(Err(why))).await;
+                // The call goes on to the next member.
+                call.await
+            };
+            let quorum = answer.map(drop).map_err(|failure| failure.to_string());
+            let now = quorum.is_ok().then(|| SystemClock.now());
+            self.send(move |findings| {
+                findings.quorum = Some(quorum);
+                findings.confirmed_at = now.or(findings.confirmed_at);
+            })
+            .await;
+            sleep(pace.interval).await;
+        }
+    }
+
+    async fn check_members(self, pace: Pace) {
+        let members = &self.access.members;
+        let client = MembersClient::new(members.http.clone(), pace.timeout);
+        loop {
+            let (checked, leader) =
+                tokio::join!(biased; members.each(pace.timeout), client.leader(&members.endpoints));
+            self.send(|findings| {
+                findings.leader = leader.map(|leader| leader.id).unwrap_or_default();
+                findings.members = Some(match (checked, findings.members.take()) {
+                    // The members stay what they were, but none of them answers.
+                    (Err(why), Some(Ok(known))) => Ok(known
+                        .into_iter()
+                        .map(|(member, _)| (member, Err(why.clone())))
+                        .collect()),
+                    (checked, _) => checked,
+                });
+            })
+            .await;
+            sleep(pace.interval).await;
+        }
+    }
+
+    async fn check_upkeep(self) {
+        let Members { http, endpoints } = self.access.members.clone();
+        let store = Store::of(http, endpoints);
+        loop {
+            // The area of the store says so if it does not answer.
+            let (backup, reboots, awaited, is_rotating) = tokio::join!(
+                biased;
+                last_backup(&*self.access.keys),
+                timeout(TIMEOUT, self.access.lock.holders()),
+                timeout(TIMEOUT, Awaited::of(&store)),
+                timeout(TIMEOUT, rotation::is_under_way(&store)),
+            );
+            let awaited = awaited.ok().and_then(Result::ok).flatten();
+            let upkeep = Upkeep {
+                backup,
+                reboots: reboots.ok().and_then(Result::ok).unwrap_or_default(),
+                unsecured: awaited.map(|awaited| awaited.problem()),
+                is_rotating: is_rotating == Ok(true),
+            };
+            self.send(|findings| findings.upkeep = Some(upkeep)).await;
+            sleep(UPKEEP_INTERVAL).await;
+        }
+    }
+}
+
+pub(crate) async fn last_backup(keys: &dyn Keys) -> Backup {
+    match timeout(TIMEOUT, keys.get(LAST_BACKUP, Read::default())).await {
+        Ok(Ok(found)) => {
+            Backup::parse(&found.event.node.and_then(|it| it.value).unwrap_or_default())
+        }
+        Ok(Err(failure)) if failure.is(Code::KeyNotFound) => Backup::Never,
+        Ok(Err(_)) | Err(_) => Backup::Unknown,
+    }
+}

@@ -1,0 +1,279 @@
+//! The model of the dashboard and of the metrics. Pure.
+//!
+//! It has only named fields of the store's values. So no unit file, key pair, login or header gets out.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::areas::{Area, Backup};
+use crate::findings::Findings;
+use base::clock::Timestamp;
+use base::host::conditions::Conditions;
+use base::url::Url;
+use fleet::daemon::api::inventory::Inventory;
+use fleet::wire::events::{Attendance, Event, MachineFact};
+use fleet::wire::registry::MachineObject;
+use fleet::wire::service_api::{Condition, Instance, Service};
+use fleet::wire::vitals::{Usage, Vitals};
+
+/// Number of the latest events that it has.
+const EVENTS_MAX: usize = 200;
+
+/// A cluster at one moment.
+#[derive(Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Overview {
+    pub(crate) outage: Option<Outage>,
+    pub(crate) areas: Vec<Area>,
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) services: Vec<ServiceState>,
+    pub(crate) routes: Vec<Route>,
+    pub(crate) certificates: Vec<Certificate>,
+    pub(crate) members: Vec<StoreMember>,
+    pub(crate) reboots: Vec<Reboot>,
+    /// The newest comes first.
+    pub(crate) events: Vec<Event>,
+    pub(crate) unplaced_units: usize,
+    /// Unix time of the last backup.
+    pub(crate) last_backup: Option<u64>,
+}
+
+/// Reason why all else may be out of date.
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct Outage {
+    why: String,
+    /// Unix time at which the store last answered.
+    since: Option<u64>,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Machine {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) address: String,
+    /// `member`, `worker`, or `node` for one that is known as neither.
+    pub(crate) role: &'static str,
+    pub(crate) attendance: Attendance,
+    pub(crate) is_drained: bool,
+    pub(crate) os_version: String,
+    pub(crate) usage: Option<Usage>,
+    pub(crate) daemons: BTreeMap<&'static str, bool>,
+    pub(crate) conditions: Conditions,
+    metadata: BTreeMap<String, String>,
+    instances: Vec<Instance>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ServiceState {
+    pub(crate) short_name: String,
+    /// Author of the last command.
+    asked_by: String,
+    /// `true` if the last deploy has failed, and no command has followed.
+    pub(crate) has_returned: bool,
+    /// Number of ready instances of the version that is being deployed.
+    updated: usize,
+    /// The service without its instances, which the machines have.
+    #[serde(flatten)]
+    pub(crate) service: Service,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct Route {
+    rule: String,
+    /// Service, or backend of vulcand.
+    target: String,
+    /// Number of healthy instances; `None` for a backend.
+    healthy: Option<usize>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Certificate {
+    pub(crate) name: String,
+    /// Unix time of its expiry; 0 before the first one is issued.
+    pub(crate) not_after: u64,
+    pub(crate) failure: String,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct StoreMember {
+    id: String,
+    pub(crate) name: String,
+    pub(crate) url: String,
+    is_leader: bool,
+    pub(crate) is_healthy: bool,
+}
+
+/// Machine with the reboot lock.
+#[derive(Debug, PartialEq, Serialize)]
+pub(crate) struct Reboot {
+    id: String,
+    reason: String,
+    since: u64,
+    /// Reason why no other machine may reboot.
+    pub(crate) trouble: Option<String>,
+}
+
+impl Overview {
+    pub(crate) fn of(findings: &Findings, now: Timestamp) -> Self {
+        let inventory = Inventory::of(&findings.cluster);
+        let (areas, routes) = (findings.areas(&inventory, now), routes(findings, &inventory));
+        let (members, upkeep) = (members(findings), findings.upkeep.as_ref());
+        let since = findings.confirmed_at.map(Timestamp::as_secs);
+        let reboots = upkeep.iter().flat_map(|upkeep| &upkeep.reboots).map(|(id, holder)| Reboot {
+            id: id.clone(),
+            reason: holder.reason.clone(),
+            since: holder.since,
+            trouble: holder.trouble(now),
+        });
+        Self {
+            outage: findings.outage().map(|why| Outage { why: why.to_owned(), since }),
+            areas,
+            machines: machines(findings, &members, inventory.instances),
+            services: inventory.services.into_iter().map(|it| service(findings, it)).collect(),
+            routes,
+            certificates: findings.certificates.values().filter_map(certificate).collect(),
+            members,
+            reboots: reboots.collect(),
+            events: Event::sorted(findings.events.values())
+                .into_iter()
+                .rev()
+                .take(EVENTS_MAX)
+                .collect(),
+            unplaced_units: findings.cluster.index().unplaced.len(),
+            last_backup: upkeep.and_then(|upkeep| match &upkeep.backup {
+                Backup::Made { time, .. } => Some(time.as_secs()),
+                Backup::Never | Backup::Unknown => None,
+            }),
+        }
+    }
+}
+
+fn members(findings: &Findings) -> Vec<StoreMember> {
+    let checked = findings.members.iter().flatten().flatten();
+    let mut members: Vec<_> = checked
+        .map(|(member, health)| StoreMember {
+            id: member.id.clone(),
+            name: member.name.clone(),
+            url: member.client_urls.first().cloned().unwrap_or_default(),
+            is_leader: member.id == findings.leader && health.is_ok(),
+            is_healthy: health.is_ok(),
+        })
+        .collect();
+    members.sort_by(|one, other| one.name.cmp(&other.name));
+    members
+}
+
+fn machines(
+    findings: &Findings,
+    members: &[StoreMember],
+    instances: Vec<Instance>,
+) -> Vec<Machine> {
+    let mut placed = BTreeMap::<String, Vec<Instance>>::new();
+    for mut instance in instances {
+        placed.entry(std::mem::take(&mut instance.machine_id)).or_default().push(instance);
+    }
+    let cluster = &findings.cluster;
+    let registered = cluster.machines().values().map(|it| present(it, cluster.vitals(&it.id)));
+    let mut machines: Vec<_> = registered.chain(findings.absent().map(absent)).collect();
+    let urls: Vec<Url> = members.iter().filter_map(|member| member.url.parse().ok()).collect();
+    for machine in &mut machines {
+        machine.instances = placed.remove(&machine.id).unwrap_or_default();
+        let is_at = |host: &str| {
+            let domain = host.strip_prefix(&machine.name);
+            host == machine.address
+                || domain.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        let is_member = urls.iter().any(|url| is_at(url.origin.server_name()));
+        if machine.role.is_empty() {
+            machine.role = if is_member { "member" } else { "node" };
+        }
+    }
+    machines
+}
+
+fn present(object: &MachineObject, vitals: Option<&Vitals>) -> Machine {
+    let hostname = vitals.map(|vitals| vitals.hostname.clone()).unwrap_or_default();
+    let (id, address) = (object.id.clone(), object.public_ip.clone());
+    let os_version = vitals.map(|vitals| vitals.os_version.clone()).unwrap_or_default();
+    Machine {
+        role: if object.features.worker { "worker" } else { "" },
+        is_drained: object.is_drained(),
+        usage: vitals.map(|vitals| vitals.usage),
+        daemons: vitals.into_iter().flat_map(Vitals::known_daemons).collect(),
+        conditions: object.conditions.clone(),
+        metadata: object.metadata.clone(),
+        ..absent(MachineFact { id, hostname, address, os_version, ..MachineFact::default() })
+    }
+}
+
+/// Returns as much of a machine as its fact has.
+fn absent(fact: MachineFact) -> Machine {
+    let name = fact.name().to_owned();
+    let MachineFact { id, address, os_version, attendance, .. } = fact;
+    Machine { id, name, address, attendance, os_version, ..Machine::default() }
+}
+
+fn service(findings: &Findings, mut service: Service) -> ServiceState {
+    let own = findings.cluster.services().get(&service.name);
+    let instances = std::mem::take(&mut service.instances);
+    let is_updated = |it: &&Instance| it.version == service.next && it.condition.is_ready();
+    ServiceState {
+        short_name: own.map(|own| own.name.prefix().to_owned()).unwrap_or_default(),
+        asked_by: own.map(|own| own.record.asked_by.clone()).unwrap_or_default(),
+        has_returned: own.is_some_and(|own| own.record.has_returned),
+        updated: instances.iter().filter(is_updated).count(),
+        service,
+    }
+}
+
+fn routes(findings: &Findings, inventory: &Inventory) -> Vec<Route> {
+    let cluster = &findings.cluster;
+    let mut healthy = BTreeMap::<(&str, &str), usize>::new();
+    let deployed = cluster.services().all().filter_map(|service| Some((service.stable()?, false)));
+    let running = inventory.instances.iter().filter_map(|instance| {
+        Some((
+            cluster.job(&instance.unit)?.unit.as_ref()?,
+            instance.condition == Condition::Healthy,
+        ))
+    });
+    for (unit, is_healthy) in deployed.chain(running) {
+        if let Some(options) = unit.service.as_ref().filter(|options| options.is_routed()) {
+            let route = (&*options.frontend.route, unit.name.prefix());
+            *healthy.entry(route).or_default() += usize::from(is_healthy);
+        }
+    }
+    let of_services = healthy.into_iter().map(|((rule, target), count)| Route {
+        rule: rule.to_owned(),
+        target: target.to_owned(),
+        healthy: Some(count),
+    });
+    let frontends = findings.frontends.keys.iter().filter(|(path, _)| path.ends_with("/frontend"));
+    let of_vctl = frontends.filter_map(|(_, text)| {
+        let value = serde_json::from_str(text).ok()?;
+        Some(Route {
+            rule: field(&value, "Route"),
+            target: field(&value, "BackendId"),
+            healthy: None,
+        })
+    });
+    of_services.chain(of_vctl).collect()
+}
+
+fn certificate(text: &str) -> Option<Certificate> {
+    let value: Value = serde_json::from_str(text).ok()?;
+    let not_after = value["NotAfter"].as_u64().unwrap_or(0);
+    Some(Certificate { name: field(&value, "Name"), not_after, failure: field(&value, "Failure") })
+}
+
+/// Returns a text of vulcand's JSON, whose names have any case.
+fn field(object: &Value, name: &str) -> String {
+    let mut fields = object.as_object().into_iter().flatten();
+    let found = fields.find(|(key, _)| key.eq_ignore_ascii_case(name));
+    found.and_then(|(_, value)| value.as_str()).unwrap_or_default().to_owned()
+}

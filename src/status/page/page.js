@@ -1,0 +1,296 @@
+// Shows the overview of a cluster, and asks for each newer one. All data becomes text nodes, never HTML.
+
+// The server answers within 5 s, even if nothing is new.
+const POLL_TIMEOUT_MS = 10000;
+const RETRY_DELAY_MS = 1000;
+const TILES_MAX = 24;
+const PROBLEMS_PER_AREA = 5;
+const NEARLY_FULL_PERCENT = 90;
+
+const SIGNS = { good: "✓", busy: "↻", bad: "✕", idle: "○" };
+// Tone of each condition of an instance, the worst first.
+const CONDITIONS = {
+  failed: "bad", unhealthy: "bad", unplaced: "bad", starting: "busy", stopped: "idle", standby: "idle", healthy: "good",
+};
+const PHASES = { degraded: "bad", deploying: "busy", waiting: "busy", changing: "busy", healthy: "good" };
+
+// Number of items that each section shows, until its reader asks for more.
+const limits = { machines: 48, services: 30, routes: 30, events: 20 };
+const filter = document.querySelector("input");
+let overview;
+
+function element(tag, className, ...children) {
+  const node = document.createElement(tag);
+  if (className) node.className = className;
+  node.append(...children.flat().filter(Boolean));
+  return node;
+}
+
+const badge = (tone, text) => element("span", `badge ${tone}`, `${SIGNS[tone]} ${text}`);
+const quiet = (text) => element("span", "quiet", text);
+const line = (...parts) => element("div", "line", ...parts);
+const atEnd = (part) => element("span", "end", part);
+const failure = (text) => text && element("p", "failure", text);
+const counted = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
+const quoted = (word) => (/^[\w@.:-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+const shortName = (unit) => unit.replace(/\.service$/, "");
+const area = (name) => overview.areas.find((one) => one.name === name)?.summary ?? "";
+
+// Returns a Unix time in the reader's zone.
+function localTime(seconds) {
+  const date = new Date(seconds * 1000);
+  const two = (number) => String(number).padStart(2, "0");
+  const day = [date.getFullYear(), date.getMonth() + 1, date.getDate()].map(two).join("-");
+  return `${day} ${[date.getHours(), date.getMinutes(), date.getSeconds()].map(two).join(":")}`;
+}
+
+function bar(percent, tone = "") {
+  const filled = element("div");
+  filled.style.width = `${percent}%`;
+  return element("div", `bar ${tone}`, filled);
+}
+
+function command(text) {
+  const copy = element("button", "", "Copy");
+  copy.setAttribute("aria-label", `Copy ${text}`);
+  copy.onclick = () => navigator.clipboard.writeText(text).then(() => "Copied", () => "Not copied")
+    .then((outcome) => { copy.textContent = outcome; });
+  copy.onblur = () => { copy.textContent = "Copy"; };
+  return element("div", "command", element("code", "", text), copy);
+}
+
+const details = (title, ...parts) => element("details", "", element("summary", "", title), ...parts);
+
+// Makes a list show these items. Unchanged ones keep their nodes; changed ones keep the focus and open details.
+function fill(list, items, keyOf, draw) {
+  const controls = (node) => [...node.querySelectorAll("summary, button")];
+  const former = new Map([...list.children].map((node) => [node.key, node]));
+  let focused;
+  const nodes = items.map((item) => {
+    const [key, state] = [keyOf(item), JSON.stringify(item)];
+    const old = former.get(key);
+    former.delete(key);
+    const node = old?.state === state ? old : Object.assign(draw(item), { key, state });
+    if (old?.contains(document.activeElement)) focused = controls(node)[controls(old).indexOf(document.activeElement)];
+    if (old?.querySelector("details[open]")) node.querySelector("details")?.setAttribute("open", "");
+    return node;
+  });
+  const kept = new Set(nodes);
+  [...list.children].filter((node) => !kept.has(node)).forEach((node) => node.remove());
+  nodes.forEach((node, at) => list.children[at] === node || list.insertBefore(node, list.children[at] ?? null));
+  focused?.focus({ preventScroll: true });
+}
+
+function section(name, summary, items, keyOf, draw) {
+  const root = document.getElementById(name);
+  const shown = items.slice(0, limits[name]);
+  root.querySelector(".summary").textContent = summary;
+  fill(root.querySelector("ul"), shown, keyOf, draw);
+  const more = root.querySelector(".more");
+  if (more) {
+    more.hidden = shown.length === items.length;
+    more.textContent = `Show more (${items.length - shown.length} hidden)`;
+  }
+}
+
+function showProblems() {
+  const lost = overview.machines.filter((machine) => machine.attendance === "lost").map((machine) => (
+    { text: `${machine.name} is lost: it has stopped reporting`, command: "corebox events --since 1d" }));
+  const areas = [...overview.areas, { name: "machines", problems: lost }];
+  const total = areas.reduce((sum, { problems }) => sum + problems.length, 0);
+  const shown = areas.flatMap(({ name, problems }) => {
+    const rest = { text: `${problems.length - PROBLEMS_PER_AREA} more`, command: "corebox status --output json" };
+    const some = problems.length > PROBLEMS_PER_AREA ? [...problems.slice(0, PROBLEMS_PER_AREA), rest] : problems;
+    return some.map((problem) => ({ name, ...problem }));
+  });
+  const root = document.getElementById("problems");
+  const verdict = total ? `${SIGNS.bad} ${counted(total, "problem")}` : `${SIGNS.good} All is well`;
+  root.className = `wide ${total ? "bad" : "good"}`;
+  // A screen reader reads the heading again after each write.
+  if (root.firstElementChild.textContent !== verdict) root.firstElementChild.textContent = verdict;
+  fill(root.querySelector("ul"), shown, ({ name, text }) => name + text, (problem) => (
+    element("li", "", element("strong", "", `${problem.name}: `), problem.text, command(problem.command))));
+}
+
+const failedDaemons = (machine) => Object.keys(machine.daemons).filter((name) => !machine.daemons[name]);
+const isBroken = (instance) => CONDITIONS[instance.condition] === "bad";
+
+function machineState(machine) {
+  if (machine.attendance !== "present") return machine.attendance === "lost" ? ["bad", "lost"] : ["idle", "left"];
+  const { fullDisks, oomKills } = machine.conditions;
+  if (fullDisks.length || oomKills || failedDaemons(machine).length || machine.instances.some(isBroken)) {
+    return ["bad", "in trouble"];
+  }
+  return machine.isDrained ? ["busy", "drained"] : ["good", "up"];
+}
+
+function tile({ unit, condition, version }) {
+  const node = element("li", `badge ${CONDITIONS[condition]}`, `${SIGNS[CONDITIONS[condition]]} ${shortName(unit)}`,
+    version && ` v${version}`, element("span", condition === "healthy" ? "hidden-text" : "", ` ${condition}`));
+  node.title = `${unit}: ${condition}`;
+  return node;
+}
+
+function drawMachine(machine) {
+  const [tone, state] = machineState(machine);
+  const isPresent = machine.attendance === "present";
+  const rank = (instance) => Object.keys(CONDITIONS).indexOf(instance.condition);
+  const tiles = machine.instances.toSorted((one, other) => rank(one) - rank(other)).slice(0, TILES_MAX);
+  const hidden = machine.instances.length - tiles.length;
+  const gauge = (name, percent) => element("div", "", quiet(`${name} `), `${percent} %`,
+    bar(percent, percent >= NEARLY_FULL_PERCENT ? "bad" : ""));
+  const { usage, metadata } = machine;
+  const id = quoted(machine.id);
+  const about = [isPresent && machine.role, machine.name !== machine.address && machine.address, machine.osVersion];
+  return element("li", tone,
+    element("div", "", line(element("h3", "", machine.name), atEnd(badge(tone, state))), quiet(about.filter(Boolean).join(" · "))),
+    usage && element("div", "usage", gauge("CPU", usage.cpu), gauge("Memory", usage.memory), gauge("Disk", usage.disk)),
+    tiles.length > 0 && element("ul", "tiles", tiles.map(tile), hidden > 0 && element("li", "badge idle", `${hidden} more`)),
+    failedDaemons(machine).map((name) => failure(`${name} has failed`)),
+    tiles.filter((one) => isBroken(one) && one.failure).slice(0, 2).map((one) => failure(`${shortName(one.unit)}: ${one.failure}`)),
+    isPresent && details("Metadata and commands",
+      element("p", "quiet", Object.entries(metadata).map((pair) => pair.join("=")).join(", ")),
+      [`fleetctl ssh ${id}`, `fleetctl ${machine.isDrained ? "undrain" : "drain"} ${id}`].map(command)));
+}
+
+function showMachines() {
+  const wanted = filter.value.trim().toLowerCase();
+  const words = (machine) => [machine.id, machine.name, machine.address, machine.role, machine.osVersion,
+    ...Object.entries(machine.metadata).map((pair) => pair.join("=")), ...machine.instances.map((one) => one.unit)];
+  const fitting = overview.machines.filter((machine) => !wanted || words(machine).some((word) => word.toLowerCase().includes(wanted)));
+  const rank = new Map(fitting.map((machine) => [machine, ["bad", "busy", "good", "idle"].indexOf(machineState(machine)[0])]));
+  const { compare } = new Intl.Collator("en", { numeric: true });
+  fitting.sort((one, other) => rank.get(one) - rank.get(other) || compare(one.name, other.name));
+  const summary = wanted ? `${fitting.length} of ${overview.machines.length} match` : area("machines");
+  section("machines", summary, fitting, (machine) => machine.id, drawMachine);
+}
+
+function drawService(service) {
+  const name = quoted(service.shortName);
+  const { stable, next, wanted, updated } = service;
+  const versions = [stable && `version ${stable}`, next && `version ${next}`].filter(Boolean).join(" → ");
+  const author = service.askedBy ? `, asked by ${service.askedBy}` : "";
+  const history = service.versions.toReversed().map(({ number, time, failure: why }) => (
+    element("p", "quiet", `version ${number}, ${localTime(time)}${why ? `: ${why}` : ""}`)));
+  const commands = [service.phase === "waiting" && `promote ${name}`, `journal ${name}`, `rollback ${name}`,
+    service.name.includes("@") && !service.isJob && `scale ${name} ${wanted + 1}`];
+  return element("li", "",
+    line(element("h3", "", service.shortName), quiet([versions, !service.isJob && `${service.healthy} of ${wanted} healthy`].filter(Boolean).join(" · ")),
+      atEnd(badge(PHASES[service.phase], service.phase))),
+    next && element("div", "", quiet(`${updated} of ${wanted} have version ${next}${author}`), bar(100 * updated / Math.max(wanted, 1))),
+    failure(service.problem || (service.hasReturned && `The last deploy has failed: ${service.versions.at(-1).failure}`)),
+    details("Versions and commands", history, commands.filter(Boolean).map((words) => command(`fleetctl ${words}`))));
+}
+
+function showServices() {
+  const rank = (service) => Object.keys(PHASES).indexOf(service.phase);
+  const services = overview.services.toSorted((one, other) => rank(one) - rank(other));
+  const summary = services.length ? `${services.length} deployed` : "none yet; fleetctl deploy starts one";
+  section("services", summary, services, (service) => service.name, drawService);
+}
+
+function drawRoute({ rule, target, healthy }) {
+  const state = healthy === null ? quiet("by vctl") : badge(healthy ? "good" : "bad", `${healthy} healthy`);
+  return element("li", "", line(element("code", "", rule), quiet(`→ ${target}`), atEnd(state)));
+}
+
+function drawCertificate({ name, notAfter, failure: why }) {
+  const isValid = notAfter * 1000 > Date.now();
+  const state = isValid ? badge(why ? "busy" : "good", `valid until ${localTime(notAfter).slice(0, 10)}`)
+    : badge(notAfter || why ? "bad" : "busy", notAfter ? "expired" : "not issued");
+  return element("li", "", line(element("strong", "", name), quiet("certificate"), atEnd(state)), failure(why));
+}
+
+function showRoutes() {
+  const { routes, certificates } = overview;
+  section("routes", `${counted(routes.length, "route")}, ${counted(certificates.length, "certificate")}`,
+    [...routes, ...certificates], (item) => item.name ?? item.rule + item.target,
+    (item) => (item.name === undefined ? drawRoute(item) : drawCertificate(item)));
+}
+
+function showStore() {
+  const backup = overview.lastBackup ? `last backup ${localTime(overview.lastBackup)}` : "no backup is recorded";
+  section("store", `${area("store")}; ${backup}`, overview.members, (member) => member.id, (member) => (
+    element("li", "", line(element("strong", "", member.name || member.id), quiet(member.url), member.isLeader && quiet("leader"),
+      atEnd(member.isHealthy ? badge("good", "healthy") : badge("bad", "unhealthy"))))));
+}
+
+function showUpdates() {
+  const { machines, reboots } = overview;
+  const present = machines.filter((machine) => machine.attendance === "present");
+  const versions = [...Map.groupBy(present, (machine) => machine.osVersion || "unknown")]
+    .map(([version, all]) => ({ version, count: all.length }));
+  const named = reboots.map((reboot) => ({ ...reboot, name: machines.find(({ id }) => id === reboot.id)?.name ?? reboot.id }));
+  const drawReboot = ({ id, name, reason, since, trouble }) => element("li", "",
+    line(element("strong", "", name), quiet(`${reason}, since ${localTime(since)}`),
+      atEnd(trouble ? badge("bad", "stuck") : badge("busy", "rebooting"))),
+    failure(trouble), trouble && command(`locksmithctl unlock ${quoted(id)}`));
+  const drawVersion = ({ version, count }) => element("li", "", line(`version ${version}`, atEnd(quiet(counted(count, "machine")))));
+  section("updates", reboots.length ? `${reboots.length} rebooting` : "no machine is rebooting", [...named, ...versions],
+    (item) => item.id ?? item.version, (item) => (item.id ? drawReboot(item) : drawVersion(item)));
+}
+
+function showEvents() {
+  const summary = overview.events.length ? "the newest first" : "none yet";
+  section("events", summary, overview.events, (event) => event.number, ({ time, subject, text, isWarning }) => (
+    element("li", "", element("time", "", localTime(time)),
+      element("p", isWarning ? "failure" : "", isWarning && `${SIGNS.bad} `, element("strong", "", `${shortName(subject)} `), text))));
+}
+
+// Says why the data is old, or that it is live.
+function showAge(why) {
+  const banner = document.getElementById("stale");
+  if (banner.textContent !== why) banner.textContent = why;
+  banner.hidden = !why;
+  document.body.classList.toggle("is-stale", Boolean(why));
+  document.getElementById("pulse").replaceChildren(why ? badge("bad", "not live") : badge("good", "live"));
+}
+
+function show() {
+  document.querySelector("main").hidden = false;
+  [showProblems, showMachines, showServices, showRoutes, showStore, showUpdates, showEvents].forEach((part) => part());
+}
+
+const oldSince = (seconds) => (seconds ? `This data is from ${localTime(seconds)}. ` : "");
+
+async function follow() {
+  let [seen, answeredAt] = [0, 0];
+  for (;;) {
+    const response = await fetch(`overview?after=${seen}`, {
+      headers: { Authorization: `Bearer ${encodeURIComponent(location.hash.slice(1))}` },
+      signal: AbortSignal.timeout(POLL_TIMEOUT_MS),
+    }).catch(() => null);
+    if (response?.status === 401) return showAge(`${oldSince(answeredAt)}Open the URL that corebox dashboard has printed, with its token.`);
+    const edition = response?.status === 200 && await response.json().catch(() => null);
+    if (!edition && response?.status !== 204) {
+      showAge(`${oldSince(overview?.outage?.since ?? answeredAt)}corebox dashboard does not answer.`);
+      await new Promise((resolve) => { setTimeout(resolve, RETRY_DELAY_MS); });
+      continue;
+    }
+    answeredAt = Date.now() / 1000;
+    if (edition) {
+      let name;
+      [seen, name, overview] = edition;
+      document.getElementById("cluster").textContent = name;
+      document.title = `${name} · CoreBox`;
+      show();
+    }
+    const outage = overview?.outage;
+    showAge(outage ? `${oldSince(outage.since)}The store has no quorum, or is out of reach.` : overview ? "" : "Waiting for the store.");
+  }
+}
+
+filter.oninput = showMachines;
+for (const button of document.querySelectorAll(".more")) {
+  button.onclick = () => { limits[button.parentElement.id] *= 4; show(); };
+}
+// Links would replace the token in the URL.
+for (const button of document.querySelectorAll("nav button")) {
+  button.onclick = () => {
+    const target = document.getElementById(button.dataset.target);
+    target.scrollIntoView();
+    target.focus();
+  };
+}
+onhashchange = () => location.reload();
+follow();

@@ -1,0 +1,168 @@
+//! The HTTP servers of the dashboard and the exporter.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use bytes::Bytes;
+use http::uri::Authority;
+use http::{StatusCode, header};
+use subtle::ConstantTimeEq as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::metrics;
+use crate::observer::{Observer, Pace};
+use crate::overview::Overview;
+use base::clock::{Clock as _, SystemClock};
+use base::metrics::CONTENT_TYPE;
+use base::tasks::Tasks;
+use update::cli::locksmith::ClusterAccess;
+
+/// Shortest pause after an overview, and the pause for each second that it took. Changes gather meanwhile.
+const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_FACTOR: u32 = 3;
+/// Time after which a request for a newer overview gets none. The page takes longer silence for our end.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+const JSON: &str = "application/json";
+/// Files of the page: path, content type and content.
+const FILES: [(&str, &str, &str); 3] = [
+    ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
+    ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
+    ("/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
+];
+/// The page may load only its own files, and the browser refuses to take a text for HTML.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+
+/// Overview with its number and its JSON. The number is 0 until the store has answered or failed.
+#[derive(Debug, Default)]
+pub(crate) struct Edition {
+    number: u64,
+    overview: Overview,
+    json: Bytes,
+}
+
+pub(crate) type Editions = watch::Receiver<Arc<Edition>>;
+
+/// Returns the overview of a cluster and its changes, until `tasks` stop.
+pub(crate) fn publish(access: ClusterAccess, name: String, pace: Pace, tasks: &Tasks) -> Editions {
+    let (sender, editions) = watch::channel(Arc::new(Edition::default()));
+    let owner = tasks.clone();
+    tasks.spawn_until_stopped("overview", async move {
+        let mut observer = Observer::start(&Arc::new(access), pace, &owner).await;
+        loop {
+            let (started, last) = (Instant::now(), sender.borrow().clone());
+            let overview = Overview::of(&observer.findings, SystemClock.now());
+            if overview != last.overview {
+                let number = last.number + 1;
+                let json =
+                    serde_json::to_vec(&(number, &name, &overview)).unwrap_or_default().into();
+                sender.send_replace(Arc::new(Edition { number, overview, json }));
+            }
+            sleep(PAUSE + started.elapsed() * PAUSE_FACTOR).await;
+            observer.changed().await;
+        }
+    });
+    editions
+}
+
+/// Returns the routes of the dashboard. Only the files of the page, which have no data, need no token.
+pub(crate) fn dashboard(editions: Editions, token: String) -> Router {
+    let serve = async |State((editions, token)): State<(Editions, String)>, request: Request| {
+        let mut response = dashboard_response(editions, &token, request).await;
+        for (name, value) in [
+            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::CACHE_CONTROL, "no-store"),
+        ] {
+            response.headers_mut().insert(name, header::HeaderValue::from_static(value));
+        }
+        response
+    };
+    Router::new().fallback_service(get(serve).with_state((editions, token)))
+}
+
+async fn dashboard_response(mut editions: Editions, token: &str, request: Request) -> Response {
+    let head = request.into_parts().0;
+    if !host(&head).is_some_and(|host| is_loopback(&host)) {
+        return foreign_host();
+    }
+    if let Some((_, kind, content)) = FILES.iter().find(|(path, ..)| *path == head.uri.path()) {
+        return typed(kind, *content);
+    }
+    let shown = head.headers.get(header::AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
+    if !bool::from(shown.ct_eq(format!("Bearer {token}").as_bytes())) {
+        return (StatusCode::UNAUTHORIZED, "open the URL that `corebox dashboard` has printed\n")
+            .into_response();
+    }
+    if head.uri.path() != "/overview" {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let seen = head.uri.query().and_then(|query| query.strip_prefix("after=")?.parse().ok());
+    let newer = editions.wait_for(|edition| edition.number > seen.unwrap_or(0));
+    match timeout(POLL_TIMEOUT, newer).await {
+        Ok(Ok(edition)) => typed(JSON, edition.json.clone()),
+        Ok(Err(_)) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        Err(_) => StatusCode::NO_CONTENT.into_response(),
+    }
+}
+
+/// Returns the routes of the exporter that listens at an address.
+pub(crate) fn exporter(editions: Editions, at: SocketAddr) -> Router {
+    let serve = async move |State(mut editions): State<Editions>, request: Request| {
+        let head = request.into_parts().0;
+        let Some(host) = host(&head).filter(|host| !at.ip().is_loopback() || is_loopback(host))
+        else {
+            return foreign_host();
+        };
+        let first = timeout(POLL_TIMEOUT, editions.wait_for(|edition| edition.number > 0)).await;
+        match first {
+            Ok(Ok(edition)) => exported(&edition.overview, head.uri.path(), host.as_str()),
+            Ok(Err(_)) | Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        }
+    };
+    Router::new().fallback_service(get(serve).with_state(editions))
+}
+
+fn exported(overview: &Overview, path: &str, own: &str) -> Response {
+    let id = path.strip_prefix(metrics::MACHINES);
+    let machine = overview.machines.iter().find(|machine| Some(&*machine.id) == id);
+    match (path, machine) {
+        // Prometheus keeps its targets after an error, and would drop them for a shorter list.
+        ("/targets", _)
+            if overview.members.is_empty()
+                || (overview.outage.is_some() && overview.machines.is_empty()) =>
+        {
+            StatusCode::SERVICE_UNAVAILABLE.into_response()
+        }
+        ("/targets", _) => typed(JSON, metrics::targets(overview, own).to_string()),
+        ("/metrics", _) => typed(CONTENT_TYPE, metrics::of_cluster(overview)),
+        (_, Some(_)) if overview.outage.is_some() => typed(CONTENT_TYPE, ""),
+        (_, Some(machine)) => typed(CONTENT_TYPE, metrics::of_machine(machine)),
+        (_, None) => (StatusCode::NOT_FOUND, "see /targets and /metrics\n").into_response(),
+    }
+}
+
+fn typed(kind: &'static str, content: impl Into<Bytes>) -> Response {
+    ([(header::CONTENT_TYPE, kind)], content.into()).into_response()
+}
+
+fn host(head: &http::request::Parts) -> Option<Authority> {
+    head.headers.get(header::HOST)?.to_str().ok()?.parse().ok()
+}
+
+/// Returns `false` for any DNS name, since a foreign page could lead its own to loopback. The port may be a tunnel's.
+fn is_loopback(host: &Authority) -> bool {
+    let address = host.host().trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    host.host() == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+fn foreign_host() -> Response {
+    (StatusCode::MISDIRECTED_REQUEST, "use 127.0.0.1 or localhost in the URL\n").into_response()
+}
