@@ -23,8 +23,10 @@ const DAEMONS: &str = "for unit in etcd2 fleet flanneld vulcand locksmithd trust
     echo $unit, KiB: $(awk '/^RssAnon/ {print $2}' /proc/$pid/status)
     echo $unit, descriptors: $(ls /proc/$pid/fd | wc -l)
 done";
-/// Prints the number of keys in the store and in each of its directories, without those of the client.
+/// Prints the number of keys in the store and in each of its directories, without those of the client. The
+/// ten versions that a service keeps take most of an hour to gather, so only further ones count.
 const KEYS: &str = "for dir in / /_coreos.com /_corebox; do etcdctl ls --recursive $dir; done |
+    awk -F/ '$6 !~ /^version-/ || ++versions[$5] > 10' |
     awk -F/ '{ keys[\"/\" $2 ($2 ~ /^_/ && NF > 4 ? \"/\" $3 \"/\" $4 : \"\")]++ } END { for (dir in keys) print dir \": \" keys[dir]; print \"v2 keys: \" NR }'
     echo v3 keys: $(ETCDCTL_API=3 etcdctl get --prefix '' --keys-only | grep -cv '^/chaos/\\|^$')";
 
