@@ -62,7 +62,7 @@ fn config(mut at: SocketAddr) -> std::io::Result<String> {
         at.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let mut text = format!(
-        "global:\n  scrape_interval: 15s\nrule_files: [corebox-rules.yml]\nscrape_configs:\n  - job_name: corebox\n    \
+        "global:\n  scrape_interval: 15s\n  evaluation_interval: 15s\nrule_files: [corebox-rules.yml]\nscrape_configs:\n  - job_name: corebox\n    \
          static_configs: [{{targets: [\"{at}\"]}}]\n  - job_name: discovered\n    http_sd_configs:\n      - {{url: \"http://{at}/targets\", refresh_interval: 15s}}\n"
     );
     if let Some(name) = context_name() {
