@@ -94,6 +94,7 @@ impl Fleet {
             checker: Arc::new(Checks),
             run_folder: folder.path().join("run"),
             uptime: Arc::new(turmoil::sim_elapsed),
+            clock: Arc::new(base::clock::ManualClock::default()),
             ..Context::new(keys, Arc::new(systemd.clone()), name.clone(), name)
         };
         let daemon = Daemon::start(

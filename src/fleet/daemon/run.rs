@@ -40,6 +40,7 @@ use crate::daemon::view::ClusterView;
 use crate::wire::RegistryPaths;
 use crate::wire::registry::{DISABLE_ENGINE, Features, MachineObject, Resources};
 use crate::wire::vitals::Vitals;
+use base::clock::{Clock, SystemClock};
 use base::host::Linux;
 use base::host::conditions::Conditions;
 use base::http::client::HttpClient;
@@ -127,6 +128,8 @@ pub struct Context {
     /// Path of this program, which fences run too.
     pub program: PathBuf,
     pub uptime: Uptime,
+    /// Source of the times of events.
+    pub clock: Arc<dyn Clock>,
 }
 
 impl Context {
@@ -155,6 +158,7 @@ impl Context {
             run_folder: PathBuf::from("/run"),
             program: std::env::current_exe().unwrap_or_default(),
             uptime: Arc::new(fence::uptime),
+            clock: Arc::new(SystemClock),
         }
     }
 }
@@ -414,7 +418,12 @@ fn start_leader(config: &Config, context: &Context, registry: &RegistryClient, t
         let (http, endpoints) = way_to_store(net, config);
         (MembersClient::new(http, config.request_timeout), endpoints)
     });
-    let chronicler = Chronicler { machine: id.clone(), registry: registry.clone(), members };
+    let chronicler = Chronicler {
+        machine: id.clone(),
+        registry: registry.clone(),
+        clock: context.clock.clone(),
+        members,
+    };
     tasks.spawn_until_stopped("chronicle", chronicler.run(decisions, tasks.clone()));
 }
 

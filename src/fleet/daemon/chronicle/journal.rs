@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::daemon::registry::WriteResult;
 use crate::wire::events::{EVENTS_MAX, Event};
-use base::clock::{Clock as _, SystemClock};
+use base::clock::Clock;
 use rpc::document;
 use rpc::keys::{Keys, Write};
 
@@ -41,6 +41,7 @@ impl Rate {
 pub(super) struct Journal {
     keys: Arc<dyn Keys>,
     folder: String,
+    clock: Arc<dyn Clock>,
     /// Number of the last event.
     number: u64,
     /// Time at which all events so far are paid for.
@@ -52,8 +53,8 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(keys: Arc<dyn Keys>, folder: String) -> Self {
-        Self { keys, folder, number: 0, paid_at: None, sources: BTreeMap::new(), omitted: 0 }
+    pub(super) fn new(keys: Arc<dyn Keys>, folder: String, clock: Arc<dyn Clock>) -> Self {
+        Self { keys, folder, clock, number: 0, paid_at: None, sources: BTreeMap::new(), omitted: 0 }
     }
 
     /// Finds the end of the ring, which another leader may have moved.
@@ -100,7 +101,7 @@ impl Journal {
 
     async fn write(&mut self, event: Event) -> WriteResult {
         let number = self.number.saturating_add(1);
-        let event = Event { number, time: SystemClock.now().as_secs(), ..event };
+        let event = Event { number, time: self.clock.now().as_secs(), ..event };
         let path = format!("{}/{}", self.folder, number % EVENTS_MAX);
         self.keys.put(&path, Write::set(serde_json::json!(event).to_string())).await?;
         self.number = number;
@@ -111,6 +112,7 @@ impl Journal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::clock::SystemClock;
     use store::memory_keys::MemoryKeys;
 
     async fn stored(journal: &Journal) -> Vec<Event> {
@@ -121,7 +123,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn events_are_bounded_in_rate_and_number() {
         let keys = Arc::new(MemoryKeys::new(Arc::new(SystemClock)));
-        let mut journal = Journal::new(keys.clone(), "/events".into());
+        let mut journal = Journal::new(keys.clone(), "/events".into(), Arc::new(SystemClock));
         for (number, kind) in ["unit"; 70].into_iter().chain(["machine"; 15]).enumerate() {
             journal.add(&number.min(70).to_string(), Event::new(kind, "a", "b")).await.unwrap();
         }
@@ -131,7 +133,7 @@ mod tests {
         assert_eq!((events.len(), &*events[50].kind), (50 + 12 + 1, "machine"));
         assert!(events[62].text.ends_with("at least 23"), "{:?}", events[62]);
 
-        let mut successor = Journal::new(keys, "/events".into());
+        let mut successor = Journal::new(keys, "/events".into(), Arc::new(SystemClock));
         successor.open().await.unwrap();
         for _ in 0..EVENTS_MAX {
             tokio::time::advance(ALL.spacing).await;

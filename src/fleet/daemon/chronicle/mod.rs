@@ -16,6 +16,7 @@ mod sentences;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -28,6 +29,7 @@ use crate::daemon::engine::schedule::Decision;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::ClusterView;
 use crate::wire::events::{Attendance, Fact};
+use base::clock::Clock;
 use base::tasks::Tasks;
 use base::url::Url;
 use rpc::document;
@@ -59,6 +61,7 @@ type Outside = watch::Sender<Option<Facts>>;
 pub struct Chronicler {
     pub machine: String,
     pub registry: RegistryClient,
+    pub clock: Arc<dyn Clock>,
     /// Client and endpoints for the list of members; `None` for a store without one.
     pub members: Option<(MembersClient, Vec<Url>)>,
 }
@@ -67,7 +70,8 @@ impl Chronicler {
     /// Writes events while this machine is the leader. Never returns.
     pub async fn run(self, mut decisions: mpsc::Receiver<Decision>, tasks: Tasks) {
         let (view, mut moves) = (self.registry.view(), Moves::default());
-        let mut journal = Journal::new(self.registry.keys(), self.registry.paths().events());
+        let mut journal =
+            Journal::new(self.registry.keys(), self.registry.paths().events(), self.clock.clone());
         loop {
             while !self.leads(&view) {
                 sleep(INTERVAL / 4).await;
