@@ -111,9 +111,13 @@ fn soak_guide_leads_from_empty_machines_to_a_restore() {
     steps.step("the cluster", || {
         reader.types();
         reader.site.cluster.credentials = Some(reader.site.operator.credentials().unwrap());
-        THREE.into_iter().for_each(|number| reader.install(number));
+        for number in THREE {
+            reader.install(number);
+        }
         reader.waits();
-        THREE.into_iter().for_each(|number| reader.start_docker(number));
+        for number in THREE {
+            reader.start_docker(number);
+        }
     });
     let _monitor = steps.step("Prometheus has a read-only context", || reader.monitor());
     steps.step("the application, a new version and a backup", || {
