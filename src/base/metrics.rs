@@ -10,6 +10,11 @@ use std::time::Duration;
 /// Content type of a [`Page`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
+/// Returns a label with its value escaped.
+pub fn label(name: &str, value: &str) -> String {
+    format!("{name}=\"{}\"", value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
+}
+
 /// Counter that only grows. Its updates are not ordered with those of other counters.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);

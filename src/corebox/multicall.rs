@@ -20,7 +20,7 @@ pub fn main(applets: &[Applet], args: impl IntoIterator<Item = OsString>) -> Exi
         Pick::Corebox => crate::run(applets, &args, &mut output),
         Pick::Unknown(name) => unknown(name, &mut output),
     };
-    ExitCode::from(exit.code())
+    ExitCode::from(output.finish(exit).code())
 }
 
 /// Program that the arguments name.

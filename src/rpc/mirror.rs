@@ -73,6 +73,40 @@ pub enum Change {
     Lost { why: String },
 }
 
+/// Copy of the mirrored keys, for a reader that needs only their values.
+#[derive(Debug, Default)]
+pub struct Values {
+    pub by_path: BTreeMap<String, String>,
+    /// `true` once the keys have arrived.
+    pub is_listed: bool,
+    /// `true` while the store is unavailable.
+    pub is_lost: bool,
+}
+
+impl Values {
+    /// Applies a change. The keys stay while the store is unavailable.
+    pub fn apply(&mut self, change: Change) {
+        self.is_lost = matches!(change, Change::Lost { .. });
+        match change {
+            Change::Listed(all) => {
+                let entries = all.entries.into_iter();
+                self.by_path = entries.map(|(path, entry)| (path, entry.value)).collect();
+                self.is_listed = true;
+            }
+            Change::Changed { path, value: Some(value), .. } => {
+                drop(self.by_path.insert(path, value))
+            }
+            Change::Changed { path, value: None, .. } => drop(self.by_path.remove(&path)),
+            Change::Lost { .. } => {}
+        }
+    }
+
+    /// Returns the values, in the order of their paths.
+    pub fn all(&self) -> impl Iterator<Item = &str> {
+        self.by_path.values().map(String::as_str)
+    }
+}
+
 /// Mirrors all keys at and below `path` until the tasks stop or the receiver is dropped.
 pub fn follow(keys: Arc<dyn Keys>, path: &str, tasks: &Tasks) -> mpsc::Receiver<Change> {
     follow_closely(keys, path, SILENCE, tasks)

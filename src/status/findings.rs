@@ -11,7 +11,7 @@ use fleet::wire::events::{Attendance, Fact, MachineFact};
 use fleet::wire::registry::MachineObject;
 use fleet::wire::vitals::Vitals;
 use rpc::members_http::Member;
-use rpc::mirror::Change;
+use rpc::mirror::{Change, Values};
 use update::wire::locksmith::Holder;
 
 /// State of one source: `None` until its first answer, and an error while it fails.
@@ -32,10 +32,10 @@ pub(crate) struct Findings {
     /// Id of the store's leader.
     pub(crate) leader: String,
     pub(crate) upkeep: Option<Upkeep>,
-    pub(crate) certificates: Directory,
-    pub(crate) frontends: Directory,
-    pub(crate) events: Directory,
-    pub(crate) facts: Directory,
+    pub(crate) certificates: Values,
+    pub(crate) frontends: Values,
+    pub(crate) events: Values,
+    pub(crate) facts: Values,
 }
 
 /// Findings that change seldom.
@@ -47,31 +47,6 @@ pub(crate) struct Upkeep {
     /// Reason why the store still serves clients without TLS.
     pub(crate) unsecured: Option<String>,
     pub(crate) is_rotating: bool,
-}
-
-/// Copy of a directory of the store.
-#[derive(Debug, Default)]
-pub(crate) struct Directory {
-    pub(crate) keys: BTreeMap<String, String>,
-    has_answered: bool,
-}
-
-impl Directory {
-    pub(crate) fn apply(&mut self, change: Change) {
-        self.has_answered = true;
-        match change {
-            Change::Listed(all) => {
-                self.keys = all.entries.into_iter().map(|(path, key)| (path, key.value)).collect();
-            }
-            Change::Changed { path, value: Some(value), .. } => drop(self.keys.insert(path, value)),
-            Change::Changed { path, value: None, .. } => drop(self.keys.remove(&path)),
-            Change::Lost { .. } => {}
-        }
-    }
-
-    pub(crate) fn values(&self) -> impl Iterator<Item = &str> {
-        self.keys.values().map(String::as_str)
-    }
 }
 
 impl Findings {
@@ -89,7 +64,7 @@ impl Findings {
         let copies = [&self.certificates, &self.frontends, &self.events, &self.facts];
         let have_answered = [&self.registry, &self.quorum].iter().all(|contact| contact.is_some())
             && self.upkeep.is_some()
-            && copies.iter().all(|copy| copy.has_answered);
+            && copies.iter().all(|copy| copy.is_listed || copy.is_lost);
         self.members.as_ref().is_some_and(|members| members.is_err() || have_answered)
     }
 
@@ -104,7 +79,7 @@ impl Findings {
     pub(crate) fn absent(&self) -> impl Iterator<Item = MachineFact> {
         let machines = self.cluster.machines();
         let taken: BTreeSet<_> = machines.values().map(|machine| &machine.public_ip).collect();
-        self.facts.values().filter_map(move |text| {
+        self.facts.all().filter_map(move |text| {
             let Fact::Machine(mut fact) = serde_json::from_str(text).ok()? else { return None };
             // There may be no leader to write that.
             if fact.attendance == Attendance::Present {
@@ -141,7 +116,7 @@ impl Findings {
         let [resources, clocks] = conditions::areas(ThisMachine::default(), reported);
         let mut updates = Area::new("updates", "each machine has its own state");
         areas::add_reboots(&mut updates, &upkeep.reboots, now);
-        let https = areas::https(&self.certificates.values().collect::<Vec<_>>(), now);
+        let https = areas::https(&self.certificates.all().collect::<Vec<_>>(), now);
         let all = [resources, clocks, store].into_iter().chain(self.fleet_areas(inventory));
         all.chain(https).chain([updates, upkeep.backup.area(now)]).collect()
     }
@@ -191,7 +166,7 @@ mod tests {
             Findings { cluster: Cluster::new(RegistryPaths::default()), ..Findings::default() };
         findings.apply_to_registry(&Change::Listed(Snapshot::default()));
         let fact = r#"{"kind":"machine","id":"old","address":"10.0.0.1","attendance":"present"}"#;
-        findings.facts.keys.insert("old".into(), fact.into());
+        findings.facts.by_path.insert("old".into(), fact.into());
         let [machines, _] = findings.fleet_areas(&Inventory::default());
         assert!(machines.summary.ends_with("1 lost in the last day"), "{machines:?}");
         assert_eq!(machines.problems.len(), 1);

@@ -4,10 +4,9 @@ use serde_json::{Value, json};
 
 use crate::overview::{Machine, Overview, ServiceState};
 use base::host::conditions::DiskUse;
-use base::metrics::{Kind, Page};
+use base::metrics::{Kind, Page, label};
 use base::url::Url;
 use fleet::wire::events::Attendance;
-use vulcand::metrics::label;
 
 /// Path of a machine's metrics, before its id.
 pub(crate) const MACHINES: &str = "/metrics/machines/";

@@ -13,7 +13,7 @@ use base::clock::Timestamp;
 use base::host::conditions::Conditions;
 use base::url::Url;
 use fleet::daemon::api::inventory::Inventory;
-use fleet::wire::events::{Attendance, Event, MachineFact};
+use fleet::wire::events::{Attendance, Certificate, Event, MachineFact};
 use fleet::wire::registry::MachineObject;
 use fleet::wire::service_api::{Condition, Instance, Service};
 use fleet::wire::vitals::{Usage, Vitals};
@@ -92,15 +92,6 @@ pub(crate) struct Route {
 
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Certificate {
-    pub(crate) name: String,
-    /// Unix time of its expiry; 0 before the first one is issued.
-    pub(crate) not_after: u64,
-    pub(crate) failure: String,
-}
-
-#[derive(Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
 pub(crate) struct StoreMember {
     id: String,
     pub(crate) name: String,
@@ -122,8 +113,12 @@ pub(crate) struct Reboot {
 impl Overview {
     pub(crate) fn of(findings: &Findings, now: Timestamp) -> Self {
         let inventory = Inventory::of(&findings.cluster);
-        let (areas, routes) = (findings.areas(&inventory, now), routes(findings, &inventory));
-        let (members, upkeep) = (members(findings), findings.upkeep.as_ref());
+        let areas = findings.areas(&inventory, now);
+        let routes = routes(findings, &inventory);
+        let members = members(findings);
+        let certificates =
+            findings.certificates.all().filter_map(|text| serde_json::from_str(text).ok());
+        let upkeep = findings.upkeep.as_ref();
         let since = findings.confirmed_at.map(Timestamp::as_secs);
         let reboots = upkeep.iter().flat_map(|upkeep| &upkeep.reboots).map(|(id, holder)| Reboot {
             id: id.clone(),
@@ -137,10 +132,10 @@ impl Overview {
             machines: machines(findings, &members, inventory.instances),
             services: inventory.services.into_iter().map(|it| service(findings, it)).collect(),
             routes,
-            certificates: findings.certificates.values().filter_map(certificate).collect(),
+            certificates: certificates.collect(),
             members,
             reboots: reboots.collect(),
-            events: Event::sorted(findings.events.values())
+            events: Event::sorted(findings.events.all())
                 .into_iter()
                 .rev()
                 .take(EVENTS_MAX)
@@ -180,43 +175,48 @@ fn machines(
     }
     let cluster = &findings.cluster;
     let registered = cluster.machines().values().map(|it| present(it, cluster.vitals(&it.id)));
-    let mut machines: Vec<_> = registered.chain(findings.absent().map(absent)).collect();
+    let mut machines: Vec<_> = registered.chain(findings.absent().map(Machine::from)).collect();
     let urls: Vec<Url> = members.iter().filter_map(|member| member.url.parse().ok()).collect();
     for machine in &mut machines {
         machine.instances = placed.remove(&machine.id).unwrap_or_default();
-        let is_at = |host: &str| {
-            let domain = host.strip_prefix(&machine.name);
-            host == machine.address
-                || domain.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        machine.role = if cluster.machines().get(&machine.id).is_some_and(|it| it.features.worker) {
+            "worker"
+        } else if urls.iter().any(|url| machine.is_at(url.origin.server_name())) {
+            "member"
+        } else {
+            "node"
         };
-        let is_member = urls.iter().any(|url| is_at(url.origin.server_name()));
-        if machine.role.is_empty() {
-            machine.role = if is_member { "member" } else { "node" };
-        }
     }
     machines
 }
 
 fn present(object: &MachineObject, vitals: Option<&Vitals>) -> Machine {
-    let hostname = vitals.map(|vitals| vitals.hostname.clone()).unwrap_or_default();
+    let Vitals { hostname, os_version, .. } = vitals.cloned().unwrap_or_default();
     let (id, address) = (object.id.clone(), object.public_ip.clone());
-    let os_version = vitals.map(|vitals| vitals.os_version.clone()).unwrap_or_default();
     Machine {
-        role: if object.features.worker { "worker" } else { "" },
         is_drained: object.is_drained(),
         usage: vitals.map(|vitals| vitals.usage),
         daemons: vitals.into_iter().flat_map(Vitals::known_daemons).collect(),
         conditions: object.conditions.clone(),
         metadata: object.metadata.clone(),
-        ..absent(MachineFact { id, hostname, address, os_version, ..MachineFact::default() })
+        ..MachineFact { id, hostname, address, os_version, ..MachineFact::default() }.into()
     }
 }
 
-/// Returns as much of a machine as its fact has.
-fn absent(fact: MachineFact) -> Machine {
-    let name = fact.name().to_owned();
-    let MachineFact { id, address, os_version, attendance, .. } = fact;
-    Machine { id, name, address, attendance, os_version, ..Machine::default() }
+impl From<MachineFact> for Machine {
+    fn from(fact: MachineFact) -> Self {
+        let name = fact.name().to_owned();
+        let MachineFact { id, address, os_version, attendance, .. } = fact;
+        Self { id, name, address, attendance, os_version, ..Self::default() }
+    }
+}
+
+impl Machine {
+    /// Returns `true` if `host` is its address, or its name with or without a domain.
+    fn is_at(&self, host: &str) -> bool {
+        let domain = host.strip_prefix(&self.name);
+        host == self.address || domain.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    }
 }
 
 fn service(findings: &Findings, mut service: Service) -> ServiceState {
@@ -253,7 +253,8 @@ fn routes(findings: &Findings, inventory: &Inventory) -> Vec<Route> {
         target: target.to_owned(),
         healthy: Some(count),
     });
-    let frontends = findings.frontends.keys.iter().filter(|(path, _)| path.ends_with("/frontend"));
+    let frontends =
+        findings.frontends.by_path.iter().filter(|(path, _)| path.ends_with("/frontend"));
     let of_vctl = frontends.filter_map(|(_, text)| {
         let value = serde_json::from_str(text).ok()?;
         Some(Route {
@@ -263,12 +264,6 @@ fn routes(findings: &Findings, inventory: &Inventory) -> Vec<Route> {
         })
     });
     of_services.chain(of_vctl).collect()
-}
-
-fn certificate(text: &str) -> Option<Certificate> {
-    let value: Value = serde_json::from_str(text).ok()?;
-    let not_after = value["NotAfter"].as_u64().unwrap_or(0);
-    Some(Certificate { name: field(&value, "Name"), not_after, failure: field(&value, "Failure") })
 }
 
 /// Returns a text of vulcand's JSON, whose names have any case.

@@ -166,3 +166,14 @@ fn is_loopback(host: &Authority) -> bool {
 fn foreign_host() -> Response {
     (StatusCode::MISDIRECTED_REQUEST, "use 127.0.0.1 or localhost in the URL\n").into_response()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prometheus_keeps_its_targets_while_none_are_known() {
+        let answer = exported(&Overview::default(), "/targets", "127.0.0.1:1");
+        assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
+    }
+}

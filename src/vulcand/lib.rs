@@ -17,7 +17,7 @@ mod config;
 mod error;
 mod follow;
 mod index;
-pub mod metrics;
+mod metrics;
 mod middleware;
 mod proxy;
 pub mod report;

@@ -7,7 +7,7 @@ use crate::config::Config;
 use crate::proxy::Proxy;
 use crate::report;
 use crate::stats::Stats;
-use base::metrics::{Kind, Page};
+use base::metrics::{Kind, Page, label};
 
 /// Samples of frontends or of servers, by their labels.
 #[derive(Default)]
@@ -35,11 +35,6 @@ impl Samples {
         let help = "Time until the heads of responses.";
         page.family(Kind::Counter, &name("wait_seconds"), help, self.seconds);
     }
-}
-
-/// Returns a label with its value escaped.
-pub fn label(name: &str, value: &str) -> String {
-    format!("{name}=\"{}\"", value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
 }
 
 /// Returns the page. `problems` is the number of lines of `vctl status`.

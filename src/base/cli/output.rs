@@ -1,17 +1,22 @@
 //! Standard output and standard error. No other file of the applets writes to them.
 //!
-//! A closed pipe (`| head`) is not an error: the rest of the output is dropped.
+//! A closed pipe (`| head`) is not an error: the rest of the output is dropped. Any other failure of standard
+//! output, such as a full disk, fails the process at its end.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use comfy_table::{ContentArrangement, Table, presets};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use crate::cli::environment;
+use crate::cli::{BINARY, environment};
+use crate::exit::Exit;
+
+/// First failure of the standard output of this process.
+static FAILURE: OnceLock<io::Error> = OnceLock::new();
 
 /// Format of a listing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -114,17 +119,32 @@ impl Output {
 
     /// Writes a line to standard output.
     pub fn line(&mut self, text: impl fmt::Display) {
-        ignore_closed(writeln!(self.out, "{text}"));
+        record(writeln!(self.out, "{text}"));
     }
 
     /// Writes text to standard output, without a line break at its end.
     pub fn text(&mut self, text: impl fmt::Display) {
-        ignore_closed(write!(self.out, "{text}").and_then(|()| self.out.flush()));
+        record(write!(self.out, "{text}").and_then(|()| self.out.flush()));
     }
 
     /// Writes bytes, text or not, to standard output.
     pub fn bytes(&mut self, bytes: &[u8]) {
-        ignore_closed(self.out.write_all(bytes).and_then(|()| self.out.flush()));
+        record(self.out.write_all(bytes).and_then(|()| self.out.flush()));
+    }
+
+    /// Returns `true` once a write to standard output has failed. An endless command then stops.
+    pub fn has_failed(&self) -> bool {
+        FAILURE.get().is_some()
+    }
+
+    /// Returns the result of the process: `exit`, unless it means success and some output was lost.
+    pub fn finish(mut self, exit: Exit) -> Exit {
+        let Some(error) = FAILURE.get().filter(|error| error.kind() != io::ErrorKind::BrokenPipe)
+        else {
+            return exit;
+        };
+        self.complain(format_args!("{BINARY}: cannot write to standard output: {error}"));
+        if exit.code() == 0 { Exit::Failure } else { exit }
     }
 
     /// Writes a line to standard error.
@@ -165,7 +185,14 @@ impl Output {
     }
 }
 
-/// Ignores a closed stream, as the message has no reader.
+/// Records the first failure of standard output.
+fn record(written: io::Result<()>) {
+    if let Err(error) = written {
+        FAILURE.get_or_init(|| error);
+    }
+}
+
+/// Ignores a failure of standard error, since there is no other place to report it.
 fn ignore_closed(written: io::Result<()>) {
     drop(written);
 }

@@ -43,15 +43,7 @@ pub struct Conditions {
 impl Conditions {
     /// Reads the conditions of this machine, without OOM kills: those need an [`OomWatch`]. The call blocks.
     pub fn read() -> Self {
-        let mut devices = Vec::new();
-        let is_new_disk = |path: &&Path| {
-            let device = path.metadata().map(|about| about.dev()).ok();
-            let is_new = device.is_some() && !devices.contains(&device);
-            devices.push(device);
-            is_new
-        };
-        let disks = DIRECTORIES.map(Path::new).into_iter().filter(is_new_disk);
-        let uses = disks.filter_map(|path| DiskUse::read(path).ok());
+        let uses = DiskUse::of_system().into_iter();
         Self {
             full_disks: uses.filter(|disk| disk.percent() >= NEARLY_FULL_PERCENT).collect(),
             oom_kills: None,
@@ -78,6 +70,19 @@ pub struct DiskUse {
 }
 
 impl DiskUse {
+    /// Reads the use of each disk that the system writes to. The call blocks.
+    pub fn of_system() -> Vec<Self> {
+        let mut devices = Vec::new();
+        let is_new_disk = |path: &&Path| {
+            let device = path.metadata().map(|about| about.dev()).ok();
+            let is_new = device.is_some() && !devices.contains(&device);
+            devices.push(device);
+            is_new
+        };
+        let disks = DIRECTORIES.map(Path::new).into_iter().filter(is_new_disk);
+        disks.filter_map(|path| Self::read(path).ok()).collect()
+    }
+
     /// Reads the use of the file system that has `path`.
     pub fn read(path: &Path) -> io::Result<Self> {
         let about = rustix::fs::statvfs(path)?;

@@ -151,7 +151,7 @@ impl Draft {
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
         self.add_options(context, &mut lines);
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
-        let job_name = format!("pull.{name}@.service");
+        let job_name = format!("{}{name}@.service", super::HELPER_PREFIX);
         let pull = if self.pulls_again(context) { PULL } else { PULL_IF_MISSING };
         let pull = self.job(context, "image", &[pull, &self.image]).into_unit(&job_name, item)?;
         let pull = Some(pull).filter(|_| self.pull_policy != "never");

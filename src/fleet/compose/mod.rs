@@ -28,6 +28,14 @@ use std::{fmt, io};
 
 use crate::wire::{UnitFile, UnitName};
 pub use draft::CONTAINER;
+
+/// Start of the name of a job that prepares a deploy. The service and the stack follow.
+const HELPER_PREFIX: &str = "pull.";
+
+/// Returns `true` for a job that gets an image or tries a port before a deploy, and is then removed.
+pub fn is_helper(service: &UnitName) -> bool {
+    service.prefix().strip_prefix(HELPER_PREFIX).is_some_and(|rest| rest.contains('.'))
+}
 pub use stack::translate;
 
 /// Longest file that is read, in bytes.

@@ -98,6 +98,15 @@ impl ClusterView {
         })
     }
 
+    /// Returns `true` if a machine is the leader, and absent machines have had time to return from an outage.
+    pub fn is_led_by(&self, machine: &str) -> bool {
+        let health = *self.health.borrow();
+        health.knows_all()
+            && Instant::now() >= health.grace_end
+            && self
+                .read(|cluster| cluster.leader().is_some_and(|lease| lease.machine_id == machine))
+    }
+
     /// Returns a view that follows the whole registry until `tasks` stop.
     pub fn follow(
         keys: Arc<dyn Keys>,

@@ -81,6 +81,17 @@ pub enum Fact {
     },
 }
 
+/// Public parts of vulcand's record of a certificate.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all(deserialize = "PascalCase", serialize = "camelCase"))]
+pub struct Certificate {
+    pub name: String,
+    /// Unix time of its expiry; 0 before the first one is issued.
+    pub not_after: u64,
+    /// Reason why the last order has failed; empty after a success.
+    pub failure: String,
+}
+
 /// Machine that is registered, or was so within a day.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

@@ -62,3 +62,16 @@ pub struct Usage {
     /// The fullest disk of the system.
     pub disk: u8,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_of_a_hostile_worker_is_tamed() {
+        let usage = Usage { cpu: 255, memory: 100, disk: 7 };
+        let mut vitals = Vitals { hostname: "a\x1b é".repeat(99), usage, ..Vitals::default() };
+        vitals.tame();
+        assert_eq!((vitals.hostname, vitals.usage), ("a".repeat(64), Usage { cpu: 100, ..usage }));
+    }
+}

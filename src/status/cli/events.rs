@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::findings::Directory;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
 use base::clock::{Clock as _, SystemClock, Timestamp};
@@ -13,7 +11,7 @@ use base::exit::Exit;
 use base::tasks::Tasks;
 use fleet::wire::RegistryPaths;
 use fleet::wire::events::{Event, printable};
-use rpc::mirror::{self, Change};
+use rpc::mirror::{self, Change, Values};
 use update::cli::locksmith::ClusterAccess;
 
 pub(super) const NAME: &str = "events";
@@ -34,19 +32,17 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, String> {
     let format = matches.get_one("output").copied().unwrap_or_default();
-    let (since, follows) =
-        (matches.get_one("since").copied().unwrap_or(0), matches.get_flag("follow"));
+    let since = matches.get_one("since").copied().unwrap_or(0);
+    let follows = matches.get_flag("follow");
     let access = ClusterAccess::of_user()?;
     runtime::on_this_thread(async {
         let tasks = Tasks::default();
         let mut changes = mirror::follow(access.keys, &RegistryPaths::default().events(), &tasks);
-        let mut shown: Option<Directory> = None;
+        let mut shown = Values::default();
         while let Some(change) = changes.recv().await {
-            let is_new = |path: &String, value: &str| {
-                shown.as_ref().and_then(|shown| shown.keys.get(path)).is_none_or(|old| old != value)
-            };
+            let is_new = |path: &String, value: &String| shown.by_path.get(path) != Some(value);
             let mut events = match &change {
-                Change::Lost { why } if shown.is_none() => return Err(why.clone()),
+                Change::Lost { why } if !shown.is_listed => return Err(why.clone()),
                 Change::Lost { why } => {
                     output.complain(format_args!("waiting for the store: {why}"));
                     continue;
@@ -59,20 +55,13 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
             };
             events.retain(|event| event.time >= since);
             print(&events, format, follows, output);
-            if !follows || is_unread() {
+            if !follows || output.has_failed() {
                 break;
             }
-            shown.get_or_insert_default().apply(change);
+            shown.apply(change);
         }
         Ok(Exit::Ok)
     })
-}
-
-/// Returns `true` if standard output is a pipe whose reader has ended, as `head` does.
-fn is_unread() -> bool {
-    let out = std::io::stdout();
-    let mut watched = [PollFd::new(&out, PollFlags::empty())];
-    poll(&mut watched, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
 fn print(events: &[Event], format: Format, follows: bool, output: &mut Output) {
@@ -117,5 +106,14 @@ mod tests {
             [86_400, 3_600].map(Some)
         );
         assert_eq!(["", "yesterday", "5", "1970-01-01T03:00:00"].map(parse), [None; 4]);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn age_is_never_in_the_future(text in r"[-+0-9.]{0,22}[dhmsµ]{0,2}|[-+0-9]{0,7}-[0-9]{2}-[0-9]{2}[T :0-9Z+]{0,12}|\PC{0,9}") {
+            let now = Timestamp::from_secs(200_000);
+            let is_age = text.ends_with(['d', 'h', 'm', 's']);
+            proptest::prop_assert!(!is_age || parse_since(&text, now).unwrap_or(0) <= now.as_secs());
+        }
     }
 }

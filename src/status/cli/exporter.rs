@@ -74,3 +74,16 @@ fn config(mut at: SocketAddr) -> std::io::Result<String> {
     }
     Ok(text)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_written_as_for_other_exporters() {
+        let read = |text| address(text).ok().map(|at| at.to_string());
+        let expected = ["0.0.0.0:1", "127.0.0.1:1", "[::1]:1"].map(|at| Some(at.to_owned()));
+        assert_eq!([":1", "localhost:1", "[::1]:1"].map(read), expected);
+        assert_eq!(read("example.org:1"), None);
+    }
+}

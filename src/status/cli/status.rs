@@ -41,10 +41,10 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
-    let (format, watches) =
-        (matches.get_one("output").copied().unwrap_or_default(), matches.get_flag("watch"));
-    let (is_context, access) =
-        (LocalStore::of_etcdctl().is_context(), ClusterAccess::of_this_machine().map(Arc::new));
+    let format = matches.get_one("output").copied().unwrap_or_default();
+    let watches = matches.get_flag("watch");
+    let is_context = LocalStore::of_etcdctl().is_context();
+    let access = ClusterAccess::of_this_machine().map(Arc::new);
     runtime::on_this_thread(async {
         loop {
             let areas = if is_context {
@@ -62,7 +62,7 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
                     &Listing { headers: &[], rows: &areas, cells: |_| Vec::new() },
                 );
             }
-            if !watches {
+            if !watches || output.has_failed() {
                 return if areas.iter().all(|area| area.problems.is_empty()) {
                     Exit::Ok
                 } else {

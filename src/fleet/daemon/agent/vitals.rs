@@ -1,6 +1,5 @@
 //! Measures the vitals of this machine.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,16 +14,18 @@ use base::tasks::{Tasks, blocking};
 /// Interval between two measurements.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the vitals of this machine, and keeps them current. Blocks for the first measurement.
+/// Returns the vitals of this machine, and keeps them current.
 pub fn follow(systemd: Arc<dyn Systemd>, tasks: &Tasks) -> watch::Receiver<Option<Vitals>> {
-    let (first, mut ticks) = measure(CpuTicks::default());
+    // Another disk may hang, which must not delay the start.
+    let root = Vec::from_iter(DiskUse::read("/".as_ref()));
+    let (first, mut ticks) = measure(CpuTicks::default(), &root);
     let (sender, receiver) = watch::channel(Some(first));
     let units = DAEMONS.iter().filter_map(|name| UnitName::parse(&format!("{name}.service")).ok());
     let units: Vec<UnitName> = units.collect();
     tasks.spawn_until_stopped("vitals", async move {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (mut vitals, now) = blocking(move || measure(ticks)).await;
+            let (mut vitals, now) = blocking(move || measure(ticks, &DiskUse::of_system())).await;
             ticks = now;
             for (unit, state) in systemd.states(&units).await.unwrap_or_default() {
                 let name = unit.as_str().trim_end_matches(".service").to_owned();
@@ -43,15 +44,14 @@ fn works(state: &UnitState) -> Option<bool> {
 }
 
 /// Measures all but the daemons. The use of the CPUs is that since `before`.
-fn measure(before: CpuTicks) -> (Vitals, CpuTicks) {
+fn measure(before: CpuTicks, disks: &[DiskUse]) -> (Vitals, CpuTicks) {
     let host = Linux::default();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let now = CpuTicks::parse(&read("/proc/stat"));
-    let disks = ["/", "/var/lib"].map(|path| DiskUse::read(Path::new(path)));
     let usage = Usage {
         cpu: percent(now.busy.saturating_sub(before.busy), now.all.saturating_sub(before.all)),
         memory: memory_percent(&read("/proc/meminfo")),
-        disk: disks.iter().flatten().map(DiskUse::percent).max().unwrap_or(0),
+        disk: disks.iter().map(DiskUse::percent).max().unwrap_or(0),
     };
     let vitals = Vitals {
         hostname: host.hostname().unwrap_or_default(),

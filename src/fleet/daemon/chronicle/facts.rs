@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-
+use crate::compose;
 use crate::daemon::cluster::Cluster;
-use crate::wire::events::{Attendance, Fact, MachineFact, printable};
+use crate::wire::events::{Attendance, Certificate, Fact, MachineFact, printable};
 use crate::wire::registry::{MachineObject, StateObject};
 use rpc::members_http::Member;
 
@@ -15,6 +14,7 @@ pub(super) type Facts = BTreeMap<String, Fact>;
 pub(super) const CERTIFICATE: &str = "certificate-";
 pub(super) const MEMBER: &str = "member-";
 const MACHINE: &str = "machine-";
+const UNIT: &str = "unit-";
 
 pub(super) fn with_prefix(facts: &Facts, prefix: &str) -> Facts {
     let fitting = facts.iter().filter(|(name, _)| name.starts_with(prefix));
@@ -44,7 +44,7 @@ pub(super) fn of_registry(cluster: &Cluster, known: &Facts) -> Facts {
         let fact = present(cluster, object, machine(known, &object.id));
         facts.insert(format!("{MACHINE}{}", object.id), Fact::Machine(fact));
     }
-    for service in cluster.services().all() {
+    for service in cluster.services().all().filter(|service| !compose::is_helper(&service.name)) {
         let (name, mut record) = (service.name.prefix().to_owned(), service.record.clone());
         // The progress of a deploy is no event.
         record.rollout.iter_mut().for_each(|rollout| rollout.up_to.clear());
@@ -71,7 +71,7 @@ fn present(cluster: &Cluster, object: &MachineObject, known: Option<&MachineFact
 
 /// Returns the units that have failed. One stays so while it starts again, so that a crash loop is one event.
 fn failures(cluster: &Cluster, known: &Facts) -> Facts {
-    let mut facts = known.clone();
+    let mut facts = with_prefix(known, UNIT);
     facts.retain(|_, fact| {
         matches!(fact, Fact::Failure { unit, machine, .. }
             if cluster.state(unit, machine).is_some_and(|state| !works(state)))
@@ -79,7 +79,7 @@ fn failures(cluster: &Cluster, known: &Facts) -> Facts {
     for (unit, state) in cluster.states().starting_at("").filter(|(_, state)| is_broken(state)) {
         let machine = state.machine_state.id.clone();
         let why = state.health.as_ref().map_or(&state.reason, |health| &health.last_failure);
-        let name = format!("unit-{unit}-{machine}");
+        let name = format!("{UNIT}{unit}-{machine}");
         let fact = Fact::Failure { unit: unit.to_owned(), machine, why: printable(why) };
         facts.entry(name).or_insert(fact);
     }
@@ -105,16 +105,9 @@ pub(super) fn of_members(members: Vec<Member>) -> Facts {
     started.map(fact).collect()
 }
 
-/// Reads the public parts of vulcand's record of a certificate.
+/// Returns the fact for vulcand's record of a certificate.
 pub(super) fn of_certificate(text: &str) -> Option<(String, Fact)> {
-    #[derive(Default, Deserialize)]
-    #[serde(default, rename_all = "PascalCase")]
-    struct Record {
-        name: String,
-        not_after: u64,
-        failure: String,
-    }
-    let Record { name, not_after, failure } = serde_json::from_str(text).ok()?;
+    let Certificate { name, not_after, failure } = serde_json::from_str(text).ok()?;
     let key = format!("{CERTIFICATE}{}", name.replace('/', "_"));
     Some((key, Fact::Certificate { name, not_after, failure: printable(&failure) }))
 }

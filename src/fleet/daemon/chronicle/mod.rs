@@ -14,7 +14,7 @@ mod journal;
 mod moves;
 mod sentences;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,6 @@ use crate::daemon::chronicle::journal::Journal;
 use crate::daemon::chronicle::moves::Moves;
 use crate::daemon::engine::schedule::Decision;
 use crate::daemon::registry::RegistryClient;
-use crate::daemon::view::ClusterView;
 use crate::wire::events::{Attendance, Fact};
 use base::clock::Clock;
 use base::tasks::Tasks;
@@ -35,7 +34,7 @@ use base::url::Url;
 use rpc::document;
 use rpc::keys::{KeysFailure, Write};
 use rpc::members_http::MembersClient;
-use rpc::mirror::{self, Change};
+use rpc::mirror::{self, Change, Values};
 
 /// Decisions that wait for a round. More than these would exceed the rate of events anyway.
 pub const DECISIONS_MAX: usize = 4_096;
@@ -73,7 +72,7 @@ impl Chronicler {
         let mut journal =
             Journal::new(self.registry.keys(), self.registry.paths().events(), self.clock.clone());
         loop {
-            while !self.leads(&view) {
+            while !view.is_led_by(&self.machine) {
                 sleep(INTERVAL / 4).await;
             }
             let term = tasks.child();
@@ -95,16 +94,6 @@ impl Chronicler {
         }
     }
 
-    /// Returns `true` if this machine is the leader, and absent machines have had time to return from an outage.
-    fn leads(&self, view: &ClusterView) -> bool {
-        let health = *view.health().borrow();
-        health.knows_all()
-            && tokio::time::Instant::now() >= health.grace_end
-            && view.read(|cluster| {
-                cluster.leader().is_some_and(|lease| lease.machine_id == self.machine)
-            })
-    }
-
     /// Writes events until this machine no longer leads, or a write fails.
     async fn rounds(
         &self,
@@ -117,7 +106,7 @@ impl Chronicler {
         let mut triggers = view.triggers();
         journal.open().await?;
         let (mut known, mut read_at) = (self.read().await?, tokio::time::Instant::now());
-        while self.leads(&view) {
+        while view.is_led_by(&self.machine) {
             let mut current = view.read(|cluster| facts::of_registry(cluster, &known));
             for (prefix, source) in [(facts::MEMBER, members), (facts::CERTIFICATE, certificates)] {
                 // No answer is not the same as no facts.
@@ -193,20 +182,12 @@ impl Chronicler {
 }
 
 async fn follow_certificates(mut changes: mpsc::Receiver<Change>, found: &Outside) {
-    let mut all = BTreeMap::new();
+    let mut records = Values::default();
     while let Some(change) = changes.recv().await {
-        match change {
-            Change::Listed(snapshot) => {
-                let entries = snapshot.entries.into_iter();
-                all =
-                    entries.map(|(path, key)| (path, facts::of_certificate(&key.value))).collect();
-            }
-            Change::Changed { path, value: Some(value), .. } => {
-                all.insert(path, facts::of_certificate(&value));
-            }
-            Change::Changed { path, value: None, .. } => drop(all.remove(&path)),
-            Change::Lost { .. } => continue,
+        records.apply(change);
+        // All records are parsed, so changes that come together count as one.
+        if records.is_listed && changes.is_empty() {
+            found.send_replace(Some(records.all().filter_map(facts::of_certificate).collect()));
         }
-        found.send_replace(Some(all.values().flatten().cloned().collect()));
     }
 }

@@ -72,13 +72,10 @@ pub async fn run(
     let mut suspects = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let health = *view.health().borrow();
-        let now = Instant::now();
-        let leads =
-            view.read(|cluster| cluster.leader().is_some_and(|lease| lease.machine_id == machine));
-        if !leads || !health.knows_all() || now < health.grace_end {
+        if !view.is_led_by(&machine) {
             continue;
         }
+        let now = Instant::now();
         let chores: Vec<Chore> = view.read(|cluster| {
             stale_entries(cluster, &directory, registry.paths().root(), &mut suspects)
                 .into_iter()

@@ -43,8 +43,12 @@ async fn deploy_is_told_with_its_author() {
     let node = nodes(&cluster, 1).await.remove(0);
     let file = UnitFile::parse(&format!("{PLAIN}[X-Service]\nHealthyAfter=1s\n")).unwrap();
     let body = serde_json::json!(crate::wire::service_api::Deploy::of(&file)).to_string();
-    let answer = node.ask("PUT", "/fleet/v1/services/shop@.service?by=ci%1b", &body).await;
-    assert_eq!(answer.status, 200, "{answer:?}");
+    // The first one is a step of a deploy, and no event of its own.
+    for name in ["pull.web.shop", "shop"] {
+        let path = format!("/fleet/v1/services/{name}@.service?by=ci%1b");
+        let answer = node.ask("PUT", &path, &body).await;
+        assert_eq!(answer.status, 200, "{answer:?}");
+    }
     let events = told(&cluster, "runs").await;
     assert_eq!(events[1..], ["shop deploys version 1, asked by ci ", "shop runs version 1"]);
 }
