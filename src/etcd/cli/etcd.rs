@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 
@@ -26,6 +27,7 @@ use base::cli::{daemon, environment};
 use base::clock::SystemClock;
 use base::disk::Files;
 use base::exit::{Exit, Hint, report};
+use base::host::process;
 use base::net::TokioNet;
 use base::random::Random;
 
@@ -118,7 +120,12 @@ fn run_applet(matches: &ArgMatches) -> Exit {
     context.seams.disk = Arc::new(SpareInodes::new(&config.data_dir));
     daemon::run(|stop| async move {
         let (data_dir, notify) = (config.data_dir.clone(), context.notify.clone());
-        match run::run(config, context, stop.clone()).await {
+        // It runs on the main thread, which serves no requests.
+        let result = tokio::select! {
+            result = run::run(config, context, stop.clone()) => result,
+            never = return_free_memory() => match never {},
+        };
+        match result {
             Ok(()) => Exit::Ok,
             Err(error) => {
                 daemon::log_failure("etcd", &error);
@@ -128,6 +135,16 @@ fn run_applet(matches: &ArgMatches) -> Exit {
             }
         }
     })
+}
+
+/// Returns to the kernel what a start or a checkpoint has freed. The allocator would keep it, and the buffer
+/// for one segment of the log is larger than all else in a small store.
+async fn return_free_memory() -> std::convert::Infallible {
+    const INTERVAL: Duration = Duration::from_secs(5);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        process::return_free_memory();
+    }
 }
 
 /// The command line or the file has no valid settings.

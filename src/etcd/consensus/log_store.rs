@@ -69,6 +69,8 @@ impl LogStore {
         let keep_torn_tail = options.mistakes.makes(Mistake::KeepTornTail);
         let wal_options = wal::Options { sizes: options.sizes, keep_torn_tail };
         let (mut wal, bodies) = Wal::open(disk.clone(), folder, wal_options, index_of)?;
+        // New allocations would soon keep the pages of the segments' buffers resident for good.
+        base::host::process::return_free_memory();
         let mut memory = MemoryLog::default();
         // Recovered entries that are not in the newest checkpoint count towards the next one.
         let mut bytes = 0;
