@@ -17,8 +17,8 @@ const GROWTH_MIN: f64 = 20.0;
 /// Number of columns of the report.
 const COLUMNS: usize = 8;
 
-/// Prints two figures for each daemon that runs.
-const DAEMONS: &str = "for unit in etcd2 fleet flanneld vulcand locksmithd trust-agent; do
+/// Prints two figures for each daemon that runs. Container nodes have no locksmithd.
+const DAEMONS: &str = "for unit in etcd2 fleet flanneld vulcand corebox-trust; do
     pid=$(systemctl show -P MainPID $unit); [ $pid != 0 ] || continue
     echo $unit, KiB: $(awk '/^RssAnon/ {print $2}' /proc/$pid/status)
     echo $unit, descriptors: $(ls /proc/$pid/fd | wc -l)
