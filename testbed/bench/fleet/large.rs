@@ -16,6 +16,7 @@ use fleet::daemon::registry::RegistryClient;
 use fleet::daemon::run::{Context, Daemon, connect_through};
 use fleet::daemon::view::ClusterView;
 use fleet::wire::registry::DRAIN;
+use fleet::wire::vitals::{DAEMONS, Usage, Vitals};
 use fleet::wire::{RegistryPaths, UnitFile};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use testbed::error::LabError;
@@ -23,6 +24,7 @@ use testbed::fleet::PREFIX;
 use testbed::process::Lifetime;
 use testbed::sandbox::Sandbox;
 use testbed::{inputs, proc, wait};
+use tokio::sync::watch;
 
 use crate::figures::Figures;
 use crate::fleet::simulated::{Activations, activated, report};
@@ -36,7 +38,10 @@ const UNITS_EACH: usize = 100;
 const GROUP: usize = 10;
 
 /// Duration of the measurement of CPU time.
-const STEADY: Duration = Duration::from_secs(30);
+const STEADY: Duration = Duration::from_mins(1);
+
+/// Interval between two measurements of a machine's vitals, as in `fleetd`.
+const VITALS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Concurrent writes of units.
 const WRITERS: usize = 12;
@@ -63,10 +68,12 @@ pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
     wait::until("feeds", LIMIT, || {
         value("lease/engine-leader").ok().filter(|it| it.contains("Feeding")).ok_or("none")
     })?;
-    let ((sender, activations), mut machines) = (mpsc::channel(), Vec::new());
+    let (sender, activations) = mpsc::channel();
+    let reports = watch::Sender::new(false);
+    let mut machines = Vec::new();
     for first in (0..MACHINES).step_by(GROUP) {
         for number in first..first + GROUP {
-            machines.push(boot(&site, number, sender.clone())?);
+            machines.push(boot(&site, number, sender.clone(), reports.subscribe())?);
         }
         (first..first + GROUP).try_for_each(|number| is_present(number).map(drop))?;
         runtime.block_on(submit(&site, first..first + GROUP, UNITS_EACH))?;
@@ -76,19 +83,28 @@ pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
     is_present(MACHINES + 1)?;
     // It starts nothing, so it must get no units of the dead machines: it has more than the others.
     runtime.block_on(submit(&site, MACHINES + 1..MACHINES + 2, UNITS_EACH + GROUP))?;
-    runtime.block_on(tokio::time::sleep(STEADY / 2));
-    let cpu = || Ok::<_, LabError>([proc::cpu(engine.id())?, proc::cpu(site.member.id()?)?]);
-    let before = cpu()?;
-    runtime.block_on(tokio::time::sleep(STEADY));
-    let after = cpu()?;
-    let percent = |at: usize| (after[at] - before[at]) / STEADY.as_secs_f64() * 100.0;
-    figures.add(
-        "1000 machines, 100,000 units: steady use of a core by the engine",
-        "%",
-        Some(10.0),
-        percent(0),
-    );
-    figures.add("the same by the store", "%", None, percent(1));
+    runtime.block_on(tokio::time::sleep(STEADY / 4));
+    let (engine_id, store_id) = (engine.id(), site.member.id()?);
+    let steady_use = || {
+        let cpu = || Ok::<_, LabError>([proc::cpu(engine_id)?, proc::cpu(store_id)?]);
+        let before = cpu()?;
+        runtime.block_on(tokio::time::sleep(STEADY));
+        let after = cpu()?;
+        Ok::<_, LabError>([0, 1].map(|at| (after[at] - before[at]) / STEADY.as_secs_f64() * 100.0))
+    };
+    let [_, store_without] = steady_use()?;
+    let has_fact = |number: usize| {
+        let fact = value(&format!("_facts/machine-{}", id(number)));
+        fact.ok().filter(|text| text.contains("host-")).ok_or("none")
+    };
+    reports.send_replace(true);
+    wait::until("the facts of all machines", LIMIT, || has_fact(MACHINES - 1))?;
+    let [by_engine, by_store] = steady_use()?;
+    let name = "1000 machines, 100,000 units: steady use of a core by the engine";
+    figures.add(name, "%", Some(10.0), by_engine);
+    figures.add("the same by the store", "%", None, by_store);
+    let name = "this, divided by its use without events and vitals";
+    figures.add(name, "", Some(1.15), by_store / store_without);
     figures.add("memory of the engine", "MB", None, proc::memory(engine.id())?);
     figures.add("memory of an agent", "MB", Some(40.0), proc::memory(agent.id())?);
     activations.try_iter().count();
@@ -154,16 +170,41 @@ async fn submit(
     stream::iter(numbers).map(Ok).try_for_each_concurrent(WRITERS, write).await
 }
 
-/// Starts a machine. Stopping its tasks is its crash.
-fn boot(site: &Site, number: usize, activations: Activations) -> Result<Tasks, LabError> {
+/// Starts a machine. Stopping its tasks is its crash. It has vitals once `reports` is `true`.
+fn boot(
+    site: &Site,
+    number: usize,
+    activations: Activations,
+    reports: watch::Receiver<bool>,
+) -> Result<Tasks, LabError> {
     let (tasks, config) = (Tasks::default(), settings(site, number)?);
     let systemd = MemorySystemd::below(&tasks, &config.units_directory);
     tokio::spawn(report(systemd.clone(), activations));
     let keys = connect_through(Arc::new(TokioNet::default()));
-    drop(Daemon::start(
-        &config,
-        &Context::new(keys, Arc::new(systemd), id(number), id(number)),
-        &tasks,
-    ));
+    let mut context = Context::new(keys, Arc::new(systemd), id(number), id(number));
+    let vitals = watch::Sender::default();
+    context.vitals = vitals.subscribe();
+    tasks.spawn_until_stopped("vitals", vary(number, vitals, reports));
+    drop(Daemon::start(&config, &context, &tasks));
     Ok(tasks)
+}
+
+/// Changes the usage at each measurement. One machine in a hundred also gets a new boot id, so that there are more
+/// events than their rate allows.
+async fn vary(
+    number: usize,
+    vitals: watch::Sender<Option<Vitals>>,
+    mut reports: watch::Receiver<bool>,
+) {
+    reports.wait_for(|is_on| *is_on).await.ok();
+    for round in (0..100).cycle() {
+        vitals.send_replace(Some(Vitals {
+            hostname: format!("host-{number}"),
+            os_version: "1.0.0".to_owned(),
+            boot_id: id(if number.is_multiple_of(100) { round.into() } else { 0 }),
+            daemons: DAEMONS.map(|name| (name.to_owned(), true)).into(),
+            usage: Usage { cpu: round, memory: round, disk: round },
+        }));
+        tokio::time::sleep(VITALS_INTERVAL).await;
+    }
 }
