@@ -8,6 +8,7 @@ use base::cli::BINARY;
 use base::cli::output::Output;
 use base::durable_file::{self, Attributes};
 use base::exit::{Exit, chain};
+use update::installer::CLOUD_CONFIG;
 
 /// Name of the command.
 pub(super) const NAME: &str = "reset";
@@ -37,9 +38,14 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     let kept: Vec<PathBuf> = matches.get_many("keep").unwrap_or_default().cloned().collect();
-    match act(&kept, matches.get_flag("cancel")) {
+    let cancel = matches.get_flag("cancel");
+    match act(&kept, cancel) {
         Ok(text) => {
             output.line(text);
+            let config = Path::new("/").join(CLOUD_CONFIG);
+            if let Some(warning) = lost_config(&config, &kept).filter(|_| !cancel) {
+                output.complain(format_args!("{BINARY}: warning: {warning}"));
+            }
             Exit::Ok
         }
         Err(text) => {
@@ -85,6 +91,16 @@ fn spares_keys(folder: &Path, kept: &[PathBuf]) -> Result<(), String> {
     }
 }
 
+/// Returns a warning if the reset deletes the installed cloud-config, without which nobody can log in.
+fn lost_config(config: &Path, kept: &[PathBuf]) -> Option<String> {
+    (config.exists() && !kept.iter().any(|path| config.starts_with(path))).then(|| {
+        format!(
+            "this deletes the cloud-config with your ssh keys; to keep it, repeat the command with `--keep {}`",
+            config.display()
+        )
+    })
+}
+
 /// Returns the content of the request.
 fn request(kept: &[PathBuf]) -> Result<String, String> {
     let mut text = String::new();
@@ -125,6 +141,15 @@ mod tests {
         );
         spares_keys(folder, &[folder.to_owned()]).unwrap();
         spares_keys(&folder.join("absent"), &[]).unwrap();
+    }
+
+    #[test]
+    fn loss_of_the_installed_config_is_announced() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let config = directory.join("Cargo.toml");
+        assert!(lost_config(&config, &["/etc/ssh".into()]).unwrap().ends_with("/Cargo.toml`"));
+        assert_eq!(lost_config(&config, &[directory.to_owned()]), None);
+        assert_eq!(lost_config(&directory.join("absent"), &[]), None);
     }
 
     #[test]

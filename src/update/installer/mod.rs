@@ -13,7 +13,7 @@ mod writer;
 
 pub use image::{Image, OpenError};
 pub use settings::{
-    ConfigError, add_cloud_config, add_ignition, add_kernel_options, read_partitions,
+    CLOUD_CONFIG, ConfigError, add_cloud_config, add_ignition, add_kernel_options, read_partitions,
 };
 pub use target::{Target, TargetError};
 pub use writer::{ImageError, write};

@@ -10,7 +10,7 @@ use base::durable_file::{self, Attributes, WriteError};
 use base::host::{Host, Program};
 
 /// Place of the cloud-config on ROOT.
-const CLOUD_CONFIG: &str = "var/lib/coreos-install/user_data";
+pub const CLOUD_CONFIG: &str = "var/lib/coreos-install/user_data";
 
 /// Timeout for a program.
 const TIMEOUT: Duration = Duration::from_mins(1);
