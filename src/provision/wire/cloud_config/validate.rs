@@ -66,6 +66,7 @@ pub fn read(text: &str) -> Result<(CloudConfig, Vec<Finding>), YamlError> {
     findings.extend(incomplete(tree));
     findings.extend(hostname(tree));
     findings.extend(read.secret);
+    findings.extend(unsecured_store(tree));
     findings.extend(read.fitted.misplaced);
     Ok((read.config, findings))
 }
@@ -75,6 +76,21 @@ fn discovery(tree: &Node) -> Option<Finding> {
     let url = entry.node.text()?;
     (!url.is_empty() && !patterns::web_url(&url))
         .then(|| Finding::warning(entry.line, "discovery URL is not valid"))
+}
+
+/// Reports the unit of the store that takes no settings from a cloud-config, and so no certificates.
+fn unsecured_store(tree: &Node) -> Option<Finding> {
+    let coreos = tree.get("coreos").filter(|coreos| coreos.entry("tls_secret").is_some())?;
+    let has = |unit: &Node, key, value| {
+        unit.get(key).and_then(Node::text).is_some_and(|text| text == value)
+    };
+    let mut units = coreos.get("units")?.elements().iter();
+    let unit = units
+        .find(|unit| has(unit, "name", "etcd-member.service") && !has(unit, "mask", "true"))?;
+    Some(Finding::warning(
+        unit.line,
+        "tls-secret does not secure etcd-member.service; use etcd2.service",
+    ))
 }
 
 /// Reports a hostname that will be changed. A name with an unresolved variable is accepted.
@@ -143,6 +159,17 @@ mod tests {
 
     fn check(text: &str, expected: &[&str]) {
         assert_eq!(findings(text), expected, "{text}");
+    }
+
+    #[test]
+    fn store_that_the_secret_leaves_open_is_reported() {
+        let unit = "coreos:\n  units:\n    - name: etcd-member.service\n";
+        let secret = format!("  tls-secret: {}\n", "0123456789abcdef".repeat(4));
+        let open =
+            "line 3: warning: tls-secret does not secure etcd-member.service; use etcd2.service";
+        check(&format!("{unit}{secret}"), &[open]);
+        check(&format!("{unit}      mask: true\n{secret}"), &[]);
+        check(unit, &[]);
     }
 
     #[test]
