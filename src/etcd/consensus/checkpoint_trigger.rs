@@ -12,6 +12,9 @@ const IDLE_WAIT_MAX: Duration = Duration::from_mins(2);
 /// Divisor of the limit for an idle log: 2 MiB of the usual 16. The checkpoint frees the memory of
 /// those versions.
 const IDLE_DIVISOR: u64 = 8;
+/// Divisor of the limit after the longest wait: 256 KiB. A small entry takes four times its size in memory,
+/// and a small cluster would gather them for half an hour.
+const SLOW_DIVISOR: u64 = 64;
 /// Divisor of the manifest, which each checkpoint writes again. An idle log needs at least this
 /// share of it.
 const MANIFEST_DIVISOR: u64 = 4;
@@ -22,6 +25,8 @@ pub(super) struct CheckpointTrigger {
     bytes: AtomicU64,
     /// Bytes after which a checkpoint is due if the log is idle.
     idle_limit: AtomicU64,
+    /// Bytes after which a checkpoint is due after [`IDLE_WAIT_MAX`].
+    slow_limit: AtomicU64,
     /// Bytes after which a checkpoint is due at once.
     limit: u64,
     reached_limit: Notify,
@@ -33,6 +38,7 @@ impl CheckpointTrigger {
         let trigger = Self {
             bytes: AtomicU64::new(0),
             idle_limit: AtomicU64::new(0),
+            slow_limit: AtomicU64::new(0),
             limit,
             reached_limit: Notify::new(),
         };
@@ -40,12 +46,13 @@ impl CheckpointTrigger {
         trigger
     }
 
-    /// Sets the limit for an idle log from the size of the manifest.
+    /// Sets the lower limits from the size of the manifest.
     pub(super) fn set_manifest_bytes(&self, manifest_bytes: u64) {
-        let idle_limit = (self.limit / IDLE_DIVISOR)
-            .max(manifest_bytes / MANIFEST_DIVISOR)
-            .clamp(1, self.limit.max(1));
-        self.idle_limit.store(idle_limit, Ordering::Relaxed);
+        for (lower, divisor) in [(&self.idle_limit, IDLE_DIVISOR), (&self.slow_limit, SLOW_DIVISOR)]
+        {
+            let bytes = (self.limit / divisor).max(manifest_bytes / MANIFEST_DIVISOR);
+            lower.store(bytes.clamp(1, self.limit.max(1)), Ordering::Relaxed);
+        }
     }
 
     /// Resets the counter.
@@ -66,15 +73,18 @@ impl CheckpointTrigger {
         }
     }
 
-    /// Waits until a checkpoint is due. It does not wake up below the lower limit.
+    /// Waits until a checkpoint is due.
     pub(super) async fn due(&self) {
-        while self.bytes.load(Ordering::Relaxed) < self.idle_limit() {
-            self.reached_limit.notified().await;
+        while tokio::time::timeout(IDLE_WAIT_MAX, self.idle_or_full()).await.is_err()
+            && self.bytes.load(Ordering::Relaxed) < self.slow_limit.load(Ordering::Relaxed)
+        {
         }
-        tokio::time::timeout(IDLE_WAIT_MAX, self.idle_or_full()).await.ok();
     }
 
     async fn idle_or_full(&self) {
+        while self.bytes.load(Ordering::Relaxed) < self.idle_limit() {
+            self.reached_limit.notified().await;
+        }
         loop {
             let seen = self.bytes.load(Ordering::Relaxed);
             if seen >= self.limit {
@@ -138,6 +148,19 @@ mod tests {
             written
         );
         assert!(at >= 80, "due at {at} bytes while the log was not idle");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_writes_get_a_checkpoint_after_a_while() {
+        let trigger = CheckpointTrigger::new(6_400);
+        let later =
+            async || tokio::time::timeout(IDLE_WAIT_MAX * 3 / 2, trigger.due()).await.is_ok();
+        trigger.add(99);
+        assert!(!later().await);
+        trigger.add(1);
+        assert!(later().await);
+        trigger.set_manifest_bytes(404);
+        assert!(!later().await, "less than a quarter of the manifest");
     }
 
     #[tokio::test(start_paused = true)]

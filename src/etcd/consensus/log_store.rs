@@ -137,8 +137,8 @@ impl LogStore {
     ///
     /// That depends on the bytes of records that no checkpoint has: those recovered at the start,
     /// and those written since the last [`LogStore::reset_bytes_written`]. A checkpoint is due at
-    /// [`LogOptions::checkpoint_bytes`]. It is due earlier if nothing was written for half a
-    /// second, or after two minutes; then an eighth is enough, but at least a quarter of
+    /// [`LogOptions::checkpoint_bytes`]. An eighth is enough if nothing was written for half a
+    /// second, and a 64th after two minutes. Both must be at least a quarter of
     /// `manifest_bytes`, which each checkpoint writes again.
     pub async fn checkpoint_due(&self, manifest_bytes: u64) {
         self.checkpoint_trigger.set_manifest_bytes(manifest_bytes);
