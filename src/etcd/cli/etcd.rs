@@ -122,6 +122,7 @@ fn run_applet(matches: &ArgMatches) -> Exit {
         let (data_dir, notify) = (config.data_dir.clone(), context.notify.clone());
         // It runs on the main thread, which serves no requests.
         let result = tokio::select! {
+            biased;
             result = run::run(config, context, stop.clone()) => result,
             never = return_free_memory() => match never {},
         };

@@ -69,8 +69,6 @@ impl LogStore {
         let keep_torn_tail = options.mistakes.makes(Mistake::KeepTornTail);
         let wal_options = wal::Options { sizes: options.sizes, keep_torn_tail };
         let (mut wal, bodies) = Wal::open(disk.clone(), folder, wal_options, index_of)?;
-        // New allocations would soon keep the pages of the segments' buffers resident for good.
-        base::host::process::return_free_memory();
         let mut memory = MemoryLog::default();
         // Recovered entries that are not in the newest checkpoint count towards the next one.
         let mut bytes = 0;
@@ -87,6 +85,8 @@ impl LogStore {
             }
             memory.apply(record.map_entry(|id| EncodedEntry { id, body, decoded: None }));
         }
+        // Most records were of purged entries. New allocations would soon keep their pages resident.
+        base::host::process::return_free_memory();
         let (jobs, queue) = mpsc::channel(JOBS_MAX);
         let state = memory.state.clone();
         // Recovery may continue in a new segment whose first record a crash destroyed. Without the

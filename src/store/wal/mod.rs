@@ -464,7 +464,8 @@ fn read_segment(
     let failed = |source| WalError::Disk { what: "read", path: path.clone(), source };
     let file = disk.open(&segment.path).map_err(failed)?;
     let bytes = usize::try_from(file.len().map_err(failed)?).unwrap_or(usize::MAX);
-    let mut image = vec![0; bytes];
+    // The allocator would keep megabytes of such a buffer resident for as long as the member runs.
+    let mut image = memmap2::MmapMut::map_anon(bytes).map_err(failed)?;
     file.read_at(0, &mut image).map_err(failed)?;
     let corrupt = |offset| WalError::Corrupt { path: path.clone(), offset };
     match frame::header(&image, segment.number) {
