@@ -94,7 +94,7 @@ impl Values {
                 self.is_listed = true;
             }
             Change::Changed { path, value: Some(value), .. } => {
-                drop(self.by_path.insert(path, value))
+                self.by_path.insert(path, value);
             }
             Change::Changed { path, value: None, .. } => drop(self.by_path.remove(&path)),
             Change::Lost { .. } => {}
