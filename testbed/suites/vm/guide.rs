@@ -1,6 +1,7 @@
-//! `docs/getting-started.md` on container nodes, with Debian's Prometheus beside it.
+//! `docs/getting-started.md` on container nodes and on the production image, with Debian's Prometheus beside it.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use testbed::acme::Site;
@@ -9,18 +10,27 @@ use testbed::error::chain;
 use testbed::net::Net;
 use testbed::nodes::{Node, START_DOCKER};
 use testbed::operator::with_agent;
-use testbed::process::{Lifetime, RunningProgram};
+use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
-use testbed::{registry, wait};
+use testbed::vm::{Spec, Vm};
+use testbed::{inputs, registry, wait};
 
-use super::{THREE, manual};
+use super::{CHANGE, THREE, manual, rolling};
 
-const LIMIT: Duration = Duration::from_mins(5);
+/// Timeout for a step. On emulated machines, the first deploy takes the longest.
+const LIMIT: Duration = Duration::from_mins(30);
+const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
-const CHANGES: [(&str, &str); 3] = [
+const CHANGES: [(&str, &str); 4] = [
+    ("updates.example", "10.99.0.1"),
     ("10.0.0.", "10.99.0.1"),
     (":${GITEA:-1.24}", "\n    hostname: v${GITEA:-1.24}"),
     ("postgres:17", "postgres"),
+];
+/// Further changes for emulated machines, on which the programs start a hundred times slower.
+const PATIENCE: [(&str, &str); 2] = [
+    ("{Route:", "{HealthyWithin: 20min, Route:"),
+    ("interval: 5s", "interval: 30s, timeout: 30s, start_period: 15m"),
 ];
 /// Registers an account by Gitea's form.
 const REGISTER: &str = "curl -sSf -c jar -o /dev/null https://git.example/user/sign_up
@@ -31,15 +41,36 @@ const ACCOUNT: &str = "curl -sSf https://git.example/api/v1/users/owner";
 struct Reader {
     site: Site,
     blocks: Vec<manual::pages::Block>,
+    /// Disk of the virtual machines. Without one, they are container nodes.
+    image: Option<PathBuf>,
 }
 
 impl Reader {
+    fn new(kind: Kind) -> Self {
+        let (mut site, _) = Site::without_machines(kind, 86_400).unwrap();
+        site.cluster.start_registry().unwrap();
+        registry::push_applications(site.cluster.lab()).unwrap();
+        let addresses = THREE.map(|number| Net::address(number).to_string()).join(",");
+        let curl =
+            format!("cacert root.pem\nconnect-timeout 20\nresolve git.example:443:{addresses}");
+        site.operator.run(&format!("rm -r shop .config; echo '{curl}' > .curlrc")).unwrap();
+        Self { site, blocks: manual::blocks("../getting-started.md", "guide"), image: None }
+    }
+
     fn try_block(&self, block: &manual::pages::Block) -> Result<(), String> {
-        let script =
-            CHANGES.iter().fold(block.script.clone(), |text, (old, new)| text.replace(old, new));
-        let printed =
-            self.site.operator.run(&with_agent(&script)).map_err(|error| chain(&error))?;
-        block.check("getting-started.md", &printed)
+        let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.image.is_some()));
+        let script = changes.fold(block.script.clone(), |text, (old, new)| text.replace(old, new));
+        let printed = self.site.operator.program(&with_agent(&script)).run(LIMIT);
+        block.check("getting-started.md", &printed.map_err(|error| chain(&error))?)
+    }
+
+    /// Runs a block in the clone, with the keys and the update server's data of the operator.
+    fn builds(&self, block: &manual::pages::Block) {
+        let home = self.site.operator.home.display();
+        let script = block.script.replace("~/", &format!("{home}/"));
+        let script = format!("cd '{CLONE}'; PATH={home}/bin:$PATH\n{script}");
+        let printed = Program::line("bash -euo pipefail -c").arg(script).run(LIMIT);
+        block.check("a page", &printed.unwrap()).unwrap();
     }
 
     /// Runs the next block once.
@@ -65,8 +96,16 @@ impl Reader {
         let config = self.site.member_config().unwrap().replacen("coreos:\n", &docker, 1);
         let cluster = &mut self.site.cluster;
         fs::remove_dir_all(cluster.lab().dir().join(format!("node{number}"))).ok();
-        let node = Node::create(cluster.lab(), number, &config).unwrap();
-        cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();
+        let Some(image) = &self.image else {
+            let node = Node::create(cluster.lab(), number, &config).unwrap();
+            return cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();
+        };
+        let config = inputs::with_long_timeouts(&(config + "  etcd2:\n  fleet:\n"));
+        let spec = Spec { disk: Some(image.clone()), memory: 2048, ..Spec::new(number, &config) };
+        let vm = Vm::create(cluster.lab(), spec).unwrap();
+        let disk = cluster.lab().dir().join(format!("node{number}/disk.qcow2"));
+        Program::line("qemu-img resize").arg(disk).arg("10G").run(CHANGE).unwrap();
+        cluster.add_machine(Box::new(vm)).unwrap();
     }
 
     fn start_docker(&self, number: u8) {
@@ -99,15 +138,41 @@ impl Reader {
 }
 
 #[test]
-fn soak_guide_leads_from_empty_machines_to_a_restore() {
-    let steps = Steps::default();
-    let (mut site, _) = Site::without_machines(Kind::Containers, 86_400).unwrap();
-    site.cluster.start_registry().unwrap();
-    registry::push_applications(site.cluster.lab()).unwrap();
-    let addresses = THREE.map(|number| Net::address(number).to_string()).join(",");
-    let curl = format!("cacert root.pem\nconnect-timeout 6\nresolve git.example:443:{addresses}");
-    site.operator.run(&format!("rm -r shop .config; echo '{curl}' > .curlrc")).unwrap();
-    let mut reader = Reader { site, blocks: manual::blocks("../getting-started.md", "guide") };
+fn soak_guide_leads_container_nodes_to_a_restore() {
+    follow(&mut Reader::new(Kind::Containers), &Steps::default());
+}
+
+#[test]
+fn soak_guide_leads_the_production_image_to_an_update() {
+    let (steps, mut reader) = (Steps::default(), Reader::new(Kind::Vms));
+    let [publish, serve] = &manual::blocks("../getting-started.md", "update")[..] else { panic!() };
+    // Builds would starve the emulated machines, so the second one comes early.
+    steps.step("two releases are built", || {
+        reader.builds(&manual::blocks("release.md", "release")[0]);
+        let image = reader.site.operator.home.join("corebox.img");
+        fs::rename(format!("{CLONE}/target/dist/corebox.img"), &image).unwrap();
+        reader.image = Some(image);
+        reader.builds(publish);
+    });
+    follow(&mut reader, &steps);
+    steps.step("the machines update", || {
+        let Site { operator, cluster, .. } = &reader.site;
+        let server = operator.program(&serve.script);
+        let _server = server.start(Lifetime::Owned, &operator.home.join("omahad.log")).unwrap();
+        for machine in cluster.machines() {
+            machine.ssh().root("update_engine_client -check_for_update").unwrap();
+        }
+        for number in THREE {
+            rolling::runs(cluster, number, "1.0.1");
+        }
+        reader.until(ACCOUNT);
+        reader.until("corebox status");
+        reader.until("[ $(corebox events | grep -c '1[.]0[.]1') -ge 3 ]");
+    });
+}
+
+/// Follows the guide up to the update.
+fn follow(reader: &mut Reader, steps: &Steps) {
     steps.step("the cluster", || {
         reader.types();
         reader.site.cluster.credentials = Some(reader.site.operator.credentials().unwrap());
@@ -115,7 +180,7 @@ fn soak_guide_leads_from_empty_machines_to_a_restore() {
             reader.install(number);
         }
         reader.waits();
-        for number in THREE {
+        for number in THREE.into_iter().filter(|_| reader.image.is_none()) {
             reader.start_docker(number);
         }
     });

@@ -390,7 +390,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::CondaForge, Need::Nodes])?;
         build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
     }
-    if selected.contains("soak_production") || selected.contains("releases_are_made") {
+    if selected.contains("production_image") || selected.contains("releases_are_made") {
         packages::ensure(&[Need::Dist])?;
         Dist::default().build(Build::Release)?;
     }
