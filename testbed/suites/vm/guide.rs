@@ -17,8 +17,10 @@ use testbed::{inputs, registry, wait};
 
 use super::{CHANGE, THREE, manual, rolling};
 
-/// Timeout for a step. On emulated machines, the first deploy takes the longest.
-const LIMIT: Duration = Duration::from_mins(30);
+/// Timeout for a step on container nodes.
+const LIMIT: Duration = Duration::from_mins(5);
+/// Timeout for a build, and for a step on emulated machines.
+const LONG_LIMIT: Duration = Duration::from_mins(30);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
 const CHANGES: [(&str, &str); 4] = [
@@ -43,24 +45,27 @@ struct Reader {
     blocks: Vec<manual::pages::Block>,
     /// Disk of the virtual machines. Without one, they are container nodes.
     image: Option<PathBuf>,
+    /// Timeout for a step.
+    limit: Duration,
 }
 
 impl Reader {
-    fn new(kind: Kind) -> Self {
+    fn new(kind: Kind, limit: Duration, connect_seconds: u32) -> Self {
         let (mut site, _) = Site::without_machines(kind, 86_400).unwrap();
         site.cluster.start_registry().unwrap();
         registry::push_applications(site.cluster.lab()).unwrap();
         let addresses = THREE.map(|number| Net::address(number).to_string()).join(",");
-        let curl =
-            format!("cacert root.pem\nconnect-timeout 20\nresolve git.example:443:{addresses}");
+        let curl = format!(
+            "cacert root.pem\nconnect-timeout {connect_seconds}\nresolve git.example:443:{addresses}"
+        );
         site.operator.run(&format!("rm -r shop .config; echo '{curl}' > .curlrc")).unwrap();
-        Self { site, blocks: manual::blocks("../getting-started.md", "guide"), image: None }
+        Self { site, blocks: manual::blocks("../getting-started.md", "guide"), image: None, limit }
     }
 
     fn try_block(&self, block: &manual::pages::Block) -> Result<(), String> {
         let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.image.is_some()));
         let script = changes.fold(block.script.clone(), |text, (old, new)| text.replace(old, new));
-        let printed = self.site.operator.program(&with_agent(&script)).run(LIMIT);
+        let printed = self.site.operator.program(&with_agent(&script)).run(self.limit);
         block.check("getting-started.md", &printed.map_err(|error| chain(&error))?)
     }
 
@@ -69,7 +74,7 @@ impl Reader {
         let home = self.site.operator.home.display();
         let script = block.script.replace("~/", &format!("{home}/"));
         let script = format!("cd '{CLONE}'; PATH={home}/bin:$PATH\n{script}");
-        let printed = Program::line("bash -euo pipefail -c").arg(script).run(LIMIT);
+        let printed = Program::line("bash -euo pipefail -c").arg(script).run(LONG_LIMIT);
         block.check("a page", &printed.unwrap()).unwrap();
     }
 
@@ -82,11 +87,11 @@ impl Reader {
     /// Repeats the next block, before which the page says to wait.
     fn waits(&mut self) {
         let block = self.blocks.remove(0);
-        wait::until("the page's output", LIMIT, || self.try_block(&block)).unwrap();
+        wait::until("the page's output", self.limit, || self.try_block(&block)).unwrap();
     }
 
     fn until(&self, script: &str) -> String {
-        self.site.operator.until(script, LIMIT).unwrap()
+        self.site.operator.until(script, self.limit).unwrap()
     }
 
     fn install(&mut self, number: u8) {
@@ -139,12 +144,12 @@ impl Reader {
 
 #[test]
 fn soak_guide_leads_container_nodes_to_a_restore() {
-    follow(&mut Reader::new(Kind::Containers), &Steps::default());
+    follow(&mut Reader::new(Kind::Containers, LIMIT, 6), &Steps::default());
 }
 
 #[test]
 fn soak_guide_leads_the_production_image_to_an_update() {
-    let (steps, mut reader) = (Steps::default(), Reader::new(Kind::Vms));
+    let (steps, mut reader) = (Steps::default(), Reader::new(Kind::Vms, LONG_LIMIT, 20));
     let [publish, serve] = &manual::blocks("../getting-started.md", "update")[..] else { panic!() };
     // Builds would starve the emulated machines, so the second one comes early.
     steps.step("two releases are built", || {
