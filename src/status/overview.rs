@@ -179,7 +179,8 @@ fn machines(
     let urls: Vec<Url> = members.iter().filter_map(|member| member.url.parse().ok()).collect();
     for machine in &mut machines {
         machine.instances = placed.remove(&machine.id).unwrap_or_default();
-        machine.role = if cluster.machines().get(&machine.id).is_some_and(|it| it.features.worker) {
+        let is_worker = cluster.machines().get(&machine.id).is_some_and(|it| it.features.worker);
+        machine.role = if is_worker {
             "worker"
         } else if urls.iter().any(|url| machine.is_at(url.origin.server_name())) {
             "member"

@@ -109,6 +109,10 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default()
+        })]
+
         #[test]
         fn age_is_never_in_the_future(text in r"[-+0-9.]{0,22}[dhmsµ]{0,2}|[-+0-9]{0,7}-[0-9]{2}-[0-9]{2}[T :0-9Z+]{0,12}|\PC{0,9}") {
             let now = Timestamp::from_secs(200_000);
