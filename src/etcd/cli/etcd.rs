@@ -138,8 +138,7 @@ fn run_applet(matches: &ArgMatches) -> Exit {
     })
 }
 
-/// Returns to the kernel what a start or a checkpoint has freed. The allocator would keep it, and the buffer
-/// for one segment of the log is larger than all else in a small store.
+/// Returns to the kernel what a start or a checkpoint has freed. The allocator would keep it.
 async fn return_free_memory() -> std::convert::Infallible {
     const INTERVAL: Duration = Duration::from_secs(5);
     loop {
