@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,10 @@ use base::url::Url;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::wire::trust::ROLE_AUTHORITIES;
+
+/// Timeout for a request to one endpoint. It outlasts an election and the store's own timeout of 7 s, because a
+/// write that is given up may still take the lock.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets a flag that was not given from a variable. An empty value is none.
 pub(super) fn fill(flag: &mut Option<String>, variable: Option<String>) {
@@ -59,7 +64,7 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn keys(&self) -> Arc<dyn Keys> {
-        Arc::new(KeysClient::new(self.http.clone(), self.endpoints.clone()))
+        Arc::new(KeysClient::new(self.http.clone(), self.endpoints.clone()).with_deadline(TIMEOUT))
     }
 }
 
@@ -156,5 +161,25 @@ impl PortFlags {
             revoked: self.client_crl_file.map(Into::into),
             ..port
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::http::scripted::{Reply, ScriptedServer};
+    use base::net::MemoryNet;
+    use base::tasks::Tasks;
+    use rpc::keys::Write;
+
+    #[tokio::test(start_paused = true)]
+    async fn write_waits_longer_than_the_store_does() {
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let url: Url = "http://10.0.0.1:2379".parse().unwrap();
+        let _store = ScriptedServer::start(&net, &url.origin, &tasks, vec![Reply::Hang]).await;
+        let connection = Connection { http: HttpClient::new(Arc::new(net)), endpoints: vec![url] };
+        let begun = tokio::time::Instant::now();
+        connection.keys().put("/lock", Write::set("mine")).await.unwrap_err();
+        assert!(begun.elapsed() > Duration::from_secs(7), "{:?}", begun.elapsed());
     }
 }

@@ -23,6 +23,7 @@ use base::tasks::Tasks;
 use base::url::{Origin, Url};
 use fleet::client::FleetClient;
 use fleet::wire::api::SOCKET;
+use rpc::keys_http::KeysClient;
 
 /// File with a [`ManualRestart`], until its lock is free again.
 pub(super) const MANUAL_RESTART: &str = "/var/lib/locksmith/manual-restart.json";
@@ -143,8 +144,11 @@ impl ClusterAccess {
 
     fn by(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let place = LockFlags::default().place("LOCKSMITHCTL", variable)?;
-        let (keys, lock, is_remote) = (place.store.keys(), place.lock(), place.is_remote());
+        let is_remote = place.is_remote();
         let Connection { http, endpoints } = place.store;
+        // These only read, so they leave a silent member after the short default timeout.
+        let keys = Arc::new(KeysClient::new(http.clone(), endpoints.clone()));
+        let lock = RebootLock::new(keys.clone(), &place.group, Random::from_system());
         Ok(Self { members: Members { http, endpoints }, keys, lock, is_remote })
     }
 }
