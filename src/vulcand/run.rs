@@ -13,8 +13,8 @@ use crate::config::Source;
 use crate::follow::{Contact, Follower};
 use crate::proxy::{AccessLog, Backend, ListenError, Listeners, Port, Proxy, Sockets, Unfinished};
 use crate::settings::Settings;
+use base::cli::daemon;
 use base::exit::Hint;
-use base::host::process;
 use base::http::client::HttpClient;
 use base::http::proxy::Proxies;
 use base::limits::STOP_GRACE;
@@ -212,11 +212,8 @@ fn keep_house(follower: &Follower, proxy: &Proxy, tasks: &Tasks) {
             }
         }
     });
-    tasks.spawn_until_stopped("memory", async move {
-        loop {
-            sleep(MEMORY_INTERVAL).await;
-            process::return_free_memory();
-        }
+    tasks.spawn_until_stopped("memory", async {
+        daemon::return_free_memory(MEMORY_INTERVAL).await;
     });
     if let Some(log) = proxy.access_log.clone() {
         tasks.spawn_until_stopped("access log", async move { log.run().await });

@@ -1,8 +1,10 @@
 //! Runtime, signals, logging and readiness notification that all daemons share.
 
+use std::convert::Infallible;
 use std::fs::File;
 use std::future::Future;
 use std::io;
+use std::time::Duration;
 
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
@@ -126,6 +128,14 @@ pub fn raise_descriptor_limit() -> usize {
         );
     }
     connections
+}
+
+/// Returns freed memory to the kernel at an interval, for as long as it is polled.
+pub async fn return_free_memory(interval: Duration) -> Infallible {
+    loop {
+        tokio::time::sleep(interval).await;
+        process::return_free_memory();
+    }
 }
 
 /// Tells the service manager that the service is up.

@@ -27,9 +27,11 @@ use base::cli::{daemon, environment};
 use base::clock::SystemClock;
 use base::disk::Files;
 use base::exit::{Exit, Hint, report};
-use base::host::process;
 use base::net::TokioNet;
 use base::random::Random;
+
+/// Interval at which the memory that a start or a checkpoint has freed returns to the kernel.
+const MEMORY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Argument for words that are not flags.
 const WORDS: &str = "words";
@@ -124,7 +126,7 @@ fn run_applet(matches: &ArgMatches) -> Exit {
         let result = tokio::select! {
             biased;
             result = run::run(config, context, stop.clone()) => result,
-            never = return_free_memory() => match never {},
+            never = daemon::return_free_memory(MEMORY_INTERVAL) => match never {},
         };
         match result {
             Ok(()) => Exit::Ok,
@@ -136,15 +138,6 @@ fn run_applet(matches: &ArgMatches) -> Exit {
             }
         }
     })
-}
-
-/// Returns to the kernel what a start or a checkpoint has freed. The allocator would keep it.
-async fn return_free_memory() -> std::convert::Infallible {
-    const INTERVAL: Duration = Duration::from_secs(5);
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        process::return_free_memory();
-    }
 }
 
 /// The command line or the file has no valid settings.
