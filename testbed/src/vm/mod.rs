@@ -50,6 +50,8 @@ pub struct Spec {
     pub trays: u8,
     /// Disk with an operating system, by default the image under test.
     pub disk: Option<PathBuf>,
+    /// Space that is added to that disk, in GiB.
+    pub disk_growth_gib: u32,
     /// Additional disks: raw images, `/dev/disk/by-id/virtio-extra1` and so on.
     pub extra_disks: Vec<PathBuf>,
     /// Memory in MiB.
@@ -84,6 +86,7 @@ impl Spec {
             drive: Drive::Disk,
             trays: 0,
             disk: None,
+            disk_growth_gib: 0,
             extra_disks: Vec::new(),
             memory: 768,
             processors: 1,
@@ -91,6 +94,12 @@ impl Spec {
             firmware: Firmware::Uefi,
             devices: Vec::new(),
         }
+    }
+
+    /// Like [`Self::new`], with the memory and the disk for an application and its database.
+    #[must_use]
+    pub fn large(number: u8, user_data: &str) -> Self {
+        Self { memory: 2048, disk_growth_gib: 8, ..Self::new(number, user_data) }
     }
 
     /// Adds a CD-ROM to a machine whose config drive is none. `options` are those of its device.
@@ -138,6 +147,10 @@ impl Vm {
         let image = spec.disk.clone().map_or_else(image, Ok)?;
         let disk = dir.join("disk.qcow2");
         Program::line("qemu-img create -q -f qcow2 -F raw -b").arg(&image).arg(&disk).run(QUICK)?;
+        if spec.disk_growth_gib > 0 {
+            let growth = format!("+{}G", spec.disk_growth_gib);
+            Program::line("qemu-img resize").arg(&disk).arg(growth).run(QUICK)?;
+        }
         let vars = dir.join("vars.fd");
         fs::copy(Path::new(FIRMWARE).join("OVMF_VARS_4M.fd"), &vars)
             .map_err(LabError::file("write", &vars))?;

@@ -18,7 +18,7 @@ use testbed::{inputs, registry, wait};
 
 use super::rolling::runs;
 use super::updates::{Server, UPDATE, server_url, version};
-use super::{BOOT, CHANGE, THREE, docker, manual, ready};
+use super::{BOOT, THREE, docker, manual, ready};
 
 /// Timeout for a command of the operator. A first deploy pulls all images.
 const COMMAND: Duration = Duration::from_mins(30);
@@ -76,10 +76,7 @@ fn on_machines(application: &Application) {
     let config = inputs::with_long_timeouts(&(config + &more));
     steps.step("three machines boot", || {
         for number in THREE {
-            let lab = site.cluster.lab();
-            let vm = Vm::create(lab, Spec { memory: 2048, ..Spec::new(number, &config) }).unwrap();
-            let disk = lab.dir().join(format!("node{number}/disk.qcow2"));
-            Program::line("qemu-img resize").arg(disk).arg("+8G").run(CHANGE).unwrap();
+            let vm = Vm::create(site.cluster.lab(), Spec::large(number, &config)).unwrap();
             site.cluster.add_machine(Box::new(vm)).unwrap();
         }
         ready(&site.cluster, &THREE);

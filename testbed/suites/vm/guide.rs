@@ -15,7 +15,7 @@ use testbed::progress::{Steps, say};
 use testbed::vm::{Spec, Vm};
 use testbed::{inputs, registry, wait};
 
-use super::{CHANGE, THREE, manual, rolling};
+use super::{THREE, manual, rolling};
 
 /// Timeout for a step on container nodes.
 const LIMIT: Duration = Duration::from_mins(5);
@@ -106,10 +106,8 @@ impl Reader {
             return cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();
         };
         let config = inputs::with_long_timeouts(&(config + "  etcd2:\n  fleet:\n"));
-        let spec = Spec { disk: Some(image.clone()), memory: 2048, ..Spec::new(number, &config) };
+        let spec = Spec { disk: Some(image.clone()), ..Spec::large(number, &config) };
         let vm = Vm::create(cluster.lab(), spec).unwrap();
-        let disk = cluster.lab().dir().join(format!("node{number}/disk.qcow2"));
-        Program::line("qemu-img resize").arg(disk).arg("10G").run(CHANGE).unwrap();
         cluster.add_machine(Box::new(vm)).unwrap();
     }
 

@@ -392,6 +392,9 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
     }
     if selected.contains("production_image") || selected.contains("releases_are_made") {
         packages::ensure(&[Need::Dist])?;
+        build::released()?;
+    }
+    if selected.contains("soak_production_image") {
         Dist::default().build(Build::Release)?;
     }
     if selected.contains("soak_live") {
