@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::BACKUP_SETTINGS;
-use crate::store::Store;
 use base::cli::environment;
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
@@ -22,9 +21,8 @@ use base::durable_file::{self, Attributes};
 use base::env_file;
 use base::host::{Host as _, Linux, Program};
 use rpc::wire::recovery::{OUTCOME, Outcome, REQUEST, Request, SNAPSHOT, Source, TAKEN};
-use rpc::wire::trust::{ROTATION, Rotation};
 
-/// Timeout for the store to take the request, and later for its quorum. A store that fails restarts after 10 s.
+/// Timeout for the store to take the request, and later to serve. A store that fails restarts after 10 s.
 const STORE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout for downloading a backup, and for restoring it.
 const WORK_TIMEOUT: Duration = Duration::from_mins(30);
@@ -42,7 +40,6 @@ impl Recovery {
     pub(crate) async fn run(
         &self,
         from: Option<&str>,
-        store: Option<Store>,
         output: &mut Output,
         is_confirmed: impl FnOnce(&mut Output) -> bool,
     ) -> Result<()> {
@@ -55,15 +52,6 @@ impl Recovery {
             self.remove(SNAPSHOT)?;
         }
         done?;
-        if let Some(store) = store {
-            let until = Instant::now() + STORE_TIMEOUT;
-            while let Err(error) = store.read::<Option<Rotation>>(ROTATION).await {
-                if Instant::now() >= until {
-                    return Err(error);
-                }
-                sleep(POLL_INTERVAL).await;
-            }
-        }
         output.line(
             "The cluster runs again, with this member alone.\n\
              Start the other members, or new machines with their config. They join by themselves.",
@@ -129,6 +117,7 @@ impl Recovery {
         let text = serde_json::json!(request).to_string();
         durable_file::replace(&self.data_dir.join(REQUEST), text.as_bytes(), attributes)?;
         let began = Instant::now();
+        let mut last_busy = began;
         while began.elapsed() < WORK_TIMEOUT {
             if let Ok(text) = fs::read(self.data_dir.join(OUTCOME)) {
                 self.remove(OUTCOME)?;
@@ -137,6 +126,13 @@ impl Recovery {
             // The store renames the request, so only one of the two gets it.
             if began.elapsed() >= STORE_TIMEOUT && self.remove(REQUEST)? {
                 return Err(CommandError::NotTaken);
+            }
+            if [REQUEST, TAKEN].iter().any(|name| self.data_dir.join(name).exists()) {
+                last_busy = Instant::now();
+            } else if last_busy.elapsed() >= STORE_TIMEOUT {
+                return invalid(
+                    "the store has not confirmed that it serves again; see its log and `corebox status`",
+                );
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -19,7 +19,7 @@ use etcd::daemon::config::Config;
 use etcd::daemon::run::{self, Context};
 use http::Method;
 use parking_lot::Mutex;
-use rpc::wire::recovery::{self, OUTCOME, REQUEST, Source};
+use rpc::wire::recovery::{self, OUTCOME, REQUEST, Source, TAKEN};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -202,10 +202,15 @@ impl World {
         disk::replace(&own.disk, &path(REQUEST), request.as_bytes())
             .map_err(|error| error.to_string())?;
         self.pass(self.random.between(4_000, 8_000))?;
-        let outcome = disk::read(&own.disk, &path(OUTCOME))
-            .map_err(|error| format!("no recovery: {error}"))?;
-        serde_json::from_slice::<recovery::Outcome>(&outcome)
-            .map_err(|error| error.to_string())??;
+        let read = |name| disk::read(&own.disk, &path(name)).ok();
+        if read(REQUEST).or_else(|| read(TAKEN)).is_some() {
+            return Err("no recovery".to_owned());
+        }
+        // The others may return before the member has confirmed its success.
+        if let Some(outcome) = read(OUTCOME) {
+            serde_json::from_slice::<recovery::Outcome>(&outcome)
+                .map_err(|error| error.to_string())??;
+        }
         for (address, machine) in off {
             self.power_on(address, machine);
         }

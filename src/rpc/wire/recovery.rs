@@ -10,7 +10,7 @@ pub const REQUEST: &str = "recover.json";
 pub const TAKEN: &str = "recover.taken";
 /// File with the snapshot, for [`Source::Snapshot`].
 pub const SNAPSHOT: &str = "recover.db";
-/// File with the [`Outcome`].
+/// File with the [`Outcome`]. A success is written only when the recovered member serves its clients.
 pub const OUTCOME: &str = "recover.result";
 
 /// Order to continue as a cluster of one.

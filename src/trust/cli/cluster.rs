@@ -102,12 +102,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         let confirm = |output: &mut Output| {
             matches.get_flag("yes") || is_confirmed("Are the other members off?", output)
         };
-        return runtime::on_this_thread(Box::pin(recovery.run(
-            from,
-            Store::of_user().ok(),
-            output,
-            confirm,
-        )));
+        return runtime::on_this_thread(Box::pin(recovery.run(from, output, confirm)));
     }
     let contexts = Contexts::of_user()?;
     let given = Some(text(matches, "name").trim_end_matches('/').to_owned())

@@ -127,6 +127,7 @@ fn old_members_join_a_cluster_from_a_backup() {
     wait::until("its data directory", START, || fs::metadata(&members[0].data)).unwrap();
     let said = operator.run(&recover(&members[0], "--yes --from backups")).unwrap();
     assert!(said.contains("returns to the backup snapshot-"), "{said}");
+    assert_eq!(listed(&members[0])[0]["clientURLs"][0], format!("http://{}", members[0].client));
     // A watcher of the replaced store must not continue in the history of this one.
     let watch =
         format!("etcdctl --endpoints http://{} watch --after-index 1 /paid", members[0].client);

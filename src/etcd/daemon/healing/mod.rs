@@ -61,6 +61,8 @@ pub struct Healer {
     reported: Mutex<String>,
     /// `true` from a candidate's success until its first start as a member.
     has_new_id: AtomicBool,
+    /// `true` from a recovery until the member serves its clients.
+    is_recovering: AtomicBool,
 }
 
 /// Runs a machine until `stop`: as a member whenever it has a place.
@@ -110,6 +112,7 @@ impl Healer {
             leaves: Mutex::default(),
             reported: Mutex::default(),
             has_new_id: AtomicBool::new(false),
+            is_recovering: AtomicBool::new(false),
         })
     }
 
@@ -121,7 +124,7 @@ impl Healer {
     /// Takes the role that the data directory has, until it changes.
     async fn run_once(self: &Arc<Self>, stop: &CancellationToken) -> Result<(), RunError> {
         let Some(config) = stop.run_until_cancelled(self.located()).await else { return Ok(()) };
-        self.recovery(&config).finish().await?;
+        self.is_recovering.store(self.recovery(&config).finish().await?, Ordering::Relaxed);
         let data = DataDir::open(self.context.seams.disk.clone(), &config.data_dir)?;
         let Some(identity) = data.read_identity()? else {
             return candidate::run(self, &config, &data, stop).await;
@@ -297,6 +300,11 @@ impl Healer {
                 if needs_claim && self.claim(member, &own, others).await == Some(Verdict::Removed) {
                     break Rejection::Removed.to_string();
                 }
+            }
+            if self.is_recovering.load(Ordering::Relaxed) && member.barrier(INTERVAL).await.is_ok()
+            {
+                self.is_recovering.store(false, Ordering::Relaxed);
+                recovery.confirm();
             }
             sleep(INTERVAL).await;
         };

@@ -58,7 +58,7 @@ impl Recovery<'_> {
                 .disk
                 .rename(&self.path(REQUEST), &self.path(TAKEN))
                 .map(|()| true),
-            Some(why) => self.answer(REQUEST, &Err(why)).map(|()| false),
+            Some(why) => self.refuse(REQUEST, why).map(|()| false),
         };
         done.inspect_err(
             |error| tracing::error!(%error, "the request to recover cannot be handled"),
@@ -66,32 +66,49 @@ impl Recovery<'_> {
         .unwrap_or(false)
     }
 
-    /// Carries out a request that was taken.
-    pub(super) async fn finish(self) -> Result<(), DataDirError> {
-        let Some(request) = self.read(TAKEN) else { return Ok(()) };
+    /// Carries out a request that was taken. After `true`, the command waits for [`Self::confirm`].
+    pub(super) async fn finish(self) -> Result<bool, DataDirError> {
+        let Some(request) = self.read(TAKEN) else { return Ok(false) };
         let data = DataDir::open(self.context.seams.disk.clone(), &self.config.data_dir)?;
         let done = match request.source {
             Source::OwnData => self.keep_data(&data),
             Source::Snapshot => self.replace_data(data).await,
         };
-        let outcome = done.map_err(|error| chain(&*error));
-        match &outcome {
+        let closed = match done.map_err(|error| chain(&*error)) {
             Ok(()) => {
                 tracing::warn!(source = ?request.source, "cluster recovered: this member continues alone");
+                self.close(TAKEN).map(|()| true)
             }
-            Err(why) => tracing::error!(why, "cluster not recovered"),
-        }
-        let failed =
-            |source| DataDirError::Disk { operation: "write", path: self.path(OUTCOME), source };
-        self.answer(TAKEN, &outcome).map_err(failed)
+            Err(why) => {
+                tracing::error!(why, "cluster not recovered");
+                self.refuse(TAKEN, why).map(|()| false)
+            }
+        };
+        let path = self.config.data_dir.clone();
+        closed.map_err(|source| DataDirError::Disk { operation: "write", path, source })
     }
 
-    fn answer(self, request: &str, outcome: &Outcome) -> io::Result<()> {
+    /// Tells the command that the recovered member serves its clients.
+    pub(super) fn confirm(self) {
+        if let Err(error) = self.answer(&Ok(())) {
+            tracing::error!(%error, "the recovery cannot be confirmed");
+        }
+    }
+
+    fn refuse(self, request: &str, why: String) -> io::Result<()> {
+        self.close(request)?;
+        self.answer(&Err(why))
+    }
+
+    /// Removes a request for good. A second recovery would lose the writes since the first.
+    fn close(self, request: &str) -> io::Result<()> {
         let disk = &*self.context.seams.disk;
-        // A second recovery after the answer would lose the writes since the first.
         disk.remove(&self.path(request))?;
-        disk.sync_folder(&self.config.data_dir)?;
-        disk::replace(disk, &self.path(OUTCOME), &serde_json::to_vec(outcome)?)
+        disk.sync_folder(&self.config.data_dir)
+    }
+
+    fn answer(self, outcome: &Outcome) -> io::Result<()> {
+        disk::replace(&*self.context.seams.disk, &self.path(OUTCOME), &serde_json::to_vec(outcome)?)
     }
 
     /// Returns the identity in a cluster that follows one with the epoch `before`.
