@@ -213,6 +213,10 @@ pub(crate) enum Backup {
     #[default]
     Unknown,
     Never,
+    /// A machine has tried it, and none has ever succeeded.
+    Failed {
+        host: String,
+    },
     Made {
         time: Timestamp,
         host: String,
@@ -220,8 +224,11 @@ pub(crate) enum Backup {
 }
 
 impl Backup {
-    /// Reads the record: a Unix time and a hostname.
+    /// Reads the record: a Unix time or `failed`, and a hostname.
     pub(crate) fn parse(record: &str) -> Self {
+        if let Some(host) = record.strip_prefix("failed ") {
+            return Self::Failed { host: host.to_owned() };
+        }
         let made = record.split_once(' ').and_then(|(time, host)| {
             Some(Self::Made {
                 time: Timestamp::from_secs(time.parse().ok()?),
@@ -232,18 +239,20 @@ impl Backup {
     }
 
     pub(crate) fn area(&self, now: Timestamp) -> Area {
-        let (time, host) = match self {
-            Self::Unknown => return Area::new("backup", "unknown"),
-            Self::Never => return Area::new("backup", "none is recorded"),
-            Self::Made { time, host } => (*time, host),
+        let summary = match self {
+            Self::Unknown => "unknown".to_owned(),
+            Self::Never | Self::Failed { .. } => "none is recorded".to_owned(),
+            Self::Made { time, host } => format!("{} by {host}", time.rfc3339()),
         };
-        let mut area = Area::new("backup", format!("{} by {host}", time.rfc3339()));
-        if now.since(time) > BACKUP_AGE_MAX {
-            let hours = now.since(time).as_secs() / 3_600;
-            area.problem(
-                format!("the last one is {hours} hours old"),
-                format!("ssh {host} journalctl -u etcd-backup"),
-            );
+        let mut area = Area::new("backup", summary);
+        let journal = |host| format!("ssh {host} journalctl -u etcd-backup");
+        match self {
+            Self::Failed { host } => area.problem("the first one has failed", journal(host)),
+            Self::Made { time, host } if now.since(*time) > BACKUP_AGE_MAX => {
+                let hours = now.since(*time).as_secs() / 3_600;
+                area.problem(format!("the last one is {hours} hours old"), journal(host));
+            }
+            Self::Unknown | Self::Never | Self::Made { .. } => {}
         }
         area
     }
@@ -296,10 +305,11 @@ mod tests {
     }
 
     #[test]
-    fn old_backup_is_a_problem_and_none_is_not() {
+    fn old_or_failed_backup_is_a_problem_and_none_is_not() {
         let at =
             |hours: u64, record| Backup::parse(record).area(Timestamp::from_secs(hours * 3_600));
         assert_eq!([at(99, ""), at(2, "0 a")].map(|area| area.problems.len()), [0, 0]);
         assert_eq!(problems(&at(30, "0 a")), ["the last one is 30 hours old"]);
+        assert_eq!(problems(&at(0, "failed a")), ["the first one has failed"]);
     }
 }

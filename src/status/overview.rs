@@ -143,7 +143,7 @@ impl Overview {
             unplaced_units: findings.cluster.index().unplaced.len(),
             last_backup: upkeep.and_then(|upkeep| match &upkeep.backup {
                 Backup::Made { time, .. } => Some(time.as_secs()),
-                Backup::Never | Backup::Unknown => None,
+                Backup::Never | Backup::Failed { .. } | Backup::Unknown => None,
             }),
         }
     }

@@ -12,12 +12,14 @@ use testbed::operator::Operator;
 use testbed::process::{Lifetime, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
-use testbed::{registry, wait};
+use testbed::{acme, registry, wait};
 
 use super::{THREE, manual};
 
 const SOON: Duration = Duration::from_mins(2);
 const WORKER: u8 = 4;
+/// Options of ssh for a machine whose host key is new.
+const UNKNOWN_HOST: &str = "-o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null";
 /// Unit of the worker that must never be interrupted.
 const STEADY: &str = "[Service]\nExecStart=/usr/bin/sleep infinity\n[X-Fleet]\nMachineID=";
 /// Unit that only starts with the secret from before the backup.
@@ -31,8 +33,7 @@ struct Site {
 impl Site {
     /// Boots a new machine, in place of any other at its address.
     fn install(&mut self, number: u8, kind: &str) {
-        self.cluster.remove(number);
-        fs::remove_dir_all(self.cluster.lab().dir().join(format!("node{number}"))).ok();
+        wipe(&mut self.cluster, number);
         let more = if kind == "member" { "  etcd2: {replace-member-after: 5s}\n" } else { "" };
         self.cluster.add(number, &(self.operator.config(kind).unwrap() + more)).unwrap();
     }
@@ -52,6 +53,12 @@ impl Site {
             );
         }
     }
+}
+
+/// Turns a machine off, and deletes its disk.
+fn wipe(cluster: &mut Cluster, number: u8) {
+    cluster.remove(number);
+    fs::remove_dir_all(cluster.lab().dir().join(format!("node{number}"))).ok();
 }
 
 fn until(ssh: &Ssh, command: &str) -> String {
@@ -145,6 +152,17 @@ fn soak_healing_replaces_all_members_and_recovers() {
         }
         site.has_members(&[5, 6, 7]);
     });
+    steps.step("a first backup with a wrong key is a problem", || {
+        let ssh = site.cluster.machine(6).ssh();
+        let with_key = |change| format!("sed -i s/{change}/ /etc/corebox/backup.env");
+        ssh.root(&with_key("open-sesame/open-barley")).unwrap();
+        // A timer may have made one.
+        until(ssh, "etcdctl rm /_corebox/last-backup; systemctl --no-block restart etcd-backup");
+        site.operator.until("corebox status | grep 'the first one has failed'", SOON).unwrap();
+        ssh.root(&(with_key("open-barley/open-sesame") + "; systemctl restart etcd-backup"))
+            .unwrap();
+        site.operator.until("corebox status >&2", SOON).unwrap();
+    });
     steps.step("recover.md: from S3, after all members were reinstalled", || {
         site.operator.until("printf open-sesame | fleetctl secret set word", SOON).unwrap();
         site.cluster.machine(6).ssh().root("systemctl start etcd-backup.service").unwrap();
@@ -164,6 +182,41 @@ fn soak_healing_replaces_all_members_and_recovers() {
     assert_eq!(until(site.cluster.machine(WORKER).ssh(), "pidof sleep"), process);
     fs::write(site.operator.home.join("knows.service"), KNOWS).unwrap();
     site.operator.run("fleetctl start knows").unwrap();
+}
+
+#[test]
+fn soak_healing_restores_a_site_with_its_route_and_certificate() {
+    let steps = Steps::default();
+    let mut site = steps.step("four balancers boot", || acme::Site::start(86_400).unwrap());
+    let operator = site.operator.clone();
+    let is_served = || {
+        for number in THREE.into_iter().chain([acme::BALANCER]) {
+            operator.until(&acme::Site::curl(number), SOON).unwrap();
+        }
+    };
+    steps.step("a site gets its certificate, and the store is saved", || {
+        operator.run("fleetctl deploy shop@.service").unwrap();
+        is_served();
+        operator.run("ETCDCTL_API=3 etcdctl snapshot save saved.db").unwrap();
+    });
+    steps.step("all members are lost, and one new machine recovers", || {
+        for number in THREE {
+            wipe(&mut site.cluster, number);
+        }
+        site.cluster.add(1, &site.member_config().unwrap()).unwrap();
+        until(site.cluster.machine(1).ssh(), "ls /var/lib/etcd2");
+        let ssh = format!("ssh -F none -i .ssh/lab {UNKNOWN_HOST} core@{}", Net::address(1));
+        let recover = "cat > saved.db && sudo corebox cluster recover --yes --from saved.db";
+        operator.run(&format!("{ssh} '{recover}' < saved.db")).unwrap();
+    });
+    steps.step("two more join, and all serve the site without a new order", || {
+        for number in [2, 3] {
+            site.cluster.add(number, &site.member_config().unwrap()).unwrap();
+        }
+        is_served();
+        operator.until("corebox status >&2", SOON).unwrap();
+        assert_eq!(site.issued(), 1);
+    });
 }
 
 /// Unit whose container notes the time, ignores all signals that it can, and outlives its client.
