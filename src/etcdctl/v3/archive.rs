@@ -12,6 +12,7 @@ use crate::v3::keys::word;
 use crate::v3::place::{Place, on_disk};
 use crate::v3::show::SnapshotNames;
 use crate::v3::signals::Signals;
+use crate::v3::snapshot::Freshness;
 use crate::v3::snapshot_file::FILE;
 use crate::v3::{CommandError, CommandResult, Session};
 use base::cli::environment::variable;
@@ -103,13 +104,13 @@ impl Session {
         match &place {
             Place::Folder(folder) => {
                 Files.create_folder(folder).map_err(on_disk(folder))?;
-                signals.interrupt(self.save(&folder.join(&name))).await?;
+                signals.interrupt(self.save(&folder.join(&name), Freshness::Current)).await?;
             }
             Place::Bucket(bucket, prefix) => {
                 let folder = variable("TMPDIR").unwrap_or_else(|| TEMPORARY.to_owned());
                 let unique = format!("{name}.{}", std::process::id());
                 let file = Temporary(Path::new(&folder).join(unique));
-                signals.interrupt(self.save(&file.0)).await?;
+                signals.interrupt(self.save(&file.0, Freshness::Current)).await?;
                 let map = Files.map(&file.0).map_err(on_disk(&file.0))?;
                 bucket.put(&format!("{prefix}{name}"), &map, signals.next()).await?;
             }

@@ -26,6 +26,15 @@ const SILENCE_MAX: Duration = Duration::from_mins(10);
 /// Time between two reports of the progress.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
+/// State that a snapshot may have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freshness {
+    /// That of the member, even if it has been cut off for days.
+    Any,
+    /// One with all acknowledged writes, which needs a quorum.
+    Current,
+}
+
 /// Describes the verb.
 pub(super) fn verb_snapshot() -> Command {
     let save = verb("save", "Save a snapshot of one member's store to a file");
@@ -63,13 +72,13 @@ impl Session {
         let Some(path) = words.get_one::<String>(snapshot_file::FILE) else {
             return Err(CommandError::arguments("snapshot save expects one argument"));
         };
-        self.save(Path::new(path)).await?;
+        self.save(Path::new(path), Freshness::Any).await?;
         self.output.line(format_args!("Snapshot saved at {path}"));
         Ok(())
     }
 
     /// Saves a snapshot of the endpoint to a file.
-    pub(super) async fn save(&mut self, path: &Path) -> CommandResult<()> {
+    pub(super) async fn save(&mut self, path: &Path, freshness: Freshness) -> CommandResult<()> {
         // A context has all members, and any of them will do.
         if self.settings.endpoints.len() > 1 && !LocalStore::of_etcdctl().is_context() {
             let names: Vec<_> = self.settings.endpoints.iter().map(Endpoint::name).collect();
@@ -79,11 +88,22 @@ impl Session {
             )));
         }
         let mut file = SnapshotFile::create(path)?;
-        let request = pb::SnapshotRequest {};
-        let mut messages = self
-            .client
-            .read(|mut services| async move { services.maintenance.snapshot(request).await })
-            .await?;
+        let opened = self.client.read(|mut services| async move {
+            if freshness == Freshness::Current {
+                let linearizable = pb::RangeRequest { key: "health".into(), ..Default::default() };
+                services.kv.range(linearizable).await?;
+            }
+            services.maintenance.snapshot(pb::SnapshotRequest {}).await
+        });
+        let mut messages = opened.await.map_err(|error| {
+            let is_late = matches!(error, ClientError::TimedOut) || error.is("request timed out");
+            if is_late && freshness == Freshness::Current {
+                CommandError::from(error)
+                    .with_hint("if the member has no quorum, only `snapshot save` copies its data")
+            } else {
+                error.into()
+            }
+        })?;
         let mut reported = Instant::now();
         loop {
             let message = timeout(SILENCE_MAX, messages.message()).await;
