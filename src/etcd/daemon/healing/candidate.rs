@@ -123,7 +123,8 @@ impl Candidate<'_> {
             self.own.lock().peer_urls.clone_from(&config.advertise_peer);
             let own = self.own.lock().clone();
             let others = healer.exchange.round(&own).await;
-            self.own.lock().remembers = !healer.exchange.saved().is_empty();
+            let sees_data = newest(&others).is_some_and(|(_, cluster)| cluster.last_index > 0);
+            self.own.lock().remembers = sees_data || !healer.exchange.saved().is_empty();
             if healer.recovery(&config).take(&own, &others) {
                 return Ok(None);
             }

@@ -50,7 +50,7 @@ pub(super) struct Exchange {
     pub(super) change_timeout: Duration,
     /// Peer URLs of the members at the last look. The listed ones may all be gone.
     pub(super) file: PeerUrlsFile,
-    /// Peer URLs of members that have called since the last round.
+    /// Peer URLs of members that have called since the last round, or have answered a machine without data in it.
     pub(super) callers: Mutex<BTreeSet<String>>,
     /// Reason to leave, as soon as a recovered member calls. Each write until the next round would be lost.
     pub(super) superseded: watch::Sender<String>,
@@ -69,6 +69,12 @@ impl Exchange {
         let answers = join_all(answers).await.into_iter().flatten();
         self.http.close_stale();
         let mut all: Vec<_> = answers.filter(|other| other.token == own.token).collect();
+        if own.cluster.is_none() {
+            // An unlisted survivor calls only once a second. Between two calls, empty machines would found a cluster.
+            for other in &all {
+                self.ask_next_round(other);
+            }
+        }
         all.push(own.clone());
         if let Some((best, _)) = newest(&all).filter(|(_, cluster)| cluster.leader.is_some()) {
             let urls = Vec::from_iter(best.leads_to().cloned().collect::<BTreeSet<_>>());
@@ -80,6 +86,14 @@ impl Exchange {
         }
         all.pop();
         all
+    }
+
+    /// Adds a machine to the next round, if it has data.
+    fn ask_next_round(&self, machine: &Standing) {
+        let mut callers = self.callers.lock();
+        if machine.cluster.is_some() && callers.len() < CALLERS_MAX {
+            callers.extend(machine.peer_urls.first().cloned());
+        }
     }
 
     /// Returns the peer URLs of the members at the last round.
@@ -124,15 +138,13 @@ impl Exchange {
             let Some(caller) = read::<Standing>(request).await else {
                 return empty(StatusCode::BAD_REQUEST);
             };
-            let (own, mut callers) = (own(), exchange.callers.lock());
-            if caller.token == own.token
-                && let Some(why) = own.cluster.as_ref().and_then(|own| superseded_by(own, &caller))
-            {
-                exchange.superseded.send_replace(why);
-            }
-            if caller.token == own.token && caller.cluster.is_some() && callers.len() < CALLERS_MAX
-            {
-                callers.extend(caller.peer_urls.into_iter().next());
+            let own = own();
+            if caller.token == own.token {
+                if let Some(why) = own.cluster.as_ref().and_then(|own| superseded_by(own, &caller))
+                {
+                    exchange.superseded.send_replace(why);
+                }
+                exchange.ask_next_round(&caller);
             }
             answer(&own)
         };

@@ -20,7 +20,7 @@ pub(super) struct Standing {
     pub(super) peer_urls: Vec<String>,
     /// Members that its settings list.
     pub(super) listed: Vec<Peer>,
-    /// `true` if it has seen a cluster with a leader, and still has the URLs.
+    /// `true` if it sees a member with data, or still has the URLs of a cluster that had a leader.
     pub(super) remembers: bool,
     /// `None` while it has no data.
     pub(super) cluster: Option<Belonging>,
