@@ -131,7 +131,8 @@ impl Recovery {
                 last_busy = Instant::now();
             } else if last_busy.elapsed() >= STORE_TIMEOUT {
                 return invalid(
-                    "the store has not confirmed that it serves again; see its log and `corebox status`",
+                    "the store has taken the request, but not confirmed that it serves; it may have recovered, so \
+                     see its log and `corebox status` before you repeat this",
                 );
             }
             sleep(POLL_INTERVAL).await;

@@ -54,6 +54,10 @@ fn are_members(members: &[&Member]) {
     }
 }
 
+fn archive(member: &Member) -> String {
+    format!("ETCDCTL_API=3 etcdctl --endpoints {} snapshot archive backups", member.client)
+}
+
 fn recover(member: &Member, more: &str) -> String {
     format!("corebox cluster recover --data-dir {} {more}", member.data.display())
 }
@@ -108,14 +112,63 @@ fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
 }
 
 #[test]
+fn unlisted_survivor_keeps_empty_machines_from_founding() {
+    let (test_env, mut members, _) = started("healing-unlisted");
+    let list = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let mut spare = healing(Member::new(&test_env, "d").unwrap().flag("initial-cluster", &list));
+    spare.start_healthy().unwrap();
+    members[2].kill();
+    are_members(&[&members[0], &members[1], &spare]);
+    members.iter_mut().for_each(Member::kill);
+    // A member that still knows a leader is remembered on disk.
+    spare.kill();
+    spare.start().unwrap();
+    let waits = format!("the cluster at http://{} has no quorum", spare.peer);
+    for member in &mut members {
+        reinstall(member);
+        logs(member, &waits);
+    }
+    assert!(members.iter().all(|member| !member.data.join("member/identity").exists()));
+}
+
+#[test]
+fn interrupted_recovery_yields_to_a_later_one() {
+    let (_, mut members, operator) = started("healing-interrupted");
+    are_members(&Vec::from_iter(&members));
+    members.iter_mut().for_each(Member::kill);
+    fs::write(members[1].data.join("recover.taken"), r#"{"source":"own-data","until":9}"#).unwrap();
+    members[0].start().unwrap();
+    wait::until("its client port", START, || members[0].get("/version")).unwrap();
+    let said = operator.refused(&archive(&members[0])).unwrap();
+    assert!(said.contains("the member has no quorum"), "{said}");
+    operator.run(&recover(&members[0], "--yes")).unwrap();
+    members[0].set("/after", "kept").unwrap();
+    members[1].start().unwrap();
+    are_members(&[&members[0], &members[1]]);
+    assert_eq!(members[1].value("/after").unwrap(), "kept");
+}
+
+#[test]
+fn backup_replaces_a_damaged_identity() {
+    let (_, mut members, operator) = started("healing-damaged");
+    operator.run(&archive(&members[0])).unwrap();
+    members.iter_mut().for_each(Member::kill);
+    let member = &mut members[0];
+    fs::write(member.data.join("member/identity"), "{").unwrap();
+    let command = recover(member, "--yes --from backups");
+    std::thread::scope(|threads| {
+        threads.spawn(|| operator.run(&command).unwrap());
+        wait::until("the request", START, || fs::metadata(member.data.join("recover.json")))
+            .unwrap();
+        member.start().unwrap();
+    });
+    assert_eq!(member.value("/paid").unwrap(), "yes");
+}
+
+#[test]
 fn old_members_join_a_cluster_from_a_backup() {
     let (_, mut members, operator) = started("healing-backup");
-    operator
-        .run(&format!(
-            "ETCDCTL_API=3 etcdctl --endpoints {} snapshot archive backups",
-            members[0].client
-        ))
-        .unwrap();
+    operator.run(&archive(&members[0])).unwrap();
     members[0].set("/paid", "later").unwrap();
     let said = operator
         .refused(&format!("seq 5000 > junk; {}", recover(&members[0], "--yes --from junk")))

@@ -126,19 +126,22 @@ impl Healer {
         let Some(config) = stop.run_until_cancelled(self.located()).await else { return Ok(()) };
         self.is_recovering.store(self.recovery(&config).finish().await?, Ordering::Relaxed);
         let data = DataDir::open(self.context.seams.disk.clone(), &config.data_dir)?;
-        let Some(identity) = data.read_identity()? else {
+        let Some(identity) = data.read_identity().transpose() else {
             return candidate::run(self, &config, &data, stop).await;
         };
-        data.forget_candidate()?;
         let recovery = self.recovery(&config);
         // A backup must also replace data with which the member cannot start.
         if recovery.requested() == Some(Source::Snapshot) && self.leaves.lock().is_none() {
-            let cluster = Some(belonging(&identity, &config));
-            let own = Standing { cluster, ..self.standing(identity.member, &config) };
+            let identity = identity.as_ref().ok();
+            let id = identity.map_or_else(|| self.draw_id(), |identity| identity.member);
+            let cluster = identity.map(|identity| belonging(identity, &config));
+            let own = Standing { cluster, ..self.standing(id, &config) };
             if recovery.take(&own, &self.exchange.round(&own).await) {
                 return Ok(());
             }
         }
+        identity?;
+        data.forget_candidate()?;
         let leaves = self.leaves.lock().take();
         if let Some(why) = leaves {
             let former = data.move_aside()?;

@@ -70,9 +70,11 @@ impl Recovery<'_> {
     pub(super) async fn finish(self) -> Result<bool, DataDirError> {
         let Some(request) = self.read(TAKEN) else { return Ok(false) };
         let data = DataDir::open(self.context.seams.disk.clone(), &self.config.data_dir)?;
+        // A machine may have lost power here. Its recovery must not win over one that was made while it was off.
+        let time = self.context.seams.clock.now().as_secs().min(request.until);
         let done = match request.source {
-            Source::OwnData => self.keep_data(&data),
-            Source::Snapshot => self.replace_data(data).await,
+            Source::OwnData => self.keep_data(&data, time),
+            Source::Snapshot => self.replace_data(data, time).await,
         };
         let closed = match done.map_err(|error| chain(&*error)) {
             Ok(()) => {
@@ -111,23 +113,26 @@ impl Recovery<'_> {
         disk::replace(&*self.context.seams.disk, &self.path(OUTCOME), &serde_json::to_vec(outcome)?)
     }
 
-    /// Returns the identity in a cluster that follows one with the epoch `before`.
-    fn renewed(self, mut identity: Identity, before: u64) -> Identity {
-        let seams = &self.context.seams;
-        identity.cluster = seams.random.next_u64();
-        identity.in_epoch(seams.clock.now().as_secs().max(before + 1))
+    /// Returns the identity in a cluster that follows one with the epoch `before`, at this Unix time.
+    fn renewed(self, mut identity: Identity, before: u64, time: u64) -> Identity {
+        identity.cluster = self.context.seams.random.next_u64();
+        identity.in_epoch(time.max(before + 1))
     }
 
-    fn keep_data(self, data: &DataDir) -> Result<(), Failure> {
+    fn keep_data(self, data: &DataDir, time: u64) -> Result<(), Failure> {
         let identity = data.read_identity()?.ok_or("this machine has no data")?;
         let (member, epoch) = (identity.member, identity.epoch);
         // The id changes first: with the old one and without the others, this would be a second cluster.
-        data.write_identity(&self.renewed(identity.joining(), epoch))?;
-        force_new::remove_others(&self.context.seams.disk, &data.member(), member)?;
+        data.write_identity(&self.renewed(identity.joining(), epoch, time))?;
+        force_new::remove_others(&self.context.seams.disk, &data.member(), member).map_err(
+            |error| {
+                format!("{}; repeat the recovery before you start other members", chain(&error))
+            },
+        )?;
         Ok(())
     }
 
-    async fn replace_data(self, data: DataDir) -> Result<(), Failure> {
+    async fn replace_data(self, data: DataDir, time: u64) -> Result<(), Failure> {
         let (disk, folder) = (self.context.seams.disk.clone(), self.path(RESTORED));
         if disk::exists(&*disk, &folder)? {
             remove_all(&*disk, &folder)?;
@@ -147,8 +152,8 @@ impl Recovery<'_> {
         blocking(move || restore(&files, &snapshot, &alone, options)).await?;
         let restored = DataDir::open(disk.clone(), &folder)?;
         let identity = restored.read_identity()?.ok_or("the restored data has no identity")?;
-        let before = data.read_identity()?.map_or(0, |old| old.epoch);
-        restored.write_identity(&self.renewed(identity, before))?;
+        let before = data.read_identity().ok().flatten().map_or(0, |old| old.epoch);
+        restored.write_identity(&self.renewed(identity, before, time))?;
         let member = data.member();
         let former = data.move_aside()?;
         tracing::warn!(path = %former.display(), "former data moved aside");
