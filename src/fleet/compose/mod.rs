@@ -28,6 +28,7 @@ use std::{fmt, io};
 
 use crate::wire::{UnitFile, UnitName};
 pub use draft::CONTAINER;
+pub use stack::translate;
 
 /// Start of the name of a job that prepares a deploy. The service and the stack follow.
 const HELPER_PREFIX: &str = "pull.";
@@ -36,7 +37,6 @@ const HELPER_PREFIX: &str = "pull.";
 pub fn is_helper(service: &UnitName) -> bool {
     service.prefix().strip_prefix(HELPER_PREFIX).is_some_and(|rest| rest.contains('.'))
 }
-pub use stack::translate;
 
 /// Longest file that is read, in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;

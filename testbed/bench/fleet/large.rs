@@ -40,9 +40,6 @@ const GROUP: usize = 10;
 /// Duration of the measurement of CPU time.
 const STEADY: Duration = Duration::from_mins(1);
 
-/// Interval between two measurements of a machine's vitals, as in `fleetd`.
-const VITALS_INTERVAL: Duration = Duration::from_secs(10);
-
 /// Concurrent writes of units.
 const WRITERS: usize = 12;
 
@@ -205,6 +202,6 @@ async fn vary(
             daemons: DAEMONS.map(|name| (name.to_owned(), true)).into(),
             usage: Usage { cpu: round, memory: round, disk: round },
         }));
-        tokio::time::sleep(VITALS_INTERVAL).await;
+        tokio::time::sleep(fleet::daemon::agent::vitals::INTERVAL).await;
     }
 }

@@ -12,7 +12,7 @@ use base::systemd::{Systemd, UnitName, UnitState};
 use base::tasks::{Tasks, blocking};
 
 /// Interval between two measurements.
-const INTERVAL: Duration = Duration::from_secs(10);
+pub const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the vitals of this machine, and keeps them current.
 pub fn follow(systemd: Arc<dyn Systemd>, tasks: &Tasks) -> watch::Receiver<Option<Vitals>> {
