@@ -9,6 +9,7 @@ use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -85,7 +86,10 @@ impl LogStore {
             }
             memory.apply(record.map_entry(|id| EncodedEntry { id, body, decoded: None }));
         }
-        // Most records were of purged entries. New allocations would soon keep their pages resident.
+        // Most records were of purged entries. Only the others get memory of their own, which frees the segments.
+        for kept in memory.entries.values_mut() {
+            kept.body = Bytes::copy_from_slice(&kept.body);
+        }
         base::host::process::return_free_memory();
         let (jobs, queue) = mpsc::channel(JOBS_MAX);
         let state = memory.state.clone();
@@ -178,7 +182,6 @@ impl LogStore {
         self.write(Vec::new()).await
     }
 
-    /// Writes records and waits until they are synced.
     /// Writes and syncs records.
     pub(super) async fn write(&self, records: Vec<LogRecord>) -> io::Result<()> {
         let (done, wait) = oneshot::channel();
@@ -369,6 +372,8 @@ mod tests {
         drop((store, tasks));
         let (mut store, _tasks) = open(&disk);
         assert_eq!(store.try_get_log_entries(1..=last).await.unwrap(), wanted);
+        let owns = |kept: &EncodedEntry| kept.body.is_unique();
+        assert!(store.memory().entries.values().all(owns), "an entry holds its segment");
     }
 
     #[tokio::test(start_paused = true)]

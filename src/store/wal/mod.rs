@@ -219,7 +219,8 @@ impl SpareMaker {
 }
 
 impl Wal {
-    /// Opens the log in `folder`, or creates one. Returns the bodies of all records in order.
+    /// Opens the log in `folder`, or creates one. Returns the bodies of all records in order. Each holds its whole
+    /// segment in memory, so copy those that are kept.
     pub fn open(
         disk: Arc<dyn Disk>,
         folder: &Path,
@@ -467,6 +468,7 @@ fn read_segment(
     // The allocator would keep megabytes of such a buffer resident for as long as the member runs.
     let mut image = memmap2::MmapMut::map_anon(bytes).map_err(failed)?;
     file.read_at(0, &mut image).map_err(failed)?;
+    let image = Bytes::from_owner(image);
     let corrupt = |offset| WalError::Corrupt { path: path.clone(), offset };
     match frame::header(&image, segment.number) {
         frame::HeaderCheck::Valid => {}
@@ -480,7 +482,7 @@ fn read_segment(
     }
     let scanned = scan(&image, segment.number, |body| {
         segment.last_index = segment.last_index.max(last_index(body));
-        bodies.push(Bytes::copy_from_slice(body));
+        bodies.push(image.slice_ref(body));
     });
     if scanned.damaged || (must_be_closed && !scanned.closed) {
         return Err(corrupt(scanned.end));
