@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::member::{FORWARD_TIMEOUT, Inner, Member};
@@ -13,6 +14,9 @@ use crate::consensus::types::TypeConfig;
 use base::clock::{Clock, Timestamp};
 use store::Command;
 
+/// Age from which entries are not kept after a checkpoint. It outlasts the reboot of a follower. In a small
+/// cluster, older entries would take more memory than all keys.
+const TIME_KEPT: Duration = Duration::from_mins(2);
 /// Bytes of log entries kept after a checkpoint. `Options::entries_kept` is a second limit.
 /// These entries also stay in memory.
 const BYTES_KEPT: usize = 8 << 20;
@@ -133,6 +137,7 @@ impl Member {
     /// Makes a checkpoint each time the log store reports that one is due.
     pub(super) async fn checkpoint(&self, stop: CancellationToken) {
         loop {
+            let (since, applied) = (Instant::now(), self.progress().borrow().applied);
             let due = self.inner.log.checkpoint_due(self.inner.state_machine.manifest_bytes());
             if stop.run_until_cancelled(due).await.is_none() {
                 return;
@@ -146,7 +151,8 @@ impl Member {
                 return;
             }
             self.inner.log.reset_bytes_written();
-            match stop.run_until_cancelled(self.inner.make_checkpoint()).await {
+            let aged = if since.elapsed() >= TIME_KEPT { applied } else { 0 };
+            match stop.run_until_cancelled(self.inner.make_checkpoint(aged)).await {
                 None => return,
                 Some(Ok(())) => {}
                 Some(Err(error)) => tracing::warn!(%error, "checkpoint failed"),
@@ -156,17 +162,37 @@ impl Member {
 }
 
 impl Inner {
-    /// Makes a checkpoint, then purges older log entries except the last [`BYTES_KEPT`] bytes.
-    async fn make_checkpoint(&self) -> Result<(), Fatal<TypeConfig>> {
+    /// Makes a checkpoint, then purges older log entries except the last [`BYTES_KEPT`] bytes, and all up to the
+    /// index `aged`.
+    async fn make_checkpoint(&self, aged: u64) -> Result<(), Fatal<TypeConfig>> {
         let before = self.raft.metrics().borrow_watched().snapshot;
         self.raft.trigger().snapshot().await?;
         let wait = self.raft.wait(Some(CHECKPOINT_TIMEOUT));
         // openraft reports a failed checkpoint. The next one purges the log.
         let made = wait.metrics(|metrics| metrics.snapshot > before, "a checkpoint").await;
-        let upto = self.log.purgeable_index(BYTES_KEPT);
+        let upto = self.log.purgeable_index(BYTES_KEPT).max(aged);
         if made.is_ok() && upto > 0 {
             self.raft.trigger().purge_log(upto).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::v3::tests::TestCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_log_keeps_only_the_entries_of_minutes() {
+        let cluster = TestCluster::new(&["a"]);
+        let service =
+            cluster.start_with("a", |options| options.checkpoint_log_bytes = 64_000).await;
+        for _ in 0..12 * 60 {
+            service.member.propose(vec![Command::Expire], FORWARD_TIMEOUT).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        let seconds = service.member.inner.log.memory().entries.len();
+        assert!((115..=245).contains(&seconds), "{seconds}");
     }
 }
