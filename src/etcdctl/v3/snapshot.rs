@@ -99,7 +99,7 @@ impl Session {
             let is_late = matches!(error, ClientError::TimedOut) || error.is("request timed out");
             if is_late && freshness == Freshness::Current {
                 CommandError::from(error)
-                    .with_hint("if the member has no quorum, only `snapshot save` copies its data")
+                    .with_hint("if the member has no quorum, use `etcdctl snapshot save`")
             } else {
                 error.into()
             }
