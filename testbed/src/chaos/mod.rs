@@ -36,11 +36,16 @@ fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabE
     let (clients, mut usage, begun) = (Clients::of(world), Usage::default(), Instant::now());
     let lived = clients.record_during(|| {
         clients.all_succeed(RECOVERY)?;
+        // The first quarter is the measure for the last one, so it must see the cluster at its largest.
+        for work in Work::GROWTH {
+            calm(world, &clients, work)?;
+        }
+        usage.measure(world, begun.elapsed())?;
         while begun.elapsed() < length {
             let minute = begun.elapsed().as_secs_f64() / 60.0;
             say(&format!("minute {minute:.1}"));
             if random.one_in(3) {
-                calm(world, &clients, random)?;
+                calm(world, &clients, Work::any(random))?;
             } else {
                 storm(world, &clients, random)?;
             }
@@ -54,8 +59,7 @@ fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabE
 }
 
 /// Does planned work alone. It must succeed, and so must each request.
-fn calm(world: &mut World, clients: &Clients, random: &Random) -> Result<(), LabError> {
-    let work = Work::any(random);
+fn calm(world: &mut World, clients: &Clients, work: Work) -> Result<(), LabError> {
     say(&format!("  {work:?}"));
     clients.take_failures();
     work.run(world)?;

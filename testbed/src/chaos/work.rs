@@ -11,6 +11,8 @@ use crate::machine::Machine as _;
 
 /// Timeout for a command, which also waits for the repairs.
 pub(super) const LIMIT: Duration = Duration::from_mins(6);
+/// Most instances of the site.
+const INSTANCES_MAX: u64 = 5;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Work {
@@ -28,9 +30,12 @@ pub(super) enum Work {
 }
 
 impl Work {
+    /// Work that gives a new cluster the most machines and instances that can be drawn.
+    pub(super) const GROWTH: [Self; 2] = [Self::Guest, Self::Scale(INSTANCES_MAX)];
+
     /// Draws work that is one script.
     pub(super) fn command(random: &Random) -> Self {
-        let scale = Self::Scale(random.between(2, 5));
+        let scale = Self::Scale(random.between(2, INSTANCES_MAX));
         pick(random, &[Self::Deploy("shop"), Self::Deploy("fenced"), Self::RollBack, scale])
     }
 
