@@ -144,15 +144,15 @@ fn answered(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<TokioInstant> 
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::consensus::{Member, MemberChange};
     use crate::server::v3::tests::TestCluster;
 
-    const TIMEOUT: Duration = Duration::from_secs(7);
+    pub(crate) const TIMEOUT: Duration = Duration::from_secs(7);
 
     /// Starts a cluster. Returns it with its members, the leader first and the others by falling id.
-    async fn started(names: &[&str]) -> (TestCluster, Vec<Member>) {
+    pub(crate) async fn started(names: &[&str]) -> (TestCluster, Vec<Member>) {
         let cluster = TestCluster::new(names);
         let mut members = Vec::new();
         for name in names {

@@ -1,9 +1,10 @@
 //! Member of a cluster: its requests and its status.
 //!
 //! `start` opens the storage and starts the tasks, `housekeeping` has the background tasks,
-//! `publication` makes the member known to clients, `peers` answers the other members, and
-//! `hand_over` transfers the leadership.
+//! `publication` makes the member known to clients, `peers` answers the other members,
+//! `hand_over` transfers the leadership, and `failover` notices a leader that has crashed.
 
+mod failover;
 mod hand_over;
 mod housekeeping;
 mod options;
@@ -18,7 +19,7 @@ use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use crate::consensus::clock::ClusterClock;
 use crate::consensus::healing::{Claim, Verdict};
@@ -124,6 +125,8 @@ struct Inner {
     leader_watch: LeaderWatch,
     /// Last seen result of [`Member::leader`].
     leaders: watch::Sender<Option<u64>>,
+    /// Signals that a connection from the leader has ended.
+    leader_hung_up: Notify,
     log: LogStore,
     state_machine: StateMachine,
     proposer: Proposer,

@@ -57,6 +57,9 @@ impl Member {
             if let Err(error) = self.serve_requests(&mut io, hello.from, offered).await {
                 tracing::debug!(%error, "peer connection ended");
             }
+            if self.inner.leader_watch.leader() == Some(hello.from) {
+                self.inner.leader_hung_up.notify_one();
+            }
         });
         Ok(())
     }

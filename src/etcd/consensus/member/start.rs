@@ -131,6 +131,7 @@ impl Member {
             election,
             leader_watch,
             leaders: tokio::sync::watch::Sender::default(),
+            leader_hung_up: tokio::sync::Notify::new(),
             log,
             state_machine,
             proposer,
@@ -147,13 +148,13 @@ impl Member {
             beside_raft,
         };
         let member = Self { inner: Arc::new(inner) };
-        member.start_housekeeping(seams.clock, &tasks);
+        member.start_housekeeping(&options, seams.clock, &tasks);
         *member.inner.tasks.lock() = Some(tasks);
         Ok(member)
     }
 
     /// Starts the background tasks.
-    fn start_housekeeping(&self, clock: Arc<dyn Clock>, tasks: &Tasks) {
+    fn start_housekeeping(&self, options: &Options, clock: Arc<dyn Clock>, tasks: &Tasks) {
         let log_failure = self.clone();
         tasks.spawn(
             "log-failure",
@@ -164,6 +165,8 @@ impl Member {
             .spawn("leadership", |stop| async move { leadership.follow_leader(clock, stop).await });
         tasks.spawn_until_stopped("step-aside", self.clone().step_aside());
         tasks.spawn_until_stopped("step-down", self.inner.clone().step_down());
+        let heartbeat = Duration::from_millis(options.heartbeat_ms);
+        tasks.spawn_until_stopped("failover", self.inner.clone().fail_over(heartbeat));
         let expiry = self.clone();
         tasks.spawn("expiry", |stop| async move { expiry.expire(stop).await });
         let sweeping = self.clone();

@@ -4,6 +4,7 @@ mod cost;
 mod mirror;
 mod session;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,8 @@ pub(crate) struct TestCluster {
     net: MemoryNet,
     cluster: Cluster,
     tasks: Tasks,
+    /// Listener of each member for its peers.
+    peer_ports: BTreeMap<u64, Tasks>,
 }
 
 impl TestCluster {
@@ -43,7 +46,8 @@ impl TestCluster {
         let listed: Vec<_> =
             listed.map(|(at, name)| format!("{name}=http://10.0.0.{at}:2380")).collect();
         let cluster = Cluster::parse(&listed.join(","), "test").unwrap();
-        Self { net: MemoryNet::default(), cluster, tasks: Tasks::default() }
+        let peer_ports = cluster.members.keys().map(|id| (*id, Tasks::default())).collect();
+        Self { net: MemoryNet::default(), cluster, tasks: Tasks::default(), peer_ports }
     }
 
     /// Returns an HTTP client for the members.
@@ -77,6 +81,11 @@ impl TestCluster {
         Client::new(Arc::new(self.net.clone()), self.tasks.clone(), settings)
     }
 
+    /// Lets a member refuse new connections of its peers.
+    pub(crate) async fn close_peer_port(&self, member: u64) {
+        self.peer_ports[&member].clone().drain(Duration::from_secs(1)).await.unwrap();
+    }
+
     /// Starts a member.
     pub(crate) async fn start(&self, name: &str) -> Service {
         self.start_with(name, |_| {}).await
@@ -103,7 +112,7 @@ impl TestCluster {
         let member = Member::start(options, seams).await.unwrap();
         let url = self.cluster.members[&id].peer_urls[0].strip_prefix("http://").unwrap();
         let incoming = self.net.bind(&Address::Tcp(url.parse().unwrap())).await.unwrap();
-        peer::serve(incoming, &member, &self.tasks);
+        peer::serve(incoming, &member, &self.peer_ports[&id]);
         Service::new(Shared {
             member,
             random,

@@ -1,0 +1,98 @@
+//! Shortens the failover after the leader's process has ended, as by a crash.
+//!
+//! A follower neither votes nor stands for election during the leader's lease, which is half of the election
+//! timeout. That protects a leader that is only slow. But a leader that has hung up, sends nothing more, and
+//! refuses connections is gone, so the follower ends its lease.
+//!
+//! No read relies on the lease. After a wrong guess, the other followers still refuse their pre-votes.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::raft::TransferLeaderRequest;
+
+use crate::consensus::identity::Peer;
+use crate::consensus::member::Inner;
+use crate::consensus::transport::PeerClient;
+
+impl Inner {
+    /// Ends the lease of each leader that is gone. `heartbeat` is the interval of its appends.
+    pub(super) async fn fail_over(self: Arc<Self>, heartbeat: Duration) {
+        loop {
+            self.leader_hung_up.notified().await;
+            let (vote, heard) = (self.leader_watch.vote(), self.transport.peers().last_append);
+            let (Some((leader, peer)), Some(heard)) = (self.leader_watch.other_leader(), heard)
+            else {
+                continue;
+            };
+            // The next heartbeat is then overdue, and no election timer has run out yet.
+            tokio::time::sleep_until(heard + heartbeat * 3 / 2).await;
+            let is_silent = || self.transport.peers().last_append == Some(heard);
+            if is_silent() && self.is_refused_by(leader, peer).await && is_silent() {
+                tracing::warn!(leader = format_args!("{leader:x}"), "the leader is gone");
+                // A transfer to another member only ends the lease, and only for this vote. An error means
+                // that this member stops.
+                let transfer = TransferLeaderRequest::new(vote, leader, None);
+                drop(self.raft.handle_transfer_leader(transfer).await);
+            }
+        }
+    }
+
+    /// Returns `true` if nothing listens at any peer URL of a member.
+    async fn is_refused_by(&self, member: u64, peer: Peer) -> bool {
+        let urls = peer.peer_urls.len();
+        let mut client = PeerClient::new(self.transport.clone(), member, peer);
+        for _ in 0..urls {
+            let opened = client.open().await;
+            if !opened.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::consensus::member::hand_over::tests::{TIMEOUT, started};
+    use store::Command;
+
+    /// Ends the leader without a transfer. Returns the time until a follower has written again.
+    async fn pause_after_a_crash(closes_port: bool) -> Duration {
+        let (cluster, members) = started(&["a", "b", "c"]).await;
+        members[0].shut_down("killed".to_owned()).await;
+        if closes_port {
+            cluster.close_peer_port(members[0].id()).await;
+        }
+        let (term, killed) = (members[1].term(), Instant::now());
+        let mut leaders = members[1].leader_watch();
+        while leaders.term() == term || leaders.leader().is_none() {
+            leaders.changed().await;
+        }
+        members[1].propose(vec![Command::Expire], TIMEOUT).await.unwrap();
+        killed.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_leader_with_a_closed_port_loses_its_lease() {
+        let (gone, silent) = (pause_after_a_crash(true).await, pause_after_a_crash(false).await);
+        assert!(gone < Duration::from_millis(500), "{gone:?}");
+        assert!(silent > Duration::from_millis(650), "{silent:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_with_a_closed_port_keeps_its_lease_while_it_sends() {
+        let (cluster, members) = started(&["a", "b", "c"]).await;
+        let term = members[0].term();
+        cluster.close_peer_port(members[0].id()).await;
+        for follower in &members[1..] {
+            follower.inner.leader_hung_up.notify_one();
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(members[1].term(), term);
+    }
+}
