@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 /// Time without writes after which the log counts as idle.
 const IDLE_TIME: Duration = Duration::from_millis(500);
 /// Longest wait for the log to become idle. The agents of a cluster never stop writing.
-const IDLE_WAIT_MAX: Duration = Duration::from_mins(2);
+pub(super) const IDLE_WAIT_MAX: Duration = Duration::from_mins(2);
 /// Divisor of the limit for an idle log: 2 MiB of the usual 16. The checkpoint frees the memory of
 /// those versions.
 const IDLE_DIVISOR: u64 = 8;

@@ -13,7 +13,7 @@ use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
 
 /// Key that a health check reads.
-const HEALTH_KEY: &[u8] = b"health";
+pub(super) const HEALTH_KEY: &[u8] = b"health";
 
 /// Describes the verbs.
 pub(super) fn verbs() -> [Command; 4] {

@@ -9,6 +9,7 @@ use clap::{ArgMatches, Command};
 use tokio::time::{Instant, timeout};
 
 use crate::args::verb;
+use crate::v3::cluster::HEALTH_KEY;
 use crate::v3::keys::word;
 use crate::v3::settings::Endpoint;
 use crate::v3::signals::Signals;
@@ -90,7 +91,8 @@ impl Session {
         let mut file = SnapshotFile::create(path)?;
         let opened = self.client.read(|mut services| async move {
             if freshness == Freshness::Current {
-                let linearizable = pb::RangeRequest { key: "health".into(), ..Default::default() };
+                let linearizable =
+                    pb::RangeRequest { key: HEALTH_KEY.into(), ..Default::default() };
                 services.kv.range(linearizable).await?;
             }
             services.maintenance.snapshot(pb::SnapshotRequest {}).await

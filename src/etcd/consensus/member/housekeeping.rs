@@ -9,14 +9,16 @@ use openraft::errors::Fatal;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::consensus::checkpoint_trigger::IDLE_WAIT_MAX;
 use crate::consensus::member::{FORWARD_TIMEOUT, Inner, Member};
 use crate::consensus::types::TypeConfig;
 use base::clock::{Clock, Timestamp};
 use store::Command;
 
 /// Age from which entries are not kept after a checkpoint. It outlasts the reboot of a follower. In a small
-/// cluster, older entries would take more memory than all keys.
-const TIME_KEPT: Duration = Duration::from_mins(2);
+/// cluster, older entries would take more memory than all keys. The age is known only from the time between two
+/// checkpoints, so it cannot be longer than their interval in a slow log.
+const TIME_KEPT: Duration = IDLE_WAIT_MAX;
 /// Bytes of log entries kept after a checkpoint. `Options::entries_kept` is a second limit.
 /// These entries also stay in memory.
 const BYTES_KEPT: usize = 8 << 20;
@@ -137,7 +139,8 @@ impl Member {
     /// Makes a checkpoint each time the log store reports that one is due.
     pub(super) async fn checkpoint(&self, stop: CancellationToken) {
         loop {
-            let (since, applied) = (Instant::now(), self.progress().borrow().applied);
+            let since = Instant::now();
+            let applied = self.progress().borrow().applied;
             let due = self.inner.log.checkpoint_due(self.inner.state_machine.manifest_bytes());
             if stop.run_until_cancelled(due).await.is_none() {
                 return;
