@@ -207,14 +207,15 @@ impl World {
             return Err("no recovery".to_owned());
         }
         // The others may return before the member has confirmed its success.
-        if let Some(outcome) = read(OUTCOME) {
-            serde_json::from_slice::<recovery::Outcome>(&outcome)
-                .map_err(|error| error.to_string())??;
-        }
         for (address, machine) in off {
             self.power_on(address, machine);
         }
-        Ok(())
+        let deadline = self.now_ms + REPAIR_MS_MAX;
+        while read(OUTCOME).is_none() && self.now_ms < deadline {
+            self.pass(TICK_MS)?;
+        }
+        let outcome = read(OUTCOME).ok_or("the recovery is not confirmed")?;
+        serde_json::from_slice::<recovery::Outcome>(&outcome).map_err(|error| error.to_string())?
     }
 
     fn new_machine(&self, listed: BTreeSet<u64>) -> Machine {
