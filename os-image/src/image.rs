@@ -198,6 +198,7 @@ pub fn os_version() -> String {
 /// Writes the packages that the archive serves into `packages.lock`.
 pub fn renew_lock(tree_cache: &Path, progress: &Progress) -> Result<(), BuildError> {
     tools::check()?;
+    let _reserved = tree::reserve(tree_cache, progress)?;
     let tracked = lock::tracked()?;
     let served = tree::fetch(tree_cache, progress)?.lock;
     let changes = served.changes_since(&tracked);
@@ -215,6 +216,7 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     tools::check()?;
     program::check_static(&request.corebox)?;
     program::check_static(&request.init)?;
+    let _reserved = tree::reserve(&request.tree_cache, progress)?;
     let scratch = request.out.join("scratch");
     files::remove(&scratch)?;
     files::folder(&scratch)?;

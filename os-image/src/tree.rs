@@ -1,5 +1,6 @@
 //! Tree of the unpacked Debian packages and the extension with Docker, cached for later builds.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::apt::{self, AptError};
@@ -76,6 +77,18 @@ pub struct Tree {
     pub sources: PathBuf,
     /// Packages of all three.
     pub lock: Lock,
+}
+
+/// Reserves `cache` until the result is dropped. Another build could otherwise replace the tree that this one reads.
+pub fn reserve(cache: &Path, progress: &Progress) -> Result<File, TreeError> {
+    files::folder(cache)?;
+    let folder = File::open(cache).map_err(files::failed("open", cache))?;
+    if folder.try_lock().is_err() {
+        progress
+            .step("waiting for another build", || folder.lock())
+            .map_err(files::failed("lock", cache))?;
+    }
+    Ok(folder)
 }
 
 /// Returns the tree in `cache`, or creates a new one.
@@ -168,4 +181,19 @@ fn unpack(list: &Path, folder: &Path) -> Result<(), TreeError> {
     }
     files::write(&folder.join(FINISHED), lock.to_string())?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cache_is_reserved_for_one_build() {
+        let cache = tempfile::tempdir().unwrap();
+        let is_free = || File::open(cache.path()).unwrap().try_lock().is_ok();
+        let reserved = reserve(cache.path(), &Progress::on_stderr()).unwrap();
+        assert!(!is_free());
+        drop(reserved);
+        assert!(is_free());
+    }
 }
