@@ -134,6 +134,13 @@ impl Cluster {
         self.machines.retain(|machine| machine.number() != number);
     }
 
+    /// Removes a machine together with its disk.
+    pub fn wipe(&mut self, number: u8) {
+        self.remove(number);
+        // A machine that was never there has no directory.
+        std::fs::remove_dir_all(self.lab.dir().join(format!("node{number}"))).ok();
+    }
+
     /// Lab of this cluster.
     #[must_use]
     pub fn lab(&self) -> &Lab {

@@ -100,7 +100,7 @@ impl Reader {
             format!("  - {{path: /etc/docker/daemon.json, content: '{docker}'}}\ncoreos:\n");
         let config = self.site.member_config().unwrap().replacen("coreos:\n", &docker, 1);
         let cluster = &mut self.site.cluster;
-        fs::remove_dir_all(cluster.lab().dir().join(format!("node{number}"))).ok();
+        cluster.wipe(number);
         let Some(image) = &self.image else {
             let node = Node::create(cluster.lab(), number, &config).unwrap();
             return cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();

@@ -33,7 +33,7 @@ struct Site {
 impl Site {
     /// Boots a new machine, in place of any other at its address.
     fn install(&mut self, number: u8, kind: &str) {
-        wipe(&mut self.cluster, number);
+        self.cluster.wipe(number);
         let more = if kind == "member" { "  etcd2: {replace-member-after: 5s}\n" } else { "" };
         self.cluster.add(number, &(self.operator.config(kind).unwrap() + more)).unwrap();
     }
@@ -53,12 +53,6 @@ impl Site {
             );
         }
     }
-}
-
-/// Turns a machine off, and deletes its disk.
-fn wipe(cluster: &mut Cluster, number: u8) {
-    cluster.remove(number);
-    fs::remove_dir_all(cluster.lab().dir().join(format!("node{number}"))).ok();
 }
 
 fn until(ssh: &Ssh, command: &str) -> String {
@@ -201,7 +195,7 @@ fn soak_healing_restores_a_site_with_its_route_and_certificate() {
     });
     steps.step("all members are lost, and one new machine recovers", || {
         for number in THREE {
-            wipe(&mut site.cluster, number);
+            site.cluster.wipe(number);
         }
         site.cluster.add(1, &site.member_config().unwrap()).unwrap();
         until(site.cluster.machine(1).ssh(), "ls /var/lib/etcd2");
