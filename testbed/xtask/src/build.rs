@@ -61,10 +61,18 @@ impl Build {
         })
     }
 
+    /// Returns the directory of the test cluster's image.
+    fn image_folder(self) -> PathBuf {
+        root().join(match self {
+            Self::Dev => "target/image/lab",
+            Self::Release => "target/image/release/lab",
+        })
+    }
+
     /// Sets the environment variables with the paths of the tested programs.
     pub(crate) fn environment(self, step: Invocation) -> Invocation {
         step.env("COREBOX_BIN", self.program("corebox"))
-            .env("COREBOX_IMAGE", image_folder())
+            .env("COREBOX_IMAGE", self.image_folder())
             .env("COREBOX_TREES", trees())
             .env("COREBOX_PEERS", peers::folder())
             .env("COREBOX_RELEASED", released::folder())
@@ -127,24 +135,19 @@ pub(crate) fn bench(rest: &[&str]) -> Result<(), Failure> {
     Build::Release.environment(step).env("COREBOX_OS_IMAGE", Build::Dev.program("os-image")).run()
 }
 
-/// Returns the directory of the test cluster's image.
-pub(crate) fn image_folder() -> PathBuf {
-    root().join("target/image/lab")
-}
-
 /// Builds the image of the test cluster. The programs of a release are built before.
 pub(crate) fn image(build: Build) -> Result<(), Failure> {
     match build {
         Build::Dev => programs(&["corebox", "corebox-init", "os-image"])?,
         Build::Release => programs(&["os-image"])?,
     }
-    image_of(build, "lab", &image_folder(), &root().join(UPDATE_KEY)).run()
+    image_of(build, "lab", &build.image_folder(), &root().join(UPDATE_KEY)).run()
 }
 
 /// Builds the image of a later version with the same programs, for tests of updates.
 pub(crate) fn next_image(build: Build) -> Result<(), Failure> {
-    let step =
-        image_of(build, "lab", &image_folder().with_file_name("next"), &root().join(UPDATE_KEY));
+    let out = build.image_folder().with_file_name("next");
+    let step = image_of(build, "lab", &out, &root().join(UPDATE_KEY));
     step.args(["--os-version", NEXT_VERSION]).run()
 }
 
@@ -160,9 +163,9 @@ pub(crate) fn lab_kubernetes(version: &str) -> Result<(), Failure> {
 }
 
 /// Builds the image again, with the files for PXE and the ISO.
-pub(crate) fn live_image() -> Result<(), Failure> {
-    let out = image_folder().with_file_name("live");
-    let image = image_of(Build::Dev, "lab", &out, &root().join(UPDATE_KEY));
+pub(crate) fn live_image(build: Build) -> Result<(), Failure> {
+    let out = build.image_folder().with_file_name("live");
+    let image = image_of(build, "lab", &out, &root().join(UPDATE_KEY));
     // Boots by PXE are timed, and their time depends on the size.
     image.args(["--live", "--compression", "small"]).run()
 }
@@ -177,7 +180,7 @@ pub(crate) fn released() -> Result<(), Failure> {
 
 /// Builds the Debian package of the test build in the directory of its image.
 pub(crate) fn package() -> Result<(), Failure> {
-    package_of(Build::Dev, &image_folder()).run()
+    package_of(Build::Dev, &Build::Dev.image_folder()).run()
 }
 
 /// Updates `packages.lock`.

@@ -105,13 +105,14 @@ It needs root, like the image. docs/operate/kubernetes.md says how machines get 
     },
     Verb {
         name: "test",
-        usage: "[SUITE… | --soak] [-- FILTER…]",
+        usage: "[SUITE… | --soak | soak --release] [-- FILTER…]",
         about: "Run the test suites, or those that are named",
         more: "\
 Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes dist kubernetes vm soak
 
   cargo xtask test                      all but soak; what .ci/run does
   cargo xtask test --soak               all of them
+  cargo xtask test soak --release       soak, with the program that `dist` builds
   cargo xtask test tidy cli             two of them
   cargo xtask test netns -- no_way_out  the cases whose names contain this
 

@@ -88,11 +88,14 @@ const SUITES: &[Suite] = &[
     },
     Suite { name: "sim", needs: &[], turn: Background, run: |cases| quick("sim", cases) },
     Suite { name: "vm", needs: MACHINES, turn: Alone, run: machines },
-    Suite { name: SOAK, needs: MACHINES, turn: Alone, run: soak },
+    Suite { name: SOAK, needs: MACHINES, turn: Alone, run: |cases| soak(Build::Dev, cases) },
 ];
 
 /// Suite that runs only on request: it takes as long as all others together.
 const SOAK: &str = "soak";
+/// The same suite with the program of `cargo xtask dist`.
+const SOAK_OF_RELEASE: Suite =
+    Suite { name: SOAK, needs: MACHINES, turn: Alone, run: |cases| soak(Build::Release, cases) };
 
 /// Suites of `cargo xtask check`.
 const FAST_SUITES: &[&str] = &["check", "unit", "tidy"];
@@ -131,6 +134,13 @@ pub(crate) fn test(words: &[&str]) -> Result<(), Failure> {
             say("The suite `soak` was not run: `cargo xtask test soak`");
         }
         return result;
+    }
+    if names.contains(&"--release") {
+        if !matches!(names, [SOAK, _] | [_, SOAK]) {
+            return Err(Failure::Usage("`--release` is for the suite `soak` alone".to_owned()));
+        }
+        ensure_nextest()?;
+        return report(&[in_foreground(&SOAK_OF_RELEASE, cases)]);
     }
     if let Some(name) = names.iter().find(|name| !SUITES.iter().any(|suite| suite.name == **name)) {
         let all: Vec<_> = SUITES.iter().map(|suite| suite.name).collect();
@@ -343,15 +353,18 @@ fn kubernetes(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn machines(cases: &[&str]) -> Result<(), Failure> {
-    images()?;
+    images(Build::Dev)?;
     nextest("--test vm --filterset !test(soak_)&!test(dist::)", cases)
 }
 
-fn soak(cases: &[&str]) -> Result<(), Failure> {
+fn soak(build: Build, cases: &[&str]) -> Result<(), Failure> {
     let what = "--test cluster --test netns --test sim --test vm --filterset test(soak_)";
     let list = Invocation::cargo(&format!("nextest list --profile ci --workspace {what}"));
     let selected = list.args(cases).text()?;
     released::images(&selected)?;
+    if build == Build::Release {
+        build::released()?;
+    }
     if selected.contains("members_are_updated") {
         released::programs()?;
     }
@@ -380,7 +393,7 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::Browser])?;
     }
     if selected.contains("testbed::vm") {
-        images()?;
+        images(build)?;
     }
     if selected.contains("soak_platform") || selected.contains("soak_live") {
         packages::ensure(&[Need::Platforms])?;
@@ -398,22 +411,27 @@ fn soak(cases: &[&str]) -> Result<(), Failure> {
         Dist::default().build(Build::Release)?;
     }
     if selected.contains("soak_live") {
-        build::live_image()?;
+        build::live_image(build)?;
     }
     build::programs(&["corebox"])?;
-    nextest(what, cases)
+    nextest_on(build, what, cases)
 }
 
 /// Builds the files that virtual machines boot and fetch.
-fn images() -> Result<(), Failure> {
+fn images(build: Build) -> Result<(), Failure> {
     peers::registry()?;
-    build::image(Build::Dev)?;
-    build::next_image(Build::Dev)
+    build::image(build)?;
+    build::next_image(build)
 }
 
 fn nextest(what: &str, cases: &[&str]) -> Result<(), Failure> {
+    nextest_on(Build::Dev, what, cases)
+}
+
+/// Runs tests on the program and the image of `build`.
+fn nextest_on(build: Build, what: &str, cases: &[&str]) -> Result<(), Failure> {
     let step = Invocation::cargo(&format!("nextest run --profile ci --workspace {what}"));
-    let step = Build::Dev.environment(step.args(cases));
+    let step = build.environment(step.args(cases));
     // nextest shows its progress only if it writes to the terminal itself.
     if std::io::stderr().is_terminal() {
         return step.run();
