@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use openraft::errors::{ClientWriteError, RaftError};
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -142,13 +142,26 @@ impl Batcher {
         let (mut sending, mut stopped) = (FuturesUnordered::new(), pin!(stop.cancelled()));
         let mut near_timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut is_busy = false;
+        // Batches of an earlier term do not count: they may wait for seconds for a leader that hangs.
+        let mut leader_watch = context.leader_watch.clone();
+        let (mut term, mut in_term) = (leader_watch.term(), 0);
         loop {
             let batches_max = if is_busy { 1 } else { BATCHES_MAX };
             let first = tokio::select! {
                 biased;
-                Some(()) = sending.next() => continue,
+                Some(begun_in) = sending.next() => {
+                    in_term -= usize::from(begun_in == term);
+                    continue;
+                }
                 () = &mut stopped => break,
-                first = proposals.recv(), if sending.len() < batches_max => first,
+                first = proposals.recv(), if in_term < batches_max => first,
+                true = leader_watch.changed(), if in_term >= batches_max => {
+                    let now = leader_watch.term();
+                    if now > term {
+                        (term, in_term) = (now, 0);
+                    }
+                    continue;
+                }
             };
             let Some(first) = first else { break };
             if is_busy {
@@ -162,7 +175,8 @@ impl Batcher {
             is_busy = batch.len() >= BUSY_PROPOSALS
                 && bytes < BATCH_BYTES_MAX
                 && context.leader_watch.leading_term().is_some();
-            sending.push(context.send(batch));
+            in_term += 1;
+            sending.push(context.send(batch).map(move |()| term));
         }
         drop(proposals);
         sending.count().await;

@@ -4,21 +4,25 @@
 //! timeout. That protects a leader that is only slow. But a leader that has hung up, sends nothing more, and
 //! refuses connections is gone, so the follower ends its lease.
 //!
-//! No read relies on the lease. After a wrong guess, the other followers still refuse their pre-votes.
+//! No read relies on the lease. A wrong guess halves this follower's election timeout for the rest of the term.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::TransferLeaderRequest;
+use tokio::time::Instant;
 
 use crate::consensus::identity::Peer;
 use crate::consensus::member::Inner;
-use crate::consensus::transport::PeerClient;
+use base::http::dial;
+use base::net::Alpn;
+use base::url::Url;
 
 impl Inner {
     /// Ends the lease of each leader that is gone. `heartbeat` is the interval of its appends.
     pub(super) async fn fail_over(self: Arc<Self>, heartbeat: Duration) {
+        let mut ended = None;
         loop {
             self.leader_hung_up.notified().await;
             let (vote, heard) = (self.leader_watch.vote(), self.transport.peers().last_append);
@@ -29,7 +33,9 @@ impl Inner {
             // The next heartbeat is then overdue, and no election timer has run out yet.
             tokio::time::sleep_until(heard + heartbeat * 3 / 2).await;
             let is_silent = || self.transport.peers().last_append == Some(heard);
-            if is_silent() && self.is_refused_by(leader, peer).await && is_silent() {
+            if ended != Some(vote) && is_silent() && self.is_refused_by(&peer).await && is_silent()
+            {
+                ended = Some(vote);
                 tracing::warn!(leader = format_args!("{leader:x}"), "the leader is gone");
                 // A transfer to another member only ends the lease, and only for this vote. An error means
                 // that this member stops.
@@ -39,12 +45,13 @@ impl Inner {
         }
     }
 
-    /// Returns `true` if nothing listens at any peer URL of a member.
-    async fn is_refused_by(&self, member: u64, peer: Peer) -> bool {
-        let urls = peer.peer_urls.len();
-        let mut client = PeerClient::new(self.transport.clone(), member, peer);
-        for _ in 0..urls {
-            let opened = client.open().await;
+    /// Returns `true` if nothing listens at any peer URL of a member. It makes no call, since a failed one
+    /// would count against a leader that goes on (`one_way`).
+    async fn is_refused_by(&self, peer: &Peer) -> bool {
+        let until = Some(Instant::now() + self.election);
+        for url in peer.peer_urls.iter().filter_map(|url| url.parse::<Url>().ok()) {
+            let opened =
+                dial::connect(&*self.transport.net, &url.origin, Alpn::Unnamed, until).await;
             if !opened.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
                 return false;
             }
@@ -55,10 +62,9 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::Instant;
-
     use super::*;
     use crate::consensus::member::hand_over::tests::{TIMEOUT, started};
+    use base::net::{Address, Net as _};
     use store::Command;
 
     /// Ends the leader without a transfer. Returns the time until a follower has written again.
@@ -94,5 +100,34 @@ mod tests {
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(members[1].term(), term);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_probe_does_not_depose_a_leader_that_goes_on() {
+        let (cluster, members) = started(&["a", "b", "c"]).await;
+        let term = members[0].term();
+        cluster.close_peer_port(members[0].id()).await;
+        for follower in &members[1..] {
+            let (_, leader) = follower.leader_watch().other_leader().unwrap();
+            assert!(follower.inner.is_refused_by(&leader).await);
+        }
+        tokio::time::sleep(TIMEOUT).await;
+        assert_eq!(members[1].term(), term);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_do_not_queue_behind_those_for_a_hung_leader() {
+        let (cluster, members) = started(&["a", "b", "c"]).await;
+        let (_, leader) = members[1].leader_watch().other_leader().unwrap();
+        let address = leader.peer_urls[0].trim_start_matches("http://").parse().unwrap();
+        members[0].shut_down("hung".to_owned()).await;
+        cluster.close_peer_port(members[0].id()).await;
+        let _silent = cluster.net().bind(&Address::Tcp(address)).await.unwrap();
+        members[0].stop(TIMEOUT).await.unwrap();
+        let write = || members[1].propose(vec![Command::Expire], TIMEOUT);
+        for _ in 0..8 {
+            tokio::time::timeout(Duration::from_millis(10), write()).await.unwrap_err();
+        }
+        tokio::time::timeout(Duration::from_millis(1_500), write()).await.unwrap().unwrap();
     }
 }
