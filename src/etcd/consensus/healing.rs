@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  has data   its id is a member, at other URLs ─▶ move it
+//!             and a silent member has those     ─▶ exchange their URLs
 //!             its id is no member               ─▶ it was removed
 //!  has none   a silent member has its URL       ─▶ replace that one
 //!             there are too few members         ─▶ add it
@@ -48,6 +49,8 @@ pub enum Verdict {
 pub(super) enum Step {
     Answer(Verdict),
     Move(Peer),
+    /// Moves it, and gives its old URLs to the member that had the new ones. So no URL is listed twice.
+    Exchange(Peer, (u64, Peer)),
     Add(Peer),
     /// Removes the member with this id first.
     Replace(u64, Peer),
@@ -58,7 +61,9 @@ impl fmt::Display for Step {
         let urls = |peer: &Peer| peer.peer_urls.join(",");
         match self {
             Self::Answer(_) => f.write_str("nothing has changed"),
-            Self::Move(peer) => write!(f, "a member has moved to {}", urls(peer)),
+            Self::Move(peer) | Self::Exchange(peer, _) => {
+                write!(f, "a member has moved to {}", urls(peer))
+            }
             Self::Add(peer) if peer.is_spare() => {
                 write!(f, "{} stands in for a silent member", urls(peer))
             }
@@ -100,6 +105,10 @@ pub(super) fn decide(
 ) -> Step {
     let urls = || claim.peer_urls.clone();
     let wait = |why: String| Step::Answer(Verdict::Wait(why));
+    let at = |member: &MemberState, urls: &[String]| Peer {
+        peer_urls: urls.to_vec(),
+        ..member.peer.clone()
+    };
     let own = members.iter().find(|member| member.id == claim.id);
     let has_url = |member: &&MemberState| {
         member.peer.peer_urls.iter().any(|url| claim.peer_urls.contains(url))
@@ -111,12 +120,14 @@ pub(super) fn decide(
             "a member with this data still answers at {}",
             own.peer.peer_urls.join(",")
         )),
-        (Some(_), Some(holder)) => wait(format!("the member {:x} has this peer URL", holder.id)),
-        (Some(own), None) => Step::Move(Peer { peer_urls: urls(), ..own.peer.clone() }),
         (None, _) if claim.was_member => Step::Answer(Verdict::Removed),
-        (None, Some(holder)) if holder.answers => {
+        (_, Some(holder)) if holder.answers => {
             wait(format!("the member {:x} still answers at this peer URL", holder.id))
         }
+        (Some(own), Some(holder)) => {
+            Step::Exchange(at(own, &claim.peer_urls), (holder.id, at(holder, &own.peer.peer_urls)))
+        }
+        (Some(own), None) => Step::Move(at(own, &claim.peer_urls)),
         (None, Some(holder)) => {
             Step::Replace(holder.id, Peer { peer_urls: urls(), ..unnamed(&holder.peer) })
         }
@@ -214,6 +225,13 @@ mod tests {
         assert_eq!(decided(1, 4, &[voter(3, 0)]), Step::Move(Peer::joining(urls(4), false)));
         assert!(waits(&decided(3, 4, &[voter(3, 0)])) && waits(&decided(3, 2, &[voter(3, 1)])));
         assert_eq!(decided(4, 3, &[voter(3, 1)]), Step::Answer(Verdict::Removed));
+    }
+
+    #[test]
+    fn member_at_the_url_of_a_silent_one_leaves_it_its_own() {
+        let joining = |host| Peer::joining(urls(host), false);
+        let step = decided(3, 4, &[voter(3, 1), voter(4, 1)]);
+        assert_eq!(step, Step::Exchange(joining(4), (4, joining(3))));
     }
 
     #[test]

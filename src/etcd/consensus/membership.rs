@@ -240,6 +240,9 @@ impl Context {
         let changes = match &step {
             Step::Answer(verdict) => return Ok(Some(verdict.clone())),
             Step::Move(peer) => vec![ChangeMembers::SetNodes(own(peer))],
+            Step::Exchange(peer, other) => {
+                vec![ChangeMembers::SetNodes([(claim.id, peer.clone()), other.clone()].into())]
+            }
             Step::Add(peer) => vec![ChangeMembers::AddNodes(own(peer))],
             Step::Replace(old, peer) => {
                 vec![self.removal(*old), ChangeMembers::AddNodes(own(peer))]
