@@ -343,7 +343,7 @@ fn cluster_verbs() -> [Command; 3] {
                 .required(true),
             flag("with-v3", "Has no effect: the copy always has the v3 keys"),
         ]),
-        verb("cluster-health", "Ask every member how it fares")
+        verb("cluster-health", "Check the health of all members")
             .arg(lettered("forever", "Ask again every ten seconds")),
     ]
 }

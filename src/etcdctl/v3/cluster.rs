@@ -19,18 +19,22 @@ pub(super) const HEALTH_KEY: &[u8] = b"health";
 pub(super) fn verbs() -> [Command; 4] {
     let of_cluster = || flag("cluster", "Ask every member of the cluster").global(true);
     [
-        words::group("endpoint", "Ask members how they fare").arg(of_cluster()).subcommands([
-            verb("health", "Show which members can serve"),
-            verb("status", "Show what each member says of itself"),
-            verb("hashkv", "Show a hash of each member's keys")
-                .arg(number("rev", "As they were at this revision; now if 0")),
-        ]),
-        words::group("alarm", "List and take back alarms").subcommands([
-            verb("list", "List every alarm"),
-            verb("disarm", "Take every alarm back"),
-        ]),
-        verb("defrag", "Have members give space on disk back").arg(of_cluster()),
-        verb("move-leader", "Make another member lead").arg(word("member", "ID", "Which, in hex")),
+        words::group("endpoint", "Show the health and status of endpoints")
+            .arg(of_cluster())
+            .subcommands([
+                verb("health", "Show which members can serve"),
+                verb("status", "Show what each member says of itself"),
+                verb("hashkv", "Show a hash of each member's keys")
+                    .arg(number("rev", "As they were at this revision; now if 0")),
+            ]),
+        words::group("alarm", "List and disarm alarms")
+            .subcommands([verb("list", "List every alarm"), verb("disarm", "Disarm all alarms")]),
+        verb("defrag", "Has no effect: the store needs no defragmentation").arg(of_cluster()),
+        verb("move-leader", "Transfer the leadership to another member").arg(word(
+            "member",
+            "ID",
+            "ID of the new leader, in hex",
+        )),
     ]
 }
 

@@ -106,7 +106,7 @@ pub(super) fn verb_del() -> Command {
 }
 
 fn verb_compaction() -> Command {
-    verb("compaction", "Forget what happened before a revision").alias("compact").args([
+    verb("compaction", "Compact the history before a revision").alias("compact").args([
         word("revision", "REVISION", "The revision"),
         flag("physical", "Wait until it is done on disk"),
     ])

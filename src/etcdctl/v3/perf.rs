@@ -55,7 +55,7 @@ struct Outcome {
 
 /// Describes the verb.
 pub(super) fn verb_check() -> Command {
-    words::group("check", "Find out what the cluster can do").subcommand(
+    words::group("check", "Check the performance of the cluster").subcommand(
         verb("perf", "Write for a minute and see whether the cluster keeps up").args([
             value(
                 "load",
@@ -66,7 +66,7 @@ pub(super) fn verb_check() -> Command {
             value("prefix", "PREFIX", "Below which keys are written, and removed afterwards")
                 .default_value("/etcdctl-check-perf/"),
             flag("auto-compact", "Forget afterwards what was written"),
-            flag("auto-defrag", "Have members give space back afterwards"),
+            flag("auto-defrag", "Has no effect: the store needs no defragmentation"),
         ]),
     )
 }

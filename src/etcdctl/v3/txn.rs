@@ -36,9 +36,7 @@ pub(super) fn verb_txn() -> Command {
         .long("interactive")
         .help("Say which lines are expected")
         .action(ArgAction::SetTrue);
-    verb("txn", "Do several things at once if conditions hold, as standard input says")
-        .arg(interactive)
-        .after_help(GRAMMAR)
+    verb("txn", "Run a transaction from standard input").arg(interactive).after_help(GRAMMAR)
 }
 
 impl Session {

@@ -34,7 +34,7 @@ pub(super) fn command() -> Command {
                 option(
                     "backup",
                     "URL",
-                    "Back up the store hourly to `s3://BUCKET/PREFIX`, with the keys in AWS_*",
+                    "Back up the store hourly to a directory, or to `s3://BUCKET/PREFIX` with the keys in AWS_*",
                 ),
                 option(
                     "update-server",
