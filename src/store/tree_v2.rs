@@ -91,8 +91,9 @@ impl TreeV2 {
         self.history.find(target, since, self.index)
     }
 
-    /// Forgets the history, so that a watcher from the past has to read the keys again.
-    pub fn clear_history(&mut self) {
+    /// Raises the index to `floor` and forgets the history, so that a watcher from the past has to read the keys again.
+    pub fn continue_from(&mut self, floor: u64) {
+        self.index = self.index.max(floor);
         self.history = EventHistory::cleared(self.index);
     }
 

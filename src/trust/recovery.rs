@@ -19,6 +19,7 @@ use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
 use base::durable_file::{self, Attributes};
 use base::env_file;
+use base::file_lock::FileLock;
 use base::host::{Host as _, Linux, Program};
 use rpc::wire::recovery::{OUTCOME, Outcome, REQUEST, Request, SNAPSHOT, Source, TAKEN};
 
@@ -43,9 +44,12 @@ impl Recovery {
         output: &mut Output,
         is_confirmed: impl FnOnce(&mut Output) -> bool,
     ) -> Result<()> {
-        if let Err(error) = fs::read_dir(&self.data_dir) {
-            return Err(CommandError::NoStore(self.data_dir.clone(), error));
-        }
+        let folder = fs::read_dir(&self.data_dir).and_then(|_| fs::File::open(&self.data_dir));
+        let folder = folder.map_err(|error| CommandError::NoStore(self.data_dir.clone(), error))?;
+        // Two commands would share one file for their backups.
+        let Some(_only) = FileLock::try_exclusive(folder)? else {
+            return invalid("another `corebox cluster recover` runs on this machine");
+        };
         let done = self.confirm_and_ask(from, output, is_confirmed).await;
         // A store that has begun needs the snapshot, also after its restart.
         if !self.data_dir.join(TAKEN).exists() {
@@ -116,6 +120,8 @@ impl Recovery {
         let attributes = Attributes::mode(0o600).owned_by(owner.uid(), owner.gid());
         let text = serde_json::json!(request).to_string();
         durable_file::replace(&self.data_dir.join(REQUEST), text.as_bytes(), attributes)?;
+        let file = fs::File::open(self.data_dir.join(REQUEST))?;
+        let _awaited = FileLock::wait_exclusive(file, STORE_TIMEOUT).await?;
         let began = Instant::now();
         let mut last_busy = began;
         while began.elapsed() < WORK_TIMEOUT {

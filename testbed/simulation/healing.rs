@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::Timestamp;
-use base::disk::{self, MemoryDisk};
+use base::disk::{self, Disk as _, MemoryDisk};
 use base::http::client::{HttpClient, Request, Response};
 use base::random::Random;
 use base::url::Origin;
@@ -201,6 +201,7 @@ impl World {
         disk::remove_if_present(&own.disk, &path(OUTCOME)).map_err(|error| error.to_string())?;
         disk::replace(&own.disk, &path(REQUEST), request.as_bytes())
             .map_err(|error| error.to_string())?;
+        let _awaited = own.disk.lock(&path(REQUEST)).map_err(|error| error.to_string())?;
         self.pass(self.random.between(4_000, 8_000))?;
         let read = |name| disk::read(&own.disk, &path(name)).ok();
         if read(REQUEST).or_else(|| read(TAKEN)).is_some() {

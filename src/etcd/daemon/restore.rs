@@ -22,6 +22,8 @@ pub struct RestoreOptions {
     pub hash_check: HashCheck,
     /// Number that is added to the revision. Unless it is 0, the history before is dropped.
     pub bump_revision: u64,
+    /// Revision and v2 index at which the store continues if it is below them; the bump then has no part. 0 for none.
+    pub continue_at: u64,
     /// Epoch of the new cluster: the present time, in seconds since 1970.
     pub epoch: u64,
 }
@@ -101,7 +103,7 @@ pub fn restore(
     let file = disk.map(snapshot).map_err(read)?;
     checked_meanwhile(&file, options.hash_check, |database| {
         let mut saved = SavedStore::read(database)?;
-        saved.bump_revision(options.bump_revision)?;
+        saved.advance(options.bump_revision, options.continue_at)?;
         let members = match &config.initial_members {
             InitialMembers::Static { cluster, .. } => cluster.as_str(),
             // No setting of a restoration selects this.
@@ -127,8 +129,12 @@ mod tests {
     use base::disk::Files;
 
     const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");
-    const OPTIONS: RestoreOptions =
-        RestoreOptions { hash_check: HashCheck::Required, bump_revision: 0, epoch: 0 };
+    const OPTIONS: RestoreOptions = RestoreOptions {
+        hash_check: HashCheck::Required,
+        bump_revision: 0,
+        continue_at: 0,
+        epoch: 0,
+    };
 
     /// Writes a snapshot of stock etcd whose bytes `change` may change, and restores it.
     fn restored(

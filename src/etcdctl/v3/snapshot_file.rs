@@ -104,8 +104,13 @@ fn restore_file(file: &Path, words: &ArgMatches) -> CommandResult<()> {
     let hash_check = if skip { HashCheck::Skip } else { HashCheck::Required };
     let disk: Arc<dyn Disk> = Arc::new(Files);
     let epoch = SystemClock.now().as_secs();
-    restore(&disk, file, &config, RestoreOptions { hash_check, bump_revision, epoch })
-        .map_err(|error| failed(&error))
+    restore(
+        &disk,
+        file,
+        &config,
+        RestoreOptions { hash_check, bump_revision, continue_at: 0, epoch },
+    )
+    .map_err(|error| failed(&error))
 }
 
 fn failed(error: &impl Hint) -> CommandError {

@@ -4,7 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// File with a [`Request`]. The store renames it when it begins.
+/// File with a [`Request`]. It counts only while the command holds a lock on it, so an interrupted command has no
+/// later effect. The store renames it when it begins.
 pub const REQUEST: &str = "recover.json";
 /// New name of that file. A store that finds it at its start finishes the recovery.
 pub const TAKEN: &str = "recover.taken";

@@ -56,15 +56,18 @@ impl<'a> SavedStore<'a> {
         Ok(Self { machine, keys: StoreHeader { revision, compact_revision, leases }, versions })
     }
 
-    /// Adds to the revision, and drops the history of both APIs. So clients that have seen
-    /// later revisions of the lost store do not mistake new ones for them. 0 changes nothing.
-    pub fn bump_revision(&mut self, by: u64) -> Result<(), SnapshotError> {
+    /// Raises the revision and the v2 index to `floor`, and drops the history of both APIs. So clients that have seen
+    /// later revisions of the lost store do not mistake new ones for them. A revision that has reached `floor` rises
+    /// by `bump` instead. Zeros change nothing.
+    pub fn advance(&mut self, bump: u64, floor: u64) -> Result<(), SnapshotError> {
+        let missing = floor.saturating_sub(self.keys.revision.unsigned_abs());
+        let by = if missing > 0 { missing } else { bump };
         if by > 0 {
             let bumped = self.keys.revision.checked_add_unsigned(by).filter(|to| *to < i64::MAX);
             self.keys.revision =
                 bumped.ok_or_else(|| damaged("its revision would be too large"))?;
             self.keys.compact_revision = self.keys.revision;
-            self.machine.keys_v2.clear_history();
+            self.machine.keys_v2.continue_from(floor);
         }
         Ok(())
     }

@@ -118,7 +118,7 @@ fn database(machine: &Machine) -> Vec<u8> {
 fn restored(database: &[u8], bump: u64) -> Machine {
     let (disk, folder) = (MemoryDisk::new(Random::seeded(1), 0), Path::new("/c"));
     let mut saved = SavedStore::read(database).unwrap();
-    saved.bump_revision(bump).unwrap();
+    saved.advance(bump, 0).unwrap();
     let mut importer = CheckpointImporter::new(&disk, folder).unwrap();
     let push = |version| importer.push(version).map_err(|_| SnapshotError::NoHash);
     saved.each_version(push).unwrap();

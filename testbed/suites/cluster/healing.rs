@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use serde_json::Value;
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::operator::Operator;
 use testbed::wait;
@@ -163,6 +164,42 @@ fn backup_replaces_a_damaged_identity() {
         member.start().unwrap();
     });
     assert_eq!(member.value("/paid").unwrap(), "yes");
+}
+
+#[test]
+fn interrupted_command_recovers_nothing() {
+    let (_, mut members, operator) = started("healing-cancelled");
+    operator.run(&archive(&members[0])).unwrap();
+    members[1].set("/after", "kept").unwrap();
+    members[0].kill();
+    let (command, data) = (recover(&members[0], "--yes --from backups"), members[0].data.display());
+    let said = operator.run(&format!(
+        "{command} & until [ -e {data}/recover.json ]; do sleep 0.05; done; ! {command} 2>&1; kill $!; wait"
+    ));
+    assert!(said.unwrap().contains("another `corebox cluster recover` runs"));
+    members[0].start_healthy().unwrap();
+    assert_eq!(members[0].value("/after").unwrap(), "kept");
+}
+
+#[test]
+fn second_restore_of_a_backup_repeats_no_revision() {
+    let (_, mut members, operator) = started("healing-twice");
+    operator.run(&archive(&members[0])).unwrap();
+    members[1..].iter_mut().for_each(Member::kill);
+    let restore_and_write = || {
+        operator.run(&recover(&members[0], "--yes --from backups")).unwrap();
+        let put =
+            format!("ETCDCTL_API=3 etcdctl --endpoints {} put a b -w json", members[0].client);
+        let put: Value = serde_json::from_str(&operator.run(&put).unwrap()).unwrap();
+        members[0].set("/a", "b").unwrap();
+        let set = members[0].json("/v2/keys/a").unwrap();
+        [&put["header"]["revision"], &set["node"]["modifiedIndex"]].map(|it| it.as_u64().unwrap())
+    };
+    let (first, second) = (restore_and_write(), restore_and_write());
+    assert!(
+        first.iter().zip(second).all(|(first, second)| second > first + 1_000),
+        "{first:?} {second:?}"
+    );
 }
 
 #[test]

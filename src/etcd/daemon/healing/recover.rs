@@ -6,7 +6,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::consensus::force_new;
+use crate::consensus::{Seams, force_new};
 use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
 use crate::daemon::healing::standing::{Standing, objection};
@@ -23,6 +23,9 @@ use store::snapshot::HashCheck;
 const RESTORED: &str = "restored";
 /// Number that is added to the revision of a snapshot. Clients such as Kubernetes have seen later ones.
 const REVISION_BUMP: u64 = 1_000_000_000;
+/// More writes than a store makes in a second. Times the epoch, it exceeds all revisions of earlier clusters, also of
+/// one from the same backup. The product stays exact in JavaScript until the year 2255.
+const REVISIONS_PER_SECOND: u64 = 1_000_000;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -45,7 +48,11 @@ impl Recovery<'_> {
     /// Returns the source of the recovery for which somebody waits.
     pub(super) fn requested(self) -> Option<Source> {
         let request = self.read(REQUEST)?;
-        (self.context.seams.clock.now().as_secs() <= request.until).then_some(request.source)
+        let Seams { disk, clock, .. } = &self.context.seams;
+        let lock = || disk.lock(&self.path(REQUEST));
+        let is_awaited = clock.now().as_secs() <= request.until
+            && lock().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+        is_awaited.then_some(request.source)
     }
 
     /// Takes a request, or refuses it. After `true`, the member must stop for [`Self::finish`].
@@ -116,7 +123,7 @@ impl Recovery<'_> {
     /// Returns the identity in a cluster that follows one with the epoch `before`, at this Unix time.
     fn renewed(self, mut identity: Identity, before: u64, time: u64) -> Identity {
         identity.cluster = self.context.seams.random.next_u64();
-        identity.in_epoch(time.max(before + 1))
+        identity.in_epoch(next_epoch(before, time))
     }
 
     fn keep_data(self, data: &DataDir, time: u64) -> Result<(), Failure> {
@@ -143,16 +150,19 @@ impl Recovery<'_> {
         let initial_members =
             InitialMembers::Static { cluster: own.collect::<Vec<_>>().join(","), token };
         let alone = Config { data_dir: folder.clone(), initial_members, ..self.config.clone() };
+        let before = data.read_identity().ok().flatten().map_or(0, |old| old.epoch);
         let options = RestoreOptions {
             hash_check: HashCheck::Required,
             bump_revision: REVISION_BUMP,
+            continue_at: next_epoch(before, time).saturating_mul(REVISIONS_PER_SECOND),
             epoch: 0,
         };
         let (files, snapshot) = (disk.clone(), self.path(SNAPSHOT));
-        blocking(move || restore(&files, &snapshot, &alone, options)).await?;
+        blocking(move || restore(&files, &snapshot, &alone, options)).await.map_err(|error| {
+            format!("the backup cannot be restored, and nothing has changed: {}", chain(&error))
+        })?;
         let restored = DataDir::open(disk.clone(), &folder)?;
         let identity = restored.read_identity()?.ok_or("the restored data has no identity")?;
-        let before = data.read_identity().ok().flatten().map_or(0, |old| old.epoch);
         restored.write_identity(&self.renewed(identity, before, time))?;
         let member = data.member();
         let former = data.move_aside()?;
@@ -161,4 +171,8 @@ impl Recovery<'_> {
         disk.remove_folder(&folder)?;
         Ok(disk.sync_folder(&self.config.data_dir)?)
     }
+}
+
+fn next_epoch(before: u64, time: u64) -> u64 {
+    time.max(before + 1)
 }

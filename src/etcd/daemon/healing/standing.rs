@@ -150,7 +150,7 @@ pub(super) fn objection(own: &Standing, others: &[Standing], keeps_data: bool) -
         members(others).find(|(_, cluster)| cluster.leader.is_some() && !is_own(cluster))
     {
         return Some(format!(
-            "another cluster runs at {}; to continue with the data of this machine, turn its members off first",
+            "a cluster runs at {}, and this machine is not its member; turn its members off first",
             other.urls()
         ));
     }
