@@ -141,6 +141,8 @@ pub struct Transport {
     pub rejected: Notify,
     /// Signals that a follower cannot call this member.
     pub(super) complaint: Notify,
+    /// Signals that a connection from the leader has ended.
+    pub(super) leader_hung_up: Notify,
 }
 
 impl Transport {
@@ -152,8 +154,19 @@ impl Transport {
         net: Arc<dyn Net>,
         metrics: Arc<MemberMetrics>,
     ) -> Self {
-        let (peers, rejected, complaint) = Default::default();
-        Self { me, cluster, versions, trial_mark: None, net, metrics, peers, rejected, complaint }
+        let (peers, rejected, complaint, leader_hung_up) = Default::default();
+        Self {
+            me,
+            cluster,
+            versions,
+            trial_mark: None,
+            net,
+            metrics,
+            peers,
+            rejected,
+            complaint,
+            leader_hung_up,
+        }
     }
 
     /// Returns the versions that this member offers to a cluster with the version `current`.

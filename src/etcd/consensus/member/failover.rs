@@ -24,7 +24,7 @@ impl Inner {
     pub(super) async fn fail_over(self: Arc<Self>, heartbeat: Duration) {
         let mut ended = None;
         loop {
-            self.leader_hung_up.notified().await;
+            self.transport.leader_hung_up.notified().await;
             let (vote, heard) = (self.leader_watch.vote(), self.transport.peers().last_append);
             let (Some((leader, peer)), Some(heard)) = (self.leader_watch.other_leader(), heard)
             else {
@@ -96,7 +96,7 @@ mod tests {
         let term = members[0].term();
         cluster.close_peer_port(members[0].id()).await;
         for follower in &members[1..] {
-            follower.inner.leader_hung_up.notify_one();
+            follower.inner.transport.leader_hung_up.notify_one();
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(members[1].term(), term);

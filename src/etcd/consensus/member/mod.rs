@@ -19,7 +19,7 @@ use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use crate::consensus::clock::ClusterClock;
 use crate::consensus::healing::{Claim, Verdict};
@@ -125,8 +125,6 @@ struct Inner {
     leader_watch: LeaderWatch,
     /// Last seen result of [`Member::leader`].
     leaders: watch::Sender<Option<u64>>,
-    /// Signals that a connection from the leader has ended.
-    leader_hung_up: Notify,
     log: LogStore,
     state_machine: StateMachine,
     proposer: Proposer,

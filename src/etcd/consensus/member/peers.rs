@@ -58,7 +58,7 @@ impl Member {
                 tracing::debug!(%error, "peer connection ended");
             }
             if self.inner.leader_watch.leader() == Some(hello.from) {
-                self.inner.leader_hung_up.notify_one();
+                self.inner.transport.leader_hung_up.notify_one();
             }
         });
         Ok(())

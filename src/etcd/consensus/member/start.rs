@@ -131,7 +131,6 @@ impl Member {
             election,
             leader_watch,
             leaders: tokio::sync::watch::Sender::default(),
-            leader_hung_up: tokio::sync::Notify::new(),
             log,
             state_machine,
             proposer,
