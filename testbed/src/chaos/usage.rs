@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::world::{BOOT, World};
@@ -10,7 +11,7 @@ use crate::machine::Machine as _;
 
 /// Shortest run whose figures are judged. Before its first quarter is over, caches and histories still fill.
 const JUDGED_FROM: Duration = Duration::from_hours(1);
-/// Limit for the highest value of the last quarter, divided by that of the first.
+/// Limit for a figure at the end of a run, divided by the same after the first quarter.
 const GROWTH_MAX: f64 = 1.2;
 /// Growth that never counts. A further worker or instance adds up to so many descriptors, or keys to a directory.
 const GROWTH_MIN: f64 = 20.0;
@@ -67,14 +68,35 @@ impl Usage {
         Err(LabError::Missing(format!("these have not levelled off: {}", grown.join("; "))))
     }
 
-    /// Returns the highest values of a figure in the first and in the last quarter.
+    /// Returns the values of a figure that are compared.
+    ///
+    /// Counts follow the drawn work, so they have their peaks. Memory swings by a fifth with each checkpoint, so it
+    /// has its medians: in an hour, those of the ten minutes around minute 15 and of the last ten.
     fn first_and_last(&self, name: &str) -> (f64, f64) {
-        let highest = |times: std::ops::Range<Duration>| {
-            let samples = self.0.iter().filter(|(time, _)| times.contains(time));
-            f64::from(samples.filter_map(|(_, it)| it.get(name).copied()).max().unwrap_or(0))
+        if !name.ends_with("KiB") {
+            return self.peaks(name);
+        }
+        let median = |twelfths| {
+            let values = self.sorted(name, twelfths);
+            f64::from(values.get(values.len() / 2).copied().unwrap_or(0))
         };
-        let quarter = self.0.last().map_or(Duration::ZERO, |(time, _)| *time / 4);
-        (highest(Duration::ZERO..quarter), highest(quarter * 3..Duration::MAX))
+        (median(2..4), median(10..13))
+    }
+
+    /// Returns the highest values of a figure in the first and in the last quarter.
+    fn peaks(&self, name: &str) -> (f64, f64) {
+        let peak = |twelfths| f64::from(self.sorted(name, twelfths).pop().unwrap_or(0));
+        (peak(0..3), peak(9..13))
+    }
+
+    /// Returns the values of a figure in some twelfths of the run.
+    fn sorted(&self, name: &str, twelfths: Range<u32>) -> Vec<u32> {
+        let twelfth = self.0.last().map_or(Duration::ZERO, |(time, _)| *time / 12);
+        let times = twelfth * twelfths.start..twelfth * twelfths.end;
+        let samples = self.0.iter().filter(|(time, _)| times.contains(time));
+        let mut values: Vec<_> = samples.filter_map(|(_, all)| all.get(name).copied()).collect();
+        values.sort_unstable();
+        values
     }
 
     fn names(&self) -> impl Iterator<Item = &String> {
@@ -89,14 +111,15 @@ impl fmt::Display for Usage {
         samples.reverse();
         write!(f, "{:<34}", "minute")?;
         samples.iter().try_for_each(|(time, _)| write!(f, "{:>8}", time.as_secs() / 60))?;
-        write!(f, "  growth")?;
+        write!(f, "  growth   peaks")?;
         for name in self.names() {
             write!(f, "\n{name:<34}")?;
             samples
                 .iter()
                 .try_for_each(|(_, it)| write!(f, "{:>8}", it.get(name).unwrap_or(&0)))?;
-            let (first, last) = self.first_and_last(name);
-            write!(f, "{:>8.2}", last / first)?;
+            for (first, last) in [self.first_and_last(name), self.peaks(name)] {
+                write!(f, "{:>8.2}", last.max(1.0) / first.max(1.0))?;
+            }
         }
         Ok(())
     }
@@ -113,5 +136,16 @@ mod tests {
         usage.add(Duration::from_mins(59), "a: 100\na: 130\nb: 15\n");
         let failure = usage.levels_off(JUDGED_FROM).unwrap_err().to_string();
         assert_eq!(failure, "these have not levelled off: a × 1.30");
+    }
+
+    #[test]
+    fn memory_fails_by_a_leak_and_not_by_one_peak() {
+        let mut usage = Usage::default();
+        for minute in 0..=60 {
+            let (leaks, swings) = (1_000 + 7 * minute, if minute == 55 { 1_500 } else { 1_000 });
+            usage.add(Duration::from_mins(minute), &format!("a, KiB: {leaks}\nb, KiB: {swings}\n"));
+        }
+        let failure = usage.levels_off(JUDGED_FROM).unwrap_err().to_string();
+        assert_eq!(failure, "these have not levelled off: a, KiB × 1.25");
     }
 }
