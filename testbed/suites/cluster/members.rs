@@ -11,7 +11,7 @@ use rpc::keys_contract::{contract, without_directories};
 use rpc::keys_http::KeysClient;
 use rpc::keys_v3::KeysV3;
 use rpc::v3;
-use testbed::etcd::{Member, START};
+use testbed::etcd::{ANSWER, Member, START};
 use testbed::wait;
 
 /// Timeout for the next write after the loss of a member.
@@ -171,7 +171,8 @@ fn minority_refuses_writes_and_answers_reads() {
 fn real_store_keeps_the_keys_contract() {
     let member = super::one_member("contract");
     let endpoint = format!("http://{}", member.client).parse().unwrap();
-    let client = KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint]);
+    let client = KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint])
+        .with_deadline(ANSWER);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(contract(&client, "/contract"));
 }
@@ -180,7 +181,8 @@ fn real_store_keeps_the_keys_contract() {
 fn watch_gets_changes_in_a_batch_and_no_renewals() {
     let member = super::one_member("batch");
     let endpoint = format!("http://{}", member.client).parse().unwrap();
-    let client = KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint]);
+    let client = KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint])
+        .with_deadline(ANSWER);
     let events = testbed::etcd_v3::run(async {
         let before = client.renew("/other", "0", SOON).await.unwrap().index;
         for (value, seconds) in [("1", 100), ("1", 200), ("2", 300), ("2", 400)] {
