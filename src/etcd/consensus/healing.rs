@@ -11,6 +11,7 @@
 //! A machine without data draws a new id, so it never speaks for writes that it has lost. It votes only after it has
 //! caught up.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -48,9 +49,8 @@ pub enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
     Answer(Verdict),
-    Move(Peer),
-    /// Moves it, and gives its old URLs to the member that had the new ones. So no URL is listed twice.
-    Exchange(Peer, (u64, Peer)),
+    /// A member that had the new URLs gets the old ones, as its entry in the map. So no URL is listed twice.
+    Move(Peer, BTreeMap<u64, Peer>),
     Add(Peer),
     /// Removes the member with this id first.
     Replace(u64, Peer),
@@ -61,9 +61,7 @@ impl fmt::Display for Step {
         let urls = |peer: &Peer| peer.peer_urls.join(",");
         match self {
             Self::Answer(_) => f.write_str("nothing has changed"),
-            Self::Move(peer) | Self::Exchange(peer, _) => {
-                write!(f, "a member has moved to {}", urls(peer))
-            }
+            Self::Move(peer, _) => write!(f, "a member has moved to {}", urls(peer)),
             Self::Add(peer) if peer.is_spare() => {
                 write!(f, "{} stands in for a silent member", urls(peer))
             }
@@ -124,10 +122,10 @@ pub(super) fn decide(
         (_, Some(holder)) if holder.answers => {
             wait(format!("the member {:x} still answers at this peer URL", holder.id))
         }
-        (Some(own), Some(holder)) => {
-            Step::Exchange(at(own, &claim.peer_urls), (holder.id, at(holder, &own.peer.peer_urls)))
+        (Some(own), holder) => {
+            let displaced = holder.map(|holder| (holder.id, at(holder, &own.peer.peer_urls)));
+            Step::Move(at(own, &claim.peer_urls), displaced.into_iter().collect())
         }
-        (Some(own), None) => Step::Move(at(own, &claim.peer_urls)),
         (None, Some(holder)) => {
             Step::Replace(holder.id, Peer { peer_urls: urls(), ..unnamed(&holder.peer) })
         }
@@ -221,8 +219,9 @@ mod tests {
     #[test]
     fn member_moves_unless_it_is_a_copy_or_the_url_is_taken() {
         assert_eq!(decided(3, 3, &[voter(3, 1)]), Step::Answer(Verdict::Member));
-        assert_eq!(decided(3, 4, &[voter(3, 1)]), Step::Move(Peer::joining(urls(4), false)));
-        assert_eq!(decided(1, 4, &[voter(3, 0)]), Step::Move(Peer::joining(urls(4), false)));
+        let moved = Step::Move(Peer::joining(urls(4), false), BTreeMap::new());
+        assert_eq!(decided(3, 4, &[voter(3, 1)]), moved);
+        assert_eq!(decided(1, 4, &[voter(3, 0)]), moved);
         assert!(waits(&decided(3, 4, &[voter(3, 0)])) && waits(&decided(3, 2, &[voter(3, 1)])));
         assert_eq!(decided(4, 3, &[voter(3, 1)]), Step::Answer(Verdict::Removed));
     }
@@ -231,7 +230,7 @@ mod tests {
     fn member_at_the_url_of_a_silent_one_leaves_it_its_own() {
         let joining = |host| Peer::joining(urls(host), false);
         let step = decided(3, 4, &[voter(3, 1), voter(4, 1)]);
-        assert_eq!(step, Step::Exchange(joining(4), (4, joining(3))));
+        assert_eq!(step, Step::Move(joining(4), [(4, joining(3))].into()));
     }
 
     #[test]

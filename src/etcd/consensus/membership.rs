@@ -239,9 +239,9 @@ impl Context {
         let own = |peer: &Peer| BTreeMap::from([(claim.id, peer.clone())]);
         let changes = match &step {
             Step::Answer(verdict) => return Ok(Some(verdict.clone())),
-            Step::Move(peer) => vec![ChangeMembers::SetNodes(own(peer))],
-            Step::Exchange(peer, other) => {
-                vec![ChangeMembers::SetNodes([(claim.id, peer.clone()), other.clone()].into())]
+            Step::Move(peer, displaced) => {
+                let nodes = own(peer).into_iter().chain(displaced.clone());
+                vec![ChangeMembers::SetNodes(nodes.collect())]
             }
             Step::Add(peer) => vec![ChangeMembers::AddNodes(own(peer))],
             Step::Replace(old, peer) => {

@@ -130,6 +130,31 @@ impl Proposer {
     }
 }
 
+/// Number of batches in progress that began in the newest term. Those of an earlier term do not count: they may
+/// wait for seconds for a leader that hangs.
+struct InProgress {
+    term: u64,
+    batches: usize,
+}
+
+impl InProgress {
+    fn see_term(&mut self, term: u64) {
+        if term > self.term {
+            *self = Self { term, batches: 0 };
+        }
+    }
+
+    /// Counts a batch. Returns the term for [`Self::end`].
+    const fn begin(&mut self) -> u64 {
+        self.batches += 1;
+        self.term
+    }
+
+    fn end(&mut self, begun_in: u64) {
+        self.batches -= usize::from(begun_in == self.term);
+    }
+}
+
 struct Batcher {
     context: ProposerContext,
     proposals: mpsc::Receiver<Proposal>,
@@ -142,24 +167,20 @@ impl Batcher {
         let (mut sending, mut stopped) = (FuturesUnordered::new(), pin!(stop.cancelled()));
         let mut near_timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut is_busy = false;
-        // Batches of an earlier term do not count: they may wait for seconds for a leader that hangs.
         let mut leader_watch = context.leader_watch.clone();
-        let (mut term, mut in_term) = (leader_watch.term(), 0);
+        let mut in_progress = InProgress { term: leader_watch.term(), batches: 0 };
         loop {
-            let batches_max = if is_busy { 1 } else { BATCHES_MAX };
+            let has_room = in_progress.batches < if is_busy { 1 } else { BATCHES_MAX };
             let first = tokio::select! {
                 biased;
                 Some(begun_in) = sending.next() => {
-                    in_term -= usize::from(begun_in == term);
+                    in_progress.end(begun_in);
                     continue;
                 }
                 () = &mut stopped => break,
-                first = proposals.recv(), if in_term < batches_max => first,
-                true = leader_watch.changed(), if in_term >= batches_max => {
-                    let now = leader_watch.term();
-                    if now > term {
-                        (term, in_term) = (now, 0);
-                    }
+                first = proposals.recv(), if has_room => first,
+                true = leader_watch.changed(), if !has_room => {
+                    in_progress.see_term(leader_watch.term());
                     continue;
                 }
             };
@@ -175,7 +196,7 @@ impl Batcher {
             is_busy = batch.len() >= BUSY_PROPOSALS
                 && bytes < BATCH_BYTES_MAX
                 && context.leader_watch.leading_term().is_some();
-            in_term += 1;
+            let term = in_progress.begin();
             sending.push(context.send(batch).map(move |()| term));
         }
         drop(proposals);

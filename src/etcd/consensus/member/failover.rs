@@ -19,19 +19,19 @@ use base::http::dial;
 use base::net::Alpn;
 use base::url::Url;
 
+/// Silence of a leader that is gone, in heartbeats. The next one is then overdue, and no election timer has run out.
+const SILENT_HEARTBEATS: f64 = 1.5;
+
 impl Inner {
     /// Ends the lease of each leader that is gone. `heartbeat` is the interval of its appends.
     pub(super) async fn fail_over(self: Arc<Self>, heartbeat: Duration) {
         let mut ended = None;
         loop {
             self.transport.leader_hung_up.notified().await;
-            let (vote, heard) = (self.leader_watch.vote(), self.transport.peers().last_append);
-            let (Some((leader, peer)), Some(heard)) = (self.leader_watch.other_leader(), heard)
-            else {
-                continue;
-            };
-            // The next heartbeat is then overdue, and no election timer has run out yet.
-            tokio::time::sleep_until(heard + heartbeat * 3 / 2).await;
+            let vote = self.leader_watch.vote();
+            let Some((leader, peer)) = self.leader_watch.other_leader() else { continue };
+            let Some(heard) = self.transport.peers().last_append else { continue };
+            tokio::time::sleep_until(heard + heartbeat.mul_f64(SILENT_HEARTBEATS)).await;
             let is_silent = || self.transport.peers().last_append == Some(heard);
             if ended != Some(vote) && is_silent() && self.is_refused_by(&peer).await && is_silent()
             {
@@ -63,8 +63,7 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consensus::member::hand_over::tests::{TIMEOUT, started};
-    use base::net::{Address, Net as _};
+    use crate::consensus::member::tests::{TIMEOUT, started};
     use store::Command;
 
     /// Ends the leader without a transfer. Returns the time until a follower has written again.
@@ -91,43 +90,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leader_with_a_closed_port_keeps_its_lease_while_it_sends() {
+    async fn leader_with_a_closed_port_stays_while_it_sends() {
         let (cluster, members) = started(&["a", "b", "c"]).await;
         let term = members[0].term();
         cluster.close_peer_port(members[0].id()).await;
         for follower in &members[1..] {
             follower.inner.transport.leader_hung_up.notify_one();
-        }
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        assert_eq!(members[1].term(), term);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn refused_probe_does_not_depose_a_leader_that_goes_on() {
-        let (cluster, members) = started(&["a", "b", "c"]).await;
-        let term = members[0].term();
-        cluster.close_peer_port(members[0].id()).await;
-        for follower in &members[1..] {
             let (_, leader) = follower.leader_watch().other_leader().unwrap();
             assert!(follower.inner.is_refused_by(&leader).await);
         }
         tokio::time::sleep(TIMEOUT).await;
         assert_eq!(members[1].term(), term);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn writes_do_not_queue_behind_those_for_a_hung_leader() {
-        let (cluster, members) = started(&["a", "b", "c"]).await;
-        let (_, leader) = members[1].leader_watch().other_leader().unwrap();
-        let address = leader.peer_urls[0].trim_start_matches("http://").parse().unwrap();
-        members[0].shut_down("hung".to_owned()).await;
-        cluster.close_peer_port(members[0].id()).await;
-        let _silent = cluster.net().bind(&Address::Tcp(address)).await.unwrap();
-        members[0].stop(TIMEOUT).await.unwrap();
-        let write = || members[1].propose(vec![Command::Expire], TIMEOUT);
-        for _ in 0..8 {
-            tokio::time::timeout(Duration::from_millis(10), write()).await.unwrap_err();
-        }
-        tokio::time::timeout(Duration::from_millis(1_500), write()).await.unwrap().unwrap();
     }
 }

@@ -144,24 +144,10 @@ fn answered(metrics: &RaftMetrics<TypeConfig>, id: u64) -> Option<TokioInstant> 
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
+    use crate::consensus::member::tests::{TIMEOUT, started};
     use crate::consensus::{Member, MemberChange};
-    use crate::server::v3::tests::TestCluster;
-
-    pub(crate) const TIMEOUT: Duration = Duration::from_secs(7);
-
-    /// Starts a cluster. Returns it with its members, the leader first and the others by falling id.
-    pub(crate) async fn started(names: &[&str]) -> (TestCluster, Vec<Member>) {
-        let cluster = TestCluster::new(names);
-        let mut members = Vec::new();
-        for name in names {
-            members.push(cluster.start(name).await.member.clone());
-        }
-        tokio::time::sleep(TIMEOUT).await;
-        members.sort_by_key(|member| (!member.status().is_leader, u64::MAX - member.id()));
-        (cluster, members)
-    }
 
     #[tokio::test(start_paused = true)]
     async fn leadership_moves_only_to_a_member_that_answers() {

@@ -11,6 +11,8 @@ mod options;
 mod peers;
 mod publication;
 mod start;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
