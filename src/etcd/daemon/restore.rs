@@ -15,15 +15,26 @@ use base::disk::Disk;
 use base::exit::Hint;
 use store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
 
+/// Number that is added to a revision that has reached [`NewRevision::AtLeast`] already. Clients such as Kubernetes
+/// have seen later ones.
+const REVISION_BUMP: u64 = 1_000_000_000;
+
+/// Revision after a restoration. If it rises, the history before it is dropped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NewRevision {
+    /// That of the snapshot plus this number, which may be 0.
+    Plus(u64),
+    /// This one or a higher one, and likewise the v2 index. It rises in any case.
+    AtLeast(u64),
+}
+
 /// Settings of a restoration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestoreOptions {
     /// Check of the hash at the end of the file.
     pub hash_check: HashCheck,
-    /// Number that is added to the revision. Unless it is 0, the history before is dropped.
-    pub bump_revision: u64,
-    /// Revision and v2 index at which the store continues if it is below them; the bump then has no part. 0 for none.
-    pub continue_at: u64,
+    /// Revision at which the new cluster continues.
+    pub revision: NewRevision,
     /// Epoch of the new cluster: the present time, in seconds since 1970.
     pub epoch: u64,
 }
@@ -103,7 +114,10 @@ pub fn restore(
     let file = disk.map(snapshot).map_err(read)?;
     checked_meanwhile(&file, options.hash_check, |database| {
         let mut saved = SavedStore::read(database)?;
-        saved.advance(options.bump_revision, options.continue_at)?;
+        match options.revision {
+            NewRevision::Plus(bump) => saved.advance(bump, 0)?,
+            NewRevision::AtLeast(floor) => saved.advance(REVISION_BUMP, floor)?,
+        }
         let members = match &config.initial_members {
             InitialMembers::Static { cluster, .. } => cluster.as_str(),
             // No setting of a restoration selects this.
@@ -131,8 +145,7 @@ mod tests {
     const STOCK: &[u8] = include_bytes!("../../../testbed/golden/etcd-3.5.1-snapshot.db.gz");
     const OPTIONS: RestoreOptions = RestoreOptions {
         hash_check: HashCheck::Required,
-        bump_revision: 0,
-        continue_at: 0,
+        revision: NewRevision::Plus(0),
         epoch: 0,
     };
 

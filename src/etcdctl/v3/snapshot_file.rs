@@ -14,7 +14,7 @@ use base::clock::{Clock as _, SystemClock};
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint, chain};
 use etcd::daemon::config::Config;
-use etcd::daemon::restore::{RestoreOptions, restore};
+use etcd::daemon::restore::{NewRevision, RestoreOptions, restore};
 use store::snapshot::{HashCheck, Summary, checked_meanwhile};
 
 /// Name of the argument for the file.
@@ -104,13 +104,8 @@ fn restore_file(file: &Path, words: &ArgMatches) -> CommandResult<()> {
     let hash_check = if skip { HashCheck::Skip } else { HashCheck::Required };
     let disk: Arc<dyn Disk> = Arc::new(Files);
     let epoch = SystemClock.now().as_secs();
-    restore(
-        &disk,
-        file,
-        &config,
-        RestoreOptions { hash_check, bump_revision, continue_at: 0, epoch },
-    )
-    .map_err(|error| failed(&error))
+    let options = RestoreOptions { hash_check, revision: NewRevision::Plus(bump_revision), epoch };
+    restore(&disk, file, &config, options).map_err(|error| failed(&error))
 }
 
 fn failed(error: &impl Hint) -> CommandError {

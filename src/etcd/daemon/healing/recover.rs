@@ -11,7 +11,7 @@ use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
 use crate::daemon::healing::standing::{Standing, objection};
 use crate::daemon::new_data_dir::remove_all;
-use crate::daemon::restore::{RestoreOptions, restore};
+use crate::daemon::restore::{NewRevision, RestoreOptions, restore};
 use crate::daemon::run::Context;
 use base::disk;
 use base::exit::chain;
@@ -21,8 +21,6 @@ use store::snapshot::HashCheck;
 
 /// Directory in which a snapshot is restored before it replaces anything.
 const RESTORED: &str = "restored";
-/// Number that is added to the revision of a snapshot. Clients such as Kubernetes have seen later ones.
-const REVISION_BUMP: u64 = 1_000_000_000;
 /// More writes than a store makes in a second. Times the epoch, it exceeds all revisions of earlier clusters, also of
 /// one from the same backup. The product stays exact in JavaScript until the year 2255.
 const REVISIONS_PER_SECOND: u64 = 1_000_000;
@@ -151,12 +149,9 @@ impl Recovery<'_> {
             InitialMembers::Static { cluster: own.collect::<Vec<_>>().join(","), token };
         let alone = Config { data_dir: folder.clone(), initial_members, ..self.config.clone() };
         let before = data.read_identity().ok().flatten().map_or(0, |old| old.epoch);
-        let options = RestoreOptions {
-            hash_check: HashCheck::Required,
-            bump_revision: REVISION_BUMP,
-            continue_at: next_epoch(before, time).saturating_mul(REVISIONS_PER_SECOND),
-            epoch: 0,
-        };
+        let revision =
+            NewRevision::AtLeast(next_epoch(before, time).saturating_mul(REVISIONS_PER_SECOND));
+        let options = RestoreOptions { hash_check: HashCheck::Required, revision, epoch: 0 };
         let (files, snapshot) = (disk.clone(), self.path(SNAPSHOT));
         blocking(move || restore(&files, &snapshot, &alone, options)).await.map_err(|error| {
             format!("the backup cannot be restored, and nothing has changed: {}", chain(&error))
