@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::apt::{self, AptError};
 use crate::extension::{self, ExtensionError};
@@ -13,6 +14,7 @@ use crate::licenses;
 use crate::lock::{self, Lock};
 use crate::progress::Progress;
 use crate::tools::{self, ToolError};
+use base::file_lock::{Access, FileLock};
 use base::sha256::Sha256;
 
 const PACKAGES: &str = include_str!("../packages.list");
@@ -35,6 +37,9 @@ const GRUB: &str = "grub";
 /// Directory with the copyright file of each package.
 const LICENSES: &str = "licenses";
 
+/// Timeout for another build with the same cache.
+const OTHER_BUILD: Duration = Duration::from_hours(1);
+
 /// Paths that are not unpacked, because the image does not need them.
 const EXCLUDED: &[&str] = &[
     "/usr/share/doc/*",
@@ -50,6 +55,8 @@ const EXCLUDED: &[&str] = &[
 pub enum TreeError {
     #[error("cannot keep the tree of packages")]
     File(#[from] FileError),
+    #[error("another build has used the tree of packages for an hour")]
+    Busy,
     #[error("cannot unpack the packages")]
     Tool(#[from] ToolError),
     #[error("cannot list the unpacked packages")]
@@ -80,15 +87,17 @@ pub struct Tree {
 }
 
 /// Reserves `cache` until the result is dropped. Another build could otherwise replace the tree that this one reads.
-pub fn reserve(cache: &Path, progress: &Progress) -> Result<File, TreeError> {
+pub fn reserve(cache: &Path, progress: &Progress) -> Result<FileLock, TreeError> {
     files::folder(cache)?;
-    let folder = File::open(cache).map_err(files::failed("open", cache))?;
-    if folder.try_lock().is_err() {
-        progress
-            .step("waiting for another build", || folder.lock())
-            .map_err(files::failed("lock", cache))?;
+    let lock = |timeout| {
+        File::open(cache)
+            .and_then(|folder| FileLock::acquire_within(folder, Access::Exclusive, timeout))
+            .map_err(files::failed("lock", cache))
+    };
+    if let Some(free) = lock(Duration::ZERO)? {
+        return Ok(free);
     }
-    Ok(folder)
+    progress.step("waiting for another build", || lock(OTHER_BUILD))?.ok_or(TreeError::Busy)
 }
 
 /// Returns the tree in `cache`, or creates a new one.
