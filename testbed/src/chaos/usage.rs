@@ -15,6 +15,14 @@ const JUDGED_FROM: Duration = Duration::from_hours(1);
 const GROWTH_MAX: f64 = 1.2;
 /// Growth that never counts. A further worker or instance adds up to so many descriptors, or keys to a directory.
 const GROWTH_MIN: f64 = 20.0;
+/// Parts of a run, in twelfths. In an hour the middle two are the ten minutes around minute 15 and the last ten. The
+/// last sample begins a thirteenth.
+const FIRST_QUARTER: Range<u32> = 0..3;
+const AROUND_FIRST_QUARTER: Range<u32> = 2..4;
+const LAST_SIXTH: Range<u32> = 10..13;
+const LAST_QUARTER: Range<u32> = 9..13;
+/// End of the names that [`DAEMONS`] gives to figures of memory.
+const MEMORY: &str = ", KiB";
 /// Number of columns of the report.
 const COLUMNS: usize = 8;
 
@@ -71,22 +79,22 @@ impl Usage {
     /// Returns the values of a figure that are compared.
     ///
     /// Counts follow the drawn work, so they have their peaks. Memory swings by a fifth with each checkpoint, so it
-    /// has its medians: in an hour, those of the ten minutes around minute 15 and of the last ten.
+    /// has its medians.
     fn first_and_last(&self, name: &str) -> (f64, f64) {
-        if !name.ends_with("KiB") {
+        if !name.ends_with(MEMORY) {
             return self.peaks(name);
         }
         let median = |twelfths| {
             let values = self.sorted(name, twelfths);
             f64::from(values.get(values.len() / 2).copied().unwrap_or(0))
         };
-        (median(2..4), median(10..13))
+        (median(AROUND_FIRST_QUARTER), median(LAST_SIXTH))
     }
 
     /// Returns the highest values of a figure in the first and in the last quarter.
     fn peaks(&self, name: &str) -> (f64, f64) {
         let peak = |twelfths| f64::from(self.sorted(name, twelfths).pop().unwrap_or(0));
-        (peak(0..3), peak(9..13))
+        (peak(FIRST_QUARTER), peak(LAST_QUARTER))
     }
 
     /// Returns the values of a figure in some twelfths of the run.

@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::Value;
 use testbed::etcd::{Member, START, TestEnv};
 use testbed::operator::Operator;
+use testbed::process::Lifetime;
 use testbed::wait;
 use testbed::writer::Writer;
 
@@ -168,15 +169,18 @@ fn backup_replaces_a_damaged_identity() {
 
 #[test]
 fn interrupted_command_recovers_nothing() {
-    let (_, mut members, operator) = started("healing-cancelled");
+    let (test_env, mut members, operator) = started("healing-cancelled");
     operator.run(&archive(&members[0])).unwrap();
     members[1].set("/after", "kept").unwrap();
     members[0].kill();
-    let (command, data) = (recover(&members[0], "--yes --from backups"), members[0].data.display());
-    let said = operator.run(&format!(
-        "{command} & until [ -e {data}/recover.json ]; do sleep 0.05; done; ! {command} 2>&1; kill $!; wait"
-    ));
-    assert!(said.unwrap().contains("another `corebox cluster recover` runs"));
+    let command = recover(&members[0], "--yes --from backups");
+    let first = operator.program(&format!("exec {command}"));
+    let mut first = first.start(Lifetime::Owned, &test_env.dir.join("recover.log")).unwrap();
+    wait::until("the request", START, || fs::metadata(members[0].data.join("recover.json")))
+        .unwrap();
+    assert!(operator.refused(&command).unwrap().contains("another `corebox cluster recover` runs"));
+    first.terminate().unwrap();
+    first.wait(START).unwrap();
     members[0].start_healthy().unwrap();
     assert_eq!(members[0].value("/after").unwrap(), "kept");
 }

@@ -167,12 +167,16 @@ fn minority_refuses_writes_and_answers_reads() {
     assert_eq!(read["node"]["value"], "1");
 }
 
+fn keys_client(member: &Member) -> KeysClient {
+    let endpoint = format!("http://{}", member.client).parse().unwrap();
+    KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint])
+        .with_deadline(ANSWER)
+}
+
 #[test]
 fn real_store_keeps_the_keys_contract() {
     let member = super::one_member("contract");
-    let endpoint = format!("http://{}", member.client).parse().unwrap();
-    let client = KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint])
-        .with_deadline(ANSWER);
+    let client = keys_client(&member);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(contract(&client, "/contract"));
 }
@@ -180,9 +184,7 @@ fn real_store_keeps_the_keys_contract() {
 #[test]
 fn watch_gets_changes_in_a_batch_and_no_renewals() {
     let member = super::one_member("batch");
-    let endpoint = format!("http://{}", member.client).parse().unwrap();
-    let client = KeysClient::new(HttpClient::new(Arc::new(TokioNet::default())), vec![endpoint])
-        .with_deadline(ANSWER);
+    let client = keys_client(&member);
     let events = testbed::etcd_v3::run(async {
         let before = client.renew("/other", "0", SOON).await.unwrap().index;
         for (value, seconds) in [("1", 100), ("1", 200), ("2", 300), ("2", 400)] {
