@@ -1,4 +1,4 @@
-//! `bench leaders`: time without writes after the leader of three members is killed or moved, and
+//! `bench leaders`: time without writes after the leader of three members is killed, frozen or moved, and
 //! the effect of a member that catches up on other clients.
 
 use std::net::SocketAddrV4;
@@ -20,8 +20,11 @@ use crate::etcd::{kv, load, stay_on_few_cores};
 use crate::figures::median;
 use crate::{outcome, runtime};
 
-/// Timeout for one write before the client tries another member.
+/// Timeout for one write of the load.
 const WRITE: Duration = Duration::from_secs(2);
+/// Timeout for a write that probes for a new leader. One that was forwarded to the lost leader may wait past the
+/// election.
+const PROBE: Duration = Duration::from_millis(50);
 /// Timeout for the first accepted write after a failure.
 const FIRST_WRITE: Duration = Duration::from_secs(20);
 /// Duration of writes before and after the leader is moved.
@@ -36,7 +39,7 @@ const PUTS: Op = Op::Put { keys: 10_000 };
 const MEASURED: Duration = Duration::from_secs(5);
 
 /// Names of the rows.
-const ROWS: [&str; 4] = ["killed", "killed-load", "moved", "away"];
+const ROWS: [&str; 5] = ["killed", "killed-load", "frozen", "moved", "away"];
 
 /// Rows, repetitions and amount of data.
 #[derive(Debug, Args)]
@@ -44,7 +47,7 @@ pub(crate) struct Options {
     /// Rows to measure, by default all
     #[arg(long, num_args = 1.., value_name = "NAME", value_parser = ROWS)]
     rows: Vec<String>,
-    /// Number of leaders to kill, and number of leaders to move
+    /// Number of leaders that each row kills, freezes or moves
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u8).range(1..=99))]
     times: u8,
     /// Number of writes that the stopped member misses before it catches up
@@ -104,7 +107,7 @@ async fn measure(
         let leader = leader(servers).await?;
         let pause = match row {
             "moved" => moved(servers, leader).await?,
-            _ => killed(servers, leader, row == "killed-load").await?,
+            _ => lost(servers, leader, row).await?,
         };
         figures.push(pause.as_secs_f64() * 1e3);
     }
@@ -123,16 +126,16 @@ async fn leader(servers: &Servers) -> Result<SocketAddrV4, LabError> {
     }
 }
 
-/// Kills the leader. Returns the time until another member accepts a write.
-async fn killed(
+/// Kills or freezes the leader. Returns the time until another member accepts a write.
+async fn lost(
     servers: &mut Servers,
     leader: SocketAddrV4,
-    loaded: bool,
+    row: &str,
 ) -> Result<Duration, LabError> {
     let others: Vec<_> =
         servers.members.iter().map(|member| member.client).filter(|at| *at != leader).collect();
     let mut load = JoinSet::new();
-    if loaded {
+    if row == "killed-load" {
         for number in 0..CLIENTS {
             load.spawn(write_forever(servers.members[number % 3].client));
         }
@@ -140,13 +143,18 @@ async fn killed(
     }
     let killed = servers.members.iter_mut().find(|member| member.client == leader);
     let killed = killed.ok_or_else(|| LabError::Missing("no member leads".to_owned()))?;
-    killed.kill();
+    if row == "frozen" {
+        killed.freeze()?;
+    } else {
+        killed.kill();
+    }
     let start = Instant::now();
     let mut writing: JoinSet<_> = others.into_iter().map(write_once).collect();
     let first = tokio::time::timeout(FIRST_WRITE, writing.join_next()).await;
     let pause = start.elapsed();
     first.map_err(|_| LabError::Missing(format!("no write within {FIRST_WRITE:?}")))?;
     drop(load);
+    killed.kill();
     killed.start_healthy()?;
     Ok(pause)
 }
@@ -154,7 +162,7 @@ async fn killed(
 /// Repeats a write until it is accepted once.
 async fn write_once(member: SocketAddrV4) {
     loop {
-        let written = tokio::time::timeout(WRITE, Client::new(member).put("probe", "")).await;
+        let written = tokio::time::timeout(PROBE, Client::new(member).put("probe", "")).await;
         if matches!(written, Ok(Ok(_))) {
             return;
         }

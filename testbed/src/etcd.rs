@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::error::{LabError, chain};
@@ -226,16 +227,26 @@ impl Member {
         self.running.as_ref().map(RunningProgram::id).ok_or_else(|| self.not_started())
     }
 
-    /// Kills the process at once, like a loss of power.
+    /// Kills the process at once, as by a crash.
     pub fn kill(&mut self) {
         self.running = None;
     }
 
+    /// Stops the process and leaves its connections open, like a loss of power.
+    pub fn freeze(&mut self) -> Result<(), LabError> {
+        self.signal(Signal::STOP)
+    }
+
     /// Sends `SIGTERM`.
     pub fn terminate(&mut self) -> Result<(), LabError> {
+        self.signal(Signal::TERM)
+    }
+
+    fn signal(&self, signal: Signal) -> Result<(), LabError> {
         let running = self.running.as_ref().ok_or_else(|| self.not_started())?;
-        let failed = |source| LabError::Start { command: "kill -TERM".to_owned(), source };
-        running.terminate().map_err(failed)
+        let failed =
+            |source| LabError::Start { command: format!("kill -{}", signal.as_raw()), source };
+        running.signal(signal).map_err(failed)
     }
 
     /// Sends `SIGTERM`, and waits until the process has ended.
