@@ -11,7 +11,6 @@
 //! A machine without data draws a new id, so it never speaks for writes that it has lost. It votes only after it has
 //! caught up.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -49,8 +48,8 @@ pub enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
     Answer(Verdict),
-    /// A member that had the new URLs gets the old ones, as its entry in the map. So no URL is listed twice.
-    Move(Peer, BTreeMap<u64, Peer>),
+    /// A member that had the new URLs gets the old ones, so that no URL is listed twice.
+    Move(Peer, Option<(u64, Peer)>),
     Add(Peer),
     /// Removes the member with this id first.
     Replace(u64, Peer),
@@ -124,7 +123,7 @@ pub(super) fn decide(
         }
         (Some(own), holder) => {
             let displaced = holder.map(|holder| (holder.id, at(holder, &own.peer.peer_urls)));
-            Step::Move(at(own, &claim.peer_urls), displaced.into_iter().collect())
+            Step::Move(at(own, &claim.peer_urls), displaced)
         }
         (None, Some(holder)) => {
             Step::Replace(holder.id, Peer { peer_urls: urls(), ..unnamed(&holder.peer) })
@@ -219,7 +218,7 @@ mod tests {
     #[test]
     fn member_moves_unless_it_is_a_copy_or_the_url_is_taken() {
         assert_eq!(decided(3, 3, &[voter(3, 1)]), Step::Answer(Verdict::Member));
-        let moved = Step::Move(Peer::joining(urls(4), false), BTreeMap::new());
+        let moved = Step::Move(Peer::joining(urls(4), false), None);
         assert_eq!(decided(3, 4, &[voter(3, 1)]), moved);
         assert_eq!(decided(1, 4, &[voter(3, 0)]), moved);
         assert!(waits(&decided(3, 4, &[voter(3, 0)])) && waits(&decided(3, 2, &[voter(3, 1)])));
@@ -230,7 +229,7 @@ mod tests {
     fn member_at_the_url_of_a_silent_one_leaves_it_its_own() {
         let joining = |host| Peer::joining(urls(host), false);
         let step = decided(3, 4, &[voter(3, 1), voter(4, 1)]);
-        assert_eq!(step, Step::Move(joining(4), [(4, joining(3))].into()));
+        assert_eq!(step, Step::Move(joining(4), Some((4, joining(3)))));
     }
 
     #[test]
