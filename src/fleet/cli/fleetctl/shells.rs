@@ -1,6 +1,7 @@
 //! Runs command lines on the machines of the cluster.
 
-use std::io::{self, BufRead as _, Read as _};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, IsTerminal as _};
 use std::process::Stdio;
 
 use crate::cli::fleetctl::terminal::RawTerminal;
@@ -53,12 +54,7 @@ pub(super) enum Shell {
 impl Shell {
     pub(super) async fn run(&self, line: &str, input: Input) -> Result<Exit, ShellError> {
         match self {
-            Self::Here => run_here(
-                line,
-                if matches!(input, Input::Closed) { Stdio::null() } else { Stdio::inherit() },
-            )
-            .await
-            .map_err(ShellError::Local),
+            Self::Here => run_here(line, input).await.map_err(ShellError::Local),
             Self::There(connection) => Ok(Exit::Code(connection.run(line, input).await?)),
         }
     }
@@ -112,9 +108,15 @@ impl Shells {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the program writes to the user's own streams")]
-async fn run_here(line: &str, input: Stdio) -> io::Result<Exit> {
-    let status =
-        tokio::process::Command::new("sh").args(["-c", line]).stdin(input).status().await?;
+async fn run_here(line: &str, input: Input) -> io::Result<Exit> {
+    // An inherited input would lack the bytes that `is_confirmed` has buffered.
+    let input = if matches!(input, Input::Closed) { Stdio::null() } else { Stdio::piped() };
+    let mut child = tokio::process::Command::new("sh").args(["-c", line]).stdin(input).spawn()?;
+    if let Some(mut pipe) = child.stdin.take() {
+        // The program fails if its input is cut short.
+        tokio::io::copy(&mut tokio::io::stdin(), &mut pipe).await.ok();
+    }
+    let status = child.wait().await?;
     Ok(status.code().and_then(|code| code.try_into().ok()).map_or(Exit::Failure, Exit::Code))
 }
 
@@ -138,9 +140,7 @@ pub(super) async fn log_in(
          Are you sure you want to continue connecting (yes/no)? ",
         known_hosts::fingerprint(key),
     ));
-    let answer = blocking(|| io::stdin().lock().take(ANSWER_BYTES_MAX).lines().next()).await;
-    if !answer.and_then(Result::ok).is_some_and(|answer| answer.trim().eq_ignore_ascii_case("yes"))
-    {
+    if !blocking(is_confirmed).await {
         output.complain("Host key verification failed.");
         return first;
     }
@@ -149,4 +149,40 @@ pub(super) async fn log_in(
         "Warning: Permanently added '{server}' ({kind}) to the list of known hosts."
     ));
     client.connect(server).await
+}
+
+/// Reads the answer to a question from standard input. If that has data for the command instead, such as an archive, it
+/// stays whole, and the answer comes from the terminal.
+fn is_confirmed() -> bool {
+    let mut input = io::stdin().lock();
+    if input.is_terminal() || !input.fill_buf().is_ok_and(is_data) {
+        return says_yes(input);
+    }
+    File::open("/dev/tty").is_ok_and(|terminal| says_yes(BufReader::new(terminal)))
+}
+
+/// Returns `true` if an input begins with something other than an answer.
+fn is_data(start: &[u8]) -> bool {
+    let line = start.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
+    !start.is_empty() && !line.eq_ignore_ascii_case(b"yes") && !line.eq_ignore_ascii_case(b"no")
+}
+
+fn says_yes(input: impl BufRead) -> bool {
+    let answer = input.take(ANSWER_BYTES_MAX).lines().next().and_then(Result::ok);
+    answer.is_some_and(|answer| answer.trim().eq_ignore_ascii_case("yes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_or_script_is_no_answer() {
+        for data in ["./\0\0\0", "\nSELECT 1;\n", "yesterday\n"] {
+            assert!(is_data(data.as_bytes()), "{data:?}");
+        }
+        for answer in ["", "yes", "YES\r\nSELECT 1;\n", "no\n"] {
+            assert!(!is_data(answer.as_bytes()), "{answer:?}");
+        }
+    }
 }
