@@ -77,7 +77,7 @@ pub(crate) enum Refusal {
 /// Returns the name of the node. Machines that nobody has named would all have the same, so they use their address.
 pub(crate) fn node_name(hostname: &str, address: Ipv4Addr) -> String {
     let name = hostname.to_ascii_lowercase().replace('_', "-");
-    if is_domain(&name) && name.len() <= 63 && name.split('.').next() != Some("localhost") {
+    if is_domain(&name) && name.len() <= 63 && base::host::is_named(&name) {
         return name;
     }
     format!("ip-{address}").replace('.', "-")

@@ -44,7 +44,8 @@ pub(crate) struct Machine {
 impl Machine {
     /// Returns its hostname and the beginning of its id.
     pub(crate) fn label(&self) -> String {
-        let name = if self.hostname.is_empty() { &self.address } else { &self.hostname };
+        let name =
+            if base::host::is_named(&self.hostname) { &self.hostname } else { &self.address };
         format!("{name} ({})", self.id.get(..8).unwrap_or(&self.id))
     }
 }

@@ -117,6 +117,11 @@ pub trait Host: fmt::Debug + Send + Sync {
     fn guestinfo<'a>(&'a self, name: &'a str) -> Call<'a, Option<String>>;
 }
 
+/// Returns `false` for the hostname that all machines have until a config or a cloud names them.
+pub fn is_named(hostname: &str) -> bool {
+    !matches!(hostname.split('.').next(), Some("" | "localhost"))
+}
+
 /// Accepts hostnames of letters, digits, `-`, `.` and `_`.
 fn check_hostname(name: &str) -> io::Result<()> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);

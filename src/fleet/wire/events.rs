@@ -109,10 +109,13 @@ pub struct MachineFact {
 impl MachineFact {
     /// Returns its hostname, or else its address or its id.
     pub fn name(&self) -> &str {
-        [&self.hostname, &self.address]
-            .into_iter()
-            .find(|name| !name.is_empty())
-            .unwrap_or(&self.id)
+        if base::host::is_named(&self.hostname) {
+            &self.hostname
+        } else if self.address.is_empty() {
+            &self.id
+        } else {
+            &self.address
+        }
     }
 }
 
@@ -126,4 +129,20 @@ pub enum Attendance {
     Left,
     /// It has expired.
     Lost,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unnamed_machine_goes_by_its_address() {
+        let names = ["web", "", "localhost", "localhost.localdomain"].map(|hostname| {
+            let address = "10.0.0.1".into();
+            MachineFact { hostname: hostname.into(), address, ..MachineFact::default() }
+                .name()
+                .to_owned()
+        });
+        assert_eq!(names, ["web", "10.0.0.1", "10.0.0.1", "10.0.0.1"]);
+    }
 }

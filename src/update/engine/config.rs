@@ -81,7 +81,7 @@ impl Config {
                 setting("MACHINE_ALIAS"),
                 host.hostname()
                     .ok()
-                    .filter(|name| name != "localhost")
+                    .filter(|name| base::host::is_named(name))
                     .as_deref()
                     .unwrap_or_default(),
             ),

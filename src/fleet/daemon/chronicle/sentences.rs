@@ -16,6 +16,9 @@ pub(super) fn events(
 ) -> Vec<Event> {
     match (before, after) {
         (Some(Fact::Machine(before)), Some(Fact::Machine(after))) => machine(before, after),
+        (_, Some(Fact::Machine(after))) if after.name() == after.address => {
+            vec![Event::new("machine", after.name(), "has joined")]
+        }
         (_, Some(Fact::Machine(after))) => {
             let text = format!("has joined at {}", after.address);
             vec![Event::new("machine", after.name(), &text)]
