@@ -52,7 +52,7 @@ impl Health {
         health.summary =
             format!("{version}; {} of {} apiservers", ready.len(), state.view.apiservers.len());
         for Apiserver { host, .. } in others {
-            let command = format!("ssh {host} corebox status");
+            let command = format!("ssh core@{host} corebox status");
             health.problem(&format!("the apiserver at {host} is not ready"), &command);
         }
         // A worker has no certificate for people.

@@ -245,7 +245,7 @@ impl Backup {
             Self::Made { time, host } => format!("{} by {host}", time.rfc3339()),
         };
         let mut area = Area::new("backup", summary);
-        let journal = |host| format!("ssh {host} journalctl -u etcd-backup");
+        let journal = |host| format!("ssh core@{host} journalctl -u etcd-backup");
         match self {
             Self::Failed { host } => area.problem("the first one has failed", journal(host)),
             Self::Made { time, host } if now.since(*time) > BACKUP_AGE_MAX => {

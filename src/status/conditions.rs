@@ -29,7 +29,7 @@ pub(crate) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>)
     )];
     machines.extend(others.into_iter().map(|other| {
         let name = if other.primary_ip.is_empty() { other.machine_id } else { other.primary_ip };
-        (name.clone(), format!("ssh {name} "), other.conditions)
+        (name.clone(), format!("ssh core@{name} "), other.conditions)
     }));
 
     let mut resources = Area::new("resources", "");
@@ -118,7 +118,7 @@ mod tests {
                 "10.0.0.2: the disk of / is 100 % full"
             ]
         );
-        assert!(resources.problems[1].command.starts_with("ssh 10.0.0.2 df "));
+        assert!(resources.problems[1].command.starts_with("ssh core@10.0.0.2 df "));
         assert!(clocks.summary.starts_with("not synchronized on 10.0.0.2;"), "{clocks:?}");
         assert_eq!(clocks.problems, []);
     }
