@@ -1,6 +1,6 @@
 //! Turns the answers of the system's parts into summaries and problems. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -136,15 +136,18 @@ pub(crate) fn services(
     for service in services.iter().filter(|service| !service.problem.is_empty()) {
         area.problem(format!("{}: {}", service.name, service.problem), "fleetctl list-services");
     }
-    let deployed: std::collections::BTreeSet<_> = services
+    let deployed: BTreeSet<_> = services
         .iter()
         .flat_map(|service| &service.instances)
         .map(|instance| &instance.unit)
         .collect();
     let unplaced =
         launched.filter(|unit| unit.current_state.is_some() && unit.machine_id.is_empty());
+    // Many containers end a planned stop with an error, such as 143.
+    let stopped = units.iter().filter(|unit| unit.desired_state == Some(JobState::Loaded));
+    let stopped: BTreeSet<_> = stopped.map(|unit| &unit.name).collect();
     let is_broken = |state: &&api::UnitState| {
-        state.systemd_active_state == "failed"
+        (state.systemd_active_state == "failed" && !stopped.contains(&state.name))
             || !state.reason.is_empty()
             || state.health.as_ref().is_some_and(|health| health.condition.is_broken())
     };
@@ -290,6 +293,8 @@ mod tests {
             systemd_active_state: "failed".into(),
             ..api::UnitState::default()
         };
+        let stopped = api::Unit { desired_state: Some(JobState::Loaded), ..unit("b", None) };
+        assert_eq!(problems(&services(&[], &[stopped], std::slice::from_ref(&failed))), [""; 0]);
         let area =
             services(&[], &[unit("a", Some(JobState::Inactive)), unit("global", None)], &[failed]);
         assert_eq!(problems(&area), ["a has no machine", "b does not work"]);

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use crate::compose;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::job::Job;
+use crate::wire::JobState;
 use crate::wire::events::{Attendance, Certificate, Fact, MachineFact, printable};
 use crate::wire::registry::{MachineObject, StateObject};
 use rpc::members_http::Member;
@@ -76,7 +78,8 @@ fn failures(cluster: &Cluster, known: &Facts) -> Facts {
         matches!(fact, Fact::Failure { unit, machine, .. }
             if cluster.state(unit, machine).is_some_and(|state| !works(state)))
     });
-    for (unit, state) in cluster.states().starting_at("").filter(|(_, state)| is_broken(state)) {
+    let states = cluster.states().starting_at("");
+    for (unit, state) in states.filter(|(unit, state)| is_broken(cluster, unit, state)) {
         let machine = state.machine_state.id.clone();
         let why = state.health.as_ref().map_or(&state.reason, |health| &health.last_failure);
         let name = format!("{UNIT}{unit}-{machine}");
@@ -86,9 +89,16 @@ fn failures(cluster: &Cluster, known: &Facts) -> Facts {
     facts
 }
 
-fn is_broken(state: &StateObject) -> bool {
-    let health = state.health.as_ref();
-    health.map_or(state.active_state == "failed", |health| health.condition.is_broken())
+fn is_broken(cluster: &Cluster, unit: &str, state: &StateObject) -> bool {
+    if let Some(health) = &state.health {
+        return health.condition.is_broken();
+    }
+    // Many containers end a planned stop with an error, such as 143. An instance of a service that has no health is stopped.
+    let should_run = |job: &Job| {
+        job.target_state == JobState::Launched
+            && job.unit.as_ref().is_some_and(|unit| unit.service.is_none())
+    };
+    state.active_state == "failed" && cluster.job(unit).is_some_and(should_run)
 }
 
 pub(super) fn works(state: &StateObject) -> bool {

@@ -54,6 +54,24 @@ async fn deploy_is_told_with_its_author() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn error_at_a_planned_stop_is_no_failure() {
+    let cluster = Cluster::new();
+    let node = nodes(&cluster, 1).await.remove(0);
+    let units = ["stopped.service", "wanted.service"];
+    for unit in units {
+        node.start(unit, PLAIN).await;
+    }
+    cluster.wait("both units", || node.running().len() == 2).await;
+    node.put(units[0], None, Some(JobState::Loaded)).await;
+    cluster.wait("the stop", || node.running().len() == 1).await;
+    for unit in units {
+        node.systemd.set_state(&UnitName::parse(unit).unwrap(), "failed", "failed");
+    }
+    let events = told(&cluster, "wanted.service has failed").await;
+    assert_eq!(events[..events.len() - 1], ["10.0.0.1 has joined"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn usage_is_published_seldom_in_a_large_cluster() {
     for (feeds_above, expected) in [("32", 2), ("0", 1)] {
         let cluster = Cluster::new();
