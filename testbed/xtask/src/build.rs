@@ -173,7 +173,9 @@ pub(crate) fn live_image(build: Build) -> Result<(), Failure> {
 /// Builds the program for distribution. It is built alone, so that it has no features that only
 /// tools and tests need.
 pub(crate) fn released() -> Result<(), Failure> {
-    Invocation::cargo("build --release --package corebox --package init --bin corebox-init")
+    // tun-rs is a C library too, so cargo compiles its dependencies with other flags. Without `--lib`, which brings it
+    // in, eighty crates would be compiled a second time for the init.
+    Invocation::cargo("build --release --package corebox --package init --lib --bin corebox-init")
         .run()?;
     Invocation::cargo(&format!("rustc --release --package corebox --bin corebox -- {SMALL}")).run()
 }
