@@ -89,7 +89,8 @@ pub fn copy(from: &Path, to: &Path, mode: u32) -> Result<(), FileError> {
     set_mode(to, mode)
 }
 
-fn set_mode(path: &Path, mode: u32) -> Result<(), FileError> {
+/// Sets the mode of a file.
+pub fn set_mode(path: &Path, mode: u32) -> Result<(), FileError> {
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed("set mode of", path))
 }
 

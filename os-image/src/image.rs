@@ -314,6 +314,8 @@ impl Build<'_> {
             files::remove(&hashes)?;
             verity::format(&image, &hashes).map_err(BuildError::from)
         })?;
+        // veritysetup makes it private, but `omahad publish` reads it without root.
+        files::set_mode(&hashes, 0o644)?;
         self.layout.partition("USR-A-VERITY")?.check_room(self.bytes("usr.verity")?)?;
         Ok(hash)
     }
