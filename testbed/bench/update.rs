@@ -13,7 +13,7 @@ use testbed::hardware;
 use testbed::lab::LabFolders;
 use testbed::process::Program;
 use testbed::progress::{Steps, print};
-use testbed::vm::image_folder;
+use testbed::vm::{image_folder, update_key};
 use update::engine::install::{InstallError, install};
 use update::engine::slots::{RunningSystem, SlotDevices, SlotPartitions, Slots};
 use update::engine::source::{FileSource, Source as _};
@@ -43,7 +43,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     let from = options.from.clone().unwrap_or_else(|| image.clone());
     let to = options.to.clone().unwrap_or_else(|| image.with_file_name("next"));
     let dir = LabFolders::create()?.dir;
-    let key = image.join("../../update-key.pem");
+    let key = update_key();
     let steps = Steps::default();
     let mut figures = Figures::default();
 

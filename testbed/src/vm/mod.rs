@@ -330,6 +330,12 @@ pub fn image_folder() -> Result<PathBuf, LabError> {
     })
 }
 
+/// Path of the private key whose updates the images of the lab accept.
+#[must_use]
+pub fn update_key() -> PathBuf {
+    crate::lab::root().with_file_name("update-key.pem")
+}
+
 /// Arguments for a drive. `device` has additional device options.
 fn drive(id: &str, file: &str, device: &str) -> [String; 4] {
     [

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use testbed::cluster::{Cluster, Kind};
 use testbed::process::{Lifetime, Program};
 use testbed::progress::Steps;
-use testbed::vm::{Firmware, Spec, Vm};
+use testbed::vm::{Firmware, Spec, Vm, update_key};
 use testbed::{fleet, inputs};
 
 use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit};
@@ -14,6 +14,7 @@ use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit
 const CHECK: &str = r#"
 grep -q '"flavour": "production"' manifest.json
 [ "$(grep -c ^deb components.tsv)" = "$(grep -cv '^#' packages.lock)" ]
+[ -z "$(find . ! -perm -o=r)" ]
 grep -P '^deb\tsystemd\t.*LGPL' components.tsv
 grep -P '^crate\ttokio\t1\S+\tMIT$' components.tsv
 ./corebox omahad key "$2" > "$1/key.pem"
@@ -51,7 +52,7 @@ fn files_hold_the_same_system_and_are_signed() {
     let shell =
         Program::line("env -C").arg(target("image/dist")).args(["bash", "-euxo", "pipefail"]);
     let script = shell.args(["-c", CHECK, "bash"]).arg(scratch.path());
-    script.arg(target("update-key.pem")).run(BOOT * 2).unwrap();
+    script.arg(update_key()).run(BOOT * 2).unwrap();
 }
 
 #[test]
