@@ -1,5 +1,6 @@
 //! A disk of each release updates to this version, and back.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
@@ -18,17 +19,48 @@ use super::updates::{self, Server, UPDATE, server_url};
 use super::{BOOT, ETCDCTL, PAGE, pages_are_served, ready, start, submit};
 use crate::manual;
 
-/// Prints what an update must keep. New groups may come.
+/// Prints what an update must keep. New users and groups may come.
 const STATE: &str = "cat /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub /home/ada/note; \
     ls /sys/class/net | grep ^en; getent passwd | cut -d : -f 1,3,4 | sort; \
-    getent group | grep -v ^clock: | cut -d : -f 1,3 | sort; \
+    getent group | cut -d : -f 1,3 | sort; \
     stat -c \"%U %G\" /home/ada/note /var/lib/etcd2 /var/log/journal";
+
+/// Prints the users and groups of the image that the machine lacks.
+const MISSING_ACCOUNTS: &str = "set -e; for kind in passwd group; do \
+    names=$(cut -d : -f 1 /usr/share/corebox/etc/$kind); \
+    for name in $names; do grep -q ^$name: /etc/$kind || echo $kind $name; done; done";
 
 /// Origin of the Docker of a release.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Docker {
     Extension,
     BuiltIn,
+}
+
+#[test]
+fn soak_released_disk_of_c0911ce_updates_by_hand_and_then_from_a_server() {
+    let steps = Steps::default();
+    let (cluster, server) = begin(&steps, "c0911ce", None);
+    let ssh = cluster.machine(1).ssh();
+    let [new, next] = &server.versions;
+    steps.step("the release boots", || ready(&cluster, &[1]));
+    let stored = steps.step("it gets keys, a unit and files", || Stored::on(&cluster));
+    steps.step("it updates as the manual describes", || {
+        server.copy_to(ssh, new);
+        manual::run(ssh, "updates.md", "first-release", UPDATE);
+        updates::restart(ssh);
+        stored.is_kept_by(&cluster, new);
+        no_unit_has_failed(ssh);
+    });
+    steps.step("it runs a container through its next update", || {
+        start_container(ssh);
+        server.offer();
+        ssh.run_within("sudo update_engine_client -update", UPDATE).unwrap();
+        updates::restart(ssh);
+        stored.is_kept_by(&cluster, next);
+        container_serves(ssh, "26.");
+        no_unit_has_failed(ssh);
+    });
 }
 
 #[test]
@@ -42,61 +74,67 @@ fn soak_released_disk_of_0af66495_updates_and_rolls_back() {
 }
 
 #[test]
-fn soak_released_disk_with_tls_secret_updates_and_rolls_back() {
+fn soak_released_disk_of_0af66495_with_tls_secret_updates_and_rolls_back() {
     update_and_roll_back("0af66495", Docker::BuiltIn, Some(inputs::TLS_SECRET));
 }
 
-fn update_and_roll_back(commit: &str, docker: Docker, secret: Option<&str>) {
-    let steps = Steps::default();
-    let releases = PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap());
-    let folder = releases.join(commit).join("image");
+/// Returns the directory with the image of a release.
+fn image_of(commit: &str) -> PathBuf {
+    PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap()).join(commit).join("image")
+}
+
+fn has_vulcand(commit: &str) -> bool {
+    !matches!(commit, "c0911ce" | "149ad78")
+}
+
+/// Starts an update server, and a machine of a release.
+fn begin(steps: &Steps, commit: &str, secret: Option<&str>) -> (Cluster, Server) {
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
     let server = steps.step("two versions are published", || Server::start(&cluster));
     cluster.start_registry().unwrap();
     cluster.credentials = secret.map(|secret| Credentials::of_secret(secret).unwrap());
-    let has_vulcand = commit != "149ad78";
     let config = [
         inputs::cluster(&cluster.discovery_url(1).unwrap()).as_str(),
-        if has_vulcand { "    - {name: vulcand.service, command: start}\n" } else { "" },
+        if has_vulcand(commit) { "    - {name: vulcand.service, command: start}\n" } else { "" },
         &secret.map(|secret| format!("  tls-secret: {secret}\n")).unwrap_or_default(),
         &format!("  update: {{group: lab, server: '{}', reboot-strategy: 'off'}}\n", server_url()),
         "users: [{name: ada}]\n",
     ]
     .concat();
-    let disk = Some(folder.join("corebox.img"));
+    let disk = Some(image_of(commit).join("corebox.img"));
     let spec = Spec { disk, ..Spec::new(1, &config) };
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
+    (cluster, server)
+}
+
+fn update_and_roll_back(commit: &str, docker: Docker, secret: Option<&str>) {
+    let steps = Steps::default();
+    let (cluster, server) = begin(&steps, commit, secret);
     let ssh = cluster.machine(1).ssh();
-    let ids = steps.step("the release boots", || ready(&cluster, &[1]));
+    steps.step("the release boots", || ready(&cluster, &[1]));
     let (old, [new, next]) = (updates::version(ssh), &server.versions);
     let (old_docker, extension) = match docker {
         Docker::Extension => ("20.", format!("docker-{old}.raw")),
         Docker::BuiltIn => ("26.", String::new()),
     };
-    steps.step("it gets keys, a unit, files and a container", || {
+    let stored = steps.step("it gets keys, a unit, files and a container", || {
         ssh.root("mkdir -p /var/lib/extensions").unwrap();
         if docker == Docker::Extension {
-            ssh.put(&extension, &fs::read(folder.join(&extension)).unwrap()).unwrap();
+            ssh.put(&extension, &fs::read(image_of(commit).join(&extension)).unwrap()).unwrap();
             let install = format!("mv ~core/{extension} /var/lib/extensions");
             ssh.root(&format!("{install} && systemctl restart systemd-sysext")).unwrap();
         }
-        fill(&cluster, ssh);
+        start_container(ssh);
+        Stored::on(&cluster)
     });
-    let state = ssh.root(STATE).unwrap();
     let is_whole = |version: &str, docker: &str, extensions: &str| {
-        assert_eq!(updates::version(ssh), version);
-        assert_eq!(ready(&cluster, &[1]), ids);
-        assert_eq!(ssh.root(STATE).unwrap(), state);
-        let keys =
-            format!("{ETCDCTL} get /two && ETCDCTL_API=3 etcdctl get three --print-value-only");
-        assert_eq!(ssh.run(&keys).unwrap(), "2\n3\n");
-        pages_are_served(&cluster, &[1]);
+        stored.is_kept_by(&cluster, version);
         container_serves(ssh, docker);
-        if has_vulcand {
+        if has_vulcand(commit) {
             balancer_takes_a_route(ssh, version);
         }
         assert_eq!(ssh.run("ls /var/lib/extensions").unwrap().trim(), extensions);
-        assert_eq!(ssh.run("systemctl --failed --no-legend").unwrap(), "");
+        no_unit_has_failed(ssh);
     };
     steps.step("it updates as the manual describes", || {
         if docker == Docker::Extension {
@@ -125,21 +163,57 @@ fn update_and_roll_back(commit: &str, docker: Docker, secret: Option<&str>) {
     });
 }
 
-/// Stores data of each kind.
-fn fill(cluster: &Cluster, ssh: &Ssh) {
+/// Identity and data of a machine before its update.
+struct Stored {
+    ids: BTreeMap<u8, String>,
+    /// Output of [`STATE`].
+    state: String,
+}
+
+impl Stored {
+    /// Stores a file, keys of both APIs and a unit.
+    fn on(cluster: &Cluster) -> Self {
+        let ssh = cluster.machine(1).ssh();
+        ssh.root("echo kept > /home/ada/note && chown ada /home/ada/note").unwrap();
+        ssh.run(&format!("{ETCDCTL} set /two 2 && ETCDCTL_API=3 etcdctl put three 3")).unwrap();
+        submit(cluster, inputs::EXAMPLE);
+        start(cluster, &["example@1.service"]);
+        Self { ids: ready(cluster, &[1]), state: ssh.root(STATE).unwrap() }
+    }
+
+    /// Checks that the machine runs this version, and still has all of it.
+    fn is_kept_by(&self, cluster: &Cluster, version: &str) {
+        let ssh = cluster.machine(1).ssh();
+        assert_eq!(updates::version(ssh), version);
+        assert_eq!(ready(cluster, &[1]), self.ids);
+        let state = ssh.root(STATE).unwrap();
+        let mut lines = state.lines();
+        for old in self.state.lines() {
+            assert!(lines.any(|line| line == old), "`{old}` is not in\n{state}");
+        }
+        assert_eq!(ssh.run(MISSING_ACCOUNTS).unwrap(), "");
+        let keys =
+            format!("{ETCDCTL} get /two && ETCDCTL_API=3 etcdctl get three --print-value-only");
+        assert_eq!(ssh.run(&keys).unwrap(), "2\n3\n");
+        pages_are_served(cluster, &[1]);
+    }
+}
+
+fn no_unit_has_failed(ssh: &Ssh) {
+    assert_eq!(ssh.run("systemctl --failed --no-legend").unwrap(), "");
+}
+
+/// Starts a container with a restart policy and a volume.
+fn start_container(ssh: &Ssh) {
     let script = format!(
         "set -e; mkdir -p /etc/docker
         echo '{}' > /etc/docker/daemon.json
         systemctl restart docker.socket
         docker run -d --name kept --restart always -v data:/data {IMAGE}
-        docker exec kept sh -c 'cat /www/index.html > /data/page'
-        echo kept > /home/ada/note; chown ada /home/ada/note
-        {ETCDCTL} set /two 2; ETCDCTL_API=3 etcdctl put three 3",
+        docker exec kept sh -c 'cat /www/index.html > /data/page'",
         registry::daemon_json()
     );
     ssh.run_within(&format!("sudo sh -c {}", testbed::ssh::quoted(&script)), BOOT).unwrap();
-    submit(cluster, inputs::EXAMPLE);
-    start(cluster, &["example@1.service"]);
 }
 
 /// Checks that the container has come back with its volume, under a Docker whose version begins like this.

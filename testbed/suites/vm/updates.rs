@@ -13,7 +13,7 @@ use testbed::operator::Operator;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
-use testbed::vm::{Firmware, Spec, Vm, image_folder};
+use testbed::vm::{Firmware, Spec, Vm, image_folder, update_key};
 use testbed::wait;
 
 use super::rolling::lock_is;
@@ -105,7 +105,7 @@ impl Server {
         let omahad = settings(omahad).inside(cluster.lab().id());
         let image = image_folder().unwrap();
         let images = [image.clone(), image.with_file_name("next")];
-        let key = image.join("../../update-key.pem");
+        let key = update_key();
         let versions = images.map(|image| {
             let publish = omahad.clone().arg("publish").arg(image).arg("--key").arg(&key);
             let published = publish.args(["--level", "1", "--no-offer"]).run(UPDATE).unwrap();
@@ -124,6 +124,15 @@ impl Server {
 
     pub(super) fn offer_version(&self, version: &str) {
         self.omahad.clone().args(["offer", version]).run(CHANGE).unwrap();
+    }
+
+    /// Copies the files for an update by hand to a machine.
+    pub(super) fn copy_to(&self, ssh: &Ssh, version: &str) {
+        let key = self.omahad.clone().arg("key").arg(update_key()).run(CHANGE).unwrap();
+        ssh.put("update-key.pub.pem", key.as_bytes()).unwrap();
+        ssh.put("corebox", &std::fs::read(testbed::binary()).unwrap()).unwrap();
+        let payload = format!("http://{}:{PORT}/packages/corebox-{version}.update", Net::host());
+        ssh.run_within(&format!("chmod +x corebox && busybox wget -q {payload}"), UPDATE).unwrap();
     }
 
     /// Waits until a machine has reported a failure with this reason.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::build::UPDATE_KEY;
 use crate::run::{Failure, Invocation, root, say};
 
-/// Released commits, from the oldest: version 0.1.0. All later ones can update their machines.
+/// Released commits, from the oldest: version 0.1.0.
 const COMMITS: [&str; 3] = ["c0911ce", "149ad78", "0af66495"];
 
 /// Script that unpacks a commit and prepares its build. Its dependencies have other versions and features than
@@ -37,9 +37,13 @@ done
 "$3" build --quiet --locked --workspace --bin corebox --bin corebox-init --bin os-image
 strip "$built/corebox"
 # Its version counts the commits.
-version=$("$built/os-image" --version | cut -d ' ' -f 2).$(git rev-list --count "$1")
+version=$("$built/os-image" --version | cut -d ' ' -f 2)
+version=${version%-dev}-dev.$(git rev-list --count "$1")
+# The first release has no update engine, and so no key.
+key=$4
+"$built/os-image" help build | grep -q -e --update-key || key=
 "$built/os-image" build --flavour lab --corebox "$built/corebox" --init "$built/corebox-init" \
-    --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version" --update-key "$4"
+    --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version" ${key:+--update-key "$key"}
 if "$built/os-image" help extension > /dev/null 2>&1; then
     "$built/os-image" extension --out "$2/image" --tree-cache "$2/target/tree" --os-version "$version"
 fi
