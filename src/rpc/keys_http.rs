@@ -4,6 +4,10 @@
 //! read is sent to the next endpoint. A write is sent there only if the last endpoint cannot have
 //! received it.
 //!
+//! By default, a read that is slow goes to the next endpoint too, and the first answer counts. A short timeout would
+//! leave a dead member as quickly, but never reach a busy or distant one: each attempt begins with a new TLS handshake,
+//! and these keep a busy member busy.
+//!
 //! **Not here:** users and passwords, which [`HttpClient`] sends; TLS, which the network adds.
 
 use std::fmt::Write as _;
@@ -12,19 +16,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use form_urlencoded::Serializer;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use http::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::keys::{Call, Delete, Expect, Keys, KeysFailure, KeysResponse, Read, SecretCall, Write};
 use crate::trust_http::TrustClient;
 use crate::wire::keys_v2::{BATCH, Code, Event, KeysError, RENEW};
 use base::exit::chain;
 use base::http::client::{HttpClient, HttpError, Request, Response, StreamingResponse};
+use base::net::within;
 use base::url::Url;
 
-/// Default timeout for a request to one endpoint, as in etcdctl.
-pub const TIMEOUT: Duration = Duration::from_secs(1);
+/// Default timeout for a request to one endpoint.
+const TIMEOUT: Duration = Duration::from_secs(4);
+/// Default time after which a read also goes to the next endpoint.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for one poll of a watch. Without it, a poll could wait for a dead server forever.
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for reading a large directory from an endpoint that has just answered.
@@ -160,6 +170,8 @@ pub struct KeysClient {
     http: HttpClient,
     endpoints: Vec<Url>,
     deadline: Duration,
+    /// `None` if only one endpoint is asked at a time.
+    hedge_delay: Option<Duration>,
     /// Position of the endpoint to try first.
     last_good: AtomicUsize,
     /// Signals that an endpoint has failed a request. Watches leave it too.
@@ -173,15 +185,17 @@ impl KeysClient {
             http,
             endpoints,
             deadline: TIMEOUT,
+            hedge_delay: Some(HEDGE_DELAY),
             last_good: AtomicUsize::new(0),
             moved: Notify::const_new(),
         }
     }
 
-    /// Sets the timeout for a request to one endpoint.
+    /// Sets the timeout for a request to one endpoint. The next one is not asked meanwhile.
     #[must_use]
     pub const fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
+        self.hedge_delay = None;
         self
     }
 
@@ -192,19 +206,31 @@ impl KeysClient {
 
     /// Sends a request to one endpoint after the other, until one answers.
     pub async fn send(&self, request: &KeysRequest) -> Result<KeysResponse, KeysFailure> {
-        self.send_within(request, self.deadline).await
+        let hedge_delay = self.hedge_delay.filter(|_| request.method.is_safe());
+        self.send_within(request, self.deadline, hedge_delay).await
     }
 
     async fn send_within(
         &self,
         request: &KeysRequest,
         deadline: Duration,
+        hedge_delay: Option<Duration>,
     ) -> Result<KeysResponse, KeysFailure> {
+        let mut unasked = self.in_order();
+        let mut calls = FuturesUnordered::new();
         let mut last = None;
-        for (number, endpoint) in self.in_order() {
-            let encoded = request.encode(endpoint).within(deadline);
-            let result = self.http.call(&endpoint.origin, encoded).await;
-            match classify(request, endpoint, result) {
+        loop {
+            if let Some((number, endpoint)) = unasked.next() {
+                calls.push(async move {
+                    let encoded = request.encode(endpoint).within(deadline);
+                    let result = self.http.call(&endpoint.origin, encoded).await;
+                    (number, classify(request, endpoint, result))
+                });
+            }
+            let hedge_at = hedge_delay.map(|delay| Instant::now() + delay);
+            let Ok(ended) = within(hedge_at, calls.next()).await else { continue };
+            let Some((number, verdict)) = ended else { return Err(self.all_failed(last)) };
+            match verdict {
                 Verdict::Break(answer) => {
                     // A member without a quorum would leave every further write unanswered too.
                     let is_silent = matches!(answer, Err(KeysFailure::Unknown { .. }));
@@ -217,7 +243,6 @@ impl KeysClient {
                 Verdict::Continue(failure) => last = Some(failure),
             }
         }
-        Err(self.all_failed(last))
     }
 
     /// Waits for the first event of `key` from index `from` on; 0 means the next event. If
@@ -394,7 +419,7 @@ impl Keys for KeysClient {
             // The short read finds an endpoint that is worth a long wait.
             self.confirm(path).await?;
             let deadline = self.deadline.max(LIST_TIMEOUT);
-            self.send_within(&KeysRequest::read(path, Read::ALL), deadline).await
+            self.send_within(&KeysRequest::read(path, Read::ALL), deadline, None).await
         })
     }
 
@@ -419,10 +444,12 @@ impl Keys for KeysClient {
 mod tests {
     use std::sync::Arc;
 
+    use tokio::io::AsyncWriteExt as _;
+
     use super::*;
     use crate::wire::keys_v2::Action;
     use base::http::scripted::{Reply, ScriptedServer};
-    use base::net::MemoryNet;
+    use base::net::{Address, MemoryNet, Net as _};
     use base::tasks::Tasks;
 
     const FIRST: &str = "http://10.0.0.1:2379";
@@ -510,7 +537,24 @@ mod tests {
         let store = Store::new();
         store.member(FIRST, vec![Reply::Hang]).await;
         store.member(SECOND, vec![Reply::ok(EVENT)]).await;
+        let begun = Instant::now();
         store.client().get("/a", Read::default()).await.unwrap();
+        assert_eq!(begun.elapsed().as_secs(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_endpoint_may_answer_after_the_next_one_is_asked() {
+        let store = Store::new();
+        let first = Address::Tcp(([10, 0, 0, 1], 2379).into());
+        let mut incoming = store.net.bind(&first).await.unwrap();
+        store.tasks.spawn_until_stopped("slow member", async move {
+            let (mut io, _) = incoming.accept().await.unwrap();
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            io.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{EVENT}").as_bytes()).await.unwrap();
+        });
+        let second = store.member(SECOND, vec![Reply::Hang]).await;
+        store.client().get("/a", Read::default()).await.unwrap();
+        assert_eq!(second.connections(), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,6 +34,9 @@ pub(super) const VERSION: &str = "0.6.2";
 /// Timeout for a request to fleet.
 const FLEET_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
+/// Reads that a dashboard sends to one member at once. With fewer kept connections, each round would need handshakes.
+const CONCURRENT_READS: usize = 16;
+
 /// Flags for the lock in the store. Each can be a variable too: `LOCKSMITHCTL_GROUP`, `LOCKSMITHD_GROUP`.
 #[derive(Debug, Clone, Default, Args, Serialize, Deserialize)]
 pub(super) struct LockFlags {
@@ -146,7 +149,8 @@ impl ClusterAccess {
         let place = LockFlags::default().place("LOCKSMITHCTL", variable)?;
         let is_remote = place.is_remote();
         let Connection { http, endpoints } = place.store;
-        // These only read, so they leave a silent member after the short default timeout.
+        let http = http.with_idle_max(CONCURRENT_READS);
+        // These only read, so by default they pass over a silent member after a second.
         let keys = Arc::new(KeysClient::new(http.clone(), endpoints.clone()));
         let lock = RebootLock::new(keys.clone(), &place.group, Random::from_system());
         Ok(Self { members: Members { http, endpoints }, keys, lock, is_remote })
