@@ -12,8 +12,8 @@ use testbed::nodes::{Node, START_DOCKER};
 use testbed::operator::with_agent;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
-use testbed::vm::{Spec, Vm};
-use testbed::{inputs, registry, wait};
+use testbed::vm::{Spec, Vm, image_folder};
+use testbed::{inputs, registry, ssh, wait};
 
 use super::{THREE, manual, rolling};
 
@@ -30,7 +30,10 @@ const CHANGES: [(&str, &str); 4] = [
     ("postgres:17", "postgres"),
 ];
 /// Further changes for emulated machines, on which the programs start a hundred times slower.
-const PATIENCE: [(&str, &str); 2] = [
+const PATIENCE: [(&str, &str); 5] = [
+    ("--connect-timeout 6", "--connect-timeout 20"),
+    ("--retry 10", "--retry 100 --retry-delay 10"),
+    ("fleetctl data", "fleetctl --ssh-timeout 60 data"),
     ("{Route:", "{HealthyWithin: 20min, Route:"),
     ("interval: 5s", "interval: 30s, timeout: 30s, start_period: 15m"),
 ];
@@ -65,6 +68,11 @@ impl Reader {
     fn try_block(&self, block: &manual::pages::Block) -> Result<(), String> {
         let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.image.is_some()));
         let script = changes.fold(block.script.clone(), |text, (old, new)| text.replace(old, new));
+        let script = if block.script.contains("fleetctl data") {
+            with_unknown_hosts(&script)
+        } else {
+            script
+        };
         let printed = self.site.operator.program(&with_agent(&script)).run(self.limit);
         block.check("getting-started.md", &printed.map_err(|error| chain(&error))?)
     }
@@ -96,17 +104,21 @@ impl Reader {
 
     fn install(&mut self, number: u8) {
         let docker = registry::daemon_json();
-        let docker =
-            format!("  - {{path: /etc/docker/daemon.json, content: '{docker}'}}\ncoreos:\n");
-        let config = self.site.member_config().unwrap().replacen("coreos:\n", &docker, 1);
+        let docker = format!("  - {{path: /etc/docker/daemon.json, content: '{docker}'}}\n");
+        // The lab names its machines, but nothing names a server that is installed on its disk.
+        let more = format!("{docker}hostname: localhost\ncoreos:\n");
+        let config = self.site.member_config().unwrap().replacen("coreos:\n", &more, 1);
         let cluster = &mut self.site.cluster;
         cluster.wipe(number);
         let Some(image) = &self.image else {
             let node = Node::create(cluster.lab(), number, &config).unwrap();
             return cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();
         };
+        // Only container nodes need another backend than the command has written.
+        let config = config.replace("vxlan", "wireguard");
         let config = inputs::with_long_timeouts(&(config + "  etcd2:\n  fleet:\n"));
-        let spec = Spec { disk: Some(image.clone()), ..Spec::large(number, &config) };
+        let devices = emulator_options();
+        let spec = Spec { disk: Some(image.clone()), devices, ..Spec::large(number, &config) };
         let vm = Vm::create(cluster.lab(), spec).unwrap();
         cluster.add_machine(Box::new(vm)).unwrap();
     }
@@ -140,6 +152,22 @@ impl Reader {
     }
 }
 
+/// Returns a script that runs this one in a terminal, and confirms the host keys of two machines there.
+fn with_unknown_hosts(script: &str) -> String {
+    let script = ssh::quoted(&format!("set -eu\n{script}"));
+    format!(
+        "unset FLEETCTL_STRICT_HOST_KEY_CHECKING; rm -f .fleetctl/known_hosts
+        printf 'yes\\nyes\\n' | script -qec {script} typescript || {{ cat typescript >&2; false; }}"
+    )
+}
+
+/// Returns QEMU's arguments that pass the lab's kernel options for an emulator to another image (`systemd-stub(7)`).
+fn emulator_options() -> Vec<String> {
+    let of_lab = fs::read_to_string(image_folder().unwrap().join("cmdline")).unwrap();
+    let options = of_lab[of_lab.find("tsc=").unwrap()..].trim();
+    vec!["-smbios".into(), format!("type=11,value=io.systemd.stub.kernel-cmdline-extra={options}")]
+}
+
 #[test]
 fn soak_guide_leads_container_nodes_to_a_restore() {
     follow(&mut Reader::new(Kind::Containers, LIMIT, 6), &Steps::default());
@@ -149,6 +177,10 @@ fn soak_guide_leads_container_nodes_to_a_restore() {
 fn soak_guide_leads_the_production_image_to_an_update() {
     let (steps, mut reader) = (Steps::default(), Reader::new(Kind::Vms, LONG_LIMIT, 20));
     let [publish, serve] = &manual::blocks("../getting-started.md", "update")[..] else { panic!() };
+    // `dist` refuses a key below `target`, where the lab is.
+    let keys = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(keys.path(), reader.site.operator.home.join("corebox-keys"))
+        .unwrap();
     // Builds would starve the emulated machines, so the second one comes early.
     steps.step("two releases are built", || {
         reader.builds(&manual::blocks("release.md", "release")[0]);
@@ -165,6 +197,7 @@ fn soak_guide_leads_the_production_image_to_an_update() {
         for machine in cluster.machines() {
             machine.ssh().root("update_engine_client -check_for_update").unwrap();
         }
+        reader.until("corebox events | grep 'is back with version 1[.]0[.]1'");
         for number in THREE {
             rolling::runs(cluster, number, "1.0.1");
         }
@@ -188,7 +221,7 @@ fn follow(reader: &mut Reader, steps: &Steps) {
         }
     });
     let _monitor = steps.step("Prometheus has a read-only context", || reader.monitor());
-    steps.step("the application, a new version and a backup", || {
+    steps.step("the application, a backup and a new version", || {
         reader.types();
         reader.types();
         reader.site.operator.run(REGISTER).unwrap();
@@ -220,5 +253,7 @@ fn follow(reader: &mut Reader, steps: &Steps) {
     assert_eq!(reader.blocks, []);
     let events = reader.until("corebox events | grep -B 99 -A 99 'is removed from the store'");
     say(&events);
+    assert!(events.contains(&format!("{} is lost", Net::address(home))), "{events}");
+    assert!(!events.split("is lost").next().unwrap().contains("has failed"), "{events}");
     assert!(events.contains("git.example is issued"), "{events}");
 }
