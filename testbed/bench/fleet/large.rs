@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use base::net::TokioNet;
 use base::systemd::MemorySystemd;
 use base::tasks::Tasks;
+use fleet::daemon::agent::presence::LARGE_USAGE_INTERVAL;
 use fleet::daemon::config::{self, Config};
 use fleet::daemon::job::Unit;
 use fleet::daemon::registry::RegistryClient;
@@ -37,13 +38,14 @@ const UNITS_EACH: usize = 100;
 /// Number of machines that boot together, and that die together.
 const GROUP: usize = 10;
 
-/// Duration of the measurement of CPU time.
+/// Duration of the measurement of CPU time without vitals.
 const STEADY: Duration = Duration::from_mins(1);
 
 /// Concurrent writes of units.
 const WRITERS: usize = 12;
 
 pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
+    base::host::process::raise_descriptors().ok();
     let (site, runtime) = (Site::start()?, runtime()?);
     let _inside = runtime.enter();
     let program = |number: usize, setting: &'static str, value: &str| {
@@ -82,21 +84,22 @@ pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
     runtime.block_on(submit(&site, MACHINES + 1..MACHINES + 2, UNITS_EACH + GROUP))?;
     runtime.block_on(tokio::time::sleep(STEADY / 4));
     let (engine_id, store_id) = (engine.id(), site.member.id()?);
-    let steady_use = || {
+    let steady_use = |window: Duration| {
         let cpu = || Ok::<_, LabError>([proc::cpu(engine_id)?, proc::cpu(store_id)?]);
         let before = cpu()?;
-        runtime.block_on(tokio::time::sleep(STEADY));
+        runtime.block_on(tokio::time::sleep(window));
         let after = cpu()?;
-        Ok::<_, LabError>([0, 1].map(|at| (after[at] - before[at]) / STEADY.as_secs_f64() * 100.0))
+        Ok::<_, LabError>([0, 1].map(|at| (after[at] - before[at]) / window.as_secs_f64() * 100.0))
     };
-    let [_, store_without] = steady_use()?;
+    let [_, store_without] = steady_use(STEADY)?;
     let has_fact = |number: usize| {
         let fact = value(&format!("_facts/machine-{}", id(number)));
         fact.ok().filter(|text| text.contains("host-")).ok_or("none")
     };
     reports.send_replace(true);
     wait::until("the facts of all machines", LIMIT, || has_fact(MACHINES - 1))?;
-    let [by_engine, by_store] = steady_use()?;
+    // A shorter time might have no report of any machine's usage.
+    let [by_engine, by_store] = steady_use(LARGE_USAGE_INTERVAL)?;
     let name = "1000 machines, 100,000 units: steady use of a core by the engine";
     figures.add(name, "%", Some(10.0), by_engine);
     figures.add("the same by the store", "%", None, by_store);

@@ -31,7 +31,7 @@ const ID_RETRY_MAX: Duration = Duration::from_mins(1);
 
 /// Interval of a machine's usage in a cluster with feeds. The store remembers 1000 changes. If more came during
 /// one poll, each quiet watcher of each machine would have to list its keys again.
-const LARGE_USAGE_INTERVAL: Duration = Duration::from_mins(5);
+pub const LARGE_USAGE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Registration failed.
 #[derive(Debug, thiserror::Error)]
