@@ -106,6 +106,12 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         desk.page("data.md");
         desk.has_record();
     });
+    steps.step("a machine imports data for itself, without ssh", || {
+        let script = "set -e; mkdir seed; seq 200000 > seed/file
+            tar -C seed -c . | fleetctl data import seed --machine $(cat /etc/machine-id)
+            fleetctl data export seed | tar -xO ./file | cmp - seed/file";
+        cluster.machine(1).ssh().run(script).unwrap();
+    });
     steps.step("the stack is destroyed, and deployed again", || {
         desk.run("fleetctl destroy app/compose.yaml && ! fleetctl secret list | grep ^app && fleetctl deploy app/compose.yaml");
         desk.has_record();
