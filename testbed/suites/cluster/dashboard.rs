@@ -249,8 +249,18 @@ fn soak_browser_shows_a_thousand_machines() {
             json!({"Name": unit, "UnitHash": file.hash()}).to_string(),
         );
     }
-    let load = Program::line("curl -sSf --noproxy * --config -").input(requests.join("next\n"));
-    load.run(LIMIT * 10).unwrap();
+    // Concurrent writes share their syncs. The first ones come alone, since units name their file and machine.
+    let (machines, units) = requests.split_at(2_001);
+    let load = |requests: &[String]| {
+        let curl = Program::line("curl -sSf --fail-early --noproxy * --config -");
+        curl.input(requests.join("next\n")).run(LIMIT * 10).unwrap();
+    };
+    load(machines);
+    std::thread::scope(|writers| {
+        for part in units.chunks(units.len() / 20) {
+            writers.spawn(|| load(part));
+        }
+    });
     let browser = Browser::start(dir).unwrap();
     let start = Instant::now();
     let (_dashboard, url) = serve(&nodes, "dashboard");
