@@ -19,20 +19,20 @@ use base::cli::output::{Format, Listing, format_argument};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Writes the directory `$dir` as an archive. Two marks show an import whether all of it has arrived.
-const EXPORT: &str = r#"cd "$dir"
-marks=$(mktemp -d); trap 'rm -r "$marks"' EXIT
-touch "$marks/.export-begins" "$marks/.export-ends"
-tar --numeric-owner --xattrs --sparse -cf - -C "$marks" .export-begins -C "$dir" . -C "$marks" .export-ends"#;
+/// Writes the directory `$dir` as an archive.
+const EXPORT: &str = r#"tar --numeric-owner --xattrs --sparse -cf - -C "$dir" ."#;
 
 /// Reads an archive into `$dir`. That changes only when the archive is complete, and its old files are kept.
+///
+/// tar succeeds if its input ends between two files. With `--block-number` it says whether it has found the NULs that
+/// end every archive, and after how many blocks.
 const IMPORT: &str = r#"dir=$(realpath -m "$dir"); new=$dir.import
 rm -rf "$new"; mkdir -p "$new"; trap 'rm -rf "$new"' EXIT
-tar --numeric-owner --xattrs --xattrs-include='*' -xpf - -C "$new"
-if [ -z "$(ls -A "$new")" ] || { [ -e "$new/.export-begins" ] && [ ! -e "$new/.export-ends" ]; }; then
-    echo 'The archive is empty, or cut short' >&2; exit 1
-fi
-rm -f "$new/.export-begins" "$new/.export-ends"
+end=$(LC_ALL=C tar --block-number --numeric-owner --xattrs --xattrs-include='*' -xpf - -C "$new")
+case $end in
+    'block '[1-9]*'Block of NULs'*) ;;
+    *) echo 'The archive is empty, or cut short' >&2; exit 1 ;;
+esac
 sync -f "$new"
 if [ -e "$dir" ] && ! rmdir "$dir" 2> /dev/null; then
     old=$dir.before-$(date -u +%Y%m%dT%H%M%S); mv -T "$dir" "$old"; echo "The earlier files are in $old" >&2
@@ -295,9 +295,10 @@ mod tests {
             all.map(|directory| std::fs::read_to_string(directory.join("record")).unwrap())
                 .collect::<Vec<_>>()
         };
-        // tar itself takes an archive that ends between two files for a whole one.
-        for end in [0, 1_024, 1_100, 1_536, 3_072] {
-            assert_eq!(run(&to, IMPORT, &archive[..end]).await, None, "{end}");
+        let files = archive.iter().rposition(|byte| *byte != 0).unwrap().next_multiple_of(512);
+        let cut = (0..=files).step_by(256).map(|end| &archive[..end]);
+        for input in cut.chain([&[0; 10_240][..]]) {
+            assert_eq!(run(&to, IMPORT, input).await, None, "{} bytes", input.len());
             assert_eq!(records(), ["from", "to"]);
         }
         run(&to, IMPORT, &archive).await.unwrap();

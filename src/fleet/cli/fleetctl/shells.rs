@@ -113,7 +113,7 @@ async fn run_here(line: &str, input: Input) -> io::Result<Exit> {
     let input = if matches!(input, Input::Closed) { Stdio::null() } else { Stdio::piped() };
     let mut child = tokio::process::Command::new("sh").args(["-c", line]).stdin(input).spawn()?;
     if let Some(mut pipe) = child.stdin.take() {
-        // The program fails if its input is cut short.
+        // Only the program can tell that its input is cut short: the writer of our own input may have failed too.
         tokio::io::copy(&mut tokio::io::stdin(), &mut pipe).await.ok();
     }
     let status = child.wait().await?;
