@@ -64,7 +64,11 @@ fn machine(before: &MachineFact, after: &MachineFact) -> Vec<Event> {
         Attendance::Left => return vec![event("has left the cluster")],
         Attendance::Present if has_changed(&before.os_version, &after.os_version) => {
             let (old, new) = (&before.os_version, &after.os_version);
-            events.push(event(&format!("is back with version {new}, after {old}")));
+            events.push(if is_older(new, old) {
+                event(&format!("has rolled back to version {new}, from {old}")).warning()
+            } else {
+                event(&format!("is back with version {new}, after {old}"))
+            });
         }
         Attendance::Present if has_changed(&before.boot_id, &after.boot_id) => {
             events.push(event("is back after a reboot"));
@@ -85,6 +89,12 @@ fn machine(before: &MachineFact, after: &MachineFact) -> Vec<Event> {
         }));
     }
     events
+}
+
+/// Compares two versions of the system, in the order of its updates.
+fn is_older(version: &str, than: &str) -> bool {
+    let versions = [version, than].map(semver::Version::parse);
+    matches!(versions, [Ok(version), Ok(than)] if version < than)
 }
 
 /// Tells only the latest version of a service that has no fact yet. The others may be a year old.
@@ -192,6 +202,22 @@ mod tests {
                 "takes units again"
             ]
         );
+    }
+
+    #[test]
+    fn rollback_of_the_system_is_a_warning() {
+        let change = |old: &str, new: &str| {
+            let [before, after] = [old, new].map(|version| MachineFact {
+                os_version: version.into(),
+                attendance: Attendance::Present,
+                ..MachineFact::default()
+            });
+            machine(&before, &after).remove(0)
+        };
+        assert_eq!(change("1.10.0", "1.9.0").text, "has rolled back to version 1.9.0, from 1.10.0");
+        for [older, newer] in [["1.9.0", "1.10.0"], ["0.2.0-dev.900", "0.2.0"]] {
+            assert!(change(newer, older).is_warning && !change(older, newer).is_warning);
+        }
     }
 
     #[test]
