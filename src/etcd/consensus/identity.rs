@@ -55,7 +55,11 @@ impl Peer {
 
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={}", self.name, self.peer_urls.join(","))
+        // The entry of a member that has joined later has no name, or only a mark.
+        if !self.name.is_empty() && !self.is_learner() {
+            write!(f, "{}=", self.name)?;
+        }
+        f.write_str(&self.peer_urls.join(","))
     }
 }
 
@@ -168,6 +172,16 @@ fn first_eight(hash: Sha1) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_without_a_name_is_shown_by_its_url() {
+        let urls = || vec!["http://a:2380".to_owned()];
+        for peer in [Peer::joining(urls(), false), Peer::joining(urls(), true), Peer::spare(urls())]
+        {
+            assert_eq!(peer.to_string(), "http://a:2380");
+        }
+        assert_eq!(Peer { name: "a".to_owned(), peer_urls: urls() }.to_string(), "a=http://a:2380");
+    }
 
     #[test]
     fn ids_match_those_of_etcd() {
