@@ -29,8 +29,8 @@ const STORE_RETRY_MAX: Duration = Duration::from_secs(1);
 const ID_RETRY_MIN: Duration = Duration::from_secs(1);
 const ID_RETRY_MAX: Duration = Duration::from_mins(1);
 
-/// Interval of a machine's usage in a cluster with feeds. The store remembers 1000 changes. If more came during
-/// one poll, each quiet watcher of each machine would have to list its keys again.
+/// Interval of a machine's usage in a cluster with feeds. Unlike a renewal, each change wakes the engine and every
+/// dashboard.
 pub const LARGE_USAGE_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Registration failed.
