@@ -19,11 +19,12 @@ use super::updates::{self, Server, UPDATE, server_url};
 use super::{BOOT, ETCDCTL, PAGE, pages_are_served, ready, start, submit};
 use crate::manual;
 
-/// Prints what an update must keep. New users and groups may come.
+/// Prints what an update must not change.
 const STATE: &str = "cat /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub /home/ada/note; \
-    ls /sys/class/net | grep ^en; getent passwd | cut -d : -f 1,3,4 | sort; \
-    getent group | cut -d : -f 1,3 | sort; \
-    stat -c \"%U %G\" /home/ada/note /var/lib/etcd2 /var/log/journal";
+    ls /sys/class/net | grep ^en; stat -c \"%U %G\" /home/ada/note /var/lib/etcd2 /var/log/journal";
+
+/// Prints the users and groups with their ids. An update must keep them, and may add others.
+const ACCOUNTS: &str = "getent passwd | cut -d : -f 1,3,4; getent group | cut -d : -f 1,3";
 
 /// Prints the users and groups of the image that the machine lacks.
 const MISSING_ACCOUNTS: &str = "set -e; for kind in passwd group; do \
@@ -168,6 +169,8 @@ struct Stored {
     ids: BTreeMap<u8, String>,
     /// Output of [`STATE`].
     state: String,
+    /// Output of [`ACCOUNTS`].
+    accounts: String,
 }
 
 impl Stored {
@@ -178,7 +181,11 @@ impl Stored {
         ssh.run(&format!("{ETCDCTL} set /two 2 && ETCDCTL_API=3 etcdctl put three 3")).unwrap();
         submit(cluster, inputs::EXAMPLE);
         start(cluster, &["example@1.service"]);
-        Self { ids: ready(cluster, &[1]), state: ssh.root(STATE).unwrap() }
+        Self {
+            ids: ready(cluster, &[1]),
+            state: ssh.root(STATE).unwrap(),
+            accounts: ssh.root(ACCOUNTS).unwrap(),
+        }
     }
 
     /// Checks that the machine runs this version, and still has all of it.
@@ -186,10 +193,10 @@ impl Stored {
         let ssh = cluster.machine(1).ssh();
         assert_eq!(updates::version(ssh), version);
         assert_eq!(ready(cluster, &[1]), self.ids);
-        let state = ssh.root(STATE).unwrap();
-        let mut lines = state.lines();
-        for old in self.state.lines() {
-            assert!(lines.any(|line| line == old), "`{old}` is not in\n{state}");
+        assert_eq!(ssh.root(STATE).unwrap(), self.state);
+        let accounts = ssh.root(ACCOUNTS).unwrap();
+        for old in self.accounts.lines() {
+            assert!(accounts.lines().any(|line| line == old), "`{old}` is not in\n{accounts}");
         }
         assert_eq!(ssh.run(MISSING_ACCOUNTS).unwrap(), "");
         let keys =
