@@ -15,6 +15,8 @@ const LIMIT: Duration = Duration::from_mins(1);
 /// Text that would change the page if it were taken for HTML.
 const HOSTILE: &str = "<script>document.title='hacked'</script><img src=x>";
 const SECRET: &str = "open-sesame";
+/// Concurrent writers of a large registry.
+const WRITERS: usize = 20;
 
 struct Site {
     nodes: Nodes,
@@ -27,7 +29,8 @@ impl Site {
     fn start() -> Self {
         let nodes = Nodes::owned(3).unwrap();
         nodes.ready(LIMIT).unwrap();
-        let (dashboard, url) = serve(&nodes, "dashboard");
+        let log = nodes.layout().dir().join("dashboard.log");
+        let (dashboard, url) = serve(corebox(&nodes, "dashboard"), &log);
         Self { nodes, url, dashboard }
     }
 
@@ -53,10 +56,9 @@ fn corebox(nodes: &Nodes, words: &str) -> Program {
 }
 
 /// Starts a command that prints its URL, and returns that too.
-fn serve(nodes: &Nodes, words: &str) -> (RunningProgram, String) {
-    let log = nodes.layout().dir().join(words.replace(' ', "-"));
-    let program = corebox(nodes, words).start(Lifetime::Owned, &log).unwrap();
-    (program, printed(&log, "\n").trim().to_owned())
+fn serve(command: Program, log: &Path) -> (RunningProgram, String) {
+    let program = command.start(Lifetime::Owned, log).unwrap();
+    (program, printed(log, "\n").trim().to_owned())
 }
 
 /// Returns the text of a file once it has `part`.
@@ -112,7 +114,8 @@ fn readers_show_a_deploy_and_no_secret() {
         assert!(answer.ends_with(status) && !answer.contains("shop"), "{flags:?}: {answer}");
     }
 
-    let (_exporter, url) = serve(&site.nodes, "exporter --listen 127.0.0.1:0");
+    let log = site.nodes.layout().dir().join("exporter.log");
+    let (_exporter, url) = serve(corebox(&site.nodes, "exporter --listen 127.0.0.1:0"), &log);
     let targets: Vec<Value> =
         serde_json::from_str(curl(&url, &[]).strip_suffix(" 200").unwrap()).unwrap();
     let jobs: Vec<_> = targets.iter().map(|target| &target["labels"]["job"]).collect();
@@ -214,13 +217,35 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
 
 #[test]
 fn soak_browser_shows_a_thousand_machines() {
-    let nodes = Nodes::owned(1).unwrap();
-    nodes.ready(LIMIT).unwrap();
-    // The registry is written as a thousand daemons would have left it.
-    let (dir, mut requests) = (nodes.layout().dir(), Vec::new());
+    let test_env = crate::test_env("thousand-machines");
+    let mut member = test_env.cluster(&["store"]).unwrap().remove(0);
+    member.start_healthy().unwrap();
+    let endpoint = format!("http://{}", member.client);
+    let writes = large_registry(&endpoint);
+    // Concurrent writes share their syncs.
+    std::thread::scope(|writers| {
+        for part in writes.chunks(writes.len() / WRITERS) {
+            let curl = Program::line("curl -sSf --fail-early --noproxy * --config -");
+            writers.spawn(|| curl.input(part.join("next\n")).run(LIMIT * 10).unwrap());
+        }
+    });
+    let browser = Browser::start(&test_env.dir).unwrap();
+    let dashboard = Program::new(testbed::binary()).arg("dashboard");
+    let dashboard = dashboard.env("ETCDCTL_ENDPOINTS", &endpoint);
+    let start = Instant::now();
+    let (_dashboard, url) = serve(dashboard, &test_env.dir.join("dashboard.log"));
+    browser.open(&url).unwrap();
+    browser.sees("#machines", "1000 in fleet").unwrap();
+    say(&format!("from the command to the first view: {:.2?}", start.elapsed()));
+    browser.sees("#machines li", "web@1000").unwrap();
+}
+
+/// Returns requests in curl's config format that write the registry as a thousand daemons with ten units each would.
+fn large_registry(endpoint: &str) -> Vec<String> {
+    let mut requests = Vec::new();
     let file = ::fleet::wire::UnitFile::parse("[Service]\nExecStart=/web\n").unwrap();
     let mut set = |key: String, value: String| {
-        let url = format!("{}/v2/keys/_coreos.com/fleet/{key}", nodes.layout().endpoints());
+        let url = format!("{endpoint}/v2/keys/_coreos.com/fleet/{key}");
         let value = json!(format!("value={value}"));
         requests
             .push(format!("url={url}\nrequest=PUT\noutput=/dev/null\ndata-urlencode={value}\n"));
@@ -249,23 +274,5 @@ fn soak_browser_shows_a_thousand_machines() {
             json!({"Name": unit, "UnitHash": file.hash()}).to_string(),
         );
     }
-    // Concurrent writes share their syncs. The first ones come alone, since units name their file and machine.
-    let (machines, units) = requests.split_at(2_001);
-    let load = |requests: &[String]| {
-        let curl = Program::line("curl -sSf --fail-early --noproxy * --config -");
-        curl.input(requests.join("next\n")).run(LIMIT * 10).unwrap();
-    };
-    load(machines);
-    std::thread::scope(|writers| {
-        for part in units.chunks(units.len() / 20) {
-            writers.spawn(|| load(part));
-        }
-    });
-    let browser = Browser::start(dir).unwrap();
-    let start = Instant::now();
-    let (_dashboard, url) = serve(&nodes, "dashboard");
-    browser.open(&url).unwrap();
-    browser.sees("#machines", "1001 in fleet").unwrap();
-    say(&format!("from the command to the first view: {:.2?}", start.elapsed()));
-    browser.sees("#machines li", "web@1000").unwrap();
+    requests
 }
