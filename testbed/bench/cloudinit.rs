@@ -70,6 +70,5 @@ fn once(ssh: &Ssh) -> Result<(f64, f64), LabError> {
             output.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok());
         line.ok_or_else(|| LabError::Missing(format!("no {name} in `{output}`")))
     };
-    // busybox multiplies the kernel's value, which is in KiB already, by four.
-    Ok((figure("time")? / 1e6, figure("memory")? / 4.0 / 1024.0))
+    Ok((figure("time")? / 1e6, figure("memory")? / 1024.0))
 }

@@ -38,8 +38,8 @@ const UNITS_EACH: usize = 100;
 /// Number of machines that boot together, and that die together.
 const GROUP: usize = 10;
 
-/// Duration of the measurement of CPU time without vitals.
-const STEADY: Duration = Duration::from_mins(1);
+/// Pause between the last start of a unit and the measurements.
+const SETTLING: Duration = Duration::from_secs(15);
 
 /// Concurrent writes of units.
 const WRITERS: usize = 12;
@@ -82,31 +82,32 @@ pub(super) fn run(figures: &mut Figures) -> Result<(), LabError> {
     is_present(MACHINES + 1)?;
     // It starts nothing, so it must get no units of the dead machines: it has more than the others.
     runtime.block_on(submit(&site, MACHINES + 1..MACHINES + 2, UNITS_EACH + GROUP))?;
-    runtime.block_on(tokio::time::sleep(STEADY / 4));
+    runtime.block_on(tokio::time::sleep(SETTLING));
     let (engine_id, store_id) = (engine.id(), site.member.id()?);
-    let steady_use = |window: Duration| {
+    // A shorter time might have no report of any machine's usage. Renewals come in bursts, so both windows are alike.
+    let window = LARGE_USAGE_INTERVAL;
+    let steady_use = || {
         let cpu = || Ok::<_, LabError>([proc::cpu(engine_id)?, proc::cpu(store_id)?]);
         let before = cpu()?;
         runtime.block_on(tokio::time::sleep(window));
         let after = cpu()?;
         Ok::<_, LabError>([0, 1].map(|at| (after[at] - before[at]) / window.as_secs_f64() * 100.0))
     };
-    let [_, store_without] = steady_use(STEADY)?;
+    let [_, store_without] = steady_use()?;
     let has_fact = |number: usize| {
         let fact = value(&format!("_facts/machine-{}", id(number)));
         fact.ok().filter(|text| text.contains("host-")).ok_or("none")
     };
     reports.send_replace(true);
     wait::until("the facts of all machines", LIMIT, || has_fact(MACHINES - 1))?;
-    // A shorter time might have no report of any machine's usage.
-    let [by_engine, by_store] = steady_use(LARGE_USAGE_INTERVAL)?;
+    let [by_engine, by_store] = steady_use()?;
     let name = "1000 machines, 100,000 units: steady use of a core by the engine";
     figures.add(name, "%", Some(10.0), by_engine);
     figures.add("the same by the store", "%", None, by_store);
     let name = "this, divided by its use without events and vitals";
     figures.add(name, "", Some(1.15), by_store / store_without);
-    figures.add("memory of the engine", "MB", None, proc::memory(engine.id())?);
-    figures.add("memory of an agent", "MB", Some(40.0), proc::memory(agent.id())?);
+    figures.add("memory of the engine", "MiB", None, proc::memory(engine.id())?);
+    figures.add("memory of an agent", "MiB", Some(40.0), proc::memory(agent.id())?);
     activations.try_iter().count();
     let (begun, dead) = (Instant::now(), (0..MACHINES).step_by(MACHINES / GROUP));
     dead.clone().for_each(|number| machines[number].stop());

@@ -214,7 +214,7 @@ impl Site {
             let (busy, (bytes, most, took)) = load::during(clients(), WARM_UP, window).await?;
             let ratio = busy.per_mille(990)? / quiet.per_mille(990)?;
             figures.add("p99 of puts during a snapshot ÷ before", "", Some(1.5), ratio);
-            figures.add("memory that it adds", "MB", Some(64.0), most? - before);
+            figures.add("memory that it adds", "MiB", Some(64.0), most? - before);
             figures.add("p99 of puts before", "ms", None, quiet.per_mille(990)?);
             let mebibytes = u32::try_from(bytes? >> 20).unwrap_or(u32::MAX);
             figures.add("size of the snapshot", "MiB", None, mebibytes.into());
