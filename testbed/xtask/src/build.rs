@@ -105,16 +105,16 @@ pub(crate) fn lint_directory() -> Result<PathBuf, Failure> {
     Ok(directory)
 }
 
-/// Runs a verb of `testbed` without building it.
-pub(crate) fn run_testbed(verb: &str, rest: &[&str]) -> Result<(), Failure> {
+/// Runs a verb of `testbed` on the program of `build`. It builds neither.
+pub(crate) fn run_testbed(build: Build, verb: &str, rest: &[&str]) -> Result<(), Failure> {
     let step = Invocation::program(Build::Dev.program("testbed")).args([verb]).args(rest);
-    Build::Dev.environment(step).run()
+    build.environment(step).run()
 }
 
 /// Builds `corebox` and `testbed`, and runs a verb of the latter.
 pub(crate) fn testbed(verb: &str, rest: &[&str]) -> Result<(), Failure> {
     programs(&["corebox", "testbed"])?;
-    run_testbed(verb, rest)
+    run_testbed(Build::Dev, verb, rest)
 }
 
 /// Builds and runs the simulation. Only this program is built with the mistakes that `--break` plants, so

@@ -237,6 +237,7 @@ The first broken promise makes the exit code 1, and keeps the logs. It needs roo
   --seconds N      how long [default: 120]
   --rate N         requests in a second [default: 500]
   --seed N         what is asked depends on it [default: 1]
+  --release        start members of the released program
   --endpoint URL…  members of one cluster that runs: it is written to, and compacted
 
 Without endpoints one member is started for it, then three. It fails if a request fails, an event is

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::build;
+use crate::build::{self, Build};
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
@@ -18,7 +18,7 @@ struct ClusterGuard;
 
 impl Drop for ClusterGuard {
     fn drop(&mut self) {
-        if let Err(failure) = build::run_testbed("down", &[]) {
+        if let Err(failure) = build::run_testbed(Build::Dev, "down", &[]) {
             say(&format!("the tour's cluster stays: {failure}"));
         }
     }
