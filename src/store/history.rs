@@ -86,14 +86,18 @@ impl EventHistory {
         since: u64,
         current_index: u64,
     ) -> Result<Option<Arc<Event>>, Refusal> {
-        if since <= self.cleared_index {
+        let Some(mut changes) = self.since(since) else {
             let oldest = self.cleared_index + 1;
             let cause = format!("the requested history has been cleared [{oldest}/{since}]");
             return Err(Refusal { code: Code::EventIndexCleared, cause, index: current_index });
-        }
-        let first = self.events.partition_point(|event| event.index() < since);
-        let mut rest = self.events.range(first..);
-        Ok(rest.find(|event| target.matches(event)).cloned())
+        };
+        Ok(changes.find(|event| target.matches(event)).cloned())
+    }
+
+    /// Returns the changes at or after an index, or `None` if some of them are forgotten.
+    pub fn since(&self, index: u64) -> Option<impl Iterator<Item = &Arc<Event>>> {
+        let first = self.events.partition_point(|event| event.index() < index);
+        (index > self.cleared_index).then(|| self.events.range(first..))
     }
 }
 
@@ -105,7 +109,7 @@ fn bytes_of(event: &Event) -> usize {
 
 impl WatchTarget {
     /// Returns `true` if a watcher of this target sees a change.
-    fn matches(&self, event: &Event) -> bool {
+    pub(crate) fn matches(&self, event: &Event) -> bool {
         if event.refresh {
             return false;
         }

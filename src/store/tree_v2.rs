@@ -91,6 +91,11 @@ impl TreeV2 {
         self.history.find(target, since, self.index)
     }
 
+    /// Returns all changes after an index, or `None` if the history has forgotten some of them.
+    pub fn changes_after(&self, index: u64) -> Option<impl Iterator<Item = &Arc<Event>>> {
+        self.history.since(index + 1)
+    }
+
     /// Raises the index to `floor` and forgets the history, so that a watcher from the past has to read the keys again.
     pub fn continue_from(&mut self, floor: u64) {
         self.index = self.index.max(floor);

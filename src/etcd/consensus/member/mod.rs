@@ -42,6 +42,7 @@ use crate::consensus::state_machine::{Progress, StateMachine};
 use crate::consensus::transport::{Rejection, Transport};
 use crate::consensus::types::{Raft, Runtime, TypeConfig};
 use crate::consensus::versions::{self, VersionError};
+use crate::consensus::waiters_v2::WaitersV2;
 use base::exit::Hint;
 use base::tasks::{DrainTimeout, Tasks};
 use store::checkpoint::CheckpointError;
@@ -303,6 +304,11 @@ impl Member {
     /// Returns a watch on the progress of the state machine.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.inner.state_machine.progress()
+    }
+
+    /// Returns the clients that wait for a change of the v2 keys.
+    pub fn waiters_v2(&self) -> &WaitersV2 {
+        self.inner.state_machine.waiters_v2()
     }
 
     /// Returns the members of the cluster in the applied state.

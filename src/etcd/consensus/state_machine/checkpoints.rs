@@ -186,6 +186,7 @@ impl StateMachine {
             let old = std::mem::replace(&mut *current, state);
             this.clock.applied(current.machine.time);
             this.publish(progress, current.machine.keys_v2.next_expiry());
+            this.waiters_v2.wake_all(old.machine.keys_v2.index());
             drop((current, old));
             Ok(())
         };
@@ -246,6 +247,7 @@ mod tests {
     use base::clock::{ManualClock, Timestamp};
     use base::disk::{Disk, MemoryDisk};
     use base::random::Random;
+    use store::history::WatchTarget;
 
     fn clock() -> Arc<ClusterClock> {
         Arc::new(ClusterClock::new(Arc::new(ManualClock::default())))
@@ -278,10 +280,13 @@ mod tests {
             let manifest = other.snapshot.manifest().to_vec();
             let received = state_machine.finish_receiving(manifest).await.unwrap().unwrap();
             let (mut builder, mut target) = (state_machine.clone(), state_machine.clone());
+            let watched = WatchTarget { path: "/a".to_owned(), recursive: false };
+            let wait = state_machine.waiters_v2().add(&watched);
             let install = target.install_snapshot(&other.meta, received);
             let (made, installed) = tokio::join!(builder.build_snapshot(), install);
             assert!(made.is_ok() && installed.is_ok(), "seed {seed}");
             assert!(open().is_ok(), "seed {seed}");
+            assert!(wait.until_woken().now_or_never().is_some(), "any key may have changed");
         }
     }
 

@@ -22,6 +22,7 @@ use crate::consensus::logins::Logins;
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::state_machine::checkpoints::snapshot;
 use crate::consensus::types::{Entry, LogId, Membership, Snapshot, SnapshotMeta, TypeConfig};
+use crate::consensus::waiters_v2::WaitersV2;
 use crate::limits::COMPACT_EVENTS_MAX;
 use base::clock::Timestamp;
 use base::disk::Disk;
@@ -107,6 +108,7 @@ pub struct StateMachine {
     folder: PathBuf,
     leases: Arc<LeaseDeadlines>,
     logins: Arc<Logins>,
+    waiters_v2: WaitersV2,
     clock: Arc<ClusterClock>,
     metrics: Arc<MemberMetrics>,
     /// Newest checkpoint and its position in the log.
@@ -149,6 +151,7 @@ impl StateMachine {
             folder: folder.to_owned(),
             leases: Arc::default(),
             logins: Arc::default(),
+            waiters_v2: WaitersV2::default(),
             clock,
             metrics,
             newest: Arc::new(Mutex::new(newest)),
@@ -220,6 +223,11 @@ impl StateMachine {
         &self.logins
     }
 
+    /// Returns the clients that wait for a change of the v2 keys.
+    pub fn waiters_v2(&self) -> &WaitersV2 {
+        &self.waiters_v2
+    }
+
     /// Applies an entry. If that or a reader takes long, another thread does it, since openraft's heartbeats are
     /// in the caller's task.
     async fn apply_without_stall(&self, entry: Entry) -> Vec<Outcome> {
@@ -257,8 +265,11 @@ impl StateMachine {
         let known = *self.progress.borrow();
         let mut progress = Progress { swept: known.swept, ..progress(state) };
         let of_users = |done: &Outcome| matches!(done, Outcome::Auth(_) | Outcome::AuthV2(_));
-        if !outcomes.iter().any(of_users) {
+        if outcomes.iter().any(of_users) {
+            self.waiters_v2.wake_all(known.index_v2);
+        } else {
             progress.users_changed = known.users_changed;
+            self.waiters_v2.applied(&state.machine.keys_v2, known.index_v2);
         }
         self.publish(progress, state.machine.keys_v2.next_expiry());
         outcomes

@@ -358,12 +358,12 @@ impl KeysWatch {
         if self.is_complete {
             return Ok(None);
         }
-        let stopped = || io::Error::new(io::ErrorKind::ConnectionAborted, "the member stops");
-        let mut progress = self.service.member.progress();
+        let progress = self.service.member.progress();
         loop {
             let member = &self.service.member;
-            let (found, index) = member.read(|machine| {
-                (machine.keys_v2.first_change(&self.target, self.next), machine.keys_v2.index())
+            let found = member.read(|machine| {
+                let found = machine.keys_v2.first_change(&self.target, self.next);
+                found.map(|event| event.ok_or_else(|| member.waiters_v2().add(&self.target)))
             });
             // A reader this slow has to start again, as in etcd.
             let Ok(found) = found else { return Ok(None) };
@@ -377,16 +377,16 @@ impl KeysWatch {
             if !self.is_permitted(users).await {
                 return Ok(None);
             }
-            if lines.is_some() {
-                return Ok(lines);
-            }
-            self.next = self.next.max(index + 1);
+            let wait = match lines {
+                Ok(lines) => return Ok(Some(lines)),
+                Err(wait) => wait,
+            };
             tokio::select! {
                 biased;
-                () = self.service.stop.cancelled() => return Err(stopped()),
-                changed = progress.wait_for(|now| now.index_v2 > index || now.users_changed != users) => {
-                    changed.map_err(|_| stopped())?;
+                () = self.service.stop.cancelled() => {
+                    return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the member stops"));
                 }
+                index = wait.until_woken() => self.next = self.next.max(index),
             }
         }
     }
