@@ -172,6 +172,7 @@ failure says with which words here it is told again.",
   cargo xtask bench leaders [OPTIONS]  how long nobody can write when a leader is killed or moved
   cargo xtask bench omahad [OPTIONS]   update checks a second, and memory for many machines
   cargo xtask bench security [OPTIONS] what TLS, users and snapshots cost
+  cargo xtask bench update [OPTIONS]   size and speed of an update, beside zstd and dd
   cargo xtask bench vulcand [ROW…]     speed and memory of the balancer, beside nginx and HAProxy
 
 Of `confd`:
@@ -197,17 +198,17 @@ Of `flannel`:
   --seconds N        how long each stream lasts [default: 2]
 
 Of `leaders`:
-  --rows NAME…       only these rows: killed killed-load moved away
+  --rows NAME…       only these rows: killed killed-load frozen moved away
   --times N          how many leaders are killed, and how many are moved [default: 20]
   --missed N         how many writes a member misses that catches up [default: 1000000]
 
 Of `security`:
-  --rows NAME…       only these rows: tls connections users snapshot restore
+  --rows NAME…       only these rows: tls connections users workers snapshot restore
   --rounds N         how many times; figures are medians [default: 5]
   --seconds N        how long each load lasts [default: 3]
   --mebibytes N      how much a snapshot has [default: 1024]
 
-All measure the released program. All of `etcd` takes about twenty minutes, on a computer that
+All measure the released program. All of `etcd` takes a quarter of an hour, on a computer that
 does nothing else. The newest etcd of Debian is fetched once and unpacked into target/peers;
 nothing is installed. docs/benchmarks.md describes each row.",
     },
