@@ -20,6 +20,8 @@ const BOOT: Duration = Duration::from_mins(5);
 const BUILD: Duration = Duration::from_mins(15);
 /// Line that the lab's image writes to its serial console after `boot-complete.target`.
 const COMPLETE: &str = "corebox: boot-complete";
+/// File with apt's sources in a cache of the image builder.
+const SOURCES: &str = "sources.list";
 
 /// Runs the benchmark, and prints a table.
 pub(super) fn run(times: u8) -> Result<(), LabError> {
@@ -40,6 +42,10 @@ pub(super) fn run(times: u8) -> Result<(), LabError> {
 fn build(steps: &Steps, figures: &mut Figures) -> Result<(), LabError> {
     let folder = lab::root().join("bench-image");
     let tree = folder.join("tree");
+    // An empty cache still needs apt's sources.
+    let sources = from_xtask("COREBOX_TREES")?.join(SOURCES);
+    fs::create_dir_all(&tree).map_err(LabError::file("create", &tree))?;
+    fs::copy(&sources, tree.join(SOURCES)).map_err(LabError::file("copy", &sources))?;
     let built = steps.step("image from its packages", || image(&folder, &tree)).and_then(|fresh| {
         let cached = steps.step("image, packages unpacked", || image(&folder, &tree))?;
         Ok((fresh, cached))
@@ -58,21 +64,23 @@ fn build(steps: &Steps, figures: &mut Figures) -> Result<(), LabError> {
 
 fn image(folder: &Path, tree: &Path) -> Result<f64, LabError> {
     let start = Instant::now();
-    let builder = std::env::var_os("COREBOX_OS_IMAGE");
-    Program::new(
-        builder
-            .ok_or_else(|| LabError::Missing("run this through `cargo xtask bench`".to_owned()))?,
-    )
-    .args(["build", "--flavour", "lab", "--corebox"])
-    .arg(sibling("corebox")?)
-    .arg("--init")
-    .arg(sibling("corebox-init")?)
-    .arg("--out")
-    .arg(folder)
-    .arg("--tree-cache")
-    .arg(tree)
-    .run(BUILD)?;
+    Program::new(from_xtask("COREBOX_OS_IMAGE")?)
+        .args(["build", "--flavour", "lab", "--corebox"])
+        .arg(sibling("corebox")?)
+        .arg("--init")
+        .arg(sibling("corebox-init")?)
+        .arg("--out")
+        .arg(folder)
+        .arg("--tree-cache")
+        .arg(tree)
+        .run(BUILD)?;
     Ok(start.elapsed().as_secs_f64())
+}
+
+/// Returns the path in a variable that `cargo xtask` sets.
+fn from_xtask(variable: &str) -> Result<PathBuf, LabError> {
+    let missing = || LabError::Missing("run this through `cargo xtask bench`".to_owned());
+    std::env::var_os(variable).map(PathBuf::from).ok_or_else(missing)
 }
 
 /// Path of a program from the same build as this one.
