@@ -51,6 +51,12 @@ impl Event {
     pub fn index(&self) -> u64 {
         self.node.modified
     }
+
+    /// Returns `true` if the change removes a directory, and with it all keys below.
+    pub(crate) fn removes_directory(&self) -> bool {
+        matches!(self.action, Action::Delete | Action::Expire)
+            && self.prev.as_ref().is_some_and(|prev| prev.dir)
+    }
 }
 
 /// Error of a refused command.

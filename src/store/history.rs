@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Action, Code, Event, Refusal};
+use crate::event::{Code, Event, Refusal};
 
 /// Largest number of events that the v2 API keeps for `waitIndex`: that of etcd, on which clients
 /// rely.
@@ -117,9 +117,7 @@ impl WatchTarget {
         if changed == self.path {
             return true;
         }
-        let gone = matches!(event.action, Action::Delete | Action::Expire)
-            && event.prev.as_ref().is_some_and(|prev| prev.dir);
-        if gone && below(&self.path, changed).is_some() {
+        if event.removes_directory() && below(&self.path, changed).is_some() {
             return true;
         }
         self.recursive && below(changed, &self.path).is_some_and(|rest| !rest.contains("/_"))
@@ -137,7 +135,7 @@ fn below<'a>(path: &'a str, above: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::NodeView;
+    use crate::event::{Action, NodeView};
 
     fn event(action: Action, key: &str, index: u64) -> Arc<Event> {
         let node = NodeView { key: key.into(), modified: index, ..NodeView::default() };

@@ -49,8 +49,7 @@ impl<T> Watchers<T> {
     pub fn take_matching(&mut self, event: &Event) -> Vec<T> {
         let changed = event.node.key.as_str();
         let above = changed.match_indices('/').map(|(end, _)| &changed[..end.max(1)]);
-        let was_directory = event.prev.as_ref().is_some_and(|prev| prev.dir);
-        let below = if was_directory { self.paths_below(changed) } else { Vec::new() };
+        let below = if event.removes_directory() { self.paths_below(changed) } else { Vec::new() };
         let mut taken = Vec::new();
         for path in above.chain([changed]).chain(below.iter().map(String::as_str)) {
             self.at_path(path, |watchers| {

@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn quiet_client_sleeps_through_more_changes_than_the_history_has() {
-        let (waiters, mut keys) = (WaitersV2::default(), TreeV2::default());
+        let waiters = WaitersV2::default();
+        let mut keys = TreeV2::default();
         let mut quiet = wait_for(&waiters, "/quiet").until_woken().boxed();
         for _ in 0..3 {
             write(&waiters, &mut keys, "/busy", 500);
@@ -107,7 +108,8 @@ mod tests {
 
     #[test]
     fn entry_with_more_changes_than_the_history_has_wakes_all() {
-        let (waiters, mut keys) = (WaitersV2::default(), TreeV2::default());
+        let waiters = WaitersV2::default();
+        let mut keys = TreeV2::default();
         let quiet = wait_for(&waiters, "/quiet");
         let first = write(&waiters, &mut keys, "/busy", 1_001);
         assert_eq!(quiet.until_woken().now_or_never(), Some(first));
