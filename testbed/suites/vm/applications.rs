@@ -216,13 +216,10 @@ impl Stack<'_> {
         let new = old % 3 + 1;
         let id = &ready(&self.site.cluster, &THREE)[&new];
         self.run(&format!("fleetctl data export {data} > db.tar && fleetctl data import {data} --machine {id} < db.tar"));
-        // Only the copy is left.
-        self.site
-            .cluster
-            .machine(old)
-            .ssh()
-            .run_within(&format!("docker volume rm {data}"), BOOT)
-            .unwrap();
+        // Only the copy is left. The import may have stopped the unit while Docker was creating its container.
+        let never_run = format!("docker ps -aq -f volume={data} -f status=created");
+        let remove = format!("{never_run} | xargs -r docker rm && docker volume rm {data}");
+        self.site.cluster.machine(old).ssh().run_within(&remove, BOOT).unwrap();
         assert_eq!(self.home(), new);
     }
 
