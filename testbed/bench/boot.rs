@@ -10,7 +10,7 @@ use testbed::hardware;
 use testbed::machine::Machine;
 use testbed::process::{Lifetime, Program};
 use testbed::progress::{Steps, print};
-use testbed::{lab, vm, wait};
+use testbed::{from_xtask, lab, vm, wait};
 
 use crate::figures::Figures;
 
@@ -75,12 +75,6 @@ fn image(folder: &Path, tree: &Path) -> Result<f64, LabError> {
         .arg(tree)
         .run(BUILD)?;
     Ok(start.elapsed().as_secs_f64())
-}
-
-/// Returns the path in a variable that `cargo xtask` sets.
-fn from_xtask(variable: &str) -> Result<PathBuf, LabError> {
-    let missing = || LabError::Missing("run this through `cargo xtask bench`".to_owned());
-    std::env::var_os(variable).map(PathBuf::from).ok_or_else(missing)
 }
 
 /// Path of a program from the same build as this one.

@@ -119,7 +119,7 @@ pub fn credentials() -> Result<Credentials, LabError> {
 pub fn prepare(cluster: &mut Cluster) -> Result<(), LabError> {
     cluster.credentials = Some(credentials()?);
     cluster.start_registry()?;
-    let peers = std::env::var_os("COREBOX_PEERS").map(PathBuf::from).unwrap_or_default();
+    let peers = crate::from_xtask("COREBOX_PEERS")?;
     registry::push_kubernetes(
         cluster.lab(),
         &peers.join(format!("kubernetes-{VERSION}/bin/coredns")),

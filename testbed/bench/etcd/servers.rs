@@ -53,8 +53,7 @@ impl System {
 
 /// Returns the directory of the peers that `cargo xtask bench` has unpacked.
 pub(crate) fn peers() -> Result<PathBuf, LabError> {
-    let missing = || LabError::Missing("run this through `cargo xtask bench`".to_owned());
-    std::env::var_os("COREBOX_PEERS").map(PathBuf::from).ok_or_else(missing)
+    testbed::from_xtask("COREBOX_PEERS")
 }
 
 /// Returns the program under test, the peers, and the limit. The peers are the `named` programs, or else

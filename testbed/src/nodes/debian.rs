@@ -54,7 +54,7 @@ pub fn run(lab: &Lab, file: &Path, script: &str, limit: Duration) -> Result<Stri
 /// Returns the newest tree of packages that the image builder keeps.
 fn tree() -> Result<PathBuf, LabError> {
     let missing = || LabError::Missing("no packages are unpacked; `cargo xtask image`".to_owned());
-    let trees = PathBuf::from(std::env::var_os("COREBOX_TREES").ok_or_else(missing)?);
+    let trees = crate::from_xtask("COREBOX_TREES")?;
     let kept = fs::read_dir(&trees).map_err(LabError::file("read", &trees))?.flatten();
     // The builder writes the file `finished` last.
     let finished = kept.filter_map(|entry| {

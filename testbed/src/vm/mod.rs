@@ -322,12 +322,7 @@ pub fn image() -> Result<PathBuf, LabError> {
 
 /// Directory with all results of the image build.
 pub fn image_folder() -> Result<PathBuf, LabError> {
-    std::env::var_os("COREBOX_IMAGE").map(PathBuf::from).ok_or_else(|| {
-        LabError::Missing(
-            "COREBOX_IMAGE names no image; run this through `cargo xtask`, which builds one"
-                .to_owned(),
-        )
-    })
+    crate::from_xtask("COREBOX_IMAGE")
 }
 
 /// Path of the private key whose updates the images of the lab accept.

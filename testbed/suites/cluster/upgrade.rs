@@ -14,10 +14,7 @@ const THIRD: &str = "0af66495";
 
 /// Returns the path of a released program.
 fn released(commit: &str) -> PathBuf {
-    let folder = std::env::var_os("COREBOX_RELEASED");
-    PathBuf::from(folder.expect("run the suites through `cargo xtask test`"))
-        .join(commit)
-        .join("corebox")
+    testbed::from_xtask("COREBOX_RELEASED").unwrap().join(commit).join("corebox")
 }
 
 /// Updates clusters of each release, and mixed ones.

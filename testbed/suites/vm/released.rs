@@ -81,7 +81,7 @@ fn soak_released_disk_of_0af66495_with_tls_secret_updates_and_rolls_back() {
 
 /// Returns the directory with the image of a release.
 fn image_of(commit: &str) -> PathBuf {
-    PathBuf::from(std::env::var_os("COREBOX_RELEASED").unwrap()).join(commit).join("image")
+    testbed::from_xtask("COREBOX_RELEASED").unwrap().join(commit).join("image")
 }
 
 fn has_vulcand(commit: &str) -> bool {
