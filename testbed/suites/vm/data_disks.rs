@@ -17,6 +17,8 @@ use super::{BOOT, CHANGE};
 const DISKS: [&str; 5] = ["plain", "mirror1", "mirror2", "by-tpm", "by-key"];
 const DISK_BYTES: u64 = 128 << 20;
 
+/// On a busy computer an emulated machine finds its disks after a minute, and a degraded mirror starts 30 s later.
+/// So the boot waits longer than systemd's 90 s.
 const CONFIG: &str = r#"variant: fcos
 version: 1.5.0
 passwd: {users: [{name: core, ssh_authorized_keys: ["KEY"]}]}
@@ -36,6 +38,8 @@ storage:
     - {device: /dev/md/mirror, format: btrfs, path: /var/mirror, with_mount_unit: true}
     - {device: /dev/mapper/tpm, format: ext4, path: /var/tpm, with_mount_unit: true}
     - {device: /dev/mapper/key, format: ext4, path: /var/key, with_mount_unit: true, mount_options: [data=ordered, nofail]}
+  files:
+    - {path: /etc/systemd/system.conf.d/disks.conf, contents: {inline: "[Manager]\nDefaultDeviceTimeoutSec=5min\n"}}
 "#;
 
 const TEXT: &str = "precious-text";
