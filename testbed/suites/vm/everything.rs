@@ -26,8 +26,8 @@ use super::load::{has_page, start_service, under_load};
 use super::rolling::{lock_is, runs};
 use super::updates::{self, Defect, HEALTH_CHECK, Server, server_url};
 use super::{
-    BOOT, CHANGE, THREE, clouds, console_has, docker, each_is_healthy, full, ignition, operator,
-    overload, ready, values_are_shared,
+    BOOT, CHANGE, ETCDCTL_V3, THREE, clouds, console_has, docker, each_is_healthy, full, ignition,
+    operator, overload, ready, values_are_shared,
 };
 use crate::manual;
 
@@ -218,10 +218,8 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
             if leader == FROM_CDROM {
                 return Ok(());
             }
-            let moved = cluster
-                .machine(leader)
-                .ssh()
-                .run(&format!("ETCDCTL_API=3 etcdctl move-leader {id}"));
+            let moved =
+                cluster.machine(leader).ssh().run(&format!("{ETCDCTL_V3} move-leader {id}"));
             Err(moved.unwrap_or_else(|error| chain(&error)))
         })
         .unwrap();

@@ -16,7 +16,7 @@ use testbed::vm::{Spec, Vm};
 use testbed::wait;
 
 use super::updates::{self, Server, UPDATE, server_url};
-use super::{BOOT, ETCDCTL, PAGE, pages_are_served, ready, start, submit};
+use super::{BOOT, ETCDCTL, ETCDCTL_V3, PAGE, pages_are_served, ready, start, submit};
 use crate::manual;
 
 /// Prints what an update must not change.
@@ -178,7 +178,7 @@ impl Stored {
     fn on(cluster: &Cluster) -> Self {
         let ssh = cluster.machine(1).ssh();
         ssh.root("echo kept > /home/ada/note && chown ada /home/ada/note").unwrap();
-        ssh.run(&format!("{ETCDCTL} set /two 2 && ETCDCTL_API=3 etcdctl put three 3")).unwrap();
+        ssh.run(&format!("{ETCDCTL} set /two 2 && {ETCDCTL_V3} put three 3")).unwrap();
         submit(cluster, inputs::EXAMPLE);
         start(cluster, &["example@1.service"]);
         Self {
@@ -199,8 +199,7 @@ impl Stored {
             assert!(accounts.lines().any(|line| line == old), "`{old}` is not in\n{accounts}");
         }
         assert_eq!(ssh.run(MISSING_ACCOUNTS).unwrap(), "");
-        let keys =
-            format!("{ETCDCTL} get /two && ETCDCTL_API=3 etcdctl get three --print-value-only");
+        let keys = format!("{ETCDCTL} get /two && {ETCDCTL_V3} get three --print-value-only");
         assert_eq!(ssh.run(&keys).unwrap(), "2\n3\n");
         pages_are_served(cluster, &[1]);
     }
