@@ -19,7 +19,7 @@ use testbed::progress::print;
 use testbed::{hardware, proc, wait};
 use tokio::runtime::Runtime;
 
-use crate::etcd::servers::{ETCD, Servers, System, peers, systems};
+use crate::etcd::servers::{ETCD, Servers, System, systems};
 use crate::figures::Figures;
 
 const OBJECTS: usize = 20_000;
@@ -52,7 +52,7 @@ struct Apiserver {
 
 /// Runs the benchmark, and prints a table.
 pub(super) fn run(options: &Options) -> Result<(), LabError> {
-    let etcd = options.etcd.clone().unwrap_or(peers()?.join(ETCD));
+    let etcd = options.etcd.clone().unwrap_or(testbed::peers().join(ETCD));
     let (systems, runtime) = (systems(&[etcd])?, crate::runtime()?);
     let place = TestEnv::new(
         &testbed::lab::root().with_file_name("bench").to_string_lossy(),
@@ -127,7 +127,7 @@ impl Apiserver {
             store.address
         );
         let program =
-            Program::new(peers()?.join(format!("kubernetes-{VERSION}/bin/kube-apiserver")));
+            Program::new(testbed::peers().join(format!("kubernetes-{VERSION}/bin/kube-apiserver")));
         let running = program
             .args(flags.split_whitespace())
             .start(Lifetime::Owned, &dir.join(format!("{number}.log")))?;

@@ -119,10 +119,9 @@ pub fn credentials() -> Result<Credentials, LabError> {
 pub fn prepare(cluster: &mut Cluster) -> Result<(), LabError> {
     cluster.credentials = Some(credentials()?);
     cluster.start_registry()?;
-    let peers = crate::from_xtask("COREBOX_PEERS")?;
     registry::push_kubernetes(
         cluster.lab(),
-        &peers.join(format!("kubernetes-{VERSION}/bin/coredns")),
+        &crate::peers().join(format!("kubernetes-{VERSION}/bin/coredns")),
     )
 }
 

@@ -53,11 +53,7 @@ pub fn private() -> String {
 /// Returns the path of the registry's program.
 #[must_use]
 pub fn program() -> PathBuf {
-    peers().join("registry/docker-registry")
-}
-
-fn peers() -> PathBuf {
-    std::env::var_os("COREBOX_PEERS").unwrap_or_default().into()
+    crate::peers().join("registry/docker-registry")
 }
 
 /// Starts an empty registry for the user of [`HTPASSWD`].
@@ -151,7 +147,7 @@ pub fn push_applications(lab: &Lab) -> Result<(), LabError> {
 
 /// Returns the archive with the files of such an image.
 pub(crate) fn application_layer(name: &str) -> PathBuf {
-    peers().join(format!("applications/{name}.tar"))
+    crate::peers().join(format!("applications/{name}.tar"))
 }
 
 /// Pushes an image with one layer. A script fills that, and gets a path as `$0`.

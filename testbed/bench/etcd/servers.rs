@@ -51,15 +51,10 @@ impl System {
     }
 }
 
-/// Returns the directory of the peers that `cargo xtask bench` has unpacked.
-pub(crate) fn peers() -> Result<PathBuf, LabError> {
-    testbed::from_xtask("COREBOX_PEERS")
-}
-
 /// Returns the program under test, the peers, and the limit. The peers are the `named` programs, or else
 /// those that `cargo xtask bench` has unpacked.
 pub(crate) fn systems(named: &[PathBuf]) -> Result<Vec<System>, LabError> {
-    let folder = peers()?;
+    let folder = testbed::peers();
     let unpacked = [folder.join(ETCD)];
     let mut systems = vec![System::Ours];
     for program in if named.is_empty() { &unpacked } else { named }.iter().cloned() {

@@ -26,7 +26,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::etcd::rows::{Op, READ};
-use crate::etcd::servers::{ETCD, peers, refused};
+use crate::etcd::servers::{ETCD, refused};
 use crate::etcd::unary::Access;
 use crate::etcd::work::float;
 use crate::etcd::{kv, load, stay_on_few_cores};
@@ -162,7 +162,7 @@ impl Site {
     async fn connections(&self, options: &Options, figures: &mut Figures) -> Result<(), LabError> {
         let (mut ours, ours_at) = self.member("ours")?;
         let (peer, peer_at) = self.member("peer")?;
-        let mut peer = peer.by(&peers()?.join(ETCD));
+        let mut peer = peer.by(&testbed::peers().join(ETCD));
         ours.start_healthy()?;
         peer.start_healthy()?;
         let net = self.net()?;
@@ -233,7 +233,7 @@ impl Site {
         let endpoint = format!("--endpoints={}", source.client);
         etcdctl.args([&endpoint, "snapshot", "save"]).arg(&file).run(PROGRAM)?;
         drop(source);
-        let stock = peers()?;
+        let stock = testbed::peers();
         for round in 0..options.rounds.min(3) {
             let (ours, _) = self.member(&format!("ours{round}"))?;
             let own = restored(Program::new(testbed::binary()).arg("etcdutl"), ours, &file)?;

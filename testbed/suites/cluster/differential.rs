@@ -10,7 +10,7 @@ const SEEDS: u64 = 2;
 fn tell_all(api: Api) {
     // Each request of a user needs a login.
     let requests = if api == Api::Users { REQUESTS / 4 } else { REQUESTS };
-    let peers = super::peers();
+    let peers = testbed::peers();
     for seed in 0..SEEDS {
         let test_env = super::test_env(&format!("differential-{}-{seed}", api.name()));
         let found = compare(api, &peers, &test_env, seed, requests).unwrap();

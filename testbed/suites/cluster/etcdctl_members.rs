@@ -9,7 +9,7 @@ use testbed::wait;
 
 /// Returns the path of a real etcd.
 fn peer(name: &str) -> PathBuf {
-    super::peers().join(name).join("etcd")
+    testbed::peers().join(name).join("etcd")
 }
 
 /// Starts a cluster of one, and makes a second member that has not joined yet.

@@ -162,7 +162,7 @@ fn data_directory_selects_the_proxy_mode() {
 #[test]
 fn data_of_a_real_proxy_is_taken_over() {
     let test_env = super::test_env("proxy-real");
-    let real = super::peers().join("debian/etcd");
+    let real = testbed::peers().join("debian/etcd");
     let theirs =
         test_env.cluster(&["theirs"]).unwrap().remove(0).by(&real).flag("enable-v2", "true");
     for mut member in [theirs, test_env.cluster(&["ours"]).unwrap().remove(0)] {

@@ -64,7 +64,7 @@ fn snapshots_move_between_stock_etcd_and_ours() {
         member.flag("initial-cluster", listed)
     };
     let etcdutl = || Program::new(testbed::binary()).arg("etcdutl");
-    let mut stock = new("stock").by(&super::peers().join("pypi/etcd"));
+    let mut stock = new("stock").by(&testbed::peers().join("pypi/etcd"));
     stock.start_healthy().unwrap();
     write(&stock, "stock");
     let own = restored(new("own"), &save(&test_env, &stock), etcdutl());
@@ -73,7 +73,7 @@ fn snapshots_move_between_stock_etcd_and_ours() {
     own.set("/v2", "is kept").unwrap();
     write(&own, "own");
     let stock_restore = crate::stock_etcdctl().env("ETCDCTL_API", "3");
-    let back = new("back").by(&super::peers().join("pypi/etcd"));
+    let back = new("back").by(&testbed::peers().join("pypi/etcd"));
     let back = restored(back, &save(&test_env, &own), stock_restore);
     assert_eq!(content(&back), content(&own));
 
@@ -120,7 +120,7 @@ fn backup_of_a_running_member_starts_alone() {
 fn data_of_stock_etcd_moves_over_by_the_printed_command() {
     let test_env = super::test_env("data-of-etcd");
     let stock = test_env.cluster(&["one"]).unwrap().remove(0);
-    let mut stock = stock.by(&super::peers().join("pypi/etcd"));
+    let mut stock = stock.by(&testbed::peers().join("pypi/etcd"));
     stock.start_healthy().unwrap();
     write(&stock, "stock");
     let before = content(&stock);

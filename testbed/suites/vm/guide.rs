@@ -131,7 +131,8 @@ impl Reader {
 
     /// Starts Prometheus as `logs-and-metrics.md` does.
     fn monitor(&self) -> RunningProgram {
-        let (operator, peers) = (&self.site.operator, std::env::var("COREBOX_PEERS").unwrap());
+        let (operator, peers) = (&self.site.operator, testbed::peers());
+        let peers = peers.display();
         let cases = concat!(env!("CARGO_MANIFEST_DIR"), "/inputs/alert-cases.yml");
         operator.run(&format!("ln -s '{peers}'/prom*/prom* bin; cp '{cases}' .")).unwrap();
         let [prepare, start] = &manual::blocks("logs-and-metrics.md", "monitor")[..] else {

@@ -63,7 +63,7 @@ fn until(ssh: &Ssh, command: &str) -> String {
 /// Starts a real server for S3, and runs `corebox cluster new` with backups to it.
 fn found_with_backups(cluster: &mut Cluster) -> (Operator, RunningProgram) {
     let (operator, host) = (Operator::of(cluster).unwrap(), Net::host());
-    let weed = format!("{}/seaweedfs/bin/weed", std::env::var("COREBOX_PEERS").unwrap());
+    let weed = format!("{}/seaweedfs/bin/weed", testbed::peers().display());
     let keys = "AWS_ACCESS_KEY_ID=lab AWS_SECRET_ACCESS_KEY=open-sesame";
     let server = format!(
         "mkdir s3; {keys} exec '{weed}' server -s3 -dir s3 -ip {host} -master.telemetry=false -master.volumeSizeLimitMB 16"
