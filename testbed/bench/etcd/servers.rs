@@ -19,7 +19,7 @@ use crate::etcd::rows::Row;
 const START: Duration = Duration::from_mins(2);
 /// Timeout for `--version`, and for the end of a member.
 const END: Duration = Duration::from_mins(1);
-/// The etcd to compare with, below [`peers`].
+/// The etcd to compare with, below `testbed::peers()`.
 pub(crate) const ETCD: &str = "newest/etcd";
 /// Number of log lines in an error.
 const LINES: usize = 5;
