@@ -256,8 +256,7 @@ fn leader_loses_power(steps: &Steps, cluster: &mut Cluster, ids: &BTreeMap<u8, S
     steps.step("it has its kernel option, and its trial ends", || {
         let ssh = cluster.machine(FROM_CDROM).ssh();
         ssh.run(HAS_OPTION).unwrap();
-        let accepted = || ssh.run("update_engine_client -status | grep '(running)'");
-        wait::until("the end of the trial", BOOT, accepted).unwrap();
+        updates::trial_ends(ssh);
     });
     steps.step("its container comes back", || {
         docker::address(cluster.machine(FROM_CDROM).ssh(), "steady");

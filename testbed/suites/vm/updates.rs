@@ -24,6 +24,9 @@ pub(super) const PORT: u16 = 8000;
 /// Timeout for an update on an emulated machine.
 pub(super) const UPDATE: Duration = Duration::from_mins(10);
 
+/// Check that the trial of the running system has ended. While its kernel image is renamed, the slot has no version.
+const IS_ACCEPTED: &str = "update_engine_client -status | grep ' (running)'";
+
 /// Number of losses of power, and the variable that changes it.
 const KILLS: &str = "COREBOX_KILLS";
 const KILLS_DEFAULT: u32 = 1;
@@ -167,10 +170,11 @@ fn restart_by(ssh: &Ssh, command: &str) {
     // A machine that leaves a bad system boots twice.
     wait::until("a complete boot", BOOT * 2, || {
         ssh.disconnect();
-        let now = "cat /proc/sys/kernel/random/boot_id && \
-                   systemctl is-active boot-complete.target && \
-                   { test -e /run/corebox/live || update_engine_client -status | grep '(running)'; }";
-        let found = ssh.run(now).map_err(|error| chain(&error))?;
+        let now = format!(
+            "cat /proc/sys/kernel/random/boot_id && systemctl is-active boot-complete.target && \
+             {{ test -e /run/corebox/live || {IS_ACCEPTED}; }}"
+        );
+        let found = ssh.run(&now).map_err(|error| chain(&error))?;
         if found.starts_with(boot.trim()) { Err("it still runs".to_owned()) } else { Ok(()) }
     })
     .unwrap();
@@ -236,9 +240,15 @@ pub(super) fn install(ssh: &Ssh, new: &str) {
     assert!(status.contains(&format!("SLOT_B={new} (next, 3 tries left)")), "{status}");
 }
 
-/// Checks that the second version runs, and that the first one is in the other slot.
+/// Waits until the running system is accepted. That follows `boot-complete.target`, and may follow the unlock.
+pub(super) fn trial_ends(ssh: &Ssh) {
+    wait::until("the end of the trial", BOOT, || ssh.run(IS_ACCEPTED)).unwrap();
+}
+
+/// Checks that the second version is accepted, and that the first one is in the other slot.
 pub(super) fn is_updated(ssh: &Ssh, [old, new]: &[String; 2]) {
     assert_eq!(version(ssh), *new);
+    trial_ends(ssh);
     let status = ssh.run("update_engine_client -status").unwrap();
     assert!(status.contains(&format!("SLOT_A={old} (ready)")), "{status}");
     assert!(status.contains(&format!("SLOT_B={new} (running)")), "{status}");
@@ -380,8 +390,6 @@ fn soak_bios_has_the_same_slots_and_tries() {
             install(ssh, new);
             restart(ssh);
         }
-        let accepted = || ssh.run("update_engine_client -status | grep '(running)'");
-        wait::until("the end of the trial", BOOT, accepted).unwrap();
         is_updated(ssh, &server.versions);
     });
     steps.step("`rollback` leads to the other version, also if the machine stops at once", || {
