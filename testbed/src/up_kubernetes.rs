@@ -9,7 +9,7 @@ use testbed::kubernetes::{
 };
 use testbed::process::Lifetime;
 use testbed::progress::{Steps, print, say};
-use testbed::{http, wait};
+use testbed::{http, inputs, wait};
 
 use crate::up::{self, LabRecord, Start};
 
@@ -17,6 +17,8 @@ use crate::up::{self, LabRecord, Start};
 const STEP: Duration = Duration::from_mins(20);
 /// Timeout for one request for the page.
 const PAGE: Duration = Duration::from_secs(10);
+/// Number of pods of the example. Each node also has one for DNS.
+const EXAMPLE_PODS: usize = 2;
 
 pub(crate) fn up(size: u8) -> Result<(), LabError> {
     up::refuse_second_lab()?;
@@ -27,7 +29,8 @@ pub(crate) fn up(size: u8) -> Result<(), LabError> {
         kubernetes::prepare(&mut cluster)?;
         extension.publish(&cluster)?;
         kubernetes::serve(&cluster)?;
-        Ok::<_, LabError>(extension.config(&cluster.discovery_url(1)?, PATIENT))
+        let config = extension.config(&cluster.discovery_url(1)?, PATIENT);
+        Ok::<_, LabError>(inputs::with_long_timeouts(&config))
     })?;
     up::start(&mut Nodes { cluster, size, config }, &steps)
 }
@@ -74,7 +77,10 @@ impl Start for Nodes {
     }
 
     fn wait_for_examples(&mut self) -> Result<(), LabError> {
-        let service = self.cluster.machine(1).port(EXAMPLE_PORT);
+        let member = self.cluster.machine(1);
+        // One pod is enough for the page. But while others start, an emulated member is too busy for kubectl.
+        are_ready(member.ssh(), "/api/v1/pods", EXAMPLE_PODS + usize::from(self.size), STEP)?;
+        let service = member.port(EXAMPLE_PORT);
         let page =
             || http::get(self.cluster.net(), service, "/", PAGE).map_err(|error| chain(&error));
         Ok(wait::until("the example page", STEP, page).map(drop)?)
