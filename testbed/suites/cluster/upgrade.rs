@@ -11,6 +11,7 @@ use super::members::leader;
 const FIRST: &str = "c0911ce";
 const SECOND: &str = "149ad78";
 const THIRD: &str = "0af66495";
+const FOURTH: &str = "2a8c068a";
 
 /// Returns the path of a released program.
 fn released(commit: &str) -> PathBuf {
@@ -20,7 +21,7 @@ fn released(commit: &str) -> PathBuf {
 /// Updates clusters of each release, and mixed ones.
 fn update_in_order(name: &str, order: [usize; 3]) {
     let mixed = [[FIRST, FIRST, SECOND], [FIRST, SECOND, SECOND], [FIRST, SECOND, THIRD]];
-    let clusters = [[FIRST; 3], [SECOND; 3], [THIRD; 3]].into_iter().chain(mixed);
+    let clusters = [[FIRST; 3], [SECOND; 3], [THIRD; 3], [FOURTH; 3]].into_iter().chain(mixed);
     for (number, commits) in clusters.enumerate() {
         testbed::progress::say(&format!("members of {commits:?}"));
         update(&format!("{name}{number}"), commits, order);

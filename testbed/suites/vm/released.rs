@@ -79,6 +79,11 @@ fn soak_released_disk_of_0af66495_with_tls_secret_updates_and_rolls_back() {
     update_and_roll_back("0af66495", Docker::BuiltIn, Some(inputs::TLS_SECRET));
 }
 
+#[test]
+fn soak_released_disk_of_2a8c068a_with_tls_secret_updates_and_rolls_back() {
+    update_and_roll_back("2a8c068a", Docker::BuiltIn, Some(inputs::TLS_SECRET));
+}
+
 /// Returns the directory with the image of a release.
 fn image_of(commit: &str) -> PathBuf {
     testbed::from_xtask("COREBOX_RELEASED").unwrap().join(commit).join("image")

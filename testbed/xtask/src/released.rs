@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use crate::build::UPDATE_KEY;
+use crate::build::{UPDATE_KEY, trees};
 use crate::run::{Failure, Invocation, root, say};
 
-/// Released commits, from the oldest: version 0.1.0.
-const COMMITS: [&str; 3] = ["c0911ce", "149ad78", "0af66495"];
+/// Released commits, from version 0.1.0 to 0.2.0.
+const COMMITS: [&str; 4] = ["c0911ce", "149ad78", "0af66495", "2a8c068a"];
 
 /// Script that unpacks a commit and prepares its build. Its dependencies have other versions and features than
 /// today's, so they are compiled for it alone. Its tree has the crates that it patches.
@@ -31,14 +31,18 @@ const PROGRAM: &str = r#"
 /// Script that builds the program, the image and, if the image lacks Docker, its extension.
 const IMAGE: &str = r#"
 # An emulated machine hashes and unpacks a whole update.
-for crate in sha2 zstd-sys libmimalloc-sys; do
+for crate in ring sha2 zstd-sys libmimalloc-sys; do
     printf '[profile.dev.package.%s]\nopt-level = 2\n' $crate >> Cargo.toml
 done
 "$3" build --quiet --locked --workspace --bin corebox --bin corebox-init --bin os-image
 strip "$built/corebox"
-# Its version counts the commits.
 version=$("$built/os-image" --version | cut -d ' ' -f 2)
-version=${version%-dev}-dev.$(git rev-list --count "$1")
+# Before 0.2.0, the version of each image counts the commits.
+case $version in
+    0.1.0 | *-dev) version=${version%-dev}-dev.$(git rev-list --count "$1") ;;
+esac
+# From 0.2.0 on, the build expects apt's sources in its cache.
+install -D -m 644 "$5/sources.list" "$2/target/tree/sources.list"
 # The first release has no update engine, and so no key.
 key=$4
 "$built/os-image" help build | grep -q -e --update-key || key=
@@ -96,5 +100,6 @@ fn build(commit: &str, script: &str) -> Result<(), Failure> {
     Invocation::line("sh -euc")
         .args([&[UNPACK, script, FINISH].concat(), "sh", commit])
         .args([folder().join(commit).into_os_string(), cargo, root().join(UPDATE_KEY).into()])
+        .args([trees()])
         .run()
 }
