@@ -53,7 +53,7 @@ impl Seen {
         let worst = self.slow_writes.iter().map(|(_, took)| *took).fold(0.0, f64::max);
         say(&format!("  {} of {} requests unanswered", self.unanswered.len(), self.requests));
         let (slow, writes) = (self.slow_writes.len(), self.writes);
-        say(&format!("  {slow} of {writes} writes over {SLOW:?}, the longest took {worst:.2} s"));
+        say(&format!("  {slow} of {writes} writes over {SLOW:?}, the worst of them {worst:.2} s"));
         assert_eq!(self.holders_max, 1, "{self:?}");
         assert!(self.unanswered.is_empty() && worst < OUTAGE, "{self:?}");
     }
