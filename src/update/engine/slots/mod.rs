@@ -343,11 +343,7 @@ impl Slots {
 
     /// Returns our kernel images that can be read, with the root hashes that they boot.
     fn kernels(&self) -> Result<Vec<(KernelName, RootHash)>, SlotError> {
-        let files = self.files()?;
-        Ok(files
-            .iter()
-            .filter_map(|path| Some((kernel_name(path)?, self.root_hash(path)?)))
-            .collect())
+        read_each(|| self.files(), |path| Some((kernel_name(path)?, self.root_hash(path)?)))
     }
 
     /// Returns the root hash on the command line of a kernel image.
@@ -480,6 +476,19 @@ impl VerifiedSlot {
         self.slots.rename(INCOMPLETE, &name)?;
         Ok(name)
     }
+}
+
+/// Reads the listed files, and again if their names have changed meanwhile: `systemd-bless-boot` renames a kernel image
+/// once, at the end of its first good boot.
+fn read_each<T>(
+    list: impl Fn() -> Result<Vec<PathBuf>, SlotError>,
+    read: impl Fn(&Path) -> Option<T>,
+) -> Result<Vec<T>, SlotError> {
+    let read_all = |files: &[PathBuf]| files.iter().filter_map(|path| read(path)).collect();
+    let before = list()?;
+    let found = read_all(&before);
+    let after = list()?;
+    Ok(if after == before { found } else { read_all(&after) })
 }
 
 fn kernel_name(path: &Path) -> Option<KernelName> {

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use super::*;
@@ -316,4 +317,19 @@ fn loss_of_power_leaves_a_system_that_boots() {
         }
     }
     assert_eq!(booted.keys().copied().collect::<Vec<_>>(), ["1.5.0", "2.0.0"]);
+}
+
+#[test]
+fn kernel_image_is_found_if_it_is_blessed_after_the_listing() {
+    let (old, new) = (System::new("1.0.0", 1), System::new("2.0.0", 2));
+    let disk = installed(&old);
+    let on_trial = Cell::new(Some(install(&disk, &old, &new).unwrap()));
+    let slots = slots(&disk, &new);
+    let read = |path: &Path| {
+        if let Some(name) = on_trial.take() {
+            bless(&disk, name);
+        }
+        slots.root_hash(path)
+    };
+    assert_eq!(read_each(|| slots.files(), read).unwrap(), [old.root, new.root]);
 }
