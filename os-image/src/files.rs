@@ -47,6 +47,13 @@ pub fn remove(path: &Path) -> Result<(), FileError> {
     base::file_tree::remove(path).map_err(failed("remove", path))
 }
 
+/// Creates a directory that only its owner can enter, or closes an existing one. Other users must not
+/// reach unpacked packages: they have set-user-id programs, which nothing updates.
+pub fn private_folder(path: &Path) -> Result<(), FileError> {
+    folder(path)?;
+    set_mode(path, 0o700)
+}
+
 /// Returns the names in a directory, sorted.
 pub fn names(folder: &Path) -> Result<Vec<String>, FileError> {
     let entries = fs::read_dir(folder).map_err(failed("read", folder))?;

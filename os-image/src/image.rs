@@ -219,7 +219,7 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     let _reserved = tree::reserve(&request.tree_cache, progress)?;
     let scratch = request.out.join("scratch");
     files::remove(&scratch)?;
-    files::folder(&scratch)?;
+    files::private_folder(&scratch)?;
     let build = Build { request, progress, layout: layout::plan()?, scratch };
     let tree = build.packages()?;
     let hash = build.usr(&tree)?;

@@ -114,6 +114,7 @@ pub fn cached(cache: &Path, progress: &Progress) -> Result<Option<Tree>, TreeErr
     if !folder.join(FINISHED).exists() {
         return Ok(None);
     }
+    files::private_folder(&folder)?;
     progress.step("packages: unpacked before", || open(&folder)).map(Some)
 }
 
@@ -122,7 +123,7 @@ pub fn fetch(cache: &Path, progress: &Progress) -> Result<Tree, TreeError> {
     let folder = cache.join(key());
     progress.step("packages: fetched, unpacked by mmdebstrap, Docker compressed", || {
         files::remove(&folder)?;
-        files::folder(&folder)?;
+        files::private_folder(&folder)?;
         unpack(&cache.join(SOURCES), &folder)?;
         open(&folder)
     })

@@ -1,7 +1,7 @@
 //! The image's `/usr` as a directory, unpacked once for each image.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,19 +12,23 @@ use crate::process::Program;
 
 /// Timeout for unpacking a few hundred MiB on a busy disk.
 const UNPACK: Duration = Duration::from_mins(5);
-/// Prefix of the cache directories, which are beside the labs. No lab's id begins with it.
-const CACHE: &str = "usr-";
+/// Directory of the cache, beside the labs. Only root may enter it, since it has set-user-id programs.
+const CACHE: &str = "usr";
 /// Options that make root the owner of all unpacked files, since a change of owner removes the
 /// set-user-id bit of `sudo`.
 const OWNER_OPTIONS: [&str; 2] = ["--no-preserve-owner", "--preserve-perms"];
-/// Owner in the name of the cache, so that a cache with other owners is not used.
-const OWNER: &str = "root-";
 
 /// Returns the directory with the content of the image's `/usr`.
 pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
     let image = crate::vm::image_folder()?;
-    let root = crate::lab::root();
-    let ready = root.join(format!("{CACHE}{OWNER}{}", root_hash(&image)?));
+    let root = crate::lab::root().join(CACHE);
+    fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&root)
+        .map_err(LabError::file("make", &root))?;
+    let ready = root.join(root_hash(&image)?);
+
     // Tests that start together unpack it once.
     let lock = fs::File::open(&image).map_err(LabError::file("open", &image))?;
     lock.lock().map_err(LabError::file("lock", &image))?;
@@ -36,7 +40,7 @@ pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
         remove_older(&root);
     }
     // Only a complete directory gets the final name.
-    let partial = root.join(format!("{CACHE}partial-{}", std::process::id()));
+    let partial = root.join(format!("partial-{}", std::process::id()));
     let mut extract = std::ffi::OsString::from("--extract=");
     extract.push(&partial);
     Program::new("fsck.erofs")
@@ -73,8 +77,6 @@ fn root_hash(image: &Path) -> Result<String, LabError> {
 
 fn remove_older(root: &Path) {
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(CACHE) {
-            fs::remove_dir_all(entry.path()).ok();
-        }
+        fs::remove_dir_all(entry.path()).ok();
     }
 }
