@@ -29,6 +29,14 @@ impl Cgroup {
         for folder in &folders {
             fs::create_dir_all(folder).map_err(LabError::file("make", folder))?;
         }
+
+        // Without the controllers, Docker would ignore the limits of containers.
+        let parent = |file| folders[0].with_file_name(file);
+        for name in
+            fs::read_to_string(parent("cgroup.controllers")).unwrap_or_default().split_whitespace()
+        {
+            fs::write(parent("cgroup.subtree_control"), format!("+{name}")).ok();
+        }
         Ok(Self { folders })
     }
 
