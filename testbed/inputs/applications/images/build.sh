@@ -1,8 +1,9 @@
 #!/bin/sh
 # Makes stand-ins for five official images from Debian's packages, each as NAME.tar in the current directory.
-# They read the same variables. Usage: build.sh SOURCES_LIST GITEA_PROGRAM
+# They read the same variables. Usage: build.sh SOURCES_LIST [GITEA_PROGRAM]. Without that, only PostgreSQL is made.
 set -eu
-here=$(dirname "$0") sources=$1 gitea=$2
+umask 022
+here=$(dirname "$0") sources=$1 gitea=${2:-}
 
 # image NAME PACKAGES: unpacks the packages into `root`, without what no container needs.
 image() {
@@ -34,6 +35,7 @@ image postgres postgresql-15
 rm -r root/usr/lib/postgresql/15/lib/bitcode root/usr/lib/postgresql/15/lib/llvmjit*
 ln -sf $(cd root && ls usr/lib/postgresql/15/bin/* | sed 's|^|/|') root/usr/bin
 pack /var/lib/postgresql/data
+[ -n "$gitea" ] || exit 0
 
 image gitea git
 install "$gitea" root/usr/bin/gitea
