@@ -80,8 +80,7 @@ impl Cluster {
             user_data = inputs::with_long_timeouts(&user_data);
         }
         if self.registry.is_some() {
-            user_data += "write_files:\n  - path: /etc/docker/daemon.json\n    content: |\n      ";
-            user_data += &registry::daemon_json();
+            user_data += &registry::write_files();
         }
         Ok(user_data)
     }

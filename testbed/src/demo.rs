@@ -78,7 +78,7 @@ pub fn run() -> Result<Counts, LabError> {
     Ok(std::mem::take(&mut *lock(&counts)))
 }
 
-/// Returns what the demonstration adds to both configs. Docker on a container node cannot use flannel's bridge.
+/// Returns what the demonstration adds to both configs. Its containers use the network of their node.
 fn additions() -> String {
     let docker = registry::daemon_json_of_a_node();
     format!(

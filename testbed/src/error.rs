@@ -1,6 +1,7 @@
 //! Errors of the lab.
 
 use std::io;
+use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub enum LabError {
         command: String,
         source: io::Error,
     },
+    #[error("cannot listen on {address}")]
+    Listen { address: SocketAddrV4, source: io::Error },
     /// A program ended with a failure.
     #[error("`{command}` failed ({status}): {output}")]
     Failed {

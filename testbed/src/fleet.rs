@@ -35,6 +35,8 @@ pub struct UnitState {
     pub active: String,
     /// Sub-state of systemd, such as `running` or `dead`.
     pub sub: String,
+    /// Hash of the unit file that the machine has loaded.
+    pub hash: String,
 }
 
 /// Unit submitted to fleet.
@@ -53,6 +55,8 @@ pub struct Unit {
 struct StateValue {
     active_state: String,
     sub_state: String,
+    #[serde(default)]
+    unit_hash: String,
 }
 
 /// Returns the machines that are present, by id.
@@ -111,6 +115,7 @@ fn state(path: &str, value: &str) -> Option<UnitState> {
         machine: machine.to_owned(),
         active: value.active_state,
         sub: value.sub_state,
+        hash: value.unit_hash,
     })
 }
 

@@ -5,9 +5,14 @@
 //! `cargo xtask down`.
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base::file_lock::Access::Exclusive;
+use base::file_lock::FileLock;
+use rustix::fs::Access;
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +28,8 @@ const PREFIX: &str = "cb";
 const OWNER: &str = "owner.json";
 /// Timeout for the end of a killed process.
 const GONE: Duration = Duration::from_secs(10);
+/// Timeout for another process that removes the same lab.
+const OTHER_REMOVAL: Duration = Duration::from_mins(2);
 
 /// Owner of a lab. Without it, the lab is a leftover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,19 +74,24 @@ pub struct LabFolders {
 }
 
 impl LabFolders {
+    /// Returns the paths of the lab with this id.
+    #[must_use]
+    pub fn of(id: &str) -> Self {
+        Self { id: id.to_owned(), dir: root().join(id), sockets: sockets(id) }
+    }
+
     /// Creates the directories of a new lab, owned by this process. Removes the leftovers of labs
     /// without an owner first.
     pub fn create() -> Result<Self, LabError> {
         drop_leftovers();
-        let id = new_id();
-        let dir = root().join(&id);
+        let Self { id, dir, sockets } = Self::of(&new_id());
         fs::create_dir_all(&dir).map_err(LabError::file("make", &dir))?;
         write_owner(
             &dir,
             &Owner::Process { pid: std::process::id(), started: start_time("self") },
         )?;
-        let sockets = sockets(&id);
-        fs::create_dir_all(&sockets).map_err(LabError::file("make", &sockets))?;
+        // It must be new, since any user could have prepared this name.
+        fs::create_dir(&sockets).map_err(LabError::file("make", &sockets))?;
         Ok(Self { id, dir, sockets })
     }
 }
@@ -124,8 +136,24 @@ impl LabContext {
 impl Lab {
     /// Starts a lab. Removes the leftovers of labs without an owner first.
     pub fn start(lifetime: Lifetime) -> Result<Self, LabError> {
-        let LabFolders { id, dir, sockets } = LabFolders::create()?;
-        let net = Net::start(&id, &dir, lifetime)?;
+        Self::start_in(LabFolders::create()?, lifetime, None)
+    }
+
+    /// Starts a lab whose DNS server asks `resolver` for the names that it does not know.
+    pub(crate) fn start_with_resolver(
+        folders: LabFolders,
+        resolver: Ipv4Addr,
+    ) -> Result<Self, LabError> {
+        Self::start_in(folders, Lifetime::Owned, Some(resolver))
+    }
+
+    fn start_in(
+        folders: LabFolders,
+        lifetime: Lifetime,
+        resolver: Option<Ipv4Addr>,
+    ) -> Result<Self, LabError> {
+        let LabFolders { id, dir, sockets } = folders;
+        let net = Net::start(&id, &dir, lifetime, resolver)?;
         let key = Key::make(&dir)?;
         Ok(Self { dir, sockets, net, key, lifetime })
     }
@@ -212,23 +240,38 @@ impl Drop for Lab {
     }
 }
 
-/// Removes a lab: its processes, namespaces and files, except the logs of a failure.
+/// Removes a lab: its processes, namespaces and files, except the logs of a failure. If that
+/// fails, [`labs`] still lists it.
 pub fn take_down(id: &str) {
+    let dir = root().join(id);
+    // Without the rights, each step would wait for its timeout.
+    if rustix::fs::access(&dir, Access::WRITE_OK) == Err(Errno::ACCESS) {
+        return;
+    }
+
     end_server(id);
+    // A `try` that has lost its server removes the lab too.
+    let _only_removal = fs::File::open(&dir)
+        .and_then(|file| FileLock::acquire_within(file, Exclusive, OTHER_REMOVAL));
     net::remove(id);
     crate::nodes::cgroup::remove_all(id);
     fs::remove_dir_all(sockets(id)).ok();
-    let dir = root().join(id);
-    // Errors are ignored: a file that cannot be removed stays visible in `target/lab`.
+
+    let mut is_removed = !net::namespaces().iter().any(|name| name == id);
     for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
         let path = entry.path();
-        if entry.file_name() == "failures" {
+        if entry.file_name() == "failures" || entry.file_name() == OWNER {
             continue;
         }
         unmount(&path);
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        removed.ok();
+        is_removed &= removed.is_ok();
+    }
+
+    // With this file, the next attempt finds a lab whose removal has failed or was interrupted.
+    if is_removed {
+        fs::remove_file(dir.join(OWNER)).ok();
     }
     // Fails on purpose if there are logs of a failure.
     fs::remove_dir(&dir).ok();
@@ -240,11 +283,12 @@ pub(crate) fn unmount(path: &Path) {
     rustix::mount::unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW).ok();
 }
 
-/// Kills the process that runs the cluster, if there is one, and waits for its end.
+/// Kills the process that runs the cluster, if there is one, with its programs, and waits for its end.
 fn end_server(id: &str) {
     let Some(owner @ Owner::Server { pid, .. }) = read_owner(id) else { return };
     let known = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    if let Some(known) = known.filter(|_| owner.is_alive()) {
+    if let Some(known) = known.filter(|_| owner.is_alive() && pid != std::process::id()) {
+        rustix::process::kill_process_group(known, Signal::KILL).ok();
         rustix::process::kill_process(known, Signal::KILL).ok();
         let gone = || if owner.is_alive() { Err("it is still there") } else { Ok(()) };
         wait::until("the cluster's process to be gone", GONE, gone).ok();
@@ -252,7 +296,7 @@ fn end_server(id: &str) {
     fs::remove_file(environment()).ok();
 }
 
-/// File with the environment for shells that use a local cluster.
+/// File with the environment for shells that use a local cluster, or that of `try`.
 #[must_use]
 pub fn environment() -> PathBuf {
     root().join("env")

@@ -28,6 +28,11 @@ pub trait Machine: fmt::Debug + Send {
     /// Returns `true` if the machine is powered on.
     fn is_on(&mut self) -> bool;
 
+    /// Returns `true` if the machine has stopped for a reboot, and cannot start again by itself.
+    fn awaits_reboot(&mut self) -> bool {
+        false
+    }
+
     /// Connection to the machine.
     fn ssh(&self) -> &Ssh;
 

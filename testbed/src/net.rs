@@ -11,7 +11,8 @@
 //! ```
 //!
 //! Everything belongs to the namespace, so deleting the namespace deletes everything. No interface
-//! leads out of it: the kernel rejects a guest's packets to other addresses at once.
+//! leads out of it: the kernel rejects a guest's packets to other addresses at once. Only the
+//! [playground](crate::playground) adds a gateway.
 
 use std::fs::{self, File};
 use std::io;
@@ -44,20 +45,27 @@ pub struct Net {
 }
 
 impl Net {
-    /// Creates the network of a lab. Its files go to `dir`.
-    pub fn start(id: &str, dir: &Path, lifetime: Lifetime) -> Result<Self, LabError> {
+    /// Creates the network of a lab. Its files go to `dir`. Without a `resolver`, it knows only its own names.
+    pub fn start(
+        id: &str,
+        dir: &Path,
+        lifetime: Lifetime,
+        resolver: Option<Ipv4Addr>,
+    ) -> Result<Self, LabError> {
         ip(&format!("netns add {id}"))?;
         // From here on, dropping the value removes the namespace.
         let mut net = Self { id: id.to_owned(), lifetime, dhcp: None };
         net.ip("link set lo up")?;
-        net.ip(&format!("link add {BRIDGE} type bridge forward_delay 0"))?;
+        // Without an address of its own, a bridge takes that of a port, and changes it when the port goes.
+        let hardware = Self::hardware(0);
+        net.ip(&format!("link add {BRIDGE} address {hardware} type bridge forward_delay 0"))?;
         net.ip(&format!("addr add {}/24 dev {BRIDGE}", Self::host()))?;
         net.ip(&format!("link set {BRIDGE} up"))?;
         // Reject packets instead of dropping them, so that guests do not wait for a response.
         net.ip("route add unreachable default")?;
         net.enter(|| fs::write("/proc/sys/net/ipv4/ip_forward", "1"))
             .map_err(LabError::file("write", Path::new("/proc/sys/net/ipv4/ip_forward")))?;
-        net.dhcp = Some(net.start_dhcp(dir, lifetime)?);
+        net.dhcp = Some(net.start_dhcp(dir, resolver)?);
         Ok(net)
     }
 
@@ -111,14 +119,33 @@ impl Net {
         let node = self.node_namespace(number);
         self.unplug(number);
         ip(&format!("netns add {node}"))?;
+        self.add_port(number, &node).map(|()| node)
+    }
+
+    /// Connects the namespace of a process to the bridge, at the address of `number`. Returns its name.
+    pub(crate) fn plug_process(&self, number: u8, pid: u32) -> Result<String, LabError> {
+        let name = self.node_namespace(number);
+        ip(&format!("netns attach {name} {pid}"))?;
+        self.add_port(number, &name)?;
+
+        ip(&format!("-n {name} addr add {}/24 dev host0", Self::address(number)))?;
+        ip(&format!("-n {name} link set host0 up"))?;
+        Ok(name)
+    }
+
+    fn add_port(&self, number: u8, node: &str) -> Result<(), LabError> {
         let hardware = Self::hardware(number);
         ip(&format!(
             "-n {node} link add host0 address {hardware} type veth peer name veth{number} netns {}",
             self.id,
         ))?;
         self.ip(&format!("link set veth{number} master {BRIDGE} up"))?;
-        ip(&format!("-n {node} link set lo up"))?;
-        Ok(node)
+        ip(&format!("-n {node} link set lo up")).map(drop)
+    }
+
+    /// Lets no more packets of a container node through. Any other machine has no such port.
+    pub(crate) fn silence(&self, number: u8) {
+        self.ip(&format!("link set veth{number} nomaster")).ok();
     }
 
     /// Removes the namespace of a container node and its port, if they exist.
@@ -147,7 +174,11 @@ impl Net {
         ip(&format!("-n {} {line}", self.id))
     }
 
-    fn start_dhcp(&self, dir: &Path, lifetime: Lifetime) -> Result<RunningProgram, LabError> {
+    fn start_dhcp(
+        &self,
+        dir: &Path,
+        resolver: Option<Ipv4Addr>,
+    ) -> Result<RunningProgram, LabError> {
         let leases = (1..=LEASES).map(|number| {
             format!(
                 "--dhcp-host={},{},node{number},infinite",
@@ -165,8 +196,9 @@ impl Net {
         .arg(format!("--interface={BRIDGE}"))
         .arg(format!("--dhcp-leasefile={}", dir.join("leases").display()))
         .args(leases)
+        .args(resolver.map(|resolver| format!("--server={resolver}")))
         .inside(&self.id)
-        .start(lifetime, &dir.join("dnsmasq.log"))?;
+        .start(self.lifetime, &dir.join("dnsmasq.log"))?;
         self.wait_for_dhcp(&mut dnsmasq)?;
         Ok(dnsmasq)
     }

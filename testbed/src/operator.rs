@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::{LabError, chain};
+use crate::lab::Lab;
 use crate::net::Net;
 use crate::process::{Outcome, Program};
 use crate::tls::Credentials;
@@ -13,7 +14,7 @@ use crate::wait;
 
 /// Timeout for a command. A deploy on busy machines takes the longest.
 const COMMAND: Duration = Duration::from_mins(5);
-/// Name of the cluster of [`Operator::found`], and of its directory.
+/// Default name of the cluster, and of its directory.
 pub const NAME: &str = "shop";
 
 /// Computer of an operator.
@@ -23,6 +24,8 @@ pub struct Operator {
     pub home: PathBuf,
     /// Network namespace of the lab, if the cluster is in one.
     lab: Option<String>,
+    /// Name of the cluster, and of its directory.
+    cluster: &'static str,
 }
 
 impl Operator {
@@ -33,29 +36,54 @@ impl Operator {
         let own = bin.join("corebox");
         std::os::unix::fs::symlink(crate::binary(), &own).map_err(LabError::file("link", &own))?;
         Program::new(crate::binary()).arg("--install").arg(&bin).run(COMMAND)?;
-        Ok(Self { home: home.to_owned(), lab: None })
+        Ok(Self { home: home.to_owned(), lab: None, cluster: NAME })
     }
 
     /// Creates one in a lab, with the lab's ssh key.
     pub fn of(cluster: &Cluster) -> Result<Self, LabError> {
-        let lab = cluster.lab();
-        let operator =
-            Self { lab: Some(lab.id().to_owned()), ..Self::at(&lab.folder("operator")?)? };
-        let (public, private) = (lab.key().public(), lab.key().path().display());
+        Self::in_lab(cluster.lab())
+    }
+
+    pub(crate) fn in_lab(lab: &Lab) -> Result<Self, LabError> {
+        let operator = Self::existing(lab);
+        Self::at(&operator.home)?;
+
+        let public = lab.key().public();
+        let private = crate::ssh::quoted(&lab.key().path().to_string_lossy());
         operator.run(&format!(
-            "mkdir .ssh; echo '{public}' > .ssh/id_ed25519.pub; ln -s '{private}' .ssh/lab"
+            "chmod 700 .; mkdir .ssh; echo '{public}' > .ssh/id_ed25519.pub; ln -s {private} .ssh/lab"
         ))?;
         Ok(operator)
+    }
+
+    /// Opens the one that a lab has.
+    pub(crate) fn existing(lab: &Lab) -> Self {
+        Self { home: lab.dir().join("operator"), lab: Some(lab.id().to_owned()), cluster: NAME }
+    }
+
+    /// Sets the name of the cluster.
+    pub(crate) fn named(self, cluster: &'static str) -> Self {
+        Self { cluster, ..self }
     }
 
     /// Runs `corebox cluster new` for these members, and gives the lab a certificate for their store.
     pub fn found(cluster: &mut Cluster, members: &[u8]) -> Result<Self, LabError> {
         let operator = Self::of(cluster)?;
-        let members: Vec<_> =
-            members.iter().map(|number| Net::address(*number).to_string()).collect();
-        operator.run(&format!("corebox cluster new {NAME} --members {}", members.join(",")))?;
+        operator.new_cluster(members)?;
         cluster.credentials = Some(operator.credentials()?);
         Ok(operator)
+    }
+
+    pub(crate) fn new_cluster(&self, members: &[u8]) -> Result<(), LabError> {
+        let members: Vec<_> =
+            members.iter().map(|number| Net::address(*number).to_string()).collect();
+        self.run(&format!("corebox cluster new {} --members {}", self.cluster, members.join(",")))
+            .map(drop)
+    }
+
+    /// Returns the path of `member.yml` or `worker.yml`.
+    pub(crate) fn config_path(&self, kind: &str) -> PathBuf {
+        self.home.join(self.cluster).join(format!("{kind}.yml"))
     }
 
     /// Returns a certificate from the cluster's secret.
@@ -66,13 +94,13 @@ impl Operator {
 
     /// Returns the value of a key with a secret in `member.yml`.
     pub fn secret(&self, key: &str) -> Result<String, LabError> {
-        let value = self.run(&format!("sed -n 's/^ *{key}: //p' {NAME}/member.yml"))?;
+        let value = self.run(&format!("sed -n 's/^ *{key}: //p' {}/member.yml", self.cluster))?;
         Ok(value.trim().trim_matches('"').to_owned())
     }
 
     /// Returns `member.yml` or `worker.yml` for a container node. The kernel of this computer may lack `wireguard`.
     pub fn config(&self, kind: &str) -> Result<String, LabError> {
-        Ok(self.run(&format!("cat {NAME}/{kind}.yml"))?.replace("wireguard", "vxlan"))
+        Ok(self.run(&format!("cat {}/{kind}.yml", self.cluster))?.replace("wireguard", "vxlan"))
     }
 
     /// Returns the program for a shell script. The script ends at its first failure. `etcdctl` uses v2, as on the image.

@@ -157,7 +157,7 @@ impl Program {
         command
     }
 
-    fn shown(&self) -> String {
+    pub(crate) fn shown(&self) -> String {
         let words: Vec<_> = self.words.iter().map(|word| word.to_string_lossy()).collect();
         words.join(" ")
     }
@@ -210,6 +210,12 @@ impl RunningProgram {
         kill_and_reap(&mut self.child);
     }
 
+    /// Kills a detached program, and those that it has started.
+    pub fn kill_group(&mut self) {
+        rustix::process::kill_process_group(Pid::from_child(&self.child), Signal::KILL).ok();
+        self.kill();
+    }
+
     /// Sends `SIGTERM`, like a service manager.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
@@ -252,7 +258,8 @@ fn text(file: &mut File) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn tail(output: &str) -> String {
+/// Returns the end of an output, for an error.
+pub(crate) fn tail(output: &str) -> String {
     let start = output.len().saturating_sub(OUTPUT_BYTES_MAX);
     let start =
         (start..=output.len()).find(|&at| output.is_char_boundary(at)).unwrap_or(output.len());

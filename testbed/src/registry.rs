@@ -30,10 +30,16 @@ const OCI: &str = "application/vnd.oci.image";
 /// Returns the `daemon.json` of a machine that uses the registry.
 #[must_use]
 pub fn daemon_json() -> String {
-    json!({ "registry-mirrors": [url()], "insecure-registries": [private()] }).to_string()
+    json!({ "registry-mirrors": [url()], "insecure-registries": [public(), private()] }).to_string()
 }
 
-/// The same for a container node, which may not change the settings of its network.
+/// Returns the section of a cloud-config that writes [`daemon_json`].
+#[must_use]
+pub fn write_files() -> String {
+    format!("write_files:\n  - {{path: /etc/docker/daemon.json, content: '{}'}}\n", daemon_json())
+}
+
+/// Returns the `daemon.json` for containers that use the network of their node.
 #[must_use]
 pub fn daemon_json_of_a_node() -> String {
     json!({ "registry-mirrors": [url()], "bridge": "none", "iptables": false, "ip-forward": false })
@@ -41,7 +47,11 @@ pub fn daemon_json_of_a_node() -> String {
 }
 
 pub(crate) fn url() -> String {
-    format!("http://{}:{PORT}", Net::host())
+    format!("http://{}", public())
+}
+
+fn public() -> String {
+    format!("{}:{PORT}", Net::host())
 }
 
 /// Returns the host and port of the registry that needs a login.
@@ -88,7 +98,7 @@ fn serve(
 
 /// Starts the registry, and pushes the image.
 pub fn start(lab: &Lab) -> Result<RunningProgram, LabError> {
-    let running = serve(lab, "registry", &format!("{}:{PORT}", Net::host()), json!({}))?;
+    let running = serve(lab, "registry", &public(), json!({}))?;
     let example =
         "cp -r \"$0/share/corebox/example\" www && mkdir bin && cp \"$0/bin/busybox\" bin &&
                    for name in cat httpd sh wget; do ln -s busybox bin/$name; done";
@@ -143,6 +153,17 @@ pub fn push_applications(lab: &Lab) -> Result<(), LabError> {
         push_layer(lab, (name, "latest"), &layer, &settings)?;
     }
     Ok(())
+}
+
+/// Pushes the stand-in for PostgreSQL as `postgres`, which hides no image of Docker Hub.
+pub(crate) fn push_postgres(lab: &Lab) -> Result<(), LabError> {
+    let settings = json!({"Entrypoint": ["/entrypoint"], "User": "app", "StopSignal": "SIGINT"});
+    push_layer(
+        lab,
+        ("postgres", "latest"),
+        &crate::peers().join("postgres/postgres.tar"),
+        &settings,
+    )
 }
 
 /// Returns the archive with the files of such an image.
@@ -203,7 +224,7 @@ fn push_blob(lab: &Lab, name: &str, path: &Path, kind: &str) -> Result<Value, La
 }
 
 fn curl(lab: &Lab) -> Program {
-    Program::line("curl --fail --silent --show-error --noproxy *").inside(lab.id())
+    Program::line("curl --disable --fail --silent --show-error --noproxy *").inside(lab.id())
 }
 
 fn write(dir: &Path, name: &str, value: &Value) -> Result<PathBuf, LabError> {

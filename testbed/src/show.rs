@@ -1,5 +1,4 @@
-//! `status`: prints members, machines and units, and for a local cluster its environment for
-//! shells.
+//! `status`: prints members, machines and units, and the ways to the cluster.
 
 use std::collections::BTreeMap;
 
@@ -8,6 +7,8 @@ use comfy_table::presets::UTF8_BORDERS_ONLY;
 use testbed::error::LabError;
 use testbed::fleet::{FleetMachine, UnitState};
 use testbed::lab;
+use testbed::playground::PlaygroundFiles;
+use testbed::progress::print;
 use testbed::store::Member;
 use testbed::view::ClusterStatus;
 
@@ -16,11 +17,32 @@ use crate::up::{LabKind, RunningLab};
 /// Prints the members, machines and units of the running lab.
 pub(crate) fn status() -> Result<(), LabError> {
     let running = RunningLab::find()?;
-    let status = running.view().status(&running.nodes)?;
-    testbed::progress::print(&format!("lab {}\n{}\n", running.id, tables(&status)))?;
+    let mut powered = Vec::new();
+    for &number in &running.nodes {
+        match running.check_power(number) {
+            Ok(()) => powered.push(number),
+            Err(off) => print(&format!("{off}\n"))?,
+        }
+    }
+
+    let status = if powered.len() > running.nodes.len() / 2 {
+        running.view().status(&powered)
+    } else {
+        Err(LabError::Missing("the store has no quorum, since most nodes are off".to_owned()))
+    };
+    let shown =
+        status.and_then(|status| print(&format!("lab {}\n{}\n", running.id, tables(&status))));
+
+    // The dashboard also works without a quorum.
+    if running.is_playground {
+        let files = PlaygroundFiles::of(&running.id);
+        print(&(crate::read(&files.ports).unwrap_or_default() + &crate::read(&files.addresses)?))?;
+    }
+    shown?;
+
     match &running.kind {
         LabKind::Machines(..) => Ok(()),
-        LabKind::Local(layout) => testbed::progress::print(&format!(
+        LabKind::Local(layout) => print(&format!(
             "\nTo use it from a shell, run `. {}`, which sets\n\n{}\n\
              Then `corebox dashboard` prints the URL of a live page.\n",
             lab::environment().display(),

@@ -11,6 +11,7 @@ use testbed::error::{LabError, chain};
 use testbed::examples::{self, Examples};
 use testbed::lab::{self, Lab};
 use testbed::local::LocalLayout;
+use testbed::playground::{self, PlaygroundFiles};
 use testbed::process::Lifetime;
 use testbed::progress::{Steps, say};
 use testbed::tls::Credentials;
@@ -33,7 +34,7 @@ const REQUEST: Duration = Duration::from_mins(5);
 const RECORD_FILE: &str = "cluster.json";
 
 /// Description of a lab that `up` left running.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct LabRecord {
     /// Numbers of its nodes.
     pub(crate) nodes: Vec<u8>,
@@ -43,6 +44,9 @@ pub(crate) struct LabRecord {
     /// `true` if its machines have `tls-secret`.
     #[serde(default)]
     pub(crate) has_secret: bool,
+    /// `true` for the cluster of `try`.
+    #[serde(default)]
+    pub(crate) is_playground: bool,
 }
 
 impl LabRecord {
@@ -73,6 +77,8 @@ pub(crate) struct RunningLab {
     pub(crate) nodes: Vec<u8>,
     /// Kind of its nodes.
     pub(crate) kind: LabKind,
+    /// `true` for the cluster of `try`.
+    pub(crate) is_playground: bool,
 }
 
 /// Kind of a running lab.
@@ -88,16 +94,33 @@ impl RunningLab {
     /// Finds the lab that `up` left running.
     pub(crate) fn find() -> Result<Self, LabError> {
         let Some(id) = lab::left_running().into_iter().next() else {
-            let text = "no lab is running; `cargo xtask up` starts one";
+            if let Some((id, _)) = lab::labs().into_iter().find(|(_, is_alive)| !is_alive) {
+                let text = format!(
+                    "lab {id} has lost its process; `cargo xtask down` removes what is left"
+                );
+                return Err(LabError::Missing(text));
+            }
+            let text =
+                "no lab is running; `cargo xtask up` starts one, and so does `cargo xtask try`";
             return Err(LabError::Missing(text.to_owned()));
         };
-        let LabRecord { nodes, local, has_secret } = LabRecord::read(&id)?;
+        let LabRecord { nodes, local, has_secret, is_playground } = LabRecord::read(&id)?;
         let credentials = has_secret.then(kubernetes::credentials).transpose()?;
         let kind = match local {
             Some(layout) => LabKind::Local(layout),
+            None if is_playground => {
+                if !PlaygroundFiles::of(&id).addresses.exists() {
+                    return Err(LabError::Missing(
+                        "`cargo xtask try` is still starting".to_owned(),
+                    ));
+                }
+                let lab = Lab::existing(&id)?;
+                let credentials = playground::credentials(&lab)?;
+                LabKind::Machines(lab, Some(credentials))
+            }
             None => LabKind::Machines(Lab::existing(&id)?, credentials),
         };
-        Ok(Self { id, nodes, kind })
+        Ok(Self { id, nodes, kind, is_playground })
     }
 
     /// View of the cluster's state.
@@ -108,6 +131,16 @@ impl RunningLab {
             }
             LabKind::Local(layout) => ClusterView::Local(layout),
         }
+    }
+
+    /// Fails if this node of `try` has no power.
+    pub(crate) fn check_power(&self, number: u8) -> Result<(), LabError> {
+        if matches!(&self.kind, LabKind::Machines(lab, _) if playground::is_off(lab, number)) {
+            return Err(LabError::Missing(format!(
+                "node{number} is off; `cargo xtask up node{number}` powers it on"
+            )));
+        }
+        Ok(())
     }
 
     /// Parses the name or number of a node of this lab.
@@ -225,8 +258,7 @@ impl Start for Machines {
 
     fn detach(&mut self) -> Result<(), LabError> {
         let lab = self.cluster.lab();
-        LabRecord { nodes: (1..=self.size).collect(), local: None, has_secret: false }
-            .write(lab.dir())?;
+        LabRecord { nodes: (1..=self.size).collect(), ..LabRecord::default() }.write(lab.dir())?;
         lab.leave()
     }
 

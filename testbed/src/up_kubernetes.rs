@@ -61,7 +61,7 @@ impl Start for Nodes {
 
     fn detach(&mut self) -> Result<(), LabError> {
         let lab = self.cluster.lab();
-        LabRecord { nodes: (1..=self.size).collect(), local: None, has_secret: true }
+        LabRecord { nodes: (1..=self.size).collect(), has_secret: true, ..LabRecord::default() }
             .write(lab.dir())?;
         lab.leave()
     }

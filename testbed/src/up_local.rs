@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use testbed::error::{LabError, chain};
 use testbed::lab::{self, LabFolders};
-use testbed::local::{LocalLayout, PowerCommand, control, serve};
+use testbed::local::{LocalLayout, serve};
 use testbed::process::{Lifetime, Program, RunningProgram as Process};
 use testbed::progress::{Steps, say};
 use testbed::view::ClusterView;
 use testbed::{examples, wait};
 
 use crate::show;
-use crate::up::{self, LabKind, LabRecord, RunningLab, Start};
+use crate::up::{self, LabRecord, Start};
 
 /// Timeout for a step: usually one or two seconds, many times that on a busy computer.
 const STEP: Duration = Duration::from_mins(5);
@@ -23,8 +23,12 @@ const COMMAND: Duration = Duration::from_mins(1);
 pub(crate) fn up(size: u8) -> Result<(), LabError> {
     up::refuse_second_lab()?;
     let layout = LocalLayout::find(&LabFolders::create()?, size)?;
-    LabRecord { nodes: layout.numbers().collect(), local: Some(layout.clone()), has_secret: false }
-        .write(layout.dir())?;
+    LabRecord {
+        nodes: layout.numbers().collect(),
+        local: Some(layout.clone()),
+        ..LabRecord::default()
+    }
+    .write(layout.dir())?;
     let process = spawn_server(&layout)?;
     up::start(&mut Local { layout, process, size }, &Steps::default())
 }
@@ -109,30 +113,4 @@ fn spawn_server(layout: &LocalLayout) -> Result<Process, LabError> {
 pub(crate) fn serve_here(id: &str) -> Result<(), LabError> {
     let damaged = || LabError::Missing(format!("lab {id} has no description of its nodes"));
     serve::serve(LabRecord::read(id)?.local.ok_or_else(damaged)?)
-}
-
-/// Powers off one node.
-pub(crate) fn halt(node: &str) -> Result<(), LabError> {
-    send(node, PowerCommand::Halt)?;
-    say(&format!("{node}: powered off; `cargo xtask up {node}` powers it on"));
-    Ok(())
-}
-
-/// Powers on one node.
-pub(crate) fn power_on(node: &str) -> Result<(), LabError> {
-    send(node, PowerCommand::Start)?;
-    say(&format!("{node}: powered on"));
-    Ok(())
-}
-
-fn send(node: &str, command: impl FnOnce(u8) -> PowerCommand) -> Result<(), LabError> {
-    let running = RunningLab::find()?;
-    let number = running.number(node)?;
-    match &running.kind {
-        LabKind::Local(layout) => control::send(&layout.control_socket(), command(number)),
-        LabKind::Machines(..) => Err(LabError::Missing(format!(
-            "only nodes of a local cluster can be powered off; \
-             `cargo xtask ssh node{number} sudo systemctl poweroff --force --force` comes close"
-        ))),
-    }
 }

@@ -28,11 +28,6 @@ pub(super) const GUEST: usize = 6;
 pub(super) const BOOT: Duration = Duration::from_mins(3);
 /// Lifetime of the site's certificate, so that a run has renewals.
 const CERTIFICATE_SECONDS: u32 = 900;
-/// Files below `/etc/systemd/system` that let flanneld change the settings of the node's own network, which nspawn protects.
-const OWN_NETWORK: [(&str, &str); 2] = [
-    ("flanneld.service.d/lab.conf", "[Unit]\nWants=lab.service\nAfter=lab.service\n"),
-    ("lab.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/mount -o remount,rw /proc/sys\n"),
-];
 
 /// Machine in one place of the cluster.
 #[derive(Debug)]
@@ -99,9 +94,6 @@ impl World {
         Program::line("sh -euc").arg(format).arg(&disk).run(BOOT)?;
         let id = Random::from_system().hex(16);
         let mut node = Node::create(self.lab(), number, &self.config(place)?)?.with_id(&id);
-        for (path, text) in OWN_NETWORK {
-            node.put_in_etc(&format!("systemd/system/{path}"), text)?;
-        }
         if !MEMBERS.contains(&place) {
             node.put_in_etc("docker/daemon.json", &registry::daemon_json())?;
             node = node.with_docker()?;

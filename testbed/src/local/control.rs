@@ -1,4 +1,4 @@
-//! Control protocol for the process of a local cluster: one line over a unix socket, one line back.
+//! Control protocol for the process of a local cluster or of `try`: one line over a unix socket, and the result back.
 
 use std::fmt;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -10,20 +10,22 @@ use std::time::Duration;
 
 use crate::error::{LabError, chain};
 
-/// Timeout of each side.
-const TIME_LIMIT: Duration = Duration::from_secs(20);
+/// Timeout of each side. Erasing a disk takes the longest.
+const TIME_LIMIT: Duration = Duration::from_mins(5);
 /// Size limit of a line in bytes. The longest lines are errors with a path.
 const LINE_BYTES_MAX: u64 = 4096;
 /// Response to a successful command.
 const DONE: &str = "done";
 
-/// Command to a local cluster.
+/// Command for one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PowerCommand {
     /// Power off a node.
     Halt(u8),
     /// Power on a node.
     Start(u8),
+    /// Power on a node with an empty disk.
+    Reinstall(u8),
 }
 
 impl fmt::Display for PowerCommand {
@@ -31,6 +33,7 @@ impl fmt::Display for PowerCommand {
         match self {
             Self::Halt(number) => write!(f, "halt {number}"),
             Self::Start(number) => write!(f, "start {number}"),
+            Self::Reinstall(number) => write!(f, "reinstall {number}"),
         }
     }
 }
@@ -45,6 +48,7 @@ impl FromStr for PowerCommand {
         match verb {
             "halt" => Ok(Self::Halt(number)),
             "start" => Ok(Self::Start(number)),
+            "reinstall" => Ok(Self::Reinstall(number)),
             _ => Err(wrong()),
         }
     }
@@ -98,7 +102,8 @@ mod tests {
 
     #[test]
     fn command_is_parsed_as_it_was_formatted() {
-        for command in [PowerCommand::Halt(3), PowerCommand::Start(16)] {
+        for command in [PowerCommand::Halt(3), PowerCommand::Start(16), PowerCommand::Reinstall(2)]
+        {
             assert_eq!(command.to_string().parse(), Ok(command));
         }
         assert!("halt".parse::<PowerCommand>().is_err());
@@ -113,7 +118,7 @@ mod tests {
         std::thread::spawn(move || {
             serve(&listener, |command| match command {
                 PowerCommand::Halt(1) => Ok(()),
-                PowerCommand::Halt(_) | PowerCommand::Start(_) => {
+                PowerCommand::Halt(_) | PowerCommand::Start(_) | PowerCommand::Reinstall(_) => {
                     Err(LabError::Missing("no such node".to_owned()))
                 }
             });

@@ -53,6 +53,9 @@ impl Nodes {
         match command {
             PowerCommand::Halt(number) => self.halt(number),
             PowerCommand::Start(number) => self.power_on(number),
+            PowerCommand::Reinstall(_) => Err(LabError::Missing(
+                "`--reinstall` needs the machines of `cargo xtask try`".to_owned(),
+            )),
         }
     }
 

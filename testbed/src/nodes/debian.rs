@@ -8,7 +8,6 @@ use std::time::Duration;
 use super::cgroup::Cgroup;
 use crate::error::LabError;
 use crate::lab::Lab;
-use crate::process::Program;
 
 /// Name of the node and of its directory.
 const NAME: &str = "debian";
@@ -25,11 +24,8 @@ pub fn run(lab: &Lab, file: &Path, script: &str, limit: Duration) -> Result<Stri
     fs::copy(file, copy).map_err(LabError::file("copy", file))?;
 
     let cgroup = Cgroup::make(lab.id(), NAME)?;
-    let enter = format!("{} && exec \"$@\"", cgroup.enter());
-    let outcome = Program::new("sh")
-        .args(["-c", &enter, "sh", "systemd-nspawn"])
-        .args(["--quiet", "--boot", "--register=no", "--keep-unit", "--link-journal=no"])
-        .args(["--resolv-conf=off", "--timezone=off", "--console=pipe", "--private-network"])
+    let outcome = super::nspawn(&cgroup)
+        .arg("--private-network")
         .arg(format!("--machine={}-{NAME}", lab.id()))
         .arg(format!("--directory={}", tree()?.display()))
         // The node writes to memory only.
@@ -38,8 +34,6 @@ pub fn run(lab: &Lab, file: &Path, script: &str, limit: Duration) -> Result<Stri
         // Debian's systemd runs this unit instead of the default target, and ends with its exit
         // status.
         .arg("systemd.run=/bin/sh /mnt/script")
-        .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
-        .env("SYSTEMD_SECCOMP", "0")
         .finish(limit);
     cgroup.kill();
     cgroup.remove();

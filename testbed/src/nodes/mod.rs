@@ -30,8 +30,11 @@ use cgroup::Cgroup;
 /// Path at which a node looks for the cloud-config that its installer left.
 const USER_DATA: &str = "var/lib/coreos-install/user_data";
 
-/// Command that starts Docker on flannel. nspawn protects the settings of the node's own network too.
-pub const START_DOCKER: &str = "sudo sh -c 'mount -o remount,rw /proc/sys && systemctl restart flanneld && systemctl start docker'";
+/// Command that waits for flannel, and starts Docker on it.
+pub const START_DOCKER: &str = "sudo sh -c 'systemctl start flanneld && systemctl start docker'";
+
+/// Exit code by which nspawn asks for a new start, after a `reboot` in the node.
+const REBOOT: i32 = 133;
 
 /// Container node.
 #[derive(Debug)]
@@ -52,9 +55,18 @@ pub struct Node {
 impl Node {
     /// Creates the directories of a node, without starting it.
     pub fn create(lab: &Lab, number: u8, user_data: &str) -> Result<Self, LabError> {
+        Self::create_on(usr::unpacked()?, lab, number, user_data)
+    }
+
+    /// Like [`Self::create`], on a `/usr` that was unpacked before.
+    pub(crate) fn create_on(
+        usr: PathBuf,
+        lab: &Lab,
+        number: u8,
+        user_data: &str,
+    ) -> Result<Self, LabError> {
         let name = format!("node{number}");
         let dir = lab.folder(&name)?;
-        let usr = usr::unpacked()?;
         for folder in ["root/usr/lib", "root/etc", "root/var/lib/coreos-install", "etc-upper"] {
             let folder = dir.join(folder);
             fs::create_dir_all(&folder).map_err(LabError::file("make", &folder))?;
@@ -112,7 +124,7 @@ impl Node {
     }
 
     /// Adds Docker. Its containers use the node's network, with [`crate::registry::daemon_json_of_a_node`], or
-    /// flannel's, after [`START_DOCKER`].
+    /// flannel's.
     pub fn with_docker(self) -> Result<Self, LabError> {
         let docker = self.usr.join("share/corebox/extensions/docker.raw");
         self.with_extension(&docker)
@@ -130,11 +142,7 @@ impl Node {
         let upper = self.dir.join("etc-upper");
         let layers = [&self.usr].into_iter().chain(&self.extensions);
         let layers: Vec<_> = layers.map(|folder| folder.display().to_string()).collect();
-        let enter = format!("{} && exec \"$@\"", cgroup.enter());
-        Program::new("sh")
-            .args(["-c", &enter, "sh", "systemd-nspawn"])
-            .args(["--quiet", "--boot", "--register=no", "--keep-unit", "--link-journal=no"])
-            .args(["--resolv-conf=off", "--timezone=off", "--console=pipe"])
+        nspawn(cgroup)
             .args(["--kill-signal=SIGRTMIN+4", "--capability=all"])
             .arg(format!("--machine={}", self.name))
             .arg(format!("--hostname={}", self.name))
@@ -146,10 +154,12 @@ impl Node {
                 _ => format!("--overlay-ro={}:/usr", layers.join(":")),
             })
             .arg(format!("--overlay={}:{}:/etc", lower.display(), upper.display()))
+            // On a host with the image's kernel, Docker would load `br_netfilter`, which sends the
+            // traffic of all the host's bridges through its firewall.
+            .arg("--tmpfs=/usr/lib/modules:ro")
             .arg("systemd.show_status=1")
-            .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
-            // The lab's namespaces isolate the node, so it needs no restrictions inside.
-            .env("SYSTEMD_SECCOMP", "0")
+            // flannel and Docker set up the node's own network. The host's settings stay read-only.
+            .env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network")
     }
 
     fn net(&self) -> Net {
@@ -205,6 +215,10 @@ impl Machine for Node {
         self.nspawn.as_mut().is_some_and(|(nspawn, _)| nspawn.ended().is_none())
     }
 
+    fn awaits_reboot(&mut self) -> bool {
+        self.nspawn.as_mut().and_then(|(nspawn, _)| nspawn.ended()?.code()) == Some(REBOOT)
+    }
+
     fn ssh(&self) -> &Ssh {
         &self.ssh
     }
@@ -225,6 +239,22 @@ impl Drop for Node {
             self.stop();
         }
     }
+}
+
+/// Returns the start of a command line that boots a node in a cgroup.
+fn nspawn(cgroup: &Cgroup) -> Program {
+    // A killed nspawn leaves its state in `/run`, and newer versions then refuse the node's name.
+    let own_state =
+        "mkdir -p /run/systemd/nspawn && mount -t tmpfs -o mode=755 none /run/systemd/nspawn";
+    let enter = format!("{} && {own_state} && exec \"$@\"", cgroup.enter());
+
+    Program::line("unshare --mount --propagation slave sh -c")
+        .args([&enter, "sh", "systemd-nspawn"])
+        .args(["--quiet", "--boot", "--register=no", "--keep-unit", "--link-journal=no"])
+        .args(["--resolv-conf=off", "--timezone=off", "--console=pipe"])
+        .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
+        // The lab's namespaces isolate the node, so it needs no restrictions inside.
+        .env("SYSTEMD_SECCOMP", "0")
 }
 
 /// Adds the lab's ssh key to a cloud-config, since a container has no metadata service.

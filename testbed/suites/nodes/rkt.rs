@@ -69,8 +69,7 @@ fn rkt_runs_pods_as_recorded_and_as_docker_would() {
 
 fn start_registries(cluster: &Cluster) {
     let ssh = cluster.machine(1).ssh();
-    // nspawn protects the settings of the node's own network too.
-    ssh.root("mount -o remount,rw /proc/sys && mkdir -p /var/w /run/w/vol /etc/docker && cp /usr/bin/busybox /var/w").unwrap();
+    ssh.root("mkdir -p /var/w /run/w/vol /etc/docker && cp /usr/bin/busybox /var/w").unwrap();
     let folder = cluster.lab().dir().join("node1/root/var/w");
     let script = |text: &str| {
         let bash =

@@ -52,10 +52,7 @@ fn read(file: &str) -> String {
 fn boot(cluster: &mut Cluster) -> Desk {
     cluster.start_registry().unwrap();
     let operator = Operator::found(cluster, &ALL[..1]).unwrap();
-    let docker = format!(
-        "write_files:\n  - {{path: /etc/docker/daemon.json, content: '{}'}}\n",
-        registry::daemon_json()
-    );
+    let docker = registry::write_files();
     for (number, kind) in ALL.into_iter().zip(["member", "worker"]) {
         let node = Node::create(cluster.lab(), number, &(operator.config(kind).unwrap() + &docker))
             .unwrap();

@@ -127,8 +127,6 @@ fn hides_config(ssh: &Ssh) {
 
 fn secrets(cluster: &Cluster, operator: &Operator) {
     let trusted = cluster.machine(TRUSTED).ssh();
-    // nspawn protects the settings of the node's own network too.
-    trusted.root("mount -o remount,rw /proc/sys").unwrap();
     run_page(operator, "secrets.md", ..2);
     for unit in ["plain", "in-docker", "in-rkt"] {
         until(trusted, &format!("journalctl -u {unit} | grep 'has 11 bytes'"));

@@ -66,7 +66,7 @@ fn soak_kubernetes_runs_on_one_machine_and_changes_its_version() {
 }
 
 #[test]
-fn soak_kubernetes_comes_up_by_the_command_of_the_readme() {
+fn soak_kubernetes_comes_up_by_the_command_of_the_tour() {
     /// Removes the cluster, which would outlive a failed test.
     struct Down;
     impl Drop for Down {
@@ -80,7 +80,7 @@ fn soak_kubernetes_comes_up_by_the_command_of_the_readme() {
             .args(["cargo", "xtask"])
             .args(words.split(' '))
     }
-    assert!(include_str!("../../../README.md").contains("\ncargo xtask up --kubernetes "));
+    assert!(include_str!("../../../docs/tour.md").contains("\ncargo xtask up --kubernetes "));
     assert!(
         xtask("status").run(SLOW).is_err(),
         "a cluster is up; remove it with `cargo xtask down`"

@@ -107,8 +107,12 @@ pub(crate) fn lint_directory() -> Result<PathBuf, Failure> {
 
 /// Runs a verb of `testbed` on the program of `build`. It builds neither.
 pub(crate) fn run_testbed(build: Build, verb: &str, rest: &[&str]) -> Result<(), Failure> {
+    testbed_command(build, verb, rest).run()
+}
+
+pub(crate) fn testbed_command(build: Build, verb: &str, rest: &[&str]) -> Invocation {
     let step = Invocation::program(Build::Dev.program("testbed")).args([verb]).args(rest);
-    build.environment(step).run()
+    build.environment(step).privileged()
 }
 
 /// Builds `corebox` and `testbed`, and runs a verb of the latter.
@@ -142,6 +146,21 @@ pub(crate) fn image(build: Build) -> Result<(), Failure> {
         Build::Release => programs(&["os-image"])?,
     }
     image_of(build, "lab", &build.image_folder(), &root().join(UPDATE_KEY)).run()
+}
+
+/// Builds the image of the test cluster if a program or a file of it has changed. The programs are built before.
+pub(crate) fn current_image() -> Result<(), Failure> {
+    let folder = Build::Dev.image_folder();
+    let programs = ["corebox", "corebox-init", "os-image"].map(|name| Build::Dev.program(name));
+    let newer = Invocation::line("find os-image")
+        .args(programs)
+        .args(["-newer".into(), folder.join("manifest.json")]);
+
+    // An interrupted build leaves its scratch directory.
+    if !folder.join("scratch").exists() && newer.text().is_ok_and(|files| files.is_empty()) {
+        return Ok(());
+    }
+    image_of(Build::Dev, "lab", &folder, &root().join(UPDATE_KEY)).privileged().run()
 }
 
 /// Builds the image of a later version with the same programs, for tests of updates.

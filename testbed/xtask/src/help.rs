@@ -23,15 +23,28 @@ impl Verb {
 /// All verbs, in the order in which a new developer needs them.
 pub(crate) const VERBS: &[Verb] = &[
     Verb {
+        name: "try",
+        usage: "[--vms] [--port N]",
+        about: "Start a secured cluster with an application, and print the URLs of its site and dashboard",
+        more: "\
+  --vms      boot the image in virtual machines instead of starting container nodes
+  --port N   port of the site on 127.0.0.1 [default: 8181, or a free one]
+
+It needs apt and root, and calls `sudo` itself. Where it cannot run, it says why and starts
+`up --local` instead. The machines reach the internet, so your own Compose file works too.
+Afterwards: `cargo xtask status`, `down node2`, `up node2`, `down`. docs/try.md says more.",
+    },
+    Verb {
         name: "up",
-        usage: "[--nodes N] [--containers | --kubernetes | --local] | NODE",
+        usage: "[--nodes N] [--containers | --kubernetes | --local] | NODE [--reinstall]",
         about: "Build the image, boot a cluster of it, start the example units, and leave it running",
         more: "\
   --nodes N      how many nodes, 1 to 9: each is a member of the store [default: 3]
   --containers   containers on the image's /usr instead of virtual machines: seconds, not a minute
   --kubernetes   Kubernetes on two machines, of which the first is the only member; needs micromamba
   --local        nodes inside one process, on loopback: no image, no root, a simulated systemd
-  NODE           put the plug of one node of a running local cluster back
+  NODE           start a stopped node of `try` or of a local cluster again
+  --reinstall    give that node of `try` an empty disk and a new machine id
 
 Virtual machines run the example in Docker, from a registry of the lab. They use KVM if a probe
 boot succeeds, and are emulated otherwise; COREBOX_ACCEL=kvm or tcg skips the probe.
@@ -52,7 +65,7 @@ makes the exit code 1. It needs root, and removes its nodes at the end.",
         usage: "[NODE]",
         about: "Take the cluster away, and whatever an interrupted run left",
         more: "\
-  NODE   pull the plug of one node of a local cluster instead
+  NODE   cut the power of one node of `try` or of a local cluster instead
 
 Safe at any time. Logs of failures stay in target/lab/*/failures.",
     },
@@ -62,7 +75,8 @@ Safe at any time. Logs of failures stay in target/lab/*/failures.",
         about: "Show the running cluster: members, machines, units",
         more: "\
 Asks the store of the first node that has a quorum. For a local cluster it prints what leads
-`etcdctl` and `fleetctl` there too; `. target/lab/env` tells it to a shell.",
+`etcdctl` and `fleetctl` there too; `. target/lab/env` tells it to a shell. For the cluster of
+`try` it prints the URLs and the published ports.",
     },
     Verb {
         name: "ssh",

@@ -6,8 +6,8 @@ use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use crate::packages::is_root;
 use crate::run::{Failure, Invocation};
+use crate::sudo::is_root;
 
 /// Option of all verbs, with the value `URL` or `URL,SECURITY_URL`.
 const OPTION: &str = "--debian-mirror";

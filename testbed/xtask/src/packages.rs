@@ -5,6 +5,7 @@ use std::path::Path;
 use crate::build;
 use crate::mirror::{self, KEYRING};
 use crate::run::{Failure, Invocation, root, say};
+use crate::sudo::{has_root, is_root};
 
 /// Hint for a host that cannot run the lab.
 const WITHOUT_NEEDS: &str = "`cargo xtask up --local` needs neither root nor packages";
@@ -20,7 +21,11 @@ pub(crate) enum Need {
     Machines,
     /// Boots by PXE, and drives of cloud-init.
     Platforms,
-    /// Container nodes.
+    /// Way from a lab to the internet.
+    Gateway,
+    /// Container nodes alone.
+    Containers,
+    /// Container nodes, and the servers that their tests use.
     Nodes,
     /// Image builder.
     Image,
@@ -54,6 +59,7 @@ pub(crate) enum Need {
 
 impl Need {
     /// Returns the packages, each with one of its files.
+    #[expect(clippy::too_many_lines, reason = "it is one table")]
     fn packages(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Network => &[
@@ -78,6 +84,10 @@ impl Need {
                 ("cloud-image-utils", "/usr/bin/cloud-localds"),
                 ("ipxe", "/usr/lib/ipxe/snponly.efi"),
             ],
+            Self::Gateway => {
+                &[("slirp4netns", "/usr/bin/slirp4netns"), ("nftables", "/usr/sbin/nft")]
+            }
+            Self::Containers => &[("systemd-container", "/usr/bin/systemd-nspawn")],
             Self::Nodes => &[
                 ("systemd-container", "/usr/bin/systemd-nspawn"),
                 ("erofs-utils", "/usr/bin/fsck.erofs"),
@@ -185,17 +195,18 @@ fn install(needs: &[Need]) -> Result<(), Failure> {
         "{sudo}apt-get install -y --no-install-recommends --allow-downgrades {}",
         packages.join(" ")
     );
-    if !is_root() {
+    if !has_root() {
         return Err(Failure::First(format!("packages are missing; run\n\n  {install}\n")));
     }
     say(&format!("installing missing packages: {}", missing.join(" ")));
-    let update = Invocation::line("apt-get update -qq").run();
+    let update = Invocation::line("apt-get update -qq").privileged().run();
     let installed = update.and_then(|()| {
         // The versions are determined again, because the package lists are up to date only now.
         let packages = missing.iter().map(|package| pinned(package));
         Invocation::line("apt-get install -y -qq --no-install-recommends --allow-downgrades")
             .args(packages)
             .env("DEBIAN_FRONTEND", "noninteractive")
+            .privileged()
             .run()
     });
     installed.map_err(|_| Failure::First(format!("could not install them; run\n\n  {install}\n")))
@@ -207,7 +218,7 @@ pub(crate) fn unmet(needs: &[Need]) -> Option<String> {
     if has_packages && !Path::new("/usr/bin/apt-get").exists() {
         return Some(format!("it needs `apt-get`, as on Debian or Ubuntu\nhint: {WITHOUT_NEEDS}"));
     }
-    if !is_root() && needs.iter().any(|need| matches!(need, Need::Network | Need::Image)) {
+    if !has_root() && needs.iter().any(|need| matches!(need, Need::Network | Need::Image)) {
         let hints = format!("hint: run `{}`\nhint: {WITHOUT_NEEDS}", with_sudo());
         return Some(format!("it needs root, for the image and for network namespaces\n{hints}"));
     }
@@ -284,13 +295,6 @@ fn version_of(list: &str, codename: &str) -> Option<String> {
     });
     // The list begins with the newest version.
     lines.into_iter().next()
-}
-
-pub(crate) fn is_root() -> bool {
-    std::fs::read_to_string("/proc/self/status").is_ok_and(|status| {
-        let line = status.lines().find_map(|line| line.strip_prefix("Uid:"));
-        line.and_then(|ids| ids.split_whitespace().nth(1)).is_some_and(|id| id == "0")
-    })
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //!   target/peers/prom*         prometheus and promtool of Debian
 //!   target/peers/kubernetes-*  Kubernetes and CoreDNS of conda-forge
 //!   target/peers/applications  images of Gitea, WordPress and their databases
+//!   target/peers/postgres      that of PostgreSQL alone, for `try`
 //! ```
 //! Debian's packages have the revision that the archive serves, and apt verifies them. The other one has a
 //! fixed checksum.
@@ -127,19 +128,38 @@ pub(crate) fn s3() -> Result<(), Failure> {
 
 /// Makes the images of `testbed/inputs/applications` if they are missing.
 pub(crate) fn applications() -> Result<(), Failure> {
-    let (images, apt) = (folder().join("applications"), folder().join("apt-bookworm"));
+    let images = folder().join("applications");
     if images.exists() {
         return Ok(());
     }
     let gitea = from_conda_forge("gitea", "--no-deps gitea=1.25")?.join("gitea");
-    mirror::write_sources("bookworm", &apt)?;
     say("making the images of Gitea and WordPress");
-    let script = "mkdir -p \"$0.new\"; cd \"$0.new\"; sh \"$@\"; mv \"$0.new\" \"$0\"";
+    make_images(images, Some(gitea))
+}
+
+/// Makes the image of PostgreSQL alone if it is missing. It needs only Debian's archive.
+pub(crate) fn postgres() -> Result<(), Failure> {
+    let image = folder().join("postgres");
+    if image.exists() {
+        return Ok(());
+    }
+    say("making the image of PostgreSQL");
+    make_images(image, None)
+}
+
+fn make_images(directory: PathBuf, gitea: Option<PathBuf>) -> Result<(), Failure> {
+    let apt = folder().join("apt-bookworm");
+    mirror::write_sources("bookworm", &apt)?;
+
+    let script = "mkdir -p -m 700 \"$0.new\"; cd \"$0.new\"; sh \"$@\"; mv \"$0.new\" \"$0\"";
     let recipe = root().join("testbed/inputs/applications/images/build.sh");
-    Invocation::line("sh -euc")
-        .args([script])
-        .args([images, recipe, apt.join("sources.list"), gitea])
-        .run()
+    let build = Invocation::line("sh -euc").args([script]).args([
+        directory,
+        recipe,
+        apt.join("sources.list"),
+    ]);
+    let output = build.args(gitea).privileged().run_shown()?;
+    output.success.then_some(()).ok_or_else(|| Failure::Invocation("images/build.sh".to_owned()))
 }
 
 fn from_conda_forge(name: &str, packages: &str) -> Result<PathBuf, Failure> {

@@ -3,10 +3,11 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::mirror;
+use crate::{mirror, sudo};
 
 /// Failure of a verb.
 #[derive(Debug)]
@@ -57,18 +58,23 @@ pub(crate) struct CommandOutput {
 pub(crate) struct Invocation {
     words: Vec<OsString>,
     environment: Vec<(&'static str, OsString)>,
+    is_privileged: bool,
 }
 
 impl Invocation {
     /// Splits a command line at white space. Quotes are not supported.
     pub(crate) fn line(line: &str) -> Self {
         let words = line.split_whitespace().map(OsString::from).collect();
-        Self { words, environment: Vec::new() }
+        Self { words, environment: Vec::new(), is_privileged: false }
     }
 
     /// Creates a command from the path of a program.
     pub(crate) fn program(path: impl AsRef<OsStr>) -> Self {
-        Self { words: vec![path.as_ref().to_owned()], environment: Vec::new() }
+        Self {
+            words: vec![path.as_ref().to_owned()],
+            environment: Vec::new(),
+            is_privileged: false,
+        }
     }
 
     /// Creates a command of the cargo that runs this program.
@@ -89,6 +95,16 @@ impl Invocation {
     pub(crate) fn env(mut self, name: &'static str, value: impl AsRef<OsStr>) -> Self {
         self.environment.push((name, value.as_ref().to_owned()));
         self
+    }
+
+    /// Lets the command run through `sudo`, if the verb has [asked](sudo::ask) for that.
+    pub(crate) fn privileged(self) -> Self {
+        Self { is_privileged: true, ..self }
+    }
+
+    /// Runs the command in place of this process. Returns only if it cannot start.
+    pub(crate) fn replace_process(self) -> Failure {
+        Failure::Start(self.shown(), self.command().exec())
     }
 
     /// Runs the command, and shows its output.
@@ -144,7 +160,8 @@ impl Invocation {
     }
 
     fn command(&self) -> Command {
-        let (program, arguments) = self.words.split_first().expect("made from a line");
+        let words = self.command_line();
+        let (program, arguments) = words.split_first().expect("made from a line");
         let mut command = Command::new(program);
         command.args(arguments).current_dir(root());
         // `cargo run` describes this package in the environment. Build scripts watch these variables, so
@@ -160,6 +177,17 @@ impl Invocation {
         command.envs(mirror::GIVEN.get().map(|given| (mirror::VARIABLE, given)));
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
+    }
+
+    fn command_line(&self) -> Vec<OsString> {
+        let Some(sudo) = sudo::prefix().filter(|_| self.is_privileged) else {
+            return self.words.clone();
+        };
+        let variables = self
+            .environment
+            .iter()
+            .map(|(name, value)| [OsStr::new(name), value].join(OsStr::new("=")));
+        sudo.into_iter().map(OsString::from).chain(variables).chain(self.words.clone()).collect()
     }
 
     fn shown(&self) -> String {

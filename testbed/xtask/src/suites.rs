@@ -42,6 +42,7 @@ enum Turn {
     Alone,
 }
 
+const NODES: &[Need] = &[Need::Network, Need::Nodes, Need::Image, Need::Gateway, Need::Browser];
 const MACHINES: &[Need] = &[Need::Network, Need::Machines, Need::Image, Need::Drives];
 
 /// All suites. The fastest ones are first, so that most failures show early.
@@ -61,12 +62,7 @@ const SUITES: &[Suite] = &[
         turn: Foreground,
         run: |_| tour::walk().and_then(|()| operate::run()),
     },
-    Suite {
-        name: "nodes",
-        needs: &[Need::Network, Need::Nodes, Need::Image],
-        turn: Beside,
-        run: nodes,
-    },
+    Suite { name: "nodes", needs: NODES, turn: Beside, run: nodes },
     Suite {
         name: "cluster",
         needs: &[Need::Archive, Need::Clients, Need::Sandbox],
@@ -334,10 +330,17 @@ fn cluster(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn nodes(cases: &[&str]) -> Result<(), Failure> {
-    peers::registry()?;
-    build::image(Build::Dev)?;
+    prepare_nodes()?;
     build::package()?;
-    nextest("--test nodes --filterset !test(kubernetes::)", cases)
+    nextest("--test nodes --filterset !test(kubernetes::)&!test(soak_)", cases)
+}
+
+/// Builds and fetches all that `try` would, since its test has no network.
+fn prepare_nodes() -> Result<(), Failure> {
+    peers::registry()?;
+    peers::postgres()?;
+    build::programs(&["testbed"])?;
+    build::image(Build::Dev)
 }
 
 /// Takes the steps of `cargo xtask dist` with the build of the other suites, and checks the files.
@@ -358,7 +361,8 @@ fn machines(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn soak(build: Build, cases: &[&str]) -> Result<(), Failure> {
-    let what = "--test cluster --test netns --test sim --test vm --filterset test(soak_)";
+    let what =
+        "--test cluster --test netns --test nodes --test sim --test vm --filterset test(soak_)";
     let list = Invocation::cargo(&format!("nextest list --profile ci --workspace {what}"));
     let selected = list.args(cases).text()?;
     released::images(&selected)?;
@@ -392,7 +396,11 @@ fn soak(build: Build, cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("page_fits") || selected.contains("soak_browser") {
         packages::ensure(&[Need::Browser])?;
     }
-    if selected.contains("testbed::vm") {
+    if selected.contains("testbed::nodes") {
+        packages::ensure(NODES)?;
+        prepare_nodes()?;
+    }
+    if selected.contains("testbed::vm") || selected.contains("demonstration") {
         images(build)?;
     }
     if selected.contains("soak_platform") || selected.contains("soak_live") {

@@ -1,9 +1,10 @@
 //! `cargo xtask tour`: runs the commands of `docs/tour.md`.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::build::{self, Build};
+use crate::labs;
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
@@ -50,11 +51,11 @@ impl Drop for State {
 
 /// Runs all blocks of the page.
 pub(crate) fn walk() -> Result<(), Failure> {
-    no_lab_runs()?;
     let text = fs::read_to_string(root().join(PAGE))
         .map_err(|error| Failure::First(format!("cannot read {PAGE}: {error}")))?;
     let blocks = blocks(&text).map_err(|error| Failure::First(format!("{PAGE}: {error}")))?;
     build::programs(&["corebox", "testbed"])?;
+    no_lab_runs()?;
     let down = ClusterGuard;
     let state = State::fresh();
     let walked = blocks.iter().try_for_each(|block| run(block, &state));
@@ -64,20 +65,13 @@ pub(crate) fn walk() -> Result<(), Failure> {
 
 /// Returns an error if a cluster exists, because the tour would remove it.
 fn no_lab_runs() -> Result<(), Failure> {
-    let labs = root().join("target/lab");
-    let left = |lab: &Path| {
-        let owner = fs::read_to_string(lab.join("owner.json")).unwrap_or_default();
-        owner.contains("\"nobody\"") || owner.contains("\"server\"")
-    };
-    let labs = fs::read_dir(labs).into_iter().flatten().flatten();
-    match labs.map(|entry| entry.path()).find(|lab| left(lab)) {
-        None => Ok(()),
-        Some(lab) => Err(Failure::First(format!(
+    labs::running().map_or(Ok(()), |id| {
+        Err(Failure::First(format!(
             "the tour starts a cluster of its own, and there is one in {}; `cargo xtask down` \
              takes it away",
-            lab.display()
-        ))),
-    }
+            labs::folder().join(id).display()
+        )))
+    })
 }
 
 fn run(block: &Block, state: &State) -> Result<(), Failure> {

@@ -1,0 +1,141 @@
+//! `cargo xtask try`: checks this computer, builds what the cluster needs, and starts it.
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::num::NonZeroU16;
+
+use crate::build::{self, Build};
+use crate::packages::{self, Need};
+use crate::run::{Failure, say};
+use crate::{labs, peers, probes, sudo};
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Options {
+    vms: bool,
+    port: Option<NonZeroU16>,
+}
+
+/// Starts the cluster, or a local one where that is impossible.
+pub(crate) fn start(words: &[&str]) -> Result<(), Failure> {
+    let options = Options::parse(words)?;
+    let _only_build = refuse_second()?;
+    options.port.map_or(Ok(()), check_port)?;
+    if let Err(why) = prepare_computer(&options) {
+        return fall_back(&why, words);
+    }
+
+    std::thread::scope(|scope| {
+        let downloads = scope.spawn(|| peers::registry().and_then(|()| peers::postgres()));
+        let built = build::programs(&["corebox", "corebox-init", "os-image", "testbed"])
+            .and_then(|()| build::current_image());
+        built.and(downloads.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+
+    // After Ctrl-C, the shell must wait until the machines are removed.
+    Err(build::testbed_command(Build::Dev, "try", words).replace_process())
+}
+
+impl Options {
+    fn parse(words: &[&str]) -> Result<Self, Failure> {
+        let mut options = Self::default();
+        let mut words = words.iter().flat_map(|word| word.splitn(2, '='));
+        while let Some(word) = words.next() {
+            match word {
+                "--vms" if !options.vms => options.vms = true,
+                "--port" if options.port.is_none() => {
+                    let port = words.next().and_then(|port| port.parse().ok());
+                    let wrong =
+                        || Failure::Usage("`--port` takes a number from 1 to 65535".to_owned());
+                    options.port = Some(port.ok_or_else(wrong)?);
+                }
+                _ => return Err(Failure::Usage(format!("unexpected argument `{word}`"))),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Fails if a cluster runs, or if another `try` is building one. The result keeps others out.
+fn refuse_second() -> Result<File, Failure> {
+    if let Some(id) = labs::running() {
+        return Err(Failure::First(format!(
+            "lab {id} is running already\n\
+             hint: `cargo xtask status` shows it, and `cargo xtask down` removes it"
+        )));
+    }
+
+    // Made by the user, whose other commands write there without root.
+    let labs = labs::folder();
+    let lock = fs::create_dir_all(&labs)
+        .and_then(|()| File::open(&labs))
+        .map_err(|error| Failure::First(format!("cannot create {}: {error}", labs.display())))?;
+    let busy = |_| Failure::First("another `cargo xtask try` is starting".to_owned());
+    lock.try_lock().map_err(busy).map(|()| lock)
+}
+
+/// Finds a taken port before the build. Root opens it later, so other errors do not count.
+fn check_port(port: NonZeroU16) -> Result<(), Failure> {
+    match TcpListener::bind((Ipv4Addr::LOCALHOST, port.get())) {
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+            Err(Failure::First(format!(
+                "cannot listen on 127.0.0.1:{port}: {error}\n\
+             hint: stop the other program, or leave out `--port` to get a free port"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Installs the packages, or returns the reason why this computer cannot run the cluster.
+fn prepare_computer(options: &Options) -> Result<(), String> {
+    if !sudo::ask("to install packages, build the image and start the machines") {
+        return Err(sudo::REFUSED.to_owned());
+    }
+    let probe = |probes| probes::unmet(probes).map_or(Ok(()), Err);
+    probe(&[probes::NAMESPACES, probes::TUN])?;
+    if !options.vms {
+        probe(&[probes::CGROUPS, probes::OVERLAY])?;
+    }
+
+    let machines = if options.vms { Need::Machines } else { Need::Containers };
+    packages::ensure(&[Need::Network, Need::Gateway, Need::Image, machines])
+        .map_err(|failure| failure.to_string())?;
+    probe(&[probes::ROUTER])
+}
+
+/// Starts `up --local`. The notice comes twice, since the build scrolls it away.
+fn fall_back(why: &str, words: &[&str]) -> Result<(), Failure> {
+    let mut notice = format!(
+        "`cargo xtask try` cannot run on this computer: {why}\n\
+         You get `cargo xtask up --local` instead. Its store and scheduler are real, but its units are \
+         simulated:\nno container runs, and there is no site."
+    );
+    if !words.is_empty() {
+        notice.extend([format!(" `{}` has no effect.", words.join(" "))]);
+    }
+
+    say(&format!("{notice}\n"));
+    sudo::give_up();
+    build::testbed("up", &["--local"])?;
+    say(&format!("\n{notice}"));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_options_are_refused_before_the_build() {
+        for words in [&["--vms", "--port", "80"][..], &["--port=80", "--vms"]] {
+            assert_eq!(
+                Options::parse(words).unwrap(),
+                Options { vms: true, port: NonZeroU16::new(80) }
+            );
+        }
+        for line in ["--port", "--port 0", "--port=65536", "--vms=no", "--vms --vms", "node1"] {
+            let words: Vec<_> = line.split(' ').collect();
+            assert!(matches!(Options::parse(&words), Err(Failure::Usage(_))), "{line}");
+        }
+    }
+}
