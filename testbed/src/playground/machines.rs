@@ -9,7 +9,7 @@ use base::random::Random;
 use tokio::sync::watch;
 
 use super::forward::Powered;
-use super::{NODES, STEP_TIMEOUT};
+use super::{HOST_TIMEOUT, NODES, STEP_TIMEOUT};
 use crate::cluster::Kind;
 use crate::error::{LabError, chain};
 use crate::lab::Lab;
@@ -17,6 +17,7 @@ use crate::local::PowerCommand;
 use crate::machine::{self, Machine};
 use crate::nodes::{self, Node};
 use crate::operator::Operator;
+use crate::process::Program;
 use crate::view::ClusterView;
 use crate::vm::{self, Spec, Vm};
 use crate::{inputs, registry, wait};
@@ -48,9 +49,10 @@ impl<'a> Machines<'a> {
         let (system, member) = match kind {
             Kind::Containers => (System::Usr(nodes::usr::unpacked()?), operator.config("member")?),
             Kind::Vms => {
-                // The image builder replaces the file, so a hard link keeps its content.
                 let disk = lab.dir().join("corebox.img");
-                fs::hard_link(vm::image()?, &disk).map_err(LabError::file("link", &disk))?;
+                Program::line("cp --reflink=auto")
+                    .args([&vm::image()?, &disk])
+                    .run(HOST_TIMEOUT)?;
                 let member =
                     fs::read_to_string(&config).map_err(LabError::file("read", &config))?;
                 (System::Disk(disk), inputs::with_long_timeouts(&(member + "  etcd2:\n  fleet:\n")))
