@@ -48,14 +48,14 @@ fn missing_files_and_anchors_are_found() {
 
 #[test]
 fn search_terms_are_in_a_heading_or_first_paragraph() {
-    let pages = files("docs/operate", "md");
+    let pages = [files("docs/operate", "md"), files("docs/etcd", "md")].concat();
     let pages = pages.iter().filter(|(path, _)| !path.ends_with("README.md"));
     let outlines: Vec<String> = pages.map(|(_, text)| outline(text)).collect();
     let missing: Vec<&str> = SEARCH_TERMS
         .split(", ")
         .filter(|term| !outlines.iter().any(|text| text.contains(*term)))
         .collect();
-    assert!(missing.is_empty(), "no page of docs/operate introduces {missing:?}");
+    assert!(missing.is_empty(), "no page of the manual introduces {missing:?}");
 }
 
 #[test]
