@@ -1,4 +1,4 @@
-//! The commands of `docs/operate` that run on machines.
+//! The commands of the manual that run on machines.
 
 #[path = "../xtask/src/pages.rs"]
 pub(crate) mod pages;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use testbed::ssh::Ssh;
 
-/// Returns the blocks of a page for one place.
+/// Returns the blocks of a page for one place. `page` is relative to `docs/operate`.
 pub(crate) fn blocks(page: &str, place: &str) -> Vec<pages::Block> {
     let path = format!("{}/../docs/operate/{page}", env!("CARGO_MANIFEST_DIR"));
     let mut blocks = pages::blocks(&std::fs::read_to_string(path).unwrap()).unwrap();

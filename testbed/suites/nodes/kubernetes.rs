@@ -72,7 +72,7 @@ fn control_plane_runs_from_one_config() {
     steps.step("each mistake has one sentence at login", || {
         mistakes(&mut cluster, &extension, &discovery);
     });
-    steps.step("kubernetes.md: backup and restore", || restore(&cluster));
+    steps.step("etcd/backup.md: backup and restore", || restore(&cluster));
     steps.step("a worker starts although the store has users", || with_users(&cluster));
     steps.step("the leader loses power, and a watch misses nothing", || leader_dies(&mut cluster));
 }
@@ -300,7 +300,7 @@ fn mistakes(cluster: &mut Cluster, extension: &Extension, discovery: &str) {
 
 fn restore(cluster: &Cluster) {
     let ssh = |number| cluster.machine(number).ssh();
-    let blocks = manual::blocks("kubernetes.md", "member");
+    let blocks = manual::blocks("../etcd/backup.md", "member");
     let run = |number, block: usize| {
         ssh(number).run_within(&format!("set -eu\n{}", blocks[block].script), BOOT).unwrap()
     };

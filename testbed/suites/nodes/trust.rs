@@ -43,8 +43,8 @@ fn one_command_gives_a_secured_cluster() {
     let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
     cluster.start_registry().unwrap();
     let operator = Operator::of(&cluster).unwrap();
-    steps.step("set-up-machines.md: three members and a worker boot, and get a service", || {
-        run_page(&operator, "set-up-machines.md", ..1);
+    steps.step("start-a-cluster.md: three members and a worker boot, and get a service", || {
+        run_page(&operator, "start-a-cluster.md", ..1);
         cluster.credentials = Some(operator.credentials().unwrap());
         for (number, kind) in [(WORKER, "worker"), (1, "member"), (2, "member"), (3, "member")] {
             cluster.add(number, &operator.config(kind).unwrap()).unwrap();
@@ -54,12 +54,13 @@ fn one_command_gives_a_secured_cluster() {
             until(ssh, "systemctl is-active vulcand");
             ports::check(ssh).unwrap();
         }
-        run_page(&operator, "set-up-machines.md", 1..);
+        run_page(&operator, "start-a-cluster.md", 1..);
     });
     steps.step("a worker has its parts, and nothing of the secret", || worker(&cluster, &operator));
     steps.step("only root reads the config", || hides_config(cluster.machine(WORKER).ssh()));
-    steps.step("access.md: a colleague, and a worker with metadata", || {
-        run_page(&operator, "access.md", ..2);
+    steps.step("access.md, workers.md: a colleague, and a worker with metadata", || {
+        run_page(&operator, "access.md", ..1);
+        run_page(&operator, "workers.md", ..);
         let docker = format!(
             "  units: [{{name: flanneld.service, mask: true}}]\nwrite_files:\n  - {{path: /etc/docker/daemon.json, content: '{}'}}\n",
             registry::daemon_json_of_a_node()
@@ -72,7 +73,7 @@ fn one_command_gives_a_secured_cluster() {
         secrets(&cluster, &operator);
     });
     steps.step("access.md: a worker is revoked", || {
-        run_page(&operator, "access.md", 2..);
+        run_page(&operator, "access.md", 1..);
         operator.until("fleetctl list-services | grep 4/4", BOOT).unwrap();
         until(cluster.machine(WORKER).ssh(), "grep revoked /run/motd.d/*");
     });

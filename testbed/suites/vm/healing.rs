@@ -157,7 +157,7 @@ fn soak_healing_replaces_all_members_and_recovers() {
             .unwrap();
         site.operator.until("corebox status >&2", SOON).unwrap();
     });
-    steps.step("recover.md: from S3, after all members were reinstalled", || {
+    steps.step("backup.md: from S3, after all members were reinstalled", || {
         site.operator.until("printf open-sesame | fleetctl secret set word", SOON).unwrap();
         site.cluster.machine(6).ssh().root("systemctl start etcd-backup.service").unwrap();
         for number in [5, 6, 7] {
@@ -169,7 +169,7 @@ fn soak_healing_replaces_all_members_and_recovers() {
         let ssh = site.cluster.machine(5).ssh();
         until(ssh, "etcdctl set /new yes");
         until(site.cluster.machine(WORKER).ssh(), "grep revoked /run/motd.d/*");
-        manual::run(ssh, "recover.md", "backup", SOON);
+        manual::run(ssh, "backup.md", "backup", SOON);
         site.has_members(&[5, 6, 7]);
     });
     site.operator.until("corebox status >&2", SOON).unwrap();

@@ -144,7 +144,7 @@ fn update_and_roll_back(commit: &str, docker: Docker, secret: Option<&str>) {
     };
     steps.step("it updates as the manual describes", || {
         if docker == Docker::Extension {
-            manual::run(ssh, "../etcd/upgrade.md", "machine", BOOT);
+            manual::run(ssh, "upgrade.md", "machine", BOOT);
         }
         server.offer_version(new);
         updates::install(ssh, new);

@@ -8,7 +8,7 @@ use base::yaml::{Entry, Node, Value};
 
 /// Shortest secret for certificates that cannot be guessed. Their public keys are known to everybody.
 const CHARS_MIN: usize = 32;
-/// Beginning of the example in `docs/etcd/certificates.md`.
+/// Beginning of the example in `docs/operate/certificates.md`.
 const EXAMPLE: &str = "6f1d4c1b8e0a4f7db3c2a9586e7d01f2";
 /// Brackets of variables and commands that a template or a shell should have replaced.
 const PLACEHOLDERS: [(&str, &str); 4] = [("${", "}"), ("$(", ")"), ("{{", "}}"), ("<", ">")];
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn unusable_secret_is_an_error_with_its_line() {
-        let manual = include_str!("../../../../docs/etcd/certificates.md");
+        let manual = include_str!("../../../../docs/operate/certificates.md");
         let example = manual.lines().find(|line| line.starts_with("  tls-secret: ")).unwrap();
         for (lines, why) in [
             ("  tls-secret: \"\"", "is empty"),
