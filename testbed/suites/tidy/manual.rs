@@ -12,7 +12,8 @@ use crate::{ROOT, files, sources};
 /// Terms that must lead an operator to a page, in lower case.
 const SEARCH_TERMS: &str = "rolling, zero downtime, service discovery, reverse proxy, round robin, \
     certificate authority, mtls, rbac, disaster, high availability, a/b, overlay, port forwarding, \
-    private registry, static ip, bare metal, cgroup, monitoring, troubleshooting";
+    private registry, static ip, bare metal, cgroup, monitoring, troubleshooting, cron, nfs, ci/cd, \
+    air gapped";
 
 static CODE_BLOCK: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"(?ms)^ *```.*?^ *```").unwrap());
 /// Inline code, which may wrap once.
