@@ -31,7 +31,7 @@ pub(super) fn command() -> Command {
         .action(ArgAction::Append);
     let cancel = Arg::new("cancel").long("cancel").help("Cancel the reset").conflicts_with("keep");
     Command::new(NAME)
-        .about("Let the next boot delete all data, users and settings of this machine")
+        .about("Factory reset: delete all data, users and settings at the next boot")
         .arg(keep)
         .arg(cancel.action(ArgAction::SetTrue))
 }

@@ -23,11 +23,11 @@ pub fn command() -> Command {
         Arg::new(name).long(name).value_name("NAME").help(help).action(ArgAction::Append)
     };
     Command::new(NAME)
-        .about("Make and renew the certificates of a cluster")
+        .about("Create and renew the certificates of a cluster")
         .long_about(
-            "Make and renew the certificates of a cluster.\n\n\
-             The first call makes an authority. A certificate that is still valid for a month is \
-             kept. Without names, the authority and all certificates that are not revoked are \
+            "Create and renew the certificates of a cluster.\n\n\
+             The first call creates a CA. A certificate that is still valid for a month is \
+             kept. Without names, the CA and all certificates that are not revoked are \
              renewed where needed.",
         )
         .arg(

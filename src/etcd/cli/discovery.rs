@@ -18,7 +18,7 @@ use base::net::tls::KeyPair;
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {
     name: "discovery",
-    about: "Give out URLs at which new clusters find their members",
+    about: "Serve discovery URLs for new clusters",
     command,
     run: |matches| Ok(run(matches)),
     ..Applet::PLAIN
@@ -30,9 +30,9 @@ fn command() -> Command {
     };
     let file = |name, help: &'static str| Arg::new(name).long(name).value_name("FILE").help(help);
     Command::new("discovery")
-        .about("Give out URLs at which new clusters find their members")
+        .about("Serve discovery URLs for new clusters")
         .long_about(
-            "Give out URLs at which new clusters find their members.\n\n\
+            "Serve discovery URLs for new clusters.\n\n\
              `curl 'http://HOST:8087/new?size=3'` answers with a URL for three members; give it to \
              each of them as `discovery:` of its cloud-config, or to `etcd --discovery`.\n\n\
              Everybody who reaches the port may make URLs, unless you name its clients: by certificates or by \

@@ -40,7 +40,7 @@ impl Deploy {
 pub enum ServiceChange {
     /// Keep so many instances.
     Scale(u32),
-    /// Complete a deploy that waits.
+    /// Complete a canary or blue-green deploy.
     Promote,
     /// Cancel a deploy, or deploy this version, by default the previous one.
     Rollback(Option<u32>),

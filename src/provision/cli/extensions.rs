@@ -29,7 +29,7 @@ const LASTING: Exit = Exit::Code(2);
 /// Returns the command line.
 pub fn command() -> Command {
     let apply = Command::new("apply").about("Fetch the missing extensions, and merge all");
-    let link = Command::new("link").about("Show systemd-sysext the extensions that are here");
+    let link = Command::new("link").about("Link the installed extensions for systemd-sysext");
     Command::new(NAME)
         .about("Merge Docker and the extensions of the cloud-config into /usr")
         .subcommands([apply, link])

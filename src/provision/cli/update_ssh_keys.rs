@@ -17,7 +17,7 @@ use base::journal;
 /// The applet.
 pub const APPLET: Applet = Applet {
     name: NAME,
-    about: "Make a user's authorized_keys out of named parts",
+    about: "Build a user's authorized_keys from named parts",
     command: Cli::command,
     run: |matches| Cli::from_arg_matches(matches).map(run),
     ..Applet::PLAIN

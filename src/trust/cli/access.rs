@@ -29,24 +29,23 @@ pub(super) fn command() -> Command {
     let workers = || Arg::new("who").value_name("WHO").value_parser(["workers"]).required(true);
     let prefix =
         || name_argument("PREFIX").help("Beginning of v3 keys, and a directory of v2 keys");
-    group("access", "Give people and CI jobs a context of their own, and workers further keys")
-        .subcommands([
-            verb("add", "Print a context for `corebox context import`").args([
-                name_argument("NAME"),
-                option("role", "ROLE", "An admin can do all that the owner can")
-                    .value_parser(["admin", "read-only"])
-                    .required(true),
-            ]),
-            verb("list", "List who has access").arg(format_argument()),
-            verb("revoke", "End the access of a name, and its open connections")
-                .arg(name_argument("NAME")),
-            verb("allow", "Let all workers read keys of your own").args([
-                workers(),
-                prefix(),
-                switch("write", "Let them write too"),
-            ]),
-            verb("deny", "Undo `allow`").args([workers(), prefix()]),
-        ])
+    group("access", "Manage access for people, CI jobs and workers").subcommands([
+        verb("add", "Grant access, and print a context for `corebox context import`").args([
+            name_argument("NAME"),
+            option("role", "ROLE", "An admin can do all that the owner can")
+                .value_parser(["admin", "read-only"])
+                .required(true),
+        ]),
+        verb("list", "List who has access").arg(format_argument()),
+        verb("revoke", "Revoke a person or CI job, and close its connections")
+            .arg(name_argument("NAME")),
+        verb("allow", "Give all workers access to a key prefix").args([
+            workers(),
+            prefix(),
+            switch("write", "Let them write too"),
+        ]),
+        verb("deny", "Undo `allow`").args([workers(), prefix()]),
+    ])
 }
 
 pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {

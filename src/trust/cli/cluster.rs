@@ -51,16 +51,16 @@ pub(super) fn command() -> Command {
             .group(ArgGroup::new("way").args(["members", "discovery"]).required(true)),
         verb(
             "adopt",
-            "Write the same for a cluster that has `tls-secret`, or restore its owner's context",
+            "Write configs for an existing secured cluster, or restore its owner's context",
         )
         .args([
             name("Name of the directory and the context").default_value("cluster"),
             option("secret-from", "FILE", "Config of a member").required(true),
             list("server", "HOSTS", "Members, as this computer reaches them").required(true),
         ]),
-        verb("config", "Write the present members into the configs and the context")
+        verb("config", "Update the member list in the configs and the context")
             .arg(name("Directory of the cluster [default: the name of the context]")),
-        verb("recover", "On a member: continue alone, after the quorum is lost for good").args([
+        verb("recover", "On a member: recover from quorum loss, or restore a backup").args([
             option(
                 "from",
                 "PLACE",
@@ -72,18 +72,18 @@ pub(super) fn command() -> Command {
             option("data-dir", "DIR", "Data directory of the store")
                 .default_value("/var/lib/etcd2"),
         ]),
-        verb("rotate", "Change the secret without a stop").args([
+        verb("rotate", "Rotate the secret without downtime").args([
             name("Directory of the cluster [default: the name of the context]"),
             switch("yes", "Do not ask whether the listed workers and people keep their access")
                 .conflicts_with("finish"),
             switch("finish", "End the old secret, once all machines have the new one"),
             switch("force", "Leave the machines behind that do not have it").requires("finish"),
         ]),
-        verb("reseal", "Open the secrets of units in a backup from before a rotation")
+        verb("reseal", "Re-encrypt secrets after restoring an older backup")
             .arg(name("Directory of the cluster [default: the name of the context]")),
         verb(
             "secure",
-            "Tell whether a cluster that has got `tls-secret` is closed; exits with 1 if not",
+            "Check that the migration to TLS is complete; exits with 1 if not",
         )
         .arg(switch("now", "Close it, although clients without TLS still use it")),
     ])

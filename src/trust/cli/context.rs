@@ -54,7 +54,7 @@ pub(super) fn command() -> Command {
                 switch("replace", "Replace a context of this name"),
             ]),
             verb("rm", "Remove a context").arg(name_argument("NAME")),
-            verb("refresh", "Fetch the present members, and the certificates of a rotation")
+            verb("refresh", "Fetch the current member list and rotated certificates")
                 .arg(optional()),
         ])
 }

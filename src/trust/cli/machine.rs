@@ -10,9 +10,9 @@ use base::cli::output::{Listing, Output, format_argument};
 use base::cli::runtime;
 
 pub(super) fn command() -> Command {
-    group("machine", "List the machines, and end the access of a worker").subcommands([
-        verb("list", "List the machines, and who has the secret").arg(format_argument()),
-        verb("revoke", "End a worker's access for good, and move its units")
+    group("machine", "List machines and revoke workers").subcommands([
+        verb("list", "List the machines, and show which have the secret").arg(format_argument()),
+        verb("revoke", "Revoke a worker permanently, and move its units")
             .arg(name_argument("MACHINE").help("Its hostname, its id, or the beginning of that")),
     ])
 }

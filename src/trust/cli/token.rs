@@ -27,8 +27,8 @@ pub(super) struct Row {
 }
 
 pub(super) fn command() -> Command {
-    group("token", "Make and end the tokens by which workers join").subcommands([
-        verb("new", "Print a token for `coreos.join.token`").args([
+    group("token", "Create, list and revoke join tokens").subcommands([
+        verb("new", "Create a token for `coreos.join.token`").args([
             option(
                 "ttl",
                 "TIME",
@@ -43,7 +43,8 @@ pub(super) fn command() -> Command {
             ),
         ]),
         verb("list", "List the valid tokens").arg(format_argument()),
-        verb("revoke", "End a token; machines that have joined stay").arg(name_argument("ID")),
+        verb("revoke", "Revoke a token; joined machines keep their access")
+            .arg(name_argument("ID")),
     ])
 }
 

@@ -26,9 +26,9 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Print the options that each boot adds, after the changes that the flags ask for
+    /// Show, add and remove kernel options
     Options(Changes),
-    /// End the trial of the running system; the boot does this after its health checks
+    /// Mark the running system as good; the boot does this after its health checks
     Accept,
 }
 

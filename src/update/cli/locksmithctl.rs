@@ -24,7 +24,7 @@ use base::tasks::Tasks;
 /// The entry in the table of applets.
 pub const APPLET: Applet = Applet {
     name: NAME,
-    about: "Show and change the lock that machines hold while they reboot",
+    about: "Show and change the reboot lock",
     command: Cli::command,
     run: |matches| Cli::from_arg_matches(matches).map(run),
     usage_error: Exit::Code(2),
@@ -33,7 +33,7 @@ pub const APPLET: Applet = Applet {
 
 const NAME: &str = "locksmithctl";
 
-/// Show and change the lock that machines hold while they reboot
+/// Show and change the reboot lock
 #[derive(Debug, Parser)]
 #[command(name = NAME, disable_version_flag = true)]
 #[command(

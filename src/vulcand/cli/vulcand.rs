@@ -35,7 +35,7 @@ use rpc::keys_http::KeysClient;
 use rpc::keys_v3::KeysV3;
 use rpc::v3;
 
-const ABOUT: &str = "Balance HTTP requests as the keys of the store say";
+const ABOUT: &str = "Load-balance HTTP requests, configured through the store";
 
 /// The applet.
 pub const APPLET: Applet =

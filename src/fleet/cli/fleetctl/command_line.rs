@@ -290,7 +290,7 @@ fn service_commands() -> [Command; 7] {
         |name, shown| Arg::new(name).value_name(shown).value_parser(clap::value_parser!(u32));
     [
         Command::new("deploy")
-            .about("Keep instances of a file running, or start a rolling update to its new version")
+            .about("Deploy a Compose file or a unit, with a rolling update")
             .arg(
                 Arg::new("name")
                     .value_name("FILE")
@@ -313,7 +313,7 @@ fn service_commands() -> [Command; 7] {
         named("scale", "Change the number of a service's instances")
             .arg(number("number", "N").required(true))
             .arg(no_block()),
-        named("promote", "Complete a deploy that waits").arg(no_block()),
+        named("promote", "Complete a canary or blue-green deploy").arg(no_block()),
         named("rollback", "Cancel a deploy, or return to an earlier version")
             .arg(number("number", "VERSION"))
             .arg(no_block()),

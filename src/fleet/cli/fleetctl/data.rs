@@ -63,10 +63,7 @@ pub(super) fn command() -> Command {
             named("export", "Write the files as a tar archive; their units stop meanwhile"),
             named("import", "Replace the files by a tar archive from standard input")
                 .arg(machine.help("Put them on this machine, to which their units then move")),
-            named(
-                "forget",
-                "Let its units begin anew on any machine; the files stay where they are",
-            ),
+            named("forget", "Let its units start empty on any machine; the files are not deleted"),
         ])
 }
 

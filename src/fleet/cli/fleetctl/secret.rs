@@ -130,7 +130,7 @@ struct Row {
 pub(super) fn command() -> Command {
     let name = || Arg::new("name").value_name("NAME").required(true);
     Command::new("secret")
-        .about("Store values that only the units with `Secret=NAME` get")
+        .about("Manage secrets, which units request with `Secret=NAME`")
         .subcommand_required(true)
         .subcommands([
             Command::new("set").about("Store standard input, byte for byte").arg(name()),
