@@ -1,6 +1,6 @@
 //! Position of each partition on the disk, computed from `layout.yaml`. Pure.
 
-use serde::Deserialize;
+use base::yaml::{self, Node, YamlError};
 use uuid::Uuid;
 
 /// Sector size of the image in bytes.
@@ -19,12 +19,23 @@ const PLAN: &str = include_str!("../layout.yaml");
 /// Namespace for the UUIDs of partitions and file systems whose content does not determine one.
 const NAMESPACE: Uuid = Uuid::from_u128(0x6b0f_2c1e_6d5a_4f0e_9a4c_0c02_eb0c_0001);
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug)]
 struct PlannedPartition {
     label: String,
     mebibytes: u64,
     kind: Uuid,
+}
+
+impl PlannedPartition {
+    fn read(node: &Node) -> Option<Self> {
+        let field = |name| node.get(name)?.text();
+        let partition = Self {
+            label: field("label")?,
+            mebibytes: field("mebibytes")?.parse().ok()?,
+            kind: field("kind")?.parse().ok()?,
+        };
+        (node.entries().len() == 3).then_some(partition)
+    }
 }
 
 /// Partition with its position on the disk.
@@ -53,7 +64,7 @@ pub struct Layout {
 #[derive(Debug, thiserror::Error)]
 pub enum LayoutError {
     #[error("layout.yaml is not a list of partitions")]
-    Syntax(#[source] serde_yaml::Error),
+    Syntax(#[source] YamlError),
     /// A partition that the build needs is missing.
     #[error("layout.yaml has no partition `{0}`")]
     Absent(&'static str),
@@ -78,10 +89,14 @@ pub fn plan() -> Result<Layout, LayoutError> {
 }
 
 fn lay_out(plan: &str) -> Result<Layout, LayoutError> {
-    let planned: Vec<PlannedPartition> = serde_yaml::from_str(plan).map_err(LayoutError::Syntax)?;
+    let planned = yaml::parse(plan).map_err(LayoutError::Syntax)?;
     let mut offset = ALIGNMENT_BYTES;
     let mut partitions = Vec::new();
-    for PlannedPartition { label, mebibytes, kind } in planned {
+    for node in planned.elements() {
+        let Some(PlannedPartition { label, mebibytes, kind }) = PlannedPartition::read(node) else {
+            let message = "expected `label`, `mebibytes` and `kind`".to_owned();
+            return Err(LayoutError::Syntax(YamlError { line: node.line, message }));
+        };
         let bytes = mebibytes << 20;
         partitions.push(Partition { label, kind, offset, bytes });
         offset += bytes;

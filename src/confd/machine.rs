@@ -9,7 +9,7 @@ use std::time::Duration;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::net::NetError;
 use hickory_resolver::proto::rr::RData;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -84,14 +84,14 @@ impl World for Machine {
         }
     }
 
-    fn now(&self) -> Zoned {
+    fn now(&self) -> ZonedDateTime {
         let name = self.variable("TZ").unwrap_or_default();
         // Go takes UTC for an unknown zone too.
         let zone = time_zone::read(&Linux::default(), name.trim_start_matches(':'))
             .unwrap_or(TimeZone::UTC);
         jiff::Timestamp::from_nanosecond(SystemClock.now().as_nanos().into())
             .unwrap_or_default()
-            .to_zoned(zone)
+            .to_zoned_datetime(zone)
     }
 
     fn addresses(&self, host: &str) -> Result<Vec<IpAddr>, WorldError> {

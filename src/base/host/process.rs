@@ -72,15 +72,8 @@ pub fn use_small_pages() -> io::Result<()> {
 }
 
 /// Returns freed memory to the kernel. By itself mimalloc does so only while the program allocates.
-#[expect(unsafe_code, reason = "the crate `mimalloc` has no function for this")]
 pub fn return_free_memory() {
-    use libmimalloc_sys as _;
-
-    unsafe extern "C" {
-        fn mi_collect(force: bool);
-    }
-    // SAFETY: the declaration is that of `mimalloc.h`. Any thread may call it at any time.
-    unsafe { mi_collect(true) }
+    mimalloc::collect(true);
 }
 
 fn parse(known: Process, stat: &str, status: &str, system: &str) -> Option<Process> {
@@ -113,6 +106,8 @@ pub fn lock_used_pages() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::alloc::{GlobalAlloc as _, Layout};
+
     use super::*;
 
     #[test]
@@ -150,13 +145,14 @@ mod tests {
     fn freed_memory_is_returned() {
         const BYTES: usize = 256 << 20;
         let resident = || usize::try_from(read(Path::new(PROC)).unwrap().resident_bytes).unwrap();
-        // SAFETY: any size may be asked for.
-        let block = unsafe { libmimalloc_sys::mi_malloc(BYTES) };
+        let layout = Layout::new::<[u8; BYTES]>();
+        // SAFETY: the size is not zero.
+        let block = unsafe { mimalloc::MiMalloc.alloc(layout) };
         // SAFETY: the block has this size.
-        unsafe { block.cast::<u8>().write_bytes(1, BYTES) };
+        unsafe { block.write_bytes(1, BYTES) };
         let full = resident();
         // SAFETY: it is not used again.
-        unsafe { libmimalloc_sys::mi_free(block) };
+        unsafe { mimalloc::MiMalloc.dealloc(block, layout) };
         return_free_memory();
         assert!(resident() < full - BYTES / 2);
     }

@@ -3,7 +3,7 @@
 //! Scalars keep their text, so that `0744`, `off` and `1.10` are not changed. [`resolve`] resolves
 //! the type of a plain scalar.
 
-mod indent;
+mod lenient;
 pub mod scalar;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,18 +13,36 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 
-pub use indent::with_flow_indented;
+use lenient::{Source, corrected};
 use scalar::{Scalar, resolve};
 
-/// Deepest nesting. A cloud-config needs six levels.
+/// Limits of a tree. Nodes that aliases repeat count each time.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    /// Deepest nesting. A scalar is a level too.
+    pub depth: usize,
+    pub nodes: usize,
+    /// Size of all texts.
+    pub text_bytes: usize,
+}
+
+/// Deepest nesting of a config. A cloud-config needs six levels.
 pub const DEPTH_MAX: usize = 32;
 
-/// Largest number of nodes, including those repeated by aliases. A config of the largest size has
-/// fewer.
+/// Largest number of nodes of a config. One of the largest size has fewer.
 pub const NODES_MAX: usize = 500_000;
 
-/// Largest size of all texts in bytes, including those repeated by aliases: four times the largest config.
-const TEXT_BYTES_MAX: usize = 64 << 20;
+/// Limits of configs. The texts may have four times the size of the largest one.
+pub const CONFIG_LIMITS: Limits =
+    Limits { depth: DEPTH_MAX, nodes: NODES_MAX, text_bytes: 64 << 20 };
+
+/// Way to read a text: that of [`parse`], [`parse_exactly`] or [`parse_data`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    Loose,
+    Exact,
+    Data,
+}
 
 /// Key that stands for the inner map of `{{ NAME }}`.
 const PLACEHOLDER: &str = "{{…}}";
@@ -84,9 +102,9 @@ impl Entry {
             && self.key.chars().zip(name.chars()).all(|(a, b)| a == b || (a == '-' && b == '_'))
     }
 
-    /// Returns the key with underscores.
-    fn name(&self) -> String {
-        self.key.replace('-', "_")
+    /// Returns the spelling by which keys are compared.
+    fn name(&self, dialect: Dialect) -> String {
+        if dialect == Dialect::Loose { self.key.replace('-', "_") } else { self.key.clone() }
     }
 }
 
@@ -180,22 +198,29 @@ impl Node {
 
 /// Parses the first document of `text`. An empty one is [`Value::Null`]. In keys, `-` and `_` are the same.
 pub fn parse(text: &str) -> Result<Node, YamlError> {
-    parse_with(text, Entry::name)
+    parse_with(text, Dialect::Loose, CONFIG_LIMITS)
 }
 
 /// The same for formats in which they differ. Their readers use [`Node::entries`].
 pub fn parse_exactly(text: &str) -> Result<Node, YamlError> {
-    parse_with(text, |entry| entry.key.clone())
+    parse_with(text, Dialect::Exact, CONFIG_LIMITS)
 }
 
-fn parse_with(text: &str, name: fn(&Entry) -> String) -> Result<Node, YamlError> {
-    parse_strictly(text, name)
-        .or_else(|error| parse_strictly(&with_flow_indented(text).ok_or(error)?, name))
+/// The same for a file that may have only one document. Any scalar can be a key, and one with a tag is its text.
+pub fn parse_data(text: &str, limits: Limits) -> Result<Node, YamlError> {
+    parse_with(text, Dialect::Data, limits)
+}
+
+fn parse_with(text: &str, dialect: Dialect, limits: Limits) -> Result<Node, YamlError> {
+    let source = Source::new(text);
+    let parse = |text: &str| parse_strictly(text, &source, dialect, limits);
+    parse(&source.0).or_else(|error| parse(&corrected(&source.0).ok_or(error)?))
 }
 
 /// Returns the line and name of the first tag that YAML itself does not define. The tree has no trace of it.
 pub fn own_tag(text: &str) -> Option<(usize, String)> {
-    let indented = with_flow_indented(text);
+    let text = &*Source::new(text).0;
+    let indented = corrected(text);
     let mut events =
         Parser::new_from_str(indented.as_deref().unwrap_or(text)).map_while(Result::ok);
     events.find_map(|(event, span)| {
@@ -209,8 +234,13 @@ pub fn own_tag(text: &str) -> Option<(usize, String)> {
     })
 }
 
-fn parse_strictly(text: &str, name: fn(&Entry) -> String) -> Result<Node, YamlError> {
-    if let Some(line) = lone_tab(text) {
+fn parse_strictly(
+    text: &str,
+    source: &Source<'_>,
+    dialect: Dialect,
+    limits: Limits,
+) -> Result<Node, YamlError> {
+    if let Some(line) = lone_tab(text).filter(|_| dialect != Dialect::Data) {
         let message = "found character that cannot start any token".to_owned();
         return Err(YamlError { line, message });
     }
@@ -218,7 +248,9 @@ fn parse_strictly(text: &str, name: fn(&Entry) -> String) -> Result<Node, YamlEr
     let end = text.chars().count();
     Builder {
         text,
-        name,
+        source,
+        dialect,
+        limits,
         end,
         parser,
         anchors: BTreeMap::new(),
@@ -230,7 +262,8 @@ fn parse_strictly(text: &str, name: fn(&Entry) -> String) -> Result<Node, YamlEr
 
 /// Returns the first line of a second document that is not empty.
 pub fn second_document(text: &str) -> Option<usize> {
-    let indented = with_flow_indented(text);
+    let text = &*Source::new(text).0;
+    let indented = corrected(text);
     let events = Parser::new_from_str(indented.as_deref().unwrap_or(text)).map_while(Result::ok);
     let mut later = events.skip_while(|(event, _)| *event != Event::DocumentEnd);
     let (_, span) = later
@@ -247,13 +280,13 @@ struct Size {
 
 impl Size {
     /// Adds to it, up to the limits.
-    fn add(&mut self, more: Self, line: usize) -> Result<(), YamlError> {
+    fn add(&mut self, more: Self, limits: Limits, line: usize) -> Result<(), YamlError> {
         self.nodes += more.nodes;
         self.bytes += more.bytes;
-        let limit = if self.nodes > NODES_MAX {
-            format!("{NODES_MAX} values")
-        } else if self.bytes > TEXT_BYTES_MAX {
-            format!("{} MiB of text", TEXT_BYTES_MAX >> 20)
+        let limit = if self.nodes > limits.nodes {
+            format!("{} values", limits.nodes)
+        } else if self.bytes > limits.text_bytes {
+            format!("{} MiB of text", limits.text_bytes >> 20)
         } else {
             return Ok(());
         };
@@ -272,8 +305,9 @@ fn lone_tab(text: &str) -> Option<usize> {
 
 struct Builder<'a> {
     text: &'a str,
-    /// Spelling by which keys are compared.
-    name: fn(&Entry) -> String,
+    source: &'a Source<'a>,
+    dialect: Dialect,
+    limits: Limits,
     /// Length of the text in characters, as the parser counts.
     end: usize,
     parser: Parser<'a, StrInput<'a>>,
@@ -286,23 +320,30 @@ struct Builder<'a> {
 
 impl<'a> Builder<'a> {
     fn document(mut self) -> Result<Node, YamlError> {
+        let mut found = Node { line: 1, column: 1, value: Value::Null };
         loop {
             let (event, span) = self.next()?;
             match event {
                 Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
-                Event::StreamEnd | Event::DocumentEnd => {
-                    return Ok(Node { line: 1, column: 1, value: Value::Null });
-                }
+                Event::StreamEnd | Event::DocumentEnd => return Ok(found),
                 other @ (Event::Alias(_)
                 | Event::Scalar(..)
                 | Event::SequenceStart(..)
                 | Event::SequenceEnd
                 | Event::MappingStart(..)
                 | Event::MappingEnd) => {
-                    let node = self.node(other, span, DEPTH_MAX)?;
+                    let node = self.node(other, span, self.limits.depth)?;
                     // Errors after the first node must be reported too.
                     self.next()?;
-                    return Ok(node);
+                    match (&found.value, &node.value) {
+                        _ if self.dialect != Dialect::Data => return Ok(node),
+                        (_, Value::Null) => {}
+                        (Value::Null, _) => found = node,
+                        _ => {
+                            let message = "the file must have only one document".to_owned();
+                            return Err(YamlError { line: node.line, message });
+                        }
+                    }
                 }
             }
         }
@@ -320,20 +361,27 @@ impl<'a> Builder<'a> {
         let line = span.start.line();
         let before = self.size;
         let bytes = if let Event::Scalar(text, ..) = &event { text.len() } else { 0 };
-        self.size.add(Size { nodes: 1, bytes }, line)?;
+        self.size.add(Size { nodes: 1, bytes }, self.limits, line)?;
         if depth == 0 {
-            let message = format!("nested deeper than {DEPTH_MAX} levels");
+            let message = format!("nested deeper than {} levels", self.limits.depth);
             return Err(YamlError { line, message });
         }
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let mut text = text.into_owned();
+                let mut text = self.source.restored(text);
                 let block = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
                 if block && span.end.index() >= self.end && self.has_open_end(&text) {
                     // The parser adds a line break to the last block even if the text has none.
                     text.truncate(text.strip_suffix('\n').map_or(text.len(), str::len));
                 }
-                (scalar(text, style, tag.as_deref(), line)?, anchor)
+                let makes_text = |tag: &Tag| {
+                    !(tag.is_yaml_core_schema() && ["merge", "null"].contains(&&*tag.suffix))
+                };
+                if self.dialect == Dialect::Data && tag.as_deref().is_some_and(makes_text) {
+                    (Value::Quoted(text), anchor)
+                } else {
+                    (scalar(text, style, tag.as_deref(), line)?, anchor)
+                }
             }
             Event::SequenceStart(anchor, _) => (self.list(depth)?, anchor),
             Event::MappingStart(anchor, _) => (self.map(depth)?, anchor),
@@ -352,7 +400,7 @@ impl<'a> Builder<'a> {
                 nodes: self.size.nodes - before.nodes,
                 bytes: self.size.bytes - before.bytes,
             };
-            self.anchored.add(size, line)?;
+            self.anchored.add(size, self.limits, line)?;
             self.anchors.insert(anchor, (node.clone(), size));
         }
         Ok(node)
@@ -379,14 +427,25 @@ impl<'a> Builder<'a> {
         let mut entries = Vec::new();
         let mut merged = Vec::new();
         loop {
-            let (event, span) = self.next()?;
+            let (mut event, span) = self.next()?;
             if matches!(event, Event::MappingEnd | Event::StreamEnd) {
                 break;
+            }
+            if let (Dialect::Data, Event::Scalar(text, style, ..)) = (self.dialect, &mut event)
+                && resolve(text) == Scalar::Null
+            {
+                *style = ScalarStyle::SingleQuoted;
             }
             let key = self.node(event, span, depth - 1)?;
             let (event, span) = self.next()?;
             let node = self.node(event, span, depth - 1)?;
             match (key.value, node.value) {
+                (Value::Plain(merge), from)
+                    if merge == "<<" && self.dialect == Dialect::Data && !can_be_merged(&from) =>
+                {
+                    let message = "`<<` needs a mapping".to_owned();
+                    return Err(YamlError { line: key.line, message });
+                }
                 (Value::Plain(merge), Value::Map(from)) if merge == "<<" => merged.extend(from),
                 (Value::Plain(merge), Value::List(from)) if merge == "<<" => {
                     merged.extend(from.iter().flat_map(|map| map.entries().to_vec()));
@@ -395,7 +454,7 @@ impl<'a> Builder<'a> {
                     let node = Node { value, ..node };
                     entries.push(Entry { key: text, line: key.line, column: key.column, node });
                 }
-                (Value::Map(_), Value::Null) => {
+                (Value::Map(_), Value::Null) if self.dialect != Dialect::Data => {
                     let line = key.line;
                     let column = key.column;
                     let node = Node { line, column, value: Value::Null };
@@ -408,8 +467,11 @@ impl<'a> Builder<'a> {
             }
         }
         // Own keys override merged ones, and the first merged mapping overrides later ones.
-        let mut keys: BTreeSet<String> = entries.iter().map(self.name).collect();
-        entries.extend(merged.into_iter().filter(|entry: &Entry| keys.insert((self.name)(entry))));
+        let mut keys: BTreeSet<String> =
+            entries.iter().map(|entry| entry.name(self.dialect)).collect();
+        entries.extend(
+            merged.into_iter().filter(|entry: &Entry| keys.insert(entry.name(self.dialect))),
+        );
         Ok(Value::Map(entries))
     }
 
@@ -418,9 +480,15 @@ impl<'a> Builder<'a> {
             let message = "an alias refers to a value that contains it".to_owned();
             return Err(YamlError { line, message });
         };
-        self.size.add(*size, line)?;
+        self.size.add(*size, self.limits, line)?;
         Ok(node.clone())
     }
+}
+
+fn can_be_merged(value: &Value) -> bool {
+    let is_mapping = |value: &Value| matches!(value, Value::Map(_) | Value::Null);
+    is_mapping(value)
+        || matches!(value, Value::List(list) if list.iter().all(|node| is_mapping(&node.value)))
 }
 
 fn scalar(
@@ -568,6 +636,20 @@ mod tests {
         let long = text.replace("[x, x, x, x, x, x, x, x, x, x]", &"x".repeat(20_000));
         assert!(fails(&long).starts_with("line 5: more than 64 MiB of text"));
         assert!(fails(&"[".repeat(100)).contains("nested deeper"));
+    }
+
+    #[test]
+    fn zeros_may_only_follow_the_text() {
+        assert_eq!(parse("a: 1\n\0\0\n"), parse("a: 1\n"));
+        assert_eq!(own_tag("a: [\n'b'\n]\nc: !reset []\n\0"), Some((4, "reset".into())));
+        assert!(fails("a: 1\n\0\nb: 2\n").starts_with("line 2: "));
+    }
+
+    #[test]
+    fn embedded_byte_order_mark_is_kept() {
+        let node = parse("# \u{feff}\na: |\n  \u{feff}b\n").unwrap();
+        assert_eq!(node.get("a").unwrap().text().unwrap(), "\u{feff}b\n");
+        assert_eq!(parse("\u{fdd0}").unwrap().text().unwrap(), "\u{fdd0}");
     }
 
     #[test]

@@ -7,22 +7,20 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
-
 use super::Tree;
 use crate::files;
 use crate::template::numbers;
 use base::file_error::{FileError, failed};
 use base::glob::Glob;
 use base::go_path;
-use base::yaml::with_flow_indented;
+use base::yaml::{self, Limits, Node, Value, YamlError};
 
-/// Deepest nesting of a file.
-const DEPTH_MAX: usize = 64;
 /// Largest size of the keys and values that a file makes, in bytes. Aliases can multiply them.
 const BYTES_MAX: usize = 128 << 20;
 /// Memory of a key beside its texts, in bytes.
 const KEY_BYTES: usize = 48;
+/// A value is within 64 levels at most.
+const LIMITS: Limits = Limits { depth: 65, nodes: BYTES_MAX / KEY_BYTES, text_bytes: BYTES_MAX };
 
 /// Files and directories with keys. A later file wins.
 #[derive(Debug, Clone)]
@@ -63,174 +61,73 @@ impl YamlFiles {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-enum YamlError {
-    #[error("the file ends early")]
-    Truncated,
-    #[error("line {line}: {message}")]
-    Invalid { line: usize, message: String },
+/// Returns the values of a file by their paths.
+fn parse(text: &str) -> Result<Vec<(String, String)>, YamlError> {
+    let root = yaml::parse_data(text, LIMITS)?;
+    if !matches!(root.value, Value::Map(_) | Value::Null) {
+        return Err(mistake(&root, "the file must be one mapping of names to values"));
+    }
+
+    let mut leaves = Leaves::default();
+    leaves.add("", &root)?;
+    Ok(leaves.values)
 }
 
-/// Values of a node, by their paths below it. A scalar has the empty path.
-type Leaves = Vec<(String, String)>;
-
-fn parse(text: &str) -> Result<Leaves, YamlError> {
-    parse_strictly(text).or_else(|error| parse_strictly(&with_flow_indented(text).ok_or(error)?))
+fn mistake(node: &Node, message: &str) -> YamlError {
+    YamlError { line: node.line, message: message.to_owned() }
 }
 
-fn parse_strictly(text: &str) -> Result<Leaves, YamlError> {
-    let mut reader =
-        Reader { events: Parser::new_from_str(text), anchors: BTreeMap::new(), line: 1, bytes: 0 };
-    let mut leaves = None;
-    loop {
-        match reader.next()? {
-            Event::StreamEnd => return Ok(leaves.unwrap_or_default()),
-            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd => {}
-            Event::Scalar(text, ScalarStyle::Plain, ..) if plain(&text).is_none() => {}
-            first @ Event::MappingStart(..) if leaves.is_none() => {
-                leaves = Some(reader.node(first, 0)?);
-            }
-            Event::Nothing
-            | Event::Alias(_)
-            | Event::Scalar(..)
-            | Event::SequenceStart(..)
-            | Event::SequenceEnd
-            | Event::MappingStart(..)
-            | Event::MappingEnd => {
-                return Err(reader.mistake("the file must be one mapping of names to values"));
-            }
-        }
-    }
+#[derive(Default)]
+struct Leaves {
+    values: Vec<(String, String)>,
+    /// Size of all paths that were made. Each repeats the names above it.
+    path_bytes: usize,
 }
 
-struct Reader<'a> {
-    events: Parser<'a, StrInput<'a>>,
-    anchors: BTreeMap<usize, Leaves>,
-    line: usize,
-    /// Size of all leaves that were made.
-    bytes: usize,
-}
-
-impl<'a> Reader<'a> {
-    fn next(&mut self) -> Result<Event<'a>, YamlError> {
-        let next = self.events.next().ok_or(YamlError::Truncated)?;
-        let (event, span) = next.map_err(|error| YamlError::Invalid {
-            line: error.marker().line(),
-            message: error.info().to_owned(),
-        })?;
-        self.line = span.start.line();
-        Ok(event)
-    }
-
-    fn mistake(&self, message: &str) -> YamlError {
-        YamlError::Invalid { line: self.line, message: message.to_owned() }
-    }
-
-    fn count(&mut self, bytes: usize) -> Result<(), YamlError> {
-        self.bytes += KEY_BYTES + bytes;
-        if self.bytes > BYTES_MAX {
-            return Err(self.mistake(&format!("the keys take more than {} MiB", BYTES_MAX >> 20)));
+impl Leaves {
+    fn add(&mut self, path: &str, node: &Node) -> Result<(), YamlError> {
+        self.path_bytes += KEY_BYTES + path.len();
+        if self.path_bytes > BYTES_MAX {
+            return Err(mistake(node, &format!("the keys take more than {} MiB", BYTES_MAX >> 20)));
         }
-        Ok(())
-    }
 
-    #[expect(clippy::wildcard_enum_match_arm, reason = "no other event begins a node")]
-    fn node(&mut self, first: Event<'a>, depth: usize) -> Result<Leaves, YamlError> {
-        let leaf =
-            |value: Option<String>| Vec::from_iter(value.map(|value| (String::new(), value)));
-        let (anchor, leaves) = match first {
-            _ if depth > DEPTH_MAX => {
-                return Err(self.mistake(&format!("more than {DEPTH_MAX} levels")));
+        match &node.value {
+            Value::Null => {}
+            Value::Plain(text) => self.values.push((path.to_owned(), plain(text))),
+            Value::Quoted(_) | Value::Binary(_) => {
+                self.values.extend(node.text().map(|text| (path.to_owned(), text)));
             }
-            Event::Scalar(text, ScalarStyle::Plain, anchor, None) => (anchor, leaf(plain(&text))),
-            Event::Scalar(text, _, anchor, _) => (anchor, leaf(Some(text.into_owned()))),
-            Event::SequenceStart(anchor, _) => (anchor, self.sequence(depth)?),
-            Event::MappingStart(anchor, _) => (anchor, self.mapping(depth)?),
-            Event::Alias(anchor) => match self.anchors.get(&anchor) {
-                Some(leaves) => (0, leaves.clone()),
-                None => return Err(self.mistake("an alias contains itself")),
-            },
-            _ => return Err(self.mistake("a value is missing")),
-        };
-        leaves.iter().try_for_each(|(path, value)| self.count(path.len() + value.len()))?;
-        if anchor != 0 {
-            self.anchors.insert(anchor, leaves.clone());
-        }
-        Ok(leaves)
-    }
-
-    fn below(&mut self, name: &str, first: Event<'a>, depth: usize) -> Result<Leaves, YamlError> {
-        let leaves = self.node(first, depth + 1)?;
-        self.count(name.len() * leaves.len())?;
-        Ok(leaves.into_iter().map(|(path, value)| (format!("/{name}{path}"), value)).collect())
-    }
-
-    fn sequence(&mut self, depth: usize) -> Result<Leaves, YamlError> {
-        let mut leaves = Vec::new();
-        let mut position = 0_usize;
-        while let Some(first) = Some(self.next()?).filter(|event| *event != Event::SequenceEnd) {
-            leaves.extend(self.below(&position.to_string(), first, depth)?);
-            position += 1;
-        }
-        Ok(leaves)
-    }
-
-    fn mapping(&mut self, depth: usize) -> Result<Leaves, YamlError> {
-        let mut entries = BTreeMap::<String, Leaves>::new();
-        while let Some(key) = Some(self.next()?).filter(|event| *event != Event::MappingEnd) {
-            let Event::Scalar(name, style, ..) = key else {
-                return Err(self.mistake("a name must be a text"));
-            };
-            let first = self.next()?;
-            if name == "<<" && style == ScalarStyle::Plain {
-                self.merge(&mut entries, first, depth)?;
-            } else {
-                entries.insert(name.to_string(), self.below(&name, first, depth)?);
+            Value::List(list) => {
+                for (position, element) in list.iter().enumerate() {
+                    self.add(&format!("{path}/{position}"), element)?;
+                }
             }
-        }
-        Ok(entries.into_values().flatten().collect())
-    }
-
-    /// Adds the entries of one mapping, or of a list of them, whose names are new.
-    fn merge(
-        &mut self,
-        entries: &mut BTreeMap<String, Leaves>,
-        first: Event<'a>,
-        depth: usize,
-    ) -> Result<(), YamlError> {
-        if matches!(first, Event::SequenceStart(..)) && depth <= DEPTH_MAX {
-            while let Some(item) = Some(self.next()?).filter(|event| *event != Event::SequenceEnd) {
-                self.merge(entries, item, depth + 1)?;
+            Value::Map(entries) => {
+                let last: BTreeMap<_, _> =
+                    entries.iter().map(|entry| (&entry.key, &entry.node)).collect();
+                for (name, value) in last {
+                    self.add(&format!("{path}/{name}"), value)?;
+                }
             }
-            return Ok(());
-        }
-        let mut new = BTreeMap::<String, Leaves>::new();
-        for (path, value) in self.node(first, depth + 1)? {
-            let name =
-                path.split('/').nth(1).ok_or_else(|| self.mistake("`<<` needs a mapping"))?;
-            new.entry(name.to_owned()).or_default().push((path, value));
-        }
-        for (name, leaves) in new {
-            entries.entry(name).or_insert(leaves);
         }
         Ok(())
     }
 }
 
-/// Returns the value of a scalar without quotes; `None` for null.
-fn plain(text: &str) -> Option<String> {
-    let is_one_of = |words: &str| words.split(' ').any(|word| word == text);
+/// Returns the value of a scalar without quotes.
+fn plain(text: &str) -> String {
+    if let Some(flag) = yaml::scalar::as_bool(text) {
+        return flag.to_string();
+    }
+
     let float = || text.replace('_', "").parse::<f64>().ok().filter(|number| number.is_finite());
-    Some(match numbers::parse_integer(text) {
-        _ if text.is_empty() || is_one_of("~ null Null NULL") => return None,
-        _ if is_one_of("y Y yes Yes YES on On ON true True TRUE") => "true".to_owned(),
-        _ if is_one_of("n N no No NO off Off OFF false False FALSE") => "false".to_owned(),
+    match numbers::parse_integer(text) {
         Some(number) => number.to_string(),
         None if text.contains(['.', 'e', 'E']) => {
             float().map_or_else(|| text.to_owned(), |number| number.to_string())
         }
         None => text.to_owned(),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -248,12 +145,14 @@ mod tests {
         assert_eq!(keys(text), "/a=true /b=yes /c=16 /d=1.5 /f/0=x /f/1/80=y1 /g=10.0.0.1");
         assert_eq!(keys("a: [\n  'x'\n]\n"), "/a/0=x");
         assert_eq!(keys("# nothing\n---\n"), "");
+        assert_eq!(keys("---\n---\nnull: !own yes\na: {b: 1}\na: 2\n---\n"), "/a=2 /null=yes");
     }
 
     #[test]
     fn own_entries_win_over_merged_ones() {
         let text = "a: &a {x: 1, z: {p: 1}}\nb:\n  <<: [*a, {x: 3, w: 4}]\n  z: 2\n";
         assert_eq!(keys(text), "/a/x=1 /a/z/p=1 /b/w=4 /b/x=1 /b/z=2");
+        assert_eq!(keys(&text.replace("<<", "!!merge <<")), keys(text));
     }
 
     #[test]
@@ -264,10 +163,16 @@ mod tests {
         for (text, why) in [
             ("a: 1\nb: [\n", "line 3: "),
             ("- a\n", "line 1: the file must be one mapping"),
-            ("a: 1\n---\nb: 2\n", "line 3: the file must be one mapping"),
-            ("a: &a [*a]", "line 1: an alias contains itself"),
-            (&format!("a: {}{}", "[".repeat(99), "]".repeat(99)), "more than 64 levels"),
-            (&bomb, "the keys take more than 128 MiB"),
+            ("a: 1\n---\nb: 2\n", "line 3: the file must have only one document"),
+            ("a: &a [*a]", "line 1: an alias refers to a value that contains it"),
+            (&format!("a: {}{}", "[".repeat(99), "]".repeat(99)), "nested deeper than 65 levels"),
+            (&bomb, "more than 128 MiB of text"),
+            (
+                &format!("? {}\n: [{}]", "k".repeat(1 << 20), "~,".repeat(200)),
+                "the keys take more than 128 MiB",
+            ),
+            ("a: {{ NAME }}", "line 1: a key must be a word"),
+            ("a:\n  <<: b", "line 2: `<<` needs a mapping"),
         ] {
             let error = parse(text).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");

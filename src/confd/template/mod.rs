@@ -37,7 +37,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 pub(crate) use keys::KeyValues;
 use tree::Definition;
@@ -98,7 +98,7 @@ pub(crate) trait World {
     /// Returns `true` if a file or a directory exists.
     fn has_file(&self, path: &str) -> Result<bool, WorldError>;
     /// Returns the local time.
-    fn now(&self) -> Zoned;
+    fn now(&self) -> ZonedDateTime;
     /// Returns the addresses of a host; none if there is no such host.
     fn addresses(&self, host: &str) -> Result<Vec<IpAddr>, WorldError>;
     /// Returns the SRV records of a name; none if there is no such name.

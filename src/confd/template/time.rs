@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Span, Zoned};
+use jiff::{SignedDuration, Span, ZonedDateTime};
 
 use super::call::Type::{Int, Text};
 use super::call::{Function, Outcome};
@@ -56,17 +56,19 @@ const LAYOUT: &[(&str, &str)] = &[
 
 /// The first argument of each method is the time.
 const METHODS: &[Function] = &[
-    Function::new("Year", &[], |_, all| part(all, IntType::Int, Zoned::year)),
-    Function::new("Month", &[], |_, all| part(all, IntType::Month, Zoned::month)),
-    Function::new("Day", &[], |_, all| part(all, IntType::Int, Zoned::day)),
-    Function::new("YearDay", &[], |_, all| part(all, IntType::Int, Zoned::day_of_year)),
+    Function::new("Year", &[], |_, all| part(all, IntType::Int, ZonedDateTime::year)),
+    Function::new("Month", &[], |_, all| part(all, IntType::Month, ZonedDateTime::month)),
+    Function::new("Day", &[], |_, all| part(all, IntType::Int, ZonedDateTime::day)),
+    Function::new("YearDay", &[], |_, all| part(all, IntType::Int, ZonedDateTime::day_of_year)),
     Function::new("Weekday", &[], |_, all| {
         part(all, IntType::Weekday, |time| time.weekday().to_sunday_zero_offset())
     }),
-    Function::new("Hour", &[], |_, all| part(all, IntType::Int, Zoned::hour)),
-    Function::new("Minute", &[], |_, all| part(all, IntType::Int, Zoned::minute)),
-    Function::new("Second", &[], |_, all| part(all, IntType::Int, Zoned::second)),
-    Function::new("Nanosecond", &[], |_, all| part(all, IntType::Int, Zoned::subsec_nanosecond)),
+    Function::new("Hour", &[], |_, all| part(all, IntType::Int, ZonedDateTime::hour)),
+    Function::new("Minute", &[], |_, all| part(all, IntType::Int, ZonedDateTime::minute)),
+    Function::new("Second", &[], |_, all| part(all, IntType::Int, ZonedDateTime::second)),
+    Function::new("Nanosecond", &[], |_, all| {
+        part(all, IntType::Int, ZonedDateTime::subsec_nanosecond)
+    }),
     Function::new("Unix", &[], |_, all| {
         part(all, IntType::Int64, |time| time.timestamp().as_second())
     }),
@@ -118,28 +120,31 @@ pub(super) fn name(value: &Value) -> Option<String> {
     }
 }
 
-fn time_of(all: &[Value]) -> Result<&Zoned, String> {
+fn time_of(all: &[Value]) -> Result<&ZonedDateTime, String> {
     if let Value::Time(time) = &all[0] { Ok(time) } else { Err("not a time".to_owned()) }
 }
 
-fn part<T: Into<i64>>(all: &[Value], kind: IntType, read: fn(&Zoned) -> T) -> Outcome {
+fn part<T: Into<i64>>(all: &[Value], kind: IntType, read: fn(&ZonedDateTime) -> T) -> Outcome {
     Ok(Value::Int(read(time_of(all)?).into(), kind))
 }
 
-fn moved(all: &[Value], change: impl FnOnce(&Zoned) -> Result<Zoned, jiff::Error>) -> Outcome {
+fn moved(
+    all: &[Value],
+    change: impl FnOnce(&ZonedDateTime) -> Result<ZonedDateTime, jiff::Error>,
+) -> Outcome {
     change(time_of(all)?).map(|time| Value::Time(Rc::new(time))).map_err(|error| error.to_string())
 }
 
 /// Adds years, months and days. A day that its month lacks falls into the next month.
-fn add_date(time: &Zoned, amounts: &[Value]) -> Result<Zoned, jiff::Error> {
+fn add_date(time: &ZonedDateTime, amounts: &[Value]) -> Result<ZonedDateTime, jiff::Error> {
     let months = amounts[0].as_int().saturating_mul(12).saturating_add(amounts[1].as_int());
     let days = amounts[2].as_int().saturating_add(i64::from(time.day()) - 1);
     let month = time.datetime().first_of_month().checked_add(Span::new().try_months(months)?)?;
-    month.checked_add(Span::new().try_days(days)?)?.to_zoned(time.time_zone().clone())
+    month.checked_add(Span::new().try_days(days)?)?.to_zoned_datetime(time.time_zone().clone())
 }
 
 /// Writes a time in the way in which `layout` shows `Mon Jan 2 15:04:05 MST 2006`.
-fn format(time: &Zoned, mut layout: &str) -> String {
+fn format(time: &ZonedDateTime, mut layout: &str) -> String {
     let mut text = String::new();
     while let Some(first) = layout.chars().next() {
         let found =
@@ -152,14 +157,14 @@ fn format(time: &Zoned, mut layout: &str) -> String {
 }
 
 /// Returns the length of the part with which the layout begins, and its text.
-fn field(time: &Zoned, layout: &str) -> Option<(usize, String)> {
+fn field(time: &ZonedDateTime, layout: &str) -> Option<(usize, String)> {
     let (part, directive) = LAYOUT.iter().find(|(part, _)| layout.starts_with(part))?;
     let is_word = matches!(*part, "Jan" | "Mon")
         && layout[3..].starts_with(|next: char| next.is_ascii_lowercase());
     (!is_word).then(|| Some((part.len(), jiff::fmt::strtime::format(directive, time).ok()?)))?
 }
 
-fn zone(time: &Zoned, layout: &str) -> Option<(usize, String)> {
+fn zone(time: &ZonedDateTime, layout: &str) -> Option<(usize, String)> {
     if layout.starts_with("MST") {
         return Some((
             3,
@@ -182,7 +187,7 @@ fn zone(time: &Zoned, layout: &str) -> Option<(usize, String)> {
 }
 
 /// Writes `.000` with zeros at its end, and `.999` without them.
-fn fraction(time: &Zoned, layout: &str) -> Option<(usize, String)> {
+fn fraction(time: &ZonedDateTime, layout: &str) -> Option<(usize, String)> {
     let rest = layout.strip_prefix(['.', ','])?;
     let digit = rest.chars().next().filter(|digit| matches!(digit, '0' | '9'))?;
     let after = rest.trim_start_matches(digit);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::tz::{self, TimeZone};
 
 use super::{Input, KeyValues, SrvRecord, Template, World, WorldError};
@@ -21,9 +21,12 @@ impl World for TestWorld {
         Ok(path == "/etc/passwd")
     }
 
-    fn now(&self) -> Zoned {
+    fn now(&self) -> ZonedDateTime {
         let zone = TimeZone::fixed(tz::offset(2));
-        jiff::civil::date(2026, 1, 31).at(15, 4, 5, 120_000_000).to_zoned(zone).expect("it exists")
+        jiff::civil::date(2026, 1, 31)
+            .at(15, 4, 5, 120_000_000)
+            .to_zoned_datetime(zone)
+            .expect("it exists")
     }
 
     fn addresses(&self, host: &str) -> Result<Vec<IpAddr>, WorldError> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 use super::{NESTING_MAX, SrvRecord};
 
@@ -23,7 +23,7 @@ pub(super) enum Value {
     /// Key of the store with its value.
     Pair(Rc<(Bytes, Bytes)>),
     Service(Rc<SrvRecord>),
-    Time(Rc<Zoned>),
+    Time(Rc<ZonedDateTime>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,20 +3,15 @@
 //! As in etcd, the file replaces all flags and environment variables. An unknown name is refused:
 //! with a misspelt security setting, the server would be open.
 
-use std::collections::BTreeMap;
-
-use saphyr_parser::{Event, Parser};
-use serde_yaml::Value;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::daemon::flag::Flag;
 use base::text::{self, BadEncoding};
+use base::yaml::scalar::{Scalar, resolve};
+use base::yaml::{self, Node, Value, YamlError};
 
 /// Longest file in bytes. etcd's sample has 4 KiB, with its comments.
 pub const BYTES_MAX: usize = 256 << 10;
-/// Deepest nesting. A list in a section has three levels.
-const DEPTH_MAX: usize = 8;
-/// Largest number of aliases. Each may repeat all that is before it, and so double the size.
-const ALIASES_MAX: usize = 8;
 
 /// Sections, each with the prefix of its flags, and the prefix of those that begin with `allowed-`.
 const SECTIONS: [(&str, &str, &str); 3] = [
@@ -33,13 +28,10 @@ pub enum ConfigFileError {
     /// The file is not text.
     #[error(transparent)]
     Encoding(BadEncoding),
-    /// The file would take too long to read.
-    #[error("line {line} has more than {DEPTH_MAX} levels, or is after {ALIASES_MAX} aliases")]
-    TooDeep { line: usize },
     #[error("the file is not YAML")]
-    Syntax(#[source] saphyr_parser::ScanError),
-    #[error("the file is not YAML")]
-    Yaml(#[source] serde_yaml::Error),
+    Yaml(#[source] YamlError),
+    #[error("line {line}: `{name}` is set twice")]
+    Twice { line: usize, name: String },
     /// The file is YAML, but not a mapping with names as keys.
     #[error("the file is not a list of settings such as `name: node1`")]
     Form,
@@ -65,8 +57,8 @@ pub fn read(
         return Err(ConfigFileError::TooLong);
     }
     let text = text::decode(bytes).map_err(ConfigFileError::Encoding)?;
-    check_shape(&text)?;
-    let parsed: Value = serde_yaml::from_str(&text).map_err(ConfigFileError::Yaml)?;
+    let parsed = yaml::parse_data(&text, yaml::CONFIG_LIMITS).map_err(ConfigFileError::Yaml)?;
+
     let mut settings = BTreeMap::new();
     for (name, value) in fields(&parsed)? {
         let Some((_, plain, allowed)) = SECTIONS.iter().find(|(section, ..)| *section == name)
@@ -82,71 +74,64 @@ pub fn read(
     Ok(settings)
 }
 
-/// Refuses a text for which the decoder would need much more time or memory than its length suggests.
-fn check_shape(text: &str) -> Result<(), ConfigFileError> {
-    let (mut depth, mut aliases) = (0, 0);
-    for parsed in Parser::new_from_str(text) {
-        let (event, span) = match parsed {
-            Ok(parsed) => parsed,
-            // The decoder is more lenient about indentation, and decides about a short text.
-            Err(_) if text.matches(['[', '{', '*']).count() <= 2 * DEPTH_MAX => return Ok(()),
-            Err(error) => return Err(ConfigFileError::Syntax(error)),
-        };
-        depth += usize::from(matches!(event, Event::SequenceStart(..) | Event::MappingStart(..)));
-        depth -= usize::from(matches!(event, Event::SequenceEnd | Event::MappingEnd));
-        aliases += usize::from(matches!(event, Event::Alias(_)));
-        if depth > DEPTH_MAX || aliases > ALIASES_MAX {
-            return Err(ConfigFileError::TooDeep { line: span.start.line() });
-        }
+fn fields(node: &Node) -> Result<Vec<(&str, &Node)>, ConfigFileError> {
+    if !matches!(node.value, Value::Null | Value::Map(_)) {
+        return Err(ConfigFileError::Form);
     }
-    Ok(())
-}
 
-fn fields(value: &Value) -> Result<Vec<(&str, &Value)>, ConfigFileError> {
-    match value {
-        Value::Null => Ok(Vec::new()),
-        Value::Mapping(fields) => fields
-            .iter()
-            .map(|(name, value)| Ok((name.as_str().ok_or(ConfigFileError::Form)?, value)))
-            .collect(),
-        Value::Bool(_)
-        | Value::Number(_)
-        | Value::String(_)
-        | Value::Sequence(_)
-        | Value::Tagged(_) => Err(ConfigFileError::Form),
+    let mut names = BTreeSet::new();
+    if let Some(again) = node.entries().iter().find(|entry| !names.insert(&entry.key)) {
+        return Err(ConfigFileError::Twice { line: again.line, name: again.key.clone() });
     }
+    Ok(node.entries().iter().map(|entry| (entry.key.as_str(), &entry.node)).collect())
 }
 
 fn insert(
     settings: &mut BTreeMap<String, String>,
     name: String,
-    value: &Value,
+    value: &Node,
     known: impl Fn(&str) -> Option<&'static Flag>,
 ) -> Result<(), ConfigFileError> {
     let Some(flag) = known(&name) else { return Err(ConfigFileError::Unknown { name }) };
     let Some(text) = flag_value(value) else { return Err(ConfigFileError::Value { name }) };
+    let is_number = matches!(&value.value, Value::Plain(text) if number(text).is_some());
+
     let text = match text.to_ascii_lowercase().as_str() {
         // An empty value means that the setting is not given, as with flags.
         "" => return Ok(()),
         // etcd reads YAML 1.1, and a number as nanoseconds.
         "y" | "yes" | "on" if flag.is_switch() => "true".to_owned(),
         "n" | "no" | "off" if flag.is_switch() => "false".to_owned(),
-        _ if flag.is_time() && value.is_number() => format!("{text}ns"),
+        _ if flag.is_time() && is_number => format!("{text}ns"),
         _ => text,
     };
     settings.insert(name, text);
     Ok(())
 }
 
-fn flag_value(value: &Value) -> Option<String> {
-    Some(match value {
-        Value::Null => String::new(),
-        Value::Bool(flag) => flag.to_string(),
-        Value::Number(number) => number.to_string(),
-        Value::String(text) => text.clone(),
-        Value::Sequence(list) => list.iter().map(flag_value).collect::<Option<Vec<_>>>()?.join(","),
-        Value::Mapping(_) | Value::Tagged(_) => return None,
-    })
+fn flag_value(node: &Node) -> Option<String> {
+    match &node.value {
+        Value::Plain(text) if ["True", "TRUE", "False", "FALSE"].contains(&text.as_str()) => {
+            Some(text.to_lowercase())
+        }
+        Value::Plain(text) => number(text).or_else(|| node.text()),
+        Value::List(list) => {
+            Some(list.iter().map(flag_value).collect::<Option<Vec<_>>>()?.join(","))
+        }
+        Value::Null | Value::Quoted(_) | Value::Binary(_) | Value::Map(_) => node.text(),
+    }
+}
+
+/// Returns a number in decimal digits. A name or a token such as `007` or `1_2` stays as it is.
+fn number(text: &str) -> Option<String> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(text.to_owned());
+    }
+    match resolve(text) {
+        Scalar::Integer(integer) if !text.contains('_') => Some(integer.to_string()),
+        Scalar::Float(float) => Some(format!("{float:?}")),
+        Scalar::Integer(_) | Scalar::Null | Scalar::Bool(_) | Scalar::Text => None,
+    }
 }
 
 #[cfg(test)]
@@ -182,16 +167,37 @@ mod tests {
     #[test]
     fn size_nesting_and_aliases_have_limits() {
         assert!(matches!(parse(&"#".repeat(BYTES_MAX + 1)), Err(ConfigFileError::TooLong)));
-        let deep = format!("name: a\ncors: {}a{}", "[".repeat(20), "]".repeat(20));
-        assert!(matches!(parse(&deep), Err(ConfigFileError::TooDeep { line: 2 })));
+        let deep = format!("name: a\ncors: {}a{}", "[".repeat(40), "]".repeat(40));
+        assert!(matches!(parse(&deep), Err(ConfigFileError::Yaml(YamlError { line: 2, .. }))));
         let unclosed = format!("cors: {}", "[".repeat(100_000));
-        assert!(matches!(
-            parse(&unclosed),
-            Err(ConfigFileError::Syntax(_) | ConfigFileError::TooDeep { .. })
-        ));
-        let repeated = |count| parse(&format!("name: &a b\ncors: [{}]", "*a,".repeat(count)));
-        assert_eq!(repeated(2).unwrap()["cors"], "b,b");
-        assert!(matches!(repeated(9), Err(ConfigFileError::TooDeep { line: 2 })));
+        assert!(matches!(parse(&unclosed), Err(ConfigFileError::Yaml(_))));
+
+        let repeated =
+            |name: &str, count| parse(&format!("name: &a {name}\ncors: [{}]", "*a,".repeat(count)));
+        assert_eq!(repeated("b", 2).unwrap()["cors"], "b,b");
+        let huge = repeated(&"b".repeat(100_000), 1000);
+        assert!(matches!(huge, Err(ConfigFileError::Yaml(YamlError { line: 2, .. }))));
+    }
+
+    #[test]
+    fn values_are_read_as_by_released_versions() {
+        for (text, value) in [
+            ("name: 007", "007"),
+            ("name: 1_2", "1_2"),
+            ("name: 0x10", "16"),
+            ("name: 1.0", "1.0"),
+            ("name: 18446744073709551615", "18446744073709551615"),
+            ("name: no", "no"),
+            ("name: True", "true"),
+            ("name:\ta", "a"),
+            ("name: 'a'#b", "a"),
+            ("name: \"a,\\\nb\"", "a,b"),
+            ("name: \"a,\\\n\tb\"", "a,b"),
+            ("name: [\n\ta,\n\t'b'\n]", "a,b"),
+            ("{\n\t\"name\": \"a\"\n}", "a"),
+        ] {
+            assert_eq!(parse(text).expect(text)["name"], value, "{text}");
+        }
     }
 
     #[test]
@@ -220,6 +226,11 @@ mod tests {
         assert!(refused.to_string().contains("`cert-fil` is not an etcd setting"), "{refused}");
         let refused = parse("name: {a: b}\n").unwrap_err();
         assert!(refused.to_string().contains("`name` is neither"), "{refused}");
+        assert_eq!(
+            parse("name: a\nname: b").unwrap_err().to_string(),
+            "line 2: `name` is set twice"
+        );
+        assert!(matches!(parse("name: a\n---\ncors: b"), Err(ConfigFileError::Yaml(_))));
         assert!(matches!(parse("- name\n"), Err(ConfigFileError::Form)));
         assert!(matches!(parse("name: [\n"), Err(ConfigFileError::Yaml(_))));
     }

@@ -13,7 +13,6 @@ use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method, StatusCode, header};
 use md5::{Digest as _, Md5};
 use percent_encoding::percent_decode_str;
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
 use base::backoff::Backoff;
@@ -21,6 +20,7 @@ use base::http::client::{HttpClient, HttpError, Request, Response};
 use base::http::web::redacted;
 use base::url::Url;
 
+mod responses;
 #[cfg(test)]
 mod tests;
 
@@ -156,9 +156,8 @@ impl Bucket {
             created = self.ask("begin an upload", Method::POST, create, Vec::new()) => created?,
             _ = &mut stop => return Err(S3Error::Stopped),
         };
-        let created = CreateMultipartUpload::parse_response(&created.body);
-        let created = created.map_err(|_| S3Error::Protocol)?;
-        let id = created.upload_id();
+        let created: responses::Upload = responses::parse(&created.body)?;
+        let id = created.upload_id.as_str();
         let sent = tokio::select! {
             biased;
             _ = stop => Err(S3Error::Stopped),
@@ -216,7 +215,7 @@ impl Bucket {
             if !String::from_utf8_lossy(&page.body).contains("<ListBucket") {
                 return Err(S3Error::Protocol);
             }
-            let page = ListObjectsV2::parse_response(&page.body).map_err(|_| S3Error::Protocol)?;
+            let page: responses::Page = responses::parse(&page.body)?;
             names.extend(page.contents.iter().filter_map(|object| name_in(folder, &object.key)));
             next = page.next_continuation_token.filter(|token| !token.is_empty());
             if next.is_none() {

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use russh::Channel;
 use russh::client::{self, Handle, Msg};
 use russh::keys::agent::AgentIdentity;
 use russh::keys::agent::client::AgentClient;
 use russh::keys::{PublicKey, PublicKeyOrCertificate};
-use russh::{Channel, Preferred};
 
 use crate::ssh::known_hosts::HostKeys;
 use base::exit::Hint;
@@ -168,12 +168,12 @@ impl SshClient {
         let file = self.settings.known_hosts.as_deref();
         let known = file.map(|file| HostKeys::read(file, server)).transpose()?;
         // A server has several keys, and must show one of a type that the file has.
-        let mut preferred = Preferred::default();
-        preferred.key.to_mut().sort_by_key(|algorithm| {
+        let mut config = client::Config::default();
+        config.preferred.key.to_mut().sort_by_key(|algorithm| {
             !known.as_ref().is_some_and(|known| known.has_type(algorithm))
         });
-        let keepalive_interval = Some(KEEPALIVE_INTERVAL);
-        let config = client::Config { preferred, keepalive_interval, ..client::Config::default() };
+        config.keepalive_interval = Some(KEEPALIVE_INTERVAL);
+
         let io = dial(&*self.route, &server.host, server.port, None).await;
         let io = io.map_err(|source| SshError::Connect(server.clone(), source))?;
         client::connect_stream(Arc::new(config), io, Callbacks { known, client: self.clone() })

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::civil::Weekday;
 use jiff::tz::TimeZone;
-use jiff::{Timestamp as Moment, ToSpan as _, Zoned};
+use jiff::{Timestamp as Moment, ToSpan as _, ZonedDateTime};
 
 use base::clock::Timestamp;
 use base::go_duration;
@@ -118,9 +118,9 @@ impl Windows {
             .map_or_else(|| time.rfc3339(), |local| local.strftime("%F %H:%M:%S %Z").to_string())
     }
 
-    fn at(&self, time: Timestamp) -> Option<Zoned> {
+    fn at(&self, time: Timestamp) -> Option<ZonedDateTime> {
         let seconds = i64::try_from(time.as_secs()).ok()?;
-        Some(Moment::from_second(seconds).ok()?.to_zoned(self.zone.clone()))
+        Some(Moment::from_second(seconds).ok()?.to_zoned_datetime(self.zone.clone()))
     }
 }
 

@@ -68,7 +68,8 @@ impl Validity {
 fn midnight(from: Timestamp, days: i64) -> io::Result<time::OffsetDateTime> {
     let seconds = i64::try_from(from.as_secs()).unwrap_or(i64::MAX);
     let moment = seconds.saturating_add(days.saturating_mul(DAY_SECS));
-    let date = Moment::from_second(moment).map_err(invalid)?.to_zoned(TimeZone::UTC).date();
+    let date =
+        Moment::from_second(moment).map_err(invalid)?.to_zoned_datetime(TimeZone::UTC).date();
     let number = |number: i8| u8::try_from(number).map_err(invalid);
     Ok(date_time_ymd(date.year().into(), number(date.month())?, number(date.day())?))
 }
