@@ -30,6 +30,7 @@ const RUNTIME: &str = "/run/rkt/pods";
 const CACHE: &str = "/run/rkt/cache";
 /// CPU time after which a program that never waits counts as started: a tenth of a second.
 const STARTUP_TICKS: u64 = 10;
+const SHELL: &str = "/bin/sh";
 const GUARD: &str = "guard.sh";
 const NO_CGROUPS: &str = "--cgroup-manager=disabled";
 
@@ -38,7 +39,7 @@ pub(super) fn folder(uuid: &str) -> PathBuf {
     Path::new(RUNTIME).join(uuid)
 }
 
-/// Creates the directory of a pod. Apps without tini are killed once the returned lock is released.
+/// Creates the directory of a pod. Its apps are killed once the returned lock is released.
 pub(super) fn prepare(pod: &Pod) -> Result<FileLock> {
     let state = folder(&pod.uuid).join("state");
     files::make_folder(&state, 0o700)?;
@@ -99,12 +100,9 @@ pub(super) fn run(uuid: &str, bundle: &Bundle<'_>) -> Result<Command> {
     let dir = folder(uuid).join("apps").join(name);
     files::make_folder(&dir, 0o700)?;
     files::write(&dir.join("config.json"), bundle.config().to_string())?;
-    let mut start = &[CRUN][..];
-    if *init != Init::Tini {
-        files::write(&dir.join(GUARD), include_str!("guard.sh"))?;
-        start = &["/bin/sh", GUARD, CRUN];
-    }
-    let mut command = kernel::command(start[0]);
+    files::write(&dir.join(GUARD), include_str!("guard.sh"))?;
+
+    let mut command = kernel::command(SHELL);
     for (target, bind) in &bundle.binds {
         tracing::debug!(app = name, source = ?bind.source, ?target, read_only = bind.is_read_only, "mounting");
     }
@@ -125,10 +123,10 @@ pub(super) fn run(uuid: &str, bundle: &Bundle<'_>) -> Result<Command> {
         command
             .args((*init == Init::Systemd).then_some("--property=Delegate=yes"))
             .args(limits.iter().map(|(property, value)| format!("--property={property}={value}")))
-            .arg(start[0]);
+            .arg(SHELL);
     }
     command
-        .args(&start[1..])
+        .args([GUARD, CRUN])
         .args(options(uuid))
         .args(["run", "--pid-file=pid", name])
         .current_dir(dir)
@@ -178,7 +176,7 @@ pub(crate) fn forget(uuid: &str) -> Result<()> {
         let name = files::name_of(&state);
         if !name.starts_with('.') {
             let [cgroups, root] = options(uuid);
-            // It refuses a state that is incomplete. The process of such a state has ended with crun.
+            // It refuses a state that is incomplete. The guard kills the process of such a state.
             on_this_thread(kernel::run(CRUN, &[&cgroups, &root, "delete", "--force", &name], ""))?;
         }
     }

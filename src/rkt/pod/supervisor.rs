@@ -55,10 +55,12 @@ pub(crate) fn run(store: &Store, folder: &PodFolder, pod: &Pod) -> Result<u8> {
     }
     pod.apps.iter().try_for_each(crun::check)?;
     let mut streams = Streams::open(pod.is_interactive).cannot("create pipes")?;
-    let _lock = crun::prepare(pod)?;
+    let lock = crun::prepare(pod)?;
     let mut network = None;
     let ended = on_this_thread(Supervisor::run(store, folder, pod, &mut network, &mut streams));
     let cleaned = crun::forget(&pod.uuid).and(network.map_or(Ok(()), Attachment::detach));
+    // An app that has outlived its crun keeps the streams open until its guard kills it.
+    drop(lock);
     streams.finish();
     let exit = ended?;
     cleaned?;
@@ -188,6 +190,7 @@ impl<'a> Supervisor<'a> {
         hide_mounts()?;
         crun::seal();
         use_usual_umask();
+        // The guards find the processes of the pod by this namespace.
         kernel::unshare(UnshareFlags::NEWUTS).cannot("create a namespace")?;
         let hostname = pod.hostname.clone().unwrap_or_else(|| format!("rkt-{}", pod.uuid));
         rustix::system::sethostname(hostname.as_bytes()).cannot("set the hostname")?;

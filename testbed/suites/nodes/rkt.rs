@@ -1,6 +1,7 @@
 //! rkt on a node, against Debian's registry: the recording of rkt 1.30, and what that has left out.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use regex::Regex;
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ use testbed::cluster::{Cluster, Kind};
 use testbed::net::Net;
 use testbed::nodes::Node;
 use testbed::process::{Lifetime, Program};
-use testbed::progress::Steps;
+use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
 use testbed::{inputs, registry};
 
@@ -35,15 +36,8 @@ const VARYING: [(&str, &str); 8] = [
 #[test]
 fn rkt_runs_pods_as_recorded_and_as_docker_would() {
     let steps = Steps::default();
-    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
-    let config = inputs::cluster(&cluster.discovery_url(1).unwrap());
-    let node = Node::create(cluster.lab(), 1, &config).unwrap().with_docker().unwrap();
-    cluster.add_machine(Box::new(node)).unwrap();
+    let cluster = node_with_registries(&steps);
     let ssh = cluster.machine(1).ssh();
-    steps.step("a node boots, and skopeo fills its registries", || {
-        cluster.fleet_ready(1, &[1], BOOT).unwrap();
-        start_registries(&cluster);
-    });
     let mut differences: Vec<_> =
         sections(DIFFERENCES).into_iter().flat_map(|(_, steps)| steps).collect();
     let mut wrong = String::new();
@@ -67,14 +61,48 @@ fn rkt_runs_pods_as_recorded_and_as_docker_would() {
     assert_eq!(differences, [], "these are no differences");
 }
 
+#[test]
+fn soak_killed_starts_of_pods_leave_nothing() {
+    let steps = Steps::default();
+    let cluster = node_with_registries(&steps);
+    let ssh = cluster.machine(1).ssh();
+
+    let script = format!(
+        "{FUNCTIONS}
+        for loop in 1 2 3 4; do systemd-run --quiet sh -c 'while :; do :; done'; done
+        kill_starts 1000 500
+        find /run/rkt/pods -name config.json | wc -l
+        rkt gc --grace-period=0 --expire-prepared=0 > /dev/null 2>&1 || echo gc has failed
+        leftovers"
+    );
+    ssh.put("kills", script.as_bytes()).unwrap();
+    let printed = steps.step("1000 starts are killed beside four busy loops", || {
+        ssh.run_within("sudo bash kills", Duration::from_hours(1)).unwrap()
+    });
+
+    let reached_crun: u32 = printed.trim().parse().expect(&printed);
+    assert!(reached_crun > 0);
+    say(&format!("  {reached_crun} of them had reached crun"));
+}
+
+fn node_with_registries(steps: &Steps) -> Cluster {
+    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
+    let config = inputs::cluster(&cluster.discovery_url(1).unwrap());
+    let node = Node::create(cluster.lab(), 1, &config).unwrap().with_docker().unwrap();
+    cluster.add_machine(Box::new(node)).unwrap();
+    steps.step("a node boots, and skopeo fills its registries", || {
+        cluster.fleet_ready(1, &[1], BOOT).unwrap();
+        start_registries(&cluster);
+    });
+    cluster
+}
+
 fn start_registries(cluster: &Cluster) {
     let ssh = cluster.machine(1).ssh();
     ssh.root("mkdir -p /var/w /run/w/vol /etc/docker && cp /usr/bin/busybox /var/w").unwrap();
     let folder = cluster.lab().dir().join("node1/root/var/w");
     let script = |text: &str| {
-        let bash =
-            Program::line("env -u http_proxy -u https_proxy -u HTTP_PROXY -u HTTPS_PROXY -C")
-                .arg(&folder);
+        let bash = Program::line("env -C").arg(&folder);
         let bash = bash.args(["bash", "-c", text, "bash", &Net::address(1).to_string()]);
         bash.inside(cluster.lab().id()).run(BOOT).unwrap()
     };

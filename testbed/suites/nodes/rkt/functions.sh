@@ -37,12 +37,29 @@ neighbour() {
 
 on() { nsenter --net="/run/netns/$1" "${@:2}"; }
 
+no_pod_runs() { await fails pgrep -f '^/dev/init|^/usr/bin/crun|^/bin/httpd|^/bin/sh guard.sh'; }
+
+# Starts COUNT pods, and kills each within MILLISECONDS: in turn rkt alone, and its whole unit.
+kill_starts() {
+    local round whom
+    RANDOM=1
+    for ((round = 1; round <= $1; round++)); do
+        ((round % 8)) || rkt image rm $V > /dev/null 2>&1
+        systemd-run --quiet --collect --unit kill$round --property KillMode=process $POD --port=80-tcp:8080 $V --exec=/bin/httpd -- -f
+        sleep "$((RANDOM % $2))e-3"
+        ((round % 2)) && whom=main || whom=all
+        systemctl kill --signal=KILL --kill-whom=$whom kill$round 2> /dev/null
+        await fails systemctl is-active kill$round
+    done
+    no_pod_runs
+}
+
 # Prints all that pods have left behind.
 leftovers() {
     grep -e /var/lib/rkt -e /run/rkt /proc/self/mountinfo
     nft list ruleset | grep -e rkt- -e vethrk
     await fails grep -q vethrk /proc/net/dev
-    await fails pgrep -f '^/dev/init|^/usr/bin/crun|^/bin/httpd'
+    no_pod_runs
     find /var/lib/rkt/pods /run/rkt/pods /run/rkt/leases -mindepth 1 2> /dev/null
     true
 }
