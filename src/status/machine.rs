@@ -24,10 +24,10 @@ use fleet::client::{FleetClient, FleetError, StateFilter};
 use fleet::wire::api::SOCKET;
 use kubernetes::health::Health;
 use rpc::document;
+use rpc::wire::prefixes::CERTIFICATES;
 use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
-use vulcand::report;
 
 const SETTINGS: &str = "20-cloudinit.conf";
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
@@ -80,7 +80,7 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area
 /// Returns `None` without certificates from ACME. The area of the store says so if that does not answer.
 async fn https(access: Option<&ClusterAccess>) -> Option<Area> {
     let records =
-        timeout(TIMEOUT, document::list(&*access?.keys, report::CERTIFICATES)).await.ok()?.ok()?;
+        timeout(TIMEOUT, document::list(&*access?.keys, CERTIFICATES)).await.ok()?.ok()?;
     let values: Vec<_> = records.values().filter_map(|node| node.value.as_deref()).collect();
     areas::https(&values, SystemClock.now())
 }

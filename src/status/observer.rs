@@ -16,12 +16,12 @@ use rpc::keys::{Keys, Read};
 use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change};
 use rpc::wire::keys_v2::Code;
+use rpc::wire::prefixes::{CERTIFICATES, FRONTENDS};
 use trust::rotation;
 use trust::securing::Awaited;
 use trust::store::Store;
 use update::cli::locksmith::ClusterAccess;
 use update::locksmith::members::Members;
-use vulcand::report::CERTIFICATES;
 
 /// Timeout for one question.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,8 +33,6 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 const EDITS_MAX: usize = 4_096;
 /// Key in which `etcd-backup.service` records its last success.
 const LAST_BACKUP: &str = "/_corebox/last-backup";
-/// Directory of the routes that `vctl` writes.
-const FRONTENDS: &str = "/vulcand/frontends";
 
 type Edit = Box<dyn FnOnce(&mut Findings) + Send>;
 

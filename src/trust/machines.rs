@@ -11,9 +11,11 @@ use base::net::tls::Role;
 use rpc::document;
 use rpc::keys::{Keys as _, Write, leaves};
 use rpc::wire::keys_v2::Code;
+use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
+use rpc::wire::semaphore::Semaphore;
 use rpc::wire::trust::{
-    CLIENTS, Call, Client, FLEET, GRANTS, Grant, NETWORK, NODE_ANSWERS, NODE_REQUESTS, REBOOT_LOCK,
-    REPORTS, Report, Rotation, SERVICES, is_machine_id,
+    CLIENTS, Call, Client, GRANTS, Grant, NODE_ANSWERS, NODE_REQUESTS, REPORTS, Report, Rotation,
+    is_machine_id,
 };
 
 /// Proof by which a machine belongs to the cluster.
@@ -177,11 +179,11 @@ pub(crate) async fn forget(store: &Store, id: &str) -> Result<()> {
     Ok(())
 }
 
-fn free_slot(semaphore: &mut Value, id: &str) {
-    let Some(holders) = semaphore.get_mut("holders").and_then(Value::as_array_mut) else { return };
-    if let Some(at) = holders.iter().position(|holder| holder == id) {
-        holders.remove(at);
-        semaphore["semaphore"] =
-            json!(semaphore["semaphore"].as_i64().unwrap_or(0).saturating_add(1));
+/// Leaves a document alone if it is no semaphore, or if the machine has no slot in it.
+fn free_slot(document: &mut Value, id: &str) {
+    if let Ok(mut semaphore) = serde_json::from_value::<Semaphore>(document.clone())
+        && semaphore.unlock(id).is_ok()
+    {
+        *document = json!(semaphore);
     }
 }

@@ -12,9 +12,6 @@ use crate::wire::{CertificateRecord, Key, Kind, Object, json};
 use base::clock::Timestamp;
 use base::route::Target;
 
-/// Directory of the certificates from ACME, with the default `-etcdKey`.
-pub const CERTIFICATES: &str = "/vulcand/certificates";
-
 /// Returns a line for each route that loses its requests to another one.
 pub(crate) fn routes(table: &Table) -> impl Iterator<Item = String> {
     table.index.hidden().into_iter().map(|Hidden { id, winner, is_same }| {
@@ -88,7 +85,7 @@ impl CertificateRecord {
     }
 }
 
-/// Returns a summary of the values below [`CERTIFICATES`], and their problems.
+/// Returns a summary of the values below [`rpc::wire::prefixes::CERTIFICATES`], and their problems.
 pub fn certificate_status(values: &[&str], now: Timestamp) -> (String, Vec<String>) {
     let records: Vec<CertificateRecord> =
         values.iter().filter_map(|text| json::parse(text).ok()).collect();

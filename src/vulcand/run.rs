@@ -23,7 +23,7 @@ use base::net::{Address, Net};
 use base::random::Random;
 use base::tasks::Tasks;
 use rpc::keys::Keys;
-use rpc::wire::trust::{FLEET, SERVICES};
+use rpc::wire::prefixes::{FLEET, SERVICES};
 use rpc::{balancers, mirror};
 
 /// Time for which the start waits for the store, so that the first requests see its present keys.

@@ -2,21 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
 use serde_json::json;
 
 use crate::wire::middlewares::ALLOW;
 use crate::wire::{Key, Kind};
 use rpc::balancers::{self, Frontend};
-
-/// Value of `/services/NAME/INSTANCE`, if its service has a route.
-#[derive(Debug, Deserialize)]
-struct Listed {
-    host: String,
-    port: u16,
-    route: Option<String>,
-    frontend: Option<Frontend>,
-}
+use rpc::wire::services::Entry;
 
 #[derive(Debug)]
 struct Instance {
@@ -27,9 +18,9 @@ struct Instance {
 
 impl Instance {
     fn parse(text: &str) -> Option<Self> {
-        let Listed { host, port, route, frontend } = serde_json::from_str(text).ok()?;
-        let frontend = frontend.or(route.map(Frontend::plain))?;
-        Some(Self { text: text.to_owned(), address: balancers::address(&host, port), frontend })
+        let Entry { host, port, route, frontend, .. } = serde_json::from_str(text).ok()?;
+        let frontend = frontend.map(|boxed| *boxed).or(route.map(Frontend::plain))?;
+        Some(Self { text: text.to_owned(), address: balancers::address(&host, port?), frontend })
     }
 }
 

@@ -11,9 +11,10 @@ use base::cli::context::{NAME_RULE, is_name};
 use base::clock::Clock as _;
 use base::net::tls::{Authority, Role};
 use base::random;
+use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::{
-    BadToken, CLIENTS, Certified, Client, FLEET, Join, MemberKeys, NewPerson, NewToken, REPORTS,
-    ROTATING, Report, TOKENS, Token, TokenRecord, USES_MAX, is_machine_id, is_of_secret,
+    BadToken, CLIENTS, Certified, Client, Join, MemberKeys, NewPerson, NewToken, REPORTS, ROTATING,
+    Report, TOKENS, Token, TokenRecord, USES_MAX, is_machine_id, is_of_secret,
 };
 use store::tree_v2::Depth;
 use store::{Compare, Expect};

@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers;
+use rpc::wire::prefixes::{FLEET, KUBERNETES, OF_ACME, SERVICES, VULCAND};
 use rpc::wire::trust::{
-    self, CLIENTS, Client, FLEET, GRANTS, Grant, MEMBER_BALANCER, PREFIXES, Prefixes, REPORTS,
-    ROTATION, SERVICES,
+    self, CLIENTS, Client, GRANTS, Grant, MEMBER_BALANCER, PREFIXES, Prefixes, REPORTS, ROTATION,
 };
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
@@ -21,12 +21,6 @@ use store::mvcc::{KeyRange, Snapshot};
 use store::tree_v2::{Depth, TreeV2};
 use store::{Command, Delete, Put};
 
-const VULCAND: &str = "/vulcand";
-/// Keys that the balancers of members write when they order certificates.
-const OF_ACME: [&str; 4] =
-    ["/vulcand/acme/", "/vulcand/certificates/", "/vulcand/challenges/", "/vulcand/issuers/"];
-/// Prefix of the v3 keys of Kubernetes, with its Secrets.
-const KUBERNETES: &str = "/registry";
 /// Longest TTL of a balancer's list, in seconds.
 const LIST_TTL_MAX: u64 = 60;
 
@@ -183,7 +177,8 @@ impl Rights<'_> {
                 self.write_list(path, write)
             }
             (Role::Balancer, Some(_)) if self.holder.name == MEMBER_BALANCER => {
-                require(OF_ACME.iter().any(|start| path.starts_with(start)), Denied::Role)
+                let is_inside = |folder| below(path, folder).is_some_and(|rest| !rest.is_empty());
+                require(OF_ACME.into_iter().any(is_inside), Denied::Role)
             }
             (Role::Worker, Some(write)) => self.write_as_worker(path, write),
             (Role::Worker | Role::Balancer | Role::ReadOnly | Role::Joining, _) => {

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::trust::rights::{Denied, KeyWrite, Rights, Verdict, require};
 use crate::trust::worker_keys::{OTHER_ADDRESS, is_pinned, parsed};
-use rpc::wire::trust::NETWORK;
+use rpc::wire::prefixes::NETWORK;
 use store::tree_v2::Depth;
 
 /// Leases of one machine. It has a second one while the network is renumbered.

@@ -1,26 +1,27 @@
 //! The v2 keys that a worker writes about itself, and the values that they may have. Pure.
 //!
-//! Other machines act on these values, so a worker must not speak for another one in them. The types here are
-//! the checked parts of the formats of fleet and locksmith.
+//! Other machines act on these values, so a worker must not speak for another one in them. The shared types are
+//! destructured, so that a new field does not compile until it has a rule here.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::trust::rights::{Denied, KeyWrite, Rights, Stored, Verdict, below, require};
-use rpc::wire::trust::{
-    CLIENTS, Client, FLEET, Listing, NETWORK, NODE_REQUESTS, NodeRequest, REBOOT_LOCK, REPORTS,
-    Report, SERVICES,
-};
+use rpc::wire::machines::{DISABLE_ENGINE, DRAIN, MOVE_FAILED};
+use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
+use rpc::wire::semaphore::Semaphore;
+use rpc::wire::services::Entry;
+use rpc::wire::trust::{CLIENTS, Client, Listing, NODE_REQUESTS, NodeRequest, REPORTS, Report};
 use store::{Expect, Put};
 
 /// Longest value, in bytes. The longest usual one is a registration with its metadata.
 const VALUE_BYTES_MAX: usize = 16 << 10;
-/// Metadata by which a machine asks for a drain, and learns of its failure.
-const DRAIN_KEYS: [&str; 2] = ["corebox.drain", "corebox.move-failed"];
 
+const OTHER_FORMAT: Denied = Denied::Value("the value has another format");
 const NOT_OWN: Denied = Denied::Value("the value names another machine");
 pub(super) const OTHER_ADDRESS: Denied = Denied::Value(
     "the address is neither the one that the machine connects from, nor one that it has joined with",
@@ -43,34 +44,23 @@ struct State {
     machine_state: Machine,
 }
 
-/// A field that is unknown here may mean something to a balancer.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Entry {
-    host: String,
-    port: Option<u16>,
-    route: Option<String>,
-    frontend: Option<Box<rpc::balancers::Frontend>>,
-    unit: String,
-    machine: String,
-    registry: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Semaphore {
-    #[serde(rename = "semaphore")]
-    free: i64,
-    max: i64,
-    holders: Option<Vec<String>>,
-}
-
 pub(super) fn parsed<T: DeserializeOwned>(put: &Put) -> Result<T, Denied> {
     // serde takes a struct from a list too, in which a revocation would not find the machine.
-    let is_object =
-        serde_json::from_str(&put.value).is_ok_and(|value: serde_json::Value| value.is_object());
+    let is_object = serde_json::from_str(&put.value).is_ok_and(|value: Value| value.is_object());
     let value = serde_json::from_str(&put.value).ok().filter(|_| is_object);
-    value.ok_or(Denied::Value("the value has another format"))
+    value.ok_or(OTHER_FORMAT)
+}
+
+/// Parses an object that has just the fields that `T` itself writes. Another one may mean something to its readers.
+fn parsed_strictly<T: Serialize + DeserializeOwned>(text: &str) -> Option<T> {
+    let given: Map<String, Value> = serde_json::from_str(text).ok()?;
+    let value: T = serde_json::from_str(text).ok()?;
+    let Ok(Value::Object(own)) = serde_json::to_value(&value) else { return None };
+
+    let all_are_known = given.keys().all(|name| own.contains_key(name));
+    let none_is_missing =
+        own.iter().all(|(name, value)| value.is_null() || given.contains_key(name));
+    (all_are_known && none_is_missing).then_some(value)
 }
 
 /// Checks that a write happens only if the key is still as it was checked.
@@ -143,7 +133,7 @@ impl Rights<'_> {
             )
             | (["rooms", id], KeyWrite::Put(_)) => require(*id == own, Denied::Role),
             (["machines", id, "metadata", key], _) => {
-                require(*id == own && DRAIN_KEYS.contains(key), Denied::Role)
+                require(*id == own && [DRAIN, MOVE_FAILED].contains(key), Denied::Role)
             }
             // Without `recursive`, only an empty directory goes.
             (["states", _], KeyWrite::Delete(_)) => Ok(()),
@@ -178,7 +168,7 @@ impl Rights<'_> {
         }
         let Machine { id, address, capabilities } = parsed(put)?;
         require(id == self.id(), NOT_OWN)?;
-        let follows = capabilities.is_some_and(|all| all.get("DISABLE_ENGINE") == Some(&true));
+        let follows = capabilities.is_some_and(|all| all.get(DISABLE_ENGINE) == Some(&true));
         require(follows, Denied::Value("a worker needs fleet's `disable_engine`"))?;
         if address.is_empty() { Ok(()) } else { self.has_host(&address) }
     }
@@ -202,11 +192,15 @@ impl Rights<'_> {
 
     fn write_entry(&self, path: &str, write: KeyWrite<'_>) -> Verdict {
         let KeyWrite::Put(put) = write else {
-            let is_own =
-                |old: Stored| old.parsed().is_some_and(|entry: Entry| entry.machine == self.id());
+            let is_own = |old: Stored| {
+                old.parsed().is_some_and(|entry: Entry| {
+                    entry.machine == self.id() && !entry.registry.is_empty()
+                })
+            };
             return require(self.stored(path).is_none_or(is_own), Denied::Conflict);
         };
-        let Entry { host, port, route, frontend, unit, machine, registry } = parsed(put)?;
+        let Entry { host, port, route, frontend, unit, machine, registry } =
+            parsed_strictly(&put.value).ok_or(OTHER_FORMAT)?;
         require(machine == self.id() && registry == FLEET, NOT_OWN)?;
         let is_own = |address| self.has_address(address) || self.has_container(address);
         require(host.parse().is_ok_and(is_own), OTHER_ADDRESS)?;
@@ -227,10 +221,11 @@ impl Rights<'_> {
                 let old = self.stored(path);
                 is_pinned(&put.expect, old.as_ref())?;
                 let before = match old {
-                    None => Semaphore { free: 1, max: 1, holders: None },
-                    Some(old) => old.parsed().ok_or(Denied::Role)?,
+                    None => Semaphore::new(),
+                    Some(old) => parsed_strictly(&old.value).ok_or(Denied::Role)?,
                 };
-                let is_own = changes_only(self.id(), &before, &parsed(put)?);
+                let after = parsed_strictly(&put.value).ok_or(OTHER_FORMAT)?;
+                let is_own = changes_only(self.id(), &before, &after);
                 require(is_own, Denied::Value("a worker takes and frees only its own slot"))
             }
             _ => Err(Denied::Role),
@@ -240,18 +235,18 @@ impl Rights<'_> {
 
 /// Returns `true` if two semaphores differ at most in the slot of one machine, which has taken a free one.
 fn changes_only(id: &str, before: &Semaphore, after: &Semaphore) -> bool {
-    let split = |semaphore: &Semaphore| {
+    let split = |Semaphore { holders, available: _, max: _ }: &Semaphore| {
         let (own, mut others): (Vec<_>, Vec<_>) =
-            semaphore.holders.iter().flatten().cloned().partition(|holder| holder == id);
+            holders.iter().flatten().cloned().partition(|holder| holder == id);
         others.sort();
         (own.len(), others)
     };
     let ((had, others), (has, remaining)) = (split(before), split(after));
     let free = match (had, has) {
-        (0, 1) if before.free > 0 => before.free - 1,
-        (1, 0) => before.free.saturating_add(1),
-        _ if had == has => before.free,
+        (0, 1) if before.available > 0 => before.available - 1,
+        (1, 0) => before.available.saturating_add(1),
+        _ if had == has => before.available,
         _ => return false,
     };
-    (before.max, free, others) == (after.max, after.free, remaining)
+    (before.max, free, others) == (after.max, after.available, remaining)
 }

@@ -39,6 +39,7 @@ use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::keys_v3::KeysV3;
 use rpc::v3;
+use rpc::wire::prefixes::NETWORK;
 
 /// The entry in the table of applets.
 pub const APPLET: Applet =
@@ -61,7 +62,7 @@ const VALUES: &[(&str, &str, &str, &str)] = &[
         "",
         "Store endpoints, separated by commas [default: http://127.0.0.1:2379,http://127.0.0.1:4001]",
     ),
-    ("etcd-prefix", "KEY", "/coreos.com/network", "Directory of the network in the store"),
+    ("etcd-prefix", "KEY", NETWORK, "Directory of the network in the store"),
     ("etcd-cafile", "FILE", "", "Trusted CAs for the store's certificates"),
     ("etcd-certfile", "FILE", "", "Certificate to show to the store"),
     ("etcd-keyfile", "FILE", "", "Private key of the certificate"),

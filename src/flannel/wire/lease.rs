@@ -14,7 +14,7 @@ pub enum Dialect {
     V3,
 }
 
-/// Node that has a subnet.
+/// Node that has a subnet. The store refuses a worker's lease with a field that `etcd::trust::subnets` does not know.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Attributes {

@@ -10,13 +10,14 @@ use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::wire::{api, registry};
+use crate::wire::api;
 use base::exit::Hint;
 use base::go_duration;
 use base::http::client::Login;
 use base::http::guard::PortSettings;
 use base::net::tls::{KeyPair, TlsFiles};
 use base::url::Url;
+use rpc::wire::prefixes::FLEET;
 
 /// Default configuration file, which may be missing.
 pub const FILE: &str = "/etc/fleet/fleet.conf";
@@ -341,7 +342,7 @@ fn build(
             user,
             password: text("etcd_password").unwrap_or_default(),
         }),
-        key_prefix: text("etcd_key_prefix").unwrap_or_else(|| registry::PREFIX.to_owned()),
+        key_prefix: text("etcd_key_prefix").unwrap_or_else(|| format!("{FLEET}/")),
         request_timeout: request_timeout.unwrap_or(Duration::from_secs(1)),
         engine_reconcile_interval: interval.unwrap_or(Duration::from_secs(2)),
         public_ip: text("public_ip"),

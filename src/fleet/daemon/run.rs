@@ -33,7 +33,7 @@ use crate::daemon::engine::drain;
 use crate::daemon::engine::vanished;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::{Checker, LocalChecker};
-use crate::daemon::services::directory::{self, Directory};
+use crate::daemon::services::directory::Directory;
 use crate::daemon::services::monitor::{Monitor, MonitorContext};
 use crate::daemon::source::Source;
 use crate::daemon::view::ClusterView;
@@ -56,6 +56,7 @@ use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::members_http::MembersClient;
 use rpc::mirror;
+use rpc::wire::prefixes::SERVICES;
 
 /// Version of fleet with the same formats and protocols.
 pub const FLEET_VERSION: &str = "1.0.0";
@@ -260,7 +261,7 @@ impl Daemon {
         let keys = (context.keys)(config);
         let paths = RegistryPaths::below(&config.key_prefix);
         let view = ClusterView::new(&paths, config.agent_ttl);
-        let addresses = mirror::follow(keys.clone(), directory::PREFIX, &tasks);
+        let addresses = mirror::follow(keys.clone(), SERVICES, &tasks);
         tasks.spawn_until_stopped("directory", context.directory.clone().follow(addresses));
         let names = mirror::follow(keys.clone(), &paths.names(), &tasks);
         tasks.spawn_until_stopped("names", context.directory.clone().follow_names(names));

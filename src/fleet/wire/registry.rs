@@ -34,21 +34,11 @@ use crate::wire::service_record::digits;
 use crate::wire::unit_file::UnitHash;
 use crate::wire::vitals::Vitals;
 use base::host::conditions::Conditions;
-
-/// Default prefix of fleet's keys.
-pub const PREFIX: &str = "/_coreos.com/fleet/";
-
-/// Metadata of a machine that gets no units, and whose units move away. The value is the reason.
-pub const DRAIN: &str = "corebox.drain";
-
-/// Metadata of a machine whose drain or rebalance was given up. The value is the reason.
-pub const MOVE_FAILED: &str = "corebox.move-failed";
+pub use rpc::wire::machines::{DISABLE_ENGINE, DRAIN, MOVE_FAILED};
+use rpc::wire::prefixes::FLEET;
 
 /// Prefix of the drain reason for a reboot. The boot id follows, so that the next boot ends it.
 pub const DRAIN_FOR_RESTART: &str = "restart-";
-
-/// Capability of a machine that never leads.
-pub const DISABLE_ENGINE: &str = "DISABLE_ENGINE";
 
 /// Version of the engine schema that this program uses.
 pub const ENGINE_VERSION: u64 = 1;
@@ -151,7 +141,7 @@ pub struct RegistryPaths {
 
 impl Default for RegistryPaths {
     fn default() -> Self {
-        Self::below(PREFIX)
+        Self::below(FLEET)
     }
 }
 

@@ -13,6 +13,7 @@ use super::ignition::validate::validate;
 use super::ignition::{Reading, Report, Version, data_url, legacy};
 use base::exit::chain;
 use base::yaml::{self, Entry, Node};
+use rpc::wire::prefixes::NETWORK;
 
 const VERSION: Version = Version { major: 2, minor: 3 };
 
@@ -334,8 +335,7 @@ impl Services<'_> {
                     format!(" --{flag}={}", quoted(&self.filled(value).unwrap_or_default()))
                 }));
             }
-            let prefix =
-                setting("etcd_prefix").unwrap_or("/coreos.com/network").trim_end_matches('/');
+            let prefix = setting("etcd_prefix").unwrap_or(NETWORK).trim_end_matches('/');
             write!(text, " set {prefix}/config {}", quoted(network)).ok();
         }
         self.drop_in("flanneld.service", "flannel", &text);

@@ -1,7 +1,13 @@
-//! Formats of the store's client APIs.
+//! Formats of the store's client APIs, and of the keys that several products share.
+//!
+//! `docs/formats/README.md` says how to add a field.
 
 pub mod keys_v2;
+pub mod machines;
 pub mod peer_urls;
+pub mod prefixes;
 pub mod recovery;
+pub mod semaphore;
+pub mod services;
 pub mod trust;
 pub mod v3;

@@ -10,6 +10,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::balancers;
+use crate::wire::prefixes::SERVICES;
 use base::net::tls::{Authority, Holder, Issued, Role, RoleHolder, Secret};
 use base::sha256::Sha256;
 
@@ -28,16 +29,8 @@ pub const PREFIXES: &str = "/_corebox/trust/prefixes";
 /// Directory of the sealed secrets of units.
 pub const SECRETS: &str = "/_corebox/secrets";
 
-/// Directory of fleet. Workers know no other.
-pub const FLEET: &str = "/_coreos.com/fleet";
-/// Directory of the [`Grant`]s below it, by machine id.
+/// Directory of the [`Grant`]s below that of fleet, by machine id.
 pub const GRANTS: &str = "_grants";
-/// Directory of the healthy instances of services.
-pub const SERVICES: &str = "/services";
-/// Directory of flannel's network.
-pub const NETWORK: &str = "/coreos.com/network";
-/// Directory of the reboot lock.
-pub const REBOOT_LOCK: &str = "/coreos.com/updateengine/rebootlock";
 
 /// Directory of the open [`NodeRequest`]s, by machine id.
 pub const NODE_REQUESTS: &str = "/_corebox/kubernetes/requests";
@@ -298,7 +291,7 @@ pub struct Grant {
     pub listings: BTreeMap<String, Listing>,
 }
 
-/// The parts of a key below [`SERVICES`] that come from the unit file.
+/// The parts of an [`Entry`](super::services::Entry) that come from the unit file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     pub unit: String,

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::wire::locksmith::{self, Holder, Refusal, Semaphore};
+use crate::wire::locksmith::{self, Holder};
 use base::clock::Timestamp;
 use base::exit::Hint;
 use base::random::Random;
 use rpc::document;
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
 use rpc::wire::keys_v2::Code;
+use rpc::wire::semaphore::{Refusal, Semaphore};
 
 /// Number of attempts to change a semaphore that others change too.
 const ATTEMPTS_MAX: u32 = 20;

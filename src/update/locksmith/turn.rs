@@ -2,8 +2,9 @@
 
 use crate::locksmith::fleet_lock::{FleetLock, FleetLockError};
 use crate::locksmith::lock::{LockError, RebootLock};
-use crate::wire::locksmith::{Holder, Refusal};
+use crate::wire::locksmith::Holder;
 use base::clock::Timestamp;
+use rpc::wire::semaphore::Refusal;
 
 /// Place of the lock.
 #[derive(Debug)]

@@ -34,6 +34,7 @@ use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::keys_v3::KeysV3;
 use rpc::v3;
+use rpc::wire::prefixes::VULCAND;
 
 const ABOUT: &str = "Load-balance HTTP requests, configured through the store";
 
@@ -57,7 +58,7 @@ struct Flags {
     #[arg(long, value_name = "URL")]
     etcd: Vec<String>,
     /// Directory of the keys
-    #[arg(long, value_name = "PATH", default_value = "vulcand")]
+    #[arg(long, value_name = "PATH", default_value = VULCAND.trim_start_matches('/'))]
     etcd_key: String,
     /// API of the store that has the keys: 2 or 3
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]

@@ -35,11 +35,10 @@ use rpc::document;
 use rpc::keys::{KeysFailure, Write};
 use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change, Values};
+use rpc::wire::prefixes::CERTIFICATES;
 
 /// Decisions that wait for a round. More than these would exceed the rate of events anyway.
 pub const DECISIONS_MAX: usize = 4_096;
-/// Directory of vulcand's certificates from ACME.
-const CERTIFICATES: &str = "/vulcand/certificates";
 /// Longest time between two rounds, and between two looks at the members.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Shortest time between two rounds, and the further time for each state, since a round reads all.

@@ -9,51 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use crate::daemon::job::Unit;
 use crate::daemon::services::steady::Names;
 use base::durable_file::{self, Attributes};
-use rpc::balancers::Frontend;
 use rpc::mirror::Change;
-
-/// Directory of the keys in the store.
-pub const PREFIX: &str = rpc::wire::trust::SERVICES;
+use rpc::wire::prefixes::SERVICES;
+pub use rpc::wire::services::Entry;
 
 /// Least time between two saves of the copy.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Value of a key.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Address of the machine.
-    pub host: String,
-    /// Port of the instance.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub port: Option<u16>,
-    /// Requests that load balancers send to it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub route: Option<String>,
-    /// The same with settings, in place of `route`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub frontend: Option<Box<Frontend>>,
-    #[serde(default)]
-    pub unit: String,
-    /// Id of its machine.
-    #[serde(default)]
-    pub machine: String,
-    /// Registry that has the unit, since several may share a store. Empty for a key of another writer.
-    #[serde(default)]
-    pub registry: String,
-}
-
-impl Entry {
-    /// Returns the text of the value.
-    pub fn to_json(&self) -> String {
-        serde_json::json!(self).to_string()
-    }
-}
 
 /// Name of a service, and of one of its instances.
 pub type Place = (String, String);
@@ -66,7 +32,7 @@ pub fn place(unit: &Unit, machine: &str) -> Place {
 
 /// Returns the path of a key.
 pub fn path((service, instance): &Place) -> String {
-    format!("{PREFIX}/{service}/{instance}")
+    format!("{SERVICES}/{service}/{instance}")
 }
 
 /// Entries by service and instance.
@@ -153,7 +119,8 @@ impl Directory {
 }
 
 fn apply(all: &mut Entries, path: &str, value: Option<&str>) {
-    let place = path.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix('/')?.split_once('/'));
+    let place =
+        path.strip_prefix(SERVICES).and_then(|rest| rest.strip_prefix('/')?.split_once('/'));
     if let Some((service, instance)) = place {
         let entry = value.and_then(|value| serde_json::from_str(value).ok());
         put(all, (service.to_owned(), instance.to_owned()), entry);

@@ -2,7 +2,8 @@
 
 use super::*;
 use base::net::tls::{KeyPair, Role, uncertified};
-use rpc::wire::trust::{FLEET, Grant, SECRETS};
+use rpc::wire::prefixes::FLEET;
+use rpc::wire::trust::{Grant, SECRETS};
 
 const DB: &str = "[Service]\nExecStart=/db\n[X-Fleet]\nSecret=password\nMachineMetadata=role=db\n";
 
