@@ -1,6 +1,7 @@
 //! Turns the answers of the system's parts into summaries and problems. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -65,18 +66,13 @@ pub(crate) fn units(states: &BTreeMap<String, UnitState>) -> Area {
     area
 }
 
-/// Reads the login messages, by their paths. Headings and warnings are not errors.
-pub(crate) fn config(messages: &BTreeMap<String, String>) -> Area {
-    let mut area = Area::new("config", "no errors");
-    for (path, text) in messages {
-        let lines =
-            || text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.ends_with(':'));
-        let is_remark =
-            |line: &&str| ["warning: ", "the journal has"].iter().any(|word| line.contains(word));
-        if let Some(line) = lines().find(|line| !is_remark(line)) {
-            area.problem(line, format!("cat '{path}'"));
-            "has errors".clone_into(&mut area.summary);
-        }
+/// Takes the errors by the paths of their login messages, and names the first of each.
+pub(crate) fn config(errors: &BTreeMap<PathBuf, Vec<String>>) -> Area {
+    let mut area = Area::new("config", if errors.is_empty() { "no errors" } else { "has errors" });
+    for (path, errors) in errors {
+        let mut lines = errors.iter().flat_map(|error| error.lines()).map(str::trim);
+        let first = lines.find(|line| !line.ends_with(':')).unwrap_or("the config has errors");
+        area.problem(first, format!("cat '{}'", path.display()));
     }
     area
 }
@@ -270,14 +266,10 @@ mod tests {
     }
 
     #[test]
-    fn warnings_of_a_config_are_no_problem() {
-        let message =
-            |lines: &str| config(&[("a".to_owned(), format!("Problems with a:\n{lines}"))].into());
-        assert_eq!(problems(&message("  line 1: warning: unrecognized key\n")), [""; 0]);
-        assert_eq!(
-            problems(&message("  line 1: warning: a\n  line 2: error: b\n")),
-            ["line 2: error: b"]
-        );
+    fn first_error_of_each_message_is_a_problem() {
+        assert_eq!(config(&BTreeMap::new()), Area::new("config", "no errors"));
+        let errors = [("a".into(), vec!["one\nhint: b".to_owned(), "two".to_owned()])];
+        assert_eq!(problems(&config(&errors.into())), ["one"]);
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! Asks the parts of the system on this machine. One that neither runs nor is set up here is not asked, and is no problem.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -28,6 +27,7 @@ use rpc::wire::prefixes::CERTIFICATES;
 use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
+use update::wire::update_bus::{IDLE, SlotState};
 
 const SETTINGS: &str = "20-cloudinit.conf";
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
@@ -71,7 +71,7 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area
     let units = listed
         .as_ref()
         .map_or_else(|why| Area::unknown("units", why, "systemctl status"), areas::units);
-    let config = areas::config(&messages());
+    let config = areas::config(&motd::config_errors(Path::new("/")));
     let areas =
         [system, units, config, resources, clocks, store, machines, services, network].into_iter();
     areas.chain(kubernetes).chain(https).chain([updates, backup]).collect()
@@ -102,16 +102,6 @@ fn http() -> HttpClient {
     HttpClient::new(Arc::new(TokioNet::default()))
 }
 
-/// Returns the login messages about the config, by their paths.
-fn messages() -> BTreeMap<String, String> {
-    let paths = base::directory::list(motd::DIRECTORY.as_ref()).unwrap_or_default();
-    let texts = paths
-        .into_iter()
-        .filter_map(|path| Some((path.display().to_string(), std::fs::read_to_string(path).ok()?)));
-    let writers = ["cloudinit", "extension", "ignition", "trust"];
-    texts.filter(|(path, _)| writers.iter().any(|name| path.contains(name))).collect()
-}
-
 async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
     let mut system =
         Area::new("system", format!("version {}", Config::read(&Linux::default()).version));
@@ -128,17 +118,16 @@ async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
     if has_engine {
         match within(async { asked.await.map_err(|error| chain(&error)) }).await {
             Ok((slots, (_, _, operation, version, _), failure, fallback)) => {
-                let running = slots.iter().filter(|(_, _, state, _)| state.starts_with("running"));
+                let running = slots.iter().filter(|(_, _, state, _)| {
+                    SlotState::parse(state).is_some_and(SlotState::is_running)
+                });
                 system
                     .summary
                     .extend(running.map(|(slot, _, state, _)| format!(", {state} in slot {slot}")));
-                let operation =
+                let words =
                     operation.trim_start_matches("UPDATE_STATUS_").replace('_', " ").to_lowercase();
-                updates.summary = if operation == "idle" {
-                    operation
-                } else {
-                    format!("{operation}: version {version}")
-                };
+                updates.summary =
+                    if operation == IDLE { words } else { format!("{words}: version {version}") };
                 areas::add_update_results(&mut updates, [failure, fallback]);
             }
             Err(why) => updates = Area::unknown("updates", why, "systemctl status update-engine"),

@@ -68,8 +68,10 @@ impl Sandbox {
 
     /// Returns the message that a login shows, and all other files.
     pub fn message_and_files(&self) -> Result<(String, Vec<(PathBuf, String)>), LabError> {
-        let is_message = |(path, _): &(PathBuf, String)| path.starts_with("/run/motd.d");
-        let (message, files): (Vec<_>, _) = self.files()?.into_iter().partition(is_message);
+        let mut files = self.files()?;
+        files.retain(|(path, _)| !path.starts_with("/run/corebox-config-errors"));
+        let (message, files): (Vec<_>, _) =
+            files.into_iter().partition(|(path, _)| path.starts_with("/run/motd.d"));
         Ok((message.into_iter().map(|(_, text)| text).collect(), files))
     }
 

@@ -19,6 +19,8 @@ pub(crate) struct Report<'a> {
     console: &'a mut (dyn Write + Send),
     program: &'static str,
     lines: Vec<String>,
+    /// Problems that `corebox status` counts.
+    errors: Vec<String>,
 }
 
 impl std::fmt::Debug for Report<'_> {
@@ -29,7 +31,7 @@ impl std::fmt::Debug for Report<'_> {
 
 impl<'a> Report<'a> {
     pub(crate) fn new(console: &'a mut (dyn Write + Send)) -> Self {
-        Self { console, program: "coreos-cloudinit", lines: Vec::new() }
+        Self { console, program: "coreos-cloudinit", lines: Vec::new(), errors: Vec::new() }
     }
 
     /// Names another program on the console.
@@ -40,7 +42,13 @@ impl<'a> Report<'a> {
     /// Reports an error everywhere.
     pub(crate) fn error(&mut self, words: &str) {
         error!("{words}");
+        self.show_error(words);
+    }
+
+    /// Reports an error that the caller writes to the journal.
+    pub(crate) fn show_error(&mut self, words: &str) {
         self.show(words);
+        self.errors.push(words.to_owned());
     }
 
     /// Reports findings: all of them to the journal, the first ones to the console and login
@@ -53,6 +61,9 @@ impl<'a> Report<'a> {
                 Kind::Warning | Kind::Deprecated => warn!("user-data {finding}"),
                 Kind::Info => info!("user-data {finding}"),
             }
+            if finding.kind == Kind::Error && self.errors.len() < FINDINGS_MAX {
+                self.errors.push(format!("user-data {finding}"));
+            }
             if matches!(finding.kind, Kind::Error | Kind::Warning) && shown < FINDINGS_MAX {
                 self.show(&format!("user-data {finding}"));
                 shown += 1;
@@ -63,7 +74,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Reports a problem on the console and in the login message.
+    /// Shows a remark on the console and in the login message.
     pub(crate) fn show(&mut self, words: &str) {
         // The machine may have no console.
         self.console.write_all(format!("{}: {words}\r\n", self.program).as_bytes()).ok();
@@ -81,7 +92,9 @@ impl<'a> Report<'a> {
         if !lines.is_empty() {
             lines.insert(0, "This machine is not all that its user-data asks for:".to_owned());
         }
-        if let Err(error) = LoginMessage::new(&root.at("/"), &format!("50-{name}")).set(&lines) {
+
+        let message = LoginMessage::new(&root.at("/"), &format!("50-{name}"));
+        if let Err(error) = message.set_for_config(&lines, &self.errors) {
             warn!(why = chain(&error), "cannot change the login message");
         }
     }
@@ -103,6 +116,23 @@ mod tests {
     use std::{fs, io};
 
     use super::*;
+
+    #[test]
+    fn error_counts_behind_any_number_of_warnings() {
+        let folder = tempfile::tempdir().unwrap();
+        let errors_of = |findings: &[Finding]| {
+            let mut console = io::sink();
+            let mut report = Report::new(&mut console);
+            report.findings(findings);
+            report.write_login_message_as("a", &Root::new(folder.path()));
+            base::motd::config_errors(folder.path()).into_values().flatten().collect::<Vec<_>>()
+        };
+
+        let mut findings = vec![Finding::warning(1, "unknown"); FINDINGS_MAX];
+        assert_eq!(errors_of(&findings), [""; 0]);
+        findings.push(Finding::error(2, "odd"));
+        assert_eq!(errors_of(&findings), ["user-data line 2: error: odd"]);
+    }
 
     #[test]
     fn login_message_lasts_until_the_next_clean_run() {

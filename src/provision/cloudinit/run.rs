@@ -115,7 +115,7 @@ pub async fn run(
         // Whoever names a file sees the error.
         Err(error) if matches!(options.sources[..], [Source::File(_)]) => return Err(error),
         Err(error) => {
-            report.show(&chain(&error));
+            report.show_error(&chain(&error));
             report.write_login_message(&options.sources, &machine.root);
             return Err(error);
         }
@@ -403,7 +403,7 @@ fn keep_withdrawn_keys(
     };
     warn!(kept = kept.len(), ignored = new.len(), "{words}");
     if !kept.is_empty() || !has_own_keys {
-        report.show(words);
+        report.show_error(words);
     }
     ssh_keys.extend(kept);
 }

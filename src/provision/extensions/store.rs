@@ -223,7 +223,7 @@ impl Store {
 
     /// Shows these problems at login, or none.
     pub(super) fn write_login_message(&self, lines: &[String]) -> Result<(), FileError> {
-        LoginMessage::new(&self.0.at("/"), "40-extensions").set(lines)
+        LoginMessage::new(&self.0.at("/"), "40-extensions").set_for_config(lines, lines)
     }
 }
 

@@ -136,7 +136,7 @@ pub(crate) async fn run(
         });
     }
     for warning in warnings::of(&Config::of(&merged)) {
-        report.show(&warning);
+        report.show_error(&warning);
     }
     report.write_login_message_as("ignition", &machine.root);
     result.is_ok()

@@ -112,7 +112,8 @@ impl Agent {
         for problem in &problems {
             tracing::warn!("{problem}");
         }
-        if let Err(error) = LoginMessage::new(&self.root.at("/"), "44-trust").set(&problems) {
+        let message = LoginMessage::new(&self.root.at("/"), "44-trust");
+        if let Err(error) = message.set_for_config(&problems, &problems) {
             tracing::warn!("{}", chain(&error));
         }
         *shown = Some(problems);

@@ -14,7 +14,7 @@ use zbus::object_server::SignalEmitter;
 use crate::engine::daemon::{EngineError, EngineHandle, Order};
 use crate::engine::slots::{SlotName, SlotStatus};
 use crate::engine::status::Status;
-use crate::wire::update_bus::{PATH, SERVICE, SlotRow, StatusRow};
+use crate::wire::update_bus::{PATH, SERVICE, SlotRow, SlotState, StatusRow};
 use base::exit::chain;
 
 /// Progress after which a signal is sent.
@@ -115,14 +115,14 @@ fn slot_row(slot: &SlotStatus) -> SlotRow {
         None => (String::new(), None),
     };
     let state = match (slot.running, &slot.kernel, tries) {
-        (true, _, None) => "running",
-        (true, _, Some(_)) => "running on trial",
-        (false, None, _) => "empty",
-        (false, Some(_), None) => "ready",
-        (false, Some(_), Some(0)) => "failed",
-        (false, Some(_), Some(_)) => "next",
+        (true, _, None) => SlotState::Running,
+        (true, _, Some(_)) => SlotState::OnTrial,
+        (false, None, _) => SlotState::Empty,
+        (false, Some(_), None) => SlotState::Ready,
+        (false, Some(_), Some(0)) => SlotState::Failed,
+        (false, Some(_), Some(_)) => SlotState::Next,
     };
-    (name.to_owned(), version, state.to_owned(), tries.unwrap_or(0))
+    (name.to_owned(), version, state.name().to_owned(), tries.unwrap_or(0))
 }
 
 /// Serves the engine on a bus, and sends its status until `stop`.

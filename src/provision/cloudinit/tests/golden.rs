@@ -20,11 +20,12 @@ const RECORDING: &str = include_str!("../../../../testbed/golden/cloudinit.txt")
 const DIFFERENCES: &str = include_str!("../../../../testbed/golden/cloudinit-differences.txt");
 
 /// Records of what a source made or claims, and login messages. CoreOS's coreos-cloudinit has none.
-const OURS_ALONE: [&str; 4] = [
+const OURS_ALONE: [&str; 5] = [
     "/var/lib/coreos-cloudinit/provisioned/",
     "/var/lib/coreos-cloudinit/hostname.json",
     "/var/lib/coreos-cloudinit/key-set",
     "/run/motd.d/",
+    "/run/corebox-config-errors/",
 ];
 
 const VALIDATED: &str = "$ coreos-cloudinit -validate ";
