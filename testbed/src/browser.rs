@@ -11,8 +11,8 @@ use crate::error::LabError;
 use crate::process::{Lifetime, Program, RunningProgram};
 use crate::wait;
 
-/// Timeout for a command, and for a condition on the page.
-const TIMEOUT: Duration = Duration::from_mins(1);
+/// Timeout for a command, and for a condition on the page. Its server may be an emulated machine.
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A browser with one tab. Dropping it ends the browser.
 #[derive(Debug)]

@@ -22,7 +22,7 @@ use crate::wait;
 /// Timeout for a response. A member's own limit is 7 s.
 pub const ANSWER: Duration = Duration::from_secs(10);
 /// Timeout for a member's start, on a loaded machine.
-pub const START: Duration = Duration::from_secs(20);
+pub const START: Duration = wait::GENEROUS;
 
 /// Next port to use. The kernel assigns ports from 32768 on by itself.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);

@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::progress::say;
 
+/// Timeout for something that takes moments, such as an exit. It only ends a test that would hang.
+pub const GENEROUS: Duration = Duration::from_mins(1);
+
 /// Shortest interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two checks if the duration is measured.

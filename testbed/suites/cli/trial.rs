@@ -3,7 +3,6 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::sandbox::Sandbox;
@@ -95,7 +94,7 @@ fn trial_confirmed_by_another_process_stays() {
     let confirm = Sandbox::applet_beside(running.id(), "coreos-cloudinit").arg("--confirm");
     let ended = confirm.finish(SOON).unwrap();
     assert_eq!(ended.status.code(), Some(0), "{}", ended.stderr);
-    assert_eq!(running.wait(Duration::from_secs(10)).unwrap().code(), Some(0));
+    assert_eq!(running.wait(wait::GENEROUS).unwrap().code(), Some(0));
     let files = machine.sandbox.files().unwrap();
     assert!(files.contains(&("/etc/motd".into(), "new\n".to_owned())), "{files:?}");
 }

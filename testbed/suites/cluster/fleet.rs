@@ -27,7 +27,7 @@ const OTHER_ID: &str = "fedcba9876543210fedcba9876543210";
 const UNIT: &str = "steady.service";
 const UNIT_TEXT: &str = "[Service]\nExecStart=/bin/sleep infinity\n";
 /// Timeout for the end of a daemon after SIGTERM.
-const END: Duration = Duration::from_secs(5);
+const END: Duration = wait::GENEROUS;
 /// Timeout for a call of fleetctl.
 const ANSWER: Duration = Duration::from_secs(20);
 

@@ -7,7 +7,7 @@ use testbed::etcd::{Member, START, TestEnv};
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::wait;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const LIMIT: Duration = wait::GENEROUS;
 
 /// A tmpfs at a member's data directory, in a mount namespace of its own.
 struct SmallDisk {

@@ -192,7 +192,7 @@ fn bootstrap_flags_have_no_effect_on_existing_data() {
 
 /// Replaces a lost member, shrinks the cluster to one and grows it to five, while a client writes.
 #[test]
-fn cluster_shrinks_and_grows_under_load_without_losing_a_write() {
+fn timed_cluster_shrinks_and_grows_under_load_without_losing_a_write() {
     let test_env = super::test_env("reshape");
     let mut members = super::started(&test_env, &["a", "b", "c"]);
     let writer = Writer::start(&members);

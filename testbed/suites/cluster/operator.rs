@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use serde_json::Value;
 use testbed::etcd::{ANSWER, Member};
@@ -202,7 +201,7 @@ fn oversized_values_and_urls_are_refused() {
     let kept = "y".repeat(1 << 20);
     member.set("/k", &kept).unwrap();
     assert_eq!(member.value("/k").unwrap().len(), kept.len());
-    wait::until("the member to be healthy", Duration::from_secs(5), || {
+    wait::until("the member to be healthy", wait::GENEROUS, || {
         let answer = member.get("/health").unwrap();
         if answer.status == 200 { Ok(()) } else { Err(answer.body) }
     })

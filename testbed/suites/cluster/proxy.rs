@@ -1,7 +1,6 @@
 //! Proxies and the gateway, as stock clients see them.
 
 use std::net::SocketAddrV4;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 use testbed::etcd::{ANSWER, Member, START, TestEnv};
@@ -48,7 +47,7 @@ fn json_of(answer: &HttpResponse) -> Value {
 #[test]
 fn proxy_serves_stock_clients_after_losing_a_member() {
     let test_env = super::test_env("proxy");
-    let mut members = super::started_quick(&test_env, &["a", "b", "c"]);
+    let mut members = super::started(&test_env, &["a", "b", "c"]);
     let mut proxy = proxy(&test_env, &members, "on");
     proxy.start_healthy().unwrap();
     assert_eq!(output_of(proxy.client, "2", &["set", "/k", "two"]), "two\n");
@@ -199,7 +198,7 @@ fn gateway(test_env: &TestEnv, members: &[Member]) -> (RunningProgram, SocketAdd
 #[test]
 fn gateway_connects_stock_clients_to_running_members() {
     let test_env = super::test_env("gateway");
-    let mut members = super::started_quick(&test_env, &["a", "b", "c"]);
+    let mut members = super::started(&test_env, &["a", "b", "c"]);
     let (mut running, address) = gateway(&test_env, &members);
     assert_eq!(output_of(address, "3", &["put", "k", "1"]), "OK\n");
     assert_eq!(output_of(address, "2", &["set", "/k", "1"]), "1\n");
@@ -209,5 +208,5 @@ fn gateway_connects_stock_clients_to_running_members() {
         wait_for_key(address, "k", "1");
     }
     running.terminate().unwrap();
-    assert!(running.wait(Duration::from_secs(5)).unwrap().success());
+    assert!(running.wait(wait::GENEROUS).unwrap().success());
 }

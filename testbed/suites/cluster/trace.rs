@@ -29,7 +29,7 @@ fn check_guarantees(report: &Report) {
 }
 
 #[test]
-fn apiserver_requests_keep_every_guarantee() {
+fn timed_apiserver_requests_keep_every_guarantee() {
     let members = super::three_members("trace");
     let report = etcd_v3::run(trace::run(&plan(&members), || {})).unwrap().unwrap();
     check_guarantees(&report);
@@ -42,7 +42,7 @@ fn apiserver_requests_keep_every_guarantee() {
 }
 
 #[test]
-fn no_event_is_lost_when_the_leader_is_killed() {
+fn timed_no_event_is_lost_when_the_leader_is_killed() {
     let mut members = super::started_quick(&super::test_env("trace-kill"), NAMES);
     let leads = etcd_v3::run(async {
         let clients: Vec<_> = members.iter().map(|member| Client::new(member.client)).collect();

@@ -158,29 +158,42 @@ fn watch_and_lease_survive_the_death_of_the_leader() {
 
 #[test]
 fn any_member_renews_a_lease() {
+    const TTL: i64 = 600;
     let members = super::three_members("v3-renewed");
     run(async {
         let clients = clients(&members);
         let grant = pb::LeaseGrantRequest { ttl: 1, id: 0 };
         let granted = clients[0].lease.clone().lease_grant(grant).await.unwrap().into_inner();
         assert_eq!(granted.ttl, 2, "one and a half election timeouts");
+
+        let grant = pb::LeaseGrantRequest { ttl: TTL, id: 0 };
+        let granted = clients[0].lease.clone().lease_grant(grant).await.unwrap().into_inner();
         let key = pb::PutRequest { key: "leased".into(), lease: granted.id, ..put() };
         clients[0].put_with(key).await.unwrap();
-        let start = Instant::now();
-        while start.elapsed() < Duration::from_secs(5) {
-            for client in &clients {
-                let request = pb::LeaseKeepAliveRequest { id: granted.id };
-                let once = futures_util::stream::iter([request]);
-                let kept = client.lease.clone().lease_keep_alive(once).await.unwrap();
-                let kept = kept.into_inner().message().await.unwrap().unwrap();
-                assert_eq!((kept.id, kept.ttl), (granted.id, 2));
-            }
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
         let ask = pb::LeaseTimeToLiveRequest { id: granted.id, keys: true };
-        let left = clients[1].lease.clone().lease_time_to_live(ask).await.unwrap().into_inner();
-        assert_eq!((left.granted_ttl, left.keys), (2, vec![b"leased".to_vec()]));
-        assert!(left.ttl >= 0, "{}", left.ttl);
+        let left =
+            async || clients[1].lease.clone().lease_time_to_live(ask).await.unwrap().into_inner();
+
+        for client in &clients {
+            until("the lease to age", || async {
+                let ttl = left().await.ttl;
+                if ttl < TTL - 1 { Ok(()) } else { Err(format!("{ttl} s left")) }
+            })
+            .await;
+
+            let renewed = Instant::now();
+            let once = futures_util::stream::iter([pb::LeaseKeepAliveRequest { id: granted.id }]);
+            let kept = client.lease.clone().lease_keep_alive(once).await.unwrap();
+            let kept = kept.into_inner().message().await.unwrap().unwrap();
+            assert_eq!((kept.id, kept.ttl), (granted.id, TTL));
+
+            // The remaining time is rounded down.
+            let age = TTL - 1 - left().await.ttl;
+            assert!(age <= renewed.elapsed().as_secs().cast_signed(), "the lease is {age} s old");
+        }
+
+        let left = left().await;
+        assert_eq!((left.granted_ttl, left.keys), (TTL, vec![b"leased".to_vec()]));
         let revoke = pb::LeaseRevokeRequest { id: granted.id };
         clients[2].lease.clone().lease_revoke(revoke).await.unwrap();
         assert_eq!(clients[0].get("leased").await.unwrap(), "");
@@ -353,7 +366,7 @@ fn leadership_is_moved_and_both_apis_answer_on_one_port() {
 }
 
 #[test]
-fn minority_answers_only_serializable_reads() {
+fn timed_minority_answers_only_serializable_reads() {
     let mut members = super::started_quick(&super::test_env("v3-minority"), NAMES);
     run(async { Client::new(members[0].client).put("here", "1").await.unwrap() }).unwrap();
     members[1].kill();

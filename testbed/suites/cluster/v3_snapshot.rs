@@ -143,7 +143,7 @@ fn data_of_stock_etcd_moves_over_by_the_printed_command() {
 #[test]
 fn restored_cluster_refuses_old_data_and_fills_an_empty_member() {
     let test_env = super::test_env("restored-in-part");
-    let mut members = super::started_quick(&test_env, &["a", "b", "c"]);
+    let mut members = super::started(&test_env, &["a", "b", "c"]);
     etcdctl(&members[0], &["put", "k", "saved"]);
     etcdctl(&members[0], &["user", "add", "root:pw"]);
     etcdctl(&members[0], &["auth", "enable"]);

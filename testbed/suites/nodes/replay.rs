@@ -20,7 +20,9 @@ const STORE: u8 = 4;
 /// Timeout for the effects of a command.
 const EFFECT: Duration = Duration::from_secs(30);
 /// Beginnings of commands that only read, so that they can wait for the effects of earlier ones.
-const READERS: [&str; 7] = [
+const READERS: [&str; 9] = [
+    "journalctl ",
+    "for i in 1 2 3 4 5 6; do api GET",
     "fleetctl list-",
     "fleetctl status",
     "fleetctl journal",
@@ -126,12 +128,13 @@ impl Replay {
         };
         let keys = step.keys.iter().map(|(key, value)| shown(key, value.as_ref()));
         let recorded: Vec<_> = step.output.iter().cloned().chain(keys).collect();
-        let only_reads = READERS.iter().any(|reader| step.command.starts_with(reader));
-        let once = (!only_reads).then(|| self.output(step));
+        let (action, reading) = split(&step.command);
+        let acted = action.map(|command| self.shell(step.machine, command));
         // After a failure, the other steps only add to the report.
         let limit = if self.failures.is_empty() { EFFECT } else { EFFECT / 10 };
         let compared = wait::until("the recorded result", limit, || {
-            let mut ours = once.clone().unwrap_or_else(|| self.output(step));
+            let read = reading.map(|command| self.shell(step.machine, command));
+            let mut ours = self.output(step, &acted.iter().chain(&read).collect::<Vec<_>>());
             let registry = self.registry();
             ours.extend(step.keys.iter().map(|(key, _)| shown(key, registry.get(key))));
             differences.check(&recorded, &ours)
@@ -139,8 +142,12 @@ impl Replay {
         compared.map_err(|late| late.last)
     }
 
-    fn output(&self, step: &Step) -> Vec<String> {
-        let Outcome { status, stdout, stderr } = self.shell(step.machine, &step.command);
+    /// Returns the output of a command's parts in the form of the recording.
+    fn output(&self, step: &Step, parts: &[&Outcome]) -> Vec<String> {
+        let stdout: String = parts.iter().map(|part| part.stdout.as_str()).collect();
+        let stderr: String = parts.iter().map(|part| part.stderr.as_str()).collect();
+        let status = parts.last().unwrap().status;
+
         let is_no_hint = |line: &&str| !UNRECORDED.iter().any(|start| line.starts_with(start));
         let out = stdout
             .lines()
@@ -178,4 +185,20 @@ impl Replay {
     fn as_recorded(&self, text: &str) -> String {
         self.names.iter().fold(text.to_owned(), |text, (word, real)| text.replace(real, word))
     }
+}
+
+/// Splits a command into the part that runs once, and the part that is repeated until it shows the effect.
+///
+/// The first part keeps its `sleep`, since some recordings show that nothing happens in that time.
+fn split(command: &str) -> (Option<&str>, Option<&str>) {
+    let only_reads =
+        |part: &str| READERS.iter().any(|reader| part.trim_start().starts_with(reader));
+    if only_reads(command) {
+        return (None, Some(command));
+    }
+
+    let after_sleep =
+        command.rsplit_once("; sleep ").and_then(|(_, rest)| Some(rest.split_once(';')?.1));
+    let reading = after_sleep.filter(|part| only_reads(part));
+    (command.strip_suffix(reading.unwrap_or_default()), reading)
 }

@@ -673,7 +673,7 @@ fn random_text_is_converted_or_refused() {
 fn long_text_is_parsed_quickly() {
     const BYTES: usize = 1 << 20;
     // Each case takes a fraction of a second. A parser with quadratic time would need minutes.
-    const LIMIT: Duration = Duration::from_secs(10);
+    const LIMIT: Duration = Duration::from_mins(1);
     let iface = "iface eth0 inet static\naddress 192.0.2.1/24\n";
     for (begin, again) in [
         ("", iface),

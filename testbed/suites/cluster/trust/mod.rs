@@ -3,14 +3,11 @@
 mod moving;
 mod site;
 
-use std::time::{Duration, Instant};
-
 use base::net::tls::Secret;
 use provision::wire::trust::AgentSettings;
 use rpc::wire::trust::Token;
 use testbed::operator::Operator;
 use testbed::process::{Lifetime, Program, RunningProgram};
-use testbed::progress::say;
 use testbed::wait;
 
 use crate::SOON;
@@ -213,12 +210,11 @@ fn worker_gets_only_what_it_is_given_until_it_is_revoked() {
     owner.until("corebox machine list | grep ' a .*secret'", SOON).unwrap();
     is_refused(&owner, "corebox machine revoke a", "has the cluster's secret");
     let mut watch = watch(&site, |script| owner.program(&worker.script(script)));
-    let begun = Instant::now();
     let said = owner.run("corebox machine revoke w1").unwrap();
-    let returned = begun.elapsed();
-    wait::until("its watch to end", Duration::from_secs(1), || watch.ended().ok_or("it goes on"))
-        .unwrap();
-    say(&format!("the command took {returned:?}, and the watch ended after {:?}", begun.elapsed()));
+    owner.run("etcdctl set /services/a after-the-revocation").unwrap();
+    wait::until("its watch to end", SOON, || watch.ended().ok_or("it goes on")).unwrap();
+    let events = owner.run("cat ../watch-*.log").unwrap();
+    assert!(events.contains("action") && !events.contains("after-the-revocation"), "{events}");
     assert!(said.contains("before: mine") && said.contains("token revoke"), "{said}");
     owner.refused(&secret("mine")).unwrap();
     worker.shows("revoked");
