@@ -86,11 +86,11 @@ pub(crate) fn programs(names: &[&str]) -> Result<(), Failure> {
     Invocation::cargo("build --workspace").args(names).run()
 }
 
-/// Builds all programs and tests that the suites need.
-pub(crate) fn everything() -> Result<(), Failure> {
+/// Builds the programs, the unit tests, and the suites that these flags select.
+pub(crate) fn tests(suites: &str) -> Result<(), Failure> {
     Invocation::cargo("build --workspace --tests --bin corebox --bin corebox-init --bin os-image")
         .run()?;
-    Invocation::cargo("build --workspace --test=*").run()
+    Invocation::cargo(&format!("build --workspace {suites}")).run()
 }
 
 /// Returns a target directory for lints that run beside other cargo commands, which lock theirs. It begins as a

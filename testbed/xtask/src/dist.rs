@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::build::{self, Build, UPDATE_KEY};
 use crate::formats::{self, Format};
+use crate::nextest;
 use crate::run::{Failure, Invocation, root, say};
 
 /// Flags of `cargo xtask dist`.
@@ -79,9 +80,7 @@ impl Dist {
         formats::write(&self.formats, &out, build)?;
         formats::sign(&out, &program, &key)?;
         say("the suite `cli` runs on the program");
-        Invocation::cargo("nextest run --profile ci --workspace --test cli")
-            .env("COREBOX_BIN", &program)
-            .run()?;
+        nextest::command("run", "--test cli").env("COREBOX_BIN", &program).run()?;
         let bytes = std::fs::metadata(&program).map_or(0, |file| file.len());
         say(&format!("{} is ready; corebox has {} KiB", out.display(), bytes >> 10));
         if self.release.is_none() {

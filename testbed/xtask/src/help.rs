@@ -119,18 +119,21 @@ It needs root, like the image. docs/operate/kubernetes.md says how machines get 
     },
     Verb {
         name: "test",
-        usage: "[SUITE… | --soak | soak --release] [-- FILTER…]",
+        usage: "[--quick | --rest | --prepare | --soak] [SUITE…] [-- FILTER…]",
         about: "Run the test suites, or those that are named",
         more: "\
 Suites, cheapest first: check unit tidy cli tour cluster netns sim nodes dist kubernetes vm soak
 
-  cargo xtask test                      all but soak; what .ci/run does
+  cargo xtask test --quick              those that need neither root nor an installation
+  cargo xtask test --rest               the others, without soak
+  cargo xtask test                      both of these
+  cargo xtask test --prepare            only install and build what they need
   cargo xtask test --soak               all of them
   cargo xtask test soak --release       soak, with the program that `dist` builds
   cargo xtask test tidy cli             two of them
   cargo xtask test netns -- no_way_out  the cases whose names contain this
 
-A suite that this machine cannot run is named; where CI=true, that is a failure.
+A suite that this machine cannot run is named; with CI=true, or if no other has run, that is a failure.
 docs/testing.md says what each of them shows.",
     },
     Verb {

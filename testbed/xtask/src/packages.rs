@@ -2,13 +2,16 @@
 
 use std::path::Path;
 
-use crate::build;
 use crate::mirror::{self, KEYRING};
 use crate::run::{Failure, Invocation, root, say};
 use crate::sudo::{has_root, is_root};
+use crate::{build, labs, lints};
 
 /// Hint for a host that cannot run the lab.
 const WITHOUT_NEEDS: &str = "`cargo xtask up --local` needs neither root nor packages";
+
+/// Programs that the quick suites call, besides those of every Linux.
+const TOOLS: [&str; 3] = ["curl", "ssh-keygen", "setpriv"];
 
 /// Need of a verb or a suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +58,14 @@ pub(crate) enum Need {
     Sandbox,
     /// Package managers for the third-party etcd clients.
     Clients,
+    /// Tools for the root file system.
+    Ext4,
+    /// The programs of [`TOOLS`], from any distribution. They are not installed.
+    Tools,
+    /// Clippy and rustfmt in the project's version of Rust.
+    Lints,
+    /// No cluster of `try` or `up` runs.
+    NoLab,
 }
 
 impl Need {
@@ -153,7 +164,8 @@ impl Need {
                 ("crun", "/usr/bin/crun"),
                 ("tini", "/usr/bin/tini-static"),
             ],
-            Self::CondaForge | Self::Sandbox => &[],
+            Self::Ext4 => &[("e2fsprogs", "/usr/sbin/mke2fs")],
+            Self::CondaForge | Self::Sandbox | Self::Tools | Self::Lints | Self::NoLab => &[],
             Self::Clients => &[
                 // Serves the SRV records of a cluster.
                 ("dnsmasq-base", "/usr/sbin/dnsmasq"),
@@ -183,21 +195,13 @@ pub(crate) fn ensure(needs: &[Need]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Installs missing packages. Without root rights, the error has the command that installs them.
+/// Installs missing packages.
 fn install(needs: &[Need]) -> Result<(), Failure> {
     let missing = missing(needs);
     if missing.is_empty() {
         return Ok(());
     }
-    let sudo = if is_root() { "" } else { "sudo " };
-    let packages: Vec<_> = missing.iter().map(|package| pinned(package)).collect();
-    let install = format!(
-        "{sudo}apt-get install -y --no-install-recommends --allow-downgrades {}",
-        packages.join(" ")
-    );
-    if !has_root() {
-        return Err(Failure::First(format!("packages are missing; run\n\n  {install}\n")));
-    }
+
     say(&format!("installing missing packages: {}", missing.join(" ")));
     let update = Invocation::line("apt-get update -qq").privileged().run();
     let installed = update.and_then(|()| {
@@ -209,18 +213,45 @@ fn install(needs: &[Need]) -> Result<(), Failure> {
             .privileged()
             .run()
     });
-    installed.map_err(|_| Failure::First(format!("could not install them; run\n\n  {install}\n")))
+    installed.map_err(|_| Failure::First(format!("could not install them; {}", remedy(&missing))))
 }
 
-/// Returns the reason if a requirement cannot be met by installing packages.
+fn remedy(missing: &[&str]) -> String {
+    let sudo = if is_root() { "" } else { "sudo " };
+    let packages: Vec<_> = missing.iter().map(|package| pinned(package)).collect();
+    let install = "apt-get install -y --no-install-recommends --allow-downgrades";
+    format!("run\n\n  {sudo}{install} {}\n", packages.join(" "))
+}
+
+/// Returns the reason if this user cannot meet a need by installing packages.
 pub(crate) fn unmet(needs: &[Need]) -> Option<String> {
-    let has_packages = needs.iter().any(|need| !need.packages().is_empty());
-    if has_packages && !Path::new("/usr/bin/apt-get").exists() {
+    let missing = missing(needs);
+    if !missing.is_empty() && !Path::new("/usr/bin/apt-get").exists() {
         return Some(format!("it needs `apt-get`, as on Debian or Ubuntu\nhint: {WITHOUT_NEEDS}"));
     }
     if !has_root() && needs.iter().any(|need| matches!(need, Need::Network | Need::Image)) {
         let hints = format!("hint: run `{}`\nhint: {WITHOUT_NEEDS}", with_sudo());
         return Some(format!("it needs root, for the image and for network namespaces\n{hints}"));
+    }
+    if !has_root() && !missing.is_empty() {
+        return Some(format!("packages are missing; {}", remedy(&missing)));
+    }
+
+    let lacks = |tool: &&str| !Invocation::line("sh -c").args(["command -v $0", tool]).silently();
+    if needs.contains(&Need::Tools)
+        && let Some(tool) = TOOLS.into_iter().find(lacks)
+    {
+        return Some(format!("it needs the program `{tool}`"));
+    }
+    if needs.contains(&Need::Lints) && !lints::are_installed() {
+        let rust = lints::RUST;
+        let hint =
+            format!("hint: run `rustup toolchain install {rust} --component clippy,rustfmt`");
+        return Some(format!("it needs clippy and rustfmt of Rust {rust}\n{hint}"));
+    }
+    if needs.contains(&Need::NoLab) && labs::running().is_some() {
+        let hint = "hint: `cargo xtask down` removes that one";
+        return Some(format!("it starts a cluster of its own, and another one is running\n{hint}"));
     }
     if needs.contains(&Need::CondaForge) && !Invocation::line("micromamba --version").silently() {
         return Some(

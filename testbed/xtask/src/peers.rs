@@ -159,7 +159,11 @@ fn make_images(directory: PathBuf, gitea: Option<PathBuf>) -> Result<(), Failure
         apt.join("sources.list"),
     ]);
     let output = build.args(gitea).privileged().run_shown()?;
-    output.success.then_some(()).ok_or_else(|| Failure::Invocation("images/build.sh".to_owned()))
+    output
+        .status
+        .success()
+        .then_some(())
+        .ok_or_else(|| Failure::Invocation("images/build.sh".to_owned()))
 }
 
 fn from_conda_forge(name: &str, packages: &str) -> Result<PathBuf, Failure> {

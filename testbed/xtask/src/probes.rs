@@ -1,5 +1,6 @@
 //! Trials of what the lab needs from the kernel. Root in a container often lacks it.
 
+use crate::packages::Need;
 use crate::run::Invocation;
 
 /// Ability of this computer.
@@ -39,15 +40,32 @@ pub(crate) const ROUTER: Probe = Probe {
         nft 'add table t; add chain t c { type nat hook postrouting priority 0; }; add rule t c masquerade'",
 };
 
+const LOOP: Probe = Probe {
+    need: "loop devices (`modprobe loop`)",
+    script: "truncate --size 1M disk; device=$(losetup --find --show disk); losetup --detach $device",
+};
+
+/// Returns the abilities behind a need.
+#[expect(clippy::wildcard_enum_match_arm, reason = "most needs are only packages")]
+pub(crate) const fn of(need: Need) -> &'static [Probe] {
+    match need {
+        Need::Network | Need::Image => &[NAMESPACES],
+        Need::Machines | Need::Gateway => &[TUN],
+        Need::Nodes | Need::Containers => &[CGROUPS, OVERLAY],
+        Need::Ignition => &[LOOP],
+        _ => &[],
+    }
+}
+
 /// Returns the first need that this computer does not meet, with the system's own message.
 pub(crate) fn unmet(probes: &[Probe]) -> Option<String> {
     probes.iter().find_map(|Probe { need, script }| {
-        let frame = r#"dir=$(mktemp -d "$0/probe.XXXXXX"); trap 'rm -r "$dir"' EXIT; trap 'exit 1' INT TERM
+        let frame = r#"mkdir -p "$0"; dir=$(mktemp -d "$0/probe.XXXXXX"); trap 'rm -r "$dir"' EXIT; trap 'exit 1' INT TERM
             env -C "$dir" unshare --net --mount sh -euc "$1""#;
         let trial = Invocation::line("sh -euc").args([frame]).args([crate::labs::folder()]).args([script]);
 
         let cause = match trial.privileged().capture(|_| ()) {
-            Ok(output) if output.success => return None,
+            Ok(output) if output.status.success() => return None,
             Ok(output) => output.text,
             Err(failure) => failure.to_string(),
         };

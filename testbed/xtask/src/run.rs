@@ -5,7 +5,7 @@ use std::fmt;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 use crate::{mirror, sudo};
 
@@ -18,6 +18,8 @@ pub(crate) enum Failure {
     Start(String, io::Error),
     /// A program failed. It has already printed the reason.
     Invocation(String),
+    /// The user's filter matches no test.
+    NoTests,
     /// Any other failure, with a message for the user.
     First(String),
 }
@@ -26,6 +28,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Usage(text) | Self::First(text) => out.write_str(text),
+            Self::NoTests => out.write_str("no test matches the filter"),
             Self::Start(program, error) => write!(out, "cannot start `{program}`: {error}"),
             Self::Invocation(command) => write!(out, "`{command}` failed"),
         }
@@ -47,8 +50,7 @@ pub(crate) fn say(text: &str) {
 /// Result of a command.
 #[derive(Debug)]
 pub(crate) struct CommandOutput {
-    /// `true` if the exit code was 0.
-    pub(crate) success: bool,
+    pub(crate) status: ExitStatus,
     /// Standard output and standard error.
     pub(crate) text: String,
 }
@@ -85,6 +87,13 @@ impl Invocation {
         step
     }
 
+    /// Like [`Self::line`], with the clean environment of a test.
+    pub(crate) fn isolated(line: &str) -> Self {
+        Self::program(root().join(".cargo/test-runner"))
+            .args(["--page"])
+            .args(line.split_whitespace())
+    }
+
     /// Adds arguments.
     pub(crate) fn args<S: AsRef<OsStr>>(mut self, words: impl IntoIterator<Item = S>) -> Self {
         self.words.extend(words.into_iter().map(|word| word.as_ref().to_owned()));
@@ -109,10 +118,12 @@ impl Invocation {
 
     /// Runs the command, and shows its output.
     pub(crate) fn run(self) -> Result<(), Failure> {
-        let shown = self.shown();
-        let status =
-            self.command().status().map_err(|error| Failure::Start(shown.clone(), error))?;
-        if status.success() { Ok(()) } else { Err(Failure::Invocation(shown)) }
+        if self.status()?.success() { Ok(()) } else { Err(Failure::Invocation(self.shown())) }
+    }
+
+    /// The same, whatever its exit code is.
+    pub(crate) fn status(&self) -> Result<ExitStatus, Failure> {
+        self.command().status().map_err(|error| Failure::Start(self.shown(), error))
     }
 
     /// Runs the command without showing its output. Returns `true` if the exit code was 0.
@@ -144,8 +155,8 @@ impl Invocation {
             text.push_str(&line);
             text.push('\n');
         }
-        let success = child.wait().map_err(started)?.success();
-        Ok(CommandOutput { success, text })
+        let status = child.wait().map_err(started)?;
+        Ok(CommandOutput { status, text })
     }
 
     /// Runs the command, and returns its standard output.

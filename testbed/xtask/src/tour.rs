@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use crate::build::{self, Build};
-use crate::labs;
+use crate::packages::{self, Need};
 use crate::pages::{Block, blocks};
 use crate::run::{Failure, Invocation, root, say};
 
@@ -55,23 +55,12 @@ pub(crate) fn walk() -> Result<(), Failure> {
         .map_err(|error| Failure::First(format!("cannot read {PAGE}: {error}")))?;
     let blocks = blocks(&text).map_err(|error| Failure::First(format!("{PAGE}: {error}")))?;
     build::programs(&["corebox", "testbed"])?;
-    no_lab_runs()?;
+    packages::ensure(&[Need::NoLab])?;
     let down = ClusterGuard;
     let state = State::fresh();
     let walked = blocks.iter().try_for_each(|block| run(block, &state));
     drop(down);
     walked
-}
-
-/// Returns an error if a cluster exists, because the tour would remove it.
-fn no_lab_runs() -> Result<(), Failure> {
-    labs::running().map_or(Ok(()), |id| {
-        Err(Failure::First(format!(
-            "the tour starts a cluster of its own, and there is one in {}; `cargo xtask down` \
-             takes it away",
-            labs::folder().join(id).display()
-        )))
-    })
 }
 
 fn run(block: &Block, state: &State) -> Result<(), Failure> {
@@ -80,14 +69,15 @@ fn run(block: &Block, state: &State) -> Result<(), Failure> {
     }
     // The next block gets the exported variables of this one.
     let script = format!(
-        "if [ -e \"$TOUR_STATE\" ]; then . \"$TOUR_STATE\"; fi\n\
-         trap 'export -p > \"$TOUR_STATE\"' EXIT\n{}",
+        "if [ -e \"$COREBOX_TOUR_STATE\" ]; then . \"$COREBOX_TOUR_STATE\"; fi\n\
+         trap 'export -p > \"$COREBOX_TOUR_STATE\"' EXIT\n{}",
         block.script
     );
-    let step =
-        Invocation::line(&format!("timeout --kill-after=5 {BLOCK_SECONDS} bash -euo pipefail -c"));
-    let output = step.args([&script]).env("TOUR_STATE", &state.0).run_shown()?;
-    if !output.success {
+    let step = Invocation::isolated(&format!(
+        "timeout --kill-after=5 {BLOCK_SECONDS} bash -euo pipefail -c"
+    ));
+    let output = step.args([&script]).env("COREBOX_TOUR_STATE", &state.0).run_shown()?;
+    if !output.status.success() {
         let (line, printed) = (block.line, output.text.trim_end());
         return Err(Failure::First(format!("{PAGE} line {line}: the block failed\n{printed}")));
     }

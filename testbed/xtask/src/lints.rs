@@ -1,0 +1,31 @@
+//! Format, clippy and rustdoc, of one version of Rust: each later one has new lints.
+
+use crate::build;
+use crate::run::{Failure, Invocation};
+
+pub(crate) const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
+const _: () = assert!(!RUST.is_empty(), "the manifest names the version");
+
+/// Returns a command of that version's cargo.
+fn cargo(line: &str) -> Invocation {
+    let version = Invocation::cargo("--version").text().unwrap_or_default();
+    if version.starts_with(&format!("cargo {RUST}.")) {
+        Invocation::cargo(line)
+    } else {
+        Invocation::line(&format!("rustup run {RUST} cargo {line}")).env("RUSTUP_AUTO_INSTALL", "0")
+    }
+}
+
+pub(crate) fn are_installed() -> bool {
+    ["fmt --version", "clippy --version"].into_iter().all(|line| cargo(line).silently())
+}
+
+pub(crate) fn run() -> Result<(), Failure> {
+    cargo("fmt --all --check").run()?;
+    for targets in build::ALL_TARGETS {
+        cargo(&format!("clippy --workspace {targets} -- -D warnings")).run()?;
+    }
+    cargo("doc --workspace --no-deps --document-private-items")
+        .env("RUSTDOCFLAGS", "-D warnings")
+        .run()
+}

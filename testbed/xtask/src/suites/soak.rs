@@ -1,0 +1,77 @@
+//! The suite `soak`. It installs and builds only what the selected cases need.
+
+use super::table::{NODES, images, prepare_nodes};
+use crate::build::{self, Build};
+use crate::dist::Dist;
+use crate::packages::{self, Need};
+use crate::run::Failure;
+use crate::{nextest, peers, released};
+
+pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
+    let what =
+        "--test cluster --test netns --test nodes --test sim --test vm --filterset test(soak_)";
+    let list = nextest::command("list", what);
+    let selected = list.args(cases).text()?;
+    released::images(&selected)?;
+    if build == Build::Release {
+        build::released()?;
+    }
+    if selected.contains("members_are_updated") {
+        released::programs()?;
+    }
+    if selected.contains("soak_disks") {
+        packages::ensure(&[Need::Ignition, Need::Tpm])?;
+    }
+    if ["disk_use_levels_off", "soak_renewals", "soak_healing"]
+        .iter()
+        .any(|name| selected.contains(name))
+    {
+        packages::ensure(&[Need::Nodes])?;
+    }
+    if selected.contains("soak_guide") {
+        peers::prometheus()?;
+    }
+    if ["soak_applications", "soak_chaos", "soak_guide"].iter().any(|name| selected.contains(name))
+    {
+        packages::ensure(&[Need::Nodes, Need::Archive, Need::CondaForge])?;
+        peers::applications()?;
+    }
+    if selected.contains("soak_healing_replaces") {
+        packages::ensure(&[Need::CondaForge])?;
+        peers::s3()?;
+    }
+    if selected.contains("page_fits") || selected.contains("soak_browser") {
+        packages::ensure(&[Need::Browser])?;
+    }
+    if selected.contains("testbed::nodes") {
+        packages::ensure(NODES)?;
+        prepare_nodes()?;
+    }
+    if selected.contains("testbed::vm") || selected.contains("demonstration") {
+        images(build)?;
+    }
+    if selected.contains("soak_platform") || selected.contains("soak_live") {
+        packages::ensure(&[Need::Platforms])?;
+    }
+    if selected.contains("soak_kubernetes") {
+        // The control plane of two cases is on a container node.
+        packages::ensure(&[Need::CondaForge, Need::Nodes])?;
+        build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
+    }
+    if selected.contains("production_image") || selected.contains("releases_are_made") {
+        packages::ensure(&[Need::Dist])?;
+        build::released()?;
+    }
+    if selected.contains("releases_are_made") {
+        // It downloads the packages now, since the test does not get the user's proxy.
+        build::image(Build::Dev)?;
+    }
+    if selected.contains("soak_production_image") {
+        Dist::default().build(Build::Release)?;
+    }
+    if selected.contains("soak_live") {
+        build::live_image(build)?;
+    }
+    build::programs(&["corebox"])?;
+    nextest::run(build, what, cases)
+}
