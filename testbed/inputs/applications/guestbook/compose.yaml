@@ -21,7 +21,10 @@ services:
     x-service:
       Route: Host(`127.0.0.1`) || Host(`localhost`)
       HealthyAfter: 1s
-      HealthyWithin: 20min # Emulated machines pull slowly.
+      # Emulated machines pull and answer slowly, and each check starts a process.
+      HealthyWithin: 20min
+      HealthInterval: 15s
+      HealthTimeout: 30s
 
   db:
     image: 10.99.0.1:5000/postgres
@@ -34,6 +37,8 @@ services:
       HealthCheck: tcp:5432
       HealthyAfter: 1s
       HealthyWithin: 20min
+      HealthInterval: 15s
+      HealthTimeout: 30s
 
 volumes:
   db:
