@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use futures_util::StreamExt as _;
 use zbus::connection::Builder;
+use zbus::connection::socket::Channel;
 use zbus::object_server::SignalEmitter;
 use zbus::{Connection, DBusError, Guid, OwnedObjectPath, Variant};
 
@@ -307,7 +308,9 @@ impl FakeSystemd {
         systemd: &MemorySystemd,
         tasks: &Tasks,
     ) -> zbus::Result<(Self, Connection)> {
-        let (here, there) = std::os::unix::net::UnixStream::pair()?;
+        // On a Unix socket, zbus would look up the peer's groups through NSS, which crashes a static program.
+        let (here, there) = Channel::pair();
+        let guid = Guid::generate();
         let tasks = tasks.child();
         let jobs_end_first = Arc::new(AtomicBool::new(false));
         let manager = Manager {
@@ -316,10 +319,9 @@ impl FakeSystemd {
             jobs: AtomicU32::new(0),
             jobs_end_first: jobs_end_first.clone(),
         };
-        let here =
-            Builder::unix_stream(here).server(Guid::generate()).p2p().serve_at(ROOT, manager);
+        let here = Builder::authenticated_socket(here, guid.clone()).p2p().serve_at(ROOT, manager);
         let here = here.serve_at(path_of(BAD), BadService(systemd.clone()));
-        let there = Builder::unix_stream(there).p2p();
+        let there = Builder::authenticated_socket(there, guid).p2p();
         let (here, there) = tokio::try_join!(here.build(), there.build())?;
         let changes =
             systemd.changes().await.map_err(|error| zbus::Error::Failure(error.to_string()))?;
