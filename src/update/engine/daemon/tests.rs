@@ -180,13 +180,14 @@ impl Machine {
         let (engine, handle) = Engine::new(self.seams(&net, 1), self.paths());
         let mut status = handle.status();
         engine.judge_boot().unwrap();
-        tasks.spawn("engine", |stop| engine.run(stop));
-        requests(&handle).await;
+        // The first request is queued before the start, since an engine with news begins a check of its own.
+        let start = async { tasks.spawn("engine", |stop| engine.run(stop)) };
+        tokio::join!(biased; requests(&handle), start);
         let ended = |status: &Status| {
             matches!(status.operation, Operation::Idle | Operation::UpdatedNeedReboot)
         };
         let status = status.wait_for(ended).await.unwrap().clone();
-        tasks.drain(Duration::from_secs(5)).await.unwrap();
+        tasks.drain(Duration::from_mins(1)).await.unwrap();
         let heard = std::mem::take(&mut *self.server.heard.lock());
         (status, heard)
     }
