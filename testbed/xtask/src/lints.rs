@@ -1,10 +1,12 @@
 //! Format, clippy and rustdoc, of one version of Rust: each later one has new lints.
 
 use crate::build;
-use crate::run::{Failure, Invocation};
+use crate::run::{Failure, Invocation, root};
 
 pub(crate) const RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 const _: () = assert!(!RUST.is_empty(), "the manifest names the version");
+
+const CLIPPY_WRAPPER: &str = ".cargo/clippy-wrapper";
 
 /// Returns a command of that version's cargo.
 fn cargo(line: &str) -> Invocation {
@@ -21,11 +23,14 @@ pub(crate) fn are_installed() -> bool {
 }
 
 pub(crate) fn run() -> Result<(), Failure> {
+    let with_clippy =
+        |line: &str| cargo(line).env("RUSTC_WORKSPACE_WRAPPER", root().join(CLIPPY_WRAPPER));
+
     cargo("fmt --all --check").run()?;
     for targets in build::ALL_TARGETS {
-        cargo(&format!("clippy --workspace {targets} -- -D warnings")).run()?;
+        with_clippy(&format!("check --workspace {targets}")).run()?;
     }
-    cargo("doc --workspace --no-deps --document-private-items")
+    with_clippy("doc --workspace --no-deps --document-private-items")
         .env("RUSTDOCFLAGS", "-D warnings")
         .run()
 }
