@@ -159,13 +159,14 @@ impl Invocation {
         Ok(CommandOutput { status, text })
     }
 
-    /// Runs the command, and returns its standard output.
+    /// Runs the command, and returns its standard output. A failure has its standard error.
     pub(crate) fn text(self) -> Result<String, Failure> {
         let shown = self.shown();
         let output =
             self.command().output().map_err(|error| Failure::Start(shown.clone(), error))?;
         if !output.status.success() {
-            return Err(Failure::Invocation(shown));
+            let reason = String::from_utf8_lossy(&output.stderr);
+            return Err(Failure::First(format!("`{shown}` failed:\n{}", reason.trim_end())));
         }
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
@@ -207,5 +208,17 @@ impl Invocation {
         let words: Vec<_> =
             std::iter::once(program).chain(words.iter().skip(1).map(AsRef::as_ref)).collect();
         words.join(" ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hidden_command_fails_with_its_reason() {
+        let command = Invocation::line("sh -c").args(["echo no such $0 >&2; exit 1", "flag"]);
+        let message = command.text().unwrap_err().to_string();
+        assert!(message.ends_with("failed:\nno such flag"), "{message}");
     }
 }
