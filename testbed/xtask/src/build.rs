@@ -17,6 +17,9 @@ const SMALL: &str = "-C lto=fat -C link-arg=-Wl,--icf=all,-z,pack-relative-reloc
 /// Private key that signs updates of images that are built here.
 pub(crate) const UPDATE_KEY: &str = "target/update-key.pem";
 
+/// Programs in the image, and its builder.
+const IMAGE_PROGRAMS: [&str; 3] = ["corebox", "corebox-init", "os-image"];
+
 /// Version of [`next_image`], later than all others.
 const NEXT_VERSION: &str = "999.0.0";
 
@@ -142,25 +145,30 @@ pub(crate) fn bench(rest: &[&str]) -> Result<(), Failure> {
 /// Builds the image of the test cluster. The programs of a release are built before.
 pub(crate) fn image(build: Build) -> Result<(), Failure> {
     match build {
-        Build::Dev => programs(&["corebox", "corebox-init", "os-image"])?,
+        Build::Dev => programs(&IMAGE_PROGRAMS)?,
         Build::Release => programs(&["os-image"])?,
     }
     image_of(build, "lab", &build.image_folder(), &root().join(UPDATE_KEY)).run()
 }
 
-/// Builds the image of the test cluster if a program or a file of it has changed. The programs are built before.
-pub(crate) fn current_image() -> Result<(), Failure> {
-    let folder = Build::Dev.image_folder();
-    let programs = ["corebox", "corebox-init", "os-image"].map(|name| Build::Dev.program(name));
+/// The same, but a dev build keeps its image unless a program, a file or the key of it has changed.
+pub(crate) fn current_image(build: Build) -> Result<(), Failure> {
+    if build == Build::Release {
+        return image(build);
+    }
+    programs(&IMAGE_PROGRAMS)?;
+
+    let folder = build.image_folder();
     let newer = Invocation::line("find os-image")
-        .args(programs)
+        .args([UPDATE_KEY])
+        .args(IMAGE_PROGRAMS.map(|name| build.program(name)))
         .args(["-newer".into(), folder.join("manifest.json")]);
 
     // An interrupted build leaves its scratch directory.
     if !folder.join("scratch").exists() && newer.text().is_ok_and(|files| files.is_empty()) {
         return Ok(());
     }
-    image_of(Build::Dev, "lab", &folder, &root().join(UPDATE_KEY)).privileged().run()
+    image_of(build, "lab", &folder, &root().join(UPDATE_KEY)).privileged().run()
 }
 
 /// Builds the image of a later version with the same programs, for tests of updates.

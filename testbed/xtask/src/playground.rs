@@ -27,7 +27,7 @@ pub(crate) fn start(words: &[&str]) -> Result<(), Failure> {
     std::thread::scope(|scope| {
         let downloads = scope.spawn(|| peers::registry().and_then(|()| peers::postgres()));
         let built = build::programs(&["corebox", "corebox-init", "os-image", "testbed"])
-            .and_then(|()| build::current_image());
+            .and_then(|()| build::current_image(Build::Dev));
         built.and(downloads.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })?;
 

@@ -15,10 +15,10 @@ use std::time::Instant;
 
 use self::results::{Outcome, Row};
 use self::table::Turn::{Alone, Background, Beside, Foreground, Idle, Late};
-use self::table::{SOAK_OF_RELEASE, SUITES, Suite, Tier};
+use self::table::{SOAK_OF_RELEASE, SUITES, Suite, Tier, Turn};
 use crate::packages::{self, Need};
 use crate::run::{Failure, Invocation, root, say};
-use crate::{build, clients, nextest, peers, probes};
+use crate::{build, nextest, peers, probes};
 
 /// Suites of `cargo xtask check`.
 const FAST_SUITES: &[&str] = &["check", "unit", "tidy"];
@@ -128,8 +128,7 @@ fn prepare(suites: &[&Suite]) -> Vec<Row> {
 fn install(needs: &[Need]) -> Result<(), Failure> {
     packages::ensure(needs)?;
     if needs.contains(&Need::Clients) {
-        clients::install()?;
-        peers::unpack()?;
+        table::install_peers()?;
     }
     if needs.contains(&Need::Image) {
         peers::registry()?;
@@ -137,7 +136,7 @@ fn install(needs: &[Need]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs suites, each in its [`table::Turn`].
+/// Runs suites, each in its [`Turn`].
 fn run_in_turns(suites: &[&Suite], obstacle: fn(&Suite) -> Option<String>) -> Vec<Row> {
     let finish = |thread: ScopedJoinHandle<'_, (Row, String)>| {
         let (row, output) = join(thread);
@@ -159,7 +158,8 @@ fn run_in_turns(suites: &[&Suite], obstacle: fn(&Suite) -> Option<String>) -> Ve
                 say(&format!("── {}: in the background, its output follows later ──", suite.name));
                 let threads =
                     if [Background, Idle].contains(&suite.turn) { &mut idle } else { &mut running };
-                threads.push(scope.spawn(move || in_background(suite)));
+                let start = priority(suite.turn);
+                threads.push(scope.spawn(move || in_background(suite, start)));
             } else {
                 rows.push(in_foreground(suite, &[]));
             }
@@ -181,22 +181,24 @@ fn in_foreground(suite: &Suite, cases: &[&str]) -> Row {
     timed(suite.name, || packages::ensure(suite.needs).and_then(|()| (suite.run)(cases)).into())
 }
 
+/// Returns the start of a background suite's command. It may copy from `target`, so call it before the next suite builds.
+fn priority(turn: Turn) -> Result<Invocation, Failure> {
+    Ok(match turn {
+        Idle => Invocation::line("chrt --idle 0").env("CARGO_TARGET_DIR", build::lint_directory()?),
+        Background => Invocation::line("nice -n 19"),
+        Foreground | Beside | Late | Alone => Invocation::line("nice -n 0"),
+    })
+}
+
 /// Runs a suite in another process, which fails unless the suite has run. Returns its output too.
-fn in_background(suite: &Suite) -> (Row, String) {
+fn in_background(suite: &Suite, start: Result<Invocation, Failure>) -> (Row, String) {
     let mut text = String::new();
-    let mut run = || {
-        let start = match suite.turn {
-            Idle => {
-                Invocation::line("chrt --idle 0").env("CARGO_TARGET_DIR", build::lint_directory()?)
-            }
-            Background => Invocation::line("nice -n 19"),
-            Foreground | Beside | Late | Alone => Invocation::line("nice -n 0"),
-        };
+    let run = || {
         let tier = if suite.tier == Tier::Quick { "--quick" } else { "--rest" };
         // A build may replace the file of this program at any time.
         let xtask = format!("/proc/{}/exe", std::process::id());
 
-        let output = start.args([&xtask, "test", tier, suite.name]).capture(|_| ())?;
+        let output = start?.args([&xtask, "test", tier, suite.name]).capture(|_| ())?;
         text = output.text;
         if output.status.success() {
             Ok(())

@@ -155,9 +155,14 @@ fn file(suite: &str, filter: &str, cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn cluster_with_peers(cases: &[&str]) -> Result<(), Failure> {
-    clients::install()?;
-    peers::unpack()?;
+    install_peers()?;
     file("cluster", CLUSTER_PEERS, cases)
+}
+
+/// Installs the stock clients and the real etcds.
+pub(super) fn install_peers() -> Result<(), Failure> {
+    clients::install()?;
+    peers::unpack()
 }
 
 fn nodes(cases: &[&str]) -> Result<(), Failure> {
@@ -171,7 +176,7 @@ pub(super) fn prepare_nodes() -> Result<(), Failure> {
     peers::registry()?;
     peers::postgres()?;
     build::programs(&["testbed"])?;
-    build::image(Build::Dev)
+    build::current_image(Build::Dev)
 }
 
 /// Takes the steps of `cargo xtask dist` with the build of the other suites, and checks the files.
@@ -181,7 +186,7 @@ fn dist(cases: &[&str]) -> Result<(), Failure> {
 }
 
 fn kubernetes(cases: &[&str]) -> Result<(), Failure> {
-    build::image(Build::Dev)?;
+    build::current_image(Build::Dev)?;
     build::lab_kubernetes(build::KUBERNETES[0])?;
     nextest("--test nodes --filterset test(kubernetes::)", cases)
 }
@@ -194,7 +199,7 @@ fn machines(cases: &[&str]) -> Result<(), Failure> {
 /// Builds the files that virtual machines boot and fetch.
 pub(super) fn images(build: Build) -> Result<(), Failure> {
     peers::registry()?;
-    build::image(build)?;
+    build::current_image(build)?;
     build::next_image(build)
 }
 
