@@ -72,12 +72,12 @@ pub fn build(
         || -> Result<(), PackageError> {
             assemble(corebox, &root)?;
             describe(&version, &root)?;
-            let level = match compression {
-                Compression::Small => "-z6",
-                Compression::Fast => "-z0",
+            let method = match compression {
+                Compression::Small => "-Zxz",
+                Compression::Fast => "-Znone",
             };
             // `tools` sets SOURCE_DATE_EPOCH, which limits the times of all files.
-            let words = ["--root-owner-group", "-Zxz", level, "--build"].map(PathBuf::from);
+            let words = ["--root-owner-group", method, "--build"].map(PathBuf::from);
             tools::run("dpkg-deb", words.iter().chain([&root, &package]))?;
             files::remove(&root)?;
             Ok(())
