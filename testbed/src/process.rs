@@ -48,6 +48,12 @@ impl Program {
         Self { words, environment: Vec::new(), input: Vec::new() }
     }
 
+    /// Creates a command line that starts the running program again.
+    pub fn itself() -> Result<Self, LabError> {
+        let unknown = |source| LabError::Start { command: "this program again".to_owned(), source };
+        std::env::current_exe().map(Self::new).map_err(unknown)
+    }
+
     /// Adds one argument.
     #[must_use]
     pub fn arg(mut self, word: impl AsRef<OsStr>) -> Self {

@@ -37,7 +37,8 @@ pub(crate) fn run(options: TryOptions) -> Result<(), LabError> {
     up::refuse_second_lab()?;
 
     testbed::etcd_v3::run(async {
-        let interrupted = interruption().map_err(not_started)?;
+        let interrupted = interruption()
+            .map_err(|error| LabError::Missing(format!("cannot handle Ctrl-C: {error}")))?;
         let folders = LabFolders::create()?;
         let files = PlaygroundFiles::of(&folders.id);
         // Opened first, since a server that fails removes its files.
@@ -89,7 +90,7 @@ fn spawn_server(
     LabRecord { nodes: NODES.to_vec(), is_playground: true, ..LabRecord::default() }
         .write(&folders.dir)?;
 
-    Program::new(std::env::current_exe().map_err(not_started)?)
+    Program::itself()?
         .args(["try-serve", &folders.id])
         .args(options.vms.then_some("--vms"))
         .args(options.port.map(|port| format!("--port={port}")))
@@ -124,8 +125,4 @@ async fn show_progress(
         }
         tokio::time::sleep(INTERVAL).await;
     }
-}
-
-fn not_started(source: io::Error) -> LabError {
-    LabError::Start { command: "this program again".to_owned(), source }
 }

@@ -63,7 +63,10 @@ impl Start for Local {
         let own = self.layout.applets().join("corebox");
         std::os::unix::fs::symlink(testbed::binary(), &own)
             .map_err(LabError::file("link", &own))?;
+
+        // After a reboot, root's file from `try` may still be there.
         let path = lab::environment();
+        fs::remove_file(&path).ok();
         fs::write(&path, self.layout.environment()).map_err(LabError::file("write", &path))
     }
 
@@ -103,9 +106,7 @@ impl Start for Local {
 }
 
 fn spawn_server(layout: &LocalLayout) -> Result<Process, LabError> {
-    let itself = std::env::current_exe()
-        .map_err(|source| LabError::Start { command: "this program again".to_owned(), source })?;
-    let process = Program::new(itself).args(["local-serve", layout.id()]);
+    let process = Program::itself()?.args(["local-serve", layout.id()]);
     process.start(Lifetime::Detached, &layout.log())
 }
 

@@ -43,6 +43,8 @@ fn try_that_cannot_start_leaves_nothing() {
     computer.refuses("cargo xtask try --port 8000", "cannot listen on 127.0.0.1:8000");
     interrupt(&computer, STEPS[1], CTRL_C);
 
+    // It stands for the file that a reboot leaves, which only root can write.
+    computer.root("ln -s /nowhere/env target/lab/env");
     let said =
         computer.root("setpriv --bounding-set -sys_admin --inh-caps -all cargo xtask try 2>&1");
     assert!(
