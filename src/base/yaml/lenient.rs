@@ -15,7 +15,8 @@ use saphyr_parser::{Parser, ScanError};
 
 /// Inserted until the parser accepts a line. In these places it has no meaning.
 const INDENT: &str = "                ";
-/// Number of bytes that may be parsed again: a text is parsed once for each such line.
+/// Number of bytes that may be parsed again: a text is parsed once for each such line. For a line that begins with a
+/// tab, its beginning is parsed up to three more times, which this number does not count.
 const REPARSED_BYTES_MAX: usize = 16 << 20;
 
 const BYTE_ORDER_MARK: &str = "\u{feff}";
@@ -50,6 +51,12 @@ impl<'a> Source<'a> {
             Cow::Borrowed(_) => scalar.into_owned(),
         }
     }
+}
+
+/// Returns a user's text as the parser gets it, with the same line numbers.
+pub(super) fn readable(text: &str) -> Cow<'_, str> {
+    let Source(text) = Source::new(text);
+    corrected(&text).map_or(text, Cow::Owned)
 }
 
 /// Returns the text with the missing spaces, if they are all that is wrong with it.

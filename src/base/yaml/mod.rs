@@ -13,7 +13,7 @@ use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag};
 
-use lenient::{Source, corrected};
+use lenient::{Source, corrected, readable};
 use scalar::{Scalar, resolve};
 
 /// Limits of a tree. Nodes that aliases repeat count each time.
@@ -219,11 +219,7 @@ fn parse_with(text: &str, dialect: Dialect, limits: Limits) -> Result<Node, Yaml
 
 /// Returns the line and name of the first tag that YAML itself does not define. The tree has no trace of it.
 pub fn own_tag(text: &str) -> Option<(usize, String)> {
-    let text = &*Source::new(text).0;
-    let indented = corrected(text);
-    let mut events =
-        Parser::new_from_str(indented.as_deref().unwrap_or(text)).map_while(Result::ok);
-    events.find_map(|(event, span)| {
+    events(&readable(text)).find_map(|(event, span)| {
         let (Event::Scalar(.., tag) | Event::SequenceStart(_, tag) | Event::MappingStart(_, tag)) =
             event
         else {
@@ -232,6 +228,20 @@ pub fn own_tag(text: &str) -> Option<(usize, String)> {
         tag.filter(|tag| !tag.is_yaml_core_schema())
             .map(|tag| (span.start.line(), tag.suffix.clone()))
     })
+}
+
+/// Returns the first line of a second document that is not empty.
+pub fn second_document(text: &str) -> Option<usize> {
+    let text = readable(text);
+    let mut later = events(&text).skip_while(|(event, _)| *event != Event::DocumentEnd);
+    let (_, span) = later
+        .find(|(event, _)| matches!(event, Event::MappingStart(..) | Event::SequenceStart(..)))?;
+    Some(span.start.line())
+}
+
+/// Returns the parser's events up to the first error.
+fn events(text: &str) -> impl Iterator<Item = (Event<'_>, Span)> {
+    Parser::new_from_str(text).map_while(Result::ok)
 }
 
 fn parse_strictly(
@@ -258,17 +268,6 @@ fn parse_strictly(
         anchored: Size::default(),
     }
     .document()
-}
-
-/// Returns the first line of a second document that is not empty.
-pub fn second_document(text: &str) -> Option<usize> {
-    let text = &*Source::new(text).0;
-    let indented = corrected(text);
-    let events = Parser::new_from_str(indented.as_deref().unwrap_or(text)).map_while(Result::ok);
-    let mut later = events.skip_while(|(event, _)| *event != Event::DocumentEnd);
-    let (_, span) = later
-        .find(|(event, _)| matches!(event, Event::MappingStart(..) | Event::SequenceStart(..)))?;
-    Some(span.start.line())
 }
 
 /// Amount of memory that nodes take.
