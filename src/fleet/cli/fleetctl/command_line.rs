@@ -11,11 +11,12 @@ use crate::cli::fleetctl::columns::{
     Columns, FieldsError, Ids, Legend, MACHINES, MACHINES_DEFAULT, UNIT_FILES, UNIT_FILES_DEFAULT,
     UNITS, pick,
 };
+use crate::cli::fleetctl::compose_files::is_compose;
 use crate::cli::fleetctl::data;
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::settings::{Settings, global_flags};
-use crate::cli::fleetctl::stacks::{StackDeploy, is_compose};
+use crate::cli::fleetctl::stacks::StackDeploy;
 use crate::compose::Request;
 use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};

@@ -4,7 +4,7 @@
 //!   command_line, settings ─▶ connect ─▶ session ─┬─▶ content: source of a unit's text
 //!                                                 ├─▶ waiting, why: progress and obstacles
 //!                                                 ├─▶ listings, columns ─▶ output
-//!                                                 ├─▶ deploying, stacks ─▶ images
+//!                                                 ├─▶ deploying, stacks ─▶ compose_files, images
 //!                                                 ├─▶ remote, instances, data ─▶ shells ─▶ ssh
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
@@ -27,6 +27,7 @@ use base::tasks::Tasks;
 
 mod columns;
 mod command_line;
+mod compose_files;
 mod connect;
 mod content;
 mod data;
@@ -90,7 +91,7 @@ async fn execute(invocation: Invocation, net: Arc<dyn Net>, mut output: Output) 
     match invocation {
         Invocation::Usage => output.text(command_line::command().render_help()),
         Invocation::Version => output.line(concat!("fleetctl version ", env!("CARGO_PKG_VERSION"))),
-        Invocation::Translate(request) => return stacks::print(&request, &mut output),
+        Invocation::Translate(request) => return compose_files::print(&request, &mut output),
         Invocation::Verify => {
             output.complain("WARNING: fleet no longer signs units, so there is nothing to verify");
             return REMOVED;

@@ -6,20 +6,16 @@
 //! Nothing that runs is changed before all images are there, and all ports are free.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read as _};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 
 use crate::cli::fleetctl::command_line::WaitLimit;
+use crate::cli::fleetctl::compose_files::{Disk, tell};
 use crate::cli::fleetctl::images;
 use crate::cli::fleetctl::secret::{self, Vault};
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::compose::{self, FILE_BYTES_MAX, Files, Found, Request, STACK_KEY, Stack};
+use crate::compose::{self, Request, STACK_KEY, Stack};
 use crate::wire::service::SECTION;
 use crate::wire::service_api::{Deploy, Service};
 use crate::wire::{ServiceOptions, UnitFile, UnitName};
-use base::cli::output::Output;
-use base::exit::Exit;
 
 /// Options of `deploy` for a stack.
 #[derive(Debug)]
@@ -28,68 +24,6 @@ pub(super) struct StackDeploy {
     /// `true` if services that have left the file are destroyed.
     pub(super) prunes: bool,
     pub(super) wait_limit: WaitLimit,
-}
-
-/// Returns `true` for the name of a Compose file.
-pub(super) fn is_compose(typed: &str) -> bool {
-    Path::new(typed)
-        .extension()
-        .is_some_and(|end| ["yaml", "yml"].iter().any(|own| end.eq_ignore_ascii_case(own)))
-}
-
-/// The files of this machine.
-struct Disk;
-
-impl Files for Disk {
-    fn look(&self, path: &str) -> io::Result<Found> {
-        let metadata = match std::fs::metadata(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Missing),
-            found => found?,
-        };
-        if metadata.is_dir() {
-            let name = |entry: io::Result<std::fs::DirEntry>| {
-                entry?
-                    .file_name()
-                    .into_string()
-                    .map_err(|_| io::Error::other("a name in it is not UTF-8"))
-            };
-            return std::fs::read_dir(path)?
-                .map(name)
-                .collect::<Result<_, _>>()
-                .map(Found::Directory);
-        }
-        if !metadata.is_file() {
-            return Err(io::Error::other("it is no ordinary file"));
-        }
-        let mut bytes = Vec::new();
-        std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        Ok(Found::File { bytes, is_executable: metadata.permissions().mode() & 0o100 != 0 })
-    }
-}
-
-/// Prints the warnings and refusals of a translation. Fails if there is a refusal.
-fn tell(stack: &Stack, output: &mut Output) -> CommandResult {
-    let here = std::env::current_dir().unwrap_or_default();
-    for (kind, notes) in [("WARNING", &stack.notes.warnings), ("Error", &stack.notes.refusals)] {
-        for mut note in notes.iter().cloned() {
-            if let Ok(short) = Path::new(&note.file).strip_prefix(&here) {
-                note.file = short.display().to_string();
-            }
-            output.complain(format_args!("{kind}: {note}"));
-        }
-    }
-    if stack.notes.refusals.is_empty() { Ok(()) } else { Err(Exit::Failure) }
-}
-
-/// Prints the units of a stack, as an open cluster would get them.
-pub(super) fn print(request: &Request, output: &mut Output) -> Exit {
-    let stack = compose::translate(request, &Disk);
-    let units = stack
-        .services
-        .iter()
-        .map(|service| format!("# {}\n{}", service.unit, service.file.canonical()));
-    output.text(units.collect::<Vec<_>>().join("\n"));
-    tell(&stack, output).err().unwrap_or(Exit::Ok)
 }
 
 impl Session {
