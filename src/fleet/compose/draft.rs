@@ -161,8 +161,21 @@ impl Draft {
             job.add(SECTION, "Publish", ports);
             probes.insert(ports.clone(), job.into_unit(&job_name, item)?);
         }
-        let Self { key, image, build, secrets, has_private_values, .. } = self;
-        Ok(Service { key, unit, file, image, pull, probes, build, secrets, has_private_values })
+        let Self { key, image, build, secrets, has_private_values, pull_policy, .. } = self;
+        Ok(Service {
+            key,
+            unit,
+            file,
+            image,
+            pull,
+            probes,
+            build,
+            secrets,
+            has_private_values,
+            pull_policy,
+            external: BTreeSet::new(),
+            kept: BTreeMap::new(),
+        })
     }
 
     /// Returns a job that runs a script with its arguments on a machine that suits the service.

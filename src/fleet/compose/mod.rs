@@ -69,6 +69,8 @@ pub struct Request {
     pub paths: Vec<String>,
     /// Name of the stack, from the command line.
     pub name: Option<String>,
+    /// Absolute paths of the files that replace `.env`.
+    pub env_files: Vec<String>,
     pub profiles: Vec<String>,
     /// Variables of the shell.
     pub variables: BTreeMap<String, String>,
@@ -82,6 +84,21 @@ pub struct Request {
     pub salt: Option<Vec<u8>>,
     /// Names of the cluster's secrets. Units get the logins of their registries.
     pub secrets: BTreeSet<String>,
+    /// Units of the stack's deployed versions, by their names.
+    pub deployed: BTreeMap<String, UnitFile>,
+    /// Images as the cluster has found them, by service. Without a cluster there are none.
+    pub images: BTreeMap<String, Image>,
+}
+
+/// Image of a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Image {
+    /// Paths of its `VOLUME`s.
+    pub volumes: BTreeSet<String>,
+    /// `true` if it has a `HEALTHCHECK`.
+    pub has_check: bool,
+    /// Value of `X-Pulled=`, which tells this version from one with the same tag. It overrides [`Request::stamp`].
+    pub stamp: Option<String>,
 }
 
 /// Sentence about a place in a file.
@@ -155,6 +172,12 @@ pub struct Service {
     pub secrets: BTreeMap<String, Secret>,
     /// `true` if it has values that a cluster with secrets keeps out of the unit.
     pub has_private_values: bool,
+    /// Value of `pull_policy`; empty if it has none.
+    pub pull_policy: String,
+    /// Data that must exist already, as with `external: true`.
+    pub external: BTreeSet<String>,
+    /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
+    pub kept: BTreeMap<String, String>,
 }
 
 /// Value of a secret.

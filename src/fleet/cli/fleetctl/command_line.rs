@@ -16,7 +16,7 @@ use crate::cli::fleetctl::data;
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::settings::{Settings, global_flags};
-use crate::cli::fleetctl::stacks::StackDeploy;
+use crate::cli::fleetctl::stacks::{Consent, StackDeploy};
 use crate::compose::Request;
 use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
@@ -251,7 +251,7 @@ pub(super) fn command() -> Command {
         .subcommand(
             waits(
                 verb("destroy", "Remove units from the cluster, or the services of a Compose file")
-                    .arg(stack_name()),
+                    .args([stack_name(), env_file()]),
             )
             .aliases(["d", "de"]),
         )
@@ -344,10 +344,22 @@ fn stack_name() -> Arg {
         .help("Name of the stack [default: that of the Compose file's directory]")
 }
 
-fn stack_flags() -> [Arg; 6] {
+fn env_file() -> Arg {
+    value("env-file")
+        .value_name("FILE")
+        .action(ArgAction::Append)
+        .help("Read the variables of the Compose files from this file [default: .env]")
+}
+
+fn stack_flags() -> [Arg; 9] {
     [
         switch("dry-run").help("Only print the units of the Compose files; this needs no cluster"),
+        switch("plan")
+            .conflicts_with("dry-run")
+            .help("Only show what would restart, and which data would be new, kept or left behind"),
+        switch("yes").help("Do not ask before data is left behind"),
         stack_name(),
+        env_file(),
         value("profile")
             .value_name("NAME")
             .action(ArgAction::Append)
@@ -355,7 +367,7 @@ fn stack_flags() -> [Arg; 6] {
         value("registry")
             .value_name("HOST/PREFIX")
             .help("Build the images that have `build`, and push them there"),
-        switch("pull").help("Pull the images again, and replace all instances"),
+        switch("pull").help("Ask the registries for newer images of the same tags"),
         switch("prune").help("Destroy the services that have left the Compose files"),
     ]
 }
@@ -462,9 +474,14 @@ pub(super) fn invocation(
             return Ok(Invocation::Translate(Box::new(request)));
         }
         (_, Some(request)) => {
+            let consent = match (arguments.is_set("plan"), arguments.is_set("yes")) {
+                (true, _) => Consent::PlanOnly,
+                (false, true) => Consent::Given,
+                (false, false) => Consent::Ask,
+            };
             let prunes = arguments.is_set("prune");
             let wait_limit = arguments.wait_limit()?;
-            Operation::DeployStack(Box::new(StackDeploy { request, prunes, wait_limit }))
+            Operation::DeployStack(Box::new(StackDeploy { request, consent, prunes, wait_limit }))
         }
     };
     Ok(Invocation::Operation(Box::new(arguments.settings()?), operation))
@@ -490,6 +507,9 @@ impl Arguments<'_> {
             let flags = [
                 ("stack", "name"),
                 ("dry-run", ""),
+                ("plan", ""),
+                ("yes", ""),
+                ("env-file", ""),
                 ("profile", ""),
                 ("registry", ""),
                 ("pull", ""),
@@ -515,6 +535,7 @@ impl Arguments<'_> {
         Ok(Some(Request {
             paths: files.iter().map(absolute).collect(),
             name: self.words("stack").pop(),
+            env_files: self.words("env-file").iter().map(absolute).collect(),
             profiles: self.words("profile"),
             variables: base::cli::environment::with_prefix(""),
             registry: self.text("registry"),

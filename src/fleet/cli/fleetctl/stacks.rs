@@ -17,10 +17,21 @@ use crate::wire::service::SECTION;
 use crate::wire::service_api::{Deploy, Service};
 use crate::wire::{ServiceOptions, UnitFile, UnitName};
 
+/// Permission to change the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Consent {
+    /// None: the command only shows its plan.
+    PlanOnly,
+    /// A user at a terminal is asked before data is left behind.
+    Ask,
+    Given,
+}
+
 /// Options of `deploy` for a stack.
 #[derive(Debug)]
 pub(super) struct StackDeploy {
     pub(super) request: Request,
+    pub(super) consent: Consent,
     /// `true` if services that have left the file are destroyed.
     pub(super) prunes: bool,
     pub(super) wait_limit: WaitLimit,
@@ -29,7 +40,7 @@ pub(super) struct StackDeploy {
 impl Session {
     pub(super) async fn deploy_stack(
         &mut self,
-        StackDeploy { mut request, prunes, wait_limit }: StackDeploy,
+        StackDeploy { mut request, prunes, wait_limit, .. }: StackDeploy,
     ) -> CommandResult {
         let mut stack = compose::translate(&request, &Disk);
         if stack.notes.refusals.is_empty() {
