@@ -1,5 +1,7 @@
 //! Translations of whole files.
 
+mod editions;
+
 use super::*;
 use crate::wire::ServiceOptions;
 
@@ -10,7 +12,9 @@ impl Files for BTreeMap<String, Vec<u8>> {
             .filter_map(|other| other.strip_prefix(path)?.strip_prefix('/')?.split('/').next());
         let names: BTreeSet<_> = below.map(str::to_owned).collect();
         Ok(match self.get(path) {
-            Some(bytes) => Found::File { bytes: bytes.clone(), is_executable: false },
+            Some(bytes) => {
+                Found::File { bytes: bytes.clone(), is_executable: bytes.starts_with(b"#!") }
+            }
             None if names.is_empty() => Found::Missing,
             None => Found::Directory(names),
         })
