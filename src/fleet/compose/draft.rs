@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 
+use crate::compose::deployed::{Edition, STAMP_KEY};
 use crate::compose::tree::{Item, Project};
 use crate::compose::words::{line, word};
 use crate::compose::{Build, Note, Request, STACK_KEY, Secret, Service};
@@ -32,11 +33,13 @@ const PULL_IF_MISSING: &str =
 const PROBE: &str = r#"docker run --rm -p "$1" --entrypoint /nonexistent "$0"; [ $? != 125 ]"#;
 
 /// Inputs that all services of a stack share.
+#[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) request: &'a Request,
     pub(super) project: &'a Project<'a>,
     pub(super) root: &'a Item,
     pub(super) stack: &'a str,
+    pub(super) edition: Edition,
 }
 
 impl Context<'_> {
@@ -87,6 +90,8 @@ pub(super) struct Draft {
     pub(super) preparations: Vec<String>,
     /// Archive that they get as their input.
     pub(super) archive: Vec<u8>,
+    /// `true` if an exit with 0 ends it.
+    pub(super) may_end: bool,
     pub(super) stop_seconds: Option<u64>,
     /// Lines of `[X-Service]`.
     pub(super) options: Vec<(String, String)>,
@@ -103,9 +108,25 @@ pub(super) struct Draft {
     /// Secrets that somebody else has set.
     pub(super) outer_secrets: BTreeSet<String>,
     pub(super) has_private_values: bool,
+    /// Effects that the first edition lacks, each as a clause.
+    pub(super) improvements: BTreeSet<&'static str>,
+}
+
+/// Service in one edition.
+pub(super) struct Finished<'a> {
+    pub(super) service: Service,
+    pub(super) improvements: BTreeSet<&'static str>,
+    /// Its place.
+    pub(super) item: &'a Item,
 }
 
 impl Draft {
+    /// Returns `true` if the unit is to get an effect that the first edition lacks.
+    pub(super) fn improves(&mut self, context: &Context<'_>, effect: &'static str) -> bool {
+        self.improvements.insert(effect);
+        context.edition == Edition::Present
+    }
+
     /// Adds a flag with a value.
     pub(super) fn flag(&mut self, flag: &str, value: &str) {
         self.flags.extend([flag.to_owned(), word(value)]);
@@ -118,6 +139,12 @@ impl Draft {
 
     pub(super) fn has(&self, key: &str) -> bool {
         self.options.iter().any(|(own, _)| own == key)
+    }
+
+    /// Returns the last part of the image's name, without its tag.
+    pub(super) fn image_name(&self) -> &str {
+        let last = self.image.rsplit('/').next().unwrap_or_default();
+        last.split([':', '@']).next().unwrap_or_default()
     }
 
     /// Gives the unit a secret, and returns its name. That tells nothing of the value without the cluster's salt.
@@ -142,17 +169,24 @@ impl Draft {
     }
 
     /// Returns the finished service. `item` is its place.
-    pub(super) fn finish(self, context: &Context<'_>, item: &Item) -> Result<Service, Note> {
+    pub(super) fn finish<'a>(
+        self,
+        context: &Context<'_>,
+        item: &'a Item,
+    ) -> Result<Finished<'a>, Note> {
         let name = context.name_of(&self.key);
         let end = if self.kind == Kind::Global { "" } else { "@" };
-        let mut lines = self.head(context, &self.key);
+        let mut lines = head(context, &self.key);
+        lines.list("Unit", STAMP_KEY, context.stamp(&self.key).filter(|_| self.may_pull_again()));
         self.add_commands(context, &mut lines);
         self.add_placement(context, &mut lines);
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
         self.add_options(context, &mut lines);
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
+
         let job_name = format!("{}{name}@.service", super::HELPER_PREFIX);
-        let pull = if self.pulls_again(context) { PULL } else { PULL_IF_MISSING };
+        let is_asked = self.pull_policy == "always" || context.request.stamp.is_some();
+        let pull = if is_asked && self.may_pull_again() { PULL } else { PULL_IF_MISSING };
         let pull = self.job(context, "image", &[pull, &self.image]).into_unit(&job_name, item)?;
         let pull = Some(pull).filter(|_| self.pull_policy != "never");
         let mut probes = BTreeMap::new();
@@ -161,8 +195,9 @@ impl Draft {
             job.add(SECTION, "Publish", ports);
             probes.insert(ports.clone(), job.into_unit(&job_name, item)?);
         }
+
         let Self { key, image, build, secrets, has_private_values, pull_policy, .. } = self;
-        Ok(Service {
+        let service = Service {
             key,
             unit,
             file,
@@ -175,12 +210,14 @@ impl Draft {
             pull_policy,
             external: BTreeSet::new(),
             kept: BTreeMap::new(),
-        })
+            lost: BTreeSet::new(),
+        };
+        Ok(Finished { service, improvements: self.improvements, item })
     }
 
     /// Returns a job that runs a script with its arguments on a machine that suits the service.
     fn job(&self, context: &Context<'_>, subject: &str, script: &[&str]) -> Lines {
-        let mut job = self.head(context, &format!("{subject} of {}", self.key));
+        let mut job = head(context, &format!("{subject} of {}", self.key));
         let words: Vec<_> = ["/bin/sh", "-c"].iter().chain(script).map(|text| word(text)).collect();
         job.add("Service", "Type", "oneshot");
         job.add("Service", "ExecStart", line(&words));
@@ -191,21 +228,8 @@ impl Draft {
         job
     }
 
-    fn pulls_again(&self, context: &Context<'_>) -> bool {
-        let is_asked = self.pull_policy == "always" || context.request.stamp.is_some();
-        is_asked && self.pull_policy != "never" && !self.image.contains('@')
-    }
-
-    fn head(&self, context: &Context<'_>, what: &str) -> Lines {
-        let mut lines = Lines::default();
-        lines.add("Unit", "Description", format!("{what} of {}", context.stack));
-        lines.add("Unit", "Requires", "docker.service");
-        lines.add("Unit", "After", "docker.service");
-        lines.add("Unit", STACK_KEY, context.stack);
-        if let Some(stamp) = context.request.stamp.as_ref().filter(|_| self.pulls_again(context)) {
-            lines.add("Unit", "X-Pulled", stamp);
-        }
-        lines
+    fn may_pull_again(&self) -> bool {
+        self.pull_policy != "never" && !self.image.contains('@')
     }
 
     fn add_commands(&self, context: &Context<'_>, lines: &mut Lines) {
@@ -213,7 +237,7 @@ impl Draft {
         if self.kind == Kind::Job {
             add("Type", "oneshot");
         } else {
-            add("Restart", "always");
+            add("Restart", if self.may_end { "on-failure" } else { "always" });
             add("RestartSec", "5s");
             add("TimeoutStartSec", "infinity");
         }
@@ -223,7 +247,9 @@ impl Draft {
         }
         let remove = format!("-{DOCKER} rm -f {CONTAINER}");
         add("ExecStartPre", &remove);
-        if self.pulls_again(context) {
+        if self.may_pull_again()
+            && (self.pull_policy == "always" || context.stamp(&self.key).is_some())
+        {
             add("ExecStartPre", &format!("-{DOCKER} pull -q {}", word(&self.image)));
         }
         for command in &self.preparations {
@@ -287,6 +313,16 @@ impl Draft {
             lines.add(SECTION, key, value);
         }
     }
+}
+
+/// Returns the first lines of a unit.
+fn head(context: &Context<'_>, what: &str) -> Lines {
+    let mut lines = Lines::default();
+    lines.add("Unit", "Description", format!("{what} of {}", context.stack));
+    lines.add("Unit", "Requires", "docker.service");
+    lines.add("Unit", "After", "docker.service");
+    lines.add("Unit", STACK_KEY, context.stack);
+    lines
 }
 
 /// Lines of a unit file.

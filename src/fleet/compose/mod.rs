@@ -3,17 +3,19 @@
 //! ```text
 //!   files ─▶ tree, variables ─▶ stack ─▶ service ─┬─▶ flags, ports, mounts, build
 //!                                 │               └─▶ traefik
-//!                                 └─▶ draft, words ─▶ unit files
+//!                                 └─▶ draft, words ─▶ deployed ─▶ unit files
 //! ```
 //! Each key has its effect, a warning, or a refusal with its line. Equal input gives equal units.
 //!
 //! **Not here:** the deploy (`cli`). The engine knows no Compose.
 
 mod build;
+mod deployed;
 mod draft;
 mod flags;
 mod mounts;
 mod ports;
+mod restart;
 mod service;
 mod stack;
 #[cfg(test)]
@@ -97,7 +99,8 @@ pub struct Image {
     pub volumes: BTreeSet<String>,
     /// `true` if it has a `HEALTHCHECK`.
     pub has_check: bool,
-    /// Value of `X-Pulled=`, which tells this version from one with the same tag. It overrides [`Request::stamp`].
+    /// Value of `X-Pulled=`, which tells this version from one with the same tag. It overrides [`Request::stamp`],
+    /// and an empty one removes the line. Without either, the deployed value stays.
     pub stamp: Option<String>,
 }
 
@@ -178,6 +181,8 @@ pub struct Service {
     pub external: BTreeSet<String>,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
     pub kept: BTreeMap<String, String>,
+    /// Those of these paths that the deployed version does not keep. Its stop deletes their present files.
+    pub lost: BTreeSet<String>,
 }
 
 /// Value of a secret.

@@ -359,15 +359,3 @@ fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
     }
     Ok(())
 }
-
-/// Returns `true` if a service has a command of its own, is never restarted, and shows no sign of being a server.
-pub(super) fn runs_once(draft: &Draft, service: &Item) -> bool {
-    let policy =
-        service.get("deploy").and_then(|deploy| deploy.get("restart_policy")?.get("condition"));
-    let policy = policy.or(service.get("restart")).and_then(|item| item.text().ok());
-    let serves = !draft.ports.is_empty()
-        || ["Publish", "HealthCheck", "Job"].iter().any(|key| draft.has(key));
-    matches!(policy, Some("no" | "none" | "false"))
-        && !serves
-        && service.get("command").or(service.get("entrypoint")).is_some()
-}

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::compose::draft::{Context, Draft, Kind};
+use crate::compose::deployed::{self, Edition};
+use crate::compose::draft::{Context, Draft, Finished, Kind};
 use crate::compose::mounts::is_within;
 use crate::compose::tree::{Item, PROJECT_NAME, Project, Value};
-use crate::compose::{Files, Note, Notes, Request, Stack, service, traefik};
+use crate::compose::{Files, Note, Notes, Request, Stack, restart, service, traefik};
 use crate::wire::service::is_dns_name;
 
 /// Most services of a stack.
@@ -44,7 +45,13 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
     if let Some(item) = root.get("include") {
         return Err(item.unresolved());
     }
-    let context = Context { request, project: &project, root: &root, stack: &stack.name };
+    let context = Context {
+        request,
+        project: &project,
+        root: &root,
+        stack: &stack.name,
+        edition: Edition::Present,
+    };
     let (active, inactive) = services(&context)?;
     for all in [&mut notes.warnings, &mut notes.refusals] {
         let is_unused =
@@ -59,26 +66,51 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         root.get("networks")
             .map(|item| item.note("they separate nothing: every container reaches every other")),
     );
-    let middlewares = traefik::middlewares(&active, notes);
+
+    let first = Context { edition: Edition::First, ..context };
+    let first = read_all(&first, &active, &inactive, &mut Notes::default()).unwrap_or_default();
+    let mut first: BTreeMap<_, _> =
+        first.into_iter().map(|it| (it.service.key, it.service.file)).collect();
+    for finished in read_all(&context, &active, &inactive, notes)? {
+        let first = first.remove(&finished.service.key);
+        stack.services.push(deployed::choose(&context, finished, first, notes));
+    }
+    Ok(())
+}
+
+/// Translates the active services in one edition.
+fn read_all<'a>(
+    context: &Context<'_>,
+    active: &BTreeMap<&'a str, &'a Item>,
+    inactive: &BTreeSet<&str>,
+    notes: &mut Notes,
+) -> Result<Vec<Finished<'a>>, Note> {
+    let middlewares = traefik::middlewares(active, notes);
     let read = active
-        .into_iter()
-        .map(|(key, item)| (key, (service::read(&context, key, item, &middlewares, notes), item)));
+        .iter()
+        .map(|(&key, &item)| (key, (service::read(context, key, item, &middlewares, notes), item)));
     let mut drafts: Drafts<'_> = read.collect();
-    settle_needs(&mut drafts, &inactive, notes);
+
+    settle_needs(&mut drafts, inactive, notes);
     share_images(&mut drafts, context.stack);
     share_data(&mut drafts);
-    give_names(&mut drafts, &context, notes);
+    give_names(&mut drafts, context, notes);
+    for (draft, item) in drafts.values_mut() {
+        restart::settle(draft, context, item, notes);
+    }
+
     // A deploy also waits for what an unchanged service in between needs.
     let mut needs = BTreeMap::<String, BTreeMap<String, bool>>::new();
+    let mut all = Vec::new();
     for (mut draft, item) in in_order(drafts)? {
         let further: Vec<_> = draft.needs.keys().flat_map(|key| needs[key].clone()).collect();
         draft.needs.extend(further);
         needs.insert(draft.key.clone(), draft.needs.clone());
         if notes.refusals.is_empty() {
-            stack.services.extend(notes.take(draft.finish(&context, item)));
+            all.extend(notes.take(draft.finish(context, item)));
         }
     }
-    Ok(())
+    Ok(all)
 }
 
 fn load(request: &Request, project: &Project<'_>, notes: &mut Notes) -> Result<Item, Note> {
@@ -162,7 +194,7 @@ fn settle_needs(drafts: &mut Drafts<'_>, inactive: &BTreeSet<&str>, notes: &mut 
         });
     }
     for (draft, item) in drafts.values_mut() {
-        let runs_once = draft.kind == Kind::Replicated && service::runs_once(draft, item);
+        let runs_once = draft.kind == Kind::Replicated && restart::runs_once(draft, item);
         if runs_once && !awaited.contains(&draft.key) {
             notes.warn(item.note(
                 "it runs once, as a job that must end; `x-service: {Job: false}` makes it a server",

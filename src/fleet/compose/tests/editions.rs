@@ -1,6 +1,7 @@
 //! Units, byte for byte. A changed line is a new version, and restarts a service at its next deploy.
 //!
-//! The files in `units/` are the output of `fleetctl deploy --dry-run` of release 0.2.0.
+//! The files in `units/` are the output of `fleetctl deploy --dry-run` of release 0.2.0, except for
+//! `every-key.txt`, which is that of the present edition.
 
 use super::*;
 
@@ -64,10 +65,51 @@ fn applications_keep_their_units() {
     }
 }
 
+const OF_0_2_0: &str = include_str!("units/every-key-0.2.0.txt");
+
+/// Returns a request for a cluster to which 0.2.0 has deployed the file with every key.
+fn after_0_2_0() -> Request {
+    let text = format!("\n{OF_0_2_0}");
+    let units = text.split("\n# ").filter_map(|unit| unit.split_once('\n'));
+    let deployed = units.map(|(name, text)| (name.to_owned(), UnitFile::parse(text).unwrap()));
+    Request { deployed: deployed.collect(), ..every_key_request() }
+}
+
 #[test]
-fn every_key_keeps_the_units_of_0_2_0() {
-    assert_units(
-        &stack_of(every_key_request(), &EVERY_KEY),
-        include_str!("units/every-key-0.2.0.txt"),
-    );
+fn every_key_keeps_its_units() {
+    assert_units(&stack_of(every_key_request(), &EVERY_KEY), include_str!("units/every-key.txt"));
+}
+
+#[test]
+fn unchanged_stack_of_0_2_0_keeps_its_units() {
+    let stack = stack_of(after_0_2_0(), &EVERY_KEY);
+    assert_units(&stack, OF_0_2_0);
+    has_all(&said(&stack), &["services.seed: its deployed unit stays", "an exit with 0 ends it"]);
+}
+
+#[test]
+fn only_a_change_that_restarts_brings_the_present_edition() {
+    let seed_with = |line: &str| {
+        let text = EVERY_KEY[0].1.replace("  seed:\n", &format!("  seed:\n    {line}\n"));
+        let files = [&[("compose.yaml", &*text)], &EVERY_KEY[1..]].concat();
+        let all = texts(&stack_of(after_0_2_0(), &files));
+        all.into_iter().find(|text| text.contains("=seed of")).unwrap()
+    };
+    has_all(&seed_with("scale: 3"), &["Restart=always\n", "Instances=3\n"]);
+    has_all(&seed_with("labels: [a=b]"), &["Restart=on-failure\n"]);
+}
+
+#[test]
+fn stamp_stays_until_another_one_is_given() {
+    let pulled = one(Request { stamp: Some("then".to_owned()), ..Request::default() }, "");
+    has_all(&texts(&pulled)[0], &["X-Pulled=then\n", "docker pull -q a\n"]);
+    assert_eq!(texts(&one(after(&pulled), "")), texts(&pulled));
+
+    let with = |stamp: &str| {
+        let image = Image { stamp: Some(stamp.to_owned()), ..Image::default() };
+        let images = [("a".to_owned(), image)].into();
+        texts(&one(Request { stamp: Some("now".to_owned()), images, ..after(&pulled) }, ""))
+    };
+    assert_eq!(with("then"), texts(&pulled));
+    assert_eq!(with(""), texts(&one(Request::default(), "")));
 }

@@ -1,6 +1,7 @@
 //! Translations of whole files.
 
 mod editions;
+mod keys;
 
 use super::*;
 use crate::wire::ServiceOptions;
@@ -45,6 +46,23 @@ fn has_all(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part:?} is not in\n{text}");
     }
+}
+
+/// Translates a file with the one service `a`.
+fn one(request: Request, keys: &str) -> Stack {
+    let text = format!("services: {{a: {{image: a, {keys}}}}}\nvolumes: {{v: }}");
+    stack_of(request, &[("c.yaml", &text)])
+}
+
+/// Returns a request for a cluster that runs a stack.
+fn after(stack: &Stack) -> Request {
+    let units = stack.services.iter().map(|it| (it.unit.to_string(), it.file.clone()));
+    Request { deployed: units.collect(), ..Request::default() }
+}
+
+/// Returns the warnings, one on each line.
+fn said(stack: &Stack) -> String {
+    stack.notes.warnings.iter().map(Note::to_string).collect::<Vec<_>>().join("\n")
 }
 
 const SHOP: &str = r#"

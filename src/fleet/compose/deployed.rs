@@ -1,0 +1,67 @@
+//! Keeps a deployed unit if its Compose file has not changed, although the translation has.
+//!
+//! A stack is translated in each [`Edition`]. A service that runs the result of the first one keeps it, unless it loses
+//! data. Its next change brings the present edition.
+
+use crate::compose::draft::{Context, Finished};
+use crate::compose::{Notes, Service};
+use crate::wire::UnitFile;
+use crate::wire::service::SECTION;
+
+/// Key of `[Unit]` that tells a version from one with the same tag.
+pub(super) const STAMP_KEY: &str = "X-Pulled";
+
+/// Rules of a translation. Only a rule that changes the unit of a file that 0.2.0 accepts has to ask for them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Edition {
+    /// Those of release 0.2.0.
+    First,
+    Present,
+}
+
+impl<'a> Context<'a> {
+    /// Returns the deployed unit of a service.
+    pub(super) fn deployed(&self, key: &str) -> Option<&'a UnitFile> {
+        let name = self.name_of(key);
+        ["@", ""].iter().find_map(|end| self.request.deployed.get(&format!("{name}{end}.service")))
+    }
+
+    /// Returns the value of `X-Pulled=` for a service.
+    pub(super) fn stamp(&self, key: &str) -> Option<&'a str> {
+        let of_image = self.request.images.get(key).and_then(|image| image.stamp.as_deref());
+        let given = of_image.or(self.request.stamp.as_deref());
+        let stamp = given.or_else(|| self.deployed(key)?.values("Unit", STAMP_KEY).next());
+        stamp.filter(|stamp| !stamp.is_empty())
+    }
+}
+
+/// Returns the service to deploy. `first` is its unit in the first edition.
+pub(super) fn choose(
+    context: &Context<'_>,
+    Finished { mut service, improvements, item }: Finished<'_>,
+    first: Option<UnitFile>,
+    notes: &mut Notes,
+) -> Service {
+    let Some(deployed) = context.request.deployed.get(service.unit.as_str()) else {
+        return service;
+    };
+    if is_same(deployed, &service.file) || !service.lost.is_empty() {
+        return service;
+    }
+
+    if let Some(first) = first.filter(|first| is_same(deployed, first)) {
+        service.file = first;
+        if !improvements.is_empty() {
+            notes.warn(item.note(format!(
+                "its deployed unit stays, so that it does not restart; with its next change, such as a new label, {}",
+                Vec::from_iter(improvements).join(", and ")
+            )));
+        }
+    }
+    service
+}
+
+/// Returns `true` if a deploy of one unit replaces no instance of the other.
+fn is_same(one: &UnitFile, other: &UnitFile) -> bool {
+    one.without(SECTION, "Instances").hash() == other.without(SECTION, "Instances").hash()
+}

@@ -1,0 +1,34 @@
+//! Keys that have an effect on the unit, or get a warning.
+
+use super::*;
+
+#[test]
+fn exit_with_0_ends_a_service_unless_it_always_restarts() {
+    for (keys, policy) in [
+        ("restart: on-failure", "on-failure"),
+        ("restart: 'on-failure:3'", "on-failure"),
+        ("restart: always, deploy: {restart_policy: {condition: on-failure}}", "on-failure"),
+        ("restart: 'no'", "on-failure"),
+        ("restart: unless-stopped", "always"),
+        ("command: seed", "always"),
+    ] {
+        has_all(&texts(&one(Request::default(), keys))[0], &[&format!("Restart={policy}\n")]);
+    }
+}
+
+#[test]
+fn command_that_would_loop_gets_a_warning() {
+    let warns = |service: &str| {
+        let stack =
+            stack_of(Request::default(), &[("c.yaml", &format!("services: {{{service}}}"))]);
+        said(&stack).contains("starts again whenever it ends")
+    };
+    for service in
+        ["a: {image: a, command: load}", "db-init: {image: a}", "a: {image: 'busybox:1'}"]
+    {
+        assert!(warns(service), "{service}");
+    }
+    for keys in ["", "command: serve", "command: x, expose: [80]", "command: x, restart: always"] {
+        assert!(!warns(&format!("a: {{image: a, {keys}}}")), "{keys}");
+    }
+}
