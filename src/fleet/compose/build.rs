@@ -19,7 +19,7 @@ const FLAGS: [(&str, &str, Shape); 10] = [
 ];
 
 /// Returns the directory, or else the URL, from which a service is built.
-pub(super) fn context_of(context: &Context<'_>, service: &Item) -> Result<Option<String>, Note> {
+pub(super) fn context_of(service: &Item) -> Result<Option<String>, Note> {
     let Some(build) = service.get("build") else { return Ok(None) };
     let text = if let Value::Text(text) = &build.value {
         Some(&**text)
@@ -28,7 +28,11 @@ pub(super) fn context_of(context: &Context<'_>, service: &Item) -> Result<Option
     };
     let text = text.unwrap_or(".");
     let is_remote = text.contains("://") || text.starts_with("git@");
-    Ok(Some(if is_remote { text.to_owned() } else { context.project.path(text) }))
+    Ok(Some(if is_remote {
+        text.to_owned()
+    } else {
+        build.get("context").unwrap_or(build).path(text)
+    }))
 }
 
 /// Sets the image of a service, and the way to build it.
@@ -44,8 +48,7 @@ pub(super) fn add_image(
             let name = format!("{}-{}", context.stack, draft.key.to_lowercase());
             let repository = format!("{}/{name}", registry.trim_end_matches('/'));
             draft.image = context.request.built.get(&draft.key).unwrap_or(&repository).clone();
-            draft.build =
-                Some(Build { repository, arguments: arguments(context, service, build, notes)? });
+            draft.build = Some(Build { repository, arguments: arguments(service, build, notes)? });
             return Ok(());
         }
         (Some(build), None) if named.is_none() => {
@@ -73,13 +76,8 @@ pub(super) fn add_image(
     Ok(())
 }
 
-fn arguments(
-    context: &Context<'_>,
-    service: &Item,
-    build: &Item,
-    notes: &mut Notes,
-) -> Result<Vec<String>, Note> {
-    let directory = context_of(context, service)?.unwrap_or_default();
+fn arguments(service: &Item, build: &Item, notes: &mut Notes) -> Result<Vec<String>, Note> {
+    let directory = context_of(service)?.unwrap_or_default();
     // The machine that builds may have another CPU than the cluster.
     let platform = service.text_of("platform")?.unwrap_or("linux/amd64");
     let mut all = vec!["--platform".to_owned(), platform.to_owned()];
@@ -99,7 +97,7 @@ fn arguments(
             }
             "args" => {
                 for (name, value) in item.pairs()? {
-                    let own = context.project.variables.get(&name).map(String::as_str);
+                    let own = value.variable(&name);
                     let value =
                         if matches!(value.value, Value::Null) { own } else { Some(value.text()?) };
                     all.extend(

@@ -7,7 +7,8 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 
 use crate::compose::deployed::{Edition, STAMP_KEY};
-use crate::compose::tree::{Item, Project};
+use crate::compose::project::Project;
+use crate::compose::tree::Item;
 use crate::compose::words::{line, word};
 use crate::compose::{Build, Note, Request, STACK_KEY, Secret, Service};
 use crate::wire::service::SECTION;

@@ -151,7 +151,7 @@ fn environment(
         }
         let name = file.get("path").unwrap_or(file).text()?;
         let earlier = |name: &str| all.get(name).map(|(value, _)| value.clone());
-        match context.project.variables_in(&context.project.path(name), file, &earlier, notes)? {
+        match context.project.variables_in(&file.path(name), file, &earlier, notes)? {
             Some(found) => all.extend(found.into_iter().map(|(name, value)| (name, (value, true)))),
             None if file.get("required").map_or(Ok(true), Item::flag)? => {
                 return Err(file.note(format!("there is no file `{name}`")));
@@ -162,7 +162,7 @@ fn environment(
     for (name, item) in service.get("environment").map(Item::pairs).transpose()?.unwrap_or_default()
     {
         let value = if matches!(item.value, Value::Null) {
-            context.project.variables.get(&name).map(|value| (value.clone(), true))
+            item.variable(&name).map(|value| (value.to_owned(), true))
         } else {
             Some((item.text()?.to_owned(), item.is_private))
         };

@@ -13,11 +13,15 @@ mod build;
 mod deployed;
 mod draft;
 mod flags;
+mod imports;
+mod merge;
 mod mounts;
 mod ports;
+mod project;
 mod restart;
 mod service;
 mod stack;
+mod tags;
 #[cfg(test)]
 mod tests;
 mod traefik;

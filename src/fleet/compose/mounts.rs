@@ -121,7 +121,10 @@ impl<'a> Mounts<'a> {
         }
         let project = self.context.project;
         // `${PWD}` gives an absolute path of the user's own machine.
-        let is_own = item.is_private && is_within(volume.source, &project.directory);
+        let is_own = item.is_private
+            && [&project.scope, &item.scope]
+                .iter()
+                .any(|scope| is_within(volume.source, &scope.directory));
         let source = if !volume.is_path {
             self.named(volume.source, item, notes)?
         } else if volume.source.starts_with('/') && !is_own {
@@ -196,9 +199,8 @@ impl<'a> Mounts<'a> {
     }
 
     /// Returns `true` if a relative directory holds the sources of a service's image.
-    fn has_sources(&self, service: &Item, path: &str) -> bool {
-        build::context_of(self.context, service)
-            .is_ok_and(|from| from.is_some_and(|from| is_within(&from, path)))
+    fn has_sources(service: &Item, path: &str) -> bool {
+        build::context_of(service).is_ok_and(|from| from.is_some_and(|from| is_within(&from, path)))
     }
 
     /// Returns `true` if any service writes to a relative directory at, above or below `path`.
@@ -212,13 +214,13 @@ impl<'a> Mounts<'a> {
             .unwrap_or_default();
         services.into_iter().any(|(_, service)| {
             let volumes = service.get("volumes").map(Item::list).unwrap_or_default();
-            let volumes = volumes.iter().filter_map(|item| parse(item).ok());
+            let volumes = volumes.iter().filter_map(|item| Some((item, parse(item).ok()?)));
             let mut written =
-                volumes.filter(|volume| volume.is_path && !volume.options.contains(&"ro"));
-            written.any(|volume| {
-                let other = project.path(volume.source);
+                volumes.filter(|(_, volume)| volume.is_path && !volume.options.contains(&"ro"));
+            written.any(|(item, volume)| {
+                let other = item.path(volume.source);
                 (is_within(path, &other) || is_within(&other, path))
-                    && !(volume.source.starts_with('/') || self.has_sources(service, &other))
+                    && !(volume.source.starts_with('/') || Self::has_sources(service, &other))
                     && !matches!(project.files.look(&other), Ok(Found::File { .. }))
             })
         })
@@ -231,11 +233,11 @@ impl<'a> Mounts<'a> {
         notes: &mut Notes,
     ) -> Result<(), Note> {
         let project = self.context.project;
-        let path = project.path(volume.source);
+        let path = item.path(volume.source);
         let is_read_only = volume.options.contains(&"ro");
         let found = project.look(&path, item)?;
         let has_files = matches!(&found, Found::Directory(names) if !names.is_empty());
-        if has_files && self.has_sources(self.service, &path) {
+        if has_files && Self::has_sources(self.service, &path) {
             notes.warn(
                 item.note("the sources of a build are not mounted; its Dockerfile must copy them"),
             );
@@ -254,7 +256,7 @@ impl<'a> Mounts<'a> {
             return Ok(());
         }
         let inside = std::path::Path::new(&path)
-            .strip_prefix(&project.directory)
+            .strip_prefix(&project.scope.directory)
             .ok()
             .and_then(|rest| rest.to_str());
         let inside =
@@ -262,7 +264,7 @@ impl<'a> Mounts<'a> {
         let directory = format!("{STACKS}/{}/{}", self.context.stack, escaped(&inside));
         let directory = directory_name(&directory, item)?;
         if has_files {
-            let built_from = build::context_of(self.context, self.service)?;
+            let built_from = build::context_of(self.service)?;
             notes.warn(item.note(if built_from.is_some_and(|from| is_within(&path, &from)) {
                 "its files are copied to the machine only once, and hide those of each later image; remove the mount if they are sources"
             } else {
@@ -335,11 +337,11 @@ impl<'a> Mounts<'a> {
     fn content(&self, own: &Item) -> Result<Option<Vec<u8>>, Note> {
         let project = self.context.project;
         if let Some(name) = own.text_of("file")? {
-            let bytes = project.bytes(&project.path(name), own)?;
+            let bytes = project.bytes(&own.get("file").unwrap_or(own).path(name), own)?;
             return bytes.map(Some).ok_or_else(|| own.note(format!("there is no file `{name}`")));
         }
         if let Some(name) = own.text_of("environment")? {
-            let value = project.variables.get(name).map(|value| Some(value.clone().into()));
+            let value = own.variable(name).map(|value| Some(value.into()));
             return value.ok_or_else(|| own.note(format!("the variable `{name}` is not set")));
         }
         Ok(own.get("content").map(Item::text).transpose()?.map(Vec::from))
@@ -389,11 +391,10 @@ impl<'a> Mounts<'a> {
         let secrets =
             self.context.root.get("secrets").and_then(|all| all.entries().ok()).unwrap_or_default();
         let files = secrets.into_iter().filter_map(|(_, own)| own.get("file"));
-        let files = files.chain(self.service.get("env_file").map(Item::list).unwrap_or_default());
+        let mut files =
+            files.chain(self.service.get("env_file").map(Item::list).unwrap_or_default());
         path.ends_with("/.env")
-            || files
-                .filter_map(|file| file.text().ok())
-                .any(|name| self.context.project.path(name) == path)
+            || files.any(|file| file.text().is_ok_and(|name| file.path(name) == path))
     }
 
     fn add_file(

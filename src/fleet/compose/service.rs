@@ -55,11 +55,6 @@ pub(super) fn read(
     notes: &mut Notes,
 ) -> Draft {
     let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
-    // Further refusals would mislead: the missing keys may be in the other service.
-    if let Some(item) = service.get("extends") {
-        notes.refusals.insert(item.unresolved());
-        return draft;
-    }
     let results = [
         network(&mut draft, context, service),
         build::add_image(&mut draft, context, service, notes),

@@ -1,12 +1,14 @@
 //! Puts the services of a stack together: their order, their names, and the data that they share.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::compose::deployed::{self, Edition};
 use crate::compose::draft::{Context, Draft, Finished, Kind};
 use crate::compose::mounts::is_within;
-use crate::compose::tree::{Item, PROJECT_NAME, Project, Value};
-use crate::compose::{Files, Note, Notes, Request, Stack, restart, service, traefik};
+use crate::compose::project::{PROJECT_NAME, Project, directory_of};
+use crate::compose::tree::{Item, Scope, Value};
+use crate::compose::{Files, Note, Notes, Request, Stack, imports, restart, service, traefik};
 use crate::wire::service::is_dns_name;
 
 /// Most services of a stack.
@@ -28,23 +30,19 @@ pub fn translate(request: &Request, files: &dyn Files) -> Stack {
 
 fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), Note> {
     let first = request.paths.first().map_or("", String::as_str);
-    let directory = first.rsplit_once('/').map_or("", |(directory, _)| directory).to_owned();
-    let mut project = Project { files, directory, variables: request.variables.clone() };
-    let own = project.variables_in(
-        &project.path(".env"),
-        &Item::of_file(first),
-        &|_| None,
-        &mut stack.notes,
-    )?;
-    project.variables = own.into_iter().flatten().chain(request.variables.clone()).collect();
-    // The files may use the name that they give.
-    stack.name = name(request, &project, &load(request, &project, &mut Notes::default())?)?;
-    project.variables.insert(PROJECT_NAME.to_owned(), stack.name.clone());
+    let directory = directory_of(first).to_owned();
+    let scope = Arc::new(Scope { directory, variables: Arc::new(request.variables.clone()) });
+    let mut project = Project { files, scope };
     let notes = &mut stack.notes;
-    let root = load(request, &project, notes)?;
-    if let Some(item) = root.get("include") {
-        return Err(item.unresolved());
-    }
+    project.read_variables(&request.env_files, &project.file(first), notes)?;
+
+    // The files may use the name that they give.
+    stack.name = name(request, &project)?;
+    let variables = &mut Arc::make_mut(&mut project.scope).variables;
+    Arc::make_mut(variables).insert(PROJECT_NAME.to_owned(), stack.name.clone());
+
+    imports::warn_of_skipped(&project, &request.paths, notes);
+    let root = imports::load(&project, &request.paths, notes)?;
     let context = Context {
         request,
         project: &project,
@@ -59,9 +57,6 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         all.retain(|note| !note.key.starts_with("x-") && !is_unused(&note.key));
     }
     stack.inactive = inactive.iter().map(|key| context.name_of(key)).collect();
-    notes.take(
-        root.only(&["version", "name", "services", "volumes", "networks", "configs", "secrets"]),
-    );
     notes.warnings.extend(
         root.get("networks")
             .map(|item| item.note("they separate nothing: every container reaches every other")),
@@ -113,21 +108,18 @@ fn read_all<'a>(
     Ok(all)
 }
 
-fn load(request: &Request, project: &Project<'_>, notes: &mut Notes) -> Result<Item, Note> {
-    let mut root = Item::of_file("");
+fn name(request: &Request, project: &Project<'_>) -> Result<String, Note> {
+    let mut root = project.file("");
     for path in &request.paths {
-        root.merge(project.load(path, notes)?);
+        root.merge(project.load(path, &mut Notes::default())?);
     }
-    Ok(root)
-}
 
-fn name(request: &Request, project: &Project<'_>, root: &Item) -> Result<String, Note> {
     let given = request
         .name
         .as_ref()
-        .or(project.variables.get(PROJECT_NAME))
+        .or(project.scope.variables.get(PROJECT_NAME))
         .filter(|name| !name.is_empty());
-    let directory = project.directory.rsplit('/').next().unwrap_or_default();
+    let directory = project.scope.directory.rsplit('/').next().unwrap_or_default();
     let name =
         given.map(String::as_str).or(root.text_of("name")?).unwrap_or(directory).to_lowercase();
     let name = name.replace(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it), "");
@@ -142,7 +134,8 @@ fn services<'a>(
     context: &Context<'a>,
 ) -> Result<(BTreeMap<&'a str, &'a Item>, BTreeSet<&'a str>), Note> {
     let Context { request, project, root, .. } = context;
-    let listed = project.variables.get("COMPOSE_PROFILES").filter(|_| request.profiles.is_empty());
+    let listed =
+        project.scope.variables.get("COMPOSE_PROFILES").filter(|_| request.profiles.is_empty());
     let listed = listed.into_iter().flat_map(|list| list.split(',')).map(str::trim);
     let chosen: Vec<_> = request.profiles.iter().map(String::as_str).chain(listed).collect();
     let all: Vec<_> = match root.get("services").map(|all| &all.value) {

@@ -1,6 +1,7 @@
 //! Translations of whole files.
 
 mod editions;
+mod files;
 mod keys;
 
 use super::*;
@@ -252,7 +253,7 @@ fn refusal_names_its_line_and_key() {
     let router =
         "labels: {traefik.http.routers.a.rule: Host(`a`), traefik.http.routers.a.middlewares: m";
     for (keys, expected) in [
-        ("extends: b", "services.a.extends: this key is not supported"),
+        ("extends: b", "services.a.extends: `/shop/c.yaml` has no service `b`"),
         ("user: ${U:?name one}", "services.a.user: the variable `U` is required: name one"),
         ("depends_on: [a]", "services.a.depends_on: the services wait in a cycle: a, a"),
         ("depends_on: [x]", "services.a.depends_on: the service `x` does not exist"),
@@ -274,7 +275,8 @@ fn refusal_names_its_line_and_key() {
         ("volumes: [v:/v]", "services.a.volumes: `volumes` at the top has no `v`"),
         ("env_file: .env.local", "services.a.env_file: there is no file `.env.local`"),
         ("command: echo 'a", "services.a.command: a quote is not closed"),
-        ("ports: !reset []", "the tag `!reset` is not supported"),
+        ("ports: !vault []", "the tag `!vault` is not supported"),
+        ("ports: [!reset 80]", "the tag `!reset` must follow a key"),
         ("network_mode: service:b", "services.a.network_mode: it must be"),
         (&format!("{router}}}"), "no label of this stack defines the middleware `m`"),
         (
