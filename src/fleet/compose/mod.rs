@@ -10,6 +10,7 @@
 //! **Not here:** the deploy (`cli`). The engine knows no Compose.
 
 mod build;
+mod copies;
 mod deployed;
 mod draft;
 mod flags;

@@ -1,6 +1,5 @@
 //! Reads the keys of one service.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::compose::draft::{CONTAINER, Context, DOCKER, Draft, Kind, Network};
@@ -70,24 +69,7 @@ pub(super) fn read(
             notes.take(result);
         }
     }
-    let mut mounts = Mounts::new(&mut draft, context, service);
-    for kind in ["volumes", "configs", "secrets"] {
-        let all = service.get(kind).map(Item::list).unwrap_or_default();
-        let last: BTreeMap<_, _> = all.iter().map(Item::target).zip(0..).collect();
-        for (at, item) in all.iter().enumerate() {
-            if kind == "volumes" && item.target().is_some() && last[&item.target()] != at {
-                notes.warn(item.note("a later volume has the same target, and replaces it"));
-                continue;
-            }
-            let result = if kind == "volumes" {
-                mounts.volume(item, notes)
-            } else {
-                mounts.file(kind, item, notes)
-            };
-            notes.take(result);
-        }
-    }
-    notes.take(mounts.finish().map_err(|error| service.note(error)));
+    Mounts::add_all(&mut draft, context, service, notes);
     notes.take(own_options(&mut draft, service));
     let check = service.get("healthcheck").and_then(|check| check.get("test"));
     let shown = [service.get("command"), service.get("entrypoint"), check].into_iter().flatten();

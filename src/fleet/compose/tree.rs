@@ -186,6 +186,15 @@ impl Item {
             || matches!(&self.value, Value::List(all) if all.iter().any(Self::has_private))
     }
 
+    /// Returns the name that a volume or a secret has outside of its stack.
+    pub(super) fn outer_name<'a>(&'a self, key: &'a str) -> Result<Option<&'a str>, Note> {
+        let external = match self.get("external") {
+            Some(old @ Self { value: Value::Map(_), .. }) => old.text_of("name")?,
+            Some(_) | None => self.is_on("external")?.then_some(key),
+        };
+        Ok(self.text_of("name")?.or(external))
+    }
+
     /// Returns the target of a mount.
     pub(super) fn target(&self) -> Option<&str> {
         let short = || self.text().ok().and_then(|text| text.split(':').take(2).last());

@@ -1,0 +1,233 @@
+//! Files that a unit brings to its machine: copies of the user's, `configs` and `secrets`.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use crate::compose::draft::{Context, Draft, RUNTIME};
+use crate::compose::tree::Item;
+use crate::compose::words::{word, word_after};
+use crate::compose::{FILE_BYTES_MAX, Found, Note, Notes};
+use base::cli::context::is_name;
+
+/// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
+const ARCHIVE_BYTES_MAX: usize = 160 << 10;
+/// The same before it is compressed.
+const FILES_BYTES_MAX: usize = FILE_BYTES_MAX;
+const TOO_LARGE: &str = "the files of a service have at most 1 MiB, and 160 KiB when compressed; put more into its image, or into a volume";
+/// Size of a header in it, and of the blocks of a file.
+const BLOCK_BYTES: usize = 512;
+/// Time of each copied file, so that equal files give equal units.
+const COPY_TIME: u64 = 1_234_567_891;
+
+/// Copies of one service.
+pub(super) struct Copies<'a> {
+    context: &'a Context<'a>,
+    service: &'a Item,
+    /// Files of the archive by path, each with its mode. A directory has no content.
+    files: BTreeMap<String, (u32, Option<Vec<u8>>)>,
+    archive_bytes: usize,
+    /// Commands after it is unpacked.
+    pub(super) later: Vec<String>,
+    count: usize,
+}
+
+impl<'a> Copies<'a> {
+    pub(super) const fn new(context: &'a Context<'a>, service: &'a Item) -> Self {
+        Self {
+            context,
+            service,
+            files: BTreeMap::new(),
+            archive_bytes: 0,
+            later: Vec::new(),
+            count: 0,
+        }
+    }
+
+    /// Adds an element of `configs` or of `secrets`, which is the `kind`.
+    pub(super) fn file(
+        &mut self,
+        draft: &mut Draft,
+        kind: &str,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<(), Note> {
+        let key = item.get("source").unwrap_or(item).text()?;
+        let own = self.context.root.get(kind).and_then(|all| all.get(key));
+        let own = own.ok_or_else(|| item.note(format!("`{kind}` at the top has no `{key}`")))?;
+        own.only(&["file", "content", "environment", "external", "name", "labels"])?;
+        let target = item.text_of("target")?.unwrap_or(key);
+        let directory = if kind == "secrets" { "/run/secrets" } else { "" };
+        let target = if target.starts_with('/') {
+            target.to_owned()
+        } else {
+            format!("{directory}/{target}")
+        };
+        let content = self.content(own)?;
+        let copy = self.next_name();
+        let mode = item
+            .text_of("mode")?
+            .map_or(Some(0o444), mode)
+            .ok_or_else(|| item.note("`mode` is a number such as `0440`"))?;
+        let path = format!("{RUNTIME}/{copy}");
+        if kind == "secrets" {
+            let name = if let Some(value) = content {
+                draft.secret(self.context, key, value, own)?
+            } else {
+                let name = Some(own.outer_name(key)?.unwrap_or(key)).filter(|name| is_name(name));
+                let name =
+                    name.ok_or_else(|| own.note("this cannot name a secret of the cluster"))?;
+                draft.outer_secrets.insert(name.to_owned());
+                name.to_owned()
+            };
+            self.later.push(format!("/usr/bin/install -m {mode:o} %d/{name} {path}"));
+        } else {
+            let content = content
+                .ok_or_else(|| own.note("a config needs `file`, `content` or `environment`"))?;
+            if own.get("environment").is_some() || own.get("content").is_some_and(Item::has_private)
+            {
+                notes.warn(own.note("every machine can read the variables in a config; use `secrets` for a password"));
+            }
+            self.add_file(&copy, mode, Some(content), item)?;
+        }
+        if let owner @ ([Some(_), _] | [_, Some(_)]) = [item.text_of("uid")?, item.text_of("gid")?]
+        {
+            let owner = word(&owner.map(|id| id.unwrap_or("0")).join(":"));
+            self.later.push(format!("/usr/bin/chown -- {owner} {path}"));
+        }
+        mount(draft, &copy, &target);
+        Ok(())
+    }
+
+    /// Returns the content of a config or a secret, unless the cluster has it.
+    fn content(&self, own: &Item) -> Result<Option<Vec<u8>>, Note> {
+        let project = self.context.project;
+        if let Some(name) = own.text_of("file")? {
+            let bytes = project.bytes(&own.get("file").unwrap_or(own).path(name), own)?;
+            return bytes.map(Some).ok_or_else(|| own.note(format!("there is no file `{name}`")));
+        }
+        if let Some(name) = own.text_of("environment")? {
+            let value = own.variable(name).map(|value| Some(value.into()));
+            return value.ok_or_else(|| own.note(format!("the variable `{name}` is not set")));
+        }
+        Ok(own.get("content").map(Item::text).transpose()?.map(Vec::from))
+    }
+
+    /// Returns the name of a new copy below the runtime directory.
+    pub(super) fn next_name(&mut self) -> String {
+        self.count += 1;
+        self.count.to_string()
+    }
+
+    /// Puts a file, or a directory with all below it, into the archive. Its limit also ends a circle of links.
+    pub(super) fn copy(
+        &mut self,
+        name: &str,
+        path: &str,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<(), Note> {
+        match self.context.project.look(path, item)? {
+            Found::Missing => Ok(()),
+            Found::File { bytes, is_executable } => {
+                let text = String::from_utf8_lossy(&bytes);
+                if text.contains("127.0.0.11") {
+                    notes.warn(
+                        item.note(
+                            "the name server is at 169.254.53.53 here, and not at 127.0.0.11",
+                        ),
+                    );
+                }
+                if text.contains("PRIVATE KEY-----") || self.is_private(path) {
+                    notes.warn(item.note(format!(
+                        "every machine can read the copy of `{path}`; use `secrets`"
+                    )));
+                }
+                self.add_file(name, if is_executable { 0o755 } else { 0o644 }, Some(bytes), item)
+            }
+            Found::Directory(names) => {
+                self.add_file(name, 0o755, None, item)?;
+                names.iter().try_for_each(|part| {
+                    self.copy(&format!("{name}/{part}"), &format!("{path}/{part}"), item, notes)
+                })
+            }
+        }
+    }
+
+    /// Returns `true` for a file of variables, and for that of a secret.
+    fn is_private(&self, path: &str) -> bool {
+        let secrets =
+            self.context.root.get("secrets").and_then(|all| all.entries().ok()).unwrap_or_default();
+        let files = secrets.into_iter().filter_map(|(_, own)| own.get("file"));
+        let mut files =
+            files.chain(self.service.get("env_file").map(Item::list).unwrap_or_default());
+        path.ends_with("/.env")
+            || files.any(|file| file.text().is_ok_and(|name| file.path(name) == path))
+    }
+
+    fn add_file(
+        &mut self,
+        name: &str,
+        mode: u32,
+        content: Option<Vec<u8>>,
+        item: &Item,
+    ) -> Result<(), Note> {
+        self.archive_bytes +=
+            BLOCK_BYTES + content.as_ref().map_or(0, Vec::len).next_multiple_of(BLOCK_BYTES);
+        if self.archive_bytes > FILES_BYTES_MAX {
+            return Err(item.note(TOO_LARGE));
+        }
+        self.files.insert(name.to_owned(), (mode, content));
+        Ok(())
+    }
+
+    /// Gives the unit its archive, and the commands that prepare the mounts.
+    pub(super) fn finish(self, draft: &mut Draft) -> std::io::Result<()> {
+        if !self.files.is_empty() {
+            let mut archive = tar::Builder::new(Vec::new());
+            for (name, (mode, content)) in &self.files {
+                let mut header = tar::Header::new_gnu();
+                header.set_entry_type(if content.is_some() {
+                    tar::EntryType::Regular
+                } else {
+                    tar::EntryType::Directory
+                });
+                let content = content.as_deref().unwrap_or_default();
+                header.set_size(content.len() as u64);
+                header.set_mode(*mode);
+                header.set_mtime(COPY_TIME);
+                header.set_uid(0);
+                header.set_gid(0);
+                archive.append_data(&mut header, name, content)?;
+            }
+            let mut archive = archive.into_inner()?;
+            let mut tar_flags = "-xC";
+            // Another version of the library may compress to other bytes, which is a new version of the service.
+            if archive.len() > ARCHIVE_BYTES_MAX {
+                let mut packed = GzEncoder::new(Vec::new(), Compression::best());
+                packed.write_all(&archive)?;
+                archive = packed.finish()?;
+                tar_flags = "-xzC";
+            }
+            if archive.len() > ARCHIVE_BYTES_MAX {
+                return Err(std::io::Error::other(TOO_LARGE));
+            }
+            draft.archive = archive;
+            draft.preparations.push(format!("/usr/bin/tar {tar_flags} {RUNTIME}"));
+        }
+        draft.preparations.extend(self.later);
+        Ok(())
+    }
+}
+
+/// Mounts a copy, read-only.
+pub(super) fn mount(draft: &mut Draft, copy: &str, target: &str) {
+    let value = word_after(&format!("{RUNTIME}/{copy}"), &format!(":{target}:ro"));
+    draft.flags.extend(["-v".to_owned(), value]);
+}
+
+fn mode(text: &str) -> Option<u32> {
+    u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(|mode| *mode <= 0o777)
+}
