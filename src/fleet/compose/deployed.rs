@@ -26,6 +26,12 @@ impl<'a> Context<'a> {
         ["@", ""].iter().find_map(|end| self.request.deployed.get(&format!("{name}{end}.service")))
     }
 
+    /// Returns the words of a service's deployed `ExecStart=`, split at each space.
+    pub(super) fn deployed_words(&self, key: &str) -> Vec<&'a str> {
+        let line = self.deployed(key).and_then(|file| file.values("Service", "ExecStart").next());
+        line.unwrap_or_default().split_whitespace().filter(|word| *word != "\\").collect()
+    }
+
     /// Returns the value of `X-Pulled=` for a service.
     pub(super) fn stamp(&self, key: &str) -> Option<&'a str> {
         let of_image = self.request.images.get(key).and_then(|image| image.stamp.as_deref());
@@ -51,6 +57,7 @@ pub(super) fn choose(
 
     if let Some(first) = first.filter(|first| is_same(deployed, first)) {
         service.file = first;
+        service.kept.clear();
         if !improvements.is_empty() {
             notes.warn(item.note(format!(
                 "its deployed unit stays, so that it does not restart; with its next change, such as a new label, {}",

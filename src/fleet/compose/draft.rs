@@ -73,6 +73,21 @@ pub(super) enum Kind {
     Job,
 }
 
+/// Place that has the files of a mount.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Backing {
+    /// A writable volume with this name, and its `Data=`. A share of a file server has none.
+    Volume { name: String, data: Option<String> },
+    /// A writable directory of the machine, which is data.
+    Directory(String),
+    /// A volume without a name, with its place in the file.
+    Nameless(Note),
+    /// Memory, or the sources of a build. No file at or below it is meant to last.
+    Temporary,
+    /// A read-only mount, or a path of the system.
+    Other,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     pub(super) key: String,
@@ -89,6 +104,8 @@ pub(super) struct Draft {
     pub(super) wrapper: Vec<String>,
     /// Values of `ExecStartPre=`.
     pub(super) preparations: Vec<String>,
+    /// Further values of `ExecStopPost=`.
+    pub(super) afterwards: Vec<String>,
     /// Archive that they get as their input.
     pub(super) archive: Vec<u8>,
     /// `true` if an exit with 0 ends it.
@@ -98,6 +115,12 @@ pub(super) struct Draft {
     pub(super) options: Vec<(String, String)>,
     pub(super) metadata: Vec<String>,
     pub(super) data: BTreeSet<String>,
+    /// Mounts by their clean paths in the container.
+    pub(super) mounts: BTreeMap<String, Backing>,
+    /// The fields of [`Service`] with these names.
+    pub(super) external: BTreeSet<String>,
+    pub(super) kept: BTreeMap<String, String>,
+    pub(super) lost: BTreeSet<String>,
     pub(super) names: BTreeSet<String>,
     /// Services that come first, each with `true` if it has to end.
     pub(super) needs: BTreeMap<String, bool>,
@@ -140,6 +163,12 @@ impl Draft {
 
     pub(super) fn has(&self, key: &str) -> bool {
         self.options.iter().any(|(own, _)| own == key)
+    }
+
+    /// Returns `true` if the file asks for several instances, which may share a machine.
+    pub(super) fn has_replicas(&self) -> bool {
+        let count = self.options.iter().rfind(|(key, _)| key == "Instances");
+        count.is_some_and(|(_, count)| count.parse().is_ok_and(|count: u32| count > 1))
     }
 
     /// Returns the last part of the image's name, without its tag.
@@ -209,9 +238,9 @@ impl Draft {
             secrets,
             has_private_values,
             pull_policy,
-            external: BTreeSet::new(),
-            kept: BTreeMap::new(),
-            lost: BTreeSet::new(),
+            external: &self.external & &self.data,
+            kept: self.kept,
+            lost: self.lost,
         };
         Ok(Finished { service, improvements: self.improvements, item })
     }
@@ -266,6 +295,9 @@ impl Draft {
         }
         // The container is no child of the unit, and must not outlive it.
         add("ExecStopPost", &remove);
+        for command in &self.afterwards {
+            add("ExecStopPost", command);
+        }
         for part in self.archive.chunks(DATA_LINE_BYTES) {
             add("StandardInputData", &STANDARD.encode(part));
         }

@@ -14,6 +14,7 @@ mod copies;
 mod deployed;
 mod draft;
 mod flags;
+mod image_volumes;
 mod imports;
 mod merge;
 mod mounts;

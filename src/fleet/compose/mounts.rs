@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::compose::build;
 use crate::compose::copies::{self, Copies};
-use crate::compose::draft::{Context, DOCKER, Draft, RUNTIME};
+use crate::compose::draft::{Backing, Context, DOCKER, Draft, RUNTIME};
 use crate::compose::tree::{Item, Value};
 use crate::compose::words::{line, word};
 use crate::compose::{Found, Note, Notes};
@@ -90,6 +90,9 @@ impl<'a> Mounts<'a> {
         }
 
         let Self { draft, mut copies, .. } = mounts;
+        for text in list("tmpfs").iter().filter_map(|item| item.text().ok()?.split(':').next()) {
+            draft.mounts.insert(go_path::clean(text), Backing::Temporary);
+        }
         for kind in ["configs", "secrets"] {
             for item in list(kind) {
                 let result = copies.file(draft, kind, item, notes);
@@ -102,40 +105,48 @@ impl<'a> Mounts<'a> {
     /// Adds an element of `volumes`.
     fn volume(&mut self, item: &Item, notes: &mut Notes) -> Result<(), Note> {
         if item.text_of("type")? == Some("tmpfs") {
-            let size = item
-                .get("tmpfs")
-                .map(|more| more.only(&["size"]).and(more.text_of("size")))
-                .transpose()?;
-            let size = size.flatten().map(|size| format!(":size={size}")).unwrap_or_default();
-            self.draft
-                .flag("--tmpfs", &format!("{}{size}", item.text_of("target")?.unwrap_or_default()));
-            return Ok(());
+            return self.tmpfs(item);
         }
+
         let volume = parse(item)?;
-        if volume.source.is_empty() {
-            notes.warn(item.note("a volume without a name is empty at each start"));
-            self.draft.flag("-v", volume.target);
-            return Ok(());
-        }
-        let project = self.context.project;
         // `${PWD}` gives an absolute path of the user's own machine.
+        let scopes = [&self.context.project.scope, &item.scope];
         let is_own = item.is_private
-            && [&project.scope, &item.scope]
-                .iter()
-                .any(|scope| is_within(volume.source, &scope.directory));
-        let source = if !volume.is_path {
-            self.named(volume.source, item, notes)?
+            && scopes.iter().any(|scope| is_within(volume.source, &scope.directory));
+        let backing = if volume.source.is_empty() {
+            self.draft.flag("-v", volume.target);
+            Backing::Nameless(item.note(""))
+        } else if !volume.is_path {
+            self.named(&volume, item, notes)?
         } else if volume.source.starts_with('/') && !is_own {
             self.absolute(&volume, item, notes)?
         } else {
-            return self.relative(&volume, item, notes);
+            self.relative(&volume, item, notes)?
         };
-        self.draft.flag("-v", &format!("{source}{}", volume.end()));
+
+        let backing = if volume.options.contains(&"ro") { Backing::Other } else { backing };
+        self.draft.mounts.insert(go_path::clean(volume.target), backing);
         Ok(())
     }
 
-    /// Returns Docker's name of a volume.
-    fn named(&mut self, key: &str, item: &Item, notes: &mut Notes) -> Result<String, Note> {
+    fn tmpfs(&mut self, item: &Item) -> Result<(), Note> {
+        let size = item.get("tmpfs").map(|more| more.only(&["size"]).and(more.text_of("size")));
+        let size =
+            size.transpose()?.flatten().map(|size| format!(":size={size}")).unwrap_or_default();
+        let target = item.text_of("target")?.unwrap_or_default();
+
+        self.draft.flag("--tmpfs", &format!("{target}{size}"));
+        self.draft.mounts.insert(go_path::clean(target), Backing::Temporary);
+        Ok(())
+    }
+
+    fn named(
+        &mut self,
+        volume: &Volume<'_>,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<Backing, Note> {
+        let key = volume.source;
         let all =
             self.context.root.get("volumes").map(Item::pairs).transpose()?.unwrap_or_default();
         let own = all
@@ -166,8 +177,12 @@ impl<'a> Mounts<'a> {
                     Some(directory_name(options.text_of("device")?.unwrap_or_default(), options)?);
             }
         }
-        self.draft.data.extend(data);
-        Ok(name)
+
+        self.draft.flag("-v", &format!("{name}{}", volume.end()));
+        self.draft.data.extend(data.clone());
+        let is_memory =
+            own.get("driver_opts").is_some_and(|all| all.text_of("type") == Ok(Some("tmpfs")));
+        Ok(if is_memory { Backing::Temporary } else { Backing::Volume { name, data } })
     }
 
     fn warn_if_private(&self, item: &Item, notes: &mut Notes) {
@@ -181,20 +196,23 @@ impl<'a> Mounts<'a> {
         volume: &Volume<'_>,
         item: &Item,
         notes: &mut Notes,
-    ) -> Result<String, Note> {
+    ) -> Result<Backing, Note> {
         let path = go_path::clean(volume.source);
+        self.draft.flag("-v", &format!("{path}{}", volume.end()));
+
         let is_below = |all: &[&str]| all.iter().any(|directory| is_within(&path, directory));
         let is_written = !volume.options.contains(&"ro");
         if path.ends_with("/docker.sock") {
             notes.warn(item.note("Docker's socket shows only the containers of one machine"));
         } else if (path != "/" && !is_below(&SYSTEM)) || (is_written && is_below(&DATA_IN_SYSTEM)) {
             self.draft.data.insert(directory_name(&path, item)?);
+            return Ok(Backing::Directory(path));
         } else if is_written
             && !is_below(&["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"])
         {
             notes.warn(item.note("the service may move away from what it writes there; `x-service: {Data: PATH}` prevents that"));
         }
-        Ok(path)
+        Ok(Backing::Other)
     }
 
     /// Returns `true` if a relative directory holds the sources of a service's image.
@@ -230,7 +248,7 @@ impl<'a> Mounts<'a> {
         volume: &Volume<'_>,
         item: &Item,
         notes: &mut Notes,
-    ) -> Result<(), Note> {
+    ) -> Result<Backing, Note> {
         let project = self.context.project;
         let path = item.path(volume.source);
         let is_read_only = volume.options.contains(&"ro");
@@ -240,7 +258,7 @@ impl<'a> Mounts<'a> {
             notes.warn(
                 item.note("the sources of a build are not mounted; its Dockerfile must copy them"),
             );
-            return Ok(());
+            return Ok(Backing::Temporary);
         }
         let is_copy = is_read_only && !self.is_written(&path);
         if matches!(found, Found::File { .. }) || (has_files && is_copy) {
@@ -252,7 +270,7 @@ impl<'a> Mounts<'a> {
             let copy = self.copies.next_name();
             self.copies.copy(&copy, &path, item, notes)?;
             copies::mount(self.draft, &copy, volume.target);
-            return Ok(());
+            return Ok(Backing::Other);
         }
         let inside = std::path::Path::new(&path)
             .strip_prefix(&project.scope.directory)
@@ -279,8 +297,8 @@ impl<'a> Mounts<'a> {
             notes.warn(item.note(format!("`{}` has no files", volume.source)));
         }
         self.draft.flag("-v", &format!("{directory}{}", volume.end()));
-        self.draft.data.insert(directory);
-        Ok(())
+        self.draft.data.insert(directory.clone());
+        Ok(Backing::Directory(directory))
     }
 }
 

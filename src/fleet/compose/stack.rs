@@ -8,7 +8,9 @@ use crate::compose::draft::{Context, Draft, Finished, Kind};
 use crate::compose::mounts::is_within;
 use crate::compose::project::{PROJECT_NAME, Project, directory_of};
 use crate::compose::tree::{Item, Scope, Value};
-use crate::compose::{Files, Note, Notes, Request, Stack, imports, restart, service, traefik};
+use crate::compose::{
+    Files, Note, Notes, Request, Stack, image_volumes, imports, restart, service, traefik,
+};
 use crate::wire::service::is_dns_name;
 
 /// Most services of a stack.
@@ -92,6 +94,8 @@ fn read_all<'a>(
     give_names(&mut drafts, context, notes);
     for (draft, item) in drafts.values_mut() {
         restart::settle(draft, context, item, notes);
+        // These volumes are the service's own, so they change no unit that shares its other data.
+        image_volumes::settle(draft, context, item, notes);
     }
 
     // A deploy also waits for what an unchanged service in between needs.

@@ -2,6 +2,7 @@
 
 mod editions;
 mod files;
+mod image_volumes;
 mod keys;
 
 use super::*;
