@@ -58,6 +58,8 @@ struct Volume<'a> {
     target: &'a str,
     options: Vec<&'a str>,
     is_path: bool,
+    /// `true` for `create_host_path: false`.
+    must_exist: bool,
 }
 
 impl Volume<'_> {
@@ -180,6 +182,9 @@ impl<'a> Mounts<'a> {
 
         self.draft.flag("-v", &format!("{name}{}", volume.end()));
         self.draft.data.extend(data.clone());
+        if own.get("external").is_some_and(|it| it.flag() != Ok(false)) {
+            self.draft.external.extend(data.clone());
+        }
         let is_memory =
             own.get("driver_opts").is_some_and(|all| all.text_of("type") == Ok(Some("tmpfs")));
         Ok(if is_memory { Backing::Temporary } else { Backing::Volume { name, data } })
@@ -199,6 +204,9 @@ impl<'a> Mounts<'a> {
     ) -> Result<Backing, Note> {
         let path = go_path::clean(volume.source);
         self.draft.flag("-v", &format!("{path}{}", volume.end()));
+        if volume.must_exist {
+            self.require(&path);
+        }
 
         let is_below = |all: &[&str]| all.iter().any(|directory| is_within(&path, directory));
         let is_written = !volume.options.contains(&"ro");
@@ -213,6 +221,17 @@ impl<'a> Mounts<'a> {
             notes.warn(item.note("the service may move away from what it writes there; `x-service: {Data: PATH}` prevents that"));
         }
         Ok(Backing::Other)
+    }
+
+    /// Lets neither the deploy nor a start make a path of the machine.
+    fn require(&mut self, path: &str) {
+        self.draft.external.insert(path.to_owned());
+        if self.draft.improves(
+            self.context,
+            "it starts only while its `create_host_path: false` path exists",
+        ) {
+            self.draft.preparations.push(line(&["/usr/bin/test", "-e", path].map(word)));
+        }
     }
 
     /// Returns `true` if a relative directory holds the sources of a service's image.
@@ -293,6 +312,8 @@ impl<'a> Mounts<'a> {
             self.copies.later.push(line(
                 &[&fill[..], &[format!("{RUNTIME}/{copy}"), word(&directory)]].concat(),
             ));
+        } else if volume.must_exist && found == Found::Missing {
+            self.require(&directory);
         } else if is_copy {
             notes.warn(item.note(format!("`{}` has no files", volume.source)));
         }
@@ -311,7 +332,13 @@ fn parse(item: &Item) -> Result<Volume<'_>, Note> {
             [source, target, options] if !source.is_empty() => (source, target, options),
             _ => return Err(item.note(format!("`{text}` is not `SOURCE:TARGET[:OPTIONS]`"))),
         };
-        Volume { source, target, options: options.split(',').collect(), is_path: is_path(source) }
+        Volume {
+            source,
+            target,
+            options: options.split(',').collect(),
+            is_path: is_path(source),
+            must_exist: false,
+        }
     } else {
         item.only(&["type", "source", "target", "read_only", "bind", "volume", "consistency"])?;
         let mut options = Vec::from_iter(item.is_on("read_only")?.then_some("ro"));
@@ -329,7 +356,9 @@ fn parse(item: &Item) -> Result<Volume<'_>, Note> {
             Some(_) | None => return Err(item.note("`type` is `volume`, `bind` or `tmpfs`")),
         };
         let of = |key| item.text_of(key).map(Option::unwrap_or_default);
-        Volume { source: of("source")?, target: of("target")?, options, is_path }
+        let creates = item.get("bind").and_then(|bind| bind.get("create_host_path"));
+        let must_exist = creates.is_some_and(|it| it.flag() == Ok(false));
+        Volume { source: of("source")?, target: of("target")?, options, is_path, must_exist }
     };
     if !volume.target.starts_with('/')
         || [volume.source, volume.target].iter().any(|path| path.contains(':'))

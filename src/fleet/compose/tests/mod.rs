@@ -4,6 +4,7 @@ mod editions;
 mod files;
 mod image_volumes;
 mod keys;
+mod paths;
 
 use super::*;
 use crate::wire::ServiceOptions;
