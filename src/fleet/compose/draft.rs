@@ -114,6 +114,8 @@ pub(super) struct Draft {
     /// Lines of `[X-Service]`.
     pub(super) options: Vec<(String, String)>,
     pub(super) metadata: Vec<String>,
+    /// Further lines of `[X-Fleet]`, which the jobs that prepare the service do not get.
+    pub(super) rules: Vec<(&'static str, &'static str)>,
     pub(super) data: BTreeSet<String>,
     /// Mounts by their clean paths in the container.
     pub(super) mounts: BTreeMap<String, Backing>,
@@ -211,6 +213,9 @@ impl Draft {
         self.add_commands(context, &mut lines);
         self.add_placement(context, &mut lines);
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
+        for (key, value) in &self.rules {
+            lines.add(FLEET_SECTION, key, *value);
+        }
         self.add_options(context, &mut lines);
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
 

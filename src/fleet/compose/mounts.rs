@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::compose::build;
 use crate::compose::copies::{self, Copies};
-use crate::compose::draft::{Backing, Context, DOCKER, Draft, RUNTIME};
+use crate::compose::draft::{Backing, Context, DOCKER, Draft, Kind, RUNTIME};
 use crate::compose::tree::{Item, Value};
 use crate::compose::words::{line, word};
 use crate::compose::{Found, Note, Notes};
@@ -320,6 +320,22 @@ impl<'a> Mounts<'a> {
         self.draft.flag("-v", &format!("{directory}{}", volume.end()));
         self.draft.data.insert(directory.clone());
         Ok(Backing::Directory(directory))
+    }
+}
+
+/// Keeps the only instance of a service from writing to a share beside its successor.
+///
+/// `Data=` would do so too, but would end the failover for which the share is there.
+pub(super) fn fence_shares(draft: &mut Draft, context: &Context<'_>) {
+    let has_share =
+        draft.mounts.values().any(|it| matches!(it, Backing::Volume { data: None, .. }));
+    let can_move = draft.kind == Kind::Replicated && draft.data.is_empty();
+    if has_share
+        && can_move
+        && !draft.has_replicas()
+        && draft.improves(context, "it is fenced, so that it never has its share twice")
+    {
+        draft.rules.push(("Fence", "true"));
     }
 }
 

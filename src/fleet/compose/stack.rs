@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::compose::deployed::{self, Edition};
 use crate::compose::draft::{Context, Draft, Finished, Kind};
-use crate::compose::mounts::is_within;
+use crate::compose::mounts::{fence_shares, is_within};
 use crate::compose::project::{PROJECT_NAME, Project, directory_of};
 use crate::compose::tree::{Item, Scope, Value};
 use crate::compose::{
@@ -96,6 +96,7 @@ fn read_all<'a>(
         restart::settle(draft, context, item, notes);
         // These volumes are the service's own, so they change no unit that shares its other data.
         image_volumes::settle(draft, context, item, notes);
+        fence_shares(draft, context);
     }
 
     // A deploy also waits for what an unchanged service in between needs.

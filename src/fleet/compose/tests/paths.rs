@@ -31,3 +31,23 @@ fn data_that_must_exist_is_external() {
         "x"
     ]));
 }
+
+#[test]
+fn only_writer_of_a_share_is_fenced() {
+    let is_fenced = |kind: &str, keys: &str| {
+        let text = format!(
+            "services: {{a: {{image: a, {keys}}}}}\nvolumes: {{v: {{driver_opts: {{type: {kind}}}}}}}"
+        );
+        texts(&stack_of(Request::default(), &[("c.yaml", &text)]))[0].contains("\nFence=true\n")
+    };
+    assert!(["nfs", "nfs4", "cifs"].iter().all(|kind| is_fenced(kind, "volumes: [v:/v]")));
+    assert!(!is_fenced("tmpfs", "volumes: [v:/v]"));
+    for keys in [
+        "volumes: ['v:/v:ro']",
+        "volumes: [v:/v], scale: 2",
+        "volumes: [v:/v, /srv/a:/a]",
+        "volumes: [v:/v], x-service: {Job: true}",
+    ] {
+        assert!(!is_fenced("nfs", keys), "{keys}");
+    }
+}
