@@ -5,8 +5,7 @@ use crate::compose::flags::{self, Shape};
 use crate::compose::tree::{Item, Value};
 use crate::compose::{Build, Note, Notes};
 
-const FLAGS: [(&str, &str, Shape); 10] = [
-    ("additional_contexts", "--build-context", Shape::Pairs),
+const FLAGS: [(&str, &str, Shape); 9] = [
     ("cache_from", "--cache-from", Shape::Texts),
     ("extra_hosts", "--add-host", Shape::Pairs),
     ("labels", "--label", Shape::Pairs),
@@ -105,6 +104,14 @@ fn arguments(service: &Item, build: &Item, notes: &mut Notes) -> Result<Vec<Stri
                             ["--build-arg".to_owned(), format!("{name}={value}")]
                         }),
                     );
+                }
+            }
+            "additional_contexts" => {
+                for (name, value) in item.pairs()? {
+                    let text = value.text()?;
+                    let text =
+                        if text.contains([':', '@']) { text.to_owned() } else { value.path(text) };
+                    all.extend(["--build-context".to_owned(), format!("{name}={text}")]);
                 }
             }
             _ => {

@@ -101,6 +101,37 @@ impl<'a> Copies<'a> {
         Ok(())
     }
 
+    /// Brings the file of `seccomp=FILE`, an element of `security_opt`, if its path is relative.
+    pub(super) fn seccomp_profile(
+        &mut self,
+        draft: &mut Draft,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<(), Note> {
+        let text = item.text()?;
+        let name = text.strip_prefix("seccomp").and_then(|rest| rest.strip_prefix(['=', ':']));
+        let Some(name) = name.filter(|name| !["unconfined", "builtin"].contains(name)) else {
+            return Ok(());
+        };
+        if name.starts_with('/') {
+            notes.warn(
+                item.note("each machine needs this file; a relative path brings yours there"),
+            );
+            return Ok(());
+        }
+
+        let content = self.context.project.bytes(&item.path(name), item)?;
+        let content = content.ok_or_else(|| item.note(format!("there is no file `{name}`")))?;
+        let copy = self.next_name();
+        self.add_file(&copy, 0o644, Some(content), item)?;
+
+        let typed = word(text);
+        for flag in draft.flags.iter_mut().filter(|flag| **flag == typed) {
+            *flag = format!("seccomp={RUNTIME}/{copy}");
+        }
+        Ok(())
+    }
+
     /// Returns the content of a config or a secret, unless the cluster has it.
     fn content(&self, own: &Item) -> Result<Option<Vec<u8>>, Note> {
         let project = self.context.project;

@@ -44,7 +44,7 @@ impl<'a> Context<'a> {
 /// Returns the service to deploy. `first` is its unit in the first edition.
 pub(super) fn choose(
     context: &Context<'_>,
-    Finished { mut service, improvements, item }: Finished<'_>,
+    Finished { mut service, improvements, item, .. }: Finished<'_>,
     first: Option<UnitFile>,
     notes: &mut Notes,
 ) -> Service {

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 
 use crate::compose::deployed::{Edition, STAMP_KEY};
+use crate::compose::directories::{Directory, Layout};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
 use crate::compose::words::{line, word};
@@ -41,6 +42,7 @@ pub(super) struct Context<'a> {
     pub(super) root: &'a Item,
     pub(super) stack: &'a str,
     pub(super) edition: Edition,
+    pub(super) layout: Layout,
 }
 
 impl Context<'_> {
@@ -117,6 +119,7 @@ pub(super) struct Draft {
     /// Further lines of `[X-Fleet]`, which the jobs that prepare the service do not get.
     pub(super) rules: Vec<(&'static str, &'static str)>,
     pub(super) data: BTreeSet<String>,
+    pub(super) directories: Vec<Directory>,
     /// Mounts by their clean paths in the container.
     pub(super) mounts: BTreeMap<String, Backing>,
     /// The fields of [`Service`] with these names.
@@ -142,6 +145,7 @@ pub(super) struct Draft {
 pub(super) struct Finished<'a> {
     pub(super) service: Service,
     pub(super) improvements: BTreeSet<&'static str>,
+    pub(super) directories: Vec<Directory>,
     /// Its place.
     pub(super) item: &'a Item,
 }
@@ -247,7 +251,12 @@ impl Draft {
             kept: self.kept,
             lost: self.lost,
         };
-        Ok(Finished { service, improvements: self.improvements, item })
+        Ok(Finished {
+            service,
+            improvements: self.improvements,
+            directories: self.directories,
+            item,
+        })
     }
 
     /// Returns a job that runs a script with its arguments on a machine that suits the service.

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::compose::deployed::Edition;
+use crate::compose::directories::is_within;
 use crate::compose::draft::{Backing, Context, DOCKER, Draft, Kind};
-use crate::compose::mounts::is_within;
 use crate::compose::tree::Item;
 use crate::compose::words::{line, word};
 use crate::compose::{Note, Notes};

@@ -12,8 +12,10 @@
 mod build;
 mod copies;
 mod deployed;
+mod directories;
 mod draft;
 mod flags;
+mod host_paths;
 mod image_volumes;
 mod imports;
 mod merge;

@@ -4,42 +4,19 @@
 //! |---|---|
 //! | a volume, or an absolute path outside of the system | the same; `Data=` |
 //! | a relative file, a relative directory with `ro` | a copy from the unit, read-only |
-//! | another relative directory | one below [`STACKS`]; `Data=`. While that is empty, it gets a copy. |
+//! | another relative directory | a [`Directory`] of the stack; `Data=`. While that is empty, it gets a copy. |
 
 use std::collections::BTreeMap;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-
-use crate::compose::build;
 use crate::compose::copies::{self, Copies};
+use crate::compose::directories::{Directory, directory_name, is_within};
 use crate::compose::draft::{Backing, Context, DOCKER, Draft, Kind, RUNTIME};
 use crate::compose::tree::{Item, Value};
 use crate::compose::words::{line, word};
-use crate::compose::{Found, Note, Notes};
+use crate::compose::{Found, Note, Notes, build, host_paths};
 use crate::wire::data;
+use crate::wire::service::SECTION;
 use base::go_path;
-
-/// Directory of the stacks' relative directories on a machine.
-const STACKS: &str = "/var/lib/fleet/data";
-/// Paths that describe a machine, and have no data of an application.
-const SYSTEM: [&str; 14] = [
-    "/bin",
-    "/boot",
-    "/dev",
-    "/etc",
-    "/lib",
-    "/proc",
-    "/run",
-    "/sbin",
-    "/sys",
-    "/tmp",
-    "/usr",
-    "/var/lib/docker",
-    "/var/log",
-    "/var/run",
-];
-/// Exceptions among them.
-const DATA_IN_SYSTEM: [&str; 2] = ["/usr/local", "/var/lib/docker/volumes"];
 
 /// Fills the directory `$1` from `$0`, if it is empty. Later the files are the container's, and no copy may touch them.
 const FILL: &str = r#"[ -n "$(ls -A "$1" 2> /dev/null)" ] || { rm -rf "$1.new" && mkdir -p "$1" && cp -a "$0" "$1.new" && mv -T "$1.new" "$1"; }"#;
@@ -81,9 +58,9 @@ impl<'a> Mounts<'a> {
         let mut mounts = Self { draft, context, service, copies: Copies::new(context, service) };
         let list = |kind| service.get(kind).map(Item::list).unwrap_or_default();
 
-        let last: BTreeMap<_, _> = list("volumes").iter().map(Item::target).zip(0..).collect();
+        let winners: BTreeMap<_, _> = list("volumes").iter().map(Item::target).zip(0..).collect();
         for (at, item) in list("volumes").iter().enumerate() {
-            if item.target().is_some() && last[&item.target()] != at {
+            if item.target().is_some() && winners[&item.target()] != at {
                 notes.warn(item.note("a later volume has the same target, and replaces it"));
                 continue;
             }
@@ -100,6 +77,10 @@ impl<'a> Mounts<'a> {
                 let result = copies.file(draft, kind, item, notes);
                 notes.take(result);
             }
+        }
+        for item in list("security_opt") {
+            let result = copies.seccomp_profile(draft, item, notes);
+            notes.take(result);
         }
         notes.take(copies.finish(draft).map_err(|error| service.note(error)));
     }
@@ -164,21 +145,13 @@ impl<'a> Mounts<'a> {
         if !data::is_volume(&name) {
             return Err(own.note(format!("`{name}` is not the name of a volume")));
         }
-        let mut data = Some(name.clone());
-        if let Some(options) = own.get("driver_opts") {
-            let mut words = [DOCKER, "volume", "create", &name].map(word).to_vec();
-            for (key, value) in options.entries()? {
-                words.extend(["--opt".to_owned(), word(&format!("{key}={}", value.text()?))]);
-                self.warn_if_private(value, notes);
-            }
-            self.draft.preparations.push(line(&words));
-            if matches!(options.text_of("type")?, Some("nfs" | "nfs4" | "cifs" | "tmpfs")) {
-                data = None;
-            } else if options.text_of("o")?.is_some_and(|list| list.contains("bind")) {
-                data =
-                    Some(directory_name(options.text_of("device")?.unwrap_or_default(), options)?);
-            }
+        if let Some(given) = own.get("name") {
+            host_paths::warn_if_personal(&name, given, notes);
         }
+        let data = match own.get("driver_opts") {
+            Some(options) => self.create(&name, options, volume, notes)?,
+            None => Some(name.clone()),
+        };
 
         self.draft.flag("-v", &format!("{name}{}", volume.end()));
         self.draft.data.extend(data.clone());
@@ -190,10 +163,53 @@ impl<'a> Mounts<'a> {
         Ok(if is_memory { Backing::Temporary } else { Backing::Volume { name, data } })
     }
 
-    fn warn_if_private(&self, item: &Item, notes: &mut Notes) {
-        if item.is_private && self.context.request.salt.is_some() {
-            notes.warn(item.note("every machine can read the variables in it"));
+    /// Makes a volume with `driver_opts` before each start. Returns its `Data=`, unless no machine has its files.
+    fn create(
+        &mut self,
+        name: &str,
+        options: &Item,
+        volume: &Volume<'_>,
+        notes: &mut Notes,
+    ) -> Result<Option<String>, Note> {
+        let is_elsewhere =
+            matches!(options.text_of("type")?, Some("nfs" | "nfs4" | "cifs" | "tmpfs"));
+        let is_bind =
+            !is_elsewhere && options.text_of("o")?.is_some_and(|list| list.contains("bind"));
+        let (place, typed) = (
+            options.get("device").unwrap_or(options),
+            options.text_of("device")?.unwrap_or_default(),
+        );
+        let mut device = typed.to_owned();
+        if is_bind && self.is_moved(typed) {
+            device = self.data_directory(typed, volume, place, notes)?;
+            self.copies.later.push(line(&["/usr/bin/mkdir", "-p", &device].map(word)));
+        } else if is_bind {
+            host_paths::warn_if_personal(typed, place, notes);
         }
+
+        let mut words = [DOCKER, "volume", "create", name].map(word).to_vec();
+        for (key, value) in options.entries()? {
+            let text = if key == "device" { &device } else { value.text()? };
+            words.extend(["--opt".to_owned(), word(&format!("{key}={text}"))]);
+            if value.is_private && self.context.request.salt.is_some() {
+                notes.warn(value.note("every machine can read the variables in it"));
+            }
+        }
+        self.draft.preparations.push(line(&words));
+
+        if is_bind {
+            return directory_name(&device, options).map(Some);
+        }
+        Ok((!is_elsewhere).then(|| name.to_owned()))
+    }
+
+    /// Returns `true` if a `device` is a relative directory of the stack. 0.2.0 has let it count from the machine's root.
+    fn is_moved(&self, device: &str) -> bool {
+        let mut deployed =
+            self.context.request.deployed.values().flat_map(|file| file.values(SECTION, "Data"));
+        !device.is_empty()
+            && !device.starts_with('/')
+            && !deployed.any(|name| name == go_path::clean(device))
     }
 
     fn absolute(
@@ -204,23 +220,21 @@ impl<'a> Mounts<'a> {
     ) -> Result<Backing, Note> {
         let path = go_path::clean(volume.source);
         self.draft.flag("-v", &format!("{path}{}", volume.end()));
+        host_paths::warn_if_personal(&path, item, notes);
+        let is_read_only = volume.options.contains(&"ro");
         if volume.must_exist {
             self.require(&path);
+        } else {
+            let is_unfilled =
+                is_read_only && !self.has_writer(&path, |_, source| source.starts_with('/'));
+            host_paths::warn_if_absent(self.context, &path, is_unfilled, item, notes);
         }
 
-        let is_below = |all: &[&str]| all.iter().any(|directory| is_within(&path, directory));
-        let is_written = !volume.options.contains(&"ro");
-        if path.ends_with("/docker.sock") {
-            notes.warn(item.note("Docker's socket shows only the containers of one machine"));
-        } else if (path != "/" && !is_below(&SYSTEM)) || (is_written && is_below(&DATA_IN_SYSTEM)) {
-            self.draft.data.insert(directory_name(&path, item)?);
-            return Ok(Backing::Directory(path));
-        } else if is_written
-            && !is_below(&["/dev", "/proc", "/sys", "/etc/localtime", "/etc/timezone"])
-        {
-            notes.warn(item.note("the service may move away from what it writes there; `x-service: {Data: PATH}` prevents that"));
+        if !host_paths::is_data(&path, is_read_only, item, notes) {
+            return Ok(Backing::Other);
         }
-        Ok(Backing::Other)
+        self.draft.data.insert(directory_name(&path, item)?);
+        Ok(Backing::Directory(path))
     }
 
     /// Lets neither the deploy nor a start make a path of the machine.
@@ -241,7 +255,16 @@ impl<'a> Mounts<'a> {
 
     /// Returns `true` if any service writes to a relative directory at, above or below `path`.
     fn is_written(&self, path: &str) -> bool {
-        let project = self.context.project;
+        self.has_writer(path, |(service, other), source| {
+            let is_file =
+                || matches!(self.context.project.files.look(other), Ok(Found::File { .. }));
+            !(source.starts_with('/') || Self::has_sources(service, other) || is_file())
+        })
+    }
+
+    /// Returns `true` if a writable mount at, above or below `path` counts. `counts` gets its service with its whole path,
+    /// and its source.
+    fn has_writer(&self, path: &str, counts: impl Fn((&Item, &str), &str) -> bool) -> bool {
         let services = self
             .context
             .root
@@ -256,8 +279,7 @@ impl<'a> Mounts<'a> {
             written.any(|(item, volume)| {
                 let other = item.path(volume.source);
                 (is_within(path, &other) || is_within(&other, path))
-                    && !(volume.source.starts_with('/') || Self::has_sources(service, &other))
-                    && !matches!(project.files.look(&other), Ok(Found::File { .. }))
+                    && counts((service, &other), volume.source)
             })
         })
     }
@@ -270,6 +292,12 @@ impl<'a> Mounts<'a> {
     ) -> Result<Backing, Note> {
         let project = self.context.project;
         let path = item.path(volume.source);
+        if volume.source.starts_with(['/', '~'])
+            && is_within(&path, &project.scope.directory) == volume.source.starts_with('~')
+        {
+            notes.warn(item.note("the machine's directory for it depends on the place of the Compose file; write a path that begins with `./` or `../`"));
+        }
+
         let is_read_only = volume.options.contains(&"ro");
         let found = project.look(&path, item)?;
         let has_files = matches!(&found, Found::Directory(names) if !names.is_empty());
@@ -291,35 +319,53 @@ impl<'a> Mounts<'a> {
             copies::mount(self.draft, &copy, volume.target);
             return Ok(Backing::Other);
         }
-        let inside = std::path::Path::new(&path)
-            .strip_prefix(&project.scope.directory)
-            .ok()
-            .and_then(|rest| rest.to_str());
-        let inside =
-            inside.map_or_else(|| go_path::clean(volume.source).replace("..", "_"), str::to_owned);
-        let directory = format!("{STACKS}/{}/{}", self.context.stack, escaped(&inside));
-        let directory = directory_name(&directory, item)?;
-        if has_files {
-            let built_from = build::context_of(self.service)?;
-            notes.warn(item.note(if built_from.is_some_and(|from| is_within(&path, &from)) {
-                "its files are copied to the machine only once, and hide those of each later image; remove the mount if they are sources"
-            } else {
-                "its files are copied to the machine only once; with `ro`, each deploy copies them"
-            }));
-            let copy = self.copies.next_name();
-            self.copies.copy(&copy, &path, item, notes)?;
-            let fill = ["/usr/bin/flock", "/run/fleet/fill.lock", "/bin/sh", "-c", FILL].map(word);
-            self.copies.later.push(line(
-                &[&fill[..], &[format!("{RUNTIME}/{copy}"), word(&directory)]].concat(),
-            ));
-        } else if volume.must_exist && found == Found::Missing {
+
+        let directory = self.data_directory(volume.source, volume, item, notes)?;
+        if volume.must_exist && found == Found::Missing {
             self.require(&directory);
-        } else if is_copy {
-            notes.warn(item.note(format!("`{}` has no files", volume.source)));
+        } else if !has_files
+            && (is_copy || (found == Found::Missing && host_paths::seems_a_file(&path)))
+        {
+            notes.warn(item.note(format!(
+                "`{}` has no files, so the container gets an empty directory",
+                volume.source
+            )));
         }
         self.draft.flag("-v", &format!("{directory}{}", volume.end()));
         self.draft.data.insert(directory.clone());
         Ok(Backing::Directory(directory))
+    }
+
+    /// Returns the machine's path of a relative directory, which gets the user's files while it is empty.
+    fn data_directory(
+        &mut self,
+        source: &str,
+        volume: &Volume<'_>,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<String, Note> {
+        let directory =
+            Directory::new(self.context, item, source, (&self.draft.key, volume.target))?;
+        let (path, name) = (item.path(source), directory.name.clone());
+        self.draft.directories.push(directory);
+        if !matches!(self.context.project.look(&path, item)?, Found::Directory(names) if !names.is_empty())
+        {
+            return Ok(name);
+        }
+
+        let built_from = build::context_of(self.service)?;
+        notes.warn(item.note(if built_from.is_some_and(|from| is_within(&path, &from)) {
+            "its files are copied to the machine only once, and hide those of each later image; remove the mount if they are sources"
+        } else {
+            "its files are copied to the machine only once; with `ro`, each deploy copies them"
+        }));
+        let copy = self.copies.next_name();
+        self.copies.copy(&copy, &path, item, notes)?;
+        let fill = ["/usr/bin/flock", "/run/fleet/fill.lock", "/bin/sh", "-c", FILL].map(word);
+        self.copies
+            .later
+            .push(line(&[&fill[..], &[format!("{RUNTIME}/{copy}"), word(&name)]].concat()));
+        Ok(name)
     }
 }
 
@@ -386,26 +432,4 @@ fn parse(item: &Item) -> Result<Volume<'_>, Note> {
         !matches!(*option, "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent")
     });
     Ok(volume)
-}
-
-/// Returns `true` for a directory itself, and for all paths below it.
-pub(super) fn is_within(path: &str, directory: &str) -> bool {
-    std::path::Path::new(path).starts_with(directory)
-}
-
-/// Returns a path with only the characters of `Data=`. Different paths stay different.
-fn escaped(path: &str) -> String {
-    const ODD: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'_').remove(b'-');
-    utf8_percent_encode(path, ODD).to_string().replace('%', "_-")
-}
-
-/// Returns the `Data=` of a directory.
-fn directory_name(path: &str, item: &Item) -> Result<String, Note> {
-    let name =
-        Some(go_path::clean(path)).filter(|name| name.starts_with('/') && data::is_name(name));
-    name.ok_or_else(|| {
-        item.note(
-            "the path of data is absolute, and has at most 250 letters, digits, `_`, `-` and `.`",
-        )
-    })
 }

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::compose::deployed::{self, Edition};
+use crate::compose::directories::{self, Layout, is_within};
 use crate::compose::draft::{Context, Draft, Finished, Kind};
-use crate::compose::mounts::{fence_shares, is_within};
+use crate::compose::mounts::fence_shares;
 use crate::compose::project::{PROJECT_NAME, Project, directory_of};
 use crate::compose::tree::{Item, Scope, Value};
 use crate::compose::{
@@ -51,6 +52,7 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         root: &root,
         stack: &stack.name,
         edition: Edition::Present,
+        layout: Layout::Mixed,
     };
     let (active, inactive) = services(&context)?;
     for all in [&mut notes.warnings, &mut notes.refusals] {
@@ -66,6 +68,9 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
 
     let first = Context { edition: Edition::First, ..context };
     let first = read_all(&first, &active, &inactive, &mut Notes::default()).unwrap_or_default();
+    let relative: Vec<_> = first.iter().flat_map(|it| &it.directories).collect();
+    let context = Context { layout: directories::layout(&context, &relative, notes), ..context };
+
     let mut first: BTreeMap<_, _> =
         first.into_iter().map(|it| (it.service.key, it.service.file)).collect();
     for finished in read_all(&context, &active, &inactive, notes)? {
