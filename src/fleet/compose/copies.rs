@@ -6,10 +6,12 @@ use std::io::Write as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+use crate::compose::deployed::Edition;
 use crate::compose::draft::{Context, Draft, RUNTIME};
+use crate::compose::owners::{self, Owners};
 use crate::compose::tree::Item;
-use crate::compose::words::{word, word_after};
-use crate::compose::{FILE_BYTES_MAX, Found, Note, Notes};
+use crate::compose::words::{line, word, word_after};
+use crate::compose::{FILE_BYTES_MAX, Found, Note, Notes, advice};
 use base::cli::context::is_name;
 
 /// Largest archive of a service, in bytes. Its unit must stay below 256 KiB.
@@ -17,10 +19,35 @@ const ARCHIVE_BYTES_MAX: usize = 160 << 10;
 /// The same before it is compressed.
 const FILES_BYTES_MAX: usize = FILE_BYTES_MAX;
 const TOO_LARGE: &str = "the files of a service have at most 1 MiB, and 160 KiB when compressed; put more into its image, or into a volume";
-/// Size of a header in it, and of the blocks of a file.
+/// Effect of the present edition.
+const OWNERS: &str = "its files get their owners and modes";
+/// Size of a header in the archive, and of the blocks of a file.
 const BLOCK_BYTES: usize = 512;
 /// Time of each copied file, so that equal files give equal units.
 const COPY_TIME: u64 = 1_234_567_891;
+/// Fills the directory `$1` from `$0`, if it is empty. Later the files are the container's, and no copy may touch them.
+const FILL: &str = r#"[ -n "$(ls -A "$1" 2> /dev/null)" ] || { rm -rf "$1.new" && mkdir -p "$1" && cp -a "$0" "$1.new" && mv -T "$1.new" "$1"; }"#;
+
+/// Purpose of a copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// The container reads it.
+    Reading,
+    /// It becomes the first content of data.
+    Data,
+}
+
+/// Copy while its files are added.
+struct Walk<'a> {
+    purpose: Purpose,
+    /// `false` in the first edition, in which all files belong to root.
+    has_owners: bool,
+    /// `true` once a file has needed another owner or mode than that edition gives.
+    differs: bool,
+    owners: Owners,
+    /// Place of the mount.
+    item: &'a Item,
+}
 
 /// Copies of one service.
 pub(super) struct Copies<'a> {
@@ -32,6 +59,8 @@ pub(super) struct Copies<'a> {
     /// Commands after it is unpacked.
     pub(super) later: Vec<String>,
     count: usize,
+    /// End of the refusal of too many bytes, if some of them are meant to be data.
+    import_hint: String,
 }
 
 impl<'a> Copies<'a> {
@@ -43,6 +72,7 @@ impl<'a> Copies<'a> {
             archive_bytes: 0,
             later: Vec::new(),
             count: 0,
+            import_hint: String::new(),
         }
     }
 
@@ -147,44 +177,139 @@ impl<'a> Copies<'a> {
     }
 
     /// Returns the name of a new copy below the runtime directory.
-    pub(super) fn next_name(&mut self) -> String {
+    fn next_name(&mut self) -> String {
         self.count += 1;
         self.count.to_string()
     }
 
-    /// Puts a file, or a directory with all below it, into the archive. Its limit also ends a circle of links.
-    pub(super) fn copy(
+    /// Mounts a read-only copy of a file or a directory.
+    pub(super) fn show(
         &mut self,
-        name: &str,
+        draft: &mut Draft,
         path: &str,
+        target: &str,
         item: &Item,
         notes: &mut Notes,
     ) -> Result<(), Note> {
+        let copy = self.copy(draft, path, Purpose::Reading, item, notes)?;
+        mount(draft, &copy, target);
+        Ok(())
+    }
+
+    /// Fills a `directory` of the machine with a copy of one with files, while it is empty.
+    pub(super) fn fill(
+        &mut self,
+        draft: &mut Draft,
+        path: &str,
+        directory: &str,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<(), Note> {
+        self.import_hint = import_hint(path, directory);
+        let copy = self.copy(draft, path, Purpose::Data, item, notes)?;
+
+        let fill = ["/usr/bin/flock", "/run/fleet/fill.lock", "/bin/sh", "-c", FILL].map(word);
+        self.later
+            .push(line(&[&fill[..], &[format!("{RUNTIME}/{copy}"), word(directory)]].concat()));
+        Ok(())
+    }
+
+    /// Gives a `directory` of the machine the owner and the mode of an empty one.
+    pub(super) fn prepare(&mut self, draft: &mut Draft, path: &str, directory: &str) {
+        let access = self.context.project.files.access(path);
+        let command = access.and_then(|access| owners::prepare(directory, access));
+        self.later.extend(command.filter(|_| draft.improves(self.context, OWNERS)));
+    }
+
+    /// Puts a file, or a directory with all below it, into the archive. Returns its name there.
+    fn copy(
+        &mut self,
+        draft: &mut Draft,
+        path: &str,
+        purpose: Purpose,
+        item: &Item,
+        notes: &mut Notes,
+    ) -> Result<String, Note> {
+        let name = self.next_name();
+        let top = self.context.project.files.access(path).filter(|_| purpose == Purpose::Data);
+        let has_owners = self.context.edition == Edition::Present;
+        let mut walk =
+            Walk { purpose, has_owners, differs: false, owners: Owners::like(top), item };
+        self.add_tree(&name, path, &mut walk, notes)?;
+
+        let commands = walk.owners.commands(&name);
+        if (walk.differs || !commands.is_empty()) && draft.improves(self.context, OWNERS) {
+            self.later.extend(commands);
+        }
+        Ok(name)
+    }
+
+    /// Adds all at a path. The limit of the archive also ends a cycle of links.
+    fn add_tree(
+        &mut self,
+        name: &str,
+        path: &str,
+        walk: &mut Walk<'_>,
+        notes: &mut Notes,
+    ) -> Result<(), Note> {
+        let item = walk.item;
         match self.context.project.look(path, item)? {
             Found::Missing => Ok(()),
             Found::File { bytes, is_executable } => {
                 let text = String::from_utf8_lossy(&bytes);
-                if text.contains("127.0.0.11") {
-                    notes.warn(
-                        item.note(
-                            "the name server is at 169.254.53.53 here, and not at 127.0.0.11",
-                        ),
-                    );
-                }
+                advice::of_copy(path, &text, item, self.context.stack, notes);
                 if text.contains("PRIVATE KEY-----") || self.is_private(path) {
                     notes.warn(item.note(format!(
                         "every machine can read the copy of `{path}`; use `secrets`"
                     )));
                 }
-                self.add_file(name, if is_executable { 0o755 } else { 0o644 }, Some(bytes), item)
+                let mode = self.mode_of(
+                    name,
+                    path,
+                    (if is_executable { 0o755 } else { 0o644 }, false),
+                    walk,
+                );
+                self.add_file(name, mode, Some(bytes), item)
             }
             Found::Directory(names) => {
-                self.add_file(name, 0o755, None, item)?;
+                let mode = self.mode_of(name, path, (0o755, true), walk);
+                self.add_file(name, mode, None, item)?;
                 names.iter().try_for_each(|part| {
-                    self.copy(&format!("{name}/{part}"), &format!("{path}/{part}"), item, notes)
+                    self.add_tree(&format!("{name}/{part}"), &format!("{path}/{part}"), walk, notes)
                 })
             }
         }
+    }
+
+    /// Returns the mode of a file in the archive, and tells `walk` of its further differences from the `usual` one.
+    fn mode_of(
+        &self,
+        name: &str,
+        path: &str,
+        (usual, is_directory): (u32, bool),
+        walk: &mut Walk<'_>,
+    ) -> u32 {
+        let files = self.context.project.files;
+        let Some(access) = files.access(path).filter(|_| walk.has_owners) else { return usual };
+        // A user whose Compose file is closed too has only a strict umask.
+        let is_habit = || {
+            files
+                .access(&walk.item.file)
+                .is_some_and(|own| own.uid == access.uid && owners::is_closed(own, 0o644))
+        };
+
+        if walk.purpose == Purpose::Data {
+            let mode = owners::data_mode(access, is_directory);
+            walk.owners.set_owner(name, access);
+            if mode != usual {
+                walk.owners.set_mode(name, mode);
+            }
+        } else if owners::is_closed(access, usual) && !is_habit() {
+            walk.owners.set_owner(name, access);
+            walk.differs = true;
+            return access.mode & 0o750;
+        }
+        usual
     }
 
     /// Returns `true` for a file of variables, and for that of a secret.
@@ -208,7 +333,7 @@ impl<'a> Copies<'a> {
         self.archive_bytes +=
             BLOCK_BYTES + content.as_ref().map_or(0, Vec::len).next_multiple_of(BLOCK_BYTES);
         if self.archive_bytes > FILES_BYTES_MAX {
-            return Err(item.note(TOO_LARGE));
+            return Err(item.note(format!("{TOO_LARGE}{}", self.import_hint)));
         }
         self.files.insert(name.to_owned(), (mode, content));
         Ok(())
@@ -243,7 +368,7 @@ impl<'a> Copies<'a> {
                 tar_flags = "-xzC";
             }
             if archive.len() > ARCHIVE_BYTES_MAX {
-                return Err(std::io::Error::other(TOO_LARGE));
+                return Err(std::io::Error::other(format!("{TOO_LARGE}{}", self.import_hint)));
             }
             draft.archive = archive;
             draft.preparations.push(format!("/usr/bin/tar {tar_flags} {RUNTIME}"));
@@ -253,8 +378,15 @@ impl<'a> Copies<'a> {
     }
 }
 
+/// Returns the end of a refusal to copy the directory `path`, which is to become the `data`.
+pub(super) fn import_hint(path: &str, data: &str) -> String {
+    format!(
+        "; to bring existing data, give an archive of `{path}` to `fleetctl data import {data}`, and move the directory away"
+    )
+}
+
 /// Mounts a copy, read-only.
-pub(super) fn mount(draft: &mut Draft, copy: &str, target: &str) {
+fn mount(draft: &mut Draft, copy: &str, target: &str) {
     let value = word_after(&format!("{RUNTIME}/{copy}"), &format!(":{target}:ro"));
     draft.flags.extend(["-v".to_owned(), value]);
 }

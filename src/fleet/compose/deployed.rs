@@ -4,9 +4,9 @@
 //! data. Its next change brings the present edition.
 
 use crate::compose::draft::{Context, Finished};
-use crate::compose::{Notes, Service};
-use crate::wire::UnitFile;
+use crate::compose::{Notes, Service, owners};
 use crate::wire::service::SECTION;
+use crate::wire::{UnitFile, UnitOption};
 
 /// Key of `[Unit]` that tells a version from one with the same tag.
 pub(super) const STAMP_KEY: &str = "X-Pulled";
@@ -64,6 +64,9 @@ pub(super) fn choose(
                 Vec::from_iter(improvements).join(", and ")
             )));
         }
+    } else if is_same(&without_owners(deployed), &without_owners(&service.file)) {
+        service.file = with_commands_of(deployed, &service.file);
+        notes.warn(item.note("the owners or modes of your files differ from the deployed ones, which stay until its next change"));
     }
     service
 }
@@ -71,4 +74,19 @@ pub(super) fn choose(
 /// Returns `true` if a deploy of one unit replaces no instance of the other.
 fn is_same(one: &UnitFile, other: &UnitFile) -> bool {
     one.without(SECTION, "Instances").hash() == other.without(SECTION, "Instances").hash()
+}
+
+fn without_owners(file: &UnitFile) -> UnitFile {
+    let is_kept =
+        |line: &&UnitOption| line.name != "ExecStartPre" || !owners::is_own_command(&line.value);
+    UnitFile::from_options(file.options().iter().filter(is_kept).cloned().collect())
+        .unwrap_or_else(|_| file.clone())
+}
+
+/// Returns a unit whose `[X-Service]` is that of `new`, and whose other sections are the deployed ones.
+fn with_commands_of(deployed: &UnitFile, new: &UnitFile) -> UnitFile {
+    let commands = deployed.options().iter().filter(|line| line.section != SECTION);
+    let options = new.options().iter().filter(|line| line.section == SECTION);
+    UnitFile::from_options(commands.chain(options).cloned().collect())
+        .unwrap_or_else(|_| new.clone())
 }

@@ -9,6 +9,7 @@
 //!
 //! **Not here:** the deploy (`cli`). The engine knows no Compose.
 
+mod advice;
 mod build;
 mod copies;
 mod deployed;
@@ -20,6 +21,7 @@ mod image_volumes;
 mod imports;
 mod merge;
 mod mounts;
+mod owners;
 mod ports;
 mod project;
 mod restart;
@@ -67,9 +69,22 @@ pub enum Found {
     Directory(BTreeSet<String>),
 }
 
+/// Owner and mode of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Access {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
+}
+
 /// The user's files, by absolute paths.
 pub trait Files {
     fn look(&self, path: &str) -> io::Result<Found>;
+
+    /// Returns the owner and the mode of a file or a directory, if they are known.
+    fn access(&self, _path: &str) -> Option<Access> {
+        None
+    }
 }
 
 /// Input of a translation.

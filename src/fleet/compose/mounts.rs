@@ -10,16 +10,13 @@ use std::collections::BTreeMap;
 
 use crate::compose::copies::{self, Copies};
 use crate::compose::directories::{Directory, directory_name, is_within};
-use crate::compose::draft::{Backing, Context, DOCKER, Draft, Kind, RUNTIME};
+use crate::compose::draft::{Backing, Context, DOCKER, Draft, Kind};
 use crate::compose::tree::{Item, Value};
 use crate::compose::words::{line, word};
 use crate::compose::{Found, Note, Notes, build, host_paths};
 use crate::wire::data;
 use crate::wire::service::SECTION;
 use base::go_path;
-
-/// Fills the directory `$1` from `$0`, if it is empty. Later the files are the container's, and no copy may touch them.
-const FILL: &str = r#"[ -n "$(ls -A "$1" 2> /dev/null)" ] || { rm -rf "$1.new" && mkdir -p "$1" && cp -a "$0" "$1.new" && mv -T "$1.new" "$1"; }"#;
 
 /// Volumes of one service.
 pub(super) struct Mounts<'a> {
@@ -299,7 +296,14 @@ impl<'a> Mounts<'a> {
         }
 
         let is_read_only = volume.options.contains(&"ro");
-        let found = project.look(&path, item)?;
+        // The directory of a database that has run here is closed to the user.
+        let found = project.look(&path, item).map_err(|mut note| {
+            let data = Directory::new(self.context, item, volume.source, ("", "")).ok();
+            note.text.extend(
+                data.filter(|_| !is_read_only).map(|it| copies::import_hint(&path, &it.name)),
+            );
+            note
+        })?;
         let has_files = matches!(&found, Found::Directory(names) if !names.is_empty());
         if has_files && Self::has_sources(self.service, &path) {
             notes.warn(
@@ -314,9 +318,7 @@ impl<'a> Mounts<'a> {
                     item.note("the container gets a copy of the file, and cannot write to it"),
                 );
             }
-            let copy = self.copies.next_name();
-            self.copies.copy(&copy, &path, item, notes)?;
-            copies::mount(self.draft, &copy, volume.target);
+            self.copies.show(self.draft, &path, volume.target, item, notes)?;
             return Ok(Backing::Other);
         }
 
@@ -350,6 +352,7 @@ impl<'a> Mounts<'a> {
         self.draft.directories.push(directory);
         if !matches!(self.context.project.look(&path, item)?, Found::Directory(names) if !names.is_empty())
         {
+            self.copies.prepare(self.draft, &path, &name);
             return Ok(name);
         }
 
@@ -359,12 +362,7 @@ impl<'a> Mounts<'a> {
         } else {
             "its files are copied to the machine only once; with `ro`, each deploy copies them"
         }));
-        let copy = self.copies.next_name();
-        self.copies.copy(&copy, &path, item, notes)?;
-        let fill = ["/usr/bin/flock", "/run/fleet/fill.lock", "/bin/sh", "-c", FILL].map(word);
-        self.copies
-            .later
-            .push(line(&[&fill[..], &[format!("{RUNTIME}/{copy}"), word(&name)]].concat()));
+        self.copies.fill(self.draft, &path, &name, item, notes)?;
         Ok(name)
     }
 }

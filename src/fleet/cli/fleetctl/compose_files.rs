@@ -1,11 +1,11 @@
 //! Reads Compose files from this machine, and prints the result of their translation.
 
 use std::io::{self, Read as _};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use crate::cli::fleetctl::session::CommandResult;
-use crate::compose::{self, FILE_BYTES_MAX, Files, Found, Request, Stack};
+use crate::compose::{self, Access, FILE_BYTES_MAX, Files, Found, Request, Stack};
 use base::cli::output::Output;
 use base::exit::Exit;
 
@@ -42,7 +42,12 @@ impl Files for Disk {
         }
         let mut bytes = Vec::new();
         std::fs::File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-        Ok(Found::File { bytes, is_executable: metadata.permissions().mode() & 0o100 != 0 })
+        Ok(Found::File { bytes, is_executable: metadata.mode() & 0o100 != 0 })
+    }
+
+    fn access(&self, path: &str) -> Option<Access> {
+        let metadata = std::fs::metadata(path).ok()?;
+        Some(Access { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() & 0o7777 })
     }
 }
 

@@ -4,6 +4,7 @@ mod editions;
 mod files;
 mod image_volumes;
 mod keys;
+mod owners;
 mod paths;
 
 use super::*;
