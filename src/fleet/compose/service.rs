@@ -1,5 +1,6 @@
 //! Reads the keys of one service.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::compose::draft::{CONTAINER, Context, DOCKER, Draft, Kind, Network};
@@ -7,6 +8,7 @@ use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
 use crate::compose::words::check_word;
 use crate::compose::{Note, Notes, build, flags, ports, traefik};
+use crate::wire::service::is_dns_name;
 use base::go_duration;
 
 /// Keys that other steps read.
@@ -42,6 +44,9 @@ const IGNORED: [&str; 7] = [
 ];
 /// Address of the machine's resolver, which knows the names of services. Docker may have been given others.
 const RESOLVER: &str = "169.254.53.53";
+/// Address of a container's further names, since its own is unknown before the start. A connection to it reaches the
+/// container, and a server that binds to it is reached from outside, unlike with `127.0.0.1`.
+const ITSELF: &str = "0.0.0.0";
 /// Longest time of `[X-Service]`.
 const TIME_MAX: Duration = Duration::from_hours(1);
 
@@ -154,8 +159,40 @@ fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(
             ));
         }
     }
-    for alias in aliases {
-        draft.names.insert(context.name_of(alias.text()?));
+
+    let aliases = aliases.into_iter().map(Item::text).collect::<Result<Vec<_>, _>>()?;
+    draft.names.extend(aliases.iter().map(|alias| context.name_of(alias)));
+    if draft.network == Network::Bridge {
+        own_names(draft, context, service, &aliases)?;
+    }
+    Ok(())
+}
+
+/// Lets each name of a container lead to itself there. The steady address has only healthy instances.
+fn own_names(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    service: &Item,
+    aliases: &[&str],
+) -> Result<(), Note> {
+    let hostname = service.text_of("hostname")?.unwrap_or(&draft.key).to_lowercase();
+    let hosts = service.get("extra_hosts").map(Item::pairs).transpose()?.unwrap_or_default();
+    let known = hosts.keys().filter_map(|host| host.split(':').next());
+    let known: Vec<_> = known
+        .chain([&*hostname])
+        .chain(hostname.split('.').next())
+        .map(str::to_lowercase)
+        .collect();
+
+    let mut names: BTreeSet<_> =
+        aliases.iter().chain([&&*draft.key]).map(|name| name.to_lowercase()).collect();
+    names.retain(|name| is_dns_name(name) && !known.contains(name));
+    if !names.is_empty()
+        && draft.improves(context, "its container finds itself by each of its names")
+    {
+        for name in names {
+            draft.flag("--add-host", &format!("{name}:{ITSELF}"));
+        }
     }
     Ok(())
 }

@@ -32,3 +32,19 @@ fn command_that_would_loop_gets_a_warning() {
         assert!(!warns(&format!("a: {{image: a, {keys}}}")), "{keys}");
     }
 }
+
+#[test]
+fn each_name_of_a_container_leads_to_itself() {
+    let hosts = |keys: &str| {
+        let text = texts(&one(Request::default(), keys)).concat();
+        let all = text.split("--add-host ").skip(1).filter_map(|rest| rest.split(' ').next());
+        all.collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(
+        hosts("container_name: My_App, networks: {n: {aliases: [x]}}"),
+        "my_app:0.0.0.0 x:0.0.0.0"
+    );
+    assert_eq!(hosts("hostname: mail.example, container_name: mail"), "a:0.0.0.0");
+    assert_eq!(hosts("container_name: x, extra_hosts: ['x:192.0.2.1']"), "x:192.0.2.1");
+    assert_eq!(hosts("container_name: a") + &hosts("container_name: x, network_mode: host"), "");
+}
