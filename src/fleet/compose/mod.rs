@@ -11,6 +11,7 @@
 
 mod advice;
 mod build;
+mod checks;
 mod copies;
 mod deployed;
 mod directories;

@@ -1,15 +1,12 @@
 //! Reads the keys of one service.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use crate::compose::draft::{CONTAINER, Context, DOCKER, Draft, Kind, Network};
+use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
-use crate::compose::words::check_word;
-use crate::compose::{Note, Notes, build, flags, ports, traefik};
+use crate::compose::{Note, Notes, build, checks, flags, ports, traefik};
 use crate::wire::service::is_dns_name;
-use base::go_duration;
 
 /// Keys that other steps read.
 const ELSEWHERE: [&str; 18] = [
@@ -47,8 +44,6 @@ const RESOLVER: &str = "169.254.53.53";
 /// Address of a container's further names, since its own is unknown before the start. A connection to it reaches the
 /// container, and a server that binds to it is reached from outside, unlike with `127.0.0.1`.
 const ITSELF: &str = "0.0.0.0";
-/// Longest time of `[X-Service]`.
-const TIME_MAX: Duration = Duration::from_hours(1);
 
 /// Reads a service. Its mistakes go to `notes`.
 pub(super) fn read(
@@ -76,6 +71,7 @@ pub(super) fn read(
     }
     Mounts::add_all(&mut draft, context, service, notes);
     notes.take(own_options(&mut draft, service));
+    checks::add_default(&mut draft, context, service, notes);
     let check = service.get("healthcheck").and_then(|check| check.get("test"));
     let shown = [service.get("command"), service.get("entrypoint"), check].into_iter().flatten();
     for item in shown.filter(|item| item.has_private() && context.request.salt.is_some()) {
@@ -90,22 +86,17 @@ fn read_key(draft: &mut Draft, key: &str, item: &Item, notes: &mut Notes) -> Res
     match key {
         "deploy" => deploy(draft, item, notes)?,
         "expose" => ports::expose(draft, item)?,
-        "healthcheck" => healthcheck(draft, item)?,
+        "healthcheck" => checks::add(draft, item)?,
         "ports" => item.list().iter().try_for_each(|port| ports::publish(draft, port, notes))?,
         "pull_policy" => item.text()?.clone_into(&mut draft.pull_policy),
         "scale" => draft.set("Instances", item.text()?),
-        "stop_grace_period" => draft.stop_seconds = Some(time(item)?.as_secs()),
+        "stop_grace_period" => draft.stop_seconds = Some(item.time()?.as_secs()),
         "ulimits" => flags::add_ulimits(draft, item)?,
         "dns" => return Err(item.note("another name server would not know the names of services")),
         _ if IGNORED.contains(&key) => notes.warn(item.note("it has no effect here")),
         _ => flags::add(draft, key, item)?,
     }
     Ok(())
-}
-
-fn time(item: &Item) -> Result<Duration, Note> {
-    go_duration::parse(item.text()?)
-        .ok_or_else(|| item.note("it must be a time such as `10s` or `1m30s`"))
 }
 
 fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(), Note> {
@@ -237,62 +228,6 @@ fn labels(
     traefik::add_route(draft, &labels, middlewares, notes)
 }
 
-fn healthcheck(draft: &mut Draft, check: &Item) -> Result<(), Note> {
-    check.only(&[
-        "test",
-        "interval",
-        "timeout",
-        "retries",
-        "start_period",
-        "start_interval",
-        "disable",
-    ])?;
-    let words = match check.get("test") {
-        Some(Item { value: Value::Text(line), .. }) => vec!["CMD-SHELL", line],
-        test => test
-            .map(Item::list)
-            .unwrap_or_default()
-            .iter()
-            .map(Item::text)
-            .collect::<Result<_, _>>()?,
-    };
-    let command = match words[..] {
-        _ if check.is_on("disable")? => Vec::new(),
-        ["NONE", ..] => Vec::new(),
-        ["CMD", _, ..] => words[1..].to_vec(),
-        ["CMD-SHELL", _, ..] => [&["/bin/sh", "-c"], &words[1..]].concat(),
-        // The image has the test.
-        [] => {
-            for (key, item) in
-                check.entries()?.into_iter().filter(|(key, _)| !["disable", "test"].contains(key))
-            {
-                draft.flag(&format!("--health-{}", key.replace('_', "-")), item.text()?);
-            }
-            return Ok(());
-        }
-        _ => return Err(check.note("`test` begins with `CMD`, `CMD-SHELL` or `NONE`")),
-    };
-    draft.flags.push("--no-healthcheck".to_owned());
-    if command.is_empty() {
-        return Ok(());
-    }
-    let command: Vec<_> = command.into_iter().map(check_word).collect();
-    draft.set("HealthCheck", format_args!("exec:{DOCKER} exec {CONTAINER} {}", command.join(" ")));
-    let of = |key, default| check.get(key).map_or(Ok(Duration::from_secs(default)), time);
-    let (interval, timeout, start) =
-        (of("interval", 30)?, of("timeout", 30)?, of("start_period", 0)?);
-    let retries = check.text_of("retries")?.unwrap_or("3").parse::<u32>();
-    let retries = retries.map_err(|_| check.note("`retries` is a number"))?.max(1);
-    let within = start.saturating_add(interval.saturating_mul(retries)).max(Duration::from_mins(5));
-    for (key, time) in
-        [("HealthInterval", interval), ("HealthTimeout", timeout), ("HealthyWithin", within)]
-    {
-        draft.set(key, format_args!("{}s", time.min(TIME_MAX).as_secs().max(1)));
-    }
-    draft.set("HealthFailures", retries);
-    Ok(())
-}
-
 fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Note> {
     for (key, item) in deploy.entries()? {
         match (key, item.text().unwrap_or_default()) {
@@ -344,7 +279,7 @@ fn placement(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Result<(
     Ok(())
 }
 
-/// Applies `x-service`, and gives a route its port and its check.
+/// Applies `x-service`, and gives a route its port.
 fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
     for (key, item) in service.get("x-service").map(Item::entries).transpose()?.unwrap_or_default()
     {
@@ -366,10 +301,6 @@ fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
             "Port",
             only.ok_or_else(|| service.note("its route needs one port; name it in `expose`"))?,
         );
-    }
-    let port = draft.options.iter().rfind(|(key, _)| key == "Port").map(|(_, port)| port.clone());
-    if let Some(port) = port.filter(|_| !draft.has("HealthCheck")) {
-        draft.set("HealthCheck", format_args!("tcp:{port}"));
     }
     Ok(())
 }

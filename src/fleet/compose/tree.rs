@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::compose::Note;
-use base::go_path;
 use base::yaml::scalar;
+use base::{go_duration, go_path};
 
 /// Surroundings in which a file is read. Included and extended files have their own.
 #[derive(Debug, Clone, Default)]
@@ -125,6 +126,11 @@ impl Item {
 
     pub(super) fn flag(&self) -> Result<bool, Note> {
         scalar::as_bool(self.text()?).ok_or_else(|| self.note("it must be `true` or `false`"))
+    }
+
+    pub(super) fn time(&self) -> Result<Duration, Note> {
+        go_duration::parse(self.text()?)
+            .ok_or_else(|| self.note("it must be a time such as `10s` or `1m30s`"))
     }
 
     /// Returns `true` if a key is there, and is `true`.

@@ -48,3 +48,30 @@ fn each_name_of_a_container_leads_to_itself() {
     assert_eq!(hosts("container_name: x, extra_hosts: ['x:192.0.2.1']"), "x:192.0.2.1");
     assert_eq!(hosts("container_name: a") + &hosts("container_name: x, network_mode: host"), "");
 }
+
+#[test]
+fn check_of_an_image_counts_beside_the_port_unless_it_serves_already() {
+    const ROUTE: &str = "expose: [80], x-service: {Route: 'Host(`a`)'}";
+    let checked = |stamp: Option<&str>, request| {
+        let image = Image { has_check: true, stamp: stamp.map(str::to_owned), ..Image::default() };
+        Request { images: [("a".to_owned(), image)].into(), ..request }
+    };
+    let has_both = |stack: &Stack| {
+        texts(stack)[0].contains(".State.Health") && texts(stack)[0].contains("/dev/tcp/$0/80")
+    };
+
+    let new = one(checked(None, Request::default()), ROUTE);
+    assert!(has_both(&new));
+    assert_eq!(texts(&one(after(&new), ROUTE)), texts(&new));
+    assert!(!has_both(&one(
+        checked(None, Request::default()),
+        &format!("{ROUTE}, healthcheck: {{disable: true}}")
+    )));
+
+    let old = one(Request::default(), ROUTE);
+    let again = one(checked(None, after(&old)), ROUTE);
+    assert_eq!(texts(&again), texts(&old));
+    has_all(&said(&again), &["only its port is checked"]);
+    assert!(!has_both(&one(checked(None, after(&old)), &format!("{ROUTE}, user: u"))));
+    assert!(has_both(&one(checked(Some("new"), after(&old)), ROUTE)));
+}

@@ -1,0 +1,126 @@
+//! The key `healthcheck`, and the check of a service that has a port instead.
+
+use std::time::Duration;
+
+use crate::compose::deployed::{Edition, STAMP_KEY};
+use crate::compose::draft::{CONTAINER, Context, DOCKER, Draft, Network};
+use crate::compose::tree::{Item, Value};
+use crate::compose::words::{check_word, word};
+use crate::compose::{Note, Notes};
+use crate::wire::service::SECTION;
+
+/// Longest time of `[X-Service]`.
+const TIME_MAX: Duration = Duration::from_hours(1);
+/// Interval of [`with_image`], which starts two programs each time.
+const WITH_IMAGE_INTERVAL: &str = "5s";
+const IMAGE_FAILS: &str = "the check of its image does not pass";
+
+/// Adds `healthcheck`.
+pub(super) fn add(draft: &mut Draft, check: &Item) -> Result<(), Note> {
+    check.only(&[
+        "test",
+        "interval",
+        "timeout",
+        "retries",
+        "start_period",
+        "start_interval",
+        "disable",
+    ])?;
+    let words = match check.get("test") {
+        Some(Item { value: Value::Text(line), .. }) => vec!["CMD-SHELL", line],
+        test => test
+            .map(Item::list)
+            .unwrap_or_default()
+            .iter()
+            .map(Item::text)
+            .collect::<Result<_, _>>()?,
+    };
+    let command = match words[..] {
+        _ if check.is_on("disable")? => Vec::new(),
+        ["NONE", ..] => Vec::new(),
+        ["CMD", _, ..] => words[1..].to_vec(),
+        ["CMD-SHELL", _, ..] => [&["/bin/sh", "-c"], &words[1..]].concat(),
+        // The image has the test.
+        [] => {
+            for (key, item) in
+                check.entries()?.into_iter().filter(|(key, _)| !["disable", "test"].contains(key))
+            {
+                draft.flag(&format!("--health-{}", key.replace('_', "-")), item.text()?);
+            }
+            return Ok(());
+        }
+        _ => return Err(check.note("`test` begins with `CMD`, `CMD-SHELL` or `NONE`")),
+    };
+    draft.flags.push("--no-healthcheck".to_owned());
+    if command.is_empty() {
+        return Ok(());
+    }
+    let command: Vec<_> = command.into_iter().map(check_word).collect();
+    draft.set("HealthCheck", format_args!("exec:{DOCKER} exec {CONTAINER} {}", command.join(" ")));
+    let of = |key, default| check.get(key).map_or(Ok(Duration::from_secs(default)), Item::time);
+    let (interval, timeout, start) =
+        (of("interval", 30)?, of("timeout", 30)?, of("start_period", 0)?);
+    let retries = check.text_of("retries")?.unwrap_or("3").parse::<u32>();
+    let retries = retries.map_err(|_| check.note("`retries` is a number"))?.max(1);
+    let within = start.saturating_add(interval.saturating_mul(retries)).max(Duration::from_mins(5));
+    for (key, time) in
+        [("HealthInterval", interval), ("HealthTimeout", timeout), ("HealthyWithin", within)]
+    {
+        draft.set(key, format_args!("{}s", time.min(TIME_MAX).as_secs().max(1)));
+    }
+    draft.set("HealthFailures", retries);
+    Ok(())
+}
+
+/// Gives a service with a port and without a check that of the port, beside that of its image.
+pub(super) fn add_default(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    service: &Item,
+    notes: &mut Notes,
+) {
+    let port = draft.options.iter().rfind(|(key, _)| key == "Port").map(|(_, port)| port.clone());
+    let Some(port) = port.filter(|_| !draft.has("HealthCheck")) else { return };
+
+    let deployed = context.deployed(&draft.key);
+    let old =
+        deployed.and_then(|file| file.values(SECTION, "HealthCheck").next()).unwrap_or_default();
+    let image = context.request.images.get(&draft.key);
+    let counts = image.map_or(old.contains(IMAGE_FAILS), |image| image.has_check)
+        && context.edition == Edition::Present
+        && port.parse::<u16>().is_ok()
+        && !draft.flags.iter().any(|flag| flag == "--no-healthcheck");
+    // The check may never have passed, and must not stop an image that serves.
+    let is_serving = old.starts_with("tcp:")
+        && context.deployed_words(&draft.key).contains(&&*word(&draft.image))
+        && deployed.and_then(|file| file.values("Unit", STAMP_KEY).next())
+            == context.stamp(&draft.key);
+
+    if counts && !is_serving {
+        draft.set("HealthCheck", with_image(&port, draft.network));
+        if !draft.has("HealthInterval") {
+            draft.set("HealthInterval", WITH_IMAGE_INTERVAL);
+        }
+        return;
+    }
+    draft.set("HealthCheck", format_args!("tcp:{port}"));
+    if counts {
+        notes.warn(service.note(
+            "only its port is checked; from its next image on, the image's `HEALTHCHECK` must pass too, unless `healthcheck` has `disable: true`",
+        ));
+    }
+}
+
+/// Returns a check that needs Docker's verdict and an open port. fleetd asks for the first only without a `HealthCheck=`.
+fn with_image(port: &str, network: Network) -> String {
+    let health = "{{with .State.Health}}{{.Status}}{{else}}healthy{{end}}";
+    let address = if network == Network::Bridge {
+        "{{.NetworkSettings.Networks.bridge.IPAddress}}"
+    } else {
+        "127.0.0.1"
+    };
+    format!(
+        "exec:set -- $({DOCKER} inspect -f '{health} {address}' {CONTAINER}); \
+         [ \"$1\" = healthy ] || {{ echo {IMAGE_FAILS} >&2; exit 1; }}; exec bash -c ': < /dev/tcp/$0/{port}' \"$2\""
+    )
+}
