@@ -33,6 +33,7 @@ mod tags;
 mod tests;
 mod traefik;
 mod tree;
+mod unused;
 pub mod variables;
 pub mod words;
 

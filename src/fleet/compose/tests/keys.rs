@@ -75,3 +75,27 @@ fn check_of_an_image_counts_beside_the_port_unless_it_serves_already() {
     assert!(!has_both(&one(checked(None, after(&old)), &format!("{ROUTE}, user: u"))));
     assert!(has_both(&one(checked(Some("new"), after(&old)), ROUTE)));
 }
+
+#[test]
+fn key_without_its_effect_gets_a_warning() {
+    for (keys, key) in [
+        ("depends_on: {b: {condition: service_completed_succesfully}}", "depends_on.b.condition"),
+        ("depends_on: {b: {restart: true}}", "depends_on.b.restart"),
+        ("pull_policy: daily", "pull_policy"),
+        ("restart: allways", "restart"),
+        ("restart: 'on-failure:3'", "restart"),
+        ("deploy: {restart_policy: {max_attempts: 3}}", "deploy.restart_policy.max_attempts"),
+        ("ports: [{target: 1, mode: ingress}]", "ports.mode"),
+        ("volumes: [{type: tmpfs, target: /t, read_only: true}]", "volumes.read_only"),
+        ("configs: [{source: c, taget: /c}]", "configs.taget"),
+        ("pull_policy: missing, depends_on: {b: {condition: service_started, restart: false}}", ""),
+    ] {
+        let text = format!(
+            "services: {{a: {{image: a, {keys}}}, b: {{image: b}}}}\nconfigs: {{c: {{content: c}}}}"
+        );
+        let warnings = stack_of(Request::default(), &[("c.yaml", &text)]).notes.warnings;
+        let found: String =
+            warnings.iter().map(|note| note.key.replace("services.a.", "")).collect();
+        assert_eq!(found, key, "{keys}");
+    }
+}
