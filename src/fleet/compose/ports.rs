@@ -5,7 +5,7 @@ use crate::compose::tree::{Item, Value};
 use crate::compose::{Note, Notes};
 
 /// Parses a port, or `FIRST-LAST`.
-fn range(text: &str) -> Option<std::ops::RangeInclusive<u16>> {
+pub(super) fn range(text: &str) -> Option<std::ops::RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     Some(first.parse().ok()?..=last.parse().ok()?).filter(|range| !range.is_empty())
 }

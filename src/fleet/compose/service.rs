@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
-use crate::compose::{Note, Notes, build, checks, flags, ports, traefik, unused};
+use crate::compose::{Note, Notes, advice, build, checks, flags, ports, traefik, unused};
 use crate::wire::service::is_dns_name;
 
 /// Keys that other steps read.
@@ -73,6 +73,7 @@ pub(super) fn read(
     notes.take(own_options(&mut draft, service));
     checks::add_default(&mut draft, context, service, notes);
     unused::warn(service, notes);
+    advice::of_service(&draft, service, context.stack, notes);
 
     let check = service.get("healthcheck").and_then(|check| check.get("test"));
     let shown = [service.get("command"), service.get("entrypoint"), check].into_iter().flatten();

@@ -99,3 +99,21 @@ fn key_without_its_effect_gets_a_warning() {
         assert_eq!(found, key, "{keys}");
     }
 }
+
+#[test]
+fn own_proxy_is_told_the_way_to_its_ports() {
+    let is_told = |keys| said(&one(Request::default(), keys)).contains("`vctl acme rm`");
+    assert!(["ports: [80:8080]", "ports: ['127.0.0.1:440-449:440-449']"].into_iter().all(is_told));
+    assert!(!["ports: [8080:80]", "ports: [80]", "ports: [443:443/udp]"].into_iter().any(is_told));
+}
+
+#[test]
+fn line_with_the_resolver_of_docker_is_named() {
+    let text = "services: {a: {image: a, volumes: ['./n.conf:/n.conf:ro']}}";
+    let stack = stack_of(
+        Request::default(),
+        &[("c.yaml", text), ("n.conf", "# 127.0.0.11\nresolver 127.0.0.11;")],
+    );
+    has_all(&said(&stack), &["/shop/n.conf:2: ", "`app.shop.service.cluster`"]);
+    has_all(&said(&one(Request::default(), "command: [zammad-nginx]")), &["needs whole names"]);
+}

@@ -311,9 +311,9 @@ fn what_is_named_twice_counts_once_and_a_cut_password_is_told() {
     has_all(&texts(&stack)[1], &[" r/shop-a\n"]);
     let said: Vec<_> = stack.notes.warnings.iter().map(Note::to_string).collect();
     assert!(
-        said.len() == 2
-            && said[1].starts_with("/shop/e:4: a variable")
-            && !said[1].contains("hidden"),
+        said.len() == 3
+            && said[2].starts_with("/shop/e:4: a variable")
+            && !said[2].contains("hidden"),
         "{said:?}"
     );
 }
