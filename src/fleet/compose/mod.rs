@@ -23,6 +23,7 @@ mod imports;
 mod merge;
 mod mounts;
 mod owners;
+mod placement;
 mod ports;
 mod project;
 mod restart;

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
-use crate::compose::{Note, Notes, advice, build, checks, flags, ports, traefik, unused};
+use crate::compose::{
+    Note, Notes, advice, build, checks, flags, placement, ports, traefik, unused,
+};
 use crate::wire::service::is_dns_name;
 
 /// Keys that other steps read.
@@ -95,7 +97,9 @@ fn read_key(draft: &mut Draft, key: &str, item: &Item, notes: &mut Notes) -> Res
         "scale" => draft.set("Instances", item.text()?),
         "stop_grace_period" => draft.stop_seconds = Some(item.time()?.as_secs()),
         "ulimits" => flags::add_ulimits(draft, item)?,
-        "dns" => return Err(item.note("another name server would not know the names of services")),
+        "dns" => notes.warn(item.note(
+            "it has no effect: the machine answers for the names of services, and asks its own name servers for all others",
+        )),
         _ if IGNORED.contains(&key) => notes.warn(item.note("it has no effect here")),
         _ => flags::add(draft, key, item)?,
     }
@@ -242,7 +246,7 @@ fn deploy(draft: &mut Draft, deploy: &Item, notes: &mut Notes) -> Result<(), Not
                 notes.warn(item.note("it has no effect here"));
             }
             ("resources", _) => resources(draft, item)?,
-            ("placement", _) => placement(draft, item, notes)?,
+            ("placement", _) => placement::add(draft, item, notes)?,
             _ => return Err(item.unsupported()),
         }
     }
@@ -260,24 +264,6 @@ fn resources(draft: &mut Draft, all: &Item) -> Result<(), Note> {
                 _ => return Err(item.unsupported()),
             }
         }
-    }
-    Ok(())
-}
-
-fn placement(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Result<(), Note> {
-    placement.only(&["constraints", "preferences"])?;
-    notes
-        .warnings
-        .extend(placement.get("preferences").map(|item| item.note("it has no effect here")));
-    for item in placement.get("constraints").map(Item::list).unwrap_or_default() {
-        let rule =
-            item.text()?.trim().strip_prefix("node.labels.").and_then(|rest| rest.split_once("=="));
-        let rule = rule.map(|(key, value)| [key.trim(), value.trim()]);
-        let rule = rule.filter(|pair| pair.iter().all(|word| crate::wire::data::is_volume(word)));
-        let pair = rule.ok_or_else(|| {
-            item.note("the only constraint is `node.labels.KEY == VALUE`, for metadata")
-        })?;
-        draft.metadata.push(pair.join("="));
     }
     Ok(())
 }

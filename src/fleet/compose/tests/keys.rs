@@ -117,3 +117,33 @@ fn line_with_the_resolver_of_docker_is_named() {
     has_all(&said(&stack), &["/shop/n.conf:2: ", "`app.shop.service.cluster`"]);
     has_all(&said(&one(Request::default(), "command: [zammad-nginx]")), &["needs whole names"]);
 }
+
+#[test]
+fn constraints_of_swarm_become_metadata_or_a_warning() {
+    let with = |list: &str| {
+        one(
+            Request::default(),
+            &format!("dns: 192.0.2.1, deploy: {{placement: {{constraints: [{list}]}}}}"),
+        )
+    };
+    let stack = with(
+        "node.role != manager, node.platform.os==linux, node.Labels.Disk == ssd, node.hostname == one",
+    );
+    assert!(
+        stack.services[0]
+            .file
+            .values("X-Fleet", "MachineMetadata")
+            .eq(["Disk=ssd", "hostname=one"])
+    );
+    has_all(
+        &said(&stack),
+        &["no machine manages a Swarm", "`hostname=one`", "services.a.dns: it has no effect"],
+    );
+    assert!(!texts(&stack)[0].contains("192.0.2.1"));
+
+    for list in
+        ["node.labels.a != b", "node.platform.os == windows", "node.id == 1", "node.labels.a"]
+    {
+        assert_eq!(with(list).notes.refusals.len(), 1, "{list}");
+    }
+}

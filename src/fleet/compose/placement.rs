@@ -1,0 +1,63 @@
+//! The key `deploy.placement`, which is written for Swarm.
+
+use crate::compose::draft::Draft;
+use crate::compose::tree::Item;
+use crate::compose::{Note, Notes};
+use crate::wire::data::is_volume;
+
+pub(super) fn add(draft: &mut Draft, placement: &Item, notes: &mut Notes) -> Result<(), Note> {
+    placement.only(&["constraints", "preferences", "max_replicas_per_node"])?;
+    notes
+        .warnings
+        .extend(placement.get("preferences").map(|item| item.note("it has no effect here")));
+
+    if let Some(count) = placement.get("max_replicas_per_node") {
+        if count.text()? == "1" {
+            draft.rules.push(("Conflicts", "%p@*.service"));
+        } else {
+            notes.warn(count.note("only 1 has an effect; fleet spreads the instances evenly"));
+        }
+    }
+
+    let all = placement.get("constraints").map(Item::list).unwrap_or_default();
+    all.iter().try_for_each(|item| add_constraint(draft, item, notes))
+}
+
+fn add_constraint(draft: &mut Draft, item: &Item, notes: &mut Notes) -> Result<(), Note> {
+    let unknown = || {
+        item.note("a constraint is `node.labels.KEY == VALUE` for metadata, or names the role, the hostname or the platform")
+    };
+    let text = item.text()?;
+    let (subject, value) = text.split_once("==").or(text.split_once("!=")).ok_or_else(unknown)?;
+    let (subject, value, is_equal) = (subject.trim(), value.trim(), text.contains("=="));
+
+    // Swarm reads all but the key of a label in any case.
+    let key = match subject.to_ascii_lowercase().splitn(3, '.').collect::<Vec<_>>()[..] {
+        ["node", "role"] => {
+            notes.warn(item.note(
+                "it has no effect: no machine manages a Swarm, so use `node.labels` to choose some",
+            ));
+            return Ok(());
+        }
+        ["node", "platform", "os" | "arch"] => {
+            let is_ours = ["linux", "x86_64", "amd64"].contains(&&*value.to_ascii_lowercase());
+            return (is_ours == is_equal)
+                .then_some(())
+                .ok_or_else(|| item.note("each machine runs Linux on x86-64"));
+        }
+        ["node", "hostname"] => {
+            notes.warn(
+                item.note(format!("only a machine with the metadata `hostname={value}` fits")),
+            );
+            "hostname"
+        }
+        ["node" | "engine", "labels", key] => &subject[subject.len() - key.len()..],
+        _ => return Err(unknown()),
+    };
+
+    if !is_equal || !is_volume(key) || !is_volume(value) {
+        return Err(unknown());
+    }
+    draft.metadata.push(format!("{key}={value}"));
+    Ok(())
+}
