@@ -72,6 +72,7 @@ pub(super) fn read(
         }
     }
     Mounts::add_all(&mut draft, context, service, notes);
+    traefik::guess_port(&mut draft, service, notes);
     notes.take(own_options(&mut draft, service));
     checks::add_default(&mut draft, context, service, notes);
     unused::warn(service, notes);

@@ -6,6 +6,7 @@ mod image_volumes;
 mod keys;
 mod owners;
 mod paths;
+mod traefik;
 
 use super::*;
 use crate::wire::ServiceOptions;

@@ -1,4 +1,12 @@
 //! Labels for Traefik, as a route of vulcand. What has no counterpart is refused, since it may be a guard.
+//!
+//! ```text
+//!   labels ─▶ version_1 ─▶ routers, services ─▶ middlewares ─▶ lines of [X-Service]
+//! ```
+//! **Not here:** the syntax of a route (`base::route`).
+
+mod middlewares;
+mod version_1;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -77,10 +85,15 @@ pub(super) fn add_route(
     if enable.map(Item::flag).transpose()? == Some(false) {
         return Ok(());
     }
+
+    let (labels, own) = version_1::convert(labels)?;
+    let (labels, middlewares) = (&labels, if own.is_empty() { middlewares } else { &own });
     for (label, item) in labels {
         let label = label.to_lowercase();
         let Some(rest) = label.strip_prefix(PREFIX) else { continue };
-        if !["enable", "http.", "docker.", "swarm.", "constraint-label"]
+        if rest.starts_with("tcp.") || rest.starts_with("udp.") {
+            notes.warn(item.note("it has no effect: vulcand routes only HTTP, so use `ports`"));
+        } else if !["enable", "http.", "docker.", "swarm.", "constraint-label"]
             .iter()
             .any(|start| rest.starts_with(start))
         {
@@ -111,6 +124,25 @@ pub(super) fn add_route(
     draft.set("Route", Vec::from_iter(rules).join(" || "));
     draft.options.extend(lines.into_iter().map(|(key, value)| (key.to_owned(), value)));
     Ok(())
+}
+
+/// Gives a route of labels that name no port the one that Traefik would take, or else the usual one.
+pub(super) fn guess_port(draft: &mut Draft, service: &Item, notes: &mut Notes) {
+    let has_own = |key| service.get("x-service").is_some_and(|own| own.get(key).is_some());
+    if !draft.has("Route")
+        || draft.has("Port")
+        || draft.ports.len() == 1
+        || has_own("Route")
+        || has_own("Port")
+    {
+        return;
+    }
+
+    let port = draft.ports.iter().filter_map(|port| port.parse::<u16>().ok()).min().unwrap_or(80);
+    notes.warn(service.note(format!(
+        "its route leads to port {port}; name another one by the label `loadbalancer.server.port`"
+    )));
+    draft.set("Port", port);
 }
 
 fn route(rule: &Item) -> Result<String, Note> {
@@ -161,26 +193,19 @@ fn read_router<'a>(
     for (setting, item) in router {
         match &**setting {
             "rule" | "service" | "tls" | "tls.certresolver" => {}
+            "tls.options" if item.text()? == "default" => {}
             "priority" => lines.extend([("RoutePriority", line_of(item)?)]),
             "middlewares" => {
-                for name in list(item)? {
-                    let name = name.to_lowercase();
-                    let own = middlewares
-                        .get(name.trim_end_matches("@docker").trim_end_matches("@swarm"));
-                    let own = own.ok_or_else(|| {
-                        item.note(format!("no label of this stack defines the middleware `{name}`"))
-                    })?;
-                    if own.contains_key("redirectscheme.scheme")
-                        && !has_tls
-                        && entrypoints.is_some()
-                    {
-                        notes.warn(item.note(
+                let is_plain = !has_tls && entrypoints.is_some();
+                if is_plain && middlewares::leads_to_https(item, middlewares)? {
+                    notes.warn(
+                        item.note(
                             "vulcand itself redirects to HTTPS, once a host has a certificate",
-                        ));
-                        return Ok(None);
-                    }
-                    add_middleware(own, &mut lines, notes)?;
+                        ),
+                    );
+                    return Ok(None);
                 }
+                middlewares::add_all(item, middlewares, &mut lines, notes)?;
             }
             "entrypoints" => {
                 notes.warn(item.note("vulcand serves the route at all of its listeners"));
@@ -204,8 +229,10 @@ fn read_router<'a>(
         match (setting.trim_start_matches("loadbalancer."), item.text()?) {
             ("server.port", _) => lines.extend([("Port", line_of(item)?)]),
             ("server.scheme", "h2c") => lines.extend([("Protocol", "h2c".to_owned())]),
-            ("server.scheme", "http") | ("passhostheader", "true") | ("sticky.cookie", "false") => {
-            }
+            ("responseforwarding.flushinterval", _)
+            | ("server.scheme", "http")
+            | ("passhostheader", "true")
+            | ("sticky.cookie", "false") => {}
             (name, _) if name.starts_with("sticky") => {
                 lines.extend([("Sticky", "true".to_owned())]);
             }
@@ -216,35 +243,4 @@ fn read_router<'a>(
         }
     }
     Ok(Some((rule, lines)))
-}
-
-fn add_middleware(settings: &Settings, lines: &mut Lines, notes: &mut Notes) -> Result<(), Note> {
-    for (setting, item) in settings {
-        let parts: Vec<_> = setting.splitn(3, '.').collect();
-        let (key, values) = match parts[..] {
-            ["headers", "customrequestheaders", name] => {
-                ("RequestHeader", vec![format!("{name}: {}", line_of(item)?)])
-            }
-            ["headers", "customresponseheaders", name] => {
-                ("ResponseHeader", vec![format!("{name}: {}", line_of(item)?)])
-            }
-            ["stripprefix", "prefixes"] => ("StripPrefix", list(item)?),
-            ["ipallowlist" | "ipwhitelist", "sourcerange"] => ("Allow", list(item)?),
-            ["basicauth", "users"] => ("Login", list(item)?),
-            ["compress" | "retry" | "redirectscheme", ..]
-            | ["basicauth", "realm"]
-            | ["stripprefix", "forceslash"] => {
-                notes.warn(item.note(format!("Traefik's `{setting}` has no effect here")));
-                continue;
-            }
-            _ => return Err(unsupported(item, setting)),
-        };
-        // An empty list would let everybody in, and a second one more than Traefik does.
-        let is_second = !key.ends_with("Header") && lines.iter().any(|(known, _)| *known == key);
-        if values.is_empty() || is_second || (key == "StripPrefix" && values.len() > 1) {
-            return Err(item.note(format!("a route takes one `{setting}`, which is not empty")));
-        }
-        lines.extend(values.into_iter().map(|value| (key, value.trim_end().to_owned())));
-    }
-    Ok(())
 }
