@@ -16,6 +16,9 @@ use rpc::balancers::Frontend;
 /// Name of the section.
 pub const SECTION: &str = "X-Service";
 
+/// Key of `[Unit]` with the name of the stack that a unit belongs to.
+pub const STACK_KEY: &str = "X-Stack";
+
 /// Most instances of one service.
 pub const INSTANCES_MAX: u32 = 10_000;
 
@@ -59,6 +62,26 @@ pub struct MachinePort {
     pub is_udp: bool,
 }
 
+/// Meaning of a service's exit with 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CleanExit {
+    /// It is down, and is restarted.
+    Restarts,
+    /// It has done its work.
+    Completes,
+}
+
+impl CleanExit {
+    /// Reads Compose's `restart: on-failure`. Outside of a stack, that line is common for servers, which must run again.
+    fn of(file: &UnitFile) -> Self {
+        let is_of_stack = file.values("Unit", STACK_KEY).next().is_some();
+        match file.values("Service", "Restart").last() {
+            Some("on-failure") if is_of_stack => Self::Completes,
+            Some(_) | None => Self::Restarts,
+        }
+    }
+}
+
 /// Content of the section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceOptions {
@@ -91,6 +114,7 @@ pub struct ServiceOptions {
     pub published: BTreeSet<MachinePort>,
     /// `true` if it runs once for each version.
     pub is_job: bool,
+    pub clean_exit: CleanExit,
     /// Services whose deploys come first.
     pub after: BTreeSet<String>,
     /// Names of its steady address.
@@ -121,6 +145,7 @@ impl Default for ServiceOptions {
             container: None,
             published: BTreeSet::new(),
             is_job: false,
+            clean_exit: CleanExit::Restarts,
             after: BTreeSet::new(),
             names: BTreeSet::new(),
             failures: 1,
@@ -163,8 +188,8 @@ impl ServiceOptions {
         }
         let name = if name.is_template() { name.with_instance(1) } else { name.clone() };
         let state = file.values("Service", "StateDirectory").last();
-        let mut options =
-            Self { keeps_state: state.is_some_and(|list| !list.is_empty()), ..Self::default() };
+        let keeps_state = state.is_some_and(|list| !list.is_empty());
+        let mut options = Self { keeps_state, clean_exit: CleanExit::of(file), ..Self::default() };
         for line in lines {
             if line.section != SECTION {
                 return Err(BadOption::Section(line.section.clone()));

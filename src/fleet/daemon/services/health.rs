@@ -48,7 +48,9 @@ pub enum Seen {
     Passes,
     /// It is active, and fails its check.
     Fails(String),
-    /// It is a job, and has ended with success.
+    /// It may end, and is stopping. Its result is not known yet.
+    Ending,
+    /// It may end, and has ended with success.
     Done,
 }
 
@@ -59,6 +61,8 @@ struct Run {
     was_active: bool,
     /// `true` if one passed check makes it healthy.
     is_proven: bool,
+    /// `true` once its process has exited, if it may do so.
+    has_ended: bool,
     passes_since: Option<Instant>,
     /// Number of failed checks in a row.
     failures: u32,
@@ -66,7 +70,14 @@ struct Run {
 
 impl Run {
     fn at(began: Instant) -> Self {
-        Self { began, was_active: false, is_proven: false, passes_since: None, failures: 0 }
+        Self {
+            began,
+            was_active: false,
+            is_proven: false,
+            has_ended: false,
+            passes_since: None,
+            failures: 0,
+        }
     }
 }
 
@@ -110,11 +121,24 @@ impl Tracker {
 
     /// Takes in a look at the unit. Returns `true` if it must be restarted now.
     pub fn observe(&mut self, seen: Seen, now: Instant) -> bool {
+        // It has failed after all, or somebody has started it again.
+        if self.run.has_ended && !matches!(seen, Seen::Ending | Seen::Done) {
+            self.run = Run::at(now);
+            if self.report.condition == Condition::Healthy {
+                self.report.condition = Condition::Starting;
+            }
+        }
+
         let has_timed_out = now >= self.run.began + self.options.healthy_within;
         let within = self.options.healthy_within;
         self.run.failures = if matches!(seen, Seen::Fails(_)) { self.run.failures + 1 } else { 0 };
         match seen {
+            Seen::Ending => {
+                self.run.has_ended = true;
+                self.restart_at = None;
+            }
             Seen::Done => {
+                self.run.has_ended = true;
                 self.run.is_proven = true;
                 self.pass(now);
             }
@@ -171,7 +195,8 @@ impl Tracker {
     /// behind, so it serves while it proves itself.
     pub fn serves(&self) -> bool {
         let is_early = self.options.is_replaced_in_place() && self.run.passes_since.is_some();
-        (self.report.condition == Condition::Healthy || is_early) && !self.options.is_job
+        let is_ready = self.report.condition == Condition::Healthy || is_early;
+        is_ready && !self.run.has_ended && !self.options.is_job
     }
 
     fn pass(&mut self, now: Instant) {
@@ -268,6 +293,16 @@ mod tests {
     fn restarted_unit_proves_itself_again() {
         let seen = |second| if second == 3 || second == 20 { Seen::Starting } else { Seen::Passes };
         assert_eq!(life(60, seen), "3 failed, 14 healthy, 20 unhealthy, 31 healthy");
+    }
+
+    #[test]
+    fn unit_that_is_done_stays_healthy_until_it_runs_again() {
+        let seen = |second| match second {
+            2 => Seen::Ending,
+            3..100 => Seen::Done,
+            _ => Seen::Passes,
+        };
+        assert_eq!(life(120, seen), "3 healthy, 100 starting, 110 healthy");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! ```text
 //!   API:           releases ─▶ registry ─▶ deployed
 //!   leader:        deployed ─▶ survey ─▶ rollout, global_rollout ─▶ orders
-//!   each machine:  checks ─▶ monitor, health ─▶ directory ─▶ dns, steady
+//!   each machine:  checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady
 //! ```
 //! **Not here:** the HTTP handlers (`api`), and the reverse proxy (vulcand).
 
@@ -13,6 +13,7 @@ pub mod directory;
 pub mod dns;
 pub mod global_rollout;
 pub mod health;
+mod life;
 pub mod monitor;
 pub mod releases;
 pub mod rollout;

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -23,11 +22,13 @@ use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::{Checker, Container};
 use crate::daemon::services::directory::{self, Directory, Entry, Place};
 use crate::daemon::services::health::{Seen, Tracker};
+pub use crate::daemon::services::life::Launch;
+use crate::daemon::services::life::Life;
 use crate::wire::ServiceOptions;
 use crate::wire::registry::HealthReport;
 use crate::wire::service::REQUESTS_TIME_MAX;
 use crate::wire::service_api::Condition;
-use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
+use base::systemd::{Systemd, UnitName};
 use base::tasks::Tasks;
 use rpc::balancers;
 use rpc::keys::KeysFailure;
@@ -50,17 +51,6 @@ pub struct MonitorContext {
     pub secrets: SecretFolder,
     /// Receives the reports.
     pub loaded_units: watch::Sender<LoadedUnits>,
-}
-
-/// What the agent knows of a launched unit.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Launch {
-    /// `true` if clients should not find it.
-    pub is_hidden: bool,
-    /// `true` if its start has ended with success.
-    pub has_started: bool,
-    /// Why systemd did not start it.
-    pub error: Option<String>,
 }
 
 /// Unit that is watched.
@@ -151,8 +141,7 @@ impl Monitor {
 
     async fn run(&self, watched: &Watched, name: &UnitName, mut tracker: Tracker) {
         let systemd = &*self.context.systemd;
-        let (launch, is_job) = (watched.launch.subscribe(), watched.options.is_job);
-        let mut life = Life { systemd, name, is_job, launch, changes: None };
+        let mut life = Life::new(systemd, name, &watched.options, watched.launch.subscribe());
         let mut trouble = life.trouble().await;
         let mut last = None;
         loop {
@@ -166,7 +155,7 @@ impl Monitor {
                 }
             };
             let is_active = matches!(seen, Seen::Passes | Seen::Fails(_));
-            let served = tracker.serves();
+            let served = tracker.serves() && !matches!(seen, Seen::Ending | Seen::Done);
             let needs_restart = tracker.observe(seen, Instant::now());
             if served && !tracker.serves() {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit gets no more clients");
@@ -176,11 +165,8 @@ impl Monitor {
             // Without its secrets, the agent is still trying to start it, and reports why it cannot.
             if needs_restart && self.context.secrets.has_values(&name.to_string()) {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit is not healthy; restarting");
-                systemd.reset_failed(name).await.ok();
                 // The next look shows the result.
-                timeout(watched.options.healthy_within, systemd.run(Verb::Restart, name))
-                    .await
-                    .ok();
+                timeout(watched.options.healthy_within, life.restart()).await.ok();
             }
             tokio::select! {
                 biased;
@@ -309,72 +295,4 @@ impl Monitor {
 /// Returns `true` for an address of Docker's default network, which each machine has for itself.
 fn is_of_docker_alone(address: IpAddr) -> bool {
     matches!(address, IpAddr::V4(address) if address.octets()[..3] == [172, 17, 0])
-}
-
-/// One unit, as systemd and the agent see it.
-struct Life<'a> {
-    systemd: &'a dyn Systemd,
-    name: &'a UnitName,
-    is_job: bool,
-    launch: watch::Receiver<Launch>,
-    changes: Option<Changes>,
-}
-
-impl Life<'_> {
-    /// Returns why the unit is not active, or the state of a job. If systemd does not answer, the check alone decides.
-    async fn trouble(&mut self) -> Option<Seen> {
-        if self.changes.is_none() {
-            self.changes = self.systemd.changes().await.ok();
-        }
-        let launch = self.launch.borrow_and_update().clone();
-        let states = self.systemd.states(std::slice::from_ref(self.name)).await;
-        let Some(state) = states.ok().and_then(|mut states| states.remove(self.name)) else {
-            return self.is_job.then_some(Seen::Starting);
-        };
-        Some(match (&*state.active, launch.error) {
-            ("active", _) if self.is_job && state.sub == "exited" => Seen::Done,
-            ("inactive", None) if self.is_job && launch.has_started => Seen::Done,
-            ("active" | "reloading" | "refreshing", _) => {
-                return self.is_job.then_some(Seen::Starting);
-            }
-            (active, _) if active == "failed" || state.sub.starts_with("auto-restart") => {
-                let failure = self.systemd.failure(self.name).await.ok().flatten();
-                let why = failure.map(|failure| shortened(failure.to_string()));
-                Seen::Down(why.unwrap_or_else(|| "it has ended".to_owned()))
-            }
-            ("inactive", Some(error)) => Seen::Down(shortened(error)),
-            ("inactive", None) if launch.has_started => Seen::Down("it has ended".to_owned()),
-            _ => Seen::Starting,
-        })
-    }
-
-    /// Waits until the unit is not active.
-    async fn next_trouble(&mut self) -> Seen {
-        loop {
-            self.changed().await;
-            if let Some(seen) = self.trouble().await {
-                return seen;
-            }
-        }
-    }
-
-    /// Waits until the unit may have changed.
-    async fn changed(&mut self) {
-        let Self { name, launch, changes, .. } = self;
-        let in_systemd = async {
-            let Some(stream) = changes else { return std::future::pending().await };
-            loop {
-                match stream.next().await {
-                    Some(Change::Unit(other)) if other != name.as_str() => {}
-                    Some(_) => return,
-                    None => return *changes = None,
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            () = in_systemd => {}
-            Ok(()) = launch.changed() => {}
-        }
-    }
 }

@@ -32,6 +32,7 @@ mod api;
 mod busy;
 mod commands;
 mod data;
+mod endings;
 mod events;
 mod feeds;
 mod fences;

@@ -1,0 +1,120 @@
+//! Follows the state of one unit in systemd, and tells a failure from the end of its work.
+
+use futures_util::StreamExt as _;
+use tokio::sync::watch;
+
+use crate::daemon::agent::reasons::shortened;
+use crate::daemon::services::health::Seen;
+use crate::wire::ServiceOptions;
+use crate::wire::service::CleanExit;
+use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
+
+/// What the agent knows of a launched unit.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Launch {
+    /// `true` if clients should not find it.
+    pub is_hidden: bool,
+    /// `true` if its start has ended with success.
+    pub has_started: bool,
+    /// Why systemd did not start it.
+    pub error: Option<String>,
+}
+
+/// One unit, as systemd and the agent see it.
+pub(super) struct Life<'a> {
+    systemd: &'a dyn Systemd,
+    name: &'a UnitName,
+    options: &'a ServiceOptions,
+    launch: watch::Receiver<Launch>,
+    changes: Option<Changes>,
+    /// `true` if it has run since its last failure. `None` while only the agent's start tells that.
+    has_run: Option<bool>,
+}
+
+impl<'a> Life<'a> {
+    pub(super) fn new(
+        systemd: &'a dyn Systemd,
+        name: &'a UnitName,
+        options: &'a ServiceOptions,
+        launch: watch::Receiver<Launch>,
+    ) -> Self {
+        Self { systemd, name, options, launch, changes: None, has_run: None }
+    }
+
+    /// Restarts the unit, also after systemd has given up.
+    pub(super) async fn restart(&mut self) {
+        self.has_run = Some(false);
+        self.systemd.reset_failed(self.name).await.ok();
+        self.has_run = Some(self.systemd.run(Verb::Restart, self.name).await.is_ok());
+    }
+
+    /// Returns why the unit is not active, or the state of a job. If systemd does not answer, the check alone decides.
+    pub(super) async fn trouble(&mut self) -> Option<Seen> {
+        if self.changes.is_none() {
+            self.changes = self.systemd.changes().await.ok();
+        }
+
+        let is_job = self.options.is_job;
+        let launch = self.launch.borrow_and_update().clone();
+        let states = self.systemd.states(std::slice::from_ref(self.name)).await;
+        let Some(state) = states.ok().and_then(|mut states| states.remove(self.name)) else {
+            return is_job.then_some(Seen::Starting);
+        };
+
+        // A unit is also inactive after a restart that a dependency has prevented.
+        let has_failed = state.active == "failed" || state.sub.starts_with("auto-restart");
+        if has_failed || matches!(&*state.active, "active" | "deactivating") {
+            self.has_run = Some(!has_failed);
+        }
+        let may_end = self.options.clean_exit == CleanExit::Completes
+            && self.has_run.unwrap_or(launch.has_started);
+
+        Some(match (&*state.active, launch.error) {
+            ("deactivating", _) if may_end => Seen::Ending,
+            ("inactive", _) if may_end => Seen::Done,
+            ("active", _) if is_job && state.sub == "exited" => Seen::Done,
+            ("inactive", None) if is_job && launch.has_started => Seen::Done,
+            ("active" | "reloading" | "refreshing", _) => {
+                return is_job.then_some(Seen::Starting);
+            }
+            _ if has_failed => {
+                let failure = self.systemd.failure(self.name).await.ok().flatten();
+                let why = failure.map(|failure| shortened(failure.to_string()));
+                Seen::Down(why.unwrap_or_else(|| "it has ended".to_owned()))
+            }
+            ("inactive", Some(error)) => Seen::Down(shortened(error)),
+            ("inactive", None) if launch.has_started => Seen::Down("it has ended".to_owned()),
+            _ => Seen::Starting,
+        })
+    }
+
+    /// Waits until the unit is not active.
+    pub(super) async fn next_trouble(&mut self) -> Seen {
+        loop {
+            self.changed().await;
+            if let Some(seen) = self.trouble().await {
+                return seen;
+            }
+        }
+    }
+
+    /// Waits until the unit may have changed.
+    pub(super) async fn changed(&mut self) {
+        let Self { name, launch, changes, .. } = self;
+        let in_systemd = async {
+            let Some(stream) = changes else { return std::future::pending().await };
+            loop {
+                match stream.next().await {
+                    Some(Change::Unit(other)) if other != name.as_str() => {}
+                    Some(_) => return,
+                    None => return *changes = None,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = in_systemd => {}
+            Ok(()) = launch.changed() => {}
+        }
+    }
+}

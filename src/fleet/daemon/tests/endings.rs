@@ -1,0 +1,67 @@
+//! Units that end: services with `restart: on-failure`, and jobs.
+
+use tokio::time::sleep;
+
+use super::services::{listed, refuses, succeeds};
+use super::*;
+
+const OF_STACK: &str = "[Unit]\nX-Stack=app\n";
+
+/// Writes a service that systemd restarts only after a failure. Returns the command that deploys it.
+fn seed(node: &Node, head: &str) -> String {
+    let text = format!("{head}[Service]\nRestart=on-failure\n[X-Service]\nHealthyAfter=5s");
+    format!("deploy {}", node.file("seed@.service", &text))
+}
+
+/// Waits until a unit runs, and then takes it through these states of systemd.
+async fn ends(cluster: &Cluster, node: &Node, unit: &str, states: &[(&str, &str)]) {
+    cluster.wait(unit, || node.running().iter().any(|name| name == unit)).await;
+
+    for (active, sub) in states {
+        sleep(Duration::from_millis(500)).await;
+        node.systemd.set_state(&UnitName::parse(unit).unwrap(), active, sub);
+    }
+}
+
+const SUCCESS: [(&str, &str); 2] = [("deactivating", "stop-post"), ("inactive", "dead")];
+const FAILURE: [(&str, &str); 2] = [("deactivating", "stop-post"), ("failed", "failed")];
+
+#[tokio::test(start_paused = true)]
+async fn service_of_a_stack_is_done_after_an_exit_with_0() {
+    let cluster = Cluster::new();
+    let node = nodes(&cluster, 1).await.remove(0);
+    let web = node.file("web@.service", "[X-Service]\nNeeds=seed");
+    succeeds(&node, &format!("{} --no-block", seed(&node, OF_STACK))).await;
+    let typed = format!("deploy {web}");
+    let end = ends(&cluster, &node, "seed@1.service", &SUCCESS);
+    tokio::join!(biased; succeeds(&node, &typed), end);
+
+    let node = node.restart().await;
+    sleep(Duration::from_mins(5)).await;
+    assert_eq!((node.calls("start seed").len(), node.calls("restart").len()), (1, 0));
+    assert_eq!(listed(&node), [("web@1.service".to_owned(), "m1".to_owned())]);
+    let services = succeeds(&node, "list-services").await;
+    assert_eq!(services.matches("healthy").count(), 2, "{services}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_that_may_end_still_fails_by_another_status() {
+    let cluster = Cluster::new();
+    let node = nodes(&cluster, 1).await.remove(0);
+    let typed = seed(&node, OF_STACK);
+    let end = ends(&cluster, &node, "seed@1.service", &FAILURE);
+    tokio::join!(biased; refuses(&node, &typed, "seed@1.service has failed"), end);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unit_is_restarted_unless_it_may_end_and_has_succeeded() {
+    let prevented = [("activating", "auto-restart"), ("inactive", "dead")];
+    for (head, states) in [("", SUCCESS), (OF_STACK, FAILURE), (OF_STACK, prevented)] {
+        let cluster = Cluster::new();
+        let node = nodes(&cluster, 1).await.remove(0);
+        succeeds(&node, &seed(&node, head)).await;
+
+        ends(&cluster, &node, "seed@1.service", &states).await;
+        cluster.wait_within(SOON * 2, "a restart", || node.running().len() == 1).await;
+    }
+}
