@@ -1,7 +1,8 @@
 //! Plans moves that even out the numbers of units on the machines.
 //!
 //! Pure. The fullest machine gives a unit to the emptiest suitable one, as long as this narrows the gap
-//! between the two. No unit moves twice, and none to a machine with a full disk.
+//! between the two. No unit moves twice, and none to a machine with a full disk. An instance moves only to a machine
+//! with fewer instances of its template, so that the loss of one machine costs no more of them than before.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +32,13 @@ fn plan(cluster: &Cluster) -> Vec<Move> {
     let mut placements = Placements::of(cluster);
     let mut untried: BTreeMap<_, _> =
         placements.open_machines().map(|id| (id, cluster.index().names_on(id))).collect();
+    let mut crowds = BTreeMap::<_, usize>::new();
+    for (id, names) in placements.open_machines().map(|id| (id, cluster.index().names_on(id))) {
+        for prefix in names.filter_map(template_prefix) {
+            *crowds.entry((prefix, id)).or_default() += 1;
+        }
+    }
+
     let mut moves = Vec::new();
     while moves.len() < MOVES_MAX {
         let next = placements
@@ -46,16 +54,29 @@ fn plan(cluster: &Cluster) -> Vec<Move> {
         }
         let Some(unit) = cluster.job(name).and_then(|job| job.unit.as_ref()) else { continue };
         let group = placements.group(unit, home);
+        let prefix = template_prefix(name);
+        let crowd = |id: &str| prefix.map(|prefix| crowds.get(&(prefix, id)).copied().unwrap_or(0));
+        let improves = |id: &str, there: usize| {
+            there + group.len() < load && (prefix.is_none() || crowd(id) < crowd(home))
+        };
         if unit.requirements.peers.is_empty()
             && group.iter().all(|unit| may_move(cluster, unit, home))
-            && let Some(to) = placements
-                .relocate_among(Space::Enough, &group, home, |_, there| there + group.len() < load)
+            && let Some(to) = placements.relocate_among(Space::Enough, &group, home, improves)
         {
+            if let Some(prefix) = prefix {
+                crowds.entry((prefix, home)).and_modify(|count| *count -= 1);
+                *crowds.entry((prefix, to)).or_default() += 1;
+            }
             moves.push(Move { unit: name.to_owned(), from: home.to_owned(), to: to.to_owned() });
         }
     }
     moves.sort();
     moves
+}
+
+/// Returns the part of an instance's name before the `@`.
+fn template_prefix(unit: &str) -> Option<&str> {
+    unit.split_once('@').map(|(prefix, _)| prefix)
 }
 
 /// Returns `false` for a unit that would push others away, or that has ended and would run again.

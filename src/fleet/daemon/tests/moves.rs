@@ -108,3 +108,27 @@ async fn edited_template_replaces_an_instance_and_an_invalid_job_can_be_destroye
     let patch = r#"[{"Op":"add","Path":"/m1/metadata/rack","Value":{"value":"r7"}}]"#;
     assert_eq!(node.ask("PATCH", "/fleet/v1/machines", patch).await.status, 204);
 }
+
+#[tokio::test(start_paused = true)]
+async fn rebalance_and_deploy_keep_instances_apart() {
+    let cluster = Cluster::new();
+    let mut nodes = nodes(&cluster, 2).await;
+    let deploy = async |node: &Node, name: &str, lines: &str| {
+        let file = node.file(&format!("{name}@.service"), &format!("[X-Service]\n{lines}"));
+        succeeds(node, &format!("deploy {file}")).await;
+    };
+    deploy(&nodes[0], "queue", "Instances=6").await;
+    nodes.push(cluster.node("m3"));
+    cluster.wait("the machine", || nodes[2].live()).await;
+    deploy(&nodes[0], "api", "Instances=3").await;
+
+    let counts = |prefix: &str| {
+        let count = |node: &Node| node.running().iter().filter(|it| it.starts_with(prefix)).count();
+        nodes.iter().map(count).collect::<Vec<_>>()
+    };
+    succeeds(&nodes[0], "rebalance").await;
+    tokio::time::sleep(SOON).await;
+    assert_eq!((counts("api"), counts("queue")), (vec![1; 3], vec![2; 3]));
+    deploy(&nodes[0], "api", "Instances=3\nMemory=1M").await;
+    assert_eq!(counts("api"), [1; 3]);
+}
