@@ -195,7 +195,7 @@ impl<'a> Step<'a, '_> {
             return is_done.then(|| edit(service, ServiceRecord::finish));
         }
         (stalled >= options.progress_timeout()).then(|| {
-            let why = awaited.map_or_else(
+            let why = new().find(|member| member.is_waiting).or(awaited).map_or_else(
                 || "no machine has room".to_owned(),
                 |member| member.describe(cluster),
             );
@@ -239,7 +239,9 @@ impl<'a> Step<'a, '_> {
             }
         }
         let is_settled = !self.survey.is_busy()
-            && kept.iter().all(|member| member.condition != Condition::Failed);
+            && kept
+                .iter()
+                .all(|member| member.condition != Condition::Failed && !member.is_waiting);
         if orders.is_empty() && is_settled { self.replacement(missing[0]) } else { orders }
     }
 
@@ -424,6 +426,8 @@ impl<'a> Step<'a, '_> {
 mod tests {
     use super::*;
     use crate::daemon::cluster::build;
+    use crate::daemon::engine::drain::Drain;
+    use crate::daemon::engine::rebalance;
     use crate::wire::Key;
     use crate::wire::registry::UnitObject;
 
@@ -431,8 +435,12 @@ mod tests {
 
     /// Returns a cluster without machines, in which the first deploy of two instances has begun.
     fn deploying() -> Cluster {
+        deploying_file("[X-Service]\nInstances=2")
+    }
+
+    fn deploying_file(text: &str) -> Cluster {
         let mut cluster = Cluster::default();
-        let hash = build::unit(&mut cluster, SHOP, "[X-Service]\nInstances=2");
+        let hash = build::unit(&mut cluster, SHOP, text);
         let raw = cluster.job(SHOP).unwrap().unit.as_ref().unwrap().file.canonical();
         let file = serde_json::to_string(&UnitObject { raw }).unwrap();
         build::put(&mut cluster, &Key::Version { unit: SHOP.into(), hash }, Some(&file));
@@ -465,5 +473,33 @@ mod tests {
         assert_eq!(rollouts.next(&cluster, end - Duration::from_secs(1)), []);
         let failure = edit(service, |record| record.fail("no progress: no machine has room"));
         assert_eq!(rollouts.next(&cluster, end), [failure]);
+    }
+
+    #[test]
+    fn instance_that_waits_for_its_data_stays_and_is_named() {
+        let text = "[X-Service]\nInstances=2\nData=db%i";
+        let mut cluster = deploying_file(text);
+        for id in ["m1", "m2"] {
+            build::machine(&mut cluster, id, &[]);
+        }
+        for (name, reason) in [("shop@1.service", ""), ("shop@2.service", "`db2` is missing")] {
+            build::unit(&mut cluster, name, text);
+            build::target(&mut cluster, name, Some("m1"));
+            build::state(&mut cluster, name, "m1", Some("inactive"));
+            let mut state = cluster.state(name, "m1").unwrap().clone();
+            state.reason = reason.to_owned();
+            let key = Key::State { unit: name.into(), machine: "m1".into() };
+            build::put(&mut cluster, &key, Some(&serde_json::to_string(&state).unwrap()));
+        }
+
+        let service = cluster.services().get(SHOP).unwrap();
+        let (mut rollouts, start) = (Rollouts::default(), Instant::now());
+        assert_eq!(rollouts.next(&cluster, start), []);
+        assert_eq!(Drain::default().next(&cluster, start).orders, []);
+        assert_eq!(rebalance::status(&cluster).moves, []);
+
+        let why = "no progress: shop@2.service is waiting: `db2` is missing";
+        let end = start + service.options().progress_timeout();
+        assert_eq!(rollouts.next(&cluster, end), [edit(service, |record| record.fail(why))]);
     }
 }

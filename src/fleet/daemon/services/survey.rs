@@ -23,6 +23,8 @@ pub struct Member<'a> {
     pub failure: &'a str,
     /// `true` if a drain or a rebalance wants it elsewhere.
     pub is_leaving: bool,
+    /// `true` if its agent does not start it yet, as without its data. `failure` has the reason.
+    pub is_waiting: bool,
 }
 
 impl<'a> Member<'a> {
@@ -55,7 +57,11 @@ impl<'a> Member<'a> {
         let failure = report.map_or(reason, |report| &*report.last_failure);
         let is_leaving = !unit.is(|options| options.stays() || options.is_job)
             && (cluster.moves().contains_key(name) || host.is_some_and(MachineObject::is_drained));
-        Self { unit, machine, condition, failure, is_leaving }
+        let is_waiting = condition == Condition::Starting
+            && report.is_none()
+            && !reason.is_empty()
+            && state.is_some_and(|state| state.active_state == "inactive");
+        Self { unit, machine, condition, failure, is_leaving, is_waiting }
     }
 
     /// Makes an instance as bad as the worst of its companions, so that a deploy waits for them too.
@@ -64,10 +70,17 @@ impl<'a> Member<'a> {
             let name = template.name.with_instance(self.unit.name.number().unwrap_or_default());
             let unit = cluster.job(name.as_str()).and_then(|job| job.unit.as_ref());
             let companion = unit.map(|unit| Self::on(cluster, unit, self.machine));
+            if let Some(waiting) = companion.filter(|companion| companion.is_waiting)
+                && self.condition <= Condition::Starting
+            {
+                (self.condition, self.failure) = (waiting.condition, waiting.failure);
+                self.is_waiting = true;
+            }
+
             match companion.map_or(Condition::Starting, |companion| companion.condition) {
                 worse if worse <= self.condition || worse == Condition::Stopped => {}
                 worse => {
-                    self.condition = worse;
+                    (self.condition, self.is_waiting) = (worse, false);
                     self.failure = if worse.is_broken() { "a companion does not work" } else { "" };
                 }
             }
@@ -82,10 +95,11 @@ impl<'a> Member<'a> {
             .map(|host| &*host.public_ip)
             .filter(|address| !address.is_empty());
         let place = host.map(|host| format!(" on {host}")).unwrap_or_default();
+        let state = if self.is_waiting { "waiting".to_owned() } else { self.condition.to_string() };
         let verb = if self.condition == Condition::Failed { "has" } else { "is" };
         let why =
             if self.failure.is_empty() { String::new() } else { format!(": {}", self.failure) };
-        format!("{} {verb} {}{place}{why}", self.unit.name, self.condition)
+        format!("{} {verb} {state}{place}{why}", self.unit.name)
     }
 }
 
@@ -158,11 +172,12 @@ impl<'a> Survey<'a> {
         self.missing.is_empty() && self.surplus.is_empty() && !self.is_stopping
     }
 
-    /// Returns `true` while an instance starts or stops, or waits for its removal.
+    /// Returns `true` while an instance starts or stops, or waits for its removal. One that its agent holds back
+    /// may wait for a person, and does not count.
     pub fn is_busy(&self) -> bool {
-        self.is_stopping
-            || self.excess() > 0
-            || self.kept.iter().any(|member| member.condition == Condition::Starting)
+        let starts =
+            |member: &Member<'_>| member.condition == Condition::Starting && !member.is_waiting;
+        self.is_stopping || self.excess() > 0 || self.kept.iter().any(starts)
     }
 }
 
