@@ -12,6 +12,7 @@ use crate::cli::fleetctl::columns;
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::content;
 use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::cli::fleetctl::targets::{base_name, short_name};
 use crate::client::FleetError;
 use crate::wire::names::mangle;
 use crate::wire::requirements::Requirements;
@@ -275,7 +276,7 @@ impl Session {
 
     fn conclude(&mut self, service: &Service, is_good: bool) -> CommandResult {
         let Service { name, healthy, wanted, problem, .. } = service;
-        let short = name.trim_end_matches(".service").trim_end_matches('@');
+        let short = short_name(name);
         let line = match (service.phase, service.next, service.stable) {
             (Phase::Waiting, Some(next), _) => {
                 format!(
@@ -347,9 +348,4 @@ impl Session {
         }
         !lines.is_empty()
     }
-}
-
-/// Returns a name without the directory of its file.
-fn base_name(typed: &str) -> &str {
-    typed.rsplit('/').next().unwrap_or(typed)
 }

@@ -19,17 +19,6 @@ use crate::wire::{ServiceOptions, UnitName};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Returns the service with this name, or else the services of such a stack.
-    pub(super) async fn services_named(&mut self, typed: &str) -> CommandResult<Vec<Service>> {
-        match self.client.service(typed).await {
-            Ok(Some(service)) => Ok(vec![service]),
-            Ok(None) if matches!(self.client.services().await, Ok(Some(_))) => {
-                self.members_of(typed).await
-            }
-            Ok(None) | Err(_) => Ok(Vec::new()),
-        }
-    }
-
     /// Shows the journals of all instances, each line behind the name of its instance.
     pub(super) async fn journal_of_services(
         &mut self,

@@ -44,6 +44,7 @@ mod session;
 mod settings;
 mod shells;
 mod stacks;
+mod targets;
 mod terminal;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -183,6 +183,7 @@ impl Session {
         replace: Replace,
         wait_limit: WaitLimit,
     ) -> CommandResult {
+        let (verb, doing) = verbs(to);
         let mut written = BTreeSet::new();
         for typed in units {
             match self.store(typed, to, replace).await {
@@ -190,13 +191,17 @@ impl Session {
                 Ok(StoreResult::Written) => {
                     written.insert(mangle(typed));
                 }
-                Err(error) => return Err(self.failed("Error creating units", &error)),
+                Err(error) => {
+                    if matches!(error, UnitError::Unknown(_)) {
+                        self.refuse_stacks(verb, std::slice::from_ref(typed)).await?;
+                    }
+                    return Err(self.failed("Error creating units", &error));
+                }
             }
         }
         if to == JobState::Inactive {
             return Ok(());
         }
-        let (verb, doing) = verbs(to);
         let mut waiting = Vec::new();
         for name in names(units) {
             match self.set_desired_state(&name, to, written.contains(&name)).await {
@@ -373,6 +378,8 @@ impl Session {
                 )));
             }
         }
+        self.refuse_stacks(verb, units).await?;
+
         let found = self.stored_units(units).await?;
         if found.is_empty() {
             return Ok(());
@@ -409,6 +416,8 @@ impl Session {
     }
 
     async fn restart(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
+        self.refuse_stacks("restart", units).await?;
+
         let mut restarting = Vec::new();
         let mut all = Vec::new();
         for typed in units {
@@ -454,6 +463,8 @@ impl Session {
     }
 
     async fn destroy(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
+        self.refuse_stacks("destroy", units).await?;
+
         let mut ended = Ok(());
         let mut has_found = false;
         // A job with an invalid value is not listed, and can be removed all the same.

@@ -40,6 +40,7 @@ mod mixed;
 mod moves;
 mod secrets;
 mod services;
+mod targets;
 mod upkeep;
 
 /// Timeout for events that do not depend on a TTL.
