@@ -3,6 +3,7 @@
 use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::cli::fleetctl::targets::{units_of, without_instances};
 use crate::client::StateFilter;
 use crate::ssh::command::quoted;
 use crate::wire::JobState;
@@ -48,23 +49,43 @@ impl JournalOptions {
 }
 
 impl Session {
-    /// Shows the status of units, until one has none or is not active. A global one has one on each machine.
+    /// Shows the status of units, until one has none or is not active. A service shows all its instances first.
     pub(super) async fn status(&mut self, units: &[String]) -> CommandResult {
         let mut separator = "";
         for typed in units {
-            let unit = self.existing_unit(typed).await?;
-            let line = format!("systemctl status --full --no-pager -- {}", quoted(&unit.name));
-            let mut result = Ok(());
-            for machine in self.hosts(&unit, "loaded").await? {
-                self.output.text(std::mem::replace(&mut separator, "\n"));
-                if is_global(&unit) {
-                    self.output.line(format_args!("On {}:", label(&machine)));
+            let services = self.services_meant(typed).await?;
+            let mut names: Vec<_> = services.iter().flat_map(units_of).collect();
+            match services.first() {
+                None => names.push(typed.clone()),
+                Some(service) if names.is_empty() => {
+                    return Err(self.refuse(without_instances(service)));
                 }
-                result = result.and(self.run_on(&machine, &line).await);
+                Some(_) => {}
+            }
+
+            let mut result = Ok(());
+            for name in &names {
+                result = result.and(self.status_of(name, &mut separator).await);
             }
             result?;
         }
         Ok(())
+    }
+
+    /// Shows the status of a unit, behind the separator. A global one has one on each machine.
+    async fn status_of(&mut self, typed: &str, separator: &mut &str) -> CommandResult {
+        let unit = self.existing_unit(typed).await?;
+        let line = format!("systemctl status --full --no-pager -- {}", quoted(&unit.name));
+
+        let mut result = Ok(());
+        for machine in self.hosts(&unit, "loaded").await? {
+            self.output.text(std::mem::replace(separator, "\n"));
+            if is_global(&unit) {
+                self.output.line(format_args!("On {}:", label(&machine)));
+            }
+            result = result.and(self.run_on(&machine, &line).await);
+        }
+        result
     }
 
     pub(super) async fn journal(
@@ -115,13 +136,28 @@ impl Session {
         let machines = self.machines().await?;
         let unit = match target {
             Target::Machine(_) => None,
-            Target::Unit(typed) | Target::Either(typed) => self.unit(typed).await?,
+            Target::Either(typed) if machines.iter().any(|one| one.id.starts_with(typed)) => {
+                self.unit(typed).await?
+            }
+            Target::Unit(typed) | Target::Either(typed) => self.unit_or_instance(typed).await?,
         };
         let found = find(target, &machines, unit.as_ref());
         let machine = found.map_err(|why| self.refuse(format_args!("Unable to proceed: {why}")))?;
         self.shells.ssh.settings.forwards_agent = forwards_agent;
         let ended = self.shells.attach(machine, line, &mut self.output).await;
         succeeded(ended.map_err(|error| self.failed("Failed building SSH client", &error))?)
+    }
+
+    /// Returns the unit with a name, or else the healthiest instance of such a service.
+    async fn unit_or_instance(&mut self, typed: &str) -> CommandResult<Option<Unit>> {
+        let unit = self.unit(typed).await?;
+        let (None, Ok(Some(service))) = (&unit, self.client.service(typed).await) else {
+            return Ok(unit);
+        };
+
+        let best = service.instances.iter().min_by_key(|one| one.condition);
+        let best = best.ok_or_else(|| self.refuse(without_instances(&service)))?;
+        self.named_unit(&best.unit).await
     }
 
     pub(super) async fn run_on(&mut self, machine: &Machine, line: &str) -> CommandResult {

@@ -126,7 +126,7 @@ impl Session {
             Operation::Cat { units } => self.cat(&units).await,
             Operation::Status { units } => self.status(&units).await,
             Operation::Journal { units, options } => self.journal(&units, &options).await,
-            Operation::Why { units, options } => self.why(&units, &options).await,
+            Operation::Why { units, options } => self.why_of_any(&units, &options).await,
             Operation::Ssh { target, line, forwards_agent } => {
                 self.ssh(&target, &line, forwards_agent).await
             }
@@ -169,9 +169,9 @@ impl Session {
 
     async fn cat(&mut self, units: &[String]) -> CommandResult {
         let [typed] = units else { return Err(self.refuse("One unit file must be provided")) };
-        let unit = self.unit(typed).await?;
-        let unit =
-            unit.ok_or_else(|| self.refuse(format_args!("Unit {} not found", mangle(typed))))?;
+        let name = self.file_meant(typed).await?;
+        let unit = self.named_unit(&name).await?;
+        let unit = unit.ok_or_else(|| self.refuse(format_args!("Unit {name} not found")))?;
         self.output.text(columns::file(&unit).canonical());
         Ok(())
     }

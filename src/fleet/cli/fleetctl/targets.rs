@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::cli::fleetctl::compose_files::is_compose;
+use crate::cli::fleetctl::remote::JournalOptions;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::wire::names::mangle;
 use crate::wire::service_api::Service;
@@ -17,6 +18,52 @@ impl Session {
             }
             Ok(None) | Err(_) => Ok(Vec::new()),
         }
+    }
+
+    /// Returns the services that an argument means. A unit with this name comes first, and has none.
+    pub(super) async fn services_meant(&mut self, typed: &str) -> CommandResult<Vec<Service>> {
+        if self.unit(typed).await?.is_some() {
+            return Ok(Vec::new());
+        }
+        self.services_named(typed).await
+    }
+
+    /// Returns the name of the unit file that an argument means.
+    pub(super) async fn file_meant(&mut self, typed: &str) -> CommandResult<String> {
+        if self.unit(typed).await?.is_none()
+            && let Ok(Some(service)) = self.client.service(typed).await
+        {
+            return Ok(service.name);
+        }
+        Ok(mangle(typed))
+    }
+
+    /// Runs `why` for a unit, or for each instance of a service or a stack.
+    pub(super) async fn why_of_any(
+        &mut self,
+        units: &[String],
+        options: &JournalOptions,
+    ) -> CommandResult {
+        let services = match units {
+            [typed] => self.services_meant(typed).await?,
+            _ => Vec::new(),
+        };
+        if services.is_empty() {
+            return self.why(units, options).await;
+        }
+
+        let mut separator = "";
+        for service in &services {
+            if service.instances.is_empty() {
+                self.output.text(std::mem::replace(&mut separator, "\n"));
+                self.output.line(without_instances(service));
+            }
+            for unit in units_of(service) {
+                self.output.text(std::mem::replace(&mut separator, "\n"));
+                self.why(&[unit], options).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Fails if an argument of `verb` is no unit and no service, but the name or the file of a stack.
@@ -41,6 +88,29 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Returns the units of a service's instances. Those of a global one share a name.
+pub(super) fn units_of(service: &Service) -> Vec<String> {
+    let mut units: Vec<_> = service.instances.iter().map(|one| one.unit.clone()).collect();
+    units.dedup();
+    units
+}
+
+/// Returns the reason for which a service has no instances.
+pub(super) fn without_instances(service: &Service) -> String {
+    let Service { name, problem, awaits, .. } = service;
+    let failure = service.current().map_or("", |version| &version.failure);
+    let why = match service.stable {
+        _ if !problem.is_empty() => problem.clone(),
+        _ if !awaits.is_empty() => format!("its deploy comes after {}", awaits.join(", ")),
+        _ if !failure.is_empty() => failure.to_owned(),
+        _ if service.next.is_some() || service.wanted > 0 => "none has been created yet".to_owned(),
+        Some(stable) if service.is_job => format!("it has done the work of version {stable}"),
+        _ if name.contains('@') => "it is scaled to 0".to_owned(),
+        _ => "no machine suits it".to_owned(),
+    };
+    format!("Service {name} has no instances: {why}")
 }
 
 /// Returns the command that does for a stack what `verb` does for a unit.

@@ -41,3 +41,28 @@ async fn name_of_a_unit_wins_and_an_unknown_name_is_no_error() {
     }
     assert_eq!(node.running().len(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn commands_for_units_take_a_service() {
+    let cluster = Cluster::new();
+    let node = with_stack(&cluster).await;
+    assert!(succeeds(&node, "cat web.app").await.contains("Instances=2"));
+    for typed in ["why web.app", "why app"] {
+        let said = succeeds(&node, typed).await;
+        assert!(said.starts_with("Unit web.app@1.service runs\n"), "{said}");
+        assert!(said.contains("\n\nUnit web.app@2.service runs\n"), "{said}");
+    }
+
+    // The test has no ssh, so each login fails.
+    let (exit, said) = node.fleetctl("status web.app").await;
+    assert_eq!((exit, said.matches("Unable to SSH").count()), (255, 2), "{said}");
+    refuses(&node, "ssh web.app true", "Failed building SSH client").await;
+
+    succeeds(&node, "scale web.app 0").await;
+    let empty = "Service web.app@.service has no instances: it is scaled to 0\n";
+    assert_eq!(succeeds(&node, "why web.app").await, empty);
+    for typed in ["status web.app", "ssh web.app"] {
+        refuses(&node, typed, empty).await;
+    }
+    refuses(&node, "why db.app", "Unit db.app.service does not exist").await;
+}
