@@ -17,6 +17,7 @@ use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::settings::{Settings, global_flags};
 use crate::cli::fleetctl::stacks::{Consent, StackDeploy};
+use crate::cli::fleetctl::terminal::Tty;
 use crate::compose::Request;
 use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
@@ -131,6 +132,7 @@ pub(super) enum Operation {
     Exec {
         name: String,
         words: Vec<String>,
+        tty: Tty,
     },
     /// `scale`, `promote`, `rollback`.
     ChangeService {
@@ -329,6 +331,12 @@ fn service_commands() -> [Command; 7] {
                 .num_args(1..)
                 .required(true)
                 .trailing_var_arg(true),
+        )
+        .arg(
+            switch("no-tty")
+                .short('T')
+                .alias("T")
+                .help("Use no terminal, as with a pipe or a file"),
         )
         .arg(ssh_port()),
         Command::new("list-services")
@@ -590,7 +598,12 @@ impl Arguments<'_> {
                 self.on_service(name)
             }
             "exec" => {
-                Operation::Exec { name: self.words("name").concat(), words: self.words("words") }
+                let tty = if self.is_set("no-tty") { Tty::Off } else { Tty::of_process() };
+                Operation::Exec {
+                    name: self.words("name").concat(),
+                    words: self.words("words"),
+                    tty,
+                }
             }
             "undrain" => Operation::Undrain { machine: self.machine() },
             "destroy" => Operation::Destroy { units: units(), wait_limit: self.wait_limit()? },
@@ -846,6 +859,14 @@ mod tests {
             r#"Ssh { target: Either("ab"), line: "ls -debug --unit=x -A", forwards_agent: false }"#;
         assert_eq!(operation("ssh ab ls -debug --unit=x -A"), expected);
         assert_eq!(operation("ssh --ssh-port 2 ab -- ls -debug --unit=x -A"), expected);
+    }
+
+    #[test]
+    fn exec_takes_the_flag_of_compose_for_no_terminal() {
+        let expected = r#"Exec { name: "db", words: ["ls", "-T"], tty: Off }"#;
+        for typed in ["exec -T db ls -T", "exec -T db -- ls -T", "exec db --no-tty -- ls -T"] {
+            assert_eq!(operation(typed), expected, "{typed}");
+        }
     }
 
     #[test]

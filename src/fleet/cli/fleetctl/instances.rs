@@ -1,7 +1,6 @@
 //! Commands that reach the instances of services on their machines: `journal` and `exec`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -9,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::cli::fleetctl::remote::{JournalOptions, UNREACHED, label, succeeded};
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::cli::fleetctl::terminal::Tty;
 use crate::compose::{CONTAINER, STACK_KEY};
 use crate::ssh::command::{Input, quoted};
 use crate::wire::api::Machine;
@@ -87,7 +87,7 @@ impl Session {
     }
 
     /// Runs a command in the container of an instance.
-    pub(super) async fn exec(&mut self, typed: &str, words: &[String]) -> CommandResult {
+    pub(super) async fn exec(&mut self, typed: &str, words: &[String], tty: Tty) -> CommandResult {
         let short = typed.trim_end_matches(".service");
         let (name, number) = short.split_once('@').unwrap_or((short, ""));
         let service = self.service(name).await?;
@@ -112,13 +112,18 @@ impl Session {
         let machine = by_id(self.machines().await?).remove(&instance.machine_id);
         let machine = machine
             .ok_or_else(|| self.refuse(format_args!("The machine of {} is away", instance.unit)))?;
-        let terminal = if std::io::stdin().is_terminal() { " -t" } else { "" };
-        let words: Vec<_> = words.iter().map(|word| quoted(word)).collect();
-        let line =
-            format!("sudo docker exec -i{terminal} {} {}", quoted(&container), words.join(" "));
-        let ended = self.shells.attach(&machine, &line, &mut self.output).await;
+
+        let line = exec_line(&container, words, tty);
+        let ended = self.shells.attach(&machine, &line, tty, &mut self.output).await;
         succeeded(ended.map_err(|error| self.failed("Unable to SSH to remote host", &error))?)
     }
+}
+
+/// Returns the command line that runs words in a container. Docker refuses `-t` unless ssh has a terminal too.
+fn exec_line(container: &str, words: &[String], tty: Tty) -> String {
+    let terminal = if tty == Tty::On { " -t" } else { "" };
+    let words: Vec<_> = words.iter().map(|word| quoted(word)).collect();
+    format!("sudo docker exec -i{terminal} {} {}", quoted(container), words.join(" "))
 }
 
 /// Returns the units whose journals tell of a service, each with its machine. Where one without instances has run, as
@@ -129,4 +134,16 @@ fn sources(service: &Service, machines: &BTreeMap<String, Machine>) -> Vec<(Stri
     }
     let placed = service.instances.iter().filter(|one| !one.machine_id.is_empty());
     placed.map(|one| (one.unit.clone(), one.machine_id.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn container_gets_a_terminal_only_with_ssh() {
+        let line = |tty| exec_line("db-1", &["pg_dump".to_owned(), "a b".to_owned()], tty);
+        assert_eq!(line(Tty::Off), "sudo docker exec -i 'db-1' 'pg_dump' 'a b'");
+        assert_eq!(line(Tty::On), "sudo docker exec -i -t 'db-1' 'pg_dump' 'a b'");
+    }
 }

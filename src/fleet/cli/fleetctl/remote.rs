@@ -4,6 +4,7 @@ use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::cli::fleetctl::targets::{units_of, without_instances};
+use crate::cli::fleetctl::terminal::Tty;
 use crate::client::StateFilter;
 use crate::ssh::command::quoted;
 use crate::wire::JobState;
@@ -144,7 +145,7 @@ impl Session {
         let found = find(target, &machines, unit.as_ref());
         let machine = found.map_err(|why| self.refuse(format_args!("Unable to proceed: {why}")))?;
         self.shells.ssh.settings.forwards_agent = forwards_agent;
-        let ended = self.shells.attach(machine, line, &mut self.output).await;
+        let ended = self.shells.attach(machine, line, Tty::of_process(), &mut self.output).await;
         succeeded(ended.map_err(|error| self.failed("Failed building SSH client", &error))?)
     }
 

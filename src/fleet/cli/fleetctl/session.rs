@@ -144,7 +144,7 @@ impl Session {
             Operation::DeployStack(deploy) => Box::pin(self.deploy_stack(*deploy)).await,
             Operation::DestroyStack(request) => self.destroy_stack(&request).await,
             Operation::Data(verb) => self.on_data(verb).await,
-            Operation::Exec { name, words } => self.exec(&name, &words).await,
+            Operation::Exec { name, words, tty } => self.exec(&name, &words, tty).await,
             Operation::History(name, format) => self.history(&name, format).await,
             Operation::ListServices(format) => self.list_services(format).await,
             Operation::Undrain { machine } => self.undrain(machine.as_deref()).await,

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _};
 use std::process::Stdio;
 
-use crate::cli::fleetctl::terminal::RawTerminal;
+use crate::cli::fleetctl::terminal::{RawTerminal, Tty};
 use crate::ssh::command::Input;
 use crate::ssh::{Connection, Server, SshClient, SshError, known_hosts};
 use crate::wire::api::Machine;
@@ -82,15 +82,16 @@ impl Shells {
         self.open(machine, output).await?.run(line, Input::Closed).await
     }
 
-    /// Runs a command line with the user's input and terminal, or a shell if it is empty.
+    /// Runs a command line with the user's input, or a shell if it is empty.
     pub(super) async fn attach(
         &self,
         machine: &Machine,
         line: &str,
+        tty: Tty,
         output: &mut Output,
     ) -> Result<Exit, ShellError> {
         let connection = self.connect(machine, output).await?;
-        let (_terminal, input) = RawTerminal::enter().unzip();
+        let (_terminal, input) = (tty == Tty::On).then(RawTerminal::enter).flatten().unzip();
         Ok(Exit::Code(connection.run(line, input.unwrap_or(Input::Piped)).await?))
     }
 

@@ -9,15 +9,29 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::ssh::command::Input;
 use base::cli::environment;
 
+/// Use of a terminal on the other machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tty {
+    On,
+    /// The bytes pass unchanged.
+    Off,
+}
+
+impl Tty {
+    /// Returns [`Self::On`] if neither input nor output is redirected.
+    pub(super) fn of_process() -> Self {
+        if stdin().is_terminal() && stdout().is_terminal() { Self::On } else { Self::Off }
+    }
+}
+
 /// Terminal that passes every key on. Dropping it restores the settings.
 #[derive(Debug)]
 pub(super) struct RawTerminal(Termios);
 
 impl RawTerminal {
-    /// Takes over the terminal. Returns `None` if input or output is redirected, since a terminal on the
-    /// other machine would change the bytes.
+    /// Takes over the terminal. Returns `None` if the input is none.
     pub(super) fn enter() -> Option<(Self, Input)> {
-        let before = termios::tcgetattr(stdin()).ok().filter(|_| stdout().is_terminal())?;
+        let before = termios::tcgetattr(stdin()).ok()?;
         let mut resizes = signal(SignalKind::window_change()).ok()?;
         let mut raw = before.clone();
         raw.make_raw();
