@@ -139,7 +139,7 @@ impl Session {
         let row = |version: &Version| {
             let state = match Some(version.number) {
                 number if number == service.next => "is being deployed",
-                number if number == service.stable => "runs",
+                number if number == service.stable && version.failure.is_empty() => "runs",
                 _ if version.failure.is_empty() => "was replaced",
                 _ => &version.failure,
             };
@@ -204,7 +204,7 @@ impl Session {
         self.found(typed, answer)
     }
 
-    fn found(
+    pub(super) fn found(
         &mut self,
         typed: &str,
         answer: Result<Option<Service>, FleetError>,
@@ -287,6 +287,11 @@ impl Session {
                 "Version {next} of {name} makes no progress; is an engine of CoreBox running?"
             ),
             (_, None, None) => format!("No version of {name} runs"),
+            (_, None, Some(stable))
+                if service.current().is_some_and(|it| !it.failure.is_empty()) =>
+            {
+                format!("{name} has not done the work of version {stable} again")
+            }
             (_, None, Some(stable)) if service.is_job => {
                 format!("{name} has done the work of version {stable}")
             }

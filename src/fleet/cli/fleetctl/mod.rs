@@ -39,6 +39,7 @@ mod images;
 mod instances;
 mod listings;
 mod remote;
+mod restarting;
 mod secret;
 mod session;
 mod settings;

@@ -34,7 +34,7 @@ pub(super) struct Session {
 
 /// A unit cannot be stored, moved or restarted.
 #[derive(Debug, thiserror::Error)]
-enum UnitError {
+pub(super) enum UnitError {
     #[error(transparent)]
     Fleet(FleetError),
     #[error("unable to find Unit({0}) in Registry or on filesystem")]
@@ -415,53 +415,6 @@ impl Session {
         waited
     }
 
-    async fn restart(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
-        self.refuse_stacks("restart", units).await?;
-
-        let mut restarting = Vec::new();
-        let mut all = Vec::new();
-        for typed in units {
-            let service = self
-                .client
-                .service(typed)
-                .await
-                .ok()
-                .flatten()
-                .filter(|service| service.name.contains('@') && !service.instances.is_empty());
-            all.extend(service.map_or_else(
-                || vec![typed.clone()],
-                |service| service.instances.into_iter().map(|instance| instance.unit).collect(),
-            ));
-        }
-        for name in names(&all) {
-            let unit = match self.client.unit(&name).await {
-                Ok(Some(unit)) => unit,
-                Ok(None) => {
-                    return Err(self.failed("Error restarting units", &UnitError::Unknown(name)));
-                }
-                Err(error) => return Err(self.failed("Error restarting units", &error)),
-            };
-            if is_global(&unit) {
-                self.restart_global(&unit).await?;
-            } else if unit.current_state.unwrap_or_default() == JobState::Inactive {
-                self.output
-                    .complain(format_args!("Unable to restart unit {name} in state inactive"));
-            } else {
-                restarting.push(name);
-            }
-        }
-        // One after the other, and no further after a failure.
-        for name in restarting {
-            for (to, verb) in [(JobState::Loaded, "stop"), (JobState::Launched, "start")] {
-                if let Err(error) = self.client.set_desired(&name, to).await {
-                    return Err(self.failed("Error restarting units", &error));
-                }
-                self.wait_for(vec![name.clone()], Goal::State(to), verb, wait_limit).await?;
-            }
-        }
-        Ok(())
-    }
-
     async fn destroy(&mut self, units: &[String], wait_limit: WaitLimit) -> CommandResult {
         self.refuse_stacks("destroy", units).await?;
 
@@ -559,7 +512,7 @@ pub(super) fn by_id(machines: Vec<Machine>) -> BTreeMap<String, Machine> {
 }
 
 /// Returns the unit names for the arguments, without duplicates, in their order.
-fn names(typed: &[String]) -> Vec<String> {
+pub(super) fn names(typed: &[String]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     typed.iter().map(|typed| mangle(typed)).filter(|name| seen.insert(name.clone())).collect()
 }

@@ -41,6 +41,8 @@ pub enum Refusal {
     GlobalScale,
     #[error("a job runs once for each version, so it cannot be scaled, or wait for a promotion")]
     JobInstances,
+    #[error("the last run of this job is still being removed; wait for that")]
+    JobRemains,
     #[error("a service cannot become a job, nor a job a service; destroy it first")]
     OtherKind,
     #[error("two versions would write to the data `{0}`, so it cannot be deployed blue-green")]
@@ -228,7 +230,7 @@ fn check_rollout(
     behind.map_or(Ok(()), |old| Err(Refusal::StateBehind(old.unit.name.clone())))
 }
 
-/// Scales, promotes or rolls back.
+/// Scales, promotes or rolls back. A job has no instance at rest, and runs again if it is scaled to one.
 pub fn change(
     cluster: &Cluster,
     service: &Service,
@@ -237,7 +239,8 @@ pub fn change(
     let mut record = service.record.clone();
     match change {
         ServiceChange::Scale(_) if service.is_global() => return Err(Refusal::GlobalScale),
-        ServiceChange::Scale(1..) if service.is_job() => return Err(Refusal::JobInstances),
+        ServiceChange::Scale(1) if service.is_job() => run_again(cluster, service, &mut record)?,
+        ServiceChange::Scale(2..) if service.is_job() => return Err(Refusal::JobInstances),
         ServiceChange::Scale(count) if count > INSTANCES_MAX => {
             return Err(Refusal::TooManyInstances);
         }
@@ -274,6 +277,24 @@ pub fn change(
         ServiceChange::Rollback(number) => return_to(cluster, service, number, &mut record)?,
     }
     Ok(Release::of(record))
+}
+
+/// Deploys the stable version of a job once more, or the last one if none has succeeded.
+fn run_again(
+    cluster: &Cluster,
+    service: &Service,
+    record: &mut ServiceRecord,
+) -> Result<(), Refusal> {
+    check_idle(record)?;
+    // Its result would count as that of the new run.
+    if !survey::instances(cluster, &service.name).is_empty() {
+        return Err(Refusal::JobRemains);
+    }
+
+    let version = record.stable().or(record.versions.last()).ok_or(Refusal::NeverHealthy)?;
+    let unit = service.units.get(&version.hash).ok_or(Refusal::MissingText)?;
+    record.begin(version.number, None);
+    check_rollout(cluster, unit, record)
 }
 
 fn return_to(

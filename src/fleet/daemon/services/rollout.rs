@@ -118,8 +118,13 @@ fn end_of_wait(cluster: &Cluster, service: &Service) -> Option<Order> {
             other.and_then(ServiceRecord::next).is_some_and(|next| next.number == *version);
         (!goes_on).then_some((name, *version, other))
     })?;
+    // A job that fails when it runs again keeps its stable version.
+    let stable = other.and_then(ServiceRecord::stable);
+    let has_succeeded =
+        stable.is_some_and(|stable| stable.number == version && stable.failure.is_empty());
+
     Some(edit(service, |record| match &mut record.rollout {
-        Some(rollout) if other.is_some_and(|other| other.stable == Some(version)) => {
+        Some(rollout) if has_succeeded => {
             rollout.awaits.remove(name);
         }
         Some(_) | None => {

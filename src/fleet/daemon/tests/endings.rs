@@ -65,3 +65,45 @@ async fn unit_is_restarted_unless_it_may_end_and_has_succeeded() {
         cluster.wait_within(SOON * 2, "a restart", || node.running().len() == 1).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn restart_runs_a_job_again_and_has_its_result() {
+    let cluster = Cluster::new();
+    let node = nodes(&cluster, 1).await.remove(0);
+    let deploy = format!("deploy {}", node.file("job@.service", "[X-Service]\nJob=true"));
+    let (done, failed) =
+        ("has done the work of version", "has not done the work of version 1 again");
+
+    for (typed, states, exit, line) in [
+        (&*deploy, FAILURE, 1, "No version of job@.service runs"),
+        ("restart job", SUCCESS, 0, done),
+        ("restart job@.service", SUCCESS, 0, done),
+        ("restart job", FAILURE, 1, failed),
+        ("restart job", SUCCESS, 0, done),
+        ("restart job", FAILURE, 1, failed),
+        (&deploy, SUCCESS, 0, "Deploying version 2"),
+    ] {
+        let end = ends(&cluster, &node, "job@1.service", &states);
+        let ((code, said), ()) = tokio::join!(biased; node.fleetctl(typed), end);
+        assert!(code == exit && said.contains(line), "{typed}: {code} {said}");
+    }
+    assert!(succeeds(&node, &deploy).await.contains("has this file already"));
+    assert_eq!(node.calls("start").len(), 7);
+
+    refuses(&node, "scale job 2", "cannot be scaled").await;
+    refuses(&node, "restart --block-attempts 1 job", "timed out").await;
+    refuses(&node, "restart job", "version 2 is being deployed").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn deploy_fails_with_the_repeated_job_that_it_needs() {
+    let cluster = Cluster::new();
+    let node = nodes(&cluster, 1).await.remove(0);
+    let job = format!("deploy {}", node.file("job@.service", "[X-Service]\nJob=true"));
+    tokio::join!(biased; succeeds(&node, &job), ends(&cluster, &node, "job@1.service", &SUCCESS));
+
+    succeeds(&node, "scale --no-block job 1").await;
+    let web = format!("deploy {}", node.file("web@.service", "[X-Service]\nNeeds=job"));
+    let end = ends(&cluster, &node, "job@1.service", &FAILURE);
+    tokio::join!(biased; refuses(&node, &web, "it needs version 1 of job@.service"), end);
+}

@@ -1,0 +1,132 @@
+//! `restart`: stops and starts units and the instances of services, and runs jobs again.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cli::fleetctl::columns::is_global;
+use crate::cli::fleetctl::command_line::WaitLimit;
+use crate::cli::fleetctl::session::{CommandResult, Session, UnitError, names};
+use crate::cli::fleetctl::targets::{short_name, units_of};
+use crate::cli::fleetctl::waiting::Goal;
+use crate::client::FleetError;
+use crate::wire::JobState;
+use crate::wire::service_api::{Service, ServiceChange};
+
+/// Time for the engine to remove the instance of a job that has just ended.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Words with which a daemon of 0.2.0 refuses to run a job again.
+const OLD_REFUSAL: &str = "it cannot be scaled";
+
+/// Subject of one restart.
+enum Step {
+    Unit(String),
+    Job(Box<Service>),
+}
+
+impl Session {
+    /// Restarts one after the other, and no further after a failure.
+    pub(super) async fn restart(
+        &mut self,
+        units: &[String],
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        self.refuse_stacks("restart", units).await?;
+
+        let (mut all, mut jobs) = (Vec::new(), Vec::new());
+        for typed in units {
+            match self.client.service(typed).await.ok().flatten() {
+                Some(job) if job.is_job && self.means(typed, &job).await? => {
+                    all.push(job.name.clone());
+                    jobs.push(job);
+                }
+                Some(service) if !service.is_job && !service.instances.is_empty() => {
+                    all.extend(units_of(&service));
+                }
+                Some(_) | None => all.push(typed.clone()),
+            }
+        }
+
+        let mut steps = Vec::new();
+        for name in names(&all) {
+            match jobs.iter().position(|job| job.name == name) {
+                Some(at) => steps.push(Step::Job(Box::new(jobs.swap_remove(at)))),
+                None => steps.extend(self.step_for_unit(name).await?),
+            }
+        }
+
+        for step in steps {
+            match step {
+                Step::Unit(name) => self.stop_and_start(&name, wait_limit).await?,
+                Step::Job(job) => self.run_again(*job, wait_limit).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if an argument is the name of another unit than that of a job.
+    async fn means(&mut self, typed: &str, job: &Service) -> CommandResult<bool> {
+        Ok(self.unit(typed).await?.is_none_or(|unit| unit.name == job.name))
+    }
+
+    /// Restarts a global unit at once, and skips an inactive one.
+    async fn step_for_unit(&mut self, name: String) -> CommandResult<Option<Step>> {
+        let unit = match self.client.unit(&name).await {
+            Ok(Some(unit)) => unit,
+            Ok(None) => {
+                return Err(self.failed("Error restarting units", &UnitError::Unknown(name)));
+            }
+            Err(error) => return Err(self.failed("Error restarting units", &error)),
+        };
+
+        if is_global(&unit) {
+            self.restart_global(&unit).await?;
+        } else if unit.current_state.unwrap_or_default() == JobState::Inactive {
+            self.output.complain(format_args!("Unable to restart unit {name} in state inactive"));
+        } else {
+            return Ok(Some(Step::Unit(name)));
+        }
+        Ok(None)
+    }
+
+    async fn stop_and_start(&mut self, name: &str, wait_limit: WaitLimit) -> CommandResult {
+        for (to, verb) in [(JobState::Loaded, "stop"), (JobState::Launched, "start")] {
+            if let Err(error) = self.client.set_desired(name, to).await {
+                return Err(self.failed("Error restarting units", &error));
+            }
+            self.wait_for(vec![name.to_owned()], Goal::State(to), verb, wait_limit).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a job once more, and waits for its result.
+    async fn run_again(&mut self, mut job: Service, wait_limit: WaitLimit) -> CommandResult {
+        let (name, until) = (job.name.clone(), Instant::now() + REMOVAL_TIMEOUT);
+        while job.next.is_none() && !job.instances.is_empty() && Instant::now() < until {
+            sleep(POLL_INTERVAL).await;
+            job = self.service(&name).await?;
+        }
+
+        let answer = self.client.change_service(&name, ServiceChange::Scale(1)).await;
+        if matches!(&answer, Err(FleetError::Refused { message, .. }) if message.contains(OLD_REFUSAL))
+        {
+            return Err(self.refuse(format_args!(
+                "This version of fleetd cannot run a job again\n\
+                 hint: after `fleetctl destroy {}`, the next deploy runs it",
+                short_name(&name)
+            )));
+        }
+        let job = self.found(&name, answer)?;
+        self.output.line(format_args!("Running {name} again"));
+
+        let WaitLimit::AtMost(limit) = wait_limit else {
+            return self.follow(job, wait_limit).await;
+        };
+        let followed = timeout(limit, self.follow(job, wait_limit)).await;
+        followed.map_err(|_| {
+            self.refuse(format_args!("Error waiting for units: timed out waiting for job {name}"))
+        })?
+    }
+}
