@@ -236,12 +236,12 @@ impl Session {
         }
         loop {
             let tried = service.versions.iter().find(|entry| Some(entry.number) == version);
-            let failure = tried.map(|tried| &tried.failure).filter(|failure| !failure.is_empty());
-            if let Some(why) = failure.filter(|_| !std::mem::replace(&mut has_told, true)) {
-                self.output.complain(format_args!(
-                    "Version {} is given up: {why}",
-                    version.unwrap_or_default()
-                ));
+            let failed = tried.filter(|tried| !tried.failure.is_empty());
+            if let Some(failed) = failed.filter(|_| !std::mem::replace(&mut has_told, true)) {
+                let Version { number, failure, .. } = failed;
+                self.output.complain(format_args!("Version {number} is given up: {failure}"));
+                self.show_last_lines(&service, failed).await;
+                changed_at = Instant::now();
             }
             let is_stuck = service.next.is_none()
                 && !service.problem.is_empty()
@@ -257,7 +257,7 @@ impl Session {
                     && service.instances.iter().all(|one| {
                         matches!(one.condition, Condition::Healthy | Condition::Unplaced)
                     });
-                let is_good = (!is_stuck || is_short) && !has_timed_out && failure.is_none();
+                let is_good = (!is_stuck || is_short) && !has_timed_out && failed.is_none();
                 return self.conclude(&service, is_good);
             }
             sleep(POLL_INTERVAL).await;

@@ -7,6 +7,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use crate::cli::fleetctl::remote::{JournalOptions, UNREACHED, label, succeeded};
+use crate::cli::fleetctl::replaced::{Wanted, labelled};
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::terminal::Tty;
 use crate::compose::{CONTAINER, STACK_KEY};
@@ -19,7 +20,7 @@ use crate::wire::{ServiceOptions, UnitName};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session {
-    /// Shows the journals of all instances, each line behind the name of its instance.
+    /// Shows the journals of all instances, the replaced ones first, each line behind the name of its instance.
     pub(super) async fn journal_of_services(
         &mut self,
         mut services: Vec<Service>,
@@ -28,6 +29,7 @@ impl Session {
         let (mut seen, mut running, mut result) =
             (BTreeSet::new(), FuturesUnordered::new(), Ok(()));
         let mut machines = by_id(self.machines().await?);
+        let mut is_first = true;
         loop {
             let sources = services.iter().flat_map(|service| sources(service, &machines));
             for (unit, id) in
@@ -43,11 +45,7 @@ impl Session {
                 } else {
                     format!("{name} {}", machine.primary_ip)
                 };
-                let line = format!(
-                    r#"{} --quiet | while IFS= read -r line; do printf '%s | %s\n' {} "$line"; done"#,
-                    options.line(&unit),
-                    quoted(&name)
-                );
+                let line = labelled(&options.line(&unit), &quoted(&name));
                 match self.shells.open(machine, &mut self.output).await {
                     Ok(shell) => {
                         running.push(async move { (name, shell.run(&line, Input::Closed).await) });
@@ -61,6 +59,16 @@ impl Session {
                     }
                 }
             }
+
+            // The user has confirmed the keys of these machines now, and their lines have not begun.
+            if std::mem::take(&mut is_first) {
+                let mut replacing: Vec<_> = services.iter().collect();
+                replacing.retain(|service| service.name.contains("@.") && !is_anywhere(service));
+                if !replacing.is_empty() {
+                    self.journal_of_replaced(&replacing, Wanted::Replaced, options).await?;
+                }
+            }
+
             let look = tokio::time::sleep(POLL_INTERVAL);
             let ended = tokio::select! {
                 biased;
@@ -126,10 +134,14 @@ fn exec_line(container: &str, words: &[String], tty: Tty) -> String {
     format!("sudo docker exec -i{terminal} {} {}", quoted(container), words.join(" "))
 }
 
-/// Returns the units whose journals tell of a service, each with its machine. Where one without instances has run, as
-/// a job has, is not known.
+/// Returns `true` for a service without lasting instances, such as a job. It may have run on any machine.
+fn is_anywhere(service: &Service) -> bool {
+    service.is_job || service.stable.or(service.next).is_none()
+}
+
+/// Returns the units whose journals tell of a service, each with its machine.
 fn sources(service: &Service, machines: &BTreeMap<String, Machine>) -> Vec<(String, String)> {
-    if service.is_job || service.stable.or(service.next).is_none() {
+    if is_anywhere(service) {
         return machines.keys().map(|id| (service.name.replace("@.", "@*."), id.clone())).collect();
     }
     let placed = service.instances.iter().filter(|one| !one.machine_id.is_empty());

@@ -5,7 +5,7 @@
 //!                                                 ├─▶ waiting, why: progress and obstacles
 //!                                                 ├─▶ listings, columns ─▶ output
 //!                                                 ├─▶ deploying, stacks ─▶ compose_files, images
-//!                                                 ├─▶ remote, instances, data ─▶ shells ─▶ ssh
+//!                                                 ├─▶ remote, instances, replaced, data ─▶ shells ─▶ ssh
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
@@ -39,6 +39,7 @@ mod images;
 mod instances;
 mod listings;
 mod remote;
+mod replaced;
 mod restarting;
 mod secret;
 mod session;

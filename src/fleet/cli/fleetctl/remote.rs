@@ -1,15 +1,16 @@
 //! Commands that run on the machine of a unit: `status`, `journal`, `ssh`, and `restart` of a global unit.
 
 use crate::cli::fleetctl::columns::{Ids, is_global, machine_label};
+use crate::cli::fleetctl::replaced::Wanted;
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::cli::fleetctl::targets::{units_of, without_instances};
 use crate::cli::fleetctl::terminal::Tty;
 use crate::client::StateFilter;
 use crate::ssh::command::quoted;
-use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
 use crate::wire::names::mangle;
+use crate::wire::{JobState, UnitName};
 use base::exit::Exit;
 
 /// Exit code if a machine is not reached, as that of `ssh`.
@@ -38,14 +39,22 @@ pub(super) struct JournalOptions {
 impl JournalOptions {
     /// Returns the command line for a unit.
     pub(super) fn line(&self, unit: &str) -> String {
-        let sudo = if self.as_root { "sudo " } else { "" };
+        self.line_for_word(&quoted(unit))
+    }
+
+    /// The same for a word of the shell, such as a variable.
+    pub(super) fn line_for_word(&self, unit: &str) -> String {
         let follow = if self.follows { " --follow" } else { "" };
-        let unit = quoted(unit);
-        let format = quoted(&self.format);
+        let (program, format) = (self.program(), quoted(&self.format));
         format!(
-            "{sudo}journalctl --no-pager --unit={unit} --lines={} --output={format}{follow}",
+            "{program} --no-pager --unit={unit} --lines={} --output={format}{follow}",
             self.lines
         )
+    }
+
+    /// Returns the first words of a command line.
+    pub(super) const fn program(&self) -> &'static str {
+        if self.as_root { "sudo journalctl" } else { "journalctl" }
     }
 }
 
@@ -101,6 +110,9 @@ impl Session {
             if !services.is_empty() {
                 return Box::pin(self.journal_of_services(services, options)).await;
             }
+            if Box::pin(self.journal_of_former_instance(typed, options)).await? {
+                return Ok(());
+            }
         }
         let unit = self.single_unit(units).await?;
         if is_global(&unit) {
@@ -109,6 +121,18 @@ impl Session {
         }
         let hosts = self.hosts(&unit, "running").await?;
         self.run_on(&hosts[0], &options.line(&unit.name)).await
+    }
+
+    /// Shows the journals of an instance that has no machine now. Returns `false` if there are none.
+    async fn journal_of_former_instance(
+        &mut self,
+        typed: &str,
+        options: &JournalOptions,
+    ) -> CommandResult<bool> {
+        let name = UnitName::parse(&mangle(typed)).ok().filter(|name| name.number().is_some());
+        let Some(name) = name else { return Ok(false) };
+        let Ok(Some(service)) = self.client.service(name.prefix()).await else { return Ok(false) };
+        self.journal_of_replaced(&[&service], Wanted::Unit(&name), options).await
     }
 
     /// Restarts a global unit on one machine after the other, until it fails on one.

@@ -66,10 +66,18 @@ impl Shells {
         machine: &Machine,
         output: &mut Output,
     ) -> Result<Shell, ShellError> {
-        if Linux::default().machine_id().is_ok_and(|id| id == machine.id) {
+        if is_here(machine) {
             return Ok(Shell::Here);
         }
         Ok(Shell::There(Box::new(self.connect(machine, output).await?)))
+    }
+
+    /// Like [`Self::open`], but fails for an unknown host key instead of asking the user.
+    pub(super) async fn open_unasked(&self, machine: &Machine) -> Result<Shell, ShellError> {
+        if is_here(machine) {
+            return Ok(Shell::Here);
+        }
+        Ok(Shell::There(Box::new(self.ssh.connect(&self.server(machine)?).await?)))
     }
 
     /// Runs a command line without input.
@@ -100,12 +108,19 @@ impl Shells {
         machine: &Machine,
         output: &mut Output,
     ) -> Result<Connection, ShellError> {
+        Ok(log_in(&self.ssh, &self.server(machine)?, output).await?)
+    }
+
+    fn server(&self, machine: &Machine) -> Result<Server, ShellError> {
         if machine.primary_ip.is_empty() {
             return Err(ShellError::NoAddress(machine.id.clone()));
         }
-        let server = Server { host: machine.primary_ip.clone(), port: self.port };
-        Ok(log_in(&self.ssh, &server, output).await?)
+        Ok(Server { host: machine.primary_ip.clone(), port: self.port })
     }
+}
+
+fn is_here(machine: &Machine) -> bool {
+    Linux::default().machine_id().is_ok_and(|id| id == machine.id)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the program writes to the user's own streams")]

@@ -66,3 +66,20 @@ async fn commands_for_units_take_a_service() {
     }
     refuses(&node, "why db.app", "Unit db.app.service does not exist").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn journal_looks_for_an_instance_that_was_given_up() {
+    let cluster = Cluster::new();
+    let node = with_stack(&cluster).await;
+    let broken =
+        node.file("web.app@.service", "[X-Service]\nHealthCheck=exec:fail\nHealthyWithin=2s");
+    refuses(&node, &format!("deploy {broken}"), "\nhint: `fleetctl journal web.app` shows").await;
+
+    // The test has no ssh, so the search ends at the login.
+    for (typed, code) in [("journal web.app", 255), ("journal app", 255), ("journal web.app@3", 1)]
+    {
+        let (exit, said) = node.fleetctl(typed).await;
+        let warning = "WARNING: no journal of replaced instances from m1.../10.0.0.1: ";
+        assert!(exit == code && said.contains(warning), "{typed}: {exit} {said}");
+    }
+}
