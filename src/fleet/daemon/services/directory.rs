@@ -12,6 +12,7 @@ use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
 
 use crate::daemon::job::Unit;
+use crate::daemon::services::forwarding::Targets;
 use crate::daemon::services::steady::Names;
 use base::durable_file::{self, Attributes};
 use rpc::mirror::Change;
@@ -111,6 +112,11 @@ impl Directory {
     /// Reads the entries. Returns `None` if they are not known.
     pub fn read<T>(&self, look: impl FnOnce(&Entries) -> T) -> Option<T> {
         self.entries.read().as_ref().map(look)
+    }
+
+    /// Returns the instances behind the steady addresses. Returns `None` if they are not known.
+    pub(super) fn targets(&self) -> Option<Targets> {
+        self.read(|entries| self.names.read().targets(entries))
     }
 
     pub fn get(&self, (service, instance): &Place) -> Option<Entry> {

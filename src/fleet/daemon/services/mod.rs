@@ -3,7 +3,7 @@
 //! ```text
 //!   API:           releases ─▶ registry ─▶ deployed
 //!   leader:        deployed ─▶ survey ─▶ rollout, global_rollout ─▶ orders
-//!   each machine:  checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady
+//!   each machine:  checks, life ─▶ monitor, health ─▶ directory ─▶ dns, steady, losses ─▶ forwarding
 //! ```
 //! **Not here:** the HTTP handlers (`api`), and the reverse proxy (vulcand).
 
@@ -11,9 +11,11 @@ pub mod checks;
 pub mod deployed;
 pub mod directory;
 pub mod dns;
+pub mod forwarding;
 pub mod global_rollout;
 pub mod health;
 mod life;
+pub mod losses;
 pub mod monitor;
 pub mod releases;
 pub mod rollout;

@@ -4,23 +4,24 @@
 //! to a listed instance. The address means nothing to other machines, so they need not agree on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::daemon::services::directory::{Directory, Entries};
+use crate::daemon::services::forwarding::{HAIRPIN, NETWORK, Targets, table};
+use crate::daemon::services::losses;
 use base::durable_file::{self, Attributes};
+use base::net::TokioNet;
 use base::sha256::Sha256;
 use base::systemd::{Systemd, UnitName, Verb};
 use rpc::mirror::Change;
 
-/// First half of the addresses. RFC 2544 keeps them off the internet.
-const NETWORK: [u8; 2] = [198, 18];
 /// Unit that loads the table. The daemon itself may not change the network.
 const UNIT: &str = "fleet-names.service";
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
@@ -69,45 +70,13 @@ impl Names {
         Some((service, *self.addresses.get(service)?))
     }
 
-    /// Returns the commands for `nft` that replace the table. They take effect at once, or not at all.
-    fn table(&self, entries: &Entries) -> String {
-        let mut text = "add table ip fleet-names\ndelete table ip fleet-names\n".to_owned();
-        if self.addresses.is_empty() {
-            return text;
-        }
-        text.push_str("table ip fleet-names {\nchain instances {\n");
-        for (service, address) in &self.addresses {
+    /// Returns the addresses of the listed instances, by steady address.
+    pub(super) fn targets(&self, entries: &Entries) -> Targets {
+        let hosts = |service| {
             let listed = entries.get(service).into_iter().flat_map(BTreeMap::values);
-            let hosts = listed.filter_map(|entry| entry.host.parse::<Ipv4Addr>().ok());
-            let hosts: Vec<_> =
-                hosts.enumerate().map(|(at, host)| format!("{at}: {host}")).collect();
-            if let count @ 1.. = hosts.len() {
-                let hosts = hosts.join(", ");
-                _ = writeln!(
-                    text,
-                    "ip daddr {address} dnat to numgen random mod {count} map {{ {hosts} }}"
-                );
-            }
-        }
-        text.push_str("}\n");
-        let network = format!("ip daddr {}.{}.0.0/16", NETWORK[0], NETWORK[1]);
-        let lead = format!("{network} jump instances");
-        let refuse = format!("{network} meta l4proto tcp reject with tcp reset; {network} reject");
-        // An instance on the same bridge would answer directly, from an address that the client does not expect.
-        let answer = format!("ct original {network} masquerade");
-        for (kind, hook, priority, rules) in [
-            ("nat", "prerouting", -101, &lead),
-            ("nat", "output", -101, &lead),
-            ("filter", "forward", -1, &refuse),
-            ("filter", "output", -1, &refuse),
-            ("nat", "postrouting", 99, &answer),
-        ] {
-            _ = writeln!(
-                text,
-                "chain {kind}-{hook} {{ type {kind} hook {hook} priority {priority}; {rules}; }}"
-            );
-        }
-        text + "}\n"
+            listed.filter_map(|entry| entry.host.parse().ok()).collect()
+        };
+        self.addresses.iter().map(|(service, address)| (*address, hosts(service))).collect()
     }
 }
 
@@ -122,16 +91,27 @@ fn candidates(service: &str) -> impl Iterator<Item = Ipv4Addr> {
 
 /// Keeps the table current, with its files in `folder`. Never returns. A cluster without names gets no table.
 pub async fn run(directory: Arc<Directory>, systemd: Arc<dyn Systemd>, folder: PathBuf) {
+    let (net, lost) = (TokioNet::default(), watch::Sender::default());
+    let loading = keep_loaded(&directory, &*systemd, &folder, lost.subscribe());
+    tokio::join!(biased; losses::watch(&directory, &net, &lost), loading);
+}
+
+async fn keep_loaded(
+    directory: &Directory,
+    systemd: &dyn Systemd,
+    folder: &Path,
+    mut lost: watch::Receiver<BTreeSet<Ipv4Addr>>,
+) {
     let mut changes = directory.changes.subscribe();
-    let none = Names::default().table(&Entries::new());
+    let none = table(&Targets::new(), &BTreeSet::new());
     let mut loaded =
         std::fs::read_to_string(folder.join("names.nft")).unwrap_or_else(|_| none.clone());
     let mut refresh_at = Instant::now();
     loop {
-        let table = directory.read(|entries| directory.names.read().table(entries));
+        let table = directory.targets().map(|targets| table(&targets, &lost.borrow_and_update()));
         let is_due = Instant::now() >= refresh_at;
         if let Some(table) = table.filter(|table| *table != loaded || (is_due && *table != none)) {
-            let done = timeout(LOAD_TIMEOUT, load(&*systemd, &folder, &table)).await;
+            let done = timeout(LOAD_TIMEOUT, load(systemd, folder, &table)).await;
             if let Err(error) = done.unwrap_or_else(|late| Err(late.into())) {
                 let why = base::exit::chain(&*error);
                 tracing::warn!(
@@ -147,7 +127,12 @@ pub async fn run(directory: Arc<Directory>, systemd: Arc<dyn Systemd>, folder: P
         if is_due {
             refresh_at = Instant::now() + REFRESH_INTERVAL;
         }
-        timeout_at(refresh_at, changes.changed()).await.ok();
+        tokio::select! {
+            biased;
+            _ = changes.changed() => {}
+            _ = lost.changed() => {}
+            () = sleep_until(refresh_at) => {}
+        }
     }
 }
 
@@ -158,16 +143,26 @@ async fn load(
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let (file, unit) = (folder.join("names.nft"), folder.join(UNIT));
     durable_file::replace(&file, table.as_bytes(), Attributes::mode(0o644))?;
-    if !unit.exists() {
-        let text = format!(
-            "[Unit]\nDescription=Lead the steady addresses of services to their instances\n\
-             DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
-             [Service]\nType=oneshot\nExecStart=nft -f {}\nSyslogLevel=err\nLogLevelMax=notice\n\
-             CapabilityBoundingSet=CAP_NET_ADMIN\nNoNewPrivileges=yes\n",
-            file.display()
-        );
+
+    let script = folder.join("hairpin.sh");
+    let text = format!(
+        "[Unit]\nDescription=Lead the steady addresses of services to their instances\n\
+         DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
+         [Service]\nType=oneshot\nExecStartPre=-sh {}\nExecStart=nft -f {}\nSyslogLevel=err\nLogLevelMax=notice\n\
+         CapabilityBoundingSet=CAP_NET_ADMIN\nNoNewPrivileges=yes\n",
+        script.display(),
+        file.display()
+    );
+    let before = std::fs::read_to_string(&unit).ok();
+    if before.as_ref() != Some(&text) {
+        durable_file::replace(&script, HAIRPIN.as_bytes(), Attributes::mode(0o644))?;
         durable_file::replace(&unit, text.as_bytes(), Attributes::mode(0o644))?;
+        // An older daemon has written another one since the boot.
+        if before.is_some() {
+            systemd.daemon_reload().await?;
+        }
     }
+
     let name = UnitName::parse(UNIT)?;
     if systemd.run(Verb::Restart, &name).await.is_err() {
         systemd.link(&unit).await?;
@@ -208,7 +203,8 @@ mod tests {
         let entry =
             |host: &str| (host.to_owned(), Entry { host: host.to_owned(), ..Entry::default() });
         let listed = ["10.42.1.2", "10.42.2.2", "}; flush ruleset"].map(entry).into();
-        let table = names.table(&[("db.shop".to_owned(), listed)].into());
+        let table =
+            table(&names.targets(&[("db.shop".to_owned(), listed)].into()), &BTreeSet::new());
         assert!(table.contains(" mod 2 map { 0: 10.42.1.2, 1: 10.42.2.2 }\n}"), "{table}");
     }
 }

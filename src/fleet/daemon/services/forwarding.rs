@@ -1,0 +1,74 @@
+//! Rules of the kernel that lead connections from steady addresses to instances, and end those without one. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+
+/// First half of the addresses. RFC 2544 keeps them off the internet.
+pub(super) const NETWORK: [u8; 2] = [198, 18];
+
+/// Number of a connection's SYN packets that may go unanswered. Linux sends the next one after 7 s, or 63 s before
+/// version 6.5. The instance of a lost machine stays listed for longer.
+const ATTEMPTS_MAX: u32 = 6;
+
+/// Script that lets a container reach itself by its steady address. With `br_netfilter`, the bridge itself would
+/// return the packet to the container's port, which it does only in hairpin mode.
+pub const HAIRPIN: &str = r#"grep -qsx 1 /proc/sys/net/bridge/bridge-nf-call-iptables || exit 0
+ip -brief link show master docker0 2> /dev/null |
+    while IFS='@ ' read -r port _; do echo "link set dev $port type bridge_slave hairpin on"; done |
+    ip -force -batch -
+"#;
+
+/// Addresses of the listed instances, by steady address.
+pub type Targets = BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>;
+
+/// Returns the commands for `nft` that replace the table. They take effect at once, or not at all.
+///
+/// A connection stays with its instance when that leaves the lists, so that it can finish its requests. If the
+/// instance is `lost`, the client's next packet ends the connection.
+pub fn table(targets: &Targets, lost: &BTreeSet<Ipv4Addr>) -> String {
+    let mut text = "add table ip fleet-names\ndelete table ip fleet-names\n".to_owned();
+    if targets.is_empty() {
+        return text;
+    }
+
+    text.push_str("table ip fleet-names {\nchain instances {\n");
+    for (address, hosts) in targets.iter().filter(|(_, hosts)| !hosts.is_empty()) {
+        let map: Vec<_> =
+            hosts.iter().enumerate().map(|(at, host)| format!("{at}: {host}")).collect();
+        let (count, map) = (map.len(), map.join(", "));
+        _ = writeln!(text, "ip daddr {address} dnat to numgen random mod {count} map {{ {map} }}");
+    }
+    text.push_str("}\nchain refusal { meta l4proto tcp reject with tcp reset; reject; }\n");
+
+    // A new container may have got the address of a lost one.
+    let listed: BTreeSet<_> = targets.values().flatten().collect();
+    let lost: Vec<_> =
+        lost.iter().filter(|host| !listed.contains(host)).map(ToString::to_string).collect();
+    text.push_str("chain ends {\n");
+    if !lost.is_empty() {
+        _ = writeln!(text, "ip daddr {{ {} }} goto refusal", lost.join(", "));
+    }
+    let is_unanswered = format!("ct status & seen-reply == 0 ct original packets > {ATTEMPTS_MAX}");
+    _ = writeln!(text, "meta l4proto tcp {is_unanswered} goto refusal\n}}");
+
+    let network = format!("ip daddr {}.{}.0.0/16", NETWORK[0], NETWORK[1]);
+    let lead = format!("{network} jump instances");
+    let end =
+        format!("{network} goto refusal; ct direction original ct original {network} jump ends");
+    // An instance on the same bridge would answer directly, from an address that the client does not expect.
+    let answer = format!("ct original {network} masquerade");
+    for (kind, hook, priority, rules) in [
+        ("nat", "prerouting", -101, &lead),
+        ("nat", "output", -101, &lead),
+        ("filter", "forward", -1, &end),
+        ("filter", "output", -1, &end),
+        ("nat", "postrouting", 99, &answer),
+    ] {
+        _ = writeln!(
+            text,
+            "chain {kind}-{hook} {{ type {kind} hook {hook} priority {priority}; {rules}; }}"
+        );
+    }
+    text + "}\n"
+}

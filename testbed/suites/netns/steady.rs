@@ -1,0 +1,173 @@
+//! The rules behind fleet's steady addresses, in the kernel.
+//!
+//! ```text
+//!   container ── docker0 machine far0 ── instance on another machine
+//! ```
+
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use base::net::TokioNet;
+use fleet::daemon::services::{forwarding, losses};
+use testbed::lab::Lab;
+use testbed::net;
+use testbed::process::{Lifetime, Program};
+
+const SOON: Duration = Duration::from_secs(20);
+/// Timeout for a connection that the rules end, which takes 63 s before Linux 6.5. The kernel alone needs two minutes.
+const REFUSAL: Duration = Duration::from_secs(90);
+
+const STEADY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 42, 1, 2);
+const INSTANCE: Ipv4Addr = Ipv4Addr::new(10, 42, 2, 2);
+/// Places of the clients.
+const CLIENTS: [&str; 2] = ["machine", "container"];
+
+struct Network(Lab);
+
+impl Network {
+    fn start() -> Self {
+        let network = Self(Lab::start(Lifetime::Owned).unwrap());
+        let [machine, container, far] =
+            ["machine", "container", "far"].map(|name| network.namespace(name));
+        for name in [&machine, &container, &far] {
+            Program::line(&format!("ip netns add {name}")).run(SOON).unwrap();
+        }
+
+        network.shell("machine", &format!(
+            "ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward
+            ip link add docker0 up type bridge; ip addr add 10.42.1.1/24 dev docker0
+            ip link add veth0 up master docker0 type veth peer name eth0 netns {container}
+            ip link add far0 up type veth peer name eth0 netns {far}; ip addr add 10.42.2.1/24 dev far0
+            ip route add default via {INSTANCE}"
+        ));
+        for (place, address, gateway) in
+            [("container", CONTAINER, "10.42.1.1"), ("far", INSTANCE, "10.42.2.1")]
+        {
+            let script = format!(
+                "ip addr add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {gateway}"
+            );
+            network.shell(place, &script);
+        }
+        network
+    }
+
+    /// Returns the name of a namespace. It belongs to the lab by its name.
+    fn namespace(&self, place: &str) -> String {
+        format!("{}-n{place}", self.0.id())
+    }
+
+    fn shell(&self, place: &str, script: &str) {
+        Program::line("sh -ec").arg(script).inside(&self.namespace(place)).run(SOON).unwrap();
+    }
+
+    fn load(&self, listed: &[Ipv4Addr], lost: &[Ipv4Addr]) {
+        let table =
+            forwarding::table(&[(STEADY, listed.to_vec())].into(), &lost.iter().copied().collect());
+        self.shell("machine", &format!("nft -f - <<'END'\n{table}END"));
+    }
+
+    /// Makes the other machine silent. Its neighbour does not notice, as behind a tunnel.
+    fn cut(&self) {
+        self.shell(
+            "far",
+            "nft 'table ip cut { chain in { type filter hook input priority 0; policy drop; }; }'",
+        );
+    }
+
+    fn listen(&self, place: &str) -> TcpListener {
+        net::enter(&self.namespace(place), || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))
+            .unwrap()
+    }
+
+    fn connect(&self, place: &str, limit: Duration) -> io::Result<TcpStream> {
+        let stream = net::enter(&self.namespace(place), || {
+            TcpStream::connect_timeout(&(STEADY, 80).into(), limit)
+        })?;
+        stream.set_read_timeout(Some(SOON)).map(|()| stream)
+    }
+
+    fn instance_answers(&self) -> bool {
+        let probe = async { Ok(losses::answers(&TokioNet::default(), INSTANCE).await) };
+        net::enter(&self.namespace("machine"), || base::cli::runtime::on_this_thread(probe))
+            .unwrap()
+    }
+}
+
+/// Sends a byte, and reads one.
+fn ask(client: &mut TcpStream) -> Result<(), ErrorKind> {
+    client.write_all(b"?").and_then(|()| client.read_exact(&mut [0])).map_err(|error| error.kind())
+}
+
+#[test]
+fn connection_outlasts_the_listing_but_not_a_loss() {
+    let network = Network::start();
+    let listener = network.listen("far");
+    // A listed address is not lost, whatever it was before.
+    network.load(&[INSTANCE], &[INSTANCE]);
+    let mut pairs =
+        CLIENTS.map(|place| (network.connect(place, SOON).unwrap(), listener.accept().unwrap().0));
+
+    network.load(&[], &[CONTAINER]);
+    assert!(network.instance_answers());
+    for (place, (client, server)) in CLIENTS.iter().zip(&mut pairs) {
+        for _ in 0..10 {
+            server.write_all(b"!").unwrap();
+            assert_eq!(ask(client), Ok(()), "{place}");
+        }
+        assert_eq!(network.connect(place, SOON).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    }
+
+    network.cut();
+    assert!(!network.instance_answers());
+    network.load(&[], &[INSTANCE]);
+    for (place, (client, _)) in CLIENTS.iter().zip(&mut pairs) {
+        assert_eq!(ask(client), Err(ErrorKind::ConnectionReset), "{place}");
+    }
+}
+
+#[test]
+fn waiting_client_learns_of_a_loss_by_its_keep_alive() {
+    let network = Network::start();
+    let _listener = network.listen("far");
+    network.load(&[INSTANCE], &[]);
+    network.shell("container", "echo 1 > /proc/sys/net/ipv4/tcp_keepalive_time");
+    let mut client = network.connect("container", SOON).unwrap();
+
+    network.cut();
+    network.load(&[], &[INSTANCE]);
+    rustix::net::sockopt::set_socket_keepalive(&client, true).unwrap();
+    assert_eq!(client.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+}
+
+#[test]
+fn connection_to_a_silent_listed_instance_is_refused() {
+    let network = Network::start();
+    let _listener = network.listen("far");
+    network.load(&[INSTANCE], &[]);
+    network.cut();
+
+    std::thread::scope(|threads| {
+        for client in
+            CLIENTS.each_ref().map(|place| threads.spawn(|| network.connect(place, REFUSAL)))
+        {
+            assert_eq!(client.join().unwrap().unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        }
+    });
+}
+
+#[test]
+fn container_reaches_its_own_steady_address() {
+    let network = Network::start();
+    let _listener = network.listen("container");
+    network.load(&[CONTAINER], &[]);
+
+    // Without the module, the file is missing, and the bridge calls no rules.
+    for value in [0, 1] {
+        let file = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+        network.shell("machine", &format!("[ ! -e {file} ] || echo {value} > {file}"));
+        network.shell("machine", forwarding::HAIRPIN);
+        network.connect("container", SOON).unwrap();
+    }
+}
