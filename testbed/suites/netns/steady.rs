@@ -128,17 +128,33 @@ fn connection_outlasts_the_listing_but_not_a_loss() {
 }
 
 #[test]
-fn waiting_client_learns_of_a_loss_by_its_keep_alive() {
+fn waiting_client_is_aborted_only_if_its_instance_is_lost() {
     let network = Network::start();
-    let _listener = network.listen("far");
+    let (_far, near) = (network.listen("far"), network.listen("container"));
+    network.load(&[CONTAINER], &[]);
+    let (mut spared, (mut server, _)) =
+        (network.connect("machine", SOON).unwrap(), near.accept().unwrap());
     network.load(&[INSTANCE], &[]);
-    network.shell("container", "echo 1 > /proc/sys/net/ipv4/tcp_keepalive_time");
-    let mut client = network.connect("container", SOON).unwrap();
+    let mut clients = Vec::from(CLIENTS.map(|place| network.connect(place, SOON).unwrap()));
+    // Java connects by sockets of IPv6.
+    let mapped = || TcpStream::connect_timeout(&(STEADY.to_ipv6_mapped(), 80).into(), SOON);
+    clients.push(net::enter(&network.namespace("container"), mapped).unwrap());
 
     network.cut();
-    network.load(&[], &[INSTANCE]);
-    rustix::net::sockopt::set_socket_keepalive(&client, true).unwrap();
-    assert_eq!(client.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    network.load(&[CONTAINER], &[INSTANCE]);
+    let (folder, container) = (network.0.folder("abort").unwrap(), network.namespace("container"));
+    network.shell("machine", &format!(
+        "cd '{}'; echo {INSTANCE} > lost; mkdir all; ln -s /run/netns/{container} all; set -- lost all\n{}",
+        folder.display(),
+        forwarding::ABORT
+    ));
+
+    for mut client in clients {
+        client.set_read_timeout(Some(SOON)).unwrap();
+        assert_eq!(client.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
+    }
+    server.write_all(b"!").unwrap();
+    assert_eq!(ask(&mut spared), Ok(()));
 }
 
 #[test]

@@ -43,7 +43,7 @@ pub(super) type Entries = BTreeMap<String, BTreeMap<String, Entry>>;
 #[derive(Debug, Default)]
 pub struct Directory {
     /// `None` until the store has answered once.
-    entries: RwLock<Option<Entries>>,
+    pub(super) entries: RwLock<Option<Entries>>,
     pub(super) names: RwLock<Names>,
     pub(super) changes: watch::Sender<()>,
 }

@@ -19,6 +19,27 @@ ip -brief link show master docker0 2> /dev/null |
     ip -force -batch -
 "#;
 
+/// Script that aborts the connections from steady addresses to lost instances, since a client that only waits sends
+/// no packet to the table. Its arguments are a file with the lost addresses, and a directory with the network
+/// namespaces of containers. Only the tracking of connections knows the instance behind a socket.
+pub const ABORT: &str = r#"[ -s "$1" ] || exit 0
+awk 'NR == FNR { lost[$1]; next }
+    $3 == "tcp" && $6 ~ /^(ESTABLISHED|SYN_SENT)$/ {
+        count = 0
+        for (at = 4; at <= NF; at++) if (split($at, pair, "=") == 2 && pair[1] ~ /^(src|dst|[sd]port)$/) own[++count] = pair[2]
+        if (own[2] !~ /^198\.18\./ || !(own[5] in lost)) next
+        filter = filter (filter ? " or " : "") "( src " own[1] ":" own[3] " and dst " own[2] ":" own[4] " )"
+        if (++found % 100 == 0) { print filter; filter = "" }
+    }
+    END { if (filter) print filter }' "$1" /proc/net/nf_conntrack |
+while read -r filter; do
+    ss --kill --tcp --numeric "$filter"
+    for namespace in "$2"/*; do
+        [ ! -e "$namespace" ] || nsenter --net="$namespace" ss --kill --tcp --numeric "$filter"
+    done
+done > /dev/null
+"#;
+
 /// Addresses of the listed instances, by steady address.
 pub type Targets = BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>;
 
@@ -41,10 +62,7 @@ pub fn table(targets: &Targets, lost: &BTreeSet<Ipv4Addr>) -> String {
     }
     text.push_str("}\nchain refusal { meta l4proto tcp reject with tcp reset; reject; }\n");
 
-    // A new container may have got the address of a lost one.
-    let listed: BTreeSet<_> = targets.values().flatten().collect();
-    let lost: Vec<_> =
-        lost.iter().filter(|host| !listed.contains(host)).map(ToString::to_string).collect();
+    let lost: Vec<_> = unlisted(targets, lost).iter().map(ToString::to_string).collect();
     text.push_str("chain ends {\n");
     if !lost.is_empty() {
         _ = writeln!(text, "ip daddr {{ {} }} goto refusal", lost.join(", "));
@@ -71,4 +89,9 @@ pub fn table(targets: &Targets, lost: &BTreeSet<Ipv4Addr>) -> String {
         );
     }
     text + "}\n"
+}
+
+/// Returns the lost addresses that are not listed. A new container may have got the address of a lost one.
+pub(super) fn unlisted(targets: &Targets, lost: &BTreeSet<Ipv4Addr>) -> BTreeSet<Ipv4Addr> {
+    lost - &targets.values().flatten().copied().collect()
 }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::daemon::services::directory::{Directory, Entries};
-use crate::daemon::services::forwarding::{HAIRPIN, NETWORK, Targets, table};
+use crate::daemon::services::forwarding::{ABORT, HAIRPIN, NETWORK, Targets, table, unlisted};
 use crate::daemon::services::losses;
 use base::durable_file::{self, Attributes};
 use base::net::TokioNet;
@@ -106,12 +106,18 @@ async fn keep_loaded(
     let none = table(&Targets::new(), &BTreeSet::new());
     let mut loaded =
         std::fs::read_to_string(folder.join("names.nft")).unwrap_or_else(|_| none.clone());
-    let mut refresh_at = Instant::now();
+    let (mut refresh_at, mut aborted) = (Instant::now(), BTreeSet::new());
     loop {
-        let table = directory.targets().map(|targets| table(&targets, &lost.borrow_and_update()));
         let is_due = Instant::now() >= refresh_at;
-        if let Some(table) = table.filter(|table| *table != loaded || (is_due && *table != none)) {
-            let done = timeout(LOAD_TIMEOUT, load(systemd, folder, &table)).await;
+        let wanted = directory.targets().map(|targets| {
+            let lost = unlisted(&targets, &lost.borrow_and_update());
+            (table(&targets, &lost), lost)
+        });
+        if let Some((table, lost)) =
+            wanted.filter(|(table, _)| *table != loaded || (is_due && *table != none))
+        {
+            let done =
+                timeout(LOAD_TIMEOUT, load(systemd, folder, &table, &(&lost - &aborted))).await;
             if let Err(error) = done.unwrap_or_else(|late| Err(late.into())) {
                 let why = base::exit::chain(&*error);
                 tracing::warn!(
@@ -122,8 +128,9 @@ async fn keep_loaded(
                 sleep(RETRY_DELAY).await;
                 continue;
             }
-            loaded = table;
+            (loaded, aborted) = (table, lost);
         }
+
         if is_due {
             refresh_at = Instant::now() + REFRESH_INTERVAL;
         }
@@ -136,27 +143,25 @@ async fn keep_loaded(
     }
 }
 
+/// Loads a table, and aborts the connections to the instances that are newly lost.
 async fn load(
     systemd: &dyn Systemd,
     folder: &Path,
     table: &str,
+    lost: &BTreeSet<Ipv4Addr>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let (file, unit) = (folder.join("names.nft"), folder.join(UNIT));
-    durable_file::replace(&file, table.as_bytes(), Attributes::mode(0o644))?;
+    let write = |name: &str, text: &str| {
+        durable_file::replace(&folder.join(name), text.as_bytes(), Attributes::mode(0o644))
+    };
+    write("names.nft", table)?;
+    write("lost", &lost.iter().map(|host| host.to_string() + "\n").collect::<String>())?;
 
-    let script = folder.join("hairpin.sh");
-    let text = format!(
-        "[Unit]\nDescription=Lead the steady addresses of services to their instances\n\
-         DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
-         [Service]\nType=oneshot\nExecStartPre=-sh {}\nExecStart=nft -f {}\nSyslogLevel=err\nLogLevelMax=notice\n\
-         CapabilityBoundingSet=CAP_NET_ADMIN\nNoNewPrivileges=yes\n",
-        script.display(),
-        file.display()
-    );
+    let (unit, text) = (folder.join(UNIT), unit_text(folder));
     let before = std::fs::read_to_string(&unit).ok();
     if before.as_ref() != Some(&text) {
-        durable_file::replace(&script, HAIRPIN.as_bytes(), Attributes::mode(0o644))?;
-        durable_file::replace(&unit, text.as_bytes(), Attributes::mode(0o644))?;
+        write("hairpin.sh", HAIRPIN)?;
+        write("abort.sh", ABORT)?;
+        write(UNIT, &text)?;
         // An older daemon has written another one since the boot.
         if before.is_some() {
             systemd.daemon_reload().await?;
@@ -171,10 +176,25 @@ async fn load(
     Ok(())
 }
 
+/// Returns the unit that loads the table. It needs `CAP_SYS_ADMIN` to enter the network of a container.
+fn unit_text(folder: &Path) -> String {
+    let folder = folder.display();
+    format!(
+        "[Unit]\nDescription=Lead the steady addresses of services to their instances\n\
+         DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
+         [Service]\nType=oneshot\nExecStartPre=-sh {folder}/hairpin.sh\nExecStart=nft -f {folder}/names.nft\n\
+         ExecStartPost=-sh {folder}/abort.sh {folder}/lost /run/docker/netns\n\
+         SyslogLevel=err\nLogLevelMax=notice\n\
+         CapabilityBoundingSet=CAP_NET_ADMIN CAP_SYS_ADMIN\nNoNewPrivileges=yes\n"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::daemon::services::directory::Entry;
+    use base::systemd::MemorySystemd;
+    use base::tasks::Tasks;
     use rpc::wire::keys_v2::Action;
 
     fn set(names: &mut Names, name: &str, service: Option<&str>) {
@@ -206,5 +226,32 @@ mod tests {
         let table =
             table(&names.targets(&[("db.shop".to_owned(), listed)].into()), &BTreeSet::new());
         assert!(table.contains(" mod 2 map { 0: 10.42.1.2, 1: 10.42.2.2 }\n}"), "{table}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_to_a_lost_instance_are_aborted_once() {
+        let (folder, tasks) = (tempfile::tempdir().unwrap(), Tasks::default());
+        let systemd = MemorySystemd::below(&tasks, folder.path());
+        let (directory, lost) = (Directory::default(), watch::Sender::<BTreeSet<_>>::default());
+        *directory.entries.write() = Some(Entries::new());
+        set(&mut directory.names.write(), "db", Some("db"));
+
+        let read = |name| std::fs::read_to_string(folder.path().join(name)).unwrap();
+        let steps = async {
+            for (last, expected) in [(2, "10.42.1.2\n"), (3, "10.42.1.3\n")] {
+                lost.send_modify(|all| all.extend([Ipv4Addr::new(10, 42, 1, last)]));
+                sleep(RETRY_DELAY).await;
+                assert_eq!(read("lost"), expected);
+            }
+            sleep(REFRESH_INTERVAL).await;
+        };
+        tokio::select! {
+            biased;
+            () = keep_loaded(&directory, &systemd, folder.path(), lost.subscribe()) => {}
+            () = steps => {}
+        }
+
+        assert_eq!((&*read("lost"), &*read("abort.sh")), ("", ABORT));
+        assert!(read("names.nft").contains("{ 10.42.1.2, 10.42.1.3 } goto refusal"));
     }
 }
