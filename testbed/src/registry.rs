@@ -140,30 +140,43 @@ pub fn push_bulk(lab: &Lab, tag: &str, mebibytes: u32) -> Result<(), LabError> {
 
 /// Pushes the stand-ins for official images that `testbed/inputs/applications` has the recipes of.
 pub fn push_applications(lab: &Lab) -> Result<(), LabError> {
-    let gitea = ["GITEA_WORK_DIR=/data", "GITEA_CUSTOM=/data"];
-    for (name, user, signal, variables) in [
-        ("library/postgres", "app", "SIGINT", &[][..]),
-        ("gitea/gitea", "app", "SIGTERM", &gitea),
-        ("library/mariadb", "app", "SIGTERM", &[]),
-        ("library/wordpress", "root", "SIGQUIT", &[]),
-        ("library/nginx", "root", "SIGQUIT", &[]),
-    ] {
-        let layer = application_layer(name.rsplit('/').next().unwrap_or(name));
-        let settings = json!({"Entrypoint": ["/entrypoint"], "User": user, "StopSignal": signal, "Env": variables});
-        push_layer(lab, (name, "latest"), &layer, &settings)?;
+    for name in
+        ["library/postgres", "gitea/gitea", "library/mariadb", "library/wordpress", "library/nginx"]
+    {
+        let short = name.rsplit('/').next().unwrap_or(name);
+        push_layer(lab, (name, "latest"), &application_layer(short), &application_settings(short))?;
     }
     Ok(())
 }
 
 /// Pushes the stand-in for PostgreSQL as `postgres`, which hides no image of Docker Hub.
 pub(crate) fn push_postgres(lab: &Lab) -> Result<(), LabError> {
-    let settings = json!({"Entrypoint": ["/entrypoint"], "User": "app", "StopSignal": "SIGINT"});
-    push_layer(
-        lab,
-        ("postgres", "latest"),
-        &crate::peers().join("postgres/postgres.tar"),
-        &settings,
-    )
+    let layer = crate::peers().join("postgres/postgres.tar");
+    push_layer(lab, ("postgres", "latest"), &layer, &application_settings("postgres"))
+}
+
+/// Returns the settings of a stand-in, with the volume and the stop signal of the official image. None of those has a
+/// `HEALTHCHECK` or a `USER`. Gitea's stand-in has a user all the same, since Gitea's commands refuse to run as root.
+fn application_settings(name: &str) -> Value {
+    let database = |directory: &str, signal: &str| {
+        let script = include_str!("../inputs/applications/images/as-app.sh");
+        json!({"Entrypoint": ["/bin/sh", "-ec", script, directory], "Volumes": {directory: {}}, "StopSignal": signal})
+    };
+
+    match name {
+        "postgres" => database("/var/lib/postgresql/data", "SIGINT"),
+        "mariadb" => database("/var/lib/mysql", "SIGTERM"),
+        "gitea" => json!({
+            "Entrypoint": ["/entrypoint"],
+            "Volumes": {"/data": {}},
+            "User": "app",
+            "Env": ["GITEA_WORK_DIR=/data", "GITEA_CUSTOM=/data"],
+        }),
+        "wordpress" => {
+            json!({"Entrypoint": ["/entrypoint"], "Volumes": {"/var/www/html": {}}, "StopSignal": "SIGQUIT"})
+        }
+        _ => json!({"Entrypoint": ["/entrypoint"], "StopSignal": "SIGQUIT"}),
+    }
 }
 
 /// Returns the archive with the files of such an image.
