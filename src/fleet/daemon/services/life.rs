@@ -5,8 +5,8 @@ use tokio::sync::watch;
 
 use crate::daemon::agent::reasons::shortened;
 use crate::daemon::services::health::Seen;
-use crate::wire::ServiceOptions;
 use crate::wire::service::CleanExit;
+use crate::wire::{ServiceOptions, UnitFile};
 use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
 
 /// What the agent knows of a launched unit.
@@ -25,20 +25,35 @@ pub(super) struct Life<'a> {
     systemd: &'a dyn Systemd,
     name: &'a UnitName,
     options: &'a ServiceOptions,
+    /// Units whose stop also stops this one.
+    required: Vec<UnitName>,
     launch: watch::Receiver<Launch>,
     changes: Option<Changes>,
     /// `true` if it has run since its last failure. `None` while only the agent's start tells that.
     has_run: Option<bool>,
+    is_done: bool,
 }
 
 impl<'a> Life<'a> {
     pub(super) fn new(
         systemd: &'a dyn Systemd,
         name: &'a UnitName,
+        file: &UnitFile,
         options: &'a ServiceOptions,
         launch: watch::Receiver<Launch>,
     ) -> Self {
-        Self { systemd, name, options, launch, changes: None, has_run: None }
+        let required = file.values("Unit", "Requires").flat_map(str::split_whitespace);
+        let required = required.filter_map(|name| UnitName::parse(name).ok()).collect();
+        Self {
+            systemd,
+            name,
+            options,
+            required,
+            launch,
+            changes: None,
+            has_run: None,
+            is_done: false,
+        }
     }
 
     /// Restarts the unit, also after systemd has given up.
@@ -69,9 +84,16 @@ impl<'a> Life<'a> {
         let may_end = self.options.clean_exit == CleanExit::Completes
             && self.has_run.unwrap_or(launch.has_started);
 
+        // A server also exits with 0 if it is stopped along with Docker.
+        let has_ended = may_end && state.active == "inactive";
+        self.is_done = has_ended && (self.is_done || self.has_requirements().await);
+        if has_ended && !self.is_done {
+            self.has_run = Some(false);
+        }
+
         Some(match (&*state.active, launch.error) {
             ("deactivating", _) if may_end => Seen::Ending,
-            ("inactive", _) if may_end => Seen::Done,
+            ("inactive", _) if self.is_done => Seen::Done,
             ("active", _) if is_job && state.sub == "exited" => Seen::Done,
             ("inactive", None) if is_job && launch.has_started => Seen::Done,
             ("active" | "reloading" | "refreshing", _) => {
@@ -86,6 +108,15 @@ impl<'a> Life<'a> {
             ("inactive", None) if launch.has_started => Seen::Down("it has ended".to_owned()),
             _ => Seen::Starting,
         })
+    }
+
+    /// Returns `false` if systemd says that a required unit is not active.
+    async fn has_requirements(&mut self) -> bool {
+        if self.required.is_empty() {
+            return true;
+        }
+        let states = self.systemd.states(&self.required).await.unwrap_or_default();
+        states.values().all(|state| matches!(&*state.active, "active" | "reloading"))
     }
 
     /// Waits until the unit is not active.

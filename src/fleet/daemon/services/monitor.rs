@@ -141,7 +141,13 @@ impl Monitor {
 
     async fn run(&self, watched: &Watched, name: &UnitName, mut tracker: Tracker) {
         let systemd = &*self.context.systemd;
-        let mut life = Life::new(systemd, name, &watched.options, watched.launch.subscribe());
+        let mut life = Life::new(
+            systemd,
+            name,
+            &watched.unit.file,
+            &watched.options,
+            watched.launch.subscribe(),
+        );
         let mut trouble = life.trouble().await;
         let mut last = None;
         loop {

@@ -67,6 +67,24 @@ async fn unit_is_restarted_unless_it_may_end_and_has_succeeded() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn service_that_stops_with_docker_is_not_done() {
+    for (stops_first, restarts) in [(true, 1), (false, 0)] {
+        let cluster = Cluster::new();
+        let node = nodes(&cluster, 1).await.remove(0);
+        succeeds(&node, &format!("start {}", node.file("docker.service", PLAIN))).await;
+        succeeds(&node, &seed(&node, &format!("{OF_STACK}Requires=docker.service\n"))).await;
+
+        let mut order = ["seed@1.service", "docker.service"];
+        order.rotate_left(stops_first.into());
+        for unit in order {
+            node.systemd.set_state(&UnitName::parse(unit).unwrap(), "inactive", "dead");
+            sleep(SOON * 2).await;
+        }
+        assert_eq!(node.calls("restart seed").len(), restarts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn restart_runs_a_job_again_and_has_its_result() {
     let cluster = Cluster::new();
     let node = nodes(&cluster, 1).await.remove(0);
