@@ -27,6 +27,7 @@ use base::tasks::Tasks;
 
 mod columns;
 mod command_line;
+mod commands;
 mod compose_files;
 mod connect;
 mod content;

@@ -17,6 +17,7 @@ pub mod health;
 mod life;
 pub mod losses;
 pub mod monitor;
+mod refusal;
 pub mod releases;
 pub mod rollout;
 pub mod steady;
