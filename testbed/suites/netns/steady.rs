@@ -15,8 +15,6 @@ use testbed::net;
 use testbed::process::{Lifetime, Program};
 
 const SOON: Duration = Duration::from_secs(20);
-/// Timeout for a connection that the rules end, which takes 63 s before Linux 6.5. The kernel alone needs two minutes.
-const REFUSAL: Duration = Duration::from_secs(90);
 
 const STEADY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 42, 1, 2);
@@ -81,9 +79,9 @@ impl Network {
             .unwrap()
     }
 
-    fn connect(&self, place: &str, limit: Duration) -> io::Result<TcpStream> {
+    fn connect(&self, place: &str) -> io::Result<TcpStream> {
         let stream = net::enter(&self.namespace(place), || {
-            TcpStream::connect_timeout(&(STEADY, 80).into(), limit)
+            TcpStream::connect_timeout(&(STEADY, 80).into(), SOON)
         })?;
         stream.set_read_timeout(Some(SOON)).map(|()| stream)
     }
@@ -107,7 +105,7 @@ fn connection_outlasts_the_listing_but_not_a_loss() {
     // A listed address is not lost, whatever it was before.
     network.load(&[INSTANCE], &[INSTANCE]);
     let mut pairs =
-        CLIENTS.map(|place| (network.connect(place, SOON).unwrap(), listener.accept().unwrap().0));
+        CLIENTS.map(|place| (network.connect(place).unwrap(), listener.accept().unwrap().0));
 
     network.load(&[], &[CONTAINER]);
     assert!(network.instance_answers());
@@ -116,7 +114,7 @@ fn connection_outlasts_the_listing_but_not_a_loss() {
             server.write_all(b"!").unwrap();
             assert_eq!(ask(client), Ok(()), "{place}");
         }
-        assert_eq!(network.connect(place, SOON).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(network.connect(place).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 
     network.cut();
@@ -133,9 +131,9 @@ fn waiting_client_is_aborted_only_if_its_instance_is_lost() {
     let (_far, near) = (network.listen("far"), network.listen("container"));
     network.load(&[CONTAINER], &[]);
     let (mut spared, (mut server, _)) =
-        (network.connect("machine", SOON).unwrap(), near.accept().unwrap());
+        (network.connect("machine").unwrap(), near.accept().unwrap());
     network.load(&[INSTANCE], &[]);
-    let mut clients = Vec::from(CLIENTS.map(|place| network.connect(place, SOON).unwrap()));
+    let mut clients = Vec::from(CLIENTS.map(|place| network.connect(place).unwrap()));
     // Java connects by sockets of IPv6.
     let mapped = || TcpStream::connect_timeout(&(STEADY.to_ipv6_mapped(), 80).into(), SOON);
     clients.push(net::enter(&network.namespace("container"), mapped).unwrap());
@@ -165,9 +163,7 @@ fn connection_to_a_silent_listed_instance_is_refused() {
     network.cut();
 
     std::thread::scope(|threads| {
-        for client in
-            CLIENTS.each_ref().map(|place| threads.spawn(|| network.connect(place, REFUSAL)))
-        {
+        for client in CLIENTS.each_ref().map(|place| threads.spawn(|| network.connect(place))) {
             assert_eq!(client.join().unwrap().unwrap_err().kind(), ErrorKind::ConnectionRefused);
         }
     });
@@ -184,6 +180,6 @@ fn container_reaches_its_own_steady_address() {
         let file = "/proc/sys/net/bridge/bridge-nf-call-iptables";
         network.shell("machine", &format!("[ ! -e {file} ] || echo {value} > {file}"));
         network.shell("machine", forwarding::HAIRPIN);
-        network.connect("container", SOON).unwrap();
+        network.connect("container").unwrap();
     }
 }

@@ -7,9 +7,10 @@ use std::net::Ipv4Addr;
 /// First half of the addresses. RFC 2544 keeps them off the internet.
 pub(super) const NETWORK: [u8; 2] = [198, 18];
 
-/// Number of a connection's SYN packets that may go unanswered. Linux sends the next one after 7 s, or 63 s before
-/// version 6.5. The instance of a lost machine stays listed for longer.
-const ATTEMPTS_MAX: u32 = 6;
+/// Match for a SYN that is repeated after 6 to 20 s without an answer, as by the listed instance of a lost machine.
+/// The kernel tracks such a connection for 120 s from its first packet, and counts no repetitions.
+const IS_UNANSWERED: &str =
+    "meta l4proto tcp ct status & (confirmed | seen-reply) == confirmed ct expiration 100s-114s";
 
 /// Script that lets a container reach itself by its steady address. With `br_netfilter`, the bridge itself would
 /// return the packet to the container's port, which it does only in hairpin mode.
@@ -65,27 +66,29 @@ pub fn table(targets: &Targets, lost: &BTreeSet<Ipv4Addr>) -> String {
     let lost: Vec<_> = unlisted(targets, lost).iter().map(ToString::to_string).collect();
     text.push_str("chain ends {\n");
     if !lost.is_empty() {
-        _ = writeln!(text, "ip daddr {{ {} }} goto refusal", lost.join(", "));
+        _ = writeln!(text, "ct reply ip saddr {{ {} }} goto refusal", lost.join(", "));
     }
-    let is_unanswered = format!("ct status & seen-reply == 0 ct original packets > {ATTEMPTS_MAX}");
-    _ = writeln!(text, "meta l4proto tcp {is_unanswered} goto refusal\n}}");
+    _ = writeln!(text, "{IS_UNANSWERED} goto refusal\n}}");
 
     let network = format!("ip daddr {}.{}.0.0/16", NETWORK[0], NETWORK[1]);
     let lead = format!("{network} jump instances");
-    let end =
-        format!("{network} goto refusal; ct direction original ct original {network} jump ends");
+    let refuse = format!("{network} goto refusal");
+    // This comes before the translation, which a reset for a bridged client would not pass on its way back.
+    let end = format!("{network} jump ends");
     // An instance on the same bridge would answer directly, from an address that the client does not expect.
     let answer = format!("ct original {network} masquerade");
-    for (kind, hook, priority, rules) in [
-        ("nat", "prerouting", -101, &lead),
-        ("nat", "output", -101, &lead),
-        ("filter", "forward", -1, &end),
-        ("filter", "output", -1, &end),
-        ("nat", "postrouting", 99, &answer),
+    for (name, kind, hook, priority, rule) in [
+        ("end", "filter", "prerouting", -150, &end),
+        ("end", "filter", "output", -150, &end),
+        ("lead", "nat", "prerouting", -101, &lead),
+        ("lead", "nat", "output", -101, &lead),
+        ("refuse", "filter", "forward", -1, &refuse),
+        ("refuse", "filter", "output", -1, &refuse),
+        ("answer", "nat", "postrouting", 99, &answer),
     ] {
         _ = writeln!(
             text,
-            "chain {kind}-{hook} {{ type {kind} hook {hook} priority {priority}; {rules}; }}"
+            "chain {name}-{hook} {{ type {kind} hook {hook} priority {priority}; {rule}; }}"
         );
     }
     text + "}\n"
