@@ -64,6 +64,8 @@ pub(crate) enum Need {
     Tools,
     /// Clippy and rustfmt in the project's version of Rust.
     Lints,
+    /// Linter of the shipped shell scripts.
+    Shellcheck,
     /// No cluster of `try` or `up` runs.
     NoLab,
 }
@@ -139,6 +141,7 @@ impl Need {
             Self::Archive => {
                 &[("debian-archive-keyring", KEYRING), ("mmdebstrap", "/usr/bin/mmdebstrap")]
             }
+            Self::Shellcheck => &[("shellcheck", "/usr/bin/shellcheck")],
             Self::Speed => &[("iperf3", "/usr/bin/iperf3")],
             Self::Proxies => &[
                 ("wrk", "/usr/bin/wrk"),

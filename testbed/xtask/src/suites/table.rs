@@ -70,7 +70,7 @@ const CLUSTER_LONG: &str = "test(/^(catch_up::|doors::|trust::moving::rotation_e
 
 /// All suites in the order of a run. The fastest ones are first, so that most failures show early.
 pub(super) const SUITES: &[Suite] = &[
-    suite("check", Rest, Idle, &[Need::Lints], |cases| whole(lints::run, cases)),
+    suite("check", Rest, Idle, &[Need::Lints, Need::Shellcheck], |cases| whole(lints::run, cases)),
     suite("tour/manual", Quick, Beside, &[Need::Tools], |cases| whole(operate::run, cases)),
     suite("unit", Quick, Foreground, &[], unit),
     suite("tidy", Quick, Foreground, &[], |cases| file("tidy", "all()", cases)),
