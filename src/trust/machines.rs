@@ -150,6 +150,13 @@ pub(crate) async fn grant(store: &Store, id: &str) -> Result<Grant> {
     Ok(store.read(&format!("{FLEET}/{GRANTS}/{id}")).await?.0)
 }
 
+/// Returns the names of the data that fleet keeps on a machine.
+pub(crate) async fn data(store: &Store, id: &str) -> Result<Vec<String>> {
+    let homes = store.list::<Value>(&format!("{FLEET}/data")).await?.into_iter();
+    let own = homes.filter(|(_, home)| home["machineID"] == id);
+    Ok(own.map(|(key, _)| key.replace(':', "/")).collect())
+}
+
 /// Removes all that a revoked machine has left, so that its units move and no packet or request goes to it.
 pub(crate) async fn forget(store: &Store, id: &str) -> Result<()> {
     let mut paths =

@@ -1,11 +1,10 @@
 //! `corebox cluster`: founds a cluster, changes how it is secured, and recovers it.
 
-use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 
-use crate::cli::{group, list, name_argument, option, switch, text, texts, verb};
+use crate::cli::{group, is_confirmed, list, name_argument, option, switch, text, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::{self, Folder, MemberFile};
 use crate::recovery::Recovery;
@@ -268,14 +267,4 @@ async fn config(owner: &mut Owner<'_>) -> Result<()> {
 
 fn select(owner: &Owner<'_>, access: &Access) -> Result<()> {
     Ok(owner.contexts.select(Some(&owner.contexts.save(owner.name, access)?))?)
-}
-
-fn is_confirmed(question: &str, output: &mut Output) -> bool {
-    if !io::stdin().is_terminal() {
-        return false;
-    }
-    output.prompt(format_args!("{question} [y/N] "));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).is_ok()
-        && ["y", "yes"].contains(&&*answer.trim().to_lowercase())
 }

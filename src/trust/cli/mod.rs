@@ -7,6 +7,8 @@ mod context;
 mod machine;
 mod token;
 
+use std::io::{self, IsTerminal as _};
+
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::error::Result;
@@ -66,6 +68,17 @@ fn list(name: &'static str, shown: &'static str, help: &'static str) -> Arg {
 
 fn switch(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).help(help).action(ArgAction::SetTrue)
+}
+
+/// Asks a user at a terminal. Elsewhere the answer is no.
+fn is_confirmed(question: &str, output: &mut Output) -> bool {
+    if !io::stdin().is_terminal() {
+        return false;
+    }
+    output.prompt(format_args!("{question} [y/N] "));
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer).is_ok()
+        && ["y", "yes"].contains(&&*answer.trim().to_lowercase())
 }
 
 /// Returns the value of an argument. It is empty if none is given.

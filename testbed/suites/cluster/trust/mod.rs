@@ -210,7 +210,11 @@ fn worker_gets_only_what_it_is_given_until_it_is_revoked() {
     owner.until("corebox machine list | grep ' a .*secret'", SOON).unwrap();
     is_refused(&owner, "corebox machine revoke a", "has the cluster's secret");
     let mut watch = watch(&site, |script| owner.program(&worker.script(script)));
-    let said = owner.run("corebox machine revoke w1").unwrap();
+    let home = r#"id=$(corebox machine list | awk '$2 == "w1" {print $1}')
+        etcdctl set /_coreos.com/fleet/data/:srv:db "{\"machineID\":\"$id\"}""#;
+    owner.run(home).unwrap();
+    let said = owner.run("corebox machine revoke w1 2>&1").unwrap();
+    assert!(said.starts_with("warning: w1") && said.contains("has the data /srv/db"), "{said}");
     owner.run("etcdctl set /services/a after-the-revocation").unwrap();
     wait::until("its watch to end", SOON, || watch.ended().ok_or("it goes on")).unwrap();
     let events = owner.run("cat ../watch-*.log").unwrap();
