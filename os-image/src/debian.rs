@@ -22,6 +22,7 @@ const UNITS: &[&str] = &[
     "corebox.slice",
     "etcd.service",
     "etcd2.service",
+    "fleet-data.service",
     "fleet.service",
     "fleet.socket",
     "omahad.service",

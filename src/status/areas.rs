@@ -12,6 +12,7 @@ use base::systemd::UnitState;
 use flannel::wire::status::{NodeStatus, Path};
 use fleet::wire::JobState;
 use fleet::wire::api;
+use fleet::wire::data::Data;
 use fleet::wire::registry::{DRAIN, MOVE_FAILED};
 use fleet::wire::service_api::Service;
 use update::engine::status::{NO_SERVER, UP_TO_DATE};
@@ -114,6 +115,7 @@ pub(crate) fn services(
     services: &[Service],
     units: &[api::Unit],
     states: &[api::UnitState],
+    data: &[Data],
 ) -> Area {
     let each = services.iter().take(3).map(|service| {
         format!("; {} {}/{} {}", service.name, service.healthy, service.wanted, service.phase)
@@ -129,7 +131,14 @@ pub(crate) fn services(
         .chain(more)
         .collect();
     let mut area = Area::new("services", summary);
-    for service in services.iter().filter(|service| !service.problem.is_empty()) {
+    let in_use = data.iter().filter(|data| !data.units.is_empty() && !data.problem.is_empty());
+    let of_data: BTreeSet<_> = in_use.map(|data| &data.problem).collect();
+    for problem in &of_data {
+        area.problem(*problem, "fleetctl data list --all");
+    }
+
+    let others = services.iter().filter(|service| !of_data.contains(&service.problem));
+    for service in others.filter(|service| !service.problem.is_empty()) {
         area.problem(format!("{}: {}", service.name, service.problem), "fleetctl list-services");
     }
     let deployed: BTreeSet<_> = services
@@ -286,10 +295,25 @@ mod tests {
             ..api::UnitState::default()
         };
         let stopped = api::Unit { desired_state: Some(JobState::Loaded), ..unit("b", None) };
-        assert_eq!(problems(&services(&[], &[stopped], std::slice::from_ref(&failed))), [""; 0]);
-        let area =
-            services(&[], &[unit("a", Some(JobState::Inactive)), unit("global", None)], &[failed]);
+        assert_eq!(
+            problems(&services(&[], &[stopped], std::slice::from_ref(&failed), &[])),
+            [""; 0]
+        );
+        let area = services(
+            &[],
+            &[unit("a", Some(JobState::Inactive)), unit("global", None)],
+            &[failed],
+            &[],
+        );
         assert_eq!(problems(&area), ["a has no machine", "b does not work"]);
+    }
+
+    #[test]
+    fn doubtful_data_is_a_problem_while_a_unit_names_it() {
+        let orphan = Data { problem: "it is missing".into(), ..Data::default() };
+        let used = Data { units: vec!["db@1.service".into()], ..orphan.clone() };
+        assert_eq!(problems(&services(&[], &[], &[], &[orphan])), [""; 0]);
+        assert_eq!(problems(&services(&[], &[], &[], &[used])), ["it is missing"]);
     }
 
     #[test]

@@ -149,7 +149,8 @@ impl Findings {
                 );
             }
         }
-        [machines, areas::services(&inventory.services, &inventory.units, &inventory.states)]
+        let Inventory { services, units, states, data, .. } = inventory;
+        [machines, areas::services(services, units, states, data)]
     }
 }
 

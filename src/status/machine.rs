@@ -190,8 +190,9 @@ async fn fleet(is_on: bool) -> [Area; 2] {
         let (services, units) =
             (client.services().await?.unwrap_or_default(), client.units().await?);
         let states = client.states(StateFilter::All).await?;
+        let data = client.data().await?.unwrap_or_default();
         let machines = areas::machines(&client.machines().await?);
-        Ok::<_, FleetError>([machines, areas::services(&services, &units, &states)])
+        Ok::<_, FleetError>([machines, areas::services(&services, &units, &states, &data)])
     };
     let answered = within(async { asked.await.map_err(|error| chain(&error)) }).await;
     answered.unwrap_or_else(|why| areas::without_fleet(&why, "systemctl status fleet"))

@@ -3,3 +3,4 @@
 mod fence;
 pub mod fleetctl;
 pub mod fleetd;
+mod keeper;

@@ -5,6 +5,7 @@
 //! **Not here:** retries, except while a daemon of a large cluster reads the registry, and those of a patient client.
 
 pub mod drain;
+mod stacks;
 
 use std::io;
 use std::time::Duration;
@@ -19,7 +20,6 @@ use crate::wire::api::{
     AFTER, ErrorBody, Machine, MachineConditions, MachinePage, MetadataPatch, PREFIX, PatchValue,
     Placement, READING, Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
-use crate::wire::data::{self, Data, Home};
 use crate::wire::service_api::{AUTHOR, Deploy, Service, ServiceChange};
 use base::exit::Hint;
 use base::http::client::{HttpClient, HttpError, Request, Response};
@@ -276,21 +276,6 @@ impl FleetClient {
         } else {
             format!("{path}?{AUTHOR}={}", encoded(&self.author))
         }
-    }
-
-    /// Lists the data that keeps units on their machines. `None` if the daemon has no such route.
-    pub async fn data(&self) -> Result<Option<Vec<Data>>, FleetError> {
-        self.one("/data").await
-    }
-
-    /// Says which machine has data now, or that none has.
-    pub async fn move_data(&self, name: &str, machine: Option<&str>) -> Result<(), FleetError> {
-        let path = format!("/data/{}", encoded(&data::key_of(name)));
-        let answer = match machine {
-            Some(id) => self.send(http::Method::PUT, &path, &Home { machine: id.to_owned() }).await,
-            None => self.call(&path, Request::new(http::Method::DELETE, self.target(&path))).await,
-        };
-        answer.map(drop)
     }
 
     async fn send(

@@ -46,7 +46,7 @@ pub use draft::CONTAINER;
 pub use stack::translate;
 
 /// Start of the name of a job that prepares a deploy. The service and the stack follow.
-const HELPER_PREFIX: &str = "pull.";
+pub const HELPER_PREFIX: &str = "pull.";
 
 /// Returns `true` for a job that gets an image or tries a port before a deploy, and is then removed.
 pub fn is_helper(service: &UnitName) -> bool {

@@ -10,10 +10,12 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 use crate::daemon::agent::plan::DesiredUnits;
+use crate::daemon::data::catalog::Catalog;
 use crate::daemon::index::JobIndex;
 use crate::daemon::job::{Job, Unit};
 use crate::daemon::services::Services;
 use crate::daemon::states::States;
+use crate::wire::copies::Copies;
 use crate::wire::data::Home;
 use crate::wire::events::Attendance;
 use crate::wire::registry::{
@@ -54,7 +56,7 @@ pub struct StoredFile {
 type Invalid = Box<dyn std::error::Error>;
 
 /// State of the cluster.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Cluster {
     paths: RegistryPaths,
     jobs: BTreeMap<String, Job>,
@@ -72,8 +74,7 @@ pub struct Cluster {
     moves: BTreeMap<String, String>,
     /// Moves under way, by unit.
     transits: BTreeMap<String, Transit>,
-    /// Machines by the names of the data that they have.
-    data: BTreeMap<String, String>,
+    catalog: Catalog,
     /// Units that restarts have not made healthy.
     wanting_to_move: BTreeSet<String>,
     services: Services,
@@ -144,6 +145,12 @@ impl Cluster {
         }
         self.own_writes.insert(path.to_owned(), index);
         self.put(path, value, index)
+    }
+
+    /// Applies a write that has not happened, to a copy on which changes are tried.
+    pub fn assume(&mut self, key: &Key, value: Option<&str>) {
+        let path = self.paths.path(key);
+        self.put(&path, value, 0);
     }
 
     /// Applies the removal of a unit.
@@ -246,15 +253,13 @@ impl Cluster {
                 if object.is_some() {
                     self.left.remove(&id);
                 }
+                if object.is_some() != self.machine_objects.contains_key(&id) {
+                    self.mark_homes_changed(self.catalog.reported_by(&id).cloned().collect());
+                }
                 replace(&mut self.machine_objects, id.clone(), object);
                 return Ok(self.merge_metadata(&id));
             }
-            Key::Room(id) => {
-                let mut room = parsed::<RoomObject>(value)?;
-                room.iter_mut().flat_map(|room| &mut room.vitals).for_each(Vitals::tame);
-                replace(&mut self.rooms, id.clone(), room);
-                return Ok(self.merge_metadata(&id));
-            }
+            Key::Room(id) => return Ok(self.put_room(&id, parsed(value)?)),
             Key::Metadata { machine, key } => {
                 replace(self.dynamic_metadata.entry(machine.clone()).or_default(), key, text());
                 return Ok(self.merge_metadata(&machine));
@@ -262,7 +267,22 @@ impl Cluster {
             Key::Move(unit) => replace(&mut self.moves, unit, text()),
             Key::Transit(unit) => replace(&mut self.transits, unit, parsed(value)?),
             Key::Data(name) => {
-                replace(&mut self.data, name, parsed::<Home>(value)?.map(|home| home.machine));
+                let machine = parsed::<Home>(value)?.map(|home| home.machine);
+                self.catalog.put_home(&name, machine, index);
+                self.shared_revision = self.revision + 1;
+            }
+            Key::Newest(name) => {
+                self.catalog.put_record(&name, parsed(value)?, index);
+                self.mark_homes_changed(vec![name]);
+            }
+            Key::Lock(key) => {
+                if !self.catalog.put_lock(&key, parsed(value)?) {
+                    return Ok(Impact::None);
+                }
+                self.shared_revision = self.revision + 1;
+            }
+            Key::Image { unit, essence } => {
+                self.services.put_image(&unit.parse()?, essence, parsed(value)?);
                 self.shared_revision = self.revision + 1;
             }
             Key::Service(unit) => {
@@ -281,6 +301,25 @@ impl Cluster {
             }
         }
         Ok(Impact::Deciders)
+    }
+
+    fn put_room(&mut self, id: &str, mut room: Option<RoomObject>) -> Impact {
+        room.iter_mut().flat_map(|room| &mut room.vitals).for_each(Vitals::tame);
+        let mut report = room.as_mut().and_then(|room| room.copies.take());
+        report.iter_mut().for_each(Copies::tame);
+        replace(&mut self.rooms, id.to_owned(), room);
+
+        let impact = self.merge_metadata(id);
+        let Some(names) = self.catalog.put_report(id, report) else { return impact };
+        self.mark_homes_changed(names);
+        Impact::Deciders
+    }
+
+    /// Marks the machines of some data as changed by the next revision.
+    fn mark_homes_changed(&mut self, names: Vec<String>) {
+        for home in names.into_iter().filter_map(|name| self.catalog.homes().get(&name)) {
+            self.machine_revisions.insert(home.clone(), self.revision + 1);
+        }
     }
 
     fn edit_job(&mut self, unit: String, how: impl FnOnce(&mut Job)) {
@@ -436,16 +475,21 @@ impl Cluster {
 
     /// Returns the machines by the names of the data that they have.
     pub fn data(&self) -> &BTreeMap<String, String> {
-        &self.data
+        self.catalog.homes()
+    }
+
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
     /// Returns the machine of data. A new directory belongs to the machine of one above or below it.
     pub fn home_of(&self, name: &str) -> Option<&String> {
-        let above = name.rmatch_indices('/').find_map(|(end, _)| self.data.get(&name[..end]));
+        let homes = self.data();
+        let above = name.rmatch_indices('/').find_map(|(end, _)| homes.get(&name[..end]));
         let start = format!("{name}/");
         let below =
-            self.data.range(start.clone()..).next().filter(|(other, _)| other.starts_with(&start));
-        self.data.get(name).or(above).or(below.map(|(_, home)| home))
+            homes.range(start.clone()..).next().filter(|(other, _)| other.starts_with(&start));
+        homes.get(name).or(above).or(below.map(|(_, home)| home))
     }
 
     /// Returns the units that restarts have not made healthy.
@@ -598,8 +642,7 @@ pub(crate) mod build {
 
     /// Writes a registry entry.
     pub(crate) fn put(cluster: &mut Cluster, key: &Key, value: Option<&str>) {
-        let path = cluster.paths.path(key);
-        cluster.put(&path, value, 0);
+        cluster.assume(key, value);
     }
 }
 

@@ -32,7 +32,7 @@ impl MachineUnits {
 }
 
 /// Index of all existing jobs.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct JobIndex {
     /// Scheduled units by machine, which may not be registered.
     pub scheduled: BTreeMap<String, MachineUnits>,

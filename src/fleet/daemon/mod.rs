@@ -4,6 +4,7 @@
 //!   store (v2 keys) ─▶ source ─▶ view of the cluster ─┬─▶ engine: schedules units
 //!        ▲                                            ├─▶ agent: runs them
 //!        │                                            ├─▶ services: checks and updates them
+//!        │                                            ├─▶ data: finds their newest copies
 //!        │                                            ├─▶ chronicle: writes events
 //!     registry: the writes of all                     └─▶ api: answers fleetctl
 //! ```
@@ -17,6 +18,7 @@ pub mod api;
 pub mod chronicle;
 pub mod cluster;
 pub mod config;
+pub mod data;
 pub mod engine;
 pub mod index;
 pub mod job;

@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
+use crate::daemon::data::rules::Standing;
 use crate::daemon::index::MachineUnits;
 use crate::daemon::job::Unit;
 use crate::wire::registry::{MachineObject, Resources};
@@ -56,6 +57,8 @@ pub enum RejectReason {
         machine: String,
         is_away: bool,
     },
+    /// Data of the unit has no machine, and the reported copies speak against this one.
+    Copy { why: String },
     /// Unit has a `StateDirectory=` on another machine.
     State,
     /// Daemon of the machine cannot give the unit its secrets.
@@ -112,6 +115,7 @@ impl fmt::Display for RejectReason {
                 let away = if *is_away { ", which is away" } else { "" };
                 write!(f, "the data `{name}` is on the machine {machine:.SHORT_ID_CHARS$}{away}")
             }
+            Self::Copy { why } => f.write_str(why),
             Self::State => f.write_str("its StateDirectory is on another machine"),
             Self::NoSecrets => {
                 f.write_str("its fleetd is too old for Secret=, or has no certificate")
@@ -327,6 +331,13 @@ impl<'a> Placements<'a> {
         self.candidates.get(machine).map_or(0, Candidate::load)
     }
 
+    /// Returns `true` if a machine has an instance of a unit's template.
+    pub fn has_sibling(&self, unit: &Unit, machine: &str) -> bool {
+        let start = format!("{}@", unit.name.prefix());
+        let candidate = self.candidates.get(machine);
+        candidate.is_some_and(|candidate| candidate.names().any(|name| name.starts_with(&start)))
+    }
+
     /// Returns the machines that accept new units, those with the fewest first.
     pub fn open_machines(&self) -> impl DoubleEndedIterator<Item = &'a str> {
         self.by_load.iter().map(|(_, id)| *id)
@@ -369,17 +380,7 @@ impl<'a> Placements<'a> {
         let candidate = &self.candidates[machine];
         let name = unit.name.as_str();
         let requirements = &unit.requirements;
-        for name in unit.data() {
-            let home = self.cluster.home_of(name).or_else(|| self.new_data.get(name));
-            if let Some(home) = home.filter(|home| *home != machine) {
-                let is_away = !self.has(home);
-                return Err(RejectReason::Data {
-                    name: name.into(),
-                    machine: home.clone(),
-                    is_away,
-                });
-            }
-        }
+        self.has_data(unit, machine)?;
         if !requirements.accepts_id(&candidate.machine.id) {
             let wanted = requirements.machine_id.clone().unwrap_or_default();
             return Err(RejectReason::OtherMachine { wanted });
@@ -422,6 +423,22 @@ impl<'a> Placements<'a> {
         mutual.map_or(Ok(()), |(other, _)| {
             Err(RejectReason::ReplaceEachOther { unit: other.clone() })
         })
+    }
+
+    /// Checks that all data of a unit is on a machine, or may begin there.
+    fn has_data(&self, unit: &Unit, machine: &str) -> Result<(), RejectReason> {
+        for name in unit.data() {
+            let home = self.cluster.home_of(name).or_else(|| self.new_data.get(name));
+            if let Some(home) = home.filter(|home| *home != machine) {
+                let is_away = !self.has(home);
+                let name = name.to_owned();
+                return Err(RejectReason::Data { name, machine: home.clone(), is_away });
+            }
+            if !self.cluster.data().contains_key(name) {
+                Standing::of(self.cluster, name).may_settle(machine)?;
+            }
+        }
+        Ok(())
     }
 
     /// Chooses a machine: the preferred one, one with a unit to replace, or the one with the fewest units. A

@@ -10,7 +10,10 @@ use crate::daemon::metrics::Metrics;
 use crate::daemon::services::directory::{self, Entry, Place};
 use crate::daemon::view::ClusterView;
 use crate::wire::api::{MetadataChange, Move};
+use crate::wire::copies::{Copies, Newest};
 use crate::wire::data::Home;
+use crate::wire::image::Pin;
+use crate::wire::lock::{self, Lock};
 use crate::wire::registry::{
     JobObject, JobState, Key, LeaseObject, MachineObject, RegistryPaths, RoomObject, StateObject,
     Transit, UnitObject,
@@ -91,6 +94,49 @@ impl RegistryClient {
         let key = Key::Data(name.to_owned());
         match home {
             Some(home) => self.set(&key, to_json(home)).await,
+            None => self.remove(&key, Expect::Anything).await,
+        }
+    }
+
+    /// Writes the record of data, if its last write has this index, or if there is none.
+    pub async fn save_newest(
+        &self,
+        name: &str,
+        record: &Newest,
+        index: Option<u64>,
+    ) -> WriteResult {
+        let write =
+            Write::set(to_json(record)).expecting(index.map_or(Expect::Absent, Expect::Index));
+        self.write(&Key::Newest(name.to_owned()), write).await
+    }
+
+    /// Takes or renews a lock. Returns that of another command, if one has it.
+    pub async fn lock(&self, key: &str, own: &Lock) -> Result<Option<Lock>, KeysFailure> {
+        let key = Key::Lock(key.to_owned());
+        let found = self.get(&key).await?;
+        let other = found.as_ref().and_then(|(text, ..)| serde_json::from_str(text).ok());
+        if let Some(other) = other.filter(|other: &Lock| other.holder != own.holder) {
+            return Ok(Some(other));
+        }
+
+        let expect = found.map_or(Expect::Absent, |(_, index, _)| Expect::Index(index));
+        let write = Write::set(to_json(own)).with_ttl(lock::TTL).expecting(expect);
+        self.write(&key, write).await.map(|()| None)
+    }
+
+    /// Frees a lock, unless another command has it.
+    pub async fn unlock(&self, key: &str, own: &Lock) -> WriteResult {
+        match self.remove(&Key::Lock(key.to_owned()), Expect::Value(to_json(own))).await {
+            Err(failure) if failure.is(Code::TestFailed) => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// Records or removes the image of a service's version.
+    pub async fn set_image(&self, unit: &str, essence: UnitHash, pin: Option<&Pin>) -> WriteResult {
+        let key = Key::Image { unit: unit.to_owned(), essence };
+        match pin {
+            Some(pin) => self.set(&key, to_json(pin)).await,
             None => self.remove(&key, Expect::Anything).await,
         }
     }
@@ -349,6 +395,7 @@ impl RegistryClient {
         &self,
         machine: &MachineObject,
         vitals: Option<Vitals>,
+        copies: Option<Copies>,
         ttl: Duration,
     ) -> WriteResult {
         let Some(room) = machine.room else { return Ok(()) };
@@ -357,6 +404,7 @@ impl RegistryClient {
             conditions: machine.conditions.clone(),
             features: machine.features,
             vitals,
+            copies,
         };
         self.renew(&Key::Room(machine.id.clone()), &to_json(&object), ttl * 2).await
     }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::daemon::agent::drop_ins::DropIns;
 use crate::daemon::agent::fence::{self, FenceContext, Fences, Uptime};
 use crate::daemon::agent::presence::Presence;
 use crate::daemon::agent::publisher::Publisher;
@@ -27,6 +28,7 @@ use crate::daemon::api::handlers::ApiHandler;
 use crate::daemon::api::server;
 use crate::daemon::chronicle::{self, Chronicler};
 use crate::daemon::config::Config;
+use crate::daemon::data::folder::DataFolder;
 use crate::daemon::engine::Engine;
 use crate::daemon::engine::collector;
 use crate::daemon::engine::drain;
@@ -124,9 +126,9 @@ pub struct Context {
     pub checker: Arc<dyn Checker>,
     /// Addresses of the services. They outlast a reload.
     pub directory: Arc<Directory>,
-    /// Directory of the machine that is in memory, for the secrets and fences of units.
+    /// Directory of the machine that is in memory, for the secrets, fences and drop-ins of units.
     pub run_folder: PathBuf,
-    /// Path of this program, which fences run too.
+    /// Path of this program, which fences and checks of data run too.
     pub program: PathBuf,
     pub uptime: Uptime,
     /// Source of the times of events.
@@ -272,7 +274,9 @@ impl Daemon {
         tasks.spawn_until_stopped("source", source.run(tasks.clone()));
         let address =
             config.public_ip.clone().map_or_else(|| context.address.clone(), fixed_address);
-        let presence = Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl);
+        let copies = DataFolder::below(&context.run_folder).follow_report(&registration);
+        let presence =
+            Presence::new(me.clone(), registry.clone(), view.clone(), config.agent_ttl, copies);
         let (conditions, vitals) = (context.conditions.clone(), context.vitals.clone());
         registration
             .spawn("presence", |stop| presence.run(address.clone(), conditions, vitals, stop));
@@ -402,6 +406,7 @@ fn features(config: &Config) -> Features {
         worker: role == Some(Role::Worker),
         stacks: true,
         fences: true,
+        generations: true,
     }
 }
 
@@ -438,11 +443,12 @@ fn start_agent(
 ) -> (watch::Receiver<LoadedUnits>, oneshot::Receiver<Agent>) {
     let loaded_units = watch::Sender::new(LoadedUnits::default());
     let subscription = loaded_units.subscribe();
+    let drop_ins = DropIns { run: context.run_folder.clone(), program: context.program.clone() };
     let publisher = Publisher::new(
         &me.id,
         registry.clone(),
-        registry.view(),
         context.systemd.clone(),
+        drop_ins.clone(),
         config.agent_ttl,
         loaded_units.subscribe(),
     );
@@ -475,6 +481,7 @@ fn start_agent(
         systemd: context.systemd.clone(),
         folder: UnitFolder::at(&config.units_directory),
         secrets: SecretFolder::below(&context.run_folder),
+        drop_ins,
     };
     let agent = Agent::new(agent_context, loaded_units, tasks);
     let (back, returned) = oneshot::channel();

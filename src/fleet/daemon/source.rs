@@ -17,7 +17,8 @@ use crate::daemon::agent::plan::{DesiredUnit, DesiredUnits};
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::ClusterView;
-use crate::wire::registry::{Feed, Feeding, LeaseObject};
+use crate::wire::copies::Permit;
+use crate::wire::registry::{FedUnit, Feed, Feeding, LeaseObject};
 use crate::wire::{UnitFile, UnitHash, UnitName};
 use base::tasks::Tasks;
 use rpc::keys::KeysFailure;
@@ -157,8 +158,11 @@ impl Source {
         files: &mut BTreeMap<UnitHash, Arc<UnitFile>>,
     ) -> DesiredUnits {
         let mut known = std::mem::take(files);
-        let mut desired =
-            DesiredUnits { units: BTreeMap::new(), incomplete: feed.incomplete.clone() };
+        let mut desired = DesiredUnits {
+            units: BTreeMap::new(),
+            incomplete: feed.incomplete.clone(),
+            permits: feed.permits.clone(),
+        };
         let mut can_ask = true;
         for (name, fed) in &feed.units {
             let mut file = known.get(&fed.hash).cloned();
@@ -174,10 +178,11 @@ impl Source {
             known.insert(fed.hash, file.clone());
             files.insert(fed.hash, file.clone());
             let unit = Arc::new(Unit::with_hash(unit, file, fed.hash));
-            desired.units.insert(
-                name.clone(),
-                DesiredUnit { unit, launched: fed.launched, is_hidden: fed.hidden },
-            );
+            for data in unit.data() {
+                desired.permits.entry(data.to_owned()).or_insert(Permit::Unchecked);
+            }
+            let FedUnit { launched, hidden: is_hidden, image, .. } = fed.clone();
+            desired.units.insert(name.clone(), DesiredUnit { unit, launched, is_hidden, image });
         }
         desired
     }

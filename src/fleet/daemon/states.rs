@@ -6,7 +6,7 @@ use std::ops::Bound::{Included, Unbounded};
 use crate::wire::registry::StateObject;
 
 /// States of one unit.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct UnitStates {
     /// States sorted by the id of their machine. Only global units have several.
     current: Vec<StateObject>,
@@ -28,7 +28,7 @@ impl UnitStates {
 }
 
 /// States of all units.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct States {
     by_unit: BTreeMap<String, UnitStates>,
     by_machine: BTreeMap<String, BTreeSet<String>>,

@@ -84,6 +84,9 @@ pub struct UnitState {
     /// Health of a launched unit with `[X-Service]`. Not in fleet 1.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<HealthReport>,
+    /// Answer of a job that prepares a deploy. Not in fleet 1.0.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub output: String,
 }
 
 /// A machine of the cluster.
@@ -100,6 +103,9 @@ pub struct Machine {
     /// `true` if it has joined by a token.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_worker: bool,
+    /// `true` if it reports its copies of data, and stops their units for a transfer.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reports_data: bool,
 }
 
 /// A machine that is in danger. `/conditions` lists these.

@@ -2,11 +2,18 @@
 //!
 //! | route | body | effect |
 //! |---|---|---|
-//! | `GET /data` | | a list of [`Data`] |
-//! | `PUT /data/{key}` | [`Home`] | says that the data is on this machine now |
+//! | `GET /data` | | a list of [`Data`]; with `?all=true` also those without a machine |
+//! | `PUT /data/{key}` | [`Home`] | chooses the copy on this machine |
 //! | `DELETE /data/{key}` | | forgets where it is |
 
+use std::path::Path;
+
 use serde::{Deserialize, Serialize};
+
+use base::sha256::Sha256;
+
+/// Query parameter that adds the data without a machine to the list.
+pub const ALL: &str = "all";
 
 /// Longest name, in bytes.
 const NAME_BYTES_MAX: usize = 250;
@@ -20,13 +27,59 @@ pub struct Home {
 }
 
 /// Data, as the API shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Data {
     pub name: String,
+    /// Id of its machine; empty if it has none.
     #[serde(rename = "machineID")]
     pub machine: String,
     /// Units that name it, without templates.
     pub units: Vec<String>,
+    /// Last known address of its machine.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// Reason why its units cannot start, with the commands that decide; empty if they can.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub problem: String,
+    /// Copies that the present machines report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<ReportedCopy>,
+}
+
+/// Copy of data on one machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportedCopy {
+    #[serde(rename = "machineID")]
+    pub machine: String,
+    /// `None` if it has no mark.
+    pub generation: Option<u64>,
+    pub state: CopyState,
+    /// `true` if the machine may not lead, as no worker may. Then only the owner can choose this copy.
+    #[serde(default, rename = "isUnproved", skip_serializing_if = "std::ops::Not::not")]
+    pub is_unproved: bool,
+}
+
+/// Standing of a copy among the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CopyState {
+    /// Units start on it.
+    Newest,
+    /// Another one has replaced it, or it was forgotten.
+    Old,
+    /// The registry does not know its data.
+    Orphan,
+    /// It is a volume without files.
+    Empty,
+    /// Only the owner can tell whether it is the right one.
+    #[serde(other)]
+    Doubtful,
+}
+
+impl std::fmt::Display for CopyState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
 }
 
 /// Returns `true` for a name that Docker accepts for a volume or a container.
@@ -55,4 +108,14 @@ pub fn key_of(name: &str) -> String {
 /// Returns the name of a [`key_of`].
 pub fn name_of(key: &str) -> String {
     key.replace(':', "/")
+}
+
+/// Returns the name of the files that a machine keeps about data. A key may be too long for that.
+pub fn file_name(name: &str) -> String {
+    hex::encode(&Sha256::digest(name)[..12])
+}
+
+/// Returns `true` for the same data, and for a directory and one below it.
+pub fn overlaps(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }

@@ -13,9 +13,11 @@
 //! ```text
 //!  job/<unit>/service         a deployed service   moves/<unit>     requested machine
 //!  job/<unit>/version-<hash>  text of a version    transits/<unit>  move under way
-//!  rooms/<id>                 memory, CPUs, conditions and vitals of a machine, while it is registered
+//!  job/<unit>/image-<essence> image of a version    locks/<key>      transfer or deploy under way
+//!  rooms/<id>                 memory, CPUs, conditions, vitals and copies of a machine, while it is registered
 //!  machines/<id>/absent       mark of a machine that has vanished and left metadata
 //!  data/<key>                 machine that has the files of a `Data=`
+//!  newest/<key>               mark of their newest copy
 //!  _feeds/<id>                units of one machine, in a large cluster
 //!  _grants/<id>               units of a worker, by which the store knows its rights
 //!  _routes/<service>          route of a deployed service, for load balancers
@@ -28,6 +30,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::wire::copies::{Copies, Permit};
 use crate::wire::data;
 use crate::wire::service_api::Condition;
 use crate::wire::service_record::digits;
@@ -122,6 +125,16 @@ pub enum Key {
     Transit(String),
     /// `data/<key>`: a [`Home`](data::Home). This has the name.
     Data(String),
+    /// `newest/<key>`: a [`Newest`](crate::wire::copies::Newest). This has the name.
+    Newest(String),
+    /// `locks/<key>`: a [`Lock`](crate::wire::lock::Lock).
+    Lock(String),
+    /// `job/<unit>/image-<essence>`: a [`Pin`](crate::wire::image::Pin).
+    Image {
+        /// Name of the template or global unit.
+        unit: String,
+        essence: UnitHash,
+    },
     /// `job/<unit>/service`: a [`ServiceRecord`](crate::wire::service_record::ServiceRecord).
     Service(String),
     /// `job/<unit>/version-<hash>`: a [`UnitObject`].
@@ -175,6 +188,9 @@ impl RegistryPaths {
             Key::Room(id) => format!("{prefix}/rooms/{id}"),
             Key::Transit(unit) => format!("{prefix}/transits/{unit}"),
             Key::Data(name) => format!("{prefix}/data/{}", data::key_of(name)),
+            Key::Newest(name) => format!("{prefix}/newest/{}", data::key_of(name)),
+            Key::Lock(key) => format!("{prefix}/locks/{key}"),
+            Key::Image { unit, essence } => format!("{prefix}/job/{unit}/image-{essence}"),
             Key::Service(unit) => format!("{prefix}/job/{unit}/service"),
             Key::Version { unit, hash } => format!("{prefix}/job/{unit}/version-{hash}"),
             Key::EngineLeader => format!("{prefix}/lease/engine-leader"),
@@ -249,6 +265,9 @@ impl RegistryPaths {
             ["job", unit, "target-state", "", ""] => Key::JobTargetState(owned(unit)),
             ["job", unit, "job-state", "", ""] => Key::JobHeartbeat(owned(unit)),
             ["job", unit, "service", "", ""] => Key::Service(owned(unit)),
+            ["job", unit, other, "", ""] if let Some(essence) = other.strip_prefix("image-") => {
+                Key::Image { unit: owned(unit), essence: essence.parse().ok()? }
+            }
             ["job", unit, other, "", ""] => Key::Version {
                 unit: owned(unit),
                 hash: other.strip_prefix("version-")?.parse().ok()?,
@@ -256,6 +275,8 @@ impl RegistryPaths {
             ["rooms", id, "", "", ""] if !id.is_empty() => Key::Room(owned(id)),
             ["transits", unit, "", "", ""] if !unit.is_empty() => Key::Transit(owned(unit)),
             ["data", key, "", "", ""] if !key.is_empty() => Key::Data(data::name_of(key)),
+            ["newest", key, "", "", ""] if !key.is_empty() => Key::Newest(data::name_of(key)),
+            ["locks", key, "", "", ""] if !key.is_empty() => Key::Lock(owned(key)),
             ["unit", hash, "", "", ""] => Key::Unit(hash.parse().ok()?),
             ["state", unit, "", "", ""] if !unit.is_empty() => Key::LegacyState(owned(unit)),
             ["states", unit, machine, "", ""] if !machine.is_empty() => {
@@ -338,6 +359,9 @@ pub struct Features {
     /// `true` if it knows `Fence=`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub fences: bool,
+    /// `true` if as the leader it keeps the records of the newest copies.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub generations: bool,
 }
 
 /// Value of `rooms/<id>`.
@@ -354,6 +378,9 @@ pub struct RoomObject {
     pub features: Features,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vitals: Option<Vitals>,
+    /// `None` if the machine does not look at its data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies: Option<Copies>,
 }
 
 /// Memory and CPUs, of a machine or for a unit.
@@ -423,6 +450,9 @@ pub struct StateObject {
     /// Health of a launched unit with `[X-Service]`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health: Option<Box<HealthReport>>,
+    /// Answer of a job that prepares a deploy.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub output: String,
 }
 
 /// Health of a unit on its machine.
@@ -463,10 +493,13 @@ pub struct Feed {
     pub is_engine: bool,
     /// Its dynamic metadata.
     pub metadata: BTreeMap<String, String>,
+    /// Conditions for its data, by name. An older leader gives none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub permits: BTreeMap<String, Permit>,
 }
 
 /// Unit in a [`Feed`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FedUnit {
     #[serde(with = "digits")]
     pub hash: UnitHash,
@@ -475,6 +508,9 @@ pub struct FedUnit {
     /// `true` if clients should not find it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hidden: bool,
+    /// Image of its version, with a digest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
 }
 
 /// Promise of a leader to keep the feeds of all machines.
@@ -617,6 +653,10 @@ mod tests {
             (name, name).prop_map(|(unit, machine)| Key::State { unit, machine }),
             name.prop_map(Key::Machine),
             (name, name).prop_map(|(machine, key)| Key::Metadata { machine, key }),
+            name.prop_map(Key::Newest),
+            name.prop_map(Key::Lock),
+            (name, any::<[u8; 20]>())
+                .prop_map(|(unit, hash)| Key::Image { unit, essence: UnitHash(hash) }),
             Just(Key::EngineLeader),
             Just(Key::EngineVersion),
         ]

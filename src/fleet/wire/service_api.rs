@@ -5,12 +5,14 @@
 //! | `GET /services`, `GET /services/{name}` | | a list of [`Service`], or one |
 //! | `PUT /services/{unit}` | [`Deploy`] | deploys a file |
 //! | `POST /services/{name}` | [`ServiceChange`] | scales, promotes or rolls back |
+//! | `POST /check` | [`Trial`] | refuses as these deploys would, and changes nothing |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::wire::image::Pin;
 use crate::wire::service_record::{Hold, Version};
 use crate::wire::unit_file::{UnitFile, UnitOption};
 
@@ -32,6 +34,17 @@ impl Deploy {
     pub fn of(file: &UnitFile) -> Self {
         Self { options: file.options().to_vec(), hold: None }
     }
+}
+
+/// Changes of several services, to be checked together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Trial {
+    /// Services that are destroyed first.
+    pub destroyed: Vec<String>,
+    /// Services that are deployed again unchanged.
+    pub kept: Vec<String>,
+    /// Names and lines of the files, in the order of their deploys.
+    pub deployed: Vec<(String, Vec<UnitOption>)>,
 }
 
 /// Request to change a service.
@@ -74,6 +87,12 @@ pub struct Service {
     /// `true` if it runs once for each version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_job: bool,
+    /// Images of the versions, by their [`essence`](crate::wire::image::essence).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub images: BTreeMap<String, Pin>,
+    /// Data of the stable version that the next one does not use.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub left_behind: BTreeSet<String>,
     /// Last versions, the oldest first.
     pub versions: Vec<Version>,
     /// Instances, by their number or machine.

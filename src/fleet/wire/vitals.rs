@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Units of the system's daemons, without `.service`.
-pub const DAEMONS: [&str; 9] = [
+pub const DAEMONS: [&str; 10] = [
     "containerd",
     "corebox-trust",
     "docker",
     "etcd",
     "etcd2",
     "flanneld",
+    "fleet-data",
     "locksmithd",
     "update-engine",
     "vulcand",

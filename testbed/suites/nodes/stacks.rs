@@ -99,14 +99,19 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     steps.step("a build is pushed to a private registry, and both machines pull it", || {
         private_build(&cluster, &desk);
     });
+    steps.step("a version is one image, and its VOLUME outlasts all but its removal", || {
+        image_with_a_volume(&cluster, &desk);
+    });
     steps.step("data.md", || {
         desk.page("data.md");
         desk.has_record();
     });
-    steps.step("a machine imports data for itself, without ssh", || {
-        let script = "set -e; mkdir seed; seq 200000 > seed/file
-            tar -C seed -c . | fleetctl data import seed --machine $(cat /etc/machine-id)
-            fleetctl data export seed | tar -xO ./file | cmp - seed/file";
+    steps.step("a machine imports data for itself, into a mount point that must have room", || {
+        let script = "set -e; mkdir seed; seq 200000 > seed/file; id=$(cat /etc/machine-id)
+            sudo mkdir -p /srv/disk; sudo mount -t tmpfs -o size=2M none /srv/disk
+            tar -C seed -cz . | fleetctl data import /srv/disk --machine $id
+            if tar -C seed -c . | fleetctl data import /srv/disk; then exit 1; fi
+            fleetctl data export /srv/disk | tar -xO ./file | cmp - seed/file";
         cluster.machine(1).ssh().run(script).unwrap();
     });
     steps.step("the stack is destroyed, and deployed again", || {
@@ -142,6 +147,44 @@ fn private_build(cluster: &Cluster, desk: &Desk) {
     let page = "docker exec $(docker ps -qf name=site.own) cat /www/index.html";
     assert_eq!(cluster.machine(2).ssh().run(page).unwrap(), "built here\n");
     ssh.run_within("fleetctl destroy own/compose.yaml", BOOT).unwrap();
+}
+
+/// The member builds the images, and pushes them to the lab's registry under one tag.
+fn image_with_a_volume(cluster: &Cluster, desk: &Desk) {
+    let image = format!("{}:5000/keeps", Net::host());
+    let push = |word: &str| {
+        let recipe = format!("FROM {}\\nVOLUME /state\\nENV WORD={word}\\n", registry::IMAGE);
+        let script =
+            format!("printf '{recipe}' | docker build -qt {image} - && docker push {image}");
+        cluster.machine(1).ssh().run_within(&script, BOOT).unwrap();
+    };
+    let has = |word: &str| {
+        let ask = with_agent("fleetctl exec db.keeps -- sh -c 'echo $WORD $(cat /state/record)'");
+        assert_eq!(desk.operator.until(&ask, SOON).unwrap(), format!("{word} {RECORD}\n"));
+    };
+
+    push("one");
+    desk.run(&format!(
+        "echo 'name: keeps\nservices: {{db: {{image: \"{image}\", x-service: {{HealthyAfter: 0}}}}}}' > keeps.yaml
+        fleetctl deploy keeps.yaml; echo {RECORD} | fleetctl exec db.keeps -- sh -c 'cat > /state/record'"
+    ));
+    push("two");
+    desk.run("fleetctl data export $(fleetctl data list | grep -o '^keeps[^ ]*') > keeps.tar");
+    has("one");
+    desk.run("fleetctl deploy --pull keeps.yaml");
+    has("two");
+    desk.run("fleetctl rollback db.keeps");
+    has("one");
+
+    // systemd restarts the unit, and Docker would create the volume anew.
+    let remove = "sudo docker rm -f db.keeps-1 && sudo docker volume rm $(sudo docker volume ls -qf name=keeps)";
+    desk.run(&format!("fleetctl ssh db.keeps@1 '{remove}'"));
+    let waits = "fleetctl journal db.keeps@1 | grep 'Waiting: the data .* is missing' \
+                 && { corebox status || true; } | grep 'is missing; `fleetctl data import'";
+    desk.operator.until(&with_agent(waits), SOON).unwrap();
+    desk.run("fleetctl data import $(fleetctl data list | grep -o '^keeps[^ ]*') < keeps.tar");
+    has("one");
+    desk.run("fleetctl destroy keeps.yaml");
 }
 
 fn deploy_under_load(desk: &Desk) {

@@ -219,7 +219,7 @@ mod tests {
             id: ID.into(),
             primary_ip: "10.0.0.1".into(),
             metadata: metadata.map(|(key, value)| (key.into(), value.into())).into(),
-            is_worker: false,
+            ..Machine::default()
         };
         CellContext { machines: [(ID.to_owned(), machine)].into(), ids }
     }

@@ -1,50 +1,33 @@
-//! `fleetctl data`: lists, forgets, exports and imports what `Data=` names.
+//! `fleetctl data`: lists, chooses, forgets, exports and imports what `Data=` names.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
-use std::time::Duration;
 
-use clap::{Arg, ArgMatches, Command};
-use tokio::time::{Instant, sleep};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::cli::fleetctl::columns::{Ids, machine_label};
 use crate::cli::fleetctl::remote::label;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::cli::fleetctl::transfer::{Action, Destination, Transfer};
 use crate::client::StateFilter;
-use crate::ssh::command::{Input, quoted};
-use crate::wire::JobState;
 use crate::wire::api::Machine;
-use crate::wire::data::{self, Data};
+use crate::wire::data::{self, CopyState, Data};
 use base::cli::output::{Format, Listing, format_argument};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const STOP_TIMEOUT: Duration = Duration::from_mins(10);
+/// Least likeness, from 0 to 1, of a name that a mistyped one may mean.
+const LIKENESS_MIN: f32 = 0.7;
 
-/// Writes the directory `$dir` as an archive.
-const EXPORT: &str = r#"tar --numeric-owner --xattrs --sparse -cf - -C "$dir" ."#;
-
-/// Reads an archive into `$dir`. That changes only when the archive is complete, and its old files are kept.
-///
-/// tar succeeds if its input ends between two files. With `--block-number` it says whether it has found the NULs that
-/// end every archive, and after how many blocks.
-const IMPORT: &str = r#"dir=$(realpath -m "$dir"); new=$dir.import
-rm -rf "$new"; mkdir -p "$new"; trap 'rm -rf "$new"' EXIT
-end=$(LC_ALL=C tar --block-number --numeric-owner --xattrs --xattrs-include='*' -xpf - -C "$new")
-case $end in
-    'block '[1-9]*'Block of NULs'*) ;;
-    *) echo 'The archive is empty, or cut short' >&2; exit 1 ;;
-esac
-sync -f "$new"
-if [ -e "$dir" ] && ! rmdir "$dir" 2> /dev/null; then
-    old=$dir.before-$(date -u +%Y%m%dT%H%M%S); mv -T "$dir" "$old"; echo "The earlier files are in $old" >&2
-fi
-mv -T "$new" "$dir"; sync -f "$dir""#;
+type Machines = BTreeMap<String, Machine>;
 
 #[derive(Debug)]
 pub(super) enum Verb {
     List(Format),
+    /// List each copy.
+    ListAll(Format),
     Forget(String),
-    Export(String),
-    /// The name, and the start of a machine's id.
+    /// Each has the name, and the start of a machine's id.
+    Use(String, String),
+    Export(String, Option<String>),
     Import(String, Option<String>),
 }
 
@@ -52,254 +35,323 @@ pub(super) fn command() -> Command {
     let named = |verb, about| {
         Command::new(verb).about(about).arg(Arg::new("name").value_name("NAME").required(true))
     };
-    let machine = Arg::new("machine").long("machine").value_name("ID");
+    let machine = |help| Arg::new("machine").long("machine").value_name("ID").help(help);
+    let all = Arg::new("all").long("all").action(ArgAction::SetTrue);
+
     Command::new("data")
         .about("List, save and move the data that keeps services on their machines")
         .subcommand_required(true)
         .subcommands([
             Command::new("list")
                 .about("List the names, their machines and their units")
+                .arg(all.help("List each copy on the machines, also old ones and orphans"))
                 .arg(format_argument()),
-            named("export", "Write the files as a tar archive; their units stop meanwhile"),
+            named("export", "Write the files as a tar archive; their units stop meanwhile")
+                .arg(machine("Export the copy on this machine, even if it is old")),
             named("import", "Replace the files by a tar archive from standard input")
-                .arg(machine.help("Put them on this machine, to which their units then move")),
-            named("forget", "Let its units start empty on any machine; the files are not deleted"),
+                .arg(machine("Put them on this machine, to which their units then move")),
+            named("use", "Declare the files on one machine to be the newest copy")
+                .arg(machine("The machine, to which the units then move").required(true)),
+            named("forget", "Let its units start empty; the files are not deleted"),
         ])
 }
 
 impl Verb {
     pub(super) fn of(verb: &str, matches: &ArgMatches) -> Self {
-        let name = || {
-            matches
-                .get_one::<String>("name")
-                .map_or("", |name| name.trim_end_matches('/'))
-                .to_owned()
-        };
+        let text = |id| matches.get_one::<String>(id).cloned();
+        let name = || text("name").unwrap_or_default().trim_end_matches('/').to_owned();
+        let format = || matches.get_one("output").copied().unwrap_or_default();
+
         match verb {
             "forget" => Self::Forget(name()),
-            "export" => Self::Export(name()),
-            "import" => Self::Import(name(), matches.get_one("machine").cloned()),
-            _ => Self::List(matches.get_one("output").copied().unwrap_or_default()),
+            "use" => Self::Use(name(), text("machine").unwrap_or_default()),
+            "export" => Self::Export(name(), text("machine")),
+            "import" => Self::Import(name(), text("machine")),
+            _ if matches.get_flag("all") => Self::ListAll(format()),
+            _ => Self::List(format()),
         }
     }
 }
 
-/// Returns the command line that runs a script as root, with the directory of some data in `$dir`.
-fn line(name: &str, script: &str) -> String {
-    // Docker mounts a volume with options only while a container uses it.
-    let inspect = r#"dir=$(docker volume inspect -f '{{if not .Options}}{{.Mountpoint}}{{end}}' "$0")
-: "${dir:?the volume has driver options; copy its device}""#;
-    let find = match (name.starts_with('/'), script == IMPORT) {
-        (true, _) => "dir=$0".to_owned(),
-        (false, true) => format!("docker volume create \"$0\" > /dev/null\n{inspect}"),
-        (false, false) => inspect.to_owned(),
+/// Returns the name of a machine for people, also of one that is away.
+pub(super) fn place(id: &str, machines: &Machines) -> String {
+    let address = machines.get(id).map_or("away", |machine| &machine.primary_ip);
+    machine_label(id, address, Ids::Short)
+}
+
+/// Returns the hint for a name that no unit has.
+fn hint(name: &str, all: &[Data]) -> String {
+    let others = all.iter().filter(|data| data.name != name);
+    let names: Vec<_> = others.map(|data| &*data.name).collect();
+    match similar::get_close_matches(name, &names, 1, LIKENESS_MIN)[..] {
+        [meant] => format!("hint: did you mean `{meant}`?"),
+        _ => "hint: `fleetctl data list --all` lists the names".to_owned(),
+    }
+}
+
+/// Returns the rows of `data list --all` for one name.
+fn copy_rows(data: &Data, machines: &Machines) -> Vec<Vec<String>> {
+    let row = |id: &str, generation: Option<u64>, state: &str| {
+        let generation = generation.map_or("-".to_owned(), |number| number.to_string());
+        let units = if id == data.machine { data.units.join(",") } else { String::new() };
+        vec![data.name.clone(), place(id, machines), generation, state.to_owned(), units]
     };
-    format!("sudo sh -ec {} {}", quoted(&format!("{find}\n{script}")), quoted(name))
+
+    let is_reported = data.copies.iter().any(|copy| copy.machine == data.machine);
+    let state = match machines.get(&data.machine) {
+        Some(machine) if machine.reports_data && data.problem.is_empty() => "empty",
+        Some(machine) if machine.reports_data => "missing",
+        Some(_) | None => "unknown",
+    };
+    let own = (!is_reported && !data.machine.is_empty()).then(|| row(&data.machine, None, state));
+    let copies = data.copies.iter();
+    let copies = copies.map(|copy| row(&copy.machine, copy.generation, &copy.state.to_string()));
+    own.into_iter().chain(copies).collect()
 }
 
 impl Session {
     pub(super) async fn data(&mut self) -> CommandResult<Vec<Data>> {
-        let all = self
-            .client
-            .data()
-            .await
-            .map_err(|error| self.failed("Error retrieving list of data", &error))?;
+        let all = self.client.data().await;
+        let all = all.map_err(|error| self.failed("Error retrieving list of data", &error))?;
         all.ok_or_else(|| self.refuse("This version of fleetd knows no `Data=` and no stacks"))
     }
 
     pub(super) async fn on_data(&mut self, verb: Verb) -> CommandResult {
         let all = self.data().await?;
         let machines = by_id(self.machines().await?);
-        let (name, target) = match &verb {
+
+        match verb {
             Verb::List(format) => {
-                let cells = |data: &Data| {
-                    let address =
-                        machines.get(&data.machine).map_or("away", |machine| &machine.primary_ip);
-                    vec![
-                        data.name.clone(),
-                        machine_label(&data.machine, address, Ids::Short),
-                        data.units.join(","),
-                    ]
+                let settled: Vec<_> = all.into_iter().filter(|it| !it.machine.is_empty()).collect();
+                let row = |it: &Data| {
+                    vec![it.name.clone(), place(&it.machine, &machines), it.units.join(",")]
                 };
-                let rows: Vec<_> =
-                    all.iter().map(|data| Row { cells: cells(data), data }).collect();
-                let listing = Listing {
-                    headers: &["DATA", "MACHINE", "UNITS"],
-                    rows: &rows,
-                    cells: |row| row.cells.clone(),
-                };
-                self.output.listing(*format, &listing);
-                return Ok(());
+                let rows: Vec<_> = settled.iter().map(row).collect();
+                self.list_data(format, &settled, &["DATA", "MACHINE", "UNITS"], &rows);
+                Ok(())
             }
-            Verb::Import(name, Some(typed)) if data::is_name(name) => {
-                (name, Some(self.machine(Some(typed)).await?))
+            Verb::ListAll(format) => {
+                let rows: Vec<_> = all.iter().flat_map(|it| copy_rows(it, &machines)).collect();
+                let headers = &["DATA", "MACHINE", "GENERATION", "STATE", "UNITS"];
+                self.list_data(format, &all, headers, &rows);
+                Ok(())
             }
-            Verb::Import(name, _) | Verb::Export(name) | Verb::Forget(name) => (name, None),
-        };
-        let known = all.iter().find(|data| data.name == *name);
-        let Some(id) = target.or(known.map(|data| data.machine.clone())) else {
-            return Err(self.refuse(format_args!(
-                "No machine has data `{name}`\nhint: `fleetctl data list` lists the names"
-            )));
-        };
-        if matches!(verb, Verb::Forget(_)) {
-            let forgotten = self.client.move_data(name, None).await;
-            forgotten.map_err(|error| self.failed("Error forgetting data", &error))?;
-            self.output.line(format_args!(
-                "Forgot {name}; its files stay on {}",
-                machine_label(&id, "", Ids::Short)
-            ));
-            return Ok(());
+            Verb::Forget(name) => {
+                let data = self.known(&name, &all)?;
+                self.forget(data, &machines).await
+            }
+            Verb::Export(name, typed) => {
+                let data = self.known(&name, &all)?;
+                self.export(data, typed.as_deref(), &machines).await
+            }
+            Verb::Use(name, typed) => {
+                let (data, machine) = self.target(&name, Some(&typed), &all, &machines).await?;
+                self.use_copy(&data, machine, &machines).await?;
+                self.conclude_move(&data, machine, &all).await
+            }
+            Verb::Import(name, typed) => {
+                let (data, machine) = self.target(&name, typed.as_deref(), &all, &machines).await?;
+                self.import(&data, machine).await?;
+                self.conclude_move(&data, machine, &all).await
+            }
         }
+    }
+
+    fn list_data(
+        &mut self,
+        format: Format,
+        all: &[Data],
+        headers: &'static [&'static str],
+        rows: &[Vec<String>],
+    ) {
+        if format != Format::Table {
+            let listing = Listing { headers: &[], rows: all, cells: |_| Vec::new() };
+            return self.output.listing(format, &listing);
+        }
+
+        self.output.listing(format, &Listing { headers, rows, cells: Clone::clone });
+        for data in all.iter().filter(|data| !data.problem.is_empty() && !data.units.is_empty()) {
+            self.output.complain(format_args!("WARNING: {}", data.problem));
+        }
+    }
+
+    fn known<'a>(&mut self, name: &str, all: &'a [Data]) -> CommandResult<&'a Data> {
+        let found = all.iter().find(|data| data.name == name);
+        found.ok_or_else(|| {
+            self.refuse(format_args!("No machine has data `{name}`\n{}", hint(name, all)))
+        })
+    }
+
+    /// Returns data that may be new, and the machine that is to have it.
+    async fn target<'a>(
+        &mut self,
+        name: &str,
+        typed: Option<&str>,
+        all: &[Data],
+        machines: &'a Machines,
+    ) -> CommandResult<(Data, &'a Machine)> {
+        let is_new = all.iter().all(|data| data.name != name);
+        let data = if is_new && typed.is_some() && data::is_name(name) {
+            Data { name: name.to_owned(), ..Data::default() }
+        } else {
+            self.known(name, all)?.clone()
+        };
+
+        let id = self.machine_of(&data, typed).await?;
         let machine = machines.get(&id).ok_or_else(|| {
             self.refuse(format_args!(
-                "The machine {} of `{name}` is away",
+                "The machine {} of `{name}` is away\nhint: `--machine` names another one",
                 machine_label(&id, "", Ids::Short)
             ))
         })?;
-        let is_import = matches!(verb, Verb::Import(..));
-        if if is_import { std::io::stdin().is_terminal() } else { std::io::stdout().is_terminal() }
-        {
+        Ok((data, machine))
+    }
+
+    /// Returns the id of the typed machine, or else of the data's own.
+    async fn machine_of(&mut self, data: &Data, typed: Option<&str>) -> CommandResult<String> {
+        match typed {
+            Some(_) => self.machine(typed).await,
+            None if data.machine.is_empty() => Err(self.refuse(format_args!(
+                "The data `{}` has no machine\n\
+                 hint: name one by `--machine`; `fleetctl data list --all` shows the copies",
+                data.name
+            ))),
+            None => Ok(data.machine.clone()),
+        }
+    }
+
+    async fn forget(&mut self, data: &Data, machines: &Machines) -> CommandResult {
+        if data.problem.is_empty() || self.has_active_unit(data).await? {
+            let forgotten = self.client.move_data(&data.name, None, None).await;
+            forgotten.map_err(|error| self.failed("Error forgetting data", &error))?;
+        } else {
+            // Its units wait for it.
+            self.transfer(Transfer { data, files: None, destination: Destination::Forgotten })
+                .await?;
+        }
+
+        let full = data.copies.iter().filter(|copy| copy.state != CopyState::Empty);
+        let mut holders: Vec<_> = full.map(|copy| &copy.machine).collect();
+        let is_unseen = machines.get(&data.machine).is_none_or(|machine| !machine.reports_data);
+        holders.extend((is_unseen && !data.machine.is_empty()).then_some(&data.machine));
+
+        let holders: Vec<_> = holders.iter().map(|id| machine_label(id, "", Ids::Short)).collect();
+        let files =
+            (!holders.is_empty()).then(|| format!("; its files stay on {}", holders.join(", ")));
+        self.output.line(format_args!("Forgot {}{}", data.name, files.unwrap_or_default()));
+        Ok(())
+    }
+
+    async fn has_active_unit(&mut self, data: &Data) -> CommandResult<bool> {
+        for unit in &data.units {
+            let states = self.client.states(StateFilter::Unit(unit)).await;
+            let states = states.map_err(|error| self.failed("Error forgetting data", &error))?;
+            if states.iter().any(|state| state.systemd_active_state == "active") {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn export(&mut self, data: &Data, typed: Option<&str>, all: &Machines) -> CommandResult {
+        if typed.is_none() && !data.problem.is_empty() {
+            return Err(self.refuse(format_args!(
+                "Error exporting: {}\nhint: with `--machine`, any copy is exported",
+                data.problem
+            )));
+        }
+        if std::io::stdout().is_terminal() {
             return Err(self.refuse("The archive needs a file or a pipe, and no terminal"));
         }
-        self.transfer(name, machine, known.map(|data| &*data.units).unwrap_or_default(), is_import)
+
+        let id = self.machine_of(data, typed).await?;
+        let Some(machine) = all.get(&id) else { return self.salvage(data).await };
+        let site = self.site(machine).await?;
+        if typed.is_some() {
+            self.on_files(Action::Look, data, &site).await?;
+        }
+        if id != data.machine {
+            return self.on_files(Action::Export, data, &site).await;
+        }
+
+        let files = Some((Action::Export, &site));
+        self.transfer(Transfer { data, files, destination: Destination::Same }).await
+    }
+
+    /// Exports from a machine that runs outside of the cluster, as a revoked one does.
+    async fn salvage(&mut self, data: &Data) -> CommandResult {
+        let Data { name, machine: id, address, .. } = data;
+        let away = format!("The machine {} of `{name}` is away", machine_label(id, "", Ids::Short));
+        if address.is_empty() {
+            return Err(self.refuse(away));
+        }
+
+        self.output.complain(format_args!("{away}; trying its last address, {address}"));
+        let machine = Machine { id: id.clone(), primary_ip: address.clone(), ..Machine::default() };
+        let site = self.site(&machine).await?;
+        self.on_files(Action::Look, data, &site).await?;
+        self.on_files(Action::Salvage, data, &site).await
+    }
+
+    async fn import(&mut self, data: &Data, machine: &Machine) -> CommandResult {
+        if std::io::stdin().is_terminal() {
+            return Err(self.refuse("The archive needs a file or a pipe, and no terminal"));
+        }
+
+        let site = self.site(machine).await?;
+        let files = Some((Action::Import, &site));
+        self.transfer(Transfer { data, files, destination: Destination::Machine(&machine.id) })
             .await
     }
 
-    /// Exports or imports data while its units are stopped. Messages go to standard error.
-    async fn transfer(
-        &mut self,
-        name: &str,
-        machine: &Machine,
-        units: &[String],
-        is_import: bool,
-    ) -> CommandResult {
-        let shell = self.shells.open(machine, &mut self.output).await;
-        let shell = shell.map_err(|error| self.failed("Unable to SSH to remote host", &error))?;
-        self.client.become_patient();
-        let mut stopped = Vec::new();
-        let mut result = self.stop_units(units, &mut stopped).await;
-        if result.is_ok() {
-            let (script, input) =
-                if is_import { (IMPORT, Input::Piped) } else { (EXPORT, Input::Closed) };
-            result = match shell.run(&line(name, script), input).await {
-                Ok(exit) if exit.code() == 0 => Ok(()),
-                Ok(_) => {
-                    Err(self.refuse(format_args!("Error copying {name} on {}", label(machine))))
-                }
-                Err(error) => Err(self.failed(&format!("Error copying {name}"), &error)),
-            };
-        }
-        if result.is_ok() && is_import {
-            let moved = self.client.move_data(name, Some(&machine.id)).await;
-            result =
-                moved.map_err(|error| self.failed("Error giving the data its machine", &error));
-        }
-        for unit in &stopped {
-            let started = self.client.set_desired(unit, JobState::Launched).await;
-            result = result.and(
-                started.map_err(|error| self.failed(&format!("Error starting {unit}"), &error)),
-            );
-        }
-        if result.is_ok() && is_import {
-            self.output.line(format_args!("{name} is on {}", label(machine)));
-            let is_behind = |data: &Data| {
-                data.machine != machine.id && data.units.iter().any(|unit| units.contains(unit))
-            };
-            for behind in self.data().await?.into_iter().filter(is_behind) {
-                self.output.line(format_args!(
-                    "Its units wait until {} is imported there too",
-                    behind.name
-                ));
+    async fn use_copy(&mut self, data: &Data, machine: &Machine, all: &Machines) -> CommandResult {
+        match data.copies.iter().find(|copy| copy.machine == machine.id) {
+            Some(copy) if copy.state == CopyState::Empty => {
+                self.output.complain("WARNING: this copy has no files");
+            }
+            Some(_) => {}
+            // A machine reports only the paths that it has had.
+            None => {
+                let site = self.site(machine).await?;
+                self.on_files(Action::Look, data, &site).await?;
             }
         }
-        result
-    }
 
-    /// Stops the launched ones among some units, and notes them. Waits until none of them all runs.
-    async fn stop_units(&mut self, units: &[String], stopped: &mut Vec<String>) -> CommandResult {
-        for name in units {
-            if self
-                .named_unit(name)
-                .await?
-                .is_some_and(|unit| unit.desired_state == Some(JobState::Launched))
-            {
-                self.output.complain(format_args!(
-                    "Stopping {name} meanwhile; after an interruption, run `fleetctl start {name}`"
-                ));
-                stopped.push(name.clone());
-                let set = self.client.set_desired(name, JobState::Loaded).await;
-                set.map_err(|error| self.failed(&format!("Error stopping {name}"), &error))?;
-            }
+        if machine.id == data.machine {
+            let chosen = self.client.move_data(&data.name, Some(&machine.id), None).await;
+            chosen.map_err(|error| self.failed("Error choosing the copy", &error))?;
+        } else {
+            let destination = Destination::Machine(&machine.id);
+            self.transfer(Transfer { data, files: None, destination }).await?;
         }
-        let until = Instant::now() + STOP_TIMEOUT;
-        for name in units {
-            loop {
-                let states = self.client.states(StateFilter::Unit(name)).await;
-                let states = states
-                    .map_err(|error| self.failed(&format!("Error stopping {name}"), &error))?;
-                if states.iter().all(|state| {
-                    matches!(&*state.systemd_active_state, "inactive" | "failed")
-                        && state.health.is_none()
-                }) {
-                    break;
-                }
-                if Instant::now() > until {
-                    return Err(self.refuse(format_args!("Unit {name} does not stop")));
-                }
-                sleep(POLL_INTERVAL).await;
-            }
+
+        let others = data.copies.iter().filter(|copy| copy.machine != machine.id);
+        for copy in others.filter(|copy| !matches!(copy.state, CopyState::Old | CopyState::Empty)) {
+            let place = place(&copy.machine, all);
+            self.output.line(format_args!("The copy on {place} is old now; its files stay"));
         }
         Ok(())
     }
-}
 
-#[derive(serde::Serialize)]
-struct Row<'a> {
-    #[serde(flatten)]
-    data: &'a Data,
-    #[serde(skip)]
-    cells: Vec<String>,
-}
-
-#[cfg(test)]
-mod tests {
-    use base::host::{Host as _, Linux, Program};
-
-    use super::*;
-
-    async fn run(directory: &std::path::Path, script: &str, input: &[u8]) -> Option<Vec<u8>> {
-        let line = line(&directory.display().to_string(), script).replacen("sudo ", "", 1);
-        let arguments = vec!["-c".into(), line.into()];
-        let program =
-            Program { path: "sh".into(), arguments, input: input.into(), deadline: STOP_TIMEOUT };
-        let ended = Linux::default().run(&program).await.unwrap();
-        (ended.code == Some(0)).then_some(ended.output)
-    }
-
-    #[tokio::test]
-    async fn import_takes_only_a_whole_archive_and_keeps_the_old_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let [from, to] = ["from", "to"].map(|name| {
-            let directory = folder.path().join(name);
-            std::fs::create_dir(&directory).unwrap();
-            std::fs::write(directory.join("record"), name).unwrap();
-            directory
-        });
-        let archive = run(&from, EXPORT, b"").await.unwrap();
-        let records = || {
-            let all = base::directory::list(folder.path()).unwrap().into_iter();
-            all.map(|directory| std::fs::read_to_string(directory.join("record")).unwrap())
-                .collect::<Vec<_>>()
-        };
-        let files = archive.iter().rposition(|byte| *byte != 0).unwrap().next_multiple_of(512);
-        let cut = (0..=files).step_by(256).map(|end| &archive[..end]);
-        for input in cut.chain([&[0; 10_240][..]]) {
-            assert_eq!(run(&to, IMPORT, input).await, None, "{} bytes", input.len());
-            assert_eq!(records(), ["from", "to"]);
+    async fn conclude_move(
+        &mut self,
+        data: &Data,
+        machine: &Machine,
+        all: &[Data],
+    ) -> CommandResult {
+        let Data { name, units, .. } = data;
+        self.output.line(format_args!("{name} is on {}", label(machine)));
+        if units.is_empty() {
+            self.output
+                .complain(format_args!("WARNING: no unit uses `{name}` yet\n{}", hint(name, all)));
         }
-        run(&to, IMPORT, &archive).await.unwrap();
-        assert_eq!(records(), ["from", "from", "to"]);
-        assert_eq!(base::directory::list(&to).unwrap().len(), 1);
+
+        let is_behind = |other: &Data| {
+            other.machine != machine.id && other.units.iter().any(|unit| units.contains(unit))
+        };
+        for Data { name, .. } in self.data().await?.into_iter().filter(is_behind) {
+            self.output.line(format_args!("Its units wait until {name} is imported there too"));
+        }
+        Ok(())
     }
 }

@@ -246,7 +246,7 @@ fn machines() -> Vec<Machine> {
         id: id.into(),
         primary_ip: format!("10.0.0.{}", number + 1),
         metadata: [("rack".to_owned(), number.to_string())].into(),
-        is_worker: false,
+        ..Machine::default()
     };
     MACHINES.into_iter().enumerate().map(machine).collect()
 }

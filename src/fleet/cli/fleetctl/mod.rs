@@ -4,8 +4,8 @@
 //!   command_line, settings ─▶ connect ─▶ session ─┬─▶ content: source of a unit's text
 //!                                                 ├─▶ waiting, why: progress and obstacles
 //!                                                 ├─▶ listings, columns ─▶ output
-//!                                                 ├─▶ deploying, stacks ─▶ compose_files, images
-//!                                                 ├─▶ remote, instances, replaced, data ─▶ shells ─▶ ssh
+//!                                                 ├─▶ deploying, stacks ─▶ compose_files, stack_plan, digests, errands
+//!                                                 ├─▶ remote, instances, replaced, transfer ─▶ shells ─▶ ssh
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
@@ -33,12 +33,15 @@ mod connect;
 mod content;
 mod data;
 mod deploying;
+mod digests;
 mod draining;
+mod errands;
 #[cfg(test)]
 mod fake;
 mod images;
 mod instances;
 mod listings;
+mod locks;
 mod remote;
 mod replaced;
 mod restarting;
@@ -46,11 +49,14 @@ mod secret;
 mod session;
 mod settings;
 mod shells;
+mod stack_plan;
+mod stack_secrets;
 mod stacks;
 mod targets;
 mod terminal;
 #[cfg(test)]
 pub(crate) mod tests;
+mod transfer;
 pub(crate) mod waiting;
 mod why;
 

@@ -1,21 +1,27 @@
 //! `deploy` and `destroy` of Compose files.
 //!
 //! ```text
-//!   translate ─▶ build and push ─▶ set secrets ─▶ pull ─▶ try new ports ─▶ submit all, in order ─▶ follow ─▶ tidy up
+//!   lock ─▶ translate ─▶ build ─▶ find the images ─▶ check, ask ─▶ pull, try new ports ─┐  nothing that runs is changed
+//!        ┌──────────────────────────────────────────────────────────────────────────────┘
+//!        └─▶ set secrets, record the images ─▶ submit all, in order ─▶ follow ─▶ supply spare machines ─▶ tidy up
 //! ```
-//! Nothing that runs is changed before all images are there, and all ports are free.
 
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal as _};
 
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::compose_files::{Disk, tell};
+use crate::cli::fleetctl::digests::Images;
+use crate::cli::fleetctl::errands::{Errand, Failure, Place};
 use crate::cli::fleetctl::images;
-use crate::cli::fleetctl::secret::{self, Vault};
-use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::cli::fleetctl::stack_plan::{Member, Present};
+use crate::client::FleetError;
 use crate::compose::{self, Request, STACK_KEY, Stack};
-use crate::wire::service::SECTION;
+use crate::wire::service::{MachinePort, SECTION};
 use crate::wire::service_api::{Deploy, Service};
-use crate::wire::{ServiceOptions, UnitFile, UnitName};
+use crate::wire::{ServiceOptions, UnitFile, UnitName, lock};
+use base::tasks::blocking;
 
 /// Permission to change the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,108 +43,115 @@ pub(super) struct StackDeploy {
     pub(super) wait_limit: WaitLimit,
 }
 
+/// Deploy whose units are final.
+struct Prepared {
+    stack: Stack,
+    present: Present,
+    images: Images,
+}
+
+impl Prepared {
+    fn changed(&self) -> Vec<&compose::Service> {
+        self.stack.services.iter().filter(|service| self.present.is_changed(service)).collect()
+    }
+}
+
 impl Session {
-    pub(super) async fn deploy_stack(
-        &mut self,
-        StackDeploy { mut request, prunes, wait_limit, .. }: StackDeploy,
-    ) -> CommandResult {
-        let mut stack = compose::translate(&request, &Disk);
-        if stack.notes.refusals.is_empty() {
-            self.read_secrets(&stack, &mut request).await?;
-            stack = compose::translate(&request, &Disk);
-        }
-        tell(&stack, &mut self.output)?;
-        let known = self.services().await?;
+    pub(super) async fn deploy_stack(&mut self, mut deploy: StackDeploy) -> CommandResult {
+        let stack = self.translate(&deploy.request)?;
+        self.services().await?;
         self.client.become_patient();
-        let settled = self.data().await?.into_iter().map(|data| data.name).collect();
-        let rivals = self.rivals(&stack, &known).await?;
-        if let Some(name) = rivals.first().filter(|_| !prunes) {
+
+        let name = stack.name.clone();
+        let held = self.take_lock(lock::of_stack(&name), "Error deploying").await?;
+        let done = held.during(Box::pin(self.deploy_alone(stack, &mut deploy))).await;
+        let result = self.unless_interrupted(done);
+
+        if result.is_err() {
+            held.during(self.remove_errands(&name)).await.ok();
+        }
+        held.release().await;
+        result
+    }
+
+    /// Translates the files. Warnings are shown only with a refusal, since a later translation may have others.
+    fn translate(&mut self, request: &Request) -> CommandResult<Stack> {
+        let stack = compose::translate(request, &Disk);
+        if !stack.notes.refusals.is_empty() {
+            tell(&stack, &mut self.output)?;
+        }
+        Ok(stack)
+    }
+
+    async fn deploy_alone(&mut self, stack: Stack, deploy: &mut StackDeploy) -> CommandResult {
+        self.remove_errands(&stack.name).await?;
+        let prepared = self.prepare(stack, deploy).await?;
+        let Prepared { stack, present, images } = &prepared;
+        tell(stack, &mut self.output)?;
+
+        self.check_secrets(stack, &deploy.request)?;
+        self.check(stack, present).await?;
+        if deploy.consent == Consent::PlanOnly {
+            self.show_plan(stack, present, deploy.prunes);
+            return Ok(());
+        }
+        self.get_consent(stack, present, deploy).await?;
+        self.pull(&prepared.changed(), images, present).await?;
+        self.try_ports(&prepared).await?;
+
+        self.set_secrets(stack, &deploy.request).await?;
+        self.record_images(stack, images, present).await?;
+        self.settle_data(stack, present).await?;
+        for name in present.rivals(stack) {
+            self.destroy_member(&name).await?;
+        }
+        self.submit_all(stack, present, deploy.wait_limit).await?;
+
+        self.show_ports(stack).await;
+        if deploy.wait_limit != WaitLimit::None {
+            self.supply_spares(stack, images).await?;
+        }
+        self.tidy_up(stack, deploy.prunes).await
+    }
+
+    /// Translates a stack with all that the cluster knows: its secrets, its deployed units and its images.
+    async fn prepare(&mut self, stack: Stack, deploy: &mut StackDeploy) -> CommandResult<Prepared> {
+        let StackDeploy { request, consent, prunes, .. } = deploy;
+        let pulled_at = request.stamp.take();
+        let present = self.present(&stack).await?;
+        self.read_secrets(&stack, request).await?;
+        request.deployed = present.files();
+        let stack = self.translate(request)?;
+
+        if let Some(name) = present.rivals(&stack).first().filter(|_| !*prunes) {
             return Err(self.refuse(format_args!(
                 "Error deploying: {name} has left the file, and another service takes its data, name, route or port\n\
                  hint: `--prune` destroys it first"
             )));
         }
-        self.build(&mut stack, &mut request).await?;
-        self.set_secrets(&stack, &request).await?;
-        let is_new = |service: &&compose::Service| {
-            let own = known.iter().find(|own| own.name == service.unit.as_str());
-            own.and_then(Service::current).is_none_or(|version| version.hash != service.file.hash())
+
+        let built = stack.services.iter().filter(|service| service.build.is_some());
+        let mut unbuilt: BTreeSet<_> = built.map(|service| &*service.image).collect();
+        if *consent != Consent::PlanOnly {
+            self.build(&stack, request).await?;
+            unbuilt.clear();
+        }
+        let images = {
+            let stack = self.translate(request)?;
+            self.find_images(&stack, &present, pulled_at, &unbuilt).await?
         };
-        let changed: Vec<_> = stack.services.iter().filter(is_new).collect();
-        self.pull(&changed, &settled).await?;
-        self.try_ports(&stack.name, &changed, &settled).await?;
-        for name in &rivals {
-            self.destroy_member(name).await?;
-        }
-        let mut submitted = Vec::new();
-        let mut result = Ok(());
-        for service in &stack.services {
-            let is_off = |own: &Service| own.name == service.unit.as_str() && own.wanted == 0;
-            if service.file.values(SECTION, "Instances").eq(["0"]) && known.iter().any(is_off) {
-                self.output
-                    .line(format_args!("{} has no instances, and stays as it is", service.unit));
-                continue;
-            }
-            match self.submit(&service.unit, &service.file).await {
-                Ok(state) => {
-                    if let Some(version) = state.next {
-                        self.output
-                            .line(format_args!("Deploying version {version} of {}", state.name));
-                    }
-                    submitted.push(state);
-                }
-                Err(exit) => {
-                    result = Err(exit);
-                    break;
-                }
+        request.images = images.facts();
+
+        for service in self.translate(request)?.services {
+            if let Some(stamp) = images.stamp(&service, &present) {
+                request.images.entry(service.key).or_default().stamp = Some(stamp);
             }
         }
-        for state in submitted {
-            result = result.and(self.follow(state, wait_limit).await);
-        }
-        result?;
-        self.show_ports(&stack).await;
-        self.tidy_up(&stack, prunes).await
+        Ok(Prepared { stack: self.translate(request)?, present, images })
     }
 
-    /// Tells the translation which secrets the cluster has.
-    async fn read_secrets(&mut self, stack: &Stack, request: &mut Request) -> CommandResult {
-        let has_secrets = stack.services.iter().any(|service| !service.secrets.is_empty());
-        let has_values = stack.services.iter().any(|service| service.has_private_values);
-        let Some(vault) = self.vault.clone() else {
-            if has_secrets {
-                return Err(self.failed("Error deploying", &secret::SecretError::NoStore));
-            }
-            if has_values {
-                self.output.complain(
-                    "WARNING: every machine can read the values from `.env`, `env_file` and the shell; only a \
-                     cluster with `tls-secret` keeps them as secrets",
-                );
-            }
-            return Ok(());
-        };
-        let read = async {
-            request.secrets = vault.names().await?;
-            if has_secrets || has_values {
-                request.salt = Some(vault.salt(&request.secrets).await?);
-            }
-            Ok::<_, secret::SecretError>(())
-        };
-        read.await.map_err(|error| self.failed("Error reading secrets", &error))
-    }
-
-    async fn set_secrets(&mut self, stack: &Stack, request: &Request) -> CommandResult {
-        let Some(Vault { trust, .. }) = self.vault.clone() else { return Ok(()) };
-        let all = stack.services.iter().flat_map(|service| &service.secrets);
-        for (name, value) in all.filter(|(name, _)| !request.secrets.contains(*name)) {
-            let set = trust.set_secret(name, &value.0).await.map_err(secret::SecretError::from);
-            set.map_err(|error| self.failed("Error storing secrets", &error))?;
-        }
-        Ok(())
-    }
-
-    /// Builds the images, and gives the units their digests.
-    async fn build(&mut self, stack: &mut Stack, request: &mut Request) -> CommandResult {
+    /// Builds the images, and gives the request their digests.
+    async fn build(&mut self, stack: &Stack, request: &mut Request) -> CommandResult {
         for service in &stack.services {
             let Some(build) = &service.build else { continue };
             self.output.line(format_args!("Building {}", build.repository));
@@ -147,86 +160,94 @@ impl Session {
                 .map_err(|error| self.failed(&format!("Error building {}", service.key), &error))?;
             request.built.insert(service.key.clone(), image);
         }
-        if request.built.is_empty() {
-            return Ok(());
-        }
-        *stack = compose::translate(request, &Disk);
-        // The user has seen them.
-        stack.notes.warnings.clear();
-        tell(stack, &mut self.output)
+        Ok(())
     }
 
-    /// Gets the images by jobs: to the machine of the data if that has one, and else to any, as a proof.
-    async fn pull(
+    /// Refuses what the cluster would refuse for any service.
+    async fn check(&mut self, stack: &Stack, present: &Present) -> CommandResult {
+        for (name, _) in present.unsettled(stack).iter().filter(|(_, holder)| holder.is_none()) {
+            let why = format!("no machine is known to have the external volume `{name}`");
+            if present.machines.values().all(|machine| machine.reports_data) {
+                return Err(self.refuse(format_args!(
+                    "Error deploying: {why}, so nothing is changed\n\
+                     hint: create it on a member, or name its machine by `fleetctl data use` or `fleetctl data import`"
+                )));
+            }
+            self.output.complain(format_args!("WARNING: {why}, so it may start empty"));
+        }
+
+        match self.client.check(&present.trial(stack)).await {
+            Err(FleetError::Refused { code: 409, message }) => {
+                Err(self.refuse(format_args!("Error deploying {message}\nNothing is changed")))
+            }
+            checked => checked.map_err(|error| self.failed("Error deploying", &error)),
+        }
+    }
+
+    fn show_plan(&mut self, stack: &Stack, present: &Present, prunes: bool) {
+        let data = present.data_lines(stack).into_iter().map(|(line, _)| line);
+        for line in present.service_lines(stack, prunes).into_iter().chain(data) {
+            self.output.line(line);
+        }
+        for service in stack.services.iter().filter(|service| service.build.is_some()) {
+            let key = &service.key;
+            self.output.line(format_args!(
+                "{key} is not built for a plan; with the same image, it may stay"
+            ));
+        }
+        for sentence in present.left_behind(stack, prunes) {
+            self.output.line(format_args!("WARNING: {sentence}"));
+        }
+    }
+
+    /// Names the data that is new or left behind, and asks a user at a terminal about the latter.
+    async fn get_consent(
         &mut self,
-        services: &[&compose::Service],
-        settled: &BTreeSet<String>,
+        stack: &Stack,
+        present: &Present,
+        deploy: &StackDeploy,
     ) -> CommandResult {
-        let mut jobs = Vec::new();
-        let mut seen = BTreeSet::new();
-        let mut result = Ok(());
-        for service in services {
-            let Some((name, file)) = &service.pull else { continue };
-            let home = file.values(SECTION, "Data").find(|name| settled.contains(*name));
-            if !seen.insert((&service.image, home)) {
-                continue;
-            }
-            match self.start_job(service, (name, file), settled).await {
-                Ok(job) => jobs.push((service, job)),
-                Err(exit) => {
-                    result = Err(exit);
-                    break;
-                }
-            }
+        for (line, _) in present.data_lines(stack).iter().filter(|(_, is_kept)| !is_kept) {
+            self.output.line(line);
         }
-        for (service, job) in jobs {
-            let name = job.name.clone();
-            if result.is_ok() {
-                self.output.line(format_args!("Getting {}", service.image));
-                if let Some(why) = self.failure_of(job).await? {
-                    let compose::Service { image, key, .. } = service;
-                    result = Err(self.refuse(format_args!(
-                        "Error deploying: the image `{image}` of {key} cannot be pulled, so nothing is changed\n\
-                         hint: {why}; the journal there has Docker's answer"
-                    )));
-                }
-            }
-            self.remove_service(&name).await?;
+        let left = present.left_behind(stack, deploy.prunes);
+        for sentence in &left {
+            self.output.complain(format_args!("WARNING: {sentence}"));
         }
-        result
+        if left.is_empty() || deploy.consent == Consent::Given || !io::stdin().is_terminal() {
+            return Ok(());
+        }
+
+        self.output.prompt("Its files stay on the machine. Go on without it? [y/N] ");
+        let answer = blocking(|| io::stdin().lines().next().and_then(Result::ok)).await;
+        if ["y", "yes"].contains(&&*answer.unwrap_or_default().trim().to_lowercase()) {
+            return Ok(());
+        }
+        Err(self.refuse("Nothing is changed\nhint: `name:` of a volume gives it its earlier name"))
     }
 
     /// Lets Docker open the ports that the stack does not have yet. Programs outside of fleet reserve none.
-    async fn try_ports(
-        &mut self,
-        stack: &str,
-        services: &[&compose::Service],
-        settled: &BTreeSet<String>,
-    ) -> CommandResult {
-        if services.iter().all(|service| service.probes.is_empty()) {
-            return Ok(());
-        }
-        let ports_of = |name: &UnitName, file: &UnitFile| {
-            let options = ServiceOptions::read(name, file).ok().flatten().unwrap_or_default();
-            options.machine_ports().collect::<BTreeSet<_>>()
-        };
-        let mut held = BTreeSet::new();
-        for Service { name, .. } in self.members_of(stack).await? {
-            let file = self.stored_file(&name).await?;
-            held.extend(UnitName::parse(&name).iter().flat_map(|name| ports_of(name, &file)));
-        }
-        for service in services {
-            for (port, (name, file)) in &service.probes {
-                if !ports_of(name, file).is_disjoint(&held) {
+    async fn try_ports(&mut self, prepared: &Prepared) -> CommandResult {
+        let Prepared { present, images, .. } = prepared;
+        let held = present.members.iter().flat_map(|member| ports_of(&member.file));
+        let held: BTreeSet<_> = held.collect();
+
+        for service in prepared.changed() {
+            for (ports, (_, probe)) in &service.probes {
+                if !ports_of(probe).is_disjoint(&held) {
                     continue;
                 }
-                let job = self.start_job(service, (name, file), settled).await?;
-                let failure = self.failure_of(job).await?;
-                self.remove_service(name.as_str()).await?;
-                if let Some(why) = failure {
+                let line = probe.values("Service", "ExecStart").next().unwrap_or_default();
+                let mapping = line.rsplit(' ').next().unwrap_or_default().trim_matches('"');
+                let words = ["port", images.name(service), mapping];
+                let errand = Errand::new(service, present.place(service), &words);
+
+                let outcomes =
+                    self.run_errands(&[Errand { publishes: Some(ports), ..errand }]).await?;
+                if let Some(Err(why @ Failure::Failed(_))) = outcomes.first() {
                     return Err(self.refuse(format_args!(
-                        "Error deploying: port {port} of {} is taken, so nothing is changed\n\
-                         hint: {why}; the journal there has Docker's answer\n\
+                        "Error deploying: port {ports} of {} is taken, so nothing is changed\n\
+                         hint: {why}\n\
                          hint: where vulcand has the ports 80 and 443, give `x-service` a `Route` instead",
                         service.key
                     )));
@@ -236,40 +257,78 @@ impl Session {
         Ok(())
     }
 
-    /// Starts a job that prepares a service. It does not choose a machine for data that has none.
-    async fn start_job(
+    /// Gives new data its machine where the engine would not know it: that of an empty external volume, and that of a
+    /// running container whose files it takes over.
+    async fn settle_data(&mut self, stack: &Stack, present: &Present) -> CommandResult {
+        let external = present.unsettled(stack).into_iter();
+        let mut homes: Vec<_> = external.filter_map(|(name, at)| Some((name, at?))).collect();
+
+        for service in &stack.services {
+            let Some((container, machine)) = present.container(service) else { continue };
+            for (path, volume) in present.rescues(service) {
+                let place = Place::Instance(machine.id.clone());
+                let errand = Errand::new(service, place, &["rescue", &container, path, volume]);
+                if let Some(Err(why)) = self.run_errands(&[errand]).await?.first() {
+                    return Err(self.refuse(format_args!(
+                        "Error deploying: `{path}` of {} cannot be kept, so nothing restarts\nhint: {why}",
+                        service.key
+                    )));
+                }
+                homes.push((volume, machine));
+            }
+        }
+
+        for (name, machine) in homes {
+            let moved = self.client.move_data(name, Some(&machine.id), None).await;
+            moved.map_err(|error| self.failed(&format!("Error with the data `{name}`"), &error))?;
+        }
+        Ok(())
+    }
+
+    /// Begins the deploys, and follows those that have begun.
+    async fn submit_all(
         &mut self,
-        service: &compose::Service,
-        (name, file): (&UnitName, &UnitFile),
-        settled: &BTreeSet<String>,
-    ) -> CommandResult<Service> {
-        let has_home = file.values(SECTION, "Data").any(|name| settled.contains(name));
-        let file = if has_home { file.clone() } else { file.without(SECTION, "Data") };
-        // An interrupted command may have left one.
-        self.remove_service(name.as_str()).await?;
-        self.begin_deploy(name, &file, &service.unit).await
+        stack: &Stack,
+        present: &Present,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let mut submitted = Vec::new();
+        let mut result = Ok(());
+        for service in &stack.services {
+            if present.is_off(service) {
+                let unit = &service.unit;
+                self.output.line(format_args!("{unit} has no instances, and stays as it is"));
+                continue;
+            }
+            result = self.submit(&service.unit, &service.file).await.map(|it| submitted.push(it));
+            if result.is_err() {
+                break;
+            }
+        }
+
+        for mut state in submitted {
+            // The user has been told.
+            state.left_behind.clear();
+            result = result.and(self.follow(state, wait_limit).await);
+        }
+        result
     }
 
     async fn submit(&mut self, name: &UnitName, file: &UnitFile) -> CommandResult<Service> {
         self.warn_of_secrets(name.as_str(), file).await;
-        self.begin_deploy(name, file, name).await
-    }
-
-    /// Begins a deploy. A refusal names `subject`.
-    async fn begin_deploy(
-        &mut self,
-        name: &UnitName,
-        file: &UnitFile,
-        subject: &UnitName,
-    ) -> CommandResult<Service> {
         let answer = self.client.deploy(name.as_str(), &Deploy::of(file)).await;
-        let service =
-            answer.map_err(|error| self.failed(&format!("Error deploying {subject}"), &error))?;
-        service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))
+        let state =
+            answer.map_err(|error| self.failed(&format!("Error deploying {name}"), &error))?;
+        let state = state.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))?;
+
+        if let Some(version) = state.next {
+            self.output.line(format_args!("Deploying version {version} of {name}"));
+        }
+        Ok(state)
     }
 
     /// Removes a service with its instances, if it exists.
-    async fn remove_service(&mut self, name: &str) -> CommandResult {
+    pub(super) async fn remove_service(&mut self, name: &str) -> CommandResult {
         if name.contains("@.") {
             self.empty_service(name).await?;
         }
@@ -310,25 +369,30 @@ impl Session {
         }
     }
 
+    /// Reads what the cluster has of a stack.
+    pub(super) async fn present(&mut self, stack: &Stack) -> CommandResult<Present> {
+        let data = self.data().await?.into_iter().map(|data| (data.name.clone(), data)).collect();
+        let machines = by_id(self.machines().await?);
+        Ok(Present { members: self.members(&stack.name).await?, data, machines })
+    }
+
     /// Returns the deployed services of a stack, each before those that it needs.
     pub(super) async fn members_of(&mut self, stack: &str) -> CommandResult<Vec<Service>> {
+        Ok(self.members(stack).await?.into_iter().map(|member| member.service).collect())
+    }
+
+    async fn members(&mut self, stack: &str) -> CommandResult<Vec<Member>> {
         let mut left = Vec::new();
-        for service in self
-            .services()
-            .await?
-            .into_iter()
-            .filter(|service| service.name.contains(&format!(".{stack}")))
-        {
+        let services = self.services().await?.into_iter();
+        for service in services.filter(|service| service.name.contains(&format!(".{stack}"))) {
             let file = self.stored_file(&service.name).await?;
-            if let (true, Ok(name)) = (
-                file.values("Unit", STACK_KEY).any(|own| own == stack),
-                UnitName::parse(&service.name),
-            ) {
-                let needs =
-                    ServiceOptions::read(&name, &file).ok().flatten().unwrap_or_default().after;
-                left.push((name, needs, service));
+            let is_own = file.values("Unit", STACK_KEY).any(|own| own == stack);
+            if let Some(name) = UnitName::parse(&service.name).ok().filter(|_| is_own) {
+                let options = ServiceOptions::read(&name, &file).ok().flatten();
+                left.push((name, options.unwrap_or_default().after, Member { service, file }));
             }
         }
+
         let mut all = Vec::new();
         while !left.is_empty() {
             let is_needed =
@@ -339,40 +403,12 @@ impl Session {
         Ok(all)
     }
 
-    /// Returns the names of the deployed services that have left the file.
-    async fn departed(&mut self, stack: &Stack) -> CommandResult<Vec<String>> {
-        let is_known = |name: &String| {
-            stack.services.iter().any(|service| service.unit.as_str() == name)
-                || stack.inactive.contains(name.trim_end_matches(".service").trim_end_matches('@'))
-        };
-        let all = self.members_of(&stack.name).await?.into_iter();
-        Ok(all.map(|service| service.name).filter(|name| !is_known(name)).collect())
-    }
-
-    /// Returns those of them whose place a new service takes, as after a change of its name.
-    async fn rivals(&mut self, stack: &Stack, known: &[Service]) -> CommandResult<Vec<String>> {
-        let deployed: BTreeSet<_> = known.iter().map(|service| service.name.as_str()).collect();
-        let mut all = Vec::new();
-        for name in self.departed(stack).await? {
-            let old = self.stored_file(&name).await?;
-            let is_rival = |new: &compose::Service| {
-                let shares = |key| {
-                    old.values(SECTION, key)
-                        .any(|value| new.file.values(SECTION, key).any(|own| own == value))
-                };
-                ["Names", "Route", "Publish"].into_iter().any(shares)
-                    || (shares("Data") && !deployed.contains(new.unit.as_str()))
-            };
-            all.extend(stack.services.iter().any(is_rival).then_some(name));
-        }
-        Ok(all)
-    }
-
     /// Names or destroys the services that have left the file, and removes the secrets of forgotten versions.
     async fn tidy_up(&mut self, stack: &Stack, prunes: bool) -> CommandResult {
-        for name in self.departed(stack).await? {
+        let present = Present { members: self.members(&stack.name).await?, ..Present::default() };
+        for name in present.departed(stack).map(|member| &member.service.name) {
             if prunes {
-                self.destroy_member(&name).await?;
+                self.destroy_member(name).await?;
             } else {
                 self.output.complain(format_args!(
                     "WARNING: {name} is not in the file; `--prune` destroys it"
@@ -382,25 +418,6 @@ impl Session {
         self.remove_unused_secrets(&stack.name).await
     }
 
-    async fn remove_unused_secrets(&mut self, stack: &str) -> CommandResult {
-        let Some(vault) = self.vault.clone() else { return Ok(()) };
-        let remove = async {
-            let mut unused = vault.names().await?;
-            unused.retain(|name| compose::is_secret_of(stack, name));
-            let of_units =
-                self.client.units().await?.iter().flat_map(secret::of_unit).collect::<Vec<_>>();
-            let services = self.client.services().await?.unwrap_or_default();
-            for name in services.iter().flat_map(|service| &service.secrets).chain(&of_units) {
-                unused.remove(name);
-            }
-            for name in &unused {
-                vault.remove(name).await?;
-            }
-            Ok::<_, secret::SecretError>(())
-        };
-        remove.await.map_err(|error| self.failed("Error removing old secrets", &error))
-    }
-
     /// Destroys all services of a stack. Their data stays.
     pub(super) async fn destroy_stack(&mut self, request: &Request) -> CommandResult {
         let stack = compose::translate(request, &Disk);
@@ -408,14 +425,32 @@ impl Session {
         if stack.name.is_empty() {
             return tell(&stack, &mut self.output);
         }
-        let members = self.members_of(&stack.name).await?;
-        if members.is_empty() {
-            return Err(self.refuse(format_args!("The stack {} has no services", stack.name)));
-        }
+        self.services().await?;
         self.client.become_patient();
+
+        let held = self.take_lock(lock::of_stack(&stack.name), "Error destroying").await?;
+        let done = held.during(self.destroy_alone(&stack.name)).await;
+        held.release().await;
+        self.unless_interrupted(done)
+    }
+
+    async fn destroy_alone(&mut self, stack: &str) -> CommandResult {
+        self.remove_errands(stack).await?;
+        let members = self.members_of(stack).await?;
+        if members.is_empty() {
+            return Err(self.refuse(format_args!("The stack {stack} has no services")));
+        }
+
         for Service { name, .. } in members {
             self.destroy_member(&name).await?;
         }
-        self.remove_unused_secrets(&stack.name).await
+        self.remove_unused_secrets(stack).await
     }
+}
+
+/// Returns the ports of a machine that a unit publishes.
+fn ports_of(file: &UnitFile) -> BTreeSet<MachinePort> {
+    let options =
+        UnitName::parse("any@.service").ok().and_then(|it| ServiceOptions::read(&it, file).ok()?);
+    options.unwrap_or_default().machine_ports().collect()
 }

@@ -6,6 +6,7 @@ use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::ssh::command::quoted;
 use crate::wire::JobState;
 use crate::wire::api::{Machine, MachineVerdict, Unit, UnitState};
+use crate::wire::data::Data;
 
 /// Number of machines whose journals are shown. A global unit usually fails for one reason.
 const JOURNALS_MAX: usize = 3;
@@ -27,6 +28,14 @@ impl Session {
         let (lines, troubled) =
             explain(&unit, &machines, &placement.unwrap_or_default().machines, &states);
         self.output.line(lines.join("\n"));
+
+        let data = self.client.data().await.ok().flatten().unwrap_or_default();
+        for Data { problem, .. } in data.iter().filter(|data| data.units.contains(&unit.name)) {
+            if !problem.is_empty() && !lines.iter().any(|line| line.contains(problem)) {
+                self.output.line(format_args!("It cannot start, since {problem}"));
+            }
+        }
+
         for machine in troubled.into_iter().take(if options.lines == 0 { 0 } else { JOURNALS_MAX })
         {
             self.output.line(format_args!("\nJournal on {}:", label(machine)));

@@ -1,12 +1,15 @@
 //! Runs the units that the registry assigns to this machine, and reports their states.
 //!
 //! ```text
-//!   view ─▶ reconciler ─▶ plan ─▶ unit_jobs ─▶ unit_folder, secrets, fence, systemd
+//!   view ─▶ reconciler ─▶ plan ─▶ unit_jobs ─▶ unit_folder, secrets, drop_ins, fence, systemd
+//!               ├─▶ gate: units that wait for their data
 //!               └─▶ publisher, reasons ─▶ registry ◀─ presence
 //! ```
 //! **Not here:** health checks (`services`).
 
+pub mod drop_ins;
 pub mod fence;
+pub mod gate;
 pub mod plan;
 pub mod presence;
 pub mod publisher;

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::daemon::cluster::Cluster;
+use crate::daemon::data::folder::Permits;
+use crate::daemon::data::rules::Standing;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::globals_on;
 use crate::wire::UnitHash;
@@ -23,6 +25,8 @@ pub struct DesiredUnit {
     pub launched: bool,
     /// `true` if clients should not find it.
     pub is_hidden: bool,
+    /// Image of its version, with a digest.
+    pub image: Option<String>,
 }
 
 /// Units that the registry assigns to this machine.
@@ -32,6 +36,8 @@ pub struct DesiredUnits {
     pub units: BTreeMap<String, DesiredUnit>,
     /// Units whose file has not arrived yet; they are left unchanged.
     pub incomplete: BTreeSet<String>,
+    /// Conditions for the data of the machine and of its units.
+    pub permits: Permits,
 }
 
 /// Unit that is loaded on this machine.
@@ -86,9 +92,13 @@ pub fn desired(cluster: &Cluster, me: &MachineObject) -> DesiredUnits {
             }
             with_conflicts.push(unit);
         }
-        let launched = job.target_state == JobState::Launched;
+        let is_transferred = |data| cluster.catalog().transfers_of(data).next().is_some();
+        let launched = job.target_state == JobState::Launched && !unit.data().any(is_transferred);
         let is_hidden = cluster.services().hides(unit);
-        units.insert(name.to_owned(), DesiredUnit { unit: unit.clone(), launched, is_hidden });
+        let image = cluster.services().image_of(unit).map(|pin| pin.reference.clone());
+        let image = image.filter(|reference| !reference.is_empty());
+        let unit = unit.clone();
+        units.insert(name.to_owned(), DesiredUnit { unit, launched, is_hidden, image });
     }
     // Without its file, a unit that has no machine may be global.
     let may_be_here = |name: &&String| {
@@ -97,10 +107,13 @@ pub fn desired(cluster: &Cluster, me: &MachineObject) -> DesiredUnits {
                 && job.target.as_ref().is_none_or(|id| *id == me.id)
         })
     };
-    DesiredUnits {
-        units,
-        incomplete: index.incomplete.iter().filter(may_be_here).cloned().collect(),
-    }
+    let incomplete = index.incomplete.iter().filter(may_be_here).cloned().collect();
+
+    let names = cluster.catalog().names_at(&me.id).map(String::as_str);
+    let names = names.chain(units.values().flat_map(|wanted| wanted.unit.data()));
+    let permit = |name: &str| (name.to_owned(), Standing::of(cluster, name).permit(&me.id));
+    let permits = names.map(permit).collect();
+    DesiredUnits { units, incomplete, permits }
 }
 
 /// Plans the tasks that turn the loaded units into the desired ones.
@@ -152,10 +165,15 @@ mod tests {
         let one = |(name, text, launched): &(&str, &str, bool)| {
             (
                 (*name).to_owned(),
-                DesiredUnit { unit: unit(name, text), launched: *launched, is_hidden: false },
+                DesiredUnit {
+                    unit: unit(name, text),
+                    launched: *launched,
+                    is_hidden: false,
+                    image: None,
+                },
             )
         };
-        DesiredUnits { units: units.iter().map(one).collect(), incomplete: BTreeSet::new() }
+        DesiredUnits { units: units.iter().map(one).collect(), ..DesiredUnits::default() }
     }
 
     fn loaded(units: &[(&str, &str, bool)]) -> BTreeMap<String, LoadedUnit> {

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::view::{ClusterView, Health};
+use crate::wire::copies::Copies;
 use crate::wire::registry::{Features, MachineObject};
 use crate::wire::vitals::Vitals;
 use base::backoff::Backoff;
@@ -59,6 +60,7 @@ pub struct Presence {
     maybe_registered: bool,
     /// Published vitals, and the time at which they were taken.
     vitals: Option<(Vitals, Instant)>,
+    copies: watch::Receiver<Option<Copies>>,
 }
 
 impl Presence {
@@ -68,12 +70,22 @@ impl Presence {
         registry: RegistryClient,
         view: Arc<ClusterView>,
         ttl: Duration,
+        copies: watch::Receiver<Option<Copies>>,
     ) -> Self {
-        Self { me, registry, view, ttl, registered: false, maybe_registered: false, vitals: None }
+        Self {
+            me,
+            registry,
+            view,
+            ttl,
+            registered: false,
+            maybe_registered: false,
+            vitals: None,
+            copies,
+        }
     }
 
     /// Renews the registration until `stop`. The key stays; leaving the cluster removes it.
-    /// A change of `address` or `conditions` is published at once, and one of `vitals` with a renewal.
+    /// A change of `address`, `conditions` or the copies is published at once, and one of `vitals` with a renewal.
     pub async fn run(
         mut self,
         mut address: watch::Receiver<String>,
@@ -119,6 +131,7 @@ impl Presence {
                 () = removed(&self.view, &self.me.id), if self.registered => self.view.set_present(false),
                 Ok(()) = address.changed() => {}
                 Ok(()) = conditions.changed() => {}
+                Ok(()) = self.copies.changed() => {}
                 () = store_available(&mut health) => {}
                 () = tokio::time::sleep(wait) => {}
             }
@@ -147,7 +160,9 @@ impl Presence {
 
     async fn register(&mut self) -> Result<(), PresenceError> {
         let vitals = self.vitals.as_ref().map(|(vitals, _)| vitals.clone());
-        self.registry.save_room(&self.me, vitals, self.ttl).await.map_err(PresenceError::Store)?;
+        let copies = self.copies.borrow_and_update().clone();
+        let saved = self.registry.save_room(&self.me, vitals, copies, self.ttl).await;
+        saved.map_err(PresenceError::Store)?;
         if self.registered {
             return self
                 .registry

@@ -13,7 +13,9 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::compose::is_helper;
 use crate::daemon::agent::LoadedUnits;
+use crate::daemon::agent::drop_ins::DropIns;
 use crate::daemon::agent::plan::LoadedUnit;
 use crate::daemon::agent::reasons::Reasons;
 use crate::daemon::cluster::Cluster;
@@ -72,6 +74,7 @@ pub struct Publisher {
     registry: RegistryClient,
     view: Arc<ClusterView>,
     systemd: Arc<dyn Systemd>,
+    drop_ins: DropIns,
     ttl: Duration,
     loaded_units: watch::Receiver<LoadedUnits>,
     published: BTreeMap<String, Published>,
@@ -88,16 +91,17 @@ impl Publisher {
     pub fn new(
         machine: &str,
         registry: RegistryClient,
-        view: Arc<ClusterView>,
         systemd: Arc<dyn Systemd>,
+        drop_ins: DropIns,
         ttl: Duration,
         loaded_units: watch::Receiver<LoadedUnits>,
     ) -> Self {
         Self {
             machine: machine.to_owned(),
+            view: registry.view(),
             registry,
-            view,
             systemd,
+            drop_ins,
             ttl,
             loaded_units,
             published: BTreeMap::new(),
@@ -235,7 +239,10 @@ impl Publisher {
         state: &UnitState,
         reason: String,
     ) -> StateObject {
+        let answers =
+            crate::wire::UnitName::parse(unit.as_str()).is_ok_and(|name| is_helper(&name));
         StateObject {
+            output: if answers { self.drop_ins.output(unit.as_str()) } else { String::new() },
             has_ended: loaded.has_started && state.active == "inactive",
             health: self
                 .reports

@@ -19,12 +19,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::daemon::agent::gate::Gate;
 use crate::daemon::agent::plan::{self, DesiredUnits, LoadedUnit, UnitTask};
 use crate::daemon::agent::reasons;
 use crate::daemon::agent::unit_jobs::{
     AgentContext, Reload, UnitError, job, load, start, to_systemd_name, unload,
 };
 use crate::daemon::cluster::Cluster;
+use crate::daemon::data::folder::DataFolder;
 use crate::daemon::job::Unit;
 use crate::daemon::services::monitor::Launch;
 use crate::daemon::view::pause_after_round;
@@ -52,7 +54,7 @@ const PURGE_MAX: Duration = Duration::from_secs(75);
 pub struct LoadedUnits {
     /// All of them.
     pub units: Arc<BTreeMap<String, LoadedUnit>>,
-    /// Reasons of the starts that systemd refused or gave up.
+    /// Reasons of the starts that systemd refused or gave up, or that wait for their data.
     pub start_errors: Arc<BTreeMap<String, String>>,
     /// Health of the launched units with `[X-Service]`.
     pub reports: Arc<BTreeMap<String, HealthReport>>,
@@ -100,6 +102,11 @@ pub struct Agent {
     /// Units that systemd refused to start, such as for a missing dependency. They count as launched.
     refused: BTreeMap<String, Refused>,
     start_errors: BTreeMap<String, String>,
+    gate: Gate,
+    /// Reasons of the units that wait for their data.
+    waits: BTreeMap<String, String>,
+    /// Images in the drop-ins of the loaded units.
+    images: BTreeMap<String, Option<String>>,
     reload_due: bool,
     folder_check_due: bool,
     finished: (mpsc::Sender<FinishedJob>, mpsc::Receiver<FinishedJob>),
@@ -113,6 +120,7 @@ impl Agent {
         tasks: &Tasks,
     ) -> Self {
         Self {
+            gate: Gate::new(DataFolder::below(&context.drop_ins.run)),
             context,
             tasks: tasks.clone(),
             loaded_units,
@@ -124,6 +132,8 @@ impl Agent {
             retry_at: BTreeMap::new(),
             refused: BTreeMap::new(),
             start_errors: BTreeMap::new(),
+            waits: BTreeMap::new(),
+            images: BTreeMap::new(),
             reload_due: false,
             folder_check_due: false,
             finished: mpsc::channel(FINISHED_MAX),
@@ -139,7 +149,8 @@ impl Agent {
             let is_live = health.borrow().live();
             let next_retry =
                 self.refused.values().filter_map(|retry| retry.next.filter(|_| is_live));
-            let next_retry = next_retry.chain(self.retry_at.values().copied()).min();
+            let next_retry = next_retry.chain(self.retry_at.values().copied());
+            let next_retry = next_retry.chain(self.gate.opens_at()).min();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return self,
@@ -198,6 +209,13 @@ impl Agent {
             self.forget_units_without_files(&desired);
             self.forget_fenced_starts(&desired).await;
         }
+
+        let grace_end = self.context.view.health().borrow().grace_end;
+        self.gate.update(&desired, &self.loaded, grace_end);
+        self.waits.clear();
+        self.update_drop_ins(&desired);
+        self.reload_if_due().await;
+
         for task in plan::plan(&desired, &self.loaded) {
             self.execute(task, &desired).await;
         }
@@ -205,6 +223,24 @@ impl Agent {
         self.retry_refused_units();
         self.watch_services(&desired);
         self.send_loaded_units();
+    }
+
+    /// Gives loaded units the images that were recorded after their load, or before this daemon.
+    fn update_drop_ins(&mut self, desired: &DesiredUnits) {
+        for (name, wanted) in &desired.units {
+            let is_loaded = self.loaded.get(name).is_some_and(|own| own.hash == wanted.unit.hash);
+            if !is_loaded || !self.is_idle(name) || self.images.get(name) == Some(&wanted.image) {
+                continue;
+            }
+
+            match self.context.drop_ins.declare(&wanted.unit, wanted.image.as_deref()) {
+                Ok(has_changed) => {
+                    self.reload_due |= has_changed;
+                    self.images.insert(name.clone(), wanted.image.clone());
+                }
+                Err(error) => tracing::warn!(unit = %name, why = %chain(&error), "no drop-in"),
+            }
+        }
     }
 
     fn watch_services(&mut self, desired: &DesiredUnits) {
@@ -272,18 +308,28 @@ impl Agent {
     async fn execute(&mut self, task: UnitTask, desired: &DesiredUnits) {
         match task {
             UnitTask::Unload(unit) => self.start_job(unit, JobKind::Unload),
-            UnitTask::Load(unit) => self.load(&unit).await,
+            UnitTask::Load(unit) => {
+                let wanted = desired.units.get(unit.name.as_str());
+                self.load(&unit, wanted.and_then(|wanted| wanted.image.clone())).await;
+            }
             UnitTask::Reload => self.reload_if_due().await,
             UnitTask::Stop(unit) => self.start_job(unit, JobKind::Stop),
-            UnitTask::Start(unit) => {
-                let wanted = desired.units.get(&unit).map(|wanted| &*wanted.unit);
-                if self.loaded.get(&unit).map(|loaded| loaded.hash) == wanted.map(|unit| unit.hash)
-                    && !wanted.is_some_and(|unit| self.has_writer(unit))
-                {
-                    self.forget_failure(&unit).await;
-                    self.start_job(unit, JobKind::Start);
-                }
-            }
+            UnitTask::Start(unit) => self.start(unit, desired).await,
+        }
+    }
+
+    async fn start(&mut self, name: String, desired: &DesiredUnits) {
+        let is_loaded =
+            |unit: &&Unit| self.loaded.get(&name).is_some_and(|own| own.hash == unit.hash);
+        let wanted = desired.units.get(&name).map(|wanted| &*wanted.unit);
+        let Some(unit) = wanted.filter(is_loaded).filter(|unit| !self.has_writer(unit)) else {
+            return;
+        };
+
+        self.forget_failure(&name).await;
+        match self.gate.obstacle(unit, desired) {
+            None => self.start_job(name, JobKind::Start),
+            Some(why) => self.waits.extend((!why.is_empty()).then_some((name, why))),
         }
     }
 
@@ -304,14 +350,15 @@ impl Agent {
         !self.stopping.contains(unit) && !self.retry_at.contains_key(unit)
     }
 
-    async fn load(&mut self, unit: &Arc<Unit>) {
+    async fn load(&mut self, unit: &Arc<Unit>, image: Option<String>) {
         let name = unit.name.to_string();
         if !self.is_idle(&name) || self.loaded.contains_key(&name) {
             return;
         }
-        match load(&self.context, unit).await {
+        match load(&self.context, unit, image.as_deref()).await {
             Ok(loaded) => {
                 tracing::info!(unit = %name, hash = %unit.hash.short(), "unit loaded");
+                self.images.insert(name.clone(), image);
                 self.loaded.insert(
                     name,
                     LoadedUnit { hash: unit.hash, launched: false, has_started: false },
@@ -383,6 +430,7 @@ impl Agent {
             (JobKind::Unload, Ok(())) => {
                 tracing::info!(%unit, "unit unloaded");
                 self.loaded.remove(&unit);
+                self.images.remove(&unit);
                 self.last_jobs.remove(&unit);
                 self.reload_due = true;
             }
@@ -465,12 +513,15 @@ impl Agent {
     }
 
     fn send_loaded_units(&self) {
+        let mut start_errors = self.start_errors.clone();
+        start_errors.extend(self.waits.clone());
+
         self.loaded_units.send_if_modified(|published| {
             let changed =
-                *published.units != self.loaded || *published.start_errors != self.start_errors;
+                *published.units != self.loaded || *published.start_errors != start_errors;
             if changed {
                 published.units = Arc::new(self.loaded.clone());
-                published.start_errors = Arc::new(self.start_errors.clone());
+                published.start_errors = Arc::new(start_errors);
             }
             changed
         });

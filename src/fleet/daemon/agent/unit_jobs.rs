@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
+use crate::daemon::agent::drop_ins::DropIns;
 use crate::daemon::agent::fence::Fences;
 use crate::daemon::agent::secrets::{SecretError, SecretFolder};
 use crate::daemon::agent::unit_folder::UnitFolder;
@@ -28,6 +29,7 @@ pub struct AgentContext {
     /// Directory for unit files.
     pub folder: UnitFolder,
     pub secrets: SecretFolder,
+    pub drop_ins: DropIns,
     pub fences: Arc<Fences>,
     pub registry: RegistryClient,
     /// Watches the health of units.
@@ -72,7 +74,11 @@ pub enum Reload {
 
 /// Writes and links a unit file. A reload can take seconds and would delay a failover, so it is
 /// only requested if needed.
-pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitError> {
+pub async fn load(
+    context: &AgentContext,
+    unit: &Unit,
+    image: Option<&str>,
+) -> Result<Reload, UnitError> {
     let name = unit.name.to_string();
     let systemd_name = to_systemd_name(&unit.name).map_err(failed("load", &name))?;
     let states = context.systemd.states(std::slice::from_ref(&systemd_name)).await;
@@ -81,6 +87,7 @@ pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitErr
     let has_secrets = context.secrets.declare(unit)?;
     let unwritten = |source| UnitError::Write { unit: name.clone(), source };
     let has_fence = context.fences.declare(unit).map_err(unwritten)?;
+    let has_drop_ins = context.drop_ins.declare(unit, image).map_err(unwritten)?;
     context.folder.write(&unit.name, &unit.file).map_err(unwritten)?;
     let file = context.folder.file(&unit.name);
     context.systemd.link(&file).await.map_err(failed("link", &name))?;
@@ -96,7 +103,7 @@ pub async fn load(context: &AgentContext, unit: &Unit) -> Result<Reload, UnitErr
         }
     }
     context.fences.hold(&name);
-    Ok(if in_memory || installs || has_secrets || has_fence {
+    Ok(if in_memory || installs || has_secrets || has_fence || has_drop_ins {
         Reload::Needed
     } else {
         Reload::Unneeded
@@ -150,7 +157,8 @@ pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError>
     context.systemd.reset_failed(&systemd_name).await.map_err(failed("reset", unit))?;
     let Ok(name) = UnitName::parse(unit) else { return Ok(()) };
     context.secrets.remove(unit)?;
-    // The drop-in goes last: a unit file without it could run unfenced.
+    // The drop-ins go last: a unit file without them could run unfenced, or unchecked.
     let removed = context.folder.remove(&name).and_then(|()| context.fences.remove(unit));
+    let removed = removed.and_then(|()| context.drop_ins.remove(unit));
     removed.map_err(|source| UnitError::Remove { unit: unit.to_owned(), source })
 }

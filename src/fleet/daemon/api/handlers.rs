@@ -194,7 +194,8 @@ impl ApiHandler {
         Ok(self.view.read(|cluster| {
             let rest =
                 cluster.machines().values().filter(|machine| machine.id.as_str() > page.after);
-            let (machines, next_page_token) = self.page_of(page, rest.map(machine_entity));
+            let (machines, next_page_token) =
+                self.page_of(page, rest.map(|machine| machine_entity(cluster, machine)));
             ApiResponse::json(&MachinePage { machines, next_page_token })
         }))
     }
@@ -485,6 +486,7 @@ pub(super) fn state_entity(cluster: &Cluster, name: &str, state: &StateObject) -
         reason: state.reason.clone(),
         has_ended: state.has_ended || seems_done(cluster, name, state),
         health: state.health.as_deref().cloned(),
+        output: state.output.clone(),
     }
 }
 
@@ -510,12 +512,13 @@ pub(super) fn conditions(cluster: &Cluster) -> Vec<MachineConditions> {
     troubled.map(entity).collect()
 }
 
-pub(super) fn machine_entity(machine: &MachineObject) -> api::Machine {
+pub(super) fn machine_entity(cluster: &Cluster, machine: &MachineObject) -> api::Machine {
     api::Machine {
         id: machine.id.clone(),
         primary_ip: machine.public_ip.clone(),
         metadata: machine.metadata.clone(),
         is_worker: machine.features.worker,
+        reports_data: cluster.catalog().report(&machine.id).is_some(),
     }
 }
 

@@ -1,9 +1,10 @@
 //! All that the API shows of a cluster, for a reader that follows the registry itself.
 
-use crate::daemon::api::{handlers, service_handlers};
+use crate::daemon::api::{data_handlers, handlers, service_handlers};
 use crate::daemon::cluster::Cluster;
 use crate::daemon::placements::globals_on;
 use crate::daemon::services::survey::Member;
+use crate::wire::data::Data;
 use crate::wire::service_api::{Instance, Service};
 use crate::wire::{JobState, api};
 
@@ -13,6 +14,7 @@ pub struct Inventory {
     pub machines: Vec<api::Machine>,
     pub conditions: Vec<api::MachineConditions>,
     pub services: Vec<Service>,
+    pub data: Vec<Data>,
     /// Units without their options, which may have secrets.
     pub units: Vec<api::Unit>,
     pub states: Vec<api::UnitState>,
@@ -25,8 +27,10 @@ impl Inventory {
         let unit = |(name, job)| handlers::bare_unit_entity(cluster, name, job);
         let state = |(name, state)| handlers::state_entity(cluster, name, state);
         let service = |service| service_handlers::entity(cluster, service);
+        let machine = |machine| handlers::machine_entity(cluster, machine);
         Self {
-            machines: cluster.machines().values().map(handlers::machine_entity).collect(),
+            data: data_handlers::entities(cluster),
+            machines: cluster.machines().values().map(machine).collect(),
             conditions: handlers::conditions(cluster),
             services: cluster.services().all().map(service).collect(),
             units: cluster.jobs().map(unit).collect(),

@@ -14,4 +14,5 @@ pub mod inventory;
 pub mod routes;
 pub mod server;
 pub mod service_handlers;
+mod stack_handlers;
 pub mod unit_body;

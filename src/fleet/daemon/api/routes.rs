@@ -44,8 +44,14 @@ impl Default for Routes {
             .put(async |call: Call| call.api.deploy(&call.name, &call.request).await)
             .post(async |call: Call| call.api.change_service(&call.name, &call.request).await);
         let data = any(not_allowed)
-            .put(async |call: Call| call.api.move_data(&call.name, Some(&call.request)).await)
-            .delete(async |call: Call| call.api.move_data(&call.name, None).await);
+            .put(async |call: Call| call.api.choose_copy(&call.name, &call.request).await)
+            .delete(async |call: Call| call.api.forget_data(&call.name, &call.request).await);
+        let lock = any(not_allowed)
+            .put(async |call: Call| call.api.lock(&call.name, &call.request).await)
+            .delete(async |call: Call| call.api.unlock(&call.name, &call.request).await);
+        let image = any(not_allowed)
+            .put(async |call: Call| call.api.pin_image(&call.name, &call.request).await);
+        let check = any(not_allowed).post(async |call: Call| call.api.check(&call.request));
         let only_get = async || bad_request("only GET is supported here");
         let document = async || ApiResponse::json(&discovery::document());
         let resources = Router::new()
@@ -60,8 +66,11 @@ impl Default for Routes {
             .route("/rebalance", rebalance)
             .route("/services", get(async |call: Call| call.api.services()))
             .route("/services/{name}", service)
-            .route("/data", get(async |call: Call| call.api.data()))
+            .route("/data", get(async |call: Call| call.api.data(&call.request)))
             .route("/data/{name}", data)
+            .route("/locks/{name}", lock)
+            .route("/images/{name}", image)
+            .route("/check", check)
             .route("/discovery", any(only_get).head(only_get).get(document));
         let root = async || ApiResponse::error(405, "only resources below /fleet/v1 are served");
         let router = Router::new()

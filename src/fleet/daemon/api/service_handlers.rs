@@ -1,5 +1,6 @@
 //! Handlers of the routes for services.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,15 +10,17 @@ use crate::daemon::api::handlers::{
 };
 use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::data::rules::Standing;
 use crate::daemon::job::Unit;
 use crate::daemon::placements::RejectReason;
 use crate::daemon::services::Service;
 use crate::daemon::services::releases::{self, Refusal, Release};
 use crate::daemon::services::survey::{self, Member, Survey};
-use crate::wire::UnitName;
+use crate::daemon::services::trial;
 use crate::wire::events::printable;
 use crate::wire::service_api::{self, AUTHOR, Condition, Deploy, Instance, Phase, ServiceChange};
 use crate::wire::service_record::{Hold, ServiceRecord};
+use crate::wire::{UnitHash, UnitName};
 use base::clock::{Clock as _, SystemClock};
 use rpc::keys::KeysFailure;
 
@@ -83,7 +86,11 @@ impl ApiHandler {
                     .services()
                     .get(key)
                     .map(|service| (service.record.clone(), service.index));
-                (make(cluster), before, cluster.job(key).is_some())
+                let release = make(cluster).and_then(|release| {
+                    let obstacle = trial::data_obstacle(cluster, name, &release);
+                    obstacle.map_or(Ok(release), |why| Err(ApiResponse::error(409, &why)))
+                });
+                (release, before, cluster.job(key).is_some())
             });
             let Release { mut record, texts } = release?;
             if before.as_ref().is_some_and(|(before, _)| *before == record) {
@@ -112,7 +119,7 @@ impl ApiHandler {
                 let forgotten = before.iter().flat_map(|(before, _)| &before.versions);
                 for version in forgotten.filter(|version| record.version_of(version.hash).is_none())
                 {
-                    registry.remove_version(key, version.hash).await.ok();
+                    self.forget_version(key, version.hash).await;
                 }
                 return self.service(key);
             }
@@ -126,6 +133,21 @@ impl ApiHandler {
             tokio::time::sleep(CONFLICT_DELAY).await;
         }
         Err(ApiResponse::error(409, "the service changes all the time; try again"))
+    }
+
+    /// Removes the text of a version that has left the history, and its image unless another version has that.
+    async fn forget_version(&self, name: &str, hash: UnitHash) {
+        let unused = self.view().read(|cluster| {
+            let service = cluster.services().get(name)?;
+            let essence = service.units.get(&hash)?.essence;
+            let mut others = service.units.values().filter(|unit| unit.hash != hash);
+            others.all(|unit| unit.essence != essence).then_some(essence)
+        });
+
+        if let Some(essence) = unused {
+            self.registry().set_image(name, essence, None).await.ok();
+        }
+        self.registry().remove_version(name, hash).await.ok();
     }
 }
 
@@ -187,6 +209,21 @@ fn status<'a>(cluster: &'a Cluster, service: &'a Service) -> Status<'a> {
     }
 }
 
+/// Returns the reason why an instance that does not serve waits for its data.
+fn data_problem(cluster: &Cluster, members: &[Member<'_>]) -> Option<String> {
+    let waiting = members.iter().filter(|member| !member.condition.is_ready());
+    let mut names = waiting.flat_map(|member| member.unit.data());
+    names.find_map(|name| Standing::of(cluster, name).problem())
+}
+
+/// Returns the data of the stable version that the next one does not use.
+fn left_behind(cluster: &Cluster, service: &Service) -> BTreeSet<String> {
+    let Some((stable, next)) = service.stable().zip(service.next()) else { return BTreeSet::new() };
+    let kept: BTreeSet<_> = next.data().collect();
+    let left = stable.data().filter(|name| !kept.contains(name));
+    left.filter(|name| cluster.data().contains_key(*name)).map(str::to_owned).collect()
+}
+
 pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Service {
     let record = &service.record;
     let Status { mut members, wanted, is_complete, is_busy } = status(cluster, service);
@@ -197,6 +234,7 @@ pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Servi
         .filter(|member| member.condition > Condition::Starting)
         .max_by_key(|member| member.condition);
     let problem = match (worst, record.versions.last()) {
+        _ if let Some(why) = data_problem(cluster, &members) => why,
         (Some(worst), _) => {
             let away = worst.unit.data().find_map(|name| {
                 let home = cluster.data().get(name)?;
@@ -251,6 +289,8 @@ pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Servi
             .flat_map(|unit| unit.requirements.secrets.clone())
             .collect(),
         is_job: service.is_job(),
+        images: service.images.iter().map(|(hash, pin)| (hash.to_string(), pin.clone())).collect(),
+        left_behind: left_behind(cluster, service),
         versions: record.versions.clone(),
         instances: members.iter().map(|member| instance(member, Some(record))).collect(),
     }

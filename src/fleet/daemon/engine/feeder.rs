@@ -93,13 +93,14 @@ impl Feeder {
 }
 
 fn feed(cluster: &Cluster, machine: &MachineObject) -> Feed {
-    let plan::DesiredUnits { units, incomplete } = plan::desired(cluster, machine);
+    let plan::DesiredUnits { units, incomplete, permits } = plan::desired(cluster, machine);
     let reported = cluster.states().by_machine().get(&machine.id).into_iter().flatten();
     let leftovers = reported.filter(|unit| !units.contains_key(*unit)).cloned().collect();
     let fed = |desired: plan::DesiredUnit| FedUnit {
         hash: desired.unit.hash,
         launched: desired.launched,
         hidden: desired.is_hidden,
+        image: desired.image,
     };
     let units = units.into_iter().map(|(name, unit)| (name, fed(unit))).collect();
     Feed {
@@ -107,6 +108,7 @@ fn feed(cluster: &Cluster, machine: &MachineObject) -> Feed {
         incomplete,
         leftovers,
         is_engine: false,
+        permits,
         metadata: cluster.dynamic_metadata(&machine.id).cloned().unwrap_or_default(),
     }
 }

@@ -67,7 +67,7 @@ impl Grants {
 }
 
 fn grant(cluster: &Cluster, machine: &MachineObject) -> Grant {
-    let plan::DesiredUnits { units, incomplete } = plan::desired(cluster, machine);
+    let plan::DesiredUnits { units, incomplete, .. } = plan::desired(cluster, machine);
     let mut grant = Grant { units: incomplete, ..Grant::default() };
     for (name, plan::DesiredUnit { unit, .. }) in units {
         // A worker may have denied being one while the unit was placed.

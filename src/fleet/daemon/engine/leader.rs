@@ -17,6 +17,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::config::Config;
 use crate::daemon::engine::drain::{self, Drain, Step};
 use crate::daemon::engine::feeder::Feeder;
+use crate::daemon::engine::generations;
 use crate::daemon::engine::grants::Grants;
 use crate::daemon::engine::lease::{self, LeaseAction, SchemaVersion, StoredLease};
 use crate::daemon::engine::notices::{self, Notices};
@@ -199,7 +200,10 @@ impl Engine {
         if cluster.index().scheduled.keys().any(|id| !cluster.machines().contains_key(id)) {
             return Step::default();
         }
-        let orders = self.rollouts.next(cluster, Instant::now());
+        let mut orders = self.rollouts.next(cluster, Instant::now());
+        if absent == AbsentMachines::Dead {
+            orders.extend(generations::orders(cluster));
+        }
         if !orders.is_empty() {
             return Step { orders, decisions: Vec::new() };
         }
@@ -275,7 +279,8 @@ impl Engine {
                     .filter_map(Service::next)
                     .any(|unit| needs_stacks(unit)));
         let lacks_fences = !holder.features.fences && has_unit(|unit| unit.requirements.fence);
-        lacks_services || lacks_secrets || lacks_stacks || lacks_fences
+        let lacks_generations = !holder.features.generations && !cluster.data().is_empty();
+        lacks_services || lacks_secrets || lacks_stacks || lacks_fences || lacks_generations
     }
 
     /// Returns `true` if the engine version in the registry allows this machine to lead.

@@ -1,9 +1,9 @@
 //! Elects a leader, which decides where units run.
 //!
 //! ```text
-//!   lease ─▶ leader ─┬─▶ schedule ─────────────────┬─▶ registry
-//!                    ├─▶ drain, rollout ─▶ orders ─┤
-//!                    └─▶ feeder, grants, notices ──┘
+//!   lease ─▶ leader ─┬─▶ schedule ──────────────────────────────┬─▶ registry
+//!                    ├─▶ drain, rollout, generations ─▶ orders ─┤
+//!                    └─▶ feeder, grants, notices ───────────────┘
 //!   rebalance plans moves on request; collector and vanished remove garbage
 //! ```
 //! **Not here:** the placement rules (`placements`), and rolling updates (`services`).
@@ -11,6 +11,7 @@
 pub mod collector;
 pub mod drain;
 pub mod feeder;
+mod generations;
 pub mod grants;
 pub mod leader;
 pub mod lease;

@@ -6,6 +6,7 @@ use crate::daemon::job::Unit;
 use crate::daemon::registry::{RegistryClient, WriteResult};
 use crate::wire::JobState;
 use crate::wire::api::MetadataChange;
+use crate::wire::copies::Newest;
 use crate::wire::registry::{DRAIN, MOVE_FAILED, Transit};
 use crate::wire::service_record::ServiceRecord;
 
@@ -24,6 +25,10 @@ pub enum Order {
     SetState(String, JobState),
     /// Replace the record of a service, unless it was written after this index.
     Save(String, Box<ServiceRecord>, u64),
+    /// Give the data of a scheduled unit its machine again, after `forget`.
+    Settle(Arc<Unit>, String),
+    /// Replace the record of some data, unless it was written after this index.
+    Record(String, Newest, Option<u64>),
     /// Begin or end the move of a unit.
     Transit(String, Option<Transit>),
     /// Remove the request to move a unit.
@@ -56,6 +61,8 @@ impl Order {
             Self::Save(unit, record, index) => {
                 registry.save_service(unit, record, Some(*index)).await
             }
+            Self::Settle(unit, machine) => registry.settle_data(unit, machine).await,
+            Self::Record(name, record, index) => registry.save_newest(name, record, *index).await,
             Self::Transit(unit, transit) => registry.set_transit(unit, transit.as_ref()).await,
             Self::EndMove(unit) => registry.end_move(unit).await,
             Self::Halt(machine, why) => {

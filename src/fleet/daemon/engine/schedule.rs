@@ -2,7 +2,8 @@
 //!
 //! Pure and deterministic. Units are placed in the order of their names, those without peers first.
 //! Each goes to the suitable machine with the fewest units; of several, to the one with the lowest
-//! id. A machine with a full disk comes last. Peers (`MachineOf=`) are units that must be on the same machine.
+//! id. A machine with a full disk comes last, and the spare one that has the image of a service comes first.
+//! Peers (`MachineOf=`) are units that must be on the same machine.
 //!
 //! ```text
 //!   scheduled unit:   inactive, machine gone or no longer suitable? ──▶ unschedule
@@ -160,7 +161,11 @@ fn unschedule_reason(
     {
         return Some(UnscheduleReason::StaysWithData);
     }
-    placements.fits(unit, machine).err().map(UnscheduleReason::Unsuitable)
+    let reason = placements.fits(unit, machine).err()?;
+    // No report stops a unit.
+    let is_spared = matches!(reason, RejectReason::Copy { .. })
+        && cluster.running_on(unit.name.as_str()).next().is_some();
+    (!is_spared).then_some(UnscheduleReason::Unsuitable(reason))
 }
 
 /// Places as many units as possible, those without peers first.
@@ -173,8 +178,11 @@ fn schedule(
     let (mut alone, mut with_peers): (Vec<_>, Vec<_>) =
         pending.into_iter().partition(|unit| unit.requirements.peers.is_empty());
     let mut place = |unit: &Arc<Unit>| {
-        let preferred =
-            cluster.transits().get(unit.name.as_str()).map(|transit| transit.to.as_str());
+        let transit = cluster.transits().get(unit.name.as_str());
+        let preferred = transit.map(|transit| &*transit.to).or_else(|| {
+            let spare = &*cluster.services().image_of(unit)?.spare;
+            (!placements.has_sibling(unit, spare)).then_some(spare)
+        });
         let Some(machine) = placements.choose(unit, preferred) else { return false };
         placements.add(unit, machine);
         let unit = unit.name.to_string();

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::daemon::job::Unit;
+use crate::wire::image::Pin;
 use crate::wire::service_record::ServiceRecord;
 use crate::wire::{ServiceOptions, UnitFile, UnitHash, UnitName};
 
 /// Deployed service.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Service {
     /// Name of its template or global unit.
     pub name: UnitName,
@@ -18,6 +19,8 @@ pub struct Service {
     pub index: u64,
     /// Template or global unit of each version whose text has arrived.
     pub units: BTreeMap<UnitHash, Arc<Unit>>,
+    /// Images of the versions, by their essences.
+    pub images: BTreeMap<UnitHash, Pin>,
 }
 
 impl Service {
@@ -61,7 +64,7 @@ impl Service {
 }
 
 /// All services. One whose record has not arrived has no versions, and does not count.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Services(BTreeMap<String, Service>);
 
 impl Services {
@@ -85,16 +88,26 @@ impl Services {
         });
     }
 
+    /// Sets or removes the image of a version.
+    pub fn put_image(&mut self, name: &UnitName, essence: UnitHash, pin: Option<Pin>) {
+        self.edit(name, |service| {
+            service.images.remove(&essence);
+            service.images.extend(pin.map(|pin| (essence, pin)));
+        });
+    }
+
     fn edit(&mut self, name: &UnitName, how: impl FnOnce(&mut Service)) {
         let empty = || Service {
             name: name.clone(),
             record: ServiceRecord::default(),
             index: 0,
             units: BTreeMap::new(),
+            images: BTreeMap::new(),
         };
         let mut service = self.0.remove(name.as_str()).unwrap_or_else(empty);
         how(&mut service);
-        if !service.record.versions.is_empty() || !service.units.is_empty() {
+        let Service { record, units, images, .. } = &service;
+        if !(record.versions.is_empty() && units.is_empty() && images.is_empty()) {
             self.0.insert(name.to_string(), service);
         }
     }
@@ -131,6 +144,12 @@ impl Services {
         let rollout = service.record.rollout.as_ref();
         let is_reached = rollout.is_some_and(|rollout| machine <= rollout.up_to.as_str());
         service.next().filter(|_| is_reached).or(service.stable()).unwrap_or(unit)
+    }
+
+    /// Returns the image of an instance or a global unit.
+    pub fn image_of(&self, unit: &Unit) -> Option<&Pin> {
+        let service = self.owner(&unit.name).or_else(|| self.get(unit.name.as_str()))?;
+        service.images.get(&unit.essence)
     }
 
     /// Returns `true` if clients should not find an instance.

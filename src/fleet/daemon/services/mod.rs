@@ -22,5 +22,6 @@ pub mod releases;
 pub mod rollout;
 pub mod steady;
 pub mod survey;
+pub mod trial;
 
 pub use deployed::{Service, Services};

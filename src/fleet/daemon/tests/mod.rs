@@ -31,15 +31,19 @@ use store::memory_keys::MemoryKeys;
 mod api;
 mod busy;
 mod commands;
+mod copies;
 mod data;
+mod digests;
 mod endings;
 mod events;
 mod feeds;
 mod fences;
+mod histories;
 mod mixed;
 mod moves;
 mod secrets;
 mod services;
+mod sites;
 mod targets;
 mod upkeep;
 
@@ -86,7 +90,18 @@ impl Cluster {
     }
 
     fn node_with(&self, id: &str, settings: &[(&str, &str)]) -> Node {
+        self.node_after(id, settings, |_| {})
+    }
+
+    /// Starts a machine whose `/run` is prepared first.
+    fn node_after(
+        &self,
+        id: &str,
+        settings: &[(&str, &str)],
+        prepare: impl FnOnce(&std::path::Path),
+    ) -> Node {
         let folder = tempfile::tempdir().unwrap();
+        prepare(&folder.path().join("run"));
         let tasks = Tasks::default();
         let systemd = MemorySystemd::below(&tasks, folder.path());
         let units = folder.path().join("units");

@@ -1,0 +1,65 @@
+#!/bin/sh
+# Prepares the deploy of a service on one machine: UNIT VERB ARGUMENT...
+#
+# fleetd publishes the output. Its lines `KEY=VALUE` are the answer, and after a failure its last line is the reason.
+
+# Prints the digests, the volumes and the kind of check of an image. `index` works with all versions of Docker.
+describe() {
+    docker image inspect -f 'digests={{json .RepoDigests}}
+volumes={{json (index .Config "Volumes")}}
+check={{with index .Config "Healthcheck"}}{{with index . "Test"}}{{index . 0}}{{end}}{{end}}' "$1"
+}
+
+pull() {
+    said=$(docker pull "$1") || return
+    echo "$said" | sed -n 's/^Digest: /pulled=/p'
+}
+
+# Gets an image: `always`, `never`, if it is `missing`, or `fresh` unless it was built or loaded here.
+get() {
+    digests=$(docker image inspect -f '{{len .RepoDigests}}' "$1" 2> /dev/null) || digests=none
+    case $2/$digests in
+        never/* | missing/[0-9]* | fresh/0) ;;
+        fresh/[0-9]*) pull "$1" || true ;;
+        *) pull "$1" || return ;;
+    esac
+    describe "$1"
+}
+
+# Describes the image of a container. Between two runs of that, the machine's image of the tag is the next one.
+running() {
+    describe "$(docker container inspect -f '{{.Image}}' "$1" 2> /dev/null || echo "$2")"
+}
+
+# Lets Docker open a port, and runs nothing. Docker exits with 125 only if it has failed itself.
+port() {
+    docker run --rm -p "$2" --entrypoint /nonexistent "$1"
+    [ $? != 125 ]
+}
+
+# Moves the files of a container's volume without a name into a new volume, since they would go with the container.
+# That keeps writing to them: its mount follows the directory.
+rescue() {
+    mounts=$(docker container inspect -f '{{range .Mounts}}{{.Name}} {{.Destination}}
+{{end}}' "$1" 2> /dev/null) || return 0
+    volume=$(echo "$mounts" | while read -r name path; do [ "${path%/}" != "${2%/}" ] || echo "$name"; done)
+    echo "$volume" | grep -qx '[0-9a-f]\{64\}' || return 0
+
+    from=$(docker volume inspect -f '{{.Mountpoint}}' "$volume") || return
+    [ -n "$(ls -A "$from")" ] || return 0
+    docker volume create "$3" > /dev/null || return
+    to=$(docker volume inspect -f '{{.Mountpoint}}' "$3") || return
+    mv -T "$from" "$to" && mkdir "$from" && sync -f "$to"
+}
+
+main() {
+    output=/run/fleet/output/$1
+    shift
+    mkdir -p /run/fleet/output
+    "$@" < /dev/null > "$output" 2>&1
+    status=$?
+    cat "$output"
+    exit $status
+}
+
+main "$@"

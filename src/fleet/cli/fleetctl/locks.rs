@@ -1,0 +1,114 @@
+//! Keeps the lock of a transfer or a deploy while its command works, and ends that work at a signal.
+
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, timeout};
+
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::client::{FleetClient, FleetError};
+use crate::wire::lock::{Lock, TTL};
+use base::exit::Exit;
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(TTL.as_secs() / 6);
+/// Timeout for freeing a lock, which expires anyway.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Exit code after a signal, as a shell gives it for SIGINT.
+const INTERRUPTED: Exit = Exit::Code(130);
+
+/// Lock of this command.
+#[derive(Debug)]
+pub(super) struct HeldLock {
+    client: FleetClient,
+    key: String,
+    /// `None` if the daemon knows no locks.
+    pub(super) lock: Option<Lock>,
+}
+
+/// Reason why work under a lock has ended early.
+#[derive(Debug)]
+pub(super) enum Interruption {
+    Signal,
+    /// The lock has expired, and another command has it.
+    Lost(FleetError),
+}
+
+impl HeldLock {
+    /// Does some work, and renews the lock meanwhile.
+    pub(super) async fn during<T>(&self, work: impl Future<Output = T>) -> Result<T, Interruption> {
+        tokio::select! {
+            biased;
+            () = interrupted() => Err(Interruption::Signal),
+            error = self.renew() => Err(Interruption::Lost(error)),
+            done = work => Ok(done),
+        }
+    }
+
+    /// Returns only if another command has the lock.
+    async fn renew(&self) -> FleetError {
+        let Some(lock) = &self.lock else { return std::future::pending().await };
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            if let Err(error @ FleetError::Refused { code: 409, .. }) =
+                self.client.lock(&self.key, lock).await
+            {
+                return error;
+            }
+        }
+    }
+
+    pub(super) async fn release(self) {
+        if let Some(lock) = &self.lock {
+            timeout(RELEASE_TIMEOUT, self.client.unlock(&self.key, lock)).await.ok();
+        }
+    }
+}
+
+/// Waits for Ctrl-C or SIGTERM.
+async fn interrupted() {
+    let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    let (Ok(mut interrupt), Ok(mut terminate)) = signals else {
+        return std::future::pending().await;
+    };
+    tokio::select! {
+        biased;
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+}
+
+impl Session {
+    /// Takes a lock. `failure` begins the message if another command has it.
+    pub(super) async fn take_lock(
+        &mut self,
+        key: String,
+        failure: &str,
+    ) -> CommandResult<HeldLock> {
+        let lock = self.client.new_lock();
+        match self.client.lock(&key, &lock).await {
+            Ok(is_known) => {
+                Ok(HeldLock { client: self.client.clone(), key, lock: is_known.then_some(lock) })
+            }
+            Err(FleetError::Refused { code: 409, message }) => Err(self.refuse(format_args!(
+                "{failure}: {message}\nhint: if that command has died, its lock ends within {} s",
+                TTL.as_secs()
+            ))),
+            Err(error) => Err(self.failed(failure, &error)),
+        }
+    }
+
+    /// Returns the result of [`HeldLock::during`], and says why the work has ended early.
+    pub(super) fn unless_interrupted(
+        &mut self,
+        done: Result<CommandResult, Interruption>,
+    ) -> CommandResult {
+        match done {
+            Ok(result) => result,
+            Err(Interruption::Lost(error)) => Err(self.failed("The lock has expired", &error)),
+            Err(Interruption::Signal) => {
+                self.output.complain("Interrupted");
+                Err(INTERRUPTED)
+            }
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Compares a stack with what the cluster has of it: the services that would restart, and the fate of all data. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cli::fleetctl::data::place;
+use crate::cli::fleetctl::errands::Place;
+use crate::compose::{self, CONTAINER, Stack};
+use crate::wire::api::Machine;
+use crate::wire::data::{self, CopyState, Data};
+use crate::wire::image::{self, Pin};
+use crate::wire::registry::DRAIN;
+use crate::wire::service::SECTION;
+use crate::wire::service_api::{Service, Trial};
+use crate::wire::{ServiceOptions, UnitFile, UnitName};
+
+/// Deployed service of a stack.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) service: Service,
+    /// File of its stable version, or else of its first one.
+    pub(super) file: UnitFile,
+}
+
+/// State of the cluster before a deploy.
+#[derive(Debug, Default)]
+pub(super) struct Present {
+    /// Services of the stack, each before those that it needs.
+    pub(super) members: Vec<Member>,
+    /// All data, by name.
+    pub(super) data: BTreeMap<String, Data>,
+    /// Machines by id.
+    pub(super) machines: BTreeMap<String, Machine>,
+}
+
+/// Returns the data of the first instances of a template.
+fn data_of(unit: &str, file: &UnitFile) -> BTreeSet<String> {
+    let options =
+        UnitName::parse(unit).ok().and_then(|name| ServiceOptions::read(&name, file).ok()?);
+    options.unwrap_or_default().data
+}
+
+fn data_of_new(service: &compose::Service) -> BTreeSet<String> {
+    data_of(service.unit.as_str(), &service.file)
+}
+
+impl Present {
+    fn member(&self, service: &compose::Service) -> Option<&Member> {
+        self.members.iter().find(|member| member.service.name == service.unit.as_str())
+    }
+
+    /// Returns the files of the versions that run, or are about to.
+    pub(super) fn files(&self) -> BTreeMap<String, UnitFile> {
+        let deployed = self.members.iter().filter(|member| member.service.current().is_some());
+        deployed.map(|member| (member.service.name.clone(), member.file.clone())).collect()
+    }
+
+    /// Returns one of them.
+    pub(super) fn file(&self, service: &compose::Service) -> Option<&UnitFile> {
+        let member = self.member(service)?;
+        member.service.current().map(|_| &member.file)
+    }
+
+    /// Returns the recorded image of a service's version.
+    pub(super) fn pin(&self, service: &compose::Service, file: &UnitFile) -> Option<&Pin> {
+        self.member(service)?.service.images.get(&image::essence(file).to_string())
+    }
+
+    pub(super) fn is_changed(&self, service: &compose::Service) -> bool {
+        let current = self.member(service).and_then(|member| member.service.current());
+        current.is_none_or(|version| version.hash != service.file.hash())
+    }
+
+    /// Returns `true` if the instances of a service need no replacement.
+    pub(super) fn has_essence(&self, service: &compose::Service) -> bool {
+        self.file(service).is_some_and(|file| image::essence(file) == image::essence(&service.file))
+    }
+
+    /// Returns `true` for a service that has no instances, and gets none. Nothing could prove its version.
+    pub(super) fn is_off(&self, service: &compose::Service) -> bool {
+        service.file.values(SECTION, "Instances").eq(["0"])
+            && self.member(service).is_some_and(|member| member.service.wanted == 0)
+    }
+
+    /// Returns `true` if a machine passes on the answers of jobs.
+    pub(super) fn has_answers(&self) -> bool {
+        self.machines.values().any(|machine| machine.reports_data)
+    }
+
+    /// Returns the name and the machine of a service's best container.
+    pub(super) fn container(&self, service: &compose::Service) -> Option<(String, &Machine)> {
+        let Service { instances, stable, .. } = &self.member(service)?.service;
+        let placed = instances.iter().filter(|one| self.machines.contains_key(&one.machine_id));
+        let best = placed.filter(|one| one.version == *stable).min_by_key(|one| one.condition)?;
+        let name = UnitName::parse(&best.unit).ok()?.expand(CONTAINER);
+        Some((name, &self.machines[&best.machine_id]))
+    }
+
+    /// Returns the ids of the machines without an instance. A job and a global unit do not move, and get none.
+    pub(super) fn machines_without(&self, service: &compose::Service) -> BTreeSet<&str> {
+        let instances = self.member(service).map(|member| &*member.service.instances);
+        let instances = instances.filter(|all| !all.is_empty() && service.unit.is_template());
+        let is_free =
+            |id: &&str| instances.is_some_and(|all| all.iter().all(|it| it.machine_id != *id));
+        self.machines.keys().map(String::as_str).filter(is_free).collect()
+    }
+
+    /// Returns the place at which a service will need its image.
+    pub(super) fn place(&self, service: &compose::Service) -> Place {
+        let homes = data_of_new(service).into_iter().filter_map(|name| self.data.get(&name));
+        let mut homes = homes.filter_map(|data| self.machines.get(&data.machine));
+        let home = homes.next().filter(|machine| !machine.metadata.contains_key(DRAIN));
+        home.map_or(Place::Any, |machine| Place::Machine(machine.id.clone()))
+    }
+
+    /// Returns the deployed services that have left the file.
+    pub(super) fn departed(&self, stack: &Stack) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|Member { service: Service { name, .. }, .. }| {
+            let short = name.trim_end_matches(".service").trim_end_matches('@');
+            stack.services.iter().all(|service| service.unit.as_str() != name)
+                && !stack.inactive.contains(short)
+        })
+    }
+
+    /// Returns the names of those whose place a new service takes, as after a change of its name.
+    pub(super) fn rivals(&self, stack: &Stack) -> Vec<String> {
+        let is_rival = |old: &UnitFile, new: &compose::Service| {
+            let shares = |key| {
+                old.values(SECTION, key)
+                    .any(|it| new.file.values(SECTION, key).any(|own| own == it))
+            };
+            ["Names", "Route", "Publish"].into_iter().any(shares)
+                || (shares("Data") && self.member(new).is_none())
+        };
+        let departed = self.departed(stack);
+        let rivals =
+            departed.filter(|old| stack.services.iter().any(|new| is_rival(&old.file, new)));
+        rivals.map(|member| member.service.name.clone()).collect()
+    }
+
+    /// Returns the request that checks a deploy. It leaves out the copied files, which no refusal depends on.
+    pub(super) fn trial(&self, stack: &Stack) -> Trial {
+        let submitted = stack.services.iter().filter(|service| !self.is_off(service));
+        let (changed, kept): (Vec<_>, Vec<_>) = submitted.partition(|it| self.is_changed(it));
+        let lines = |service: &compose::Service| {
+            service.file.without("Service", "StandardInputData").options().to_vec()
+        };
+        Trial {
+            destroyed: self.rivals(stack),
+            kept: kept.iter().map(|service| service.unit.to_string()).collect(),
+            deployed: changed.iter().map(|it| (it.unit.to_string(), lines(it))).collect(),
+        }
+    }
+
+    /// Returns `true` if data has a machine, or files on one.
+    fn exists(&self, name: &str) -> bool {
+        self.data.get(name).is_some_and(|data| {
+            let is_found = |state| matches!(state, CopyState::Orphan | CopyState::Doubtful);
+            !data.machine.is_empty() || data.copies.iter().any(|copy| is_found(copy.state))
+        })
+    }
+
+    /// Returns the paths of a running container whose files a new volume has to take over, each with that volume.
+    pub(super) fn rescues<'a>(&self, service: &'a compose::Service) -> Vec<(&'a str, &'a str)> {
+        let new = service.kept.iter().filter(|(_, volume)| !self.exists(volume));
+        let new = new.filter(|_| self.container(service).is_some() && self.is_changed(service));
+        new.map(|(path, volume)| (&**path, &**volume)).collect()
+    }
+
+    /// Returns the external volumes that no machine has yet, each with the machine on which it exists without files.
+    /// The report of a worker chooses no machine.
+    pub(super) fn unsettled<'a>(&self, stack: &'a Stack) -> Vec<(&'a str, Option<&Machine>)> {
+        let external = stack.services.iter().flat_map(|service| &service.external);
+        let external: BTreeSet<_> = external.filter(|name| !self.exists(name)).collect();
+        let holder = |name: &String| {
+            let copies = self.data.get(name)?.copies.iter();
+            let mut empty = copies.filter(|it| it.state == CopyState::Empty && !it.is_unproved);
+            empty.find_map(|copy| self.machines.get(&copy.machine))
+        };
+        let volumes = external.into_iter().filter(|name| data::is_volume(name));
+        volumes.map(|name| (&**name, holder(name))).collect()
+    }
+
+    /// Returns the data that a service has now and not afterwards, each with a sentence.
+    pub(super) fn left_behind(&self, stack: &Stack, prunes: bool) -> Vec<String> {
+        let all_new: BTreeSet<_> = stack.services.iter().flat_map(data_of_new).collect();
+        let changed = stack.services.iter().filter(|service| !self.is_off(service));
+        let changed = changed.filter_map(|new| Some((self.member(new)?, data_of_new(new))));
+        let destroyed = self.departed(stack).filter(|_| prunes).map(|old| (old, all_new.clone()));
+
+        let mut users = BTreeMap::<_, Vec<_>>::new();
+        for (Member { service, file }, kept) in changed.chain(destroyed) {
+            for name in data_of(&service.name, file).difference(&kept) {
+                users.entry(name.clone()).or_default().push(&*service.name);
+            }
+        }
+
+        let sentence = |(name, users): (&String, &Vec<&str>)| {
+            let data = self.data.get(name).filter(|data| !data.machine.is_empty())?;
+            let place = place(&data.machine, &self.machines);
+            Some(format!("the data `{name}` is left behind on {place}, by {}", users.join(", ")))
+        };
+        users.iter().filter_map(sentence).collect()
+    }
+
+    /// Returns a line for each service that a deploy concerns.
+    pub(super) fn service_lines(&self, stack: &Stack, prunes: bool) -> Vec<String> {
+        let line = |service: &compose::Service| {
+            let is_job = service.file.values(SECTION, "Job").next().is_some();
+            let fate = match self.file(service) {
+                _ if !self.is_changed(service) || self.is_off(service) => "stays as it is",
+                _ if is_job => "runs once",
+                None => "is new",
+                Some(_) if self.has_essence(service) => "changes its number of instances",
+                Some(_) => "restarts",
+            };
+            format!("{} {fate}", service.unit)
+        };
+
+        let fate = if prunes { "is destroyed" } else { "is not in the file, and stays" };
+        let departed = self.departed(stack).map(|old| format!("{} {fate}", old.service.name));
+        stack.services.iter().map(line).chain(departed).collect()
+    }
+
+    /// Returns a line for each data of a stack, with `true` if the stack has had it before.
+    pub(super) fn data_lines(&self, stack: &Stack) -> Vec<(String, bool)> {
+        let pairs = stack.services.iter().flat_map(|service| self.rescues(service));
+        let rescued: BTreeMap<_, _> = pairs.map(|(path, volume)| (volume, path)).collect();
+
+        let line = |name: String| {
+            let data = self.data.get(&name).filter(|_| self.exists(&name));
+            let found =
+                data.and_then(|it| it.copies.iter().find(|it| it.state == CopyState::Orphan));
+            let on = |id: &str| place(id, &self.machines);
+            let fate = match (data, found, rescued.get(&*name)) {
+                (_, Some(copy), _) => format!("is found on {}", on(&copy.machine)),
+                (Some(data), ..) => format!("is kept on {}", on(&data.machine)),
+                (None, _, Some(path)) => format!("takes over `{path}` of the running container"),
+                (None, _, None) => "is new, and starts empty".to_owned(),
+            };
+            let is_kept = data.is_some_and(|data| !data.machine.is_empty());
+            (format!("The data `{name}` {fate}"), is_kept)
+        };
+        let names: BTreeSet<_> = stack.services.iter().flat_map(data_of_new).collect();
+        names.into_iter().map(line).collect()
+    }
+}

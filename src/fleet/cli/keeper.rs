@@ -1,0 +1,84 @@
+//! The two commands of the keeper ([`crate::daemon::data`]): `fleetd --keep-data` and `fleetd --check-data`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgMatches};
+use tokio::time::{sleep, timeout};
+
+use crate::daemon::data::disks::LocalDisks;
+use crate::daemon::data::folder::{DataFolder, INTERVAL};
+use crate::daemon::data::keeper::{self, Refusal};
+use base::cli::output::Output;
+use base::cli::{daemon, runtime};
+use base::exit::Exit;
+use base::host::{Host as _, Linux};
+use base::tasks::blocking;
+
+/// Longest wait of fleetd for the first report. A dead mount never answers.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay while another process has some data.
+const BUSY_DELAY: Duration = Duration::from_millis(50);
+
+pub(super) fn arguments() -> [Arg; 2] {
+    let hidden = |name| Arg::new(name).long(name).hide(true);
+    [hidden("keep-data").action(ArgAction::SetTrue), hidden("check-data").num_args(1..)]
+}
+
+/// Runs one of the commands. Returns `None` if there is none.
+pub(super) fn run(matches: &ArgMatches) -> Option<Exit> {
+    let folder = DataFolder::below(Path::new("/run"));
+    if matches.get_flag("keep-data") {
+        daemon::start_logging("info");
+        return Some(runtime::on_this_thread(keep(folder)));
+    }
+
+    let names: Vec<_> = matches.get_many::<String>("check-data")?.cloned().collect();
+    daemon::start_logging("warn");
+    runtime::on_this_thread(wait_for(&folder, &names));
+    Some(Exit::Ok)
+}
+
+/// Keeps the report current. Returns only if it cannot.
+async fn keep(folder: DataFolder) -> Exit {
+    let round = || {
+        let folder = folder.clone();
+        blocking(move || {
+            folder.create()?;
+            let last = folder.report();
+            let known = last.clone().unwrap_or_default();
+            let report = keeper::survey(&folder, &LocalDisks::default(), &known);
+            if last.as_ref() == Some(&report) { Ok(()) } else { folder.set_report(&report) }
+        })
+    };
+
+    // Later rounds show a failure.
+    timeout(FIRST_REPORT_TIMEOUT, round()).await.ok();
+    daemon::notify_ready();
+
+    loop {
+        sleep(INTERVAL).await;
+        if let Err(error) = round().await {
+            tracing::error!(%error, "the report of this machine's data cannot be written");
+            return Exit::Failure;
+        }
+    }
+}
+
+/// Waits until a unit may start on its data. systemd's timeout for the start ends that.
+async fn wait_for(folder: &DataFolder, names: &[String]) {
+    let machine = Linux::default().machine_id().unwrap_or_default();
+    let mut told = String::new();
+
+    while let Err(refusal) = keeper::admit(folder, &LocalDisks::default(), &machine, names) {
+        let Refusal::Defective(why) = refusal else {
+            sleep(BUSY_DELAY).await;
+            continue;
+        };
+        if why != told {
+            Output::of_process().complain(format_args!("Waiting: {why}"));
+            told = why;
+        }
+        sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,99 @@
+//! Gives a unit the image of its version, and the check of its data. Neither changes its file, so neither restarts it.
+//!
+//! ```text
+//!  /run/systemd/system/UNIT.d/10-fleet-image.conf   ExecStart= with a digest in place of the tag
+//!  /run/systemd/system/UNIT.d/20-fleet-data.conf    the keeper, as the last ExecStartPre=
+//!  /run/fleet/output/UNIT                           answer of a job that prepares a deploy
+//! ```
+//! The keeper comes last, since a unit may mount its data itself, or by the units that it requires.
+
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+
+use crate::compose::words::word;
+use crate::daemon::data::folder::DataFolder;
+use crate::daemon::job::Unit;
+use crate::wire::image;
+use base::durable_file::{self, Attributes, WriteError};
+
+const IMAGE: &str = "10-fleet-image.conf";
+const DATA: &str = "20-fleet-data.conf";
+/// Longest answer of a job, in bytes.
+const OUTPUT_BYTES_MAX: u64 = 4 << 10;
+
+/// Place of these files on this machine.
+#[derive(Debug, Clone)]
+pub struct DropIns {
+    /// Directory of the machine that is in memory.
+    pub run: PathBuf,
+    /// Path of this program.
+    pub program: PathBuf,
+}
+
+impl DropIns {
+    fn folder(&self, unit: &str) -> PathBuf {
+        self.run.join(format!("systemd/system/{unit}.d"))
+    }
+
+    /// Writes the drop-ins of a unit. Returns `true` if systemd has to read them again.
+    pub fn declare(&self, unit: &Unit, reference: Option<&str>) -> Result<bool, WriteError> {
+        let image = reference.and_then(|reference| image::drop_in(&unit.file, reference));
+        let mut has_changed = false;
+
+        for (name, text) in [(IMAGE, image), (DATA, self.data_check(unit))] {
+            let path = self.folder(unit.name.as_str()).join(name);
+            if std::fs::read_to_string(&path).ok() == text {
+                continue;
+            }
+            match text {
+                Some(text) => durable_file::replace(&path, text.as_bytes(), Attributes::default())?,
+                None => remove(&path).map_err(|source| WriteError { path, source })?,
+            }
+            has_changed = true;
+        }
+        Ok(has_changed)
+    }
+
+    fn data_check(&self, unit: &Unit) -> Option<String> {
+        let names: Vec<_> = unit.data().collect();
+        let is_service = unit.name.as_str().strip_suffix(".service").is_some();
+        if names.is_empty() || !is_service || !DataFolder::below(&self.run).is_kept() {
+            return None;
+        }
+
+        // `+` lifts the unit's user and sandbox.
+        let program = word(&format!("+@{}", self.program.display()));
+        Some(format!("[Service]\nExecStartPre={program} fleetd --check-data {}\n", names.join(" ")))
+    }
+
+    /// Removes the files of a unit.
+    pub fn remove(&self, unit: &str) -> io::Result<()> {
+        let folder = self.folder(unit);
+        [folder.join(IMAGE), folder.join(DATA), self.output_file(unit)]
+            .iter()
+            .try_for_each(|file| remove(file))?;
+        // The directory stays if it has drop-ins of others.
+        std::fs::remove_dir(folder).ok();
+        Ok(())
+    }
+
+    fn output_file(&self, unit: &str) -> PathBuf {
+        self.run.join("fleet/output").join(unit)
+    }
+
+    /// Returns the answer of a job; empty if there is none.
+    pub fn output(&self, unit: &str) -> String {
+        let mut bytes = Vec::new();
+        if let Ok(file) = std::fs::File::open(self.output_file(unit)) {
+            file.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).ok();
+        }
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+}
+
+fn remove(file: &Path) -> io::Result<()> {
+    match std::fs::remove_file(file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}

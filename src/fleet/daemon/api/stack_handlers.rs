@@ -1,0 +1,89 @@
+//! Handlers of the routes that the deploy of a stack needs: locks, images, and the check of all its services.
+
+use std::sync::Arc;
+
+use crate::daemon::api::handlers::{
+    ApiHandler, ApiRequest, ApiResponse, HandlerResult, bad_request, with_retries,
+};
+use crate::daemon::api::service_handlers::decode;
+use crate::daemon::api::unit_body;
+use crate::daemon::cluster::Cluster;
+use crate::daemon::job::Unit;
+use crate::daemon::services::trial;
+use crate::wire::UnitName;
+use crate::wire::events::printable;
+use crate::wire::image::{self, PinRequest};
+use crate::wire::lock::{self, Lock};
+use crate::wire::service_api::Trial;
+
+/// Longest body of a lock or an image, in bytes.
+const BODY_BYTES_MAX: usize = 8 << 10;
+
+impl ApiHandler {
+    pub(super) async fn lock(&self, key: &str, request: &ApiRequest) -> HandlerResult {
+        let own = lock_in(key, request)?;
+        let take = || async {
+            match self.registry().lock(key, &own).await {
+                // Another command was faster, and the next look shows it.
+                Err(failure) if failure.is_conflict() => self.registry().lock(key, &own).await,
+                taken => taken,
+            }
+        };
+
+        let Some(other) = with_retries(take).await? else { return Ok(ApiResponse::empty(204)) };
+        let what = match lock::data_of(key) {
+            Some(name) => format!("transfer of `{name}`"),
+            None => "deploy of this stack".to_owned(),
+        };
+        let author = Some(printable(&other.by)).filter(|name| !name.is_empty());
+        let author = author.map(|name| format!(", by {name}")).unwrap_or_default();
+        Err(ApiResponse::error(409, &format!("another {what} runs{author}")))
+    }
+
+    pub(super) async fn unlock(&self, key: &str, request: &ApiRequest) -> HandlerResult {
+        let own = lock_in(key, request)?;
+        with_retries(|| self.registry().unlock(key, &own)).await?;
+        Ok(ApiResponse::empty(204))
+    }
+
+    pub(super) async fn pin_image(&self, name: &str, request: &ApiRequest) -> HandlerResult {
+        let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
+        let PinRequest { essence, pin } = decode_small(request)?;
+        if !pin.reference.is_empty() && image::digest_of(&pin.reference).is_none() {
+            return Err(bad_request("the reference is not `REPOSITORY@sha256:DIGITS`"));
+        }
+
+        with_retries(|| self.registry().set_image(name.as_str(), essence, Some(&pin))).await?;
+        Ok(ApiResponse::empty(204))
+    }
+
+    pub(super) fn check(&self, request: &ApiRequest) -> HandlerResult {
+        let Trial { destroyed, kept, deployed } = decode(request)?;
+        let mut units = Vec::new();
+        for (name, options) in deployed {
+            let name = UnitName::parse(&name).map_err(|error| bad_request(&error.to_string()))?;
+            let file = unit_body::file(&name, options)?;
+            let unit = Unit::new(name, Arc::new(file));
+            self.check_fence(&unit)?;
+            units.push(Arc::new(unit));
+        }
+
+        let tried = trial::run(self.view().read(Cluster::clone), &destroyed, &kept, &units);
+        tried.map_err(|why| ApiResponse::error(409, &why))?;
+        Ok(ApiResponse::empty(204))
+    }
+}
+
+fn lock_in(key: &str, request: &ApiRequest) -> Result<Lock, ApiResponse> {
+    if !lock::is_key(key) {
+        return Err(bad_request("this is no lock of data or of a stack"));
+    }
+    decode_small(request)
+}
+
+fn decode_small<T: serde::de::DeserializeOwned>(request: &ApiRequest) -> Result<T, ApiResponse> {
+    if request.body.len() > BODY_BYTES_MAX {
+        return Err(ApiResponse::error(413, &format!("the body is over {BODY_BYTES_MAX} bytes")));
+    }
+    decode(request)
+}

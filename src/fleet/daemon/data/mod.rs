@@ -1,0 +1,17 @@
+//! Lets a unit start only on the newest copy of its `Data=`.
+//!
+//! ```text
+//!   disks ─▶ keeper ─▶ report ─▶ room ─▶ catalog ─▶ rules ─┬─▶ leader: the record of the newest copy
+//!              ▲                                           ├─▶ placements, API
+//!              └─────── folder ◀─ agent ◀─ permits ◀───────┘
+//! ```
+//! The keeper is a process of its own, since it needs rights that the daemon lacks. It also runs before each start of
+//! a unit, so the restarts of systemd are checked too.
+//!
+//! **Not here:** exports and imports (`cli`).
+
+pub mod catalog;
+pub mod disks;
+pub mod folder;
+pub mod keeper;
+pub mod rules;
