@@ -44,7 +44,9 @@ fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabE
         while begun.elapsed() < length {
             let minute = begun.elapsed().as_secs_f64() / 60.0;
             say(&format!("minute {minute:.1}"));
-            if random.one_in(3) {
+            if random.one_in(5) {
+                calm(world, &clients, Work::mishap(random))?;
+            } else if random.one_in(3) {
                 calm(world, &clients, Work::any(random))?;
             } else {
                 storm(world, &clients, random)?;
@@ -65,8 +67,9 @@ fn calm(world: &mut World, clients: &Clients, work: Work) -> Result<(), LabError
     work.run(world)?;
     settle(world, clients)?;
     let mut failures = clients.take_failures();
-    // The database waits for its machine.
-    failures.retain(|(client, _)| *client != clients::DATABASE || !matches!(work, Work::Drain(_)));
+    // The database waits for its machine, or for its files.
+    let has_waited = matches!(work, Work::Drain(_) | Work::Mishap(..));
+    failures.retain(|(client, _)| *client != clients::DATABASE || !has_waited);
     match failures.first() {
         None => Ok(()),
         Some((client, why)) => Err(LabError::Missing(format!(

@@ -8,6 +8,7 @@ use super::pick;
 use super::world::{BOOT, GUEST, MEMBERS, WORKERS, World};
 use crate::error::LabError;
 use crate::machine::Machine as _;
+use crate::operator::with_agent;
 
 /// Timeout for a command, which also waits for the repairs.
 pub(super) const LIMIT: Duration = Duration::from_mins(6);
@@ -27,6 +28,63 @@ pub(super) enum Work {
     Guest,
     /// The cluster gets a new secret.
     Rotate,
+    /// The database is saved, has a mishap, and gets its files on the worker in this place.
+    Mishap(Mishap, usize),
+}
+
+/// Slip of the database's owner.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Mishap {
+    /// None: the files only move.
+    None,
+    RemovedVolume,
+    /// Its directory is put back to the time before the last start.
+    OldFiles,
+    /// The client of an export dies.
+    KilledExport,
+    /// The service is destroyed, and its data is forgotten.
+    Forgotten,
+}
+
+impl Mishap {
+    const ALL: [Self; 5] =
+        [Self::None, Self::RemovedVolume, Self::OldFiles, Self::KilledExport, Self::Forgotten];
+
+    /// Returns commands that leave the last files in `db.tar`. The database must wait where its own are gone.
+    fn script(self) -> String {
+        let save = "fleetctl scale db 0; fleetctl data export db > db.tar";
+        let root = |line| {
+            format!("fleetctl ssh $home sudo sh -ec \"'cd /var/lib/docker/volumes/db; {line}'\"")
+        };
+        let waits = |why| {
+            format!(
+                "fleetctl scale --no-block db 1; until fleetctl list-services | grep -q '{why}'; do sleep 1; done"
+            )
+        };
+
+        let steps = match self {
+            Self::None => save.to_owned(),
+            Self::RemovedVolume => {
+                format!("{save}; {}; {}", root("docker volume rm db"), waits("is missing"))
+            }
+            Self::OldFiles => format!(
+                "fleetctl scale db 0; {}; fleetctl scale db 1; {save}; {}; {}",
+                root("cp -a _data old"),
+                root("rm -r _data; mv old _data"),
+                waits("is older")
+            ),
+            Self::KilledExport => format!(
+                "{{ timeout -s KILL 15 fleetctl data export db || true; }} | sleep 16
+                until fleetctl list-services | grep -q '^db.*1/1'; do sleep 1; done; {save}"
+            ),
+            Self::Forgotten => {
+                format!("{save}; fleetctl destroy db@.service; fleetctl data forget db")
+            }
+        };
+        format!(
+            "home=$(fleetctl data list | awk '$1 == \"db\" {{print substr($2, 1, 8)}}'); {steps}"
+        )
+    }
 }
 
 impl Work {
@@ -43,6 +101,10 @@ impl Work {
         let drain = Self::Drain(pick(random, &WORKERS.collect::<Vec<_>>()));
         let (one, other) = (Self::command(random), Self::command(random));
         pick(random, &[one, other, drain, drain, Self::Guest, Self::Guest, Self::Rotate])
+    }
+
+    pub(super) fn mishap(random: &Random) -> Self {
+        Self::Mishap(pick(random, &Mishap::ALL), pick(random, &WORKERS.collect::<Vec<_>>()))
     }
 
     /// Returns the commands that do it, or that begin it.
@@ -67,6 +129,14 @@ impl Work {
             Self::Guest => {
                 format!("fleetctl drain {0}; corebox machine revoke {0}", world.hosts[GUEST].id)
             }
+            // The earlier files would fill the disks.
+            Self::Mishap(mishap, place) => with_agent(&format!(
+                "{}; fleetctl data import db --machine {id} < db.tar
+                fleetctl ssh {id} sudo sh -c \"'rm -rf /var/lib/docker/volumes/db/_data.before-*'\"
+                fleetctl deploy db@.service; fleetctl scale db 1",
+                mishap.script(),
+                id = world.hosts[place].id
+            )),
             Self::Rotate => "corebox cluster rotate --yes".to_owned(),
         }
     }
@@ -93,7 +163,11 @@ impl Work {
                 world.operator().run("corebox cluster rotate --finish")?;
                 MEMBERS.into_iter().try_for_each(|place| world.reconfigure(place))?;
             }
-            Self::Deploy(_) | Self::RollBack | Self::Scale(_) | Self::Drain(_) => {}
+            Self::Deploy(_)
+            | Self::RollBack
+            | Self::Scale(_)
+            | Self::Drain(_)
+            | Self::Mishap(..) => {}
         }
         Ok(())
     }
