@@ -26,6 +26,11 @@ impl<'a> Context<'a> {
         ["@", ""].iter().find_map(|end| self.request.deployed.get(&format!("{name}{end}.service")))
     }
 
+    /// Returns `true` if the deployed service has several instances, also by `scale`.
+    pub(super) fn is_scaled(&self, key: &str) -> bool {
+        self.request.scaled.contains(&format!("{}@.service", self.name_of(key)))
+    }
+
     /// Returns the words of a service's deployed `ExecStart=`, split at each space.
     pub(super) fn deployed_words(&self, key: &str) -> Vec<&'a str> {
         let line = self.deployed(key).and_then(|file| file.values("Service", "ExecStart").next());
@@ -51,7 +56,7 @@ pub(super) fn choose(
     let Some(deployed) = context.request.deployed.get(service.unit.as_str()) else {
         return service;
     };
-    if is_same(deployed, &service.file) || !service.lost.is_empty() {
+    if is_same(deployed, &service.file) || !service.rescued.is_empty() {
         return service;
     }
 

@@ -27,13 +27,6 @@ pub(super) const VERSION_DIGITS: usize = 12;
 /// Bytes in a line of `StandardInputData=`.
 const DATA_LINE_BYTES: usize = 1_500;
 
-/// Scripts that get an image.
-const PULL: &str = r#"docker pull -q "$0""#;
-const PULL_IF_MISSING: &str =
-    r#"docker image inspect "$0" > /dev/null 2>&1 || docker pull -q "$0""#;
-/// Script that lets Docker open a port, and runs nothing. Docker exits with 125 only if it has failed itself.
-const PROBE: &str = r#"docker run --rm -p "$1" --entrypoint /nonexistent "$0"; [ $? != 125 ]"#;
-
 /// Inputs that all services of a stack share.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
@@ -116,7 +109,7 @@ pub(super) struct Draft {
     /// Lines of `[X-Service]`.
     pub(super) options: Vec<(String, String)>,
     pub(super) metadata: Vec<String>,
-    /// Further lines of `[X-Fleet]`, which the jobs that prepare the service do not get.
+    /// Further lines of `[X-Fleet]`.
     pub(super) rules: Vec<(&'static str, &'static str)>,
     pub(super) data: BTreeSet<String>,
     pub(super) directories: Vec<Directory>,
@@ -125,7 +118,7 @@ pub(super) struct Draft {
     /// The fields of [`Service`] with these names.
     pub(super) external: BTreeSet<String>,
     pub(super) kept: BTreeMap<String, String>,
-    pub(super) lost: BTreeSet<String>,
+    pub(super) rescued: BTreeMap<String, String>,
     pub(super) names: BTreeSet<String>,
     /// Services that come first, each with `true` if it has to end.
     pub(super) needs: BTreeMap<String, bool>,
@@ -223,33 +216,20 @@ impl Draft {
         self.add_options(context, &mut lines);
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
 
-        let job_name = format!("{}{name}@.service", super::HELPER_PREFIX);
-        let is_asked = self.pull_policy == "always" || context.request.stamp.is_some();
-        let pull = if is_asked && self.may_pull_again() { PULL } else { PULL_IF_MISSING };
-        let pull = self.job(context, "image", &[pull, &self.image]).into_unit(&job_name, item)?;
-        let pull = Some(pull).filter(|_| self.pull_policy != "never");
-        let mut probes = BTreeMap::new();
-        for (ports, mapping) in self.mappings.iter().filter(|_| pull.is_some()) {
-            let mut job = self.job(context, "ports", &[PROBE, &self.image, mapping]);
-            job.add(SECTION, "Publish", ports);
-            probes.insert(ports.clone(), job.into_unit(&job_name, item)?);
-        }
-
         let Self { key, image, build, secrets, has_private_values, pull_policy, .. } = self;
         let service = Service {
             key,
             unit,
             file,
             image,
-            pull,
-            probes,
+            mappings: self.mappings,
             build,
             secrets,
             has_private_values,
             pull_policy,
             external: &self.external & &self.data,
             kept: self.kept,
-            lost: self.lost,
+            rescued: self.rescued,
         };
         Ok(Finished {
             service,
@@ -257,19 +237,6 @@ impl Draft {
             directories: self.directories,
             item,
         })
-    }
-
-    /// Returns a job that runs a script with its arguments on a machine that suits the service.
-    fn job(&self, context: &Context<'_>, subject: &str, script: &[&str]) -> Lines {
-        let mut job = head(context, &format!("{subject} of {}", self.key));
-        let words: Vec<_> = ["/bin/sh", "-c"].iter().chain(script).map(|text| word(text)).collect();
-        job.add("Service", "Type", "oneshot");
-        job.add("Service", "ExecStart", line(&words));
-        self.add_placement(context, &mut job);
-        job.add(SECTION, "Job", "true");
-        job.add(SECTION, "HealthyWithin", "30min");
-        job.list(SECTION, "Data", &self.data);
-        job
     }
 
     fn may_pull_again(&self) -> bool {

@@ -113,7 +113,8 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
         let note = |text| Note { text, ..place.clone() };
         let is_deployed = deployed.contains(&path);
 
-        match fate(draft, &path, is_deployed) {
+        let is_shared = draft.has_replicas() || (context.is_scaled(&draft.key) && !is_deployed);
+        let part = match fate(draft, &path, is_deployed, is_shared) {
             Fate::Dropped(why) if is_deployed => {
                 notes.refusals.insert(note(format!(
                     "the deployed version keeps `{path}`, and this one would not, since {why}; `{SCRATCH_KEY}: [{path}]` gives its files up"
@@ -126,9 +127,15 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
                 )));
                 continue;
             }
-            Fate::Own => keep_apart(draft, context, &path),
-            Fate::Inside { outer, part } => keep_inside(draft, context, &path, outer, &part),
-        }
+            Fate::Own => {
+                keep_apart(draft, context, &path);
+                String::new()
+            }
+            Fate::Inside { outer, part } => {
+                keep_inside(draft, context, &path, outer, &part);
+                part
+            }
+        };
 
         let had_mount = words.iter().any(|word| word.split(':').nth(1) == Some(&path));
         let name = &draft.kept[&path];
@@ -137,9 +144,9 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
             draft.improvements.insert("it shares the data above the volumes of its image");
         } else if !is_deployed && !words.is_empty() && !had_mount {
             notes.warn(note(format!(
-                "from now on `{name}` keeps `{path}`, but the deployed version loses its files there when it stops; save them first"
+                "from now on `{name}` keeps `{path}`, which each stop has emptied; the service restarts once, with its present files"
             )));
-            draft.lost.insert(path);
+            draft.rescued.insert(path, part);
         } else if !is_deployed {
             notes.warn(note(format!("the data `{name}` keeps the volume `{path}`; `{SCRATCH_KEY}: [{path}]` prevents that")));
         }
@@ -164,7 +171,8 @@ fn kept_paths(words: &[&str]) -> BTreeSet<String> {
     paths.map(str::to_owned).collect()
 }
 
-fn fate(draft: &Draft, path: &str, is_deployed: bool) -> Fate {
+#[expect(clippy::fn_params_excessive_bools, reason = "its one caller has named both")]
+fn fate(draft: &Draft, path: &str, is_deployed: bool, is_shared: bool) -> Fate {
     let is_nameless = draft.mounts.contains_key(path);
     let mut outer = Path::new(path).ancestors().skip(1).filter_map(|above| {
         let backing = draft.mounts.get(above.to_str()?)?;
@@ -186,7 +194,7 @@ fn fate(draft: &Draft, path: &str, is_deployed: bool) -> Fate {
         Fate::Dropped("such a path seldom has data")
     } else if !path.chars().all(|it| it.is_ascii_alphanumeric() || "/._-@+".contains(it)) {
         Fate::Dropped("its path has unusual characters")
-    } else if draft.has_replicas() {
+    } else if is_shared {
         Fate::Dropped("each of several instances needs its own")
     } else if let Some((outer, part)) = inside {
         Fate::Inside { outer: outer.clone(), part: part.to_owned() }

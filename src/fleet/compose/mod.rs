@@ -48,7 +48,7 @@ pub use stack::translate;
 /// Start of the name of a job that prepares a deploy. The service and the stack follow.
 pub const HELPER_PREFIX: &str = "pull.";
 
-/// Returns `true` for a job that gets an image or tries a port before a deploy, and is then removed.
+/// Returns `true` for a job that prepares a deploy, and is then removed.
 pub fn is_helper(service: &UnitName) -> bool {
     service.prefix().strip_prefix(HELPER_PREFIX).is_some_and(|rest| rest.contains('.'))
 }
@@ -114,6 +114,8 @@ pub struct Request {
     pub secrets: BTreeSet<String>,
     /// Units of the stack's deployed versions, by their names.
     pub deployed: BTreeMap<String, UnitFile>,
+    /// Names of those that have several instances.
+    pub scaled: BTreeSet<String>,
     /// Images as the cluster has found them, by service. Without a cluster there are none.
     pub images: BTreeMap<String, Image>,
 }
@@ -192,10 +194,8 @@ pub struct Service {
     pub unit: UnitName,
     pub file: UnitFile,
     pub image: String,
-    /// Job that gets the image; with `Data=` of the service, to its machine.
-    pub pull: Option<(UnitName, UnitFile)>,
-    /// Jobs that fail if a port is taken on such a machine, by the values of `Publish=`.
-    pub probes: BTreeMap<String, (UnitName, UnitFile)>,
+    /// Values of `-p`, by those of `Publish=`.
+    pub mappings: BTreeMap<String, String>,
     pub build: Option<Build>,
     /// Values of its `Secret=`, by name.
     pub secrets: BTreeMap<String, Secret>,
@@ -207,8 +207,9 @@ pub struct Service {
     pub external: BTreeSet<String>,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
     pub kept: BTreeMap<String, String>,
-    /// Those of these paths that the deployed version does not keep. Its stop deletes their present files.
-    pub lost: BTreeSet<String>,
+    /// Those of these paths that the deployed version does not keep, each with its directory in that data. Their
+    /// present files have to be moved there before that version stops.
+    pub rescued: BTreeMap<String, String>,
 }
 
 /// Value of a secret.

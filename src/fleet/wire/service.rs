@@ -402,7 +402,7 @@ pub fn is_dns_name(name: &str) -> bool {
 }
 
 /// Parses `80`, `53/udp` or `8000-8009/tcp`.
-fn machine_ports(text: &str) -> Option<impl Iterator<Item = MachinePort> + use<>> {
+pub fn machine_ports(text: &str) -> Option<impl Iterator<Item = MachinePort> + use<>> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
     let range = Some(port(first)?..=port(last)?).filter(|range| !range.is_empty())?;

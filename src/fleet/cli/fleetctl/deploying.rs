@@ -184,21 +184,6 @@ impl Session {
         answer.ok_or_else(|| self.refuse("This version of fleetd has no services"))
     }
 
-    /// Waits in silence for the end of a job's deploy. Returns why it has failed.
-    pub(super) async fn failure_of(&mut self, mut job: Service) -> CommandResult<Option<String>> {
-        let until = Instant::now() + Duration::from_secs(job.patience) + SLACK;
-        while job.next.is_some() {
-            if Instant::now() > until {
-                return Ok(Some("no engine of CoreBox runs the job".to_owned()));
-            }
-            sleep(POLL_INTERVAL).await;
-            if let Ok(answer) = self.client.service(&job.name).await {
-                job = self.found(&job.name, Ok(answer))?;
-            }
-        }
-        Ok(job.versions.pop().map(|last| last.failure).filter(|why| !why.is_empty()))
-    }
-
     pub(super) async fn service(&mut self, typed: &str) -> CommandResult<Service> {
         let answer = self.client.service(base_name(typed)).await;
         self.found(typed, answer)
@@ -224,6 +209,9 @@ impl Session {
         mut service: Service,
         wait_limit: WaitLimit,
     ) -> CommandResult {
+        for name in &service.left_behind {
+            self.output.complain(format_args!("WARNING: the data `{name}` is left behind"));
+        }
         if wait_limit == WaitLimit::None {
             return Ok(());
         }

@@ -206,7 +206,7 @@ impl Session {
             pins.extend(recorded.map(|pin| (service.key.clone(), pin.clone())));
 
             if recorded.is_none_or(|pin| pin.reference.is_empty())
-                && let Some((container, machine)) = present.container(service)
+                && let Some((container, machine)) = present.containers(service).into_iter().next()
                 && let Some(name) = image::named_in(file).filter(|_| machine.reports_data)
             {
                 let place = Place::Instance(machine.id.clone());

@@ -37,8 +37,8 @@ port() {
     [ $? != 125 ]
 }
 
-# Moves the files of a container's volume without a name into a new volume, since they would go with the container.
-# That keeps writing to them: its mount follows the directory.
+# Moves the files of a container's volume without a name, which would go with it: CONTAINER PATH DATA PART. The
+# container keeps writing to them, since its mount follows the directory. Another file system gets a copy.
 rescue() {
     mounts=$(docker container inspect -f '{{range .Mounts}}{{.Name}} {{.Destination}}
 {{end}}' "$1" 2> /dev/null) || return 0
@@ -47,9 +47,29 @@ rescue() {
 
     from=$(docker volume inspect -f '{{.Mountpoint}}' "$volume") || return
     [ -n "$(ls -A "$from")" ] || return 0
-    docker volume create "$3" > /dev/null || return
-    to=$(docker volume inspect -f '{{.Mountpoint}}' "$3") || return
-    mv -T "$from" "$to" && mkdir "$from" && sync -f "$to"
+    case $3 in
+        /*) top=$(realpath -m "$3") ;;
+        *) top=$(docker volume create "$3" > /dev/null && docker volume inspect -f '{{.Mountpoint}}' "$3") || return ;;
+    esac
+
+    to=$top${4:+/$4}
+    if [ "$(realpath -m "$to")" != "$(realpath "$top")${4:+/$4}" ]; then
+        echo "a link leads out of $top"
+        return 1
+    fi
+    mkdir -p "$to" || return
+    # An earlier deploy has brought the files here, and was rolled back.
+    [ -z "$(ls -A "$to")" ] || return 0
+
+    if [ "$(findmnt -no ID -T "$from")" = "$(findmnt -no ID -T "$to")" ]; then
+        mv -T "$from" "$to" && mkdir "$from" && sync -f "$to"
+        return
+    fi
+    docker pause "$1" > /dev/null || return
+    rm -rf "$to.new" && cp -aT "$from" "$to.new" && mv -T "$to.new" "$to" && sync -f "$to"
+    status=$?
+    docker unpause "$1" > /dev/null
+    return $status
 }
 
 main() {

@@ -66,6 +66,11 @@ impl HeldLock {
 
 /// Waits for Ctrl-C or SIGTERM.
 async fn interrupted() {
+    // A handler stays for the life of its process, so nothing could end a hung test.
+    if cfg!(test) {
+        return std::future::pending().await;
+    }
+
     let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
     let (Ok(mut interrupt), Ok(mut terminate)) = signals else {
         return std::future::pending().await;

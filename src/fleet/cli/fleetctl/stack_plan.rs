@@ -10,7 +10,7 @@ use crate::wire::data::{self, CopyState, Data};
 use crate::wire::image::{self, Pin};
 use crate::wire::registry::DRAIN;
 use crate::wire::service::SECTION;
-use crate::wire::service_api::{Service, Trial};
+use crate::wire::service_api::{Instance, Service, Trial};
 use crate::wire::{ServiceOptions, UnitFile, UnitName};
 
 /// Deployed service of a stack.
@@ -54,7 +54,13 @@ impl Present {
         deployed.map(|member| (member.service.name.clone(), member.file.clone())).collect()
     }
 
-    /// Returns one of them.
+    /// Returns the names of those with several instances.
+    pub(super) fn scaled(&self) -> BTreeSet<String> {
+        let scaled = self.members.iter().filter(|member| member.service.wanted > 1);
+        scaled.map(|member| member.service.name.clone()).collect()
+    }
+
+    /// Returns the file of one.
     pub(super) fn file(&self, service: &compose::Service) -> Option<&UnitFile> {
         let member = self.member(service)?;
         member.service.current().map(|_| &member.file)
@@ -86,13 +92,18 @@ impl Present {
         self.machines.values().any(|machine| machine.reports_data)
     }
 
-    /// Returns the name and the machine of a service's best container.
-    pub(super) fn container(&self, service: &compose::Service) -> Option<(String, &Machine)> {
-        let Service { instances, stable, .. } = &self.member(service)?.service;
-        let placed = instances.iter().filter(|one| self.machines.contains_key(&one.machine_id));
-        let best = placed.filter(|one| one.version == *stable).min_by_key(|one| one.condition)?;
-        let name = UnitName::parse(&best.unit).ok()?.expand(CONTAINER);
-        Some((name, &self.machines[&best.machine_id]))
+    /// Returns the names and the machines of a service's containers, the best first.
+    pub(super) fn containers(&self, service: &compose::Service) -> Vec<(String, &Machine)> {
+        let Some(Member { service, .. }) = self.member(service) else { return Vec::new() };
+        let stable = service.instances.iter().filter(|one| one.version == service.stable);
+        let mut stable: Vec<_> = stable.collect();
+        stable.sort_by_key(|one| one.condition);
+
+        let container = |one: &Instance| {
+            let name = UnitName::parse(&one.unit).ok()?.expand(CONTAINER);
+            Some((name, self.machines.get(&one.machine_id)?))
+        };
+        stable.into_iter().filter_map(container).collect()
     }
 
     /// Returns the ids of the machines without an instance. A job and a global unit do not move, and get none.
@@ -159,11 +170,12 @@ impl Present {
         })
     }
 
-    /// Returns the paths of a running container whose files a new volume has to take over, each with that volume.
+    /// Returns the paths of a running container whose files become new data, each with the name of that.
     pub(super) fn rescues<'a>(&self, service: &'a compose::Service) -> Vec<(&'a str, &'a str)> {
-        let new = service.kept.iter().filter(|(_, volume)| !self.exists(volume));
-        let new = new.filter(|_| self.container(service).is_some() && self.is_changed(service));
-        new.map(|(path, volume)| (&**path, &**volume)).collect()
+        let own = data_of_new(service);
+        let is_new = |(_, name): &(&str, &str)| own.contains(*name) && !self.exists(name);
+        let all = service.rescued.keys().map(|path| (&**path, &*service.kept[path]));
+        all.filter(is_new).filter(|_| !self.containers(service).is_empty()).collect()
     }
 
     /// Returns the external volumes that no machine has yet, each with the machine on which it exists without files.

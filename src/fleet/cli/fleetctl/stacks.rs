@@ -18,7 +18,7 @@ use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::stack_plan::{Member, Present};
 use crate::client::FleetError;
 use crate::compose::{self, Request, STACK_KEY, Stack};
-use crate::wire::service::{MachinePort, SECTION};
+use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use crate::wire::service_api::{Deploy, Service};
 use crate::wire::{ServiceOptions, UnitFile, UnitName, lock};
 use base::tasks::blocking;
@@ -121,6 +121,7 @@ impl Session {
         let present = self.present(&stack).await?;
         self.read_secrets(&stack, request).await?;
         request.deployed = present.files();
+        request.scaled = present.scaled();
         let stack = self.translate(request)?;
 
         if let Some(name) = present.rivals(&stack).first().filter(|_| !*prunes) {
@@ -229,16 +230,14 @@ impl Session {
     /// Lets Docker open the ports that the stack does not have yet. Programs outside of fleet reserve none.
     async fn try_ports(&mut self, prepared: &Prepared) -> CommandResult {
         let Prepared { present, images, .. } = prepared;
-        let held = present.members.iter().flat_map(|member| ports_of(&member.file));
-        let held: BTreeSet<_> = held.collect();
+        let published = present.members.iter().flat_map(|it| it.file.values(SECTION, "Publish"));
+        let held: BTreeSet<_> = published.flat_map(ports_in).collect();
 
-        for service in prepared.changed() {
-            for (ports, (_, probe)) in &service.probes {
-                if !ports_of(probe).is_disjoint(&held) {
+        for service in prepared.changed().into_iter().filter(|it| it.pull_policy != "never") {
+            for (ports, mapping) in &service.mappings {
+                if ports_in(ports).any(|port| held.contains(&port)) {
                     continue;
                 }
-                let line = probe.values("Service", "ExecStart").next().unwrap_or_default();
-                let mapping = line.rsplit(' ').next().unwrap_or_default().trim_matches('"');
                 let words = ["port", images.name(service), mapping];
                 let errand = Errand::new(service, present.place(service), &words);
 
@@ -264,23 +263,37 @@ impl Session {
         let mut homes: Vec<_> = external.filter_map(|(name, at)| Some((name, at?))).collect();
 
         for service in &stack.services {
-            let Some((container, machine)) = present.container(service) else { continue };
-            for (path, volume) in present.rescues(service) {
-                let place = Place::Instance(machine.id.clone());
-                let errand = Errand::new(service, place, &["rescue", &container, path, volume]);
-                if let Some(Err(why)) = self.run_errands(&[errand]).await?.first() {
-                    return Err(self.refuse(format_args!(
-                        "Error deploying: `{path}` of {} cannot be kept, so nothing restarts\nhint: {why}",
-                        service.key
-                    )));
-                }
-                homes.push((volume, machine));
+            let containers = present.containers(service);
+            for (container, machine) in &containers {
+                self.rescue(service, container, &machine.id).await?;
             }
+            let new = present.rescues(service).into_iter();
+            homes.extend(new.filter_map(|(_, name)| Some((name, containers.first()?.1))));
         }
 
         for (name, machine) in homes {
             let moved = self.client.move_data(name, Some(&machine.id), None).await;
             moved.map_err(|error| self.failed(&format!("Error with the data `{name}`"), &error))?;
+        }
+        Ok(())
+    }
+
+    /// Moves the files that would go with a container to the data that keeps them from now on.
+    async fn rescue(
+        &mut self,
+        service: &compose::Service,
+        container: &str,
+        machine: &str,
+    ) -> CommandResult {
+        for (path, part) in &service.rescued {
+            let words = ["rescue", container, path, &service.kept[path], part];
+            let errand = Errand::new(service, Place::Instance(machine.to_owned()), &words);
+            if let Some(Err(why)) = self.run_errands(&[errand]).await?.first() {
+                return Err(self.refuse(format_args!(
+                    "Error deploying: `{path}` of {} cannot be kept, so nothing restarts\nhint: {why}",
+                    service.key
+                )));
+            }
         }
         Ok(())
     }
@@ -448,9 +461,7 @@ impl Session {
     }
 }
 
-/// Returns the ports of a machine that a unit publishes.
-fn ports_of(file: &UnitFile) -> BTreeSet<MachinePort> {
-    let options =
-        UnitName::parse("any@.service").ok().and_then(|it| ServiceOptions::read(&it, file).ok()?);
-    options.unwrap_or_default().machine_ports().collect()
+/// Returns the ports in a value of `Publish=`.
+fn ports_in(value: &str) -> impl Iterator<Item = MachinePort> {
+    value.split_whitespace().filter_map(machine_ports).flatten()
 }

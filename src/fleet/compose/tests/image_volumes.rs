@@ -31,8 +31,8 @@ fn volume_becomes_data_with_a_name_of_its_own() {
     );
     assert!(!text.contains("-v /files"), "{text}");
 
-    let Service { kept, lost, .. } = &stack.services[0];
-    assert!(kept.keys().eq(["/a-b", "/a/b", "/files", "/var/lib/db"]) && lost.is_empty());
+    let Service { kept, rescued, .. } = &stack.services[0];
+    assert!(kept.keys().eq(["/a-b", "/a/b", "/files", "/var/lib/db"]) && rescued.is_empty());
     assert_ne!(kept["/a-b"], kept["/a/b"]);
 }
 
@@ -81,7 +81,7 @@ fn global_service_has_a_volume_on_each_machine() {
 }
 
 #[test]
-fn only_the_service_at_risk_restarts_and_is_told_of_its_loss() {
+fn only_the_service_at_risk_restarts() {
     let files = [(
         "c.yaml",
         "services: {a: {image: a, volumes: [v:/v]}, b: {image: a, volumes: [v:/v]}}\nvolumes: {v: }",
@@ -91,8 +91,13 @@ fn only_the_service_at_risk_restarts_and_is_told_of_its_loss() {
 
     assert_ne!(texts(&stack)[0], texts(&before)[0]);
     assert_eq!(texts(&stack)[1], texts(&before)[1]);
-    assert!(stack.services[0].lost.iter().eq(["/data"]));
-    has_all(&said(&stack), &["loses its files there when it stops"]);
+    assert!(stack.services[0].rescued.keys().eq(["/data"]));
+    has_all(&said(&stack), &["the service restarts once, with its present files"]);
+
+    let scaled = Request { scaled: ["a.shop@.service".to_owned()].into(), ..after(&before) };
+    let stack = stack_of(with(&["/data"], scaled), &files);
+    assert_eq!(texts(&stack), texts(&before));
+    has_all(&said(&stack), &["each of several instances needs its own"]);
 }
 
 #[test]

@@ -42,7 +42,7 @@ async fn removed_volume_stops_the_start_until_it_is_forgotten() {
     sites.boot(0, &[]);
     sites.pass(30).await;
 
-    assert_eq!(sites.starts.lock().len(), 1);
+    assert_eq!(sites.start_count(), 1);
     let missing = "the data `shop_one` on the machine m1 is missing";
     expect(sites.fleetctl("why --lines 0 db.shop@1").await, 0, missing);
     expect(sites.fleetctl("data export shop_one").await, 1, missing);
@@ -50,7 +50,7 @@ async fn removed_volume_stops_the_start_until_it_is_forgotten() {
 
     expect(sites.fleetctl("data forget shop_one").await, 0, "Forgot shop_one\n");
     sites.pass(5).await;
-    assert_eq!((sites.starts.lock().len(), last_found(&sites)), (2, None));
+    assert_eq!((sites.start_count(), last_found(&sites)), (2, None));
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,7 +110,7 @@ async fn data_without_a_mark_is_adopted_without_a_restart() {
     sites.cluster.set("data/shop_one", Write::set(r#"{"machineID":"m1"}"#)).await;
     sites.pass(10).await;
     expect(sites.fleetctl("data list --all").await, 0, "newest");
-    assert_eq!((sites.starts.lock().len(), sites.writers(ONE)), (1, vec![0]));
+    assert_eq!((sites.start_count(), sites.writers(ONE)), (1, vec![0]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,7 +124,7 @@ async fn report_of_a_worker_neither_stops_nor_attracts_a_service() {
     sites.boot(2, &[("FLEET_DISABLE_ENGINE", "true")]);
     sites.pass(30).await;
 
-    assert_eq!((sites.starts.lock().len(), sites.writers(ONE)), (1, vec![0]));
+    assert_eq!((sites.start_count(), sites.writers(ONE)), (1, vec![0]));
     expect(sites.deploy("", &DB.replace("1s", "2s")).await, 1, "m3 may have a newer copy");
     expect(sites.deploy("", &DB.replace("one", "two")).await, 1, "data use shop_two --machine m3");
 
@@ -132,7 +132,7 @@ async fn report_of_a_worker_neither_stops_nor_attracts_a_service() {
     let unit = UnitName::parse("db.shop@1.service").unwrap();
     node.systemd.run(base::systemd::Verb::Restart, &unit).await.unwrap();
     sites.pass(3).await;
-    assert_eq!((sites.starts.lock().len(), sites.writers(ONE)), (2, vec![0]));
+    assert_eq!((sites.start_count(), sites.writers(ONE)), (2, vec![0]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +163,7 @@ async fn plan_names_restarts_and_the_data_that_is_left_behind() {
         "db.shop@.service restarts\nweb.shop@.service is new\n\
          The data `shop_two` is new, and starts empty\nWARNING: {left}\n"
     );
-    assert_eq!((exit, said, sites.starts.lock().len()), (0, expected, 1));
+    assert_eq!((exit, said, sites.start_count()), (0, expected, 1));
 
     expect(
         sites.deploy("--plan", DB).await,
@@ -186,7 +186,7 @@ async fn refusal_of_any_service_comes_before_the_first_change() {
         ("--prune", renamed, "pg.shop@.service: only 0 of 1"),
     ] {
         expect(sites.deploy(flags, &services).await, 1, why);
-        assert_eq!((sites.starts.lock().len(), sites.writers(ONE)), (1, vec![0]));
+        assert_eq!((sites.start_count(), sites.writers(ONE)), (1, vec![0]));
     }
 }
 

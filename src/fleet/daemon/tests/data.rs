@@ -254,7 +254,7 @@ async fn deploy_of_a_stack_warns_once() {
     let file =
         nodes[0].file("c.yaml", "name: shop\nservices: {web: {image: app, volumes: [/cache]}}");
     let (exit, said) = with_jobs(&nodes, &format!("deploy {file}")).await;
-    assert_eq!((exit, said.matches("a volume without a name").count()), (0, 1), "{said}");
+    assert_eq!((exit, said.matches("is empty at each start").count()), (0, 1), "{said}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -77,6 +77,6 @@ async fn volume_of_an_image_becomes_data_and_takes_over_what_is_there() {
     let said = sites.deploy("", &WEB.replace("db", "db:volume")).await;
     expect(said, 0, "takes over `/var/lib/db` of the running container");
     let (words, machine) = sites.errands.lock().pop().unwrap();
-    assert!(words.starts_with("rescue web.shop-1 /var/lib/db shop_web"), "{words}");
+    assert!(words.starts_with("rescue web.shop-1 /var/lib/db shop.web"), "{words}");
     assert_eq!(sites.starts.lock()[0].machine, machine);
 }

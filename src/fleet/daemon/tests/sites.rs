@@ -127,6 +127,10 @@ impl Sites {
         }
     }
 
+    pub(super) fn start_count(&self) -> usize {
+        self.starts.lock().len()
+    }
+
     pub(super) fn node(&self) -> &Node {
         self.all.iter().find_map(|site| site.node.as_ref()).unwrap()
     }
