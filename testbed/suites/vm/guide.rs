@@ -23,24 +23,23 @@ const LIMIT: Duration = Duration::from_mins(5);
 const LONG_LIMIT: Duration = Duration::from_mins(30);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
-const CHANGES: [(&str, &str); 4] = [
+const CHANGES: [(&str, &str); 5] = [
     ("updates.example", "10.99.0.1"),
     ("10.0.0.", "10.99.0.1"),
     (":${GITEA:-1.24}", "\n    hostname: v${GITEA:-1.24}"),
     ("postgres:17", "postgres"),
+    // The stand-in for Gitea does not start as root.
+    ("su-exec git ", ""),
 ];
 /// Further changes for emulated machines, on which the programs start a hundred times slower.
-const PATIENCE: [(&str, &str); 5] = [
+const PATIENCE: [(&str, &str); 6] = [
+    ("fleetctl exec", "fleetctl --ssh-timeout 60 exec"),
     ("--connect-timeout 6", "--connect-timeout 20"),
     ("--retry 10", "--retry 100 --retry-delay 10"),
     ("fleetctl data", "fleetctl --ssh-timeout 60 data"),
     ("{Route:", "{HealthyWithin: 20min, Route:"),
     ("interval: 5s", "interval: 30s, timeout: 30s, start_period: 15m"),
 ];
-/// Registers an account by Gitea's form.
-const REGISTER: &str = "curl -sSf -c jar -o /dev/null https://git.example/user/sign_up
-    curl -sSf -b jar https://git.example/user/sign_up -d _csrf=$(awk '/_csrf/ {print $7}' jar) \
-        -d 'user_name=owner&email=owner@git.example&password=open-sesame&retype=open-sesame'";
 const ACCOUNT: &str = "curl -sSf https://git.example/api/v1/users/owner";
 
 struct Reader {
@@ -225,7 +224,6 @@ fn follow(reader: &mut Reader, steps: &Steps) {
     steps.step("the application, a backup and a new version", || {
         reader.types();
         reader.types();
-        reader.site.operator.run(REGISTER).unwrap();
         reader.types();
         reader.types();
         // The exporter, three members and three machines.
