@@ -8,6 +8,8 @@ services:
     command: httpd -f -v -p 8080 -h /www
     init: true
     volumes: [./www:/www:ro]
+    # The image is also that of the database, and has its VOLUME.
+    x-scratch: [/var/lib/postgresql/data]
     environment:
       TITLE: ${TITLE:-Guestbook}
       PGHOST: db
