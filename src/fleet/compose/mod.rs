@@ -41,6 +41,7 @@ pub mod words;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
 
+pub use crate::wire::service::STACK_KEY;
 use crate::wire::{UnitFile, UnitName};
 pub use draft::CONTAINER;
 pub use stack::translate;
@@ -55,9 +56,6 @@ pub fn is_helper(service: &UnitName) -> bool {
 
 /// Longest file that is read, in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-
-/// Key of `[Unit]` with the name of a service's stack.
-pub const STACK_KEY: &str = "X-Stack";
 
 /// The file or the directory at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -78,7 +78,8 @@ fn explain<'a>(
         if is_host
             && desired == JobState::Launched
             && state.is_none_or(|state| {
-                state.systemd_active_state != "active"
+                let is_done = state.health.as_ref().is_some_and(|it| it.condition.is_ready());
+                (state.systemd_active_state != "active" && !(state.has_ended && is_done))
                     || state.health.as_ref().is_some_and(|report| report.condition.is_broken())
             })
         {
@@ -121,7 +122,9 @@ fn explain<'a>(
         JobState::Loaded => "is only loaded; `fleetctl start` runs it",
         JobState::Launched
             if !is_global
-                && states.iter().any(|state| state.has_ended && state.health.is_none()) =>
+                && states.iter().any(|state| {
+                    state.has_ended && (state.health.is_none() || troubled.is_empty())
+                }) =>
         {
             "has done its work"
         }

@@ -231,7 +231,7 @@ pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Servi
     let healthy = members.iter().filter(|member| member.condition == Condition::Healthy).count();
     let worst = members
         .iter()
-        .filter(|member| member.condition > Condition::Starting)
+        .filter(|member| member.condition > Condition::Starting || member.is_waiting)
         .max_by_key(|member| member.condition);
     let problem = match (worst, record.versions.last()) {
         _ if let Some(why) = data_problem(cluster, &members) => why,

@@ -126,7 +126,11 @@ fn service(name: &str, before: &ServiceRecord, after: &ServiceRecord) -> Vec<Eve
         let is_new = before.version(*number).is_none();
         let has_begun = !was_next && (is_new || is_next || became_stable);
         if has_begun {
-            let verb = if is_new { "deploys" } else { "rolls back to" };
+            let verb = match before.stable {
+                _ if is_new => "deploys",
+                Some(stable) if stable == *number => "repeats",
+                Some(_) | None => "rolls back to",
+            };
             events.push(event(format!("{verb} version {number}{asked}")));
         }
         if was_next && is_next && is_held(before) && !is_held(after) {
