@@ -10,6 +10,8 @@ use crate::wire::data;
 
 /// Longest obstacle in a report, in bytes.
 const OBSTACLE_BYTES_MAX: usize = 160;
+/// Longest id in a report, in bytes.
+const ID_BYTES_MAX: usize = 32;
 
 /// Identity of one copy, which its directory carries. `since <= generation`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +64,10 @@ impl Copies {
     /// Cuts the texts to what an honest machine reports, since a worker may write anything.
     pub fn tame(&mut self) {
         self.found.retain(|name, _| data::is_name(name));
-        for DataCopy { obstacle, .. } in self.found.values_mut() {
+        for DataCopy { mark, obstacle, .. } in self.found.values_mut() {
+            if let Some(Mark { id, .. }) = mark {
+                id.truncate(id.floor_char_boundary(ID_BYTES_MAX));
+            }
             obstacle.retain(|letter| letter == ' ' || letter.is_ascii_graphic());
             obstacle.truncate(OBSTACLE_BYTES_MAX);
         }
@@ -176,12 +181,14 @@ pub(crate) mod tests {
 
     #[test]
     fn report_of_a_hostile_worker_is_tamed() {
-        let copy = DataCopy { obstacle: "a\x1b".repeat(999), ..DataCopy::default() };
+        let mark = Some(mark(&"€".repeat(999), 1, 1));
+        let copy = DataCopy { mark, obstacle: "a\x1b".repeat(999), is_empty: false };
         let found = ["db", "../x"].map(|name| (name.to_owned(), copy.clone())).into();
         let mut report = Copies { found, is_cut: false };
 
         report.tame();
         assert_eq!(report.found.len(), 1);
         assert_eq!(report.found["db"].obstacle, "a".repeat(OBSTACLE_BYTES_MAX));
+        assert!(report.found["db"].mark.as_ref().unwrap().id.len() <= ID_BYTES_MAX);
     }
 }

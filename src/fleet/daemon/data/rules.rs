@@ -21,6 +21,9 @@ use base::sha256::Sha256;
 /// Starts that the reports may not show yet. They lag by two seconds, and a service restarts after five.
 const UNREPORTED_STARTS: u64 = 1;
 
+/// Most generations by which a worker's copy can be ahead of the record. More could use up the numbers.
+const WORKER_LEAD_MAX: u64 = 1 << 32;
+
 /// Machines that one message names.
 const NAMED_MAX: usize = 3;
 
@@ -45,7 +48,13 @@ impl<'a> Standing<'a> {
         let present = catalog.holders(name).filter(|id| cluster.machines().contains_key(*id));
         let copies = present.filter_map(|id| Some((&**id, catalog.report(id)?.found.get(name)?)));
         let record = catalog.record(name).map(|record| &record.value);
-        let (empty, copies) = copies.partition(|(_, copy)| copy.is_empty);
+
+        let limit = record.map_or(0, |it| it.mark.generation).saturating_add(WORKER_LEAD_MAX);
+        let is_credible = |(id, copy): &(&str, &DataCopy)| {
+            cluster.machines()[*id].may_lead()
+                || copy.mark.as_ref().is_none_or(|mark| mark.generation <= limit)
+        };
+        let (empty, copies) = copies.filter(is_credible).partition(|(_, copy)| copy.is_empty);
         Self { cluster, name, home, record, copies, empty }
     }
 
@@ -106,7 +115,10 @@ impl<'a> Standing<'a> {
     }
 
     fn forgotten_on(&self, machine: &str) -> Option<String> {
-        self.copies.get(machine).filter(|copy| self.is_forgotten(copy))?;
+        // Files that were forgotten before they got a mark.
+        let is_given_up = self.home.is_none() && self.record.is_some();
+        let copy = self.copies.get(machine);
+        copy.filter(|copy| self.is_forgotten(copy) || (is_given_up && copy.mark.is_none()))?;
         Some(format!(
             "the machine {} has a forgotten copy of `{}`; remove it there to start empty, or take it by {}",
             short(machine),
@@ -151,7 +163,9 @@ impl<'a> Standing<'a> {
         let is_rival = move |id: &str, copy: &DataCopy| match (self.current(), &copy.mark) {
             _ if id == home || self.is_chosen_anew() => false,
             (Some(record), Some(mark)) => {
-                !record.mark.covers(mark) && !own.is_some_and(|own| own.covers(mark))
+                // The recorded copy itself is here if its disk has changed the machine.
+                let is_old = record.mark.covers(mark) && !mark.covers(&record.mark);
+                !is_old && !own.is_some_and(|own| own.covers(mark))
             }
             (Some(_), None) => false,
             (None, Some(mark)) => {

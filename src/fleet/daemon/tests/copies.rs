@@ -97,6 +97,29 @@ async fn forgotten_data_starts_empty_and_not_on_an_old_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn forgotten_files_without_a_mark_are_avoided_too() {
+    let sites = with_database().await;
+    expect(sites.fleetctl("destroy db.shop").await, 0, "Destroyed");
+    sites.all[0].put(ONE, Some(1));
+    sites.pass(3).await;
+    expect(sites.fleetctl("data forget shop_one").await, 0, "Forgot");
+
+    expect(sites.deploy("", DB).await, 0, "is new");
+    assert_eq!((sites.writers(ONE), last_found(&sites)), (vec![1], None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn disk_in_another_machine_is_offered() {
+    let mut sites = with_database().await;
+    sites.cut_power(0).await;
+    sites.all[1].set_disk(sites.all[0].disk());
+    sites.pass(90).await;
+
+    let choice = "`fleetctl data use shop_one --machine m2`";
+    expect(sites.fleetctl("data list --all").await, 0, choice);
+}
+
+#[tokio::test(start_paused = true)]
 async fn data_without_a_mark_is_adopted_without_a_restart() {
     let sites = with_database().await;
     sites.all[0].put(ONE, Some(1));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::sites::{Disk, Files, Sites, Snapshot, Start};
+use super::sites::{Disk, Files, Site, Sites, Snapshot, Start};
 use super::*;
 use crate::wire::data::Data;
 use base::random::Random;
@@ -51,7 +51,7 @@ impl History {
     /// Returns `true` if a machine that is on has these files.
     fn is_visible(&self, name: &str, files: Option<Files>) -> bool {
         let on = self.sites.all.iter().filter(|site| site.node.is_some());
-        files.is_some() && on.map(|site| site.disk()).any(|it| it.files.get(name) == files.as_ref())
+        files.is_some() && on.map(Site::disk).any(|it| it.files.get(name) == files.as_ref())
     }
 
     /// Checks the starts since the last call. `was_visible` names the data whose newest files could be seen then.
@@ -81,7 +81,7 @@ impl History {
 
     async fn step(&mut self) {
         let (name, at) =
-            (self.pick(&NAMES[..1 + usize::from(self.random.one_in(3))]), self.pick(&[0, 1, 2]));
+            (self.pick(&NAMES[..=usize::from(self.random.one_in(3))]), self.pick(&[0, 1, 2]));
         let is_visible = |name: &&str| self.is_visible(name, self.promises[name].newest);
         let before: BTreeSet<_> = NAMES.into_iter().filter(is_visible).collect();
 
@@ -236,7 +236,7 @@ impl History {
 
     async fn save(&mut self) -> String {
         if self.random.one_in(2) {
-            self.images = self.sites.all.iter().map(|site| site.disk()).collect();
+            self.images = self.sites.all.iter().map(Site::disk).collect();
             return "disks saved".to_owned();
         }
         self.snapshot = Some(self.sites.snapshot().await);

@@ -155,7 +155,7 @@ impl Sites {
     }
 
     pub(super) async fn fleetctl(&self, typed: &str) -> (u8, String) {
-        self.during(self.node().fleetctl(typed)).await
+        Box::pin(self.during(self.node().fleetctl(typed))).await
     }
 
     /// Deploys a stack `shop` with these services, which may use the volumes `one` and `two`.
