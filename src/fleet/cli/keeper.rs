@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches};
 use tokio::time::{sleep, timeout};
 
+use crate::daemon::data::deadline::WithDeadline;
 use crate::daemon::data::disks::LocalDisks;
 use crate::daemon::data::folder::{DataFolder, INTERVAL};
 use crate::daemon::data::keeper::{self, Refusal};
@@ -15,8 +16,10 @@ use base::exit::Exit;
 use base::host::{Host as _, Linux};
 use base::tasks::blocking;
 
-/// Longest wait of fleetd for the first report. A dead mount never answers.
+/// Longest wait of fleetd for the first report.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait of a report for one path.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay while another process has some data.
 const BUSY_DELAY: Duration = Duration::from_millis(50);
 
@@ -35,19 +38,19 @@ pub(super) fn run(matches: &ArgMatches) -> Option<Exit> {
 
     let names: Vec<_> = matches.get_many::<String>("check-data")?.cloned().collect();
     daemon::start_logging("warn");
-    runtime::on_this_thread(wait_for(&folder, &names));
-    Some(Exit::Ok)
+    Some(runtime::on_this_thread(wait_for(&folder, &names)))
 }
 
 /// Keeps the report current. Returns only if it cannot.
 async fn keep(folder: DataFolder) -> Exit {
+    let disks = WithDeadline::new(LocalDisks::default(), LOOK_TIMEOUT);
     let round = || {
-        let folder = folder.clone();
+        let (folder, disks) = (folder.clone(), disks.clone());
         blocking(move || {
             folder.create()?;
             let last = folder.report();
             let known = last.clone().unwrap_or_default();
-            let report = keeper::survey(&folder, &LocalDisks::default(), &known);
+            let report = keeper::survey(&folder, &disks, &known);
             if last.as_ref() == Some(&report) { Ok(()) } else { folder.set_report(&report) }
         })
     };
@@ -66,14 +69,22 @@ async fn keep(folder: DataFolder) -> Exit {
 }
 
 /// Waits until a unit may start on its data. systemd's timeout for the start ends that.
-async fn wait_for(folder: &DataFolder, names: &[String]) {
+async fn wait_for(folder: &DataFolder, names: &[String]) -> Exit {
     let machine = Linux::default().machine_id().unwrap_or_default();
     let mut told = String::new();
 
     while let Err(refusal) = keeper::admit(folder, &LocalDisks::default(), &machine, names) {
-        let Refusal::Defective(why) = refusal else {
-            sleep(BUSY_DELAY).await;
-            continue;
+        let why = match refusal {
+            Refusal::Busy(_) => {
+                sleep(BUSY_DELAY).await;
+                continue;
+            }
+            // The transfer waits for the unit's end, and the earlier steps of this start have seen the old files.
+            Refusal::Transfer(_) => {
+                Output::of_process().complain(format_args!("Not starting: {refusal}"));
+                return Exit::Failure;
+            }
+            Refusal::Defective(why) => why,
         };
         if why != told {
             Output::of_process().complain(format_args!("Waiting: {why}"));
@@ -81,4 +92,5 @@ async fn wait_for(folder: &DataFolder, names: &[String]) {
         }
         sleep(INTERVAL).await;
     }
+    Exit::Ok
 }

@@ -57,7 +57,11 @@ impl DropIns {
     fn data_check(&self, unit: &Unit) -> Option<String> {
         let names: Vec<_> = unit.data().collect();
         let is_service = unit.name.as_str().strip_suffix(".service").is_some();
-        if names.is_empty() || !is_service || !DataFolder::below(&self.run).is_kept() {
+        // systemd may look for the program below that root, whatever its prefix.
+        let has_root = ["RootDirectory", "RootImage"]
+            .iter()
+            .any(|key| unit.file.values("Service", key).next().is_some());
+        if names.is_empty() || !is_service || has_root || !DataFolder::below(&self.run).is_kept() {
             return None;
         }
 

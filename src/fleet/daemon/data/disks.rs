@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::fs::XattrFlags;
@@ -16,7 +17,9 @@ use serde::{Deserialize, Serialize};
 use crate::wire::copies::{DataCopy, Mark};
 use crate::wire::data;
 use base::durable_file::{self, Attributes};
+use base::sha256::Sha256;
 
+/// Start of the attribute's name.
 const ATTRIBUTE: &str = "trusted.corebox.copy";
 /// Longest value of the attribute, in bytes.
 const MARK_BYTES_MAX: usize = 128;
@@ -45,7 +48,7 @@ struct IndexEntry {
 }
 
 /// The disks of this machine.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct LocalDisks {
     /// Docker's `daemon.json`.
     docker_config: PathBuf,
@@ -96,15 +99,20 @@ impl LocalDisks {
 
         let kind = kind_of(&path)?;
         let indexed = self.entry(name).mark.filter(|(_, own)| *own == kind).map(|(mark, _)| mark);
-        let mark = if indexed.is_some() { indexed } else { self.read_attribute(&path)? };
+        let mark = if indexed.is_some() { indexed } else { self.read_attribute(name, &path)? };
         let is_empty = !has_files && mark.is_none();
         let copy = DataCopy { mark, is_empty, ..DataCopy::default() };
         Ok((!is_empty || data::is_volume(name)).then_some(copy))
     }
 
-    fn read_attribute(&self, path: &Path) -> io::Result<Option<Mark>> {
+    /// Returns the attribute for some data. Two names of one directory have generations of their own.
+    fn attribute(&self, name: &str) -> String {
+        format!("{}.{}", self.attribute, hex::encode(&Sha256::digest(name)[..8]))
+    }
+
+    fn read_attribute(&self, name: &str, path: &Path) -> io::Result<Option<Mark>> {
         let mut value = [0; MARK_BYTES_MAX];
-        match rustix::fs::getxattr(path, self.attribute, &mut value[..]) {
+        match rustix::fs::getxattr(path, self.attribute(name), &mut value[..]) {
             Ok(length) => Ok(parse(&value[..length])),
             Err(Errno::NODATA | Errno::NOTSUP | Errno::RANGE) => Ok(None),
             Err(error) => Err(error.into()),
@@ -112,7 +120,7 @@ impl LocalDisks {
     }
 
     /// Returns `false` if the path cannot carry a mark. An editor replaces a file, and the mark with it.
-    fn write_attribute(&self, path: &Path, mark: &Mark) -> io::Result<bool> {
+    fn write_attribute(&self, name: &str, path: &Path, mark: &Mark) -> io::Result<bool> {
         if !path.is_dir() {
             return Ok(false);
         }
@@ -120,7 +128,7 @@ impl LocalDisks {
         let directory = File::open(path)?;
         let value = format!("{} {} {}", mark.id, mark.since, mark.generation);
         let flags = XattrFlags::empty();
-        match rustix::fs::fsetxattr(&directory, self.attribute, value.as_bytes(), flags) {
+        match rustix::fs::fsetxattr(&directory, self.attribute(name), value.as_bytes(), flags) {
             Ok(()) => directory.sync_all().map(|()| true),
             Err(Errno::NOTSUP | Errno::PERM | Errno::ACCESS | Errno::ROFS) => Ok(false),
             Err(error) => Err(error.into()),
@@ -153,7 +161,7 @@ impl Disks for LocalDisks {
 
     fn mark(&self, name: &str, mark: &Mark) -> io::Result<()> {
         let path = self.path(name);
-        let is_carried = self.write_attribute(&path, mark)?;
+        let is_carried = self.write_attribute(name, &path, mark)?;
         let mark = if is_carried { None } else { Some((mark.clone(), kind_of(&path)?)) };
 
         let entry = IndexEntry { name: name.to_owned(), mark };
@@ -183,8 +191,8 @@ fn kind_of(path: &Path) -> io::Result<String> {
 }
 
 /// Disks in memory: marks by the names of the data that has files.
-#[derive(Debug, Default)]
-pub struct MemoryDisks(pub Mutex<BTreeMap<String, Option<Mark>>>);
+#[derive(Debug, Clone, Default)]
+pub struct MemoryDisks(pub Arc<Mutex<BTreeMap<String, Option<Mark>>>>);
 
 impl Disks for MemoryDisks {
     fn names(&self) -> BTreeSet<String> {
@@ -243,6 +251,9 @@ mod tests {
             fs::create_dir_all(Path::new(&at(file)).parent().unwrap()).unwrap();
             contract(&disks, &name, || fs::write(at(file), "").unwrap());
         }
+
+        std::os::unix::fs::symlink(at("srv"), at("link")).unwrap();
+        assert_eq!(disks.look(&at("link")), Some(DataCopy::default()));
     }
 
     #[test]

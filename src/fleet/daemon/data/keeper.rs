@@ -54,6 +54,8 @@ fn adopt(disks: &dyn Disks, name: &str, permit: &Permit) -> Option<DataCopy> {
 pub enum Refusal {
     #[error("another process has the data `{0}`")]
     Busy(String),
+    #[error("the data `{0}` is being exported or imported")]
+    Transfer(String),
     #[error("{0}")]
     Defective(String),
 }
@@ -65,9 +67,15 @@ pub fn admit(
     machine: &str,
     names: &[String],
 ) -> Result<(), Refusal> {
+    let permits = folder.permits();
+    if let Some(name) = names.iter().find(|name| permits.get(*name) == Some(&Permit::Transfer)) {
+        return Err(Refusal::Transfer(name.clone()));
+    }
+
     let lock = |name: &String| folder.lock(name).ok().flatten().ok_or(Refusal::Busy(name.clone()));
     let _locks: Vec<_> = names.iter().map(lock).collect::<Result<_, _>>()?;
 
+    // A transfer may have held a lock until now.
     let permits = folder.permits();
     let check = |name: &String| {
         let permit = permits.get(name).ok_or(Defect::Withheld);
@@ -119,6 +127,9 @@ mod tests {
         drop(transfer);
         start().unwrap();
         assert_eq!(generation(), 2);
+
+        folder.set_permits(&[("db".to_owned(), Permit::Transfer)].into()).unwrap();
+        assert_eq!(start(), Err(Refusal::Transfer("db".into())));
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //! **Not here:** exports and imports (`cli`).
 
 pub mod catalog;
+pub mod deadline;
 pub mod disks;
 pub mod folder;
 pub mod keeper;
