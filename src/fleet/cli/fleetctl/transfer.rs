@@ -3,6 +3,7 @@
 //! The transfer's lock stops the units, so they return when this client dies. Machines and daemons of 0.2.0 know no
 //! lock; their units are set to `loaded` instead.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -115,10 +116,17 @@ impl Session {
         lowered: &mut Vec<String>,
     ) -> CommandResult {
         // Another transfer may have ended between the listing and the lock.
-        let now = self.data().await?.into_iter().find(|now| now.name == data.name);
+        let all = self.data().await?;
+        let now = all.iter().find(|now| now.name == data.name);
         if now.is_some_and(|now| now.machine != data.machine) {
             return Err(self.refuse(format_args!("{} has just changed its machine", data.name)));
         }
+
+        // The lock also stops the units of the directories above and below.
+        let touched = all.iter().filter(|other| data::overlaps(&other.name, &data.name));
+        let units: BTreeSet<_> =
+            touched.flat_map(|other| &other.units).chain(&data.units).collect();
+        let data = &Data { units: units.into_iter().cloned().collect(), ..data.clone() };
 
         self.stop_units(&data.units, held, lowered).await?;
         self.wait_until_stopped(&data.units).await?;
