@@ -51,10 +51,11 @@ fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option<Pin> {
     let pulled = answer.values.get("pulled").and_then(|digest| digest.strip_prefix("sha256:"));
     own.sort_by_key(|digits| (Some(*digits) != known, Some(*digits) != pulled));
 
+    let is_path = |path: &String| path.starts_with('/') && !path.contains(char::is_control);
     let digits = image::digest_of(name).or(own.first().copied());
     Some(Pin {
         reference: digits.and_then(|digits| image::with_digest(name, digits)).unwrap_or_default(),
-        volumes: volumes.into_iter().flat_map(BTreeMap::into_keys).collect(),
+        volumes: volumes.into_iter().flat_map(BTreeMap::into_keys).filter(is_path).collect(),
         has_check: answer.values.get("check").is_some_and(|kind| kind.starts_with("CMD")),
         spare: String::new(),
     })
@@ -168,6 +169,11 @@ impl Session {
         }
         self.announce(&errands);
 
+        if !errands.is_empty() {
+            // A pull moves the machine's tag, by which a version of 0.2.0 would start the next time.
+            let deployed = Images { old: images.old.clone(), ..Images::default() };
+            self.record_images(stack, &deployed, present).await?;
+        }
         let outcomes = self.run_errands(&errands).await?;
         for ((errand, outcome), services) in errands.iter().zip(outcomes).zip(wanted.values()) {
             let answer = match outcome {
@@ -344,7 +350,7 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(|digit| format!("sha256:{}", digit.repeat(64)));
         let values = [
             ("digests", format!(r#"["mirror/db@{a}","db@{b}","db@{c}"]"#)),
-            ("volumes", r#"{"/data":{}}"#.to_owned()),
+            ("volumes", r#"{"/data":{},"/\u001b[2J":{},"..":{}}"#.to_owned()),
             ("check", "NONE".to_owned()),
             ("pulled", c.clone()),
         ];
