@@ -99,6 +99,13 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
     let of_image = context.request.images.get(&draft.key).into_iter().flat_map(|it| &it.volumes);
     let mut paths: BTreeSet<_> =
         of_image.map(|path| go_path::clean(path)).chain(deployed.clone()).collect();
+    let nameless = words.windows(2).filter(|pair| pair[0] == "-v").map(|pair| pair[1].to_owned());
+    for path in paths.iter().cloned().chain(nameless) {
+        if !words.is_empty() && !deployed.contains(&path) && !had_mount(&words, &path) {
+            take_over(draft, context, path);
+        }
+    }
+
     paths.extend(draft.mounts.keys().cloned());
     paths.retain(|path| {
         matches!(draft.mounts.get(path), None | Some(Backing::Nameless(_)))
@@ -137,12 +144,11 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
             }
         };
 
-        let had_mount = words.iter().any(|word| word.split(':').nth(1) == Some(&path));
         let name = &draft.kept[&path];
         if !is_deployed && draft.kind == Kind::Job {
             // A job that has ended has nothing to lose, and must not run again for this.
             draft.improvements.insert("it shares the data above the volumes of its image");
-        } else if !is_deployed && !words.is_empty() && !had_mount {
+        } else if !is_deployed && !words.is_empty() && !had_mount(&words, &path) {
             notes.warn(note(format!(
                 "from now on `{name}` keeps `{path}`, which each stop has emptied; the service restarts once, with its present files"
             )));
@@ -153,6 +159,34 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
     }
 
     warn_of_database(draft, context, service, &scratch, notes);
+}
+
+/// Returns `true` if the words of a `docker run` mount a named volume or a directory at a path.
+fn had_mount(words: &[&str], path: &str) -> bool {
+    let mut targets = words.iter().filter_map(|word| word.trim_end_matches('"').split(':').nth(1));
+    targets.any(|target| go_path::clean(target) == path)
+}
+
+/// Saves the files of the deployed container at a path where the file now mounts data.
+///
+/// A volume of the stack gets them. A directory or another's volume may be meant to bring its own.
+fn take_over(draft: &mut Draft, context: &Context<'_>, path: String) {
+    let is_alone =
+        draft.kind == Kind::Replicated && !draft.has_replicas() && !context.is_scaled(&draft.key);
+    let has_options = |name: &str| {
+        draft.preparations.iter().any(|line| line.split_whitespace().any(|word| word == name))
+    };
+    let heir = match draft.mounts.get(&path).filter(|_| is_alone) {
+        Some(Backing::Volume { name, data: Some(data) })
+            if name == data && !draft.external.contains(data) && !has_options(name) =>
+        {
+            name.clone()
+        }
+        Some(Backing::Volume { .. } | Backing::Directory(_)) => String::new(),
+        Some(Backing::Nameless(_) | Backing::Temporary | Backing::Other) | None => return,
+    };
+    draft.kept.insert(path.clone(), heir);
+    draft.rescued.insert(path, String::new());
 }
 
 fn scratch_paths(service: &Item) -> Result<Vec<String>, Note> {

@@ -204,6 +204,7 @@ pub struct Service {
     /// Data that must exist already, as with `external: true`.
     pub external: BTreeSet<String>,
     /// Volumes that keep a `VOLUME` of the image or a volume without a name, by their paths in the container.
+    /// The name is empty for files that are only set aside.
     pub kept: BTreeMap<String, String>,
     /// Those of these paths that the deployed version does not keep, each with its directory in that data. Their
     /// present files have to be moved there before that version stops.

@@ -37,8 +37,21 @@ port() {
     [ $? != 125 ]
 }
 
+# Makes a volume, and prints its directory.
+directory_of() {
+    docker volume create "$1" > /dev/null && docker volume inspect -f '{{.Mountpoint}}' "$1"
+}
+
+# Moves the directory `$from` to a volume that no unit uses, and names that.
+set_aside() {
+    name=corebox-kept-$(echo "$volume" | cut -c -12)
+    aside=$(directory_of "$name") && mv -T "$from" "$aside" && mkdir "$from" && sync -f "$aside" || return
+    echo "aside=$name"
+}
+
 # Moves the files of a container's volume without a name, which would go with it: CONTAINER PATH DATA PART. The
-# container keeps writing to them, since its mount follows the directory. Another file system gets a copy.
+# container keeps writing to them, since its mount follows the directory. Without DATA, or if that has files, they are
+# set aside. Another file system gets a copy first.
 rescue() {
     mounts=$(docker container inspect -f '{{range .Mounts}}{{.Name}} {{.Destination}}
 {{end}}' "$1" 2> /dev/null) || return 0
@@ -48,8 +61,9 @@ rescue() {
     from=$(docker volume inspect -f '{{.Mountpoint}}' "$volume") || return
     [ -n "$(ls -A "$from")" ] || return 0
     case $3 in
+        '') set_aside; return ;;
         /*) top=$(realpath -m "$3") ;;
-        *) top=$(docker volume create "$3" > /dev/null && docker volume inspect -f '{{.Mountpoint}}' "$3") || return ;;
+        *) top=$(directory_of "$3") || return ;;
     esac
 
     to=$top${4:+/$4}
@@ -58,15 +72,17 @@ rescue() {
         return 1
     fi
     mkdir -p "$to" || return
-    # An earlier deploy has brought the files here, and was rolled back.
-    [ -z "$(ls -A "$to")" ] || return 0
+    if [ -n "$(ls -A "$to")" ]; then
+        set_aside
+        return
+    fi
 
     if [ "$(findmnt -no ID -T "$from")" = "$(findmnt -no ID -T "$to")" ]; then
         mv -T "$from" "$to" && mkdir "$from" && sync -f "$to"
         return
     fi
     docker pause "$1" > /dev/null || return
-    rm -rf "$to.new" && cp -aT "$from" "$to.new" && mv -T "$to.new" "$to" && sync -f "$to"
+    rm -rf "$to.new" && cp -aT "$from" "$to.new" && mv -T "$to.new" "$to" && sync -f "$to" && set_aside
     status=$?
     docker unpause "$1" > /dev/null
     return $status

@@ -18,6 +18,8 @@ use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::stack_plan::{Member, Present};
 use crate::client::FleetError;
 use crate::compose::{self, Request, STACK_KEY, Stack};
+use crate::wire::events::printable;
+use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use crate::wire::service_api::{Deploy, Service};
 use crate::wire::{ServiceOptions, UnitFile, UnitName, lock};
@@ -288,11 +290,21 @@ impl Session {
         for (path, part) in &service.rescued {
             let words = ["rescue", container, path, &service.kept[path], part];
             let errand = Errand::new(service, Place::Instance(machine.to_owned()), &words);
-            if let Some(Err(why)) = self.run_errands(&[errand]).await?.first() {
-                return Err(self.refuse(format_args!(
-                    "Error deploying: `{path}` of {} cannot be kept, so nothing restarts\nhint: {why}",
-                    service.key
-                )));
+            let key = &service.key;
+            match self.run_errands(&[errand]).await?.first() {
+                Some(Err(why)) => {
+                    return Err(self.refuse(format_args!(
+                        "Error deploying: `{path}` of {key} cannot be kept, so nothing restarts\nhint: {why}"
+                    )));
+                }
+                Some(Ok(answer)) if let Some(name) = answer.values.get("aside") => {
+                    let name = printable(name);
+                    self.output.complain(format_args!(
+                        "WARNING: {key} may start without its last files at `{path}`; the volume `{name}` has them\n\
+                         hint: `fleetctl data export {name} --machine {machine:.SHORT_ID_CHARS$}` saves them"
+                    ));
+                }
+                Some(Ok(_)) | None => {}
             }
         }
         Ok(())

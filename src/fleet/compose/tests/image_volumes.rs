@@ -101,6 +101,21 @@ fn only_the_service_at_risk_restarts() {
 }
 
 #[test]
+fn new_mount_saves_the_files_that_it_hides() {
+    for (keys, volumes) in [("", &["/db"][..]), ("volumes: [/db], x-scratch: /db", &[])] {
+        let before = one(Request::default(), keys);
+
+        for (source, heir) in [("v", "shop_v"), ("/srv/db", "")] {
+            let keys = format!("volumes: ['{source}:/db']");
+            let stack = one(with(volumes, after(&before)), &keys);
+            assert!(stack.services[0].rescued.keys().eq(["/db"]), "{keys}");
+            assert_eq!(stack.services[0].kept["/db"], heir);
+            assert!(one(with(volumes, after(&stack)), &keys).services[0].rescued.is_empty());
+        }
+    }
+}
+
+#[test]
 fn job_does_not_run_again_for_a_volume() {
     let keys = "volumes: [v:/db], x-service: {Job: true}";
     let before = one(Request::default(), keys);
