@@ -25,6 +25,7 @@ pub mod job;
 pub mod metrics;
 pub mod placements;
 pub mod registry;
+mod restores;
 pub mod run;
 pub mod services;
 pub mod source;

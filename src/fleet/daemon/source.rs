@@ -115,7 +115,10 @@ impl Source {
             tokio::select! {
                 biased;
                 () = self.view.wanted_whole() => return,
-                Some(change) = changes.recv() => feed = parsed(change),
+                Some(change) = changes.recv() => {
+                    self.view.notice_restore(&change);
+                    feed = parsed(change);
+                }
                 () = sleep_until(look_at) => {
                     match self.registry.lease().await.map(|found| found.map(|stored| stored.lease.feeding)) {
                         Ok(Some(Some(feeding))) if feeding.engines.contains(&self.machine) => return,

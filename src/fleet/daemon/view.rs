@@ -10,12 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::daemon::cluster::{Cluster, Impact};
+use crate::daemon::restores::Restores;
 use crate::wire::RegistryPaths;
+use base::clock::{Clock as _, SystemClock};
 use base::tasks::Tasks;
 use rpc::keys::Keys;
 use rpc::mirror::{self, Change};
@@ -76,6 +78,7 @@ pub struct ClusterView {
     /// Time until which clients may ask for the whole registry.
     demand: watch::Sender<Instant>,
     agent_ttl: Duration,
+    restores: Mutex<Restores>,
 }
 
 impl ClusterView {
@@ -95,6 +98,7 @@ impl ClusterView {
             health: watch::Sender::new(health),
             demand: watch::Sender::new(now),
             agent_ttl,
+            restores: Mutex::default(),
         })
     }
 
@@ -136,6 +140,7 @@ impl ClusterView {
                 Change::Changed { .. } => None,
             });
             for change in &batch {
+                self.notice_restore(change);
                 if let Change::Lost { why } = change {
                     tracing::warn!(%why, "store unavailable; units keep running, nothing is scheduled");
                     self.set_lost();
@@ -151,6 +156,14 @@ impl ClusterView {
                     health.is_whole = up_to_date;
                 });
             }
+        }
+    }
+
+    /// Gives all machines time to report if a change follows a restore, whose registry has their old reports.
+    pub fn notice_restore(&self, change: &Change) {
+        if self.restores.lock().is_first_after(change, || SystemClock.now()) {
+            tracing::info!("the store may have been restored; waiting for the other machines");
+            self.change_health(|health| health.grace_end = Instant::now() + LONG_RETURN_GRACE);
         }
     }
 

@@ -106,6 +106,9 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         desk.page("data.md");
         desk.has_record();
     });
+    steps.step("after a restore of the store to a time before a move, the owner chooses", || {
+        restore_before_a_move(&cluster, &desk);
+    });
     steps.step("a machine imports data for itself, into a mount point that must have room", || {
         let script = "set -e; mkdir seed; seq 200000 > seed/file; id=$(cat /etc/machine-id)
             sudo mkdir -p /srv/disk; sudo mount -t tmpfs -o size=2M none /srv/disk
@@ -185,6 +188,30 @@ fn image_with_a_volume(cluster: &Cluster, desk: &Desk) {
     desk.run("fleetctl data import $(fleetctl data list | grep -o '^keeps[^ ]*') < keeps.tar");
     has("one");
     desk.run("fleetctl destroy keeps.yaml");
+}
+
+/// The old copy is on the member that recovers, whose fleetd hardly notices an outage.
+fn restore_before_a_move(cluster: &Cluster, desk: &Desk) {
+    let [member, worker] = ALL.map(|number| cluster.machine(number).ssh());
+    let [old, new] = [&member, &worker].map(|ssh| ssh.run("head -c 8 /etc/machine-id").unwrap());
+    desk.run(&format!("fleetctl undrain {old}; fleetctl undrain {new}"));
+    let import = |id: &str| {
+        desk.run(&format!("fleetctl data import app_data --machine {id} < app_data.tar"));
+        desk.has_record();
+    };
+
+    import(&old);
+    member.run("ETCDCTL_API=3 etcdctl snapshot save /var/tmp/before.db").unwrap();
+    import(&new);
+    member.run("sudo corebox cluster recover --yes --from /var/tmp/before.db").unwrap();
+
+    let choice = format!("fleetctl data use app_data --machine {new}");
+    let waits = format!(
+        "fleetctl list-units | grep '^db.app@1.*{old}.*inactive' && fleetctl why --lines 0 db.app@1 | grep '{choice}'"
+    );
+    desk.operator.until(&with_agent(&waits), SOON).unwrap();
+    desk.run(&choice);
+    desk.has_record();
 }
 
 fn deploy_under_load(desk: &Desk) {

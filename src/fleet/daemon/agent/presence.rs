@@ -218,14 +218,15 @@ async fn removed(view: &ClusterView, id: &str) {
     }
 }
 
-/// Waits until the store is available again. The registration is then renewed at once.
+/// Waits until the store is available again, or was restored. The registration is then renewed at once.
 async fn store_available(health: &mut watch::Receiver<Health>) {
     loop {
-        let was_available = health.borrow_and_update().up_to_date;
+        let before = *health.borrow_and_update();
         if health.changed().await.is_err() {
             return std::future::pending().await;
         }
-        if !was_available && health.borrow().up_to_date {
+        let now = *health.borrow();
+        if now.up_to_date && (!before.up_to_date || now.grace_end > before.grace_end) {
             return;
         }
     }
