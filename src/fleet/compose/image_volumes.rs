@@ -102,7 +102,7 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
     let nameless = words.windows(2).filter(|pair| pair[0] == "-v").map(|pair| pair[1].to_owned());
     for path in paths.iter().cloned().chain(nameless) {
         if !words.is_empty() && !deployed.contains(&path) && !had_mount(&words, &path) {
-            take_over(draft, context, path);
+            take_over(draft, context, path, service, notes);
         }
     }
 
@@ -170,7 +170,13 @@ fn had_mount(words: &[&str], path: &str) -> bool {
 /// Saves the files of the deployed container at a path where the file now mounts data.
 ///
 /// A volume of the stack gets them. A directory or another's volume may be meant to bring its own.
-fn take_over(draft: &mut Draft, context: &Context<'_>, path: String) {
+fn take_over(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    path: String,
+    service: &Item,
+    notes: &mut Notes,
+) {
     let is_alone =
         draft.kind == Kind::Replicated && !draft.has_replicas() && !context.is_scaled(&draft.key);
     let has_options = |name: &str| {
@@ -185,6 +191,11 @@ fn take_over(draft: &mut Draft, context: &Context<'_>, path: String) {
         Some(Backing::Volume { .. } | Backing::Directory(_)) => String::new(),
         Some(Backing::Nameless(_) | Backing::Temporary | Backing::Other) | None => return,
     };
+    if heir.is_empty() {
+        notes.warn(service.note(format!(
+            "the new mount at `{path}` does not get the files of the running container; they go to a volume `corebox-kept-…`"
+        )));
+    }
     draft.kept.insert(path.clone(), heir);
     draft.rescued.insert(path, String::new());
 }

@@ -107,7 +107,8 @@ impl Session {
         for name in present.rivals(stack) {
             self.destroy_member(&name).await?;
         }
-        self.submit_all(stack, present, deploy.wait_limit).await?;
+        let submitted = self.submit_all(stack, present, deploy.wait_limit).await;
+        submitted.inspect_err(|_| self.name_rescued_files(stack))?;
 
         self.show_ports(stack).await;
         if deploy.wait_limit != WaitLimit::None {
@@ -308,6 +309,19 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Says where the rescued files are after a failure. The versions of 0.2.0 do not mount them.
+    fn name_rescued_files(&mut self, stack: &Stack) {
+        for compose::Service { key, rescued, kept, .. } in &stack.services {
+            let places = rescued.keys().map(|path| (path, &kept[path]));
+            for (path, name) in places.filter(|(_, name)| !name.is_empty()) {
+                self.output.complain(format_args!(
+                    "WARNING: if {key} has returned to its earlier version, it runs with an empty `{path}`\n\
+                     hint: its files are in `{name}`, and the next deploy that succeeds starts on them"
+                ));
+            }
+        }
     }
 
     /// Begins the deploys, and follows those that have begun.

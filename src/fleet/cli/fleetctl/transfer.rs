@@ -19,7 +19,7 @@ use crate::wire::data::{self, Data};
 use crate::wire::{JobState, lock};
 
 const SCRIPT: &str = include_str!("transfer.sh");
-/// Directory of [`DataFolder`](crate::daemon::data::folder::DataFolder) on a machine.
+/// Directory with the keeper's locks on a machine.
 const RUN: &str = "/run/fleet/data";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_TIMEOUT: Duration = Duration::from_mins(10);
