@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::wire::JobState;
 use crate::wire::api::{
     AFTER, ErrorBody, Machine, MachineConditions, MachinePage, MetadataPatch, PREFIX, PatchValue,
-    Placement, READING, Rebalance, StatePage, Unit, UnitPage, UnitState,
+    Placement, READING, REPORTS, Rebalance, StatePage, Unit, UnitPage, UnitState,
 };
 use crate::wire::service_api::{AUTHOR, Deploy, Service, ServiceChange};
 use base::exit::Hint;
@@ -199,7 +199,7 @@ impl FleetClient {
 
     /// Lists all machines, sorted by ID.
     pub async fn machines(&self) -> Result<Vec<Machine>, FleetError> {
-        self.all::<MachinePage>("/machines").await
+        self.all::<MachinePage>(&format!("/machines?{REPORTS}=true")).await
     }
 
     /// Returns the machines that can and cannot run a unit. CoreOS's fleet does not have this
@@ -472,7 +472,10 @@ mod tests {
         .await;
         let error = async || client.machines().await.unwrap_err().to_string();
         assert_eq!(error().await, "fleet refused: no store (503)");
-        assert_eq!(error().await, "fleet refused: `/machines`: Internal Server Error (500)");
+        assert_eq!(
+            error().await,
+            "fleet refused: `/machines?reports=true`: Internal Server Error (500)"
+        );
         assert_eq!(error().await, "the server at http://10.0.0.1:2379 does not speak fleet's API");
         assert_eq!(error().await, "fleet at http://10.0.0.1:2379 does not answer");
         let nobody = client_on(&MemoryNet::default()).units().await.unwrap_err();

@@ -89,6 +89,9 @@ pub struct UnitState {
     pub output: String,
 }
 
+/// Parameter of `GET /machines` that asks for [`Machine::reports_data`].
+pub const REPORTS: &str = "reports";
+
 /// A machine of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

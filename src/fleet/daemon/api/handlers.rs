@@ -191,11 +191,17 @@ impl ApiHandler {
 
     pub(super) fn machines(&self, request: &ApiRequest) -> HandlerResult {
         let page = self.page(request)?;
+        // Without the parameter, the answer is that of CoreOS's fleet.
+        let is_asked = request.parameter(api::REPORTS).is_some();
+
         Ok(self.view.read(|cluster| {
+            let entity = |machine| {
+                let whole = machine_entity(cluster, machine);
+                api::Machine { reports_data: whole.reports_data && is_asked, ..whole }
+            };
             let rest =
                 cluster.machines().values().filter(|machine| machine.id.as_str() > page.after);
-            let (machines, next_page_token) =
-                self.page_of(page, rest.map(|machine| machine_entity(cluster, machine)));
+            let (machines, next_page_token) = self.page_of(page, rest.map(entity));
             ApiResponse::json(&MachinePage { machines, next_page_token })
         }))
     }

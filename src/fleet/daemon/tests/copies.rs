@@ -109,6 +109,15 @@ async fn forgotten_files_without_a_mark_are_avoided_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stock_clients_get_no_word_about_reports() {
+    let sites = with_database().await;
+    for (query, is_named) in [("", false), ("?reports=true", true)] {
+        let page: MachinePage = sites.node().get(&format!("/fleet/v1/machines{query}")).await;
+        assert_eq!(page.machines[0].reports_data, is_named);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn disk_in_another_machine_is_offered() {
     let mut sites = with_database().await;
     sites.cut_power(0).await;
