@@ -29,13 +29,10 @@ impl Restores {
             Change::Lost { .. } => return false,
         };
 
-        match self.0.replace(index) {
-            Some(last) => is_list && (index < last || index - last >= JUMP_MIN),
-            None => {
-                let now = now().since(Timestamp::EPOCH);
-                now.abs_diff(Duration::from_micros(index)) < RECENT
-            }
-        }
+        let Some(last) = self.0.replace(index) else {
+            return now().since(Timestamp::EPOCH).abs_diff(Duration::from_micros(index)) < RECENT;
+        };
+        is_list && (index < last || index - last >= JUMP_MIN)
     }
 }
 
