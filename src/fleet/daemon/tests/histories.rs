@@ -213,7 +213,8 @@ impl History {
             _ => self.sites.all[at].set_disk(Disk::default()),
         }
         if kind == "reinstalled" {
-            self.sites.all[at].id = format!("m{}", 100 + self.steps.len());
+            // No id may begin with another one, since commands take the start of an id.
+            self.sites.all[at].id = format!("m{}", 40 + self.steps.len());
         }
         for name in NAMES.into_iter().filter(|name| old.marks.get(*name) == now.marks.get(*name)) {
             // The manual's other limit: a disk that is put back within one run.
