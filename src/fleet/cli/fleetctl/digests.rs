@@ -61,7 +61,7 @@ fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option<Pin> {
     })
 }
 
-fn is_local(service: &compose::Service) -> bool {
+pub(super) fn is_local(service: &compose::Service) -> bool {
     service.pull_policy == "never"
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cli::fleetctl::data::place;
 use crate::cli::fleetctl::errands::Place;
+use crate::cli::fleetctl::targets::short_name;
 use crate::compose::{self, CONTAINER, Stack};
 use crate::wire::api::Machine;
 use crate::wire::data::{self, CopyState, Data};
@@ -126,9 +127,8 @@ impl Present {
     /// Returns the deployed services that have left the file.
     pub(super) fn departed(&self, stack: &Stack) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|Member { service: Service { name, .. }, .. }| {
-            let short = name.trim_end_matches(".service").trim_end_matches('@');
             stack.services.iter().all(|service| service.unit.as_str() != name)
-                && !stack.inactive.contains(short)
+                && !stack.inactive.contains(short_name(name))
         })
     }
 

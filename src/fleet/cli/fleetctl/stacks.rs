@@ -11,7 +11,7 @@ use std::io::{self, IsTerminal as _};
 
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::compose_files::{Disk, tell};
-use crate::cli::fleetctl::digests::Images;
+use crate::cli::fleetctl::digests::{Images, is_local};
 use crate::cli::fleetctl::errands::{Errand, Failure, Place};
 use crate::cli::fleetctl::images;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
@@ -236,7 +236,7 @@ impl Session {
         let published = present.members.iter().flat_map(|it| it.file.values(SECTION, "Publish"));
         let held: BTreeSet<_> = published.flat_map(ports_in).collect();
 
-        for service in prepared.changed().into_iter().filter(|it| it.pull_policy != "never") {
+        for service in prepared.changed().into_iter().filter(|service| !is_local(service)) {
             for (ports, mapping) in &service.mappings {
                 if ports_in(ports).any(|port| held.contains(&port)) {
                     continue;

@@ -9,7 +9,7 @@ use crate::wire::service::CleanExit;
 use crate::wire::{ServiceOptions, UnitFile};
 use base::systemd::{Change, Changes, Systemd, UnitName, Verb};
 
-/// What the agent knows of a launched unit.
+/// The agent's facts about a launched unit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Launch {
     /// `true` if clients should not find it.

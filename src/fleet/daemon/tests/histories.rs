@@ -12,7 +12,7 @@ const STEPS: usize = 40;
 const MACHINES: usize = 3;
 const NAMES: [&str; 2] = ["shop_one", "shop_two"];
 
-/// What the owner may expect of one data.
+/// Files on which the owner may expect a service to start.
 #[derive(Debug, Clone, Default)]
 struct Promise {
     /// Last files that were written, imported or chosen.
