@@ -25,6 +25,8 @@ use rpc::wire::keys_v2::{Code, Event, KeysError};
 
 /// Interval of the removal of expired keys, as in a leader.
 const EXPIRY_PERIOD: Duration = Duration::from_millis(500);
+/// Step of the index at a restore.
+const RESTORE_JUMP: u64 = 1_000_000_000;
 /// Name of the only endpoint.
 const ENDPOINT: &str = "memory";
 
@@ -71,6 +73,19 @@ impl MemoryKeys {
     /// Delays the answer to the next read.
     pub fn delay_next_read(&self, delay: Duration) {
         *self.next_read_delay.lock() = Some(delay);
+    }
+
+    /// Creates an empty store with the same clock.
+    pub fn sibling(&self) -> Self {
+        Self::new(self.clock.clone())
+    }
+
+    /// Takes the keys of another store in one step, and lets the index jump, as the restore of a backup does.
+    pub fn restore(&self, backup: &Self) {
+        let mut tree = backup.tree().clone();
+        tree.continue_from(self.tree().index() + RESTORE_JUMP);
+        *self.tree() = tree;
+        self.state.send_modify(|_| {});
     }
 
     /// Removes the expired keys.

@@ -31,9 +31,8 @@ struct History {
     promises: BTreeMap<&'static str, Promise>,
     /// Number of starts that are checked.
     checked: usize,
-    snapshot: Option<Snapshot>,
-    /// Earlier content of each machine's disk.
-    images: Vec<Disk>,
+    /// The store and all disks before each step.
+    past: Vec<(Snapshot, Vec<Disk>)>,
     /// Data that the stack was last deployed with, unless something has changed that since.
     deployed: Option<&'static str>,
     steps: Vec<String>,
@@ -42,6 +41,11 @@ struct History {
 impl History {
     fn pick<T: Copy>(&self, choices: &[T]) -> T {
         choices[usize::try_from(self.random.below(choices.len() as u64)).unwrap()]
+    }
+
+    /// Draws one of the last states.
+    fn earlier(&self) -> usize {
+        self.past.len().saturating_sub(self.pick(&[2, 3, 4, 6, 9]))
     }
 
     fn promise(&mut self, name: &str) -> &mut Promise {
@@ -80,28 +84,31 @@ impl History {
     }
 
     async fn step(&mut self) {
-        let (name, at) =
-            (self.pick(&NAMES[..=usize::from(self.random.one_in(3))]), self.pick(&[0, 1, 2]));
+        let disks = self.sites.all.iter().map(Site::disk).collect();
+        self.past.push((self.sites.snapshot().await, disks));
+
+        let name = self.pick(&NAMES[..=usize::from(self.random.one_in(4))]);
+        let at = self.pick(&[0, 1, 2]);
+        let writer = self.sites.writers(name).pop().filter(|_| !self.random.one_in(4));
         let is_visible = |name: &&str| self.is_visible(name, self.promises[name].newest);
         let before: BTreeSet<_> = NAMES.into_iter().filter(is_visible).collect();
 
-        let done = match self.random.below(16) {
-            0..=3 => self.deploy(name).await,
-            4 | 5 => self.import(name, at).await,
-            6 => self.forget(name).await,
-            7 => self.choose(name, at).await,
-            8 => {
+        let done = match self.random.below(15) {
+            0..=4 => self.deploy(name).await,
+            5 | 6 => self.import(name, at).await,
+            7 if self.random.one_in(2) => self.forget(name).await,
+            7 => self.switch(at).await,
+            8 | 9 => self.choose(name, at).await,
+            10 => {
                 self.deployed = None;
                 let file =
                     self.sites.node().file("all.yaml", "name: shop\nservices: {a: {image: a}}");
                 self.command(&format!("destroy {file}")).await.1
             }
-            9 | 10 => self.damage(name, at).await,
-            11 => self.switch(at).await,
-            12 | 13 => self.save().await,
+            11 | 12 => self.damage(name, writer.unwrap_or(at)).await,
             _ => self.restore().await,
         };
-        self.steps.push(format!("{name} m{}: {}", at + 1, done.trim()));
+        self.steps.push(format!("{name}: {}", done.trim()));
         self.sites.pass(self.random.between(4, 12)).await;
 
         let is_visible = |name: &&str| self.is_visible(name, self.promises[name].newest);
@@ -162,7 +169,7 @@ impl History {
             return "import killed late".to_owned();
         }
         self.take(name, files);
-        format!("imported {files:?}")
+        format!("imported {files:?} on m{}", at + 1)
     }
 
     /// Notes that the owner has made some files the newest.
@@ -205,7 +212,7 @@ impl History {
         self.sites.cut_power(at).await;
         let kind =
             self.pick(&["volume removed", "disk emptied", "old disk", "old disk", "reinstalled"]);
-        let (now, old) = (self.sites.all[at].disk(), self.images[at].clone());
+        let (now, old) = (self.sites.all[at].disk(), self.past[self.earlier()].1[at].clone());
 
         match kind {
             "volume removed" => self.sites.all[at].put(name, None),
@@ -216,37 +223,34 @@ impl History {
             // No id may begin with another one, since commands take the start of an id.
             self.sites.all[at].id = format!("m{}", 40 + self.steps.len());
         }
-        for name in NAMES.into_iter().filter(|name| old.marks.get(*name) == now.marks.get(*name)) {
-            // The manual's other limit: a disk that is put back within one run.
+        let is_unmarked = |disk: &Disk, name: &str| disk.marks.get(name) == Some(&None);
+        for name in NAMES.into_iter().filter(|it| is_unmarked(&old, it) && is_unmarked(&now, it)) {
+            // The manual's other limit: a disk that is put back before a start has marked it.
             self.promise(name).chosen.extend(old.files.get(name).map(|files| Some(*files)));
         }
 
         self.sites.boot(at, &[]);
-        kind.to_owned()
+        format!("m{}: {kind}", at + 1)
     }
 
     async fn switch(&mut self, at: usize) -> String {
         let off = self.sites.all.iter().position(|site| site.node.is_none());
         let Some(off) = off else {
             self.sites.cut_power(at).await;
-            return "off".to_owned();
+            return format!("m{} off", at + 1);
         };
         self.sites.boot(off, &[]);
         format!("m{} on", off + 1)
     }
 
-    async fn save(&mut self) -> String {
-        if self.random.one_in(2) {
-            self.images = self.sites.all.iter().map(Site::disk).collect();
-            return "disks saved".to_owned();
-        }
-        self.snapshot = Some(self.sites.snapshot().await);
-        "store saved".to_owned()
-    }
-
     async fn restore(&mut self) -> String {
-        let Some(snapshot) = &self.snapshot else { return self.save().await };
-        self.sites.restore(snapshot).await;
+        let (snapshot, _) = &self.past[self.earlier()];
+        if self.random.one_in(2) {
+            self.sites.restore_at_once(snapshot).await;
+        } else {
+            self.sites.restore(snapshot).await;
+        }
+
         self.deployed = None;
         self.promises.values_mut().for_each(|promise| promise.is_unrecorded = true);
         "store restored".to_owned()
@@ -285,8 +289,7 @@ async fn database_starts_on_its_newest_files_or_waits() {
             random: Random::seeded(seed),
             promises: NAMES.map(|name| (name, Promise::default())).into(),
             checked: 0,
-            snapshot: None,
-            images: vec![Disk::default(); MACHINES],
+            past: Vec::new(),
             deployed: None,
             steps: vec![format!("seed {seed}")],
         };

@@ -197,7 +197,7 @@ impl Sites {
         }
     }
 
-    /// Runs the check that the drop-in of a unit names, and then the unit's write.
+    /// Runs the check that the drop-in of a unit names, and then the unit's write. The command `broken` fails.
     fn admit(&self, site: &Site, node: &Node, folder: &DataFolder, unit: &str) {
         let check = drop_in(node, unit, "20-fleet-data.conf");
         let names = check.split_once("--check-data ").map_or("", |(_, names)| names);
@@ -205,6 +205,9 @@ impl Sites {
         let name = UnitName::parse(unit).unwrap();
         if keeper::admit(folder, &site.disks, &site.id, &names).is_err() {
             return node.systemd.set_state(&name, "activating", "start-pre");
+        }
+        if file_of(node, unit).values("Service", "ExecStart").any(|it| it.ends_with(" broken")) {
+            return node.systemd.set_state(&name, "failed", "failed");
         }
         node.systemd.set_state(&name, "active", "running");
 
@@ -304,21 +307,10 @@ impl Sites {
         Snapshot(keys)
     }
 
-    /// Puts the registry back, with the reports of that time, while the units go on. A real restore keeps the indexes
-    /// of the keys; here the records get the new ones.
-    pub(super) async fn restore(&mut self, Snapshot(keys): &Snapshot) {
-        let mut halted = Vec::new();
-        for site in &mut self.all {
-            let Some(Node { daemon, config, context, systemd, conditions, vitals, tasks, folder }) =
-                site.node.take()
-            else {
-                continue;
-            };
-            daemon.halt().await;
-            halted.push((site, config, context, systemd, conditions, vitals, tasks, folder));
-        }
-
-        self.cluster.remove("").await;
+    /// Puts the registry back, with the reports of that time, too quickly for the daemons to see an outage. A real
+    /// restore keeps the indexes of the keys; here the records get the new ones.
+    pub(super) async fn restore_at_once(&self, Snapshot(keys): &Snapshot) {
+        let backup = self.cluster.keys.sibling();
         let mut indexes = BTreeMap::new();
         for node in keys {
             let mut write = Write::set(node.value.clone().unwrap_or_default());
@@ -329,13 +321,30 @@ impl Sites {
             if node.ttl > 0 {
                 write = write.with_ttl(Duration::from_secs(node.ttl.unsigned_abs()));
             }
-            let index = self.cluster.keys.put(&node.key, write).await.unwrap().index;
+            let index = backup.put(&node.key, write).await.unwrap().index;
             indexes.extend(node.key.contains("/data/").then_some((node.modified_index, index)));
         }
+        self.cluster.keys.restore(&backup);
+    }
 
-        for (site, config, context, systemd, conditions, vitals, tasks, folder) in halted {
+    /// Puts the registry back while the daemons are stopped, and the units go on.
+    pub(super) async fn restore(&mut self, snapshot: &Snapshot) {
+        let mut halted = Vec::new();
+        for (at, site) in self.all.iter_mut().enumerate() {
+            let Some(Node { daemon, config, context, systemd, conditions, vitals, tasks, folder }) =
+                site.node.take()
+            else {
+                continue;
+            };
+            daemon.halt().await;
+            halted.push((at, config, context, systemd, conditions, vitals, tasks, folder));
+        }
+
+        self.restore_at_once(snapshot).await;
+
+        for (at, config, context, systemd, conditions, vitals, tasks, folder) in halted {
             let daemon = Daemon::start(&config, &context, &tasks);
-            site.node =
+            self.all[at].node =
                 Some(Node { config, context, daemon, systemd, conditions, vitals, tasks, folder });
             // The machines return one after the other.
             tokio::time::sleep(Duration::from_millis(700)).await;
