@@ -56,11 +56,12 @@ impl Mishap {
         let root = |line| {
             format!("fleetctl ssh $home sudo sh -ec \"'cd /var/lib/docker/volumes/db; {line}'\"")
         };
-        let waits = |why| {
+        let until_listed = |words: &str| {
             format!(
-                "fleetctl scale --no-block db 1; until fleetctl list-services | grep -q '{why}'; do sleep 1; done"
+                "timeout 120 sh -c 'until fleetctl list-services | grep -q \"{words}\"; do sleep 1; done'"
             )
         };
+        let waits = |why| format!("fleetctl scale --no-block db 1; {}", until_listed(why));
 
         let steps = match self {
             Self::None => save.to_owned(),
@@ -74,8 +75,9 @@ impl Mishap {
                 waits("is older")
             ),
             Self::KilledExport => format!(
-                "{{ timeout -s KILL 15 fleetctl data export db || true; }} | sleep 16
-                until fleetctl list-services | grep -q '^db.*1/1'; do sleep 1; done; {save}"
+                "rm -f pipe; mkfifo pipe; fleetctl data export db > pipe & exec 7< pipe
+                head -c 1 <&7 > /dev/null; kill -KILL $!; exec 7<&-; {}; {save}",
+                until_listed("^db.*1/1")
             ),
             Self::Forgotten => {
                 format!("{save}; fleetctl destroy db@.service; fleetctl data forget db")
