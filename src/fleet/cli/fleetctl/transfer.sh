@@ -6,7 +6,7 @@
 set -eu
 verb=$1 name=$2 lock=$3/locks/$4 held=$3/held/$4 away=$5
 shift 5
-new='' stopped=''
+new='' stopped='' created=''
 
 fail() {
     echo "$*" >&2
@@ -15,6 +15,7 @@ fail() {
 
 clean_up() {
     [ -z "$new" ] || rm -rf --one-file-system "$new" "$new.failed"
+    [ -z "$created" ] || [ -n "$(ls -A "$dir")" ] || docker volume rm "$name" > /dev/null || true
     exec 9>&-
     # shellcheck disable=SC2086 # Names of units have no spaces.
     [ -z "$stopped" ] || systemctl start --no-block -- $stopped
@@ -39,10 +40,14 @@ find_directory() {
     case $name in
         /*) dir=$(realpath -m "$name") ;;
         *)
-            [ "$verb" != import ] || docker volume create "$name" > /dev/null
+            if [ "$verb" = import ] && ! docker volume inspect "$name" > /dev/null 2>&1; then
+                docker volume create "$name" > /dev/null
+                is_new=yes
+            fi
             # Docker mounts a volume with options only while a container uses it.
             dir=$(docker volume inspect -f '{{if not .Options}}{{.Mountpoint}}{{end}}' "$name")
             [ -n "$dir" ] || fail 'The volume has driver options; copy its device'
+            created=${is_new-}
             ;;
     esac
 }
@@ -124,6 +129,7 @@ case $verb in
 
         trap '' HUP INT TERM PIPE
         time=$(date -u +%Y%m%dT%H%M%S)
+        created=''
         $replace
         sync -f "$dir"
         ;;
