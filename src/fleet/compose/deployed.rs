@@ -3,10 +3,12 @@
 //! A stack is translated in each [`Edition`]. A service that runs the result of the first one keeps it, unless it loses
 //! data. Its next change brings the present edition.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use crate::compose::draft::{Context, Finished};
 use crate::compose::{Notes, Service, owners};
 use crate::wire::service::SECTION;
-use crate::wire::{UnitFile, UnitOption};
+use crate::wire::{UnitFile, UnitOption, image};
 
 /// Key of `[Unit]` that tells a version from one with the same tag.
 pub(super) const STAMP_KEY: &str = "X-Pulled";
@@ -17,6 +19,33 @@ pub(super) enum Edition {
     /// Those of release 0.2.0.
     First,
     Present,
+}
+
+/// Additions by which the deployed version finds the files that a deploy moves out of its container.
+#[derive(Debug, Default)]
+pub(super) struct Amendment {
+    /// Values of `--mount`, by their paths.
+    pub(super) mounts: BTreeMap<String, String>,
+    /// Values of `ExecStartPre=`.
+    pub(super) preparations: Vec<String>,
+    pub(super) data: BTreeSet<String>,
+}
+
+impl Amendment {
+    /// Returns the amended unit; `None` if there is nothing to add.
+    pub(super) fn apply(&self, file: &UnitFile) -> Option<UnitFile> {
+        self.mounts.first_key_value()?;
+        let mut lines = file.options().to_vec();
+        let at = lines.iter().rposition(|line| line.name == "ExecStart")?;
+        lines[at].value = image::with_mounts(&lines[at].value, &self.mounts)?;
+
+        let preparation = |command| UnitOption::new("Service", "ExecStartPre", command);
+        lines.splice(at..at, self.preparations.iter().map(preparation));
+        let is_new = |name: &&String| file.values(SECTION, "Data").all(|own| own != *name);
+        let data = self.data.iter().filter(is_new);
+        lines.extend(data.map(|name| UnitOption::new(SECTION, "Data", name)));
+        UnitFile::from_options(lines).ok()
+    }
 }
 
 impl<'a> Context<'a> {
@@ -78,7 +107,7 @@ pub(super) fn choose(
 
 /// Returns `true` if a deploy of one unit replaces no instance of the other.
 fn is_same(one: &UnitFile, other: &UnitFile) -> bool {
-    one.without(SECTION, "Instances").hash() == other.without(SECTION, "Instances").hash()
+    image::essence(one) == image::essence(other)
 }
 
 fn without_owners(file: &UnitFile) -> UnitFile {

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 
-use crate::compose::deployed::{Edition, STAMP_KEY};
+use crate::compose::deployed::{Amendment, Edition, STAMP_KEY};
 use crate::compose::directories::{Directory, Layout};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
@@ -119,6 +119,7 @@ pub(super) struct Draft {
     pub(super) external: BTreeSet<String>,
     pub(super) kept: BTreeMap<String, String>,
     pub(super) rescued: BTreeMap<String, String>,
+    pub(super) amendment: Amendment,
     pub(super) names: BTreeSet<String>,
     /// Services that come first, each with `true` if it has to end.
     pub(super) needs: BTreeMap<String, bool>,
@@ -215,6 +216,7 @@ impl Draft {
         }
         self.add_options(context, &mut lines);
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), item)?;
+        let fallback = context.deployed(&self.key).and_then(|file| self.amendment.apply(file));
 
         let Self { key, image, build, secrets, has_private_values, pull_policy, .. } = self;
         let service = Service {
@@ -230,6 +232,7 @@ impl Draft {
             external: &self.external & &self.data,
             kept: self.kept,
             rescued: self.rescued,
+            fallback: fallback.filter(|_| self.kind == Kind::Replicated),
         };
         Ok(Finished {
             service,

@@ -121,6 +121,7 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
         let is_deployed = deployed.contains(&path);
 
         let is_shared = draft.has_replicas() || (context.is_scaled(&draft.key) && !is_deployed);
+        let prepared = draft.preparations.len();
         let part = match fate(draft, &path, is_deployed, is_shared) {
             Fate::Dropped(why) if is_deployed => {
                 notes.refusals.insert(note(format!(
@@ -144,7 +145,7 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
             }
         };
 
-        let name = &draft.kept[&path];
+        let name = &draft.kept[&path].clone();
         if !is_deployed && draft.kind == Kind::Job {
             // A job that has ended has nothing to lose, and must not run again for this.
             draft.improvements.insert("it shares the data above the volumes of its image");
@@ -152,6 +153,10 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
             notes.warn(note(format!(
                 "from now on `{name}` keeps `{path}`, which each stop has emptied; the service restarts once, with its present files"
             )));
+            let Draft { amendment, flags, preparations, data, .. } = draft;
+            amendment.mounts.extend(flags.last().map(|mount| (path.clone(), mount.clone())));
+            amendment.preparations.extend_from_slice(&preparations[prepared..]);
+            amendment.data.extend(data.get(name).cloned());
             draft.rescued.insert(path, part);
         } else if !is_deployed {
             notes.warn(note(format!("the data `{name}` keeps the volume `{path}`; `{SCRATCH_KEY}: [{path}]` prevents that")));
@@ -195,6 +200,10 @@ fn take_over(
         notes.warn(service.note(format!(
             "the new mount at `{path}` does not get the files of the running container; they go to a volume `corebox-kept-…`"
         )));
+    } else {
+        let mount = word(&format!("type=volume,src={heir},dst={path}"));
+        draft.amendment.mounts.insert(path.clone(), mount);
+        draft.amendment.data.insert(heir.clone());
     }
     draft.kept.insert(path.clone(), heir);
     draft.rescued.insert(path, String::new());

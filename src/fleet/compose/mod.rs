@@ -209,6 +209,8 @@ pub struct Service {
     /// Those of these paths that the deployed version does not keep, each with its directory in that data. Their
     /// present files have to be moved there before that version stops.
     pub rescued: BTreeMap<String, String>,
+    /// The deployed version with mounts of these files, to which a rollback returns.
+    pub fallback: Option<UnitFile>,
 }
 
 /// Value of a secret.

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `PUT /images/{unit}` | [`PinRequest`] | records the image of a version, before or after its deploy |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::wire::service::SECTION;
 use crate::wire::service_record::digits;
 use crate::wire::{UnitFile, UnitHash};
+use base::go_path;
 
 const DOCKER: &str = "/usr/bin/docker";
 /// Start of the line by which a unit pulls its tag at each start.
@@ -118,6 +119,25 @@ pub fn drop_in(file: &UnitFile, reference: &str) -> Option<String> {
     Some(lines.join("\n") + "\n")
 }
 
+/// Returns a `docker run` with further mounts, by their paths. They replace the volumes without a name at these paths.
+pub fn with_mounts(line: &str, mounts: &BTreeMap<String, String>) -> Option<String> {
+    let image = place_in(line)?.start;
+    let flags: Vec<_> = words(&line[..image]).collect();
+    let is_replaced = |pair: &&[Range<usize>]| {
+        let [flag, value] = [0, 1].map(|at| &line[pair[at].clone()]);
+        flag == "-v" && mounts.contains_key(&go_path::clean(value))
+    };
+
+    let mut line_after = line.to_owned();
+    // A line of a unit has a limit.
+    let added: Vec<_> = mounts.values().map(|mount| format!("\\\n  --mount {mount} ")).collect();
+    line_after.insert_str(image, &added.concat());
+    for pair in flags.windows(2).filter(is_replaced).rev() {
+        line_after.replace_range(pair[0].start..=pair[1].end, "");
+    }
+    Some(line_after)
+}
+
 /// Returns the place of the image in a command line.
 fn place_in(line: &str) -> Option<Range<usize>> {
     let mut words = words(line).skip_while(|word| &line[word.clone()] != DOCKER);
@@ -183,6 +203,13 @@ mod tests {
         assert_eq!(drop_in(&file, &reference), Some(expected));
         assert_eq!(drop_in(&file, &format!("other/{reference}")), None);
         assert_eq!(drop_in(&file, "db@sha256:a\nUser=x"), None);
+    }
+
+    #[test]
+    fn mounts_replace_the_volumes_without_a_name() {
+        let mounts = [("/a".to_owned(), "src=x".to_owned())].into();
+        let line = with_mounts("/usr/bin/docker run -v /a/ -v /b -v c:/a db -v /a", &mounts);
+        assert_eq!(line.unwrap(), "/usr/bin/docker run -v /b -v c:/a \\\n  --mount src=x db -v /a");
     }
 
     #[test]

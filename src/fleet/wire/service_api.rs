@@ -27,12 +27,15 @@ pub struct Deploy {
     pub options: Vec<UnitOption>,
     /// Point at which the deploy waits for [`ServiceChange::Promote`].
     pub hold: Option<Hold>,
+    /// Lines that replace the file of the stable version, for a rollback. 0.2.0 refuses them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback: Vec<UnitOption>,
 }
 
 impl Deploy {
     /// Returns the request for a deploy without a hold.
     pub fn of(file: &UnitFile) -> Self {
-        Self { options: file.options().to_vec(), hold: None }
+        Self { options: file.options().to_vec(), ..Self::default() }
     }
 }
 

@@ -108,7 +108,7 @@ fn outage() -> Result<Duration, LabError> {
 
 fn submit(cluster: &Cluster, options: &str) -> Result<(), LabError> {
     let file = UnitFile::parse(&format!("[X-Service]\n{options}")).map_err(failed)?;
-    let request = Deploy { options: file.options().to_vec(), hold: None };
+    let request = Deploy::of(&file);
     cluster
         .clients
         .block_on(cluster.client.deploy("shop@.service", &request))

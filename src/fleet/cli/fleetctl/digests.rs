@@ -280,8 +280,10 @@ impl Session {
     ) -> CommandResult {
         for service in &stack.services {
             let old = present.file(service).zip(images.old.get(&service.key));
+            let fallback = present.fallback(service).zip(images.old.get(&service.key));
             let new = images.new.get(&service.key).map(|pin| (&service.file, pin));
-            for (file, pin) in old.into_iter().chain(new) {
+            for (file, pin) in [old, fallback.filter(|_| new.is_some()), new].into_iter().flatten()
+            {
                 let recorded = present.pin(service, file);
                 let spare = recorded.map(|pin| pin.spare.clone()).unwrap_or_default();
                 let pin = Pin { spare, ..pin.clone() };

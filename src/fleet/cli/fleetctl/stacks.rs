@@ -22,7 +22,7 @@ use crate::wire::events::printable;
 use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use crate::wire::service_api::{Deploy, Service};
-use crate::wire::{ServiceOptions, UnitFile, UnitName, lock};
+use crate::wire::{ServiceOptions, UnitName, lock};
 use base::tasks::blocking;
 
 /// Permission to change the cluster.
@@ -107,8 +107,7 @@ impl Session {
         for name in present.rivals(stack) {
             self.destroy_member(&name).await?;
         }
-        let submitted = self.submit_all(stack, present, deploy.wait_limit).await;
-        submitted.inspect_err(|_| self.name_rescued_files(stack))?;
+        self.submit_all(stack, present, deploy.wait_limit).await?;
 
         self.show_ports(stack).await;
         if deploy.wait_limit != WaitLimit::None {
@@ -311,16 +310,17 @@ impl Session {
         Ok(())
     }
 
-    /// Says where the rescued files are after a failure. The versions of 0.2.0 do not mount them.
-    fn name_rescued_files(&mut self, stack: &Stack) {
-        for compose::Service { key, rescued, kept, .. } in &stack.services {
-            let places = rescued.keys().map(|path| (path, &kept[path]));
-            for (path, name) in places.filter(|(_, name)| !name.is_empty()) {
-                self.output.complain(format_args!(
-                    "WARNING: if {key} has returned to its earlier version, it runs with an empty `{path}`\n\
-                     hint: its files are in `{name}`, and the next deploy that succeeds starts on them"
-                ));
-            }
+    /// Says where the rescued files of a service are, whose earlier version does not mount them.
+    fn name_rescued_files(
+        &mut self,
+        compose::Service { key, rescued, kept, .. }: &compose::Service,
+    ) {
+        let places = rescued.keys().map(|path| (path, &kept[path]));
+        for (path, name) in places.filter(|(_, name)| !name.is_empty()) {
+            self.output.complain(format_args!(
+                "WARNING: the earlier version of {key} starts with an empty `{path}`\n\
+                 hint: its files are in `{name}`, and the next deploy that succeeds starts on them"
+            ));
         }
     }
 
@@ -339,23 +339,37 @@ impl Session {
                 self.output.line(format_args!("{unit} has no instances, and stays as it is"));
                 continue;
             }
-            result = self.submit(&service.unit, &service.file).await.map(|it| submitted.push(it));
+            let fallback = present.fallback(service).map(|file| file.options().to_vec());
+            let deploy =
+                Deploy { fallback: fallback.unwrap_or_default(), ..Deploy::of(&service.file) };
+            result = self.submit(service, &deploy).await.map(|state| submitted.push(state));
             if result.is_err() {
                 break;
             }
         }
+
+        let is_covered = |service: &compose::Service| {
+            present.fallback(service).is_some()
+                && submitted.iter().any(|state| state.name == service.unit.as_str())
+        };
+        let exposed: Vec<_> = stack.services.iter().filter(|it| !is_covered(it)).collect();
 
         for mut state in submitted {
             // The user has been told.
             state.left_behind.clear();
             result = result.and(self.follow(state, wait_limit).await);
         }
-        result
+        result.inspect_err(|_| exposed.iter().for_each(|it| self.name_rescued_files(it)))
     }
 
-    async fn submit(&mut self, name: &UnitName, file: &UnitFile) -> CommandResult<Service> {
+    async fn submit(
+        &mut self,
+        service: &compose::Service,
+        deploy: &Deploy,
+    ) -> CommandResult<Service> {
+        let compose::Service { unit: name, file, .. } = service;
         self.warn_of_secrets(name.as_str(), file).await;
-        let answer = self.client.deploy(name.as_str(), &Deploy::of(file)).await;
+        let answer = self.client.deploy(name.as_str(), deploy).await;
         let state =
             answer.map_err(|error| self.failed(&format!("Error deploying {name}"), &error))?;
         let state = state.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))?;

@@ -20,7 +20,7 @@ use crate::daemon::services::trial;
 use crate::wire::events::printable;
 use crate::wire::service_api::{self, AUTHOR, Condition, Deploy, Instance, Phase, ServiceChange};
 use crate::wire::service_record::{Hold, ServiceRecord};
-use crate::wire::{UnitHash, UnitName};
+use crate::wire::{UnitHash, UnitName, UnitOption};
 use base::clock::{Clock as _, SystemClock};
 use rpc::keys::KeysFailure;
 
@@ -43,21 +43,36 @@ impl ApiHandler {
     }
 
     pub(super) async fn deploy(&self, name: &str, request: &ApiRequest) -> HandlerResult {
-        let Deploy { options, hold } = decode(request)?;
+        let Deploy { options, hold, fallback } = decode(request)?;
         let name = UnitName::parse(name).map_err(|error| bad_request(&error.to_string()))?;
-        let file = unit_body::file(&name, options)?;
+        let unit = self.deployable(&name, options).await?;
+        let fallback =
+            if fallback.is_empty() { None } else { Some(self.deployable(&name, fallback).await?) };
+
+        let time = SystemClock.now().as_secs();
+        self.release(&name, request, |cluster| {
+            let release = releases::deploy(cluster, &unit, hold, time)?;
+            Ok(fallback.iter().fold(release, Release::with_fallback))
+        })
+        .await
+    }
+
+    /// Checks the lines of a version.
+    async fn deployable(
+        &self,
+        name: &UnitName,
+        options: Vec<UnitOption>,
+    ) -> Result<Arc<Unit>, ApiResponse> {
+        let file = unit_body::file(name, options)?;
         let unit = Arc::new(Unit::new(name.clone(), Arc::new(file)));
+
         self.check_fence(&unit)?;
         if name.is_template() {
             self.check_secrets(&unit.instance(1)).await?;
         } else {
             self.check_secrets(&unit).await?;
         }
-        let time = SystemClock.now().as_secs();
-        self.release(&name, request, |cluster| {
-            releases::deploy(cluster, &unit, hold, time).map_err(ApiResponse::from)
-        })
-        .await
+        Ok(unit)
     }
 
     pub(super) async fn change_service(&self, typed: &str, request: &ApiRequest) -> HandlerResult {

@@ -27,6 +27,17 @@ impl Release {
     fn of(record: ServiceRecord) -> Self {
         Self { record, texts: Vec::new() }
     }
+
+    /// Gives the stable version another file, while a deploy replaces its instances.
+    pub fn with_fallback(mut self, unit: &Arc<Unit>) -> Self {
+        let stable = self.record.stable.filter(|_| self.record.rollout.is_some());
+        if let Some(version) = self.record.versions.iter_mut().find(|it| Some(it.number) == stable)
+        {
+            version.hash = unit.hash;
+            self.texts.push(unit.clone());
+        }
+        self
+    }
 }
 
 /// Begins to deploy a template or a global unit. The file that is being deployed, or is stable, changes nothing.

@@ -80,3 +80,22 @@ async fn volume_of_an_image_becomes_data_and_takes_over_what_is_there() {
     assert!(words.starts_with("rescue web.shop-1 /var/lib/db shop.web"), "{words}");
     assert_eq!(sites.starts.lock()[0].machine, machine);
 }
+
+#[tokio::test(start_paused = true)]
+async fn version_that_returns_after_a_takeover_starts_on_the_files() {
+    let sites = Sites::new(2).await;
+    expect(sites.deploy("", WEB).await, 0, "1 of 1");
+    sites.registry.lock().insert("db:volume".to_owned(), 'c');
+
+    let broken = "web: {image: 'db:volume', command: broken, x-service: {StartGrace: 0}}";
+    let (exit, said) = sites.deploy("", broken).await;
+    assert!(exit == 1 && !said.contains("starts with an empty"), "{said}");
+    sites.pass(5).await;
+
+    let (_, unit) = sites.fleetctl("cat web.shop@1").await;
+    assert!(unit.contains("src=shop.web.var-lib-db,dst=/var/lib/db db\n"), "{unit}");
+    assert_eq!((&*digits(&sites), sites.writers("shop.web.var-lib-db").len()), ("a", 1));
+
+    let (exit, said) = sites.deploy("", &WEB.replace("db", "db:volume")).await;
+    assert!(exit == 0 && !said.contains("WARNING"), "{said}");
+}
