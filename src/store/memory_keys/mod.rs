@@ -76,6 +76,7 @@ impl MemoryKeys {
     }
 
     /// Creates an empty store with the same clock.
+    #[must_use]
     pub fn sibling(&self) -> Self {
         Self::new(self.clock.clone())
     }

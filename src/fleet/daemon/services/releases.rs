@@ -29,6 +29,7 @@ impl Release {
     }
 
     /// Gives the stable version another file, while a deploy replaces its instances.
+    #[must_use]
     pub fn with_fallback(mut self, unit: &Arc<Unit>) -> Self {
         let stable = self.record.stable.filter(|_| self.record.rollout.is_some());
         if let Some(version) = self.record.versions.iter_mut().find(|it| Some(it.number) == stable)
