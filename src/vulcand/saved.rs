@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -11,9 +12,13 @@ use crate::settings::Settings;
 use crate::wire::json;
 use crate::wire::seal::SealKey;
 use base::durable_file::{self, Attributes};
+use base::env_file;
 use base::exit::chain;
+use rpc::wire::services::Entry;
 
 const FORMAT: u32 = 1;
+/// File that flanneld writes once the container network is up.
+const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 
 /// Values by their paths below their directories.
 #[derive(Serialize, Deserialize)]
@@ -28,6 +33,9 @@ pub(crate) struct Saved {
     /// The cluster's seal key, unless the command line has one.
     #[serde(default)]
     pub(crate) seal_key: Option<String>,
+    /// The container network, as `ADDRESS/BITS`, if this machine had one.
+    #[serde(default)]
+    network: Option<String>,
 }
 
 impl Saved {
@@ -35,18 +43,37 @@ impl Saved {
         let [keys, services, routes] =
             [Source::Keys, Source::Services, Source::Routes].map(|source| config.values(source));
         let seal_key = config.seal_key().filter(|_| settings.seal_key.is_none()).map(SealKey::text);
-        Self { format: FORMAT, prefix: settings.prefix.clone(), keys, services, routes, seal_key }
+        let (prefix, network) = (settings.prefix.clone(), container_network());
+        Self { format: FORMAT, prefix, keys, services, routes, seal_key, network }
+    }
+
+    /// Drops the instances in a container network that is not there, as after a boot without the store. Their packets
+    /// would go to the default route, and the requests would hang.
+    fn drop_unreachable(&mut self, present: Option<&str>) {
+        let lost = self.network.as_deref().filter(|_| present.is_none());
+        let Some((first, bits)) = lost.and_then(|network| network.split_once('/')) else { return };
+        let (Ok(first), Ok(bits)) = (first.parse::<Ipv4Addr>(), bits.parse::<u32>()) else {
+            return;
+        };
+
+        self.services.retain(|_, text| {
+            let host = serde_json::from_str(text).ok().and_then(|it: Entry| it.host.parse().ok());
+            host.is_none_or(|host: Ipv4Addr| {
+                (host.to_bits() ^ first.to_bits()).leading_zeros() < bits
+            })
+        });
     }
 
     /// Reads the file, if there is one for this directory.
     pub(crate) fn read(path: &Path, prefix: &str) -> io::Result<Option<Self>> {
-        let saved: Self = match std::fs::read(path) {
+        let mut saved: Self = match std::fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => serde_json::from_slice(&read?)?,
         };
         if saved.format != FORMAT {
             return Err(io::Error::other(format!("its format {} is unknown", saved.format)));
         }
+        saved.drop_unreachable(container_network().as_deref());
         Ok(Some(saved).filter(|saved| saved.prefix == prefix))
     }
 
@@ -57,5 +84,29 @@ impl Saved {
         if let Err(error) = written {
             tracing::warn!(why = chain(&error), "configuration not saved");
         }
+    }
+}
+
+fn container_network() -> Option<String> {
+    env_file::parse(&std::fs::read(SUBNET_FILE).ok()?).remove("FLANNEL_NETWORK")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn containers_are_dropped_only_while_their_network_is_down() {
+        let entry = |host: &str| json!(Entry { host: host.into(), ..Entry::default() }).to_string();
+        let services = json!({"a/1": entry("10.244.7.2"), "a/2": entry("10.245.0.1")});
+        let saved = json!({"format": 1, "prefix": "", "keys": {}, "services": services, "network": "10.244.0.0/16"});
+        let mut saved: Saved = serde_json::from_value(saved).unwrap();
+
+        saved.drop_unreachable(Some("10.244.0.0/16"));
+        assert_eq!(saved.services.len(), 2);
+        saved.drop_unreachable(None);
+        assert_eq!(saved.services.keys().collect::<Vec<_>>(), ["a/2"]);
     }
 }
