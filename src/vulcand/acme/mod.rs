@@ -92,8 +92,19 @@ impl Acme {
     /// Writes the issuer of the command line, unless the store has one.
     async fn turn_on(&self, issuer: &Issuer) -> Result<(), KeysFailure> {
         let folder = format!("{}/issuers", self.follower.settings.prefix);
-        if document::list(&*self.keys, &folder).await?.is_empty() {
-            document::swap(&*self.keys, &format!("{folder}/{}", issuer.id), issuer, ABSENT).await?;
+        let Some((_, stored)) = document::list(&*self.keys, &folder).await?.pop_first() else {
+            let path = format!("{folder}/{}", issuer.id);
+            return document::swap(&*self.keys, &path, issuer, ABSENT).await.map(drop);
+        };
+
+        let stored: Issuer = json::parse(&stored.value.unwrap_or_default()).unwrap_or_default();
+        if (&stored.email, &stored.directory_url) != (&issuer.email, &issuer.directory_url) {
+            tracing::warn!(
+                stored.email,
+                stored.directory_url,
+                "`-acme` has no effect, since the store has another account; `corebox cluster set acme=EMAIL` or \
+                 `vctl acme upsert` changes it"
+            );
         }
         Ok(())
     }
