@@ -16,8 +16,10 @@ use base::backoff::Backoff;
 
 /// Time before the first round, and before the next one if a node did not answer. It doubles up to the period.
 const FIRST: Duration = Duration::from_secs(2);
-/// Time between two rounds.
+/// Time between two rounds: the longest, the shortest, and the share of each node.
 const PERIOD: Duration = Duration::from_secs(30);
+const PERIOD_MIN: Duration = Duration::from_secs(4);
+const PERIOD_PER_NODE: Duration = Duration::from_millis(100);
 /// Length of a packet that every network carries.
 const SHORT_BYTES: u32 = 68;
 
@@ -73,7 +75,8 @@ impl Reachability {
             self.retries.reset();
             PERIOD
         };
-        self.next = Instant::now() + pause;
+        let period = PERIOD_PER_NODE.saturating_mul(asked.len().try_into().unwrap_or(u32::MAX));
+        self.next = Instant::now() + pause.min(period.max(PERIOD_MIN));
         let before = std::mem::take(&mut self.nodes);
         for node in asked {
             let reach = match answers.get(&node) {
