@@ -109,6 +109,17 @@ pub struct Machine {
     /// `true` if it reports its copies of data, and stops their units for a transfer.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reports_data: bool,
+    /// Empty if it has none, or the client has not asked for [`REPORTS`].
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub hostname: String,
+}
+
+impl Machine {
+    /// Returns `true` if a text is its hostname, its address, or the start of its id.
+    pub fn is_called(&self, typed: &str) -> bool {
+        !typed.is_empty()
+            && (self.id.starts_with(typed) || self.hostname == typed || self.primary_ip == typed)
+    }
 }
 
 /// A machine that is in danger. `/conditions` lists these.

@@ -28,7 +28,9 @@ pub(super) fn command() -> Command {
             .arg(output::format_argument())
     };
     let machine = |name: &'static str, about: &'static str| {
-        let id = Arg::new("machine").value_name("MACHINE").help("Machine id, or a prefix of it");
+        let id = Arg::new("machine")
+            .value_name("MACHINE")
+            .help("Hostname, address or id of the machine, or a prefix of its id");
         Command::new(name).about(about).arg(id)
     };
     let refused = |name: &'static str| {
@@ -211,7 +213,7 @@ fn remote_commands() -> [Command; 4] {
         verb("why", "Explain why a unit has no machine, or does not run").args([lines(), sudo()]),
         Command::new("ssh")
             .about("Open a shell or run a command on a machine")
-            .arg(words.help("Machine id prefix or unit name, then the command"))
+            .arg(words.help("Machine or unit, then the command"))
             .arg(value("machine").value_name("ID").help("Take this machine as the target"))
             .arg(
                 value("unit")

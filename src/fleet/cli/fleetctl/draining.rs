@@ -137,7 +137,7 @@ impl Session {
         Ok(moves)
     }
 
-    /// Returns the id of a machine from its first digits.
+    /// Returns the id of a machine from its first digits, its hostname or its address.
     pub(super) async fn machine(&mut self, typed: Option<&str>) -> CommandResult<String> {
         let Some(typed) = typed.filter(|typed| !typed.is_empty()) else {
             self.output.complain("One machine must be provided");
@@ -146,8 +146,10 @@ impl Session {
         // `list-machines` ends a short id with dots.
         let typed = typed.trim_end_matches('.');
         let machines = self.machines().await?;
-        let mut found = machines.into_iter().map(|machine| machine.id);
-        let mut found = found.by_ref().filter(|id| id.starts_with(typed));
+        // A worker chooses its hostname, but cannot hide the whole id of another machine.
+        let is_whole = machines.iter().any(|machine| machine.id == typed);
+        let found = machines.into_iter().filter(|machine| machine.is_called(typed));
+        let mut found = found.map(|machine| machine.id).filter(|id| !is_whole || id == typed);
         match (found.next(), found.next()) {
             (Some(id), None) => Ok(id),
             (None, _) => {

@@ -249,8 +249,12 @@ fn find<'a>(
         Target::Unit(_) => ("", "unit does not exist"),
         Target::Either(prefix) => (&**prefix, "could not find matching unit or machine"),
     };
+    // A unit and an id come before a hostname, which a worker chooses.
+    let by_id = |machine: &Machine| !prefix.is_empty() && machine.id.starts_with(prefix);
+    let is_name = unit.is_none() && !machines.iter().any(by_id);
     let mut found = machines.iter().filter(|machine| {
-        (!prefix.is_empty() && machine.id.starts_with(prefix))
+        by_id(machine)
+            || (is_name && machine.is_called(prefix))
             || unit.is_some_and(|unit| unit.machine_id == machine.id)
     });
     match (found.next(), found.next()) {
@@ -268,6 +272,14 @@ mod tests {
     #[test]
     fn target_must_mean_one_machine() {
         let machines = ["db12", "dc34"].map(|id| Machine { id: id.into(), ..Machine::default() });
+        let named = [Machine {
+            hostname: "web".into(),
+            primary_ip: "10.0.0.1".into(),
+            ..Machine::default()
+        }];
+        for typed in ["web", "10.0.0.1"] {
+            assert_eq!(find(&Target::Either(typed.into()), &named, None), Ok(&named[0]));
+        }
         let db = Unit { machine_id: "dc34".into(), ..Unit::default() };
         let found =
             |target, unit| find(&target, &machines, unit).map(|machine| machine.id.as_str()).ok();

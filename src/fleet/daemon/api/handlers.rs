@@ -197,7 +197,10 @@ impl ApiHandler {
         Ok(self.view.read(|cluster| {
             let entity = |machine| {
                 let whole = machine_entity(cluster, machine);
-                api::Machine { reports_data: whole.reports_data && is_asked, ..whole }
+                if is_asked {
+                    return whole;
+                }
+                api::Machine { reports_data: false, hostname: String::new(), ..whole }
             };
             let rest =
                 cluster.machines().values().filter(|machine| machine.id.as_str() > page.after);
@@ -519,12 +522,14 @@ pub(super) fn conditions(cluster: &Cluster) -> Vec<MachineConditions> {
 }
 
 pub(super) fn machine_entity(cluster: &Cluster, machine: &MachineObject) -> api::Machine {
+    let hostname = cluster.vitals(&machine.id).map(|vitals| vitals.hostname.clone());
     api::Machine {
         id: machine.id.clone(),
         primary_ip: machine.public_ip.clone(),
         metadata: machine.metadata.clone(),
         is_worker: machine.features.worker,
         reports_data: cluster.catalog().report(&machine.id).is_some(),
+        hostname: hostname.filter(|name| base::host::is_named(name)).unwrap_or_default(),
     }
 }
 
