@@ -161,6 +161,11 @@ impl MembersClient {
         self.first(endpoints, "/v2/members/leader").await
     }
 
+    /// Returns the ID of the member that answers. Tries `endpoints` in order.
+    pub async fn id_at(&self, endpoints: &[Url]) -> Result<String, NoAnswer> {
+        self.first::<Member>(endpoints, "/v2/stats/self").await.map(|member| member.id)
+    }
+
     /// Sends a change to the first endpoint that accepts a connection, and returns the response
     /// body. All other failures are final, because a second request could repeat the change.
     pub async fn change(&self, endpoints: &[Url], change: &Change) -> Result<Vec<u8>, ChangeError> {
@@ -199,7 +204,16 @@ impl MembersClient {
 
     /// Returns the health of one member.
     pub async fn health(&self, endpoint: &Url) -> Health {
-        let request = Request::get(endpoint.below("/health")).within(self.deadline);
+        self.health_at(endpoint, "/health").await
+    }
+
+    /// Like [`Self::health`], but a missing quorum does not count.
+    pub async fn own_health(&self, endpoint: &Url) -> Health {
+        self.health_at(endpoint, "/health?serializable=true").await
+    }
+
+    async fn health_at(&self, endpoint: &Url, path: &str) -> Health {
+        let request = Request::get(endpoint.below(path)).within(self.deadline);
         let response = match self.http.call(&endpoint.origin, request).await {
             Ok(response) => response,
             Err(error) => return Health::Unreachable(chain(&error)),

@@ -50,11 +50,20 @@ impl Members {
         if urls.is_empty() {
             return Err(failed("has not started"));
         }
-        let keys = KeysClient::new(self.http.clone(), urls).with_deadline(deadline);
-        keys.confirm("/")
-            .await
-            .map(drop)
-            .map_err(|why| failed(&format!("is unhealthy or behind: {}", chain(&why))))
+
+        let keys = KeysClient::new(self.http.clone(), urls.clone()).with_deadline(deadline);
+        let client = MembersClient::new(self.http.clone(), deadline);
+        let (confirmed, answering) = tokio::join!(biased; keys.confirm("/"), client.id_at(&urls));
+        match (confirmed, answering) {
+            (_, Ok(id)) if id != member.id => {
+                Err(failed("is gone: another store answers at its URL"))
+            }
+            (Ok(_), _) => Ok(()),
+            (Err(why), Ok(_)) => {
+                Err(failed(&format!("runs, but has no quorum or is behind: {}", chain(&why))))
+            }
+            (Err(why), Err(_)) => Err(failed(&format!("is unhealthy or behind: {}", chain(&why)))),
+        }
     }
 }
 
