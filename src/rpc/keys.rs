@@ -176,6 +176,11 @@ pub trait Keys: fmt::Debug + Send + Sync {
         })
     }
 
+    /// Returns the number of times that another cluster has answered than before. Its indexes name other events.
+    fn cluster_changes(&self) -> u64 {
+        0
+    }
+
     /// Returns the value of a unit's secret, which only a member can unseal.
     fn secret<'a>(&'a self, _name: &'a str) -> SecretCall<'a> {
         Box::pin(async { Err(TrustError::Refused("this store has no secrets".to_owned())) })

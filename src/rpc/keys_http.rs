@@ -12,7 +12,7 @@
 
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use form_urlencoded::Serializer;
@@ -43,6 +43,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const EMPTY_POLL_PAUSE: Duration = Duration::from_millis(100);
 
 const INDEX: &str = "x-etcd-index";
+const CLUSTER_ID: &str = "x-etcd-cluster-id";
 const FORM: &str = "application/x-www-form-urlencoded";
 /// Encoded characters in a path: all except `/` and the unreserved characters of RFC 3986.
 const PATH: AsciiSet =
@@ -176,6 +177,9 @@ pub struct KeysClient {
     last_good: AtomicUsize,
     /// Signals that an endpoint has failed a request. Watches leave it too.
     moved: Notify,
+    /// ID of the cluster that has answered last; 0 before the first answer.
+    cluster: AtomicU64,
+    cluster_changes: AtomicU64,
 }
 
 impl KeysClient {
@@ -188,6 +192,8 @@ impl KeysClient {
             hedge_delay: Some(HEDGE_DELAY),
             last_good: AtomicUsize::new(0),
             moved: Notify::const_new(),
+            cluster: AtomicU64::new(0),
+            cluster_changes: AtomicU64::new(0),
         }
     }
 
@@ -224,6 +230,7 @@ impl KeysClient {
                 calls.push(async move {
                     let encoded = request.encode(endpoint).within(deadline);
                     let result = self.http.call(&endpoint.origin, encoded).await;
+                    let result = result.inspect(|response| self.note_cluster(&response.headers));
                     (number, classify(request, endpoint, result))
                 });
             }
@@ -288,6 +295,7 @@ impl KeysClient {
                 }
             };
             self.last_good.store(number, Ordering::Relaxed);
+            self.note_cluster(&streaming.headers);
             if let Some(searched) = index_of(&streaming.headers) {
                 // The server has no matching events up to this index.
                 *from = (*from).max(searched + 1);
@@ -307,6 +315,15 @@ impl KeysClient {
             };
         }
         Err(self.all_failed(last))
+    }
+
+    fn note_cluster(&self, headers: &HeaderMap) {
+        let text = headers.get(CLUSTER_ID).and_then(|id| id.to_str().ok());
+        let Some(id) = text.and_then(|id| u64::from_str_radix(id, 16).ok()) else { return };
+
+        if ![0, id].contains(&self.cluster.swap(id, Ordering::Relaxed)) {
+            self.cluster_changes.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     fn in_order(&self) -> impl Iterator<Item = (usize, &Url)> {
@@ -423,6 +440,10 @@ impl Keys for KeysClient {
         })
     }
 
+    fn cluster_changes(&self) -> u64 {
+        self.cluster_changes.load(Ordering::Relaxed)
+    }
+
     fn secret<'a>(&'a self, name: &'a str) -> SecretCall<'a> {
         let endpoints = self.in_order().map(|(_, endpoint)| endpoint.clone()).collect();
         let client = TrustClient { http: self.http.clone(), endpoints };
@@ -447,6 +468,7 @@ mod tests {
     use tokio::io::AsyncWriteExt as _;
 
     use super::*;
+    use crate::mirror;
     use crate::wire::keys_v2::Action;
     use base::http::scripted::{Reply, ScriptedServer};
     use base::net::{Address, MemoryNet, Net as _};
@@ -587,6 +609,21 @@ mod tests {
         let requests = first.requests();
         assert!(requests[0].starts_with("GET /v2/keys/a?wait=true&recursive=true&waitIndex=5 "));
         assert!(requests[1].starts_with("GET /v2/keys/a?wait=true&recursive=true&waitIndex=21 "));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn mirror_lists_again_when_another_cluster_answers() {
+        let store = Store::new();
+        let of =
+            |cluster| Reply::status(200, &format!("{AT_7}X-Etcd-Cluster-Id: {cluster}\r\n"), EVENT);
+        // A list is two requests, and the third is the watch.
+        store.member(FIRST, ["a1", "a1", "b2", "b2", "b2"].map(of).into()).await;
+
+        let mut changes = mirror::follow(Arc::new(store.client()), "/", &store.tasks);
+        for _ in 0..2 {
+            let change = changes.recv().await;
+            assert!(matches!(change, Some(mirror::Change::Listed(_))), "{change:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,8 +5,8 @@
 //!     ▲                                   └─ second error: Lost, then list until this succeeds
 //!     └── history compacted (401), or the store is back ◀──┘
 //! ```
-//! If the mirror falls behind the history of the store, or loses its connection, the reader gets a
-//! new list of the keys instead of the missed changes.
+//! If the mirror falls behind the history of the store, loses its connection, or reaches another cluster, the reader
+//! gets a new list of the keys instead of the missed changes.
 //!
 //! A member without a quorum keeps a watch open and silent. So the mirror checks the store while no event
 //! comes, which makes the client turn to another member. A slow check counts as a loss too: the client may
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::keys::{Keys, KeysFailure};
+use crate::keys::{Keys, KeysFailure, KeysResponse, Read};
 use crate::wire::keys_v2::{Action, Code, Event, KeysError, Node};
 use base::backoff::Backoff;
 use base::tasks::Tasks;
@@ -127,6 +127,7 @@ pub fn follow_closely(
         backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
         silence,
         is_lost: false,
+        cluster_changes: 0,
     };
     tasks.spawn("mirror", |stop| async move {
         tokio::select! {
@@ -137,6 +138,21 @@ pub fn follow_closely(
         }
     });
     reader
+}
+
+/// Reads all keys at and below `path` from a member that may have no quorum. They may be old.
+pub async fn last_known(keys: &dyn Keys, path: &str) -> Result<Snapshot, KeysFailure> {
+    listed(keys.get(path, Read { quorum: false, ..Read::ALL }).await)
+}
+
+fn listed(answer: Result<KeysResponse, KeysFailure>) -> Result<Snapshot, KeysFailure> {
+    match answer {
+        Ok(answer) => Ok(snapshot(answer.index, answer.event.node.as_ref())),
+        Err(KeysFailure::Refused(error)) if error.is(Code::KeyNotFound) => {
+            Ok(snapshot(error.index, None))
+        }
+        Err(failure) => Err(failure),
+    }
 }
 
 /// The receiver was dropped.
@@ -151,6 +167,8 @@ struct Mirror {
     silence: Duration,
     /// `true` if [`Change::Lost`] was sent and the store is still unavailable.
     is_lost: bool,
+    /// [`Keys::cluster_changes`] before the last list.
+    cluster_changes: u64,
 }
 
 impl Mirror {
@@ -170,11 +188,9 @@ impl Mirror {
     /// Reads all keys. Retries until the store is available.
     async fn list(&mut self) -> Result<Snapshot, Closed> {
         loop {
-            let listed = match self.keys.list(&self.path).await {
-                Ok(answer) => snapshot(answer.index, answer.event.node.as_ref()),
-                Err(KeysFailure::Refused(error)) if error.is(Code::KeyNotFound) => {
-                    snapshot(error.index, None)
-                }
+            self.cluster_changes = self.keys.cluster_changes();
+            let listed = match listed(self.keys.list(&self.path).await) {
+                Ok(listed) => listed,
                 Err(failure) => {
                     self.lost(failure.to_string()).await?;
                     continue;
@@ -191,7 +207,7 @@ impl Mirror {
         let mut has_failed = false;
         loop {
             match self.events(seen.index, has_failed).await {
-                _ if self.is_lost => return Ok(()),
+                _ if self.is_lost || self.has_other_cluster() => return Ok(()),
                 Ok(events) => {
                     has_failed = false;
                     for change in events.iter().flat_map(|event| seen.apply(event)) {
@@ -243,11 +259,15 @@ impl Mirror {
             call.await
         };
         match index? {
-            Some(index) if index < seen => {
+            Some(index) if index < seen || self.has_other_cluster() => {
                 Err(KeysError::new(Code::EventIndexCleared, &self.path, index).into())
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    fn has_other_cluster(&self) -> bool {
+        self.keys.cluster_changes() != self.cluster_changes
     }
 
     /// Sends [`Change::Lost`] once, and waits before the next attempt.
