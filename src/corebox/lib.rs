@@ -74,7 +74,7 @@ pub fn command(applets: &[Applet]) -> Command {
         .override_usage(
             "corebox APPLET [ARGUMENTS]…\n       \
             corebox boot options [--add OPTION]…\n       corebox certs [NAME=HOST]…\n       \
-            corebox cluster new|adopt|rotate|reseal|secure\n       \
+            corebox cluster new|adopt|settings|set|config|rotate|recover|reseal|secure\n       \
             corebox context|access|token|machine VERB\n       corebox dashboard [--port PORT]\n       \
             corebox events [--follow] [--since TIME]\n       corebox exporter\n       corebox extensions apply\n       \
             corebox kubeconfig [--server HOST] [--secret-from FILE]\n       \
@@ -117,7 +117,9 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((reset::NAME, matches)) => return reset::run(matches, output),
         Some((name, matches)) => {
             let ran = status::cli::run(name, matches, output);
-            return ran.or_else(|| trust::cli::run(name, matches, output)).unwrap_or(Exit::Usage);
+            return ran
+                .or_else(|| trust::cli::run(name, matches, status::watch_machine, output))
+                .unwrap_or(Exit::Usage);
         }
         None => {}
     }

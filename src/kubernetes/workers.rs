@@ -30,9 +30,8 @@ use base::net::tls::{Holder, Issued, Subject};
 use provision::cloudinit::Root;
 use rpc::document::{self, ABSENT};
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, Write};
-use rpc::wire::trust::{
-    CLIENTS, Client, NODE_ANSWERS, NODE_REQUESTS, NodeRequest, REPORTS, Report,
-};
+use rpc::wire::report::Report;
+use rpc::wire::trust::{CLIENTS, Client, NODE_ANSWERS, NODE_REQUESTS, NodeRequest, REPORTS};
 
 /// Time between two requests of a worker, and the same while its certificates do not work.
 const RENEWAL: Duration = Duration::from_hours(1);

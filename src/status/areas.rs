@@ -14,7 +14,7 @@ use fleet::wire::JobState;
 use fleet::wire::api;
 use fleet::wire::data::Data;
 use fleet::wire::registry::{DRAIN, MOVE_FAILED};
-use fleet::wire::service_api::Service;
+use fleet::wire::service_api::{Phase, Service};
 use update::engine::status::{NO_SERVER, UP_TO_DATE};
 use update::wire::locksmith::Holder;
 
@@ -50,6 +50,11 @@ impl Area {
         let mut area = Self::new(name, "unknown");
         area.problem(why, command);
         area
+    }
+
+    /// Returns `true` if it may have problems that nobody has told.
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.summary.starts_with("unknown")
     }
 
     pub(crate) fn problem(&mut self, text: impl Into<String>, command: impl Into<String>) {
@@ -141,6 +146,11 @@ pub(crate) fn services(
     for service in others.filter(|service| !service.problem.is_empty()) {
         area.problem(format!("{}: {}", service.name, service.problem), "fleetctl list-services");
     }
+    for service in services.iter().filter(|service| is_down_without_a_failure(service)) {
+        let text = format!("{}: no instance is healthy yet", service.name);
+        area.problem(text, "fleetctl list-services");
+    }
+
     let deployed: BTreeSet<_> = services
         .iter()
         .flat_map(|service| &service.instances)
@@ -165,6 +175,15 @@ pub(crate) fn services(
     area
 }
 
+/// Returns `true` for a service that has served, and whose instances all start again, as after an outage.
+fn is_down_without_a_failure(service: &Service) -> bool {
+    let should_serve = service.stable.is_some() && service.wanted > 0 && !service.is_job;
+    should_serve
+        && service.healthy == 0
+        && service.phase != Phase::Healthy
+        && service.problem.is_empty()
+}
+
 pub(crate) fn network(status: &NodeStatus) -> Area {
     let closed: Vec<_> = status.peers.iter().filter(|peer| peer.path != Path::Open).collect();
     let (reached, all) = (status.peers.len() - closed.len(), status.peers.len());
@@ -173,12 +192,15 @@ pub(crate) fn network(status: &NodeStatus) -> Area {
         "network",
         format!("{subnets} by {}; {reached} of {all} other machines answer", status.backend),
     );
-    let cut_off =
-        closed.iter().map(|peer| format!("packets to the containers of {} are lost", peer.address));
+    let cut_off = closed.iter().map(|peer| lost_packets(&peer.address));
     for text in status.warnings.iter().cloned().chain(cut_off) {
         area.problem(text, "flannel status");
     }
     area
+}
+
+pub(crate) fn lost_packets(peer: &str) -> String {
+    format!("packets to the containers of {peer} are lost")
 }
 
 /// Adds the reasons for which a machine is not updated. Some are not failures.
@@ -306,6 +328,20 @@ mod tests {
             &[],
         );
         assert_eq!(problems(&area), ["a has no machine", "b does not work"]);
+    }
+
+    #[test]
+    fn service_that_starts_again_is_a_problem_but_not_a_new_one() {
+        let starting = |stable: Option<u32>| {
+            let service = serde_json::json!({
+                "name": "a", "phase": "changing", "wanted": 2, "healthy": 0, "stable": stable, "problem": "",
+                "patience": 1, "versions": [], "instances": [],
+            });
+            services(&[serde_json::from_value(service).unwrap()], &[], &[], &[])
+        };
+
+        assert_eq!(problems(&starting(Some(1))), ["a: no instance is healthy yet"]);
+        assert_eq!(problems(&starting(None)), [""; 0]);
     }
 
     #[test]

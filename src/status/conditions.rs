@@ -16,9 +16,17 @@ pub(crate) struct ThisMachine {
     pub(crate) oom_kills_since_boot: u64,
 }
 
-/// Joins the findings about this machine with fleet's about all of them, if there are any.
-pub(crate) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>) -> [Area; 2] {
+/// Joins the findings about this machine, if it is one of the cluster, with fleet's about all of them.
+pub(crate) fn areas(
+    this: Option<ThisMachine>,
+    reported: Option<Vec<MachineConditions>>,
+) -> [Area; 2] {
     let has_fleet = reported.is_some();
+    if this.is_none() && !has_fleet {
+        return ["resources", "clocks"].map(|name| Area::new(name, "unknown"));
+    }
+
+    let this = this.unwrap_or_default();
     let (own, others): (Vec<_>, Vec<_>) =
         reported.into_iter().flatten().partition(|machine| machine.machine_id == this.id);
     let oom_kills = own.first().and_then(|own| own.conditions.oom_kills);
@@ -58,7 +66,8 @@ pub(crate) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>)
             .collect()
     };
     let disks = match &names(|conditions| !conditions.full_disks.is_empty())[..] {
-        [] => format!("disks are below {NEARLY_FULL_PERCENT} %"),
+        [] if has_fleet => format!("disks are below {NEARLY_FULL_PERCENT} %"),
+        [] => format!("this machine's disks are below {NEARLY_FULL_PERCENT} %"),
         full => format!("a nearly full disk on {}", listed(full)),
     };
     resources.summary = match &names(|conditions| conditions.oom_kills.is_some())[..] {
@@ -68,7 +77,8 @@ pub(crate) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>)
     };
     // A remark only: a cluster without a way to an NTP server works.
     let clocks = match &names(|conditions| conditions.clock_unsynchronized)[..] {
-        [] => "none is unsynchronized".to_owned(),
+        [] if has_fleet => "none is unsynchronized".to_owned(),
+        [] => "this machine's is not unsynchronized".to_owned(),
         wrong => {
             format!("not synchronized on {}; see `timedatectl timesync-status`", listed(wrong))
         }
@@ -76,7 +86,7 @@ pub(crate) fn areas(this: ThisMachine, reported: Option<Vec<MachineConditions>>)
     [resources, Area::new("clocks", clocks)]
 }
 
-fn listed(names: &[&str]) -> String {
+pub(crate) fn listed(names: &[&str]) -> String {
     match names.split_at_checked(NAMES_MAX) {
         Some((first, rest)) if !rest.is_empty() => {
             format!("{} and {} more", first.join(", "), rest.len())
@@ -90,8 +100,9 @@ mod tests {
     use super::*;
     use base::host::conditions::DiskUse;
 
-    fn this(conditions: Conditions) -> ThisMachine {
-        ThisMachine { id: "me".to_owned(), conditions, oom_kills_since_boot: 3 }
+    #[expect(clippy::unnecessary_wraps, reason = "it is the argument of `areas`")]
+    fn this(conditions: Conditions) -> Option<ThisMachine> {
+        Some(ThisMachine { id: "me".to_owned(), conditions, oom_kills_since_boot: 3 })
     }
 
     fn full() -> Conditions {
@@ -129,6 +140,11 @@ mod tests {
         conditions.full_disks[0].path = "/; reboot".into();
         let [resources, _] = areas(this(conditions), None);
         assert!(!resources.problems[0].command.contains("reboot"), "{resources:?}");
+    }
+
+    #[test]
+    fn nothing_is_vouched_for_without_any_finding() {
+        assert_eq!(areas(None, None).map(|area| area.summary), ["unknown"; 2]);
     }
 
     #[test]

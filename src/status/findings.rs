@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::areas::{self, Area};
-use crate::conditions::{self, ThisMachine};
+use crate::conditions;
+use crate::reports::{self, Present};
+use crate::standing::Standing;
 use base::clock::Timestamp;
 use fleet::daemon::api::inventory::Inventory;
 use fleet::daemon::cluster::Cluster;
@@ -12,6 +14,8 @@ use fleet::wire::registry::MachineObject;
 use fleet::wire::vitals::Vitals;
 use rpc::members_http::Member;
 use rpc::mirror::{Change, Values};
+use rpc::wire::settings::Settings;
+use rpc::wire::trust::REPORTS;
 use update::wire::locksmith::Holder;
 
 /// State of one source: `None` until its first answer, and an error while it fails.
@@ -25,6 +29,8 @@ pub(crate) type Checked = Vec<(Member, Result<(), String>)>;
 pub(crate) struct Findings {
     pub(crate) cluster: Cluster,
     pub(crate) registry: Contact,
+    /// `true` once `cluster` has the keys of the registry, even old ones.
+    pub(crate) is_listed: bool,
     pub(crate) quorum: Contact,
     /// Time of the last proof of a quorum.
     pub(crate) confirmed_at: Option<Timestamp>,
@@ -36,6 +42,8 @@ pub(crate) struct Findings {
     pub(crate) frontends: Values,
     pub(crate) events: Values,
     pub(crate) facts: Values,
+    pub(crate) reports: Values,
+    pub(crate) settings: Values,
 }
 
 /// Findings that change seldom.
@@ -47,13 +55,14 @@ pub(crate) struct Upkeep {
     /// Reason why the store still serves clients without TLS.
     pub(crate) unsecured: Option<String>,
     pub(crate) is_rotating: bool,
+    pub(crate) standing: Standing,
 }
 
 impl Findings {
     pub(crate) fn apply_to_registry(&mut self, change: &Change) {
         self.cluster.apply(change);
         match change {
-            Change::Listed(_) => self.registry = Some(Ok(())),
+            Change::Listed(_) => (self.registry, self.is_listed) = (Some(Ok(())), true),
             Change::Lost { why } => self.registry = Some(Err(why.clone())),
             Change::Changed { .. } => {}
         }
@@ -61,7 +70,14 @@ impl Findings {
 
     /// Returns `true` once each source has answered or failed, or the store is out of reach.
     pub(crate) fn is_complete(&self) -> bool {
-        let copies = [&self.certificates, &self.frontends, &self.events, &self.facts];
+        let copies = [
+            &self.certificates,
+            &self.frontends,
+            &self.events,
+            &self.facts,
+            &self.reports,
+            &self.settings,
+        ];
         let have_answered = [&self.registry, &self.quorum].iter().all(|contact| contact.is_some())
             && self.upkeep.is_some()
             && copies.iter().all(|copy| copy.is_listed || copy.is_lost);
@@ -90,19 +106,21 @@ impl Findings {
         })
     }
 
-    /// Returns the areas that a context can see. Only a machine knows the others.
+    /// Returns the areas of the whole cluster.
     pub(crate) fn areas(&self, inventory: &Inventory, now: Timestamp) -> Vec<Area> {
         let mut store = match &self.members {
             Some(Ok(checked)) => areas::members(checked),
             Some(Err(why)) => return vec![Area::unknown("store", why, areas::STORE_COMMAND)],
-            None => Area::new("store", "unknown"),
+            None => Area::unknown("store", "the members have not answered", areas::STORE_COMMAND),
         };
+        let of_members = std::mem::take(&mut store.problems);
         if let Some(Err(why)) = &self.quorum {
             store.problem(format!("there is no quorum: {why}"), areas::STORE_COMMAND);
-            store.problems.rotate_right(1);
         }
         let unknown = Upkeep::default();
         let upkeep = self.upkeep.as_ref().unwrap_or(&unknown);
+        upkeep.standing.add_to(&mut store);
+        store.problems.extend(of_members);
         if let Some(why) = &upkeep.unsecured {
             store.problem(why, "corebox cluster secure");
         }
@@ -112,24 +130,55 @@ impl Findings {
                 "corebox cluster rotate --finish",
             );
         }
-        let reported = matches!(self.registry, Some(Ok(()))).then(|| inventory.conditions.clone());
-        let [resources, clocks] = conditions::areas(ThisMachine::default(), reported);
+
+        let is_current = self.registry.is_some() && self.outage().is_none();
+        let reported = is_current.then(|| inventory.conditions.clone());
+        let [resources, clocks] = conditions::areas(None, reported);
         let mut updates = Area::new("updates", "each machine has its own state");
         areas::add_reboots(&mut updates, &upkeep.reboots, now);
         let https = areas::https(&self.certificates.all().collect::<Vec<_>>(), now);
         let all = [resources, clocks, store].into_iter().chain(self.fleet_areas(inventory));
-        all.chain(https).chain([updates, upkeep.backup.area(now)]).collect()
+        let mut all: Vec<_> = all.chain(https).chain([updates, upkeep.backup.area(now)]).collect();
+
+        let settings = Settings::parse(self.settings.all().next().unwrap_or_default());
+        if is_current && !self.reports.is_lost {
+            reports::add(&mut all, &self.present(), &settings);
+        } else {
+            all.push(Area::new("network", "unknown"));
+        }
+        all
+    }
+
+    fn present(&self) -> Vec<Present<'_>> {
+        let machines = self.cluster.machines().values().map(|machine| {
+            let vitals = self.cluster.vitals(&machine.id);
+            let hostname = vitals.map(|it| &*it.hostname).filter(|it| base::host::is_named(it));
+            let report = self.reports.by_path.get(&format!("{REPORTS}/{}", machine.id));
+            Present {
+                id: &machine.id,
+                name: hostname.unwrap_or(&machine.public_ip),
+                address: &machine.public_ip,
+                boot_id: vitals.map_or("", |it| &it.boot_id),
+                report: report.and_then(|text| serde_json::from_str(text).ok()),
+            }
+        });
+        machines.collect()
     }
 
     fn fleet_areas(&self, inventory: &Inventory) -> [Area; 2] {
-        let why = match &self.registry {
-            Some(Ok(())) => None,
-            Some(Err(why)) => Some(&**why),
-            None => Some("the registry is not read yet"),
-        };
-        if let Some(why) = why {
-            return areas::without_fleet(why, "fleetctl list-machines");
+        let unread = self.registry.is_none().then_some("the registry is not read yet");
+        let Some(why) = self.outage().or(unread) else { return self.known_fleet_areas(inventory) };
+
+        let mut unknown = areas::without_fleet(why, "fleetctl list-machines");
+        if self.is_listed {
+            for (area, known) in unknown.iter_mut().zip(self.known_fleet_areas(inventory)) {
+                area.summary = format!("unknown; last known: {}", known.summary);
+            }
         }
+        unknown
+    }
+
+    fn known_fleet_areas(&self, inventory: &Inventory) -> [Area; 2] {
         let mut machines = areas::machines(&inventory.machines);
         let lost = self.absent().filter(|fact| fact.attendance == Attendance::Lost).count();
         // A remark only: its owner may have deleted it.

@@ -4,6 +4,7 @@
 //!   store ─▶ observer ─▶ findings ─▶ overview ─┬─▶ page     the dashboard
 //!                                       │      └─▶ metrics  the exporter
 //!   daemons of this machine ─▶ machine ─┴─▶ areas           summaries and problems, for all three
+//!                              └─▶ watcher ─▶ the machine's report in the store ─▶ reports
 //! ```
 //! This crate stands above the products, since it reads the formats of each.
 //!
@@ -17,4 +18,9 @@ mod machine;
 mod metrics;
 mod observer;
 mod overview;
+mod reports;
+mod standing;
+mod watcher;
 mod web;
+
+pub use watcher::watch_machine;

@@ -8,6 +8,9 @@ use tokio::time::timeout;
 use crate::areas::{self, Area, STORE_COMMAND};
 use crate::conditions::{self, ThisMachine};
 use crate::observer::{FIRST_TIMEOUT, TIMEOUT, last_backup};
+use crate::reports::SETTINGS_COMMAND;
+use crate::standing::Standing;
+use crate::watcher;
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
 use base::host::conditions::{Conditions, oom_kills_since_boot};
@@ -18,12 +21,15 @@ use base::net::TokioNet;
 use base::systemd::{DbusSystemd, Systemd as _};
 use base::tasks::{Tasks, blocking};
 use base::url::{Origin, Url};
-use flannel::wire::status::STATUS_SOCKET;
+use flannel::wire::status::{NodeStatus, STATUS_SOCKET};
 use fleet::client::{FleetClient, FleetError, StateFilter};
 use fleet::wire::api::SOCKET;
 use kubernetes::health::Health;
 use rpc::document;
 use rpc::wire::prefixes::CERTIFICATES;
+use rpc::wire::report::Report;
+use rpc::wire::settings::{self, Settings};
+use rpc::wire::trust::REPORTS;
 use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
@@ -31,6 +37,8 @@ use update::wire::update_bus::{IDLE, SlotState};
 
 const SETTINGS: &str = "20-cloudinit.conf";
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
+/// Directory that only CoreBox OS has.
+const OWN_SYSTEM: &str = "/usr/lib/corebox";
 const OFF: &str = "not running on this machine";
 
 pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area> {
@@ -52,13 +60,15 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area
             .any(&is_on)
             || access.as_ref().is_ok_and(|access| access.is_remote);
     let (
-        [store, backup],
+        [mut store, backup],
         [system, updates],
         [machines, services],
         [resources, clocks],
         network,
         kubernetes,
         https,
+        settings,
+        balancer,
     ) = tokio::join!(
         store(has_store.then_some(access)),
         system(is_on("update-engine.service"), access.as_deref().ok().filter(|_| has_store)),
@@ -67,14 +77,26 @@ pub(crate) async fn all(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area
         network(is_on("flanneld.service")),
         kubernetes(),
         https(access.as_deref().ok().filter(|_| has_store)),
+        settings(access.as_deref().ok().filter(|_| has_store)),
+        watcher::balancer(is_on("vulcand.service")),
     );
-    let units = listed
+
+    let mut units = listed
         .as_ref()
         .map_or_else(|why| Area::unknown("units", why, "systemctl status"), areas::units);
+    units.problems.extend(balancer.problems);
+    let has_part = has_store || ["fleet.service", "flanneld.service"].into_iter().any(&is_on);
+    if !has_part && !Path::new(OWN_SYSTEM).exists() {
+        store.problem(
+            "no context is in use, and this is no machine of a cluster",
+            "corebox context list",
+        );
+    }
+
     let config = areas::config(&motd::config_errors(Path::new("/")));
     let areas =
         [system, units, config, resources, clocks, store, machines, services, network].into_iter();
-    areas.chain(kubernetes).chain(https).chain([updates, backup]).collect()
+    areas.chain(kubernetes).chain(https).chain([updates, backup]).chain(settings).collect()
 }
 
 /// Returns `None` without certificates from ACME. The area of the store says so if that does not answer.
@@ -85,7 +107,21 @@ async fn https(access: Option<&ClusterAccess>) -> Option<Area> {
     areas::https(&values, SystemClock.now())
 }
 
-async fn kubernetes() -> Option<Area> {
+/// Returns `None` unless this machine differs from the settings of its cluster.
+async fn settings(access: Option<&ClusterAccess>) -> Option<Area> {
+    let keys = &*access?.keys;
+    let read = async |path: &str| timeout(TIMEOUT, document::read(keys, path)).await.ok()?.ok()?;
+    let own = format!("{REPORTS}/{}", Linux::default().machine_id().ok()?);
+    let (settings, report) = tokio::join!(read(settings::SETTINGS), read(&own));
+
+    let report: Report = serde_json::from_str(&report?.0).ok()?;
+    let difference = report.difference(&Settings::parse(&settings?.0))?;
+    let mut area = Area::new("settings", "not those of the cluster");
+    area.problem(format!("this machine {difference}"), SETTINGS_COMMAND);
+    Some(area)
+}
+
+pub(crate) async fn kubernetes() -> Option<Area> {
     let Health { summary, problems } = Health::look(SystemClock.now()).await?;
     let mut area = Area::new("kubernetes", summary);
     for (text, command) in problems {
@@ -98,11 +134,11 @@ async fn within<T>(ask: impl Future<Output = Result<T, String>>) -> Result<T, St
     timeout(FIRST_TIMEOUT, ask).await.map_err(|_| format!("no answer within {FIRST_TIMEOUT:?}"))?
 }
 
-fn http() -> HttpClient {
+pub(crate) fn http() -> HttpClient {
     HttpClient::new(Arc::new(TokioNet::default()))
 }
 
-async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
+pub(crate) async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
     let mut system =
         Area::new("system", format!("version {}", Config::read(&Linux::default()).version));
     let mut updates = Area::new("updates", OFF);
@@ -148,9 +184,14 @@ async fn store(access: Option<&Result<Arc<ClusterAccess>, String>>) -> [Area; 2]
     };
     let asked = async {
         let access = access.as_ref()?;
-        let (members, backup) =
-            tokio::join!(access.members.each(TIMEOUT), last_backup(&*access.keys));
-        Ok([areas::members(&members?), backup.area(SystemClock.now())])
+        let (members, standing, backup) = tokio::join!(
+            access.members.each(TIMEOUT),
+            Standing::ask(&access.members, None),
+            last_backup(&*access.keys)
+        );
+        let mut store = areas::members(&members?);
+        standing.add_to(&mut store);
+        Ok([store, backup.area(SystemClock.now())])
     };
     let unknown =
         |why| [Area::unknown("store", why, STORE_COMMAND), Area::new("backup", "unknown")];
@@ -174,7 +215,7 @@ async fn conditions(has_fleet: bool) -> [Area; 2] {
         conditions: read.unwrap_or_default(),
         oom_kills_since_boot: oom_kills_since_boot(),
     };
-    let [mut resources, clocks] = conditions::areas(this, reported);
+    let [mut resources, clocks] = conditions::areas(Some(this), reported);
     if has_hung {
         resources.problem("this machine: a file system does not answer", "findmnt --real");
     }
@@ -202,15 +243,16 @@ async fn network(is_on: bool) -> Area {
     if !is_on {
         return Area::new("network", OFF);
     }
-    let asked = async {
-        let origin = Origin::unix(Path::new(SUBNET_FILE).with_extension(STATUS_SOCKET));
-        let answer =
-            http().call(&origin, Request::get("/status")).await.map_err(|error| chain(&error))?;
-        serde_json::from_slice(&answer.body)
-            .map_err(|_| String::from_utf8_lossy(&answer.body).into_owned())
-    };
-    within(asked).await.map_or_else(
+    within(flannel_status()).await.map_or_else(
         |why| Area::unknown("network", why, "systemctl status flanneld"),
         |network| areas::network(&network),
     )
+}
+
+pub(crate) async fn flannel_status() -> Result<NodeStatus, String> {
+    let origin = Origin::unix(Path::new(SUBNET_FILE).with_extension(STATUS_SOCKET));
+    let answer =
+        http().call(&origin, Request::get("/status")).await.map_err(|error| chain(&error))?;
+    serde_json::from_slice(&answer.body)
+        .map_err(|_| String::from_utf8_lossy(&answer.body).into_owned())
 }

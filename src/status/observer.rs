@@ -8,6 +8,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::areas::Backup;
 use crate::findings::{Findings, Upkeep};
+use crate::standing::Standing;
+use base::cli::context::Context;
+use base::cli::local_store::LocalStore;
 use base::clock::{Clock as _, SystemClock};
 use base::tasks::Tasks;
 use fleet::daemon::cluster::Cluster;
@@ -17,6 +20,8 @@ use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change};
 use rpc::wire::keys_v2::Code;
 use rpc::wire::prefixes::{CERTIFICATES, FRONTENDS};
+use rpc::wire::settings::{LAST_BACKUP, SETTINGS};
+use rpc::wire::trust::REPORTS;
 use trust::rotation;
 use trust::securing::Awaited;
 use trust::store::Store;
@@ -31,8 +36,6 @@ pub(crate) const FIRST_TIMEOUT: Duration = Duration::from_mins(1);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// Edits that wait for the observer. Their sources wait when there are more.
 const EDITS_MAX: usize = 4_096;
-/// Key in which `etcd-backup.service` records its last success.
-const LAST_BACKUP: &str = "/_corebox/last-backup";
 
 type Edit = Box<dyn FnOnce(&mut Findings) + Send>;
 
@@ -70,9 +73,13 @@ impl Observer {
         sources.follow(&paths.facts(), |all, change| all.facts.apply(change), tasks);
         sources.follow(CERTIFICATES, |all, change| all.certificates.apply(change), tasks);
         sources.follow(FRONTENDS, |all, change| all.frontends.apply(change), tasks);
+        sources.follow(REPORTS, |all, change| all.reports.apply(change), tasks);
+        sources.follow(SETTINGS, |all, change| all.settings.apply(change), tasks);
         tasks.spawn_until_stopped("quorum", sources.clone().check_quorum(pace));
         tasks.spawn_until_stopped("members", sources.clone().check_members(pace));
-        tasks.spawn_until_stopped("upkeep", sources.check_upkeep());
+        let context = LocalStore::of_etcdctl().context().cloned();
+        tasks.spawn_until_stopped("upkeep", sources.check_upkeep(context));
+
         let findings = Findings { cluster: Cluster::new(paths), ..Findings::default() };
         let mut observer = Self { findings, edits };
         let completed = async {
@@ -110,11 +117,17 @@ impl Sources {
     }
 
     fn follow(&self, path: &str, apply: fn(&mut Findings, Change), tasks: &Tasks) {
-        let (sources, mut changes) =
-            (self.clone(), mirror::follow(self.access.keys.clone(), path, tasks));
+        let (sources, path) = (self.clone(), path.to_owned());
+        let mut changes = mirror::follow(self.access.keys.clone(), &path, tasks);
         tasks.spawn_until_stopped("copy", async move {
+            let mut is_first = true;
             while let Some(change) = changes.recv().await {
-                sources.send(move |findings| apply(findings, change)).await;
+                let needs_old =
+                    std::mem::take(&mut is_first) && matches!(change, Change::Lost { .. });
+                let old =
+                    if needs_old { last_known(&*sources.access.keys, &path).await } else { None };
+                let all = old.into_iter().chain([change]);
+                sources.send(move |findings| all.for_each(|it| apply(findings, it))).await;
             }
         });
     }
@@ -163,17 +176,18 @@ impl Sources {
         }
     }
 
-    async fn check_upkeep(self) {
+    async fn check_upkeep(self, context: Option<Context>) {
         let Members { http, endpoints } = self.access.members.clone();
         let store = Store::of(http, endpoints);
         loop {
             // The area of the store says so if it does not answer.
-            let (backup, reboots, awaited, is_rotating) = tokio::join!(
+            let (backup, reboots, awaited, is_rotating, standing) = tokio::join!(
                 biased;
                 last_backup(&*self.access.keys),
                 timeout(TIMEOUT, self.access.lock.holders()),
                 timeout(TIMEOUT, Awaited::of(&store)),
                 timeout(TIMEOUT, rotation::is_under_way(&store)),
+                Standing::ask(&self.access.members, context.as_ref()),
             );
             let awaited = awaited.ok().and_then(Result::ok).flatten();
             let upkeep = Upkeep {
@@ -181,11 +195,17 @@ impl Sources {
                 reboots: reboots.ok().and_then(Result::ok).unwrap_or_default(),
                 unsecured: awaited.map(|awaited| awaited.problem()),
                 is_rotating: is_rotating == Ok(true),
+                standing,
             };
             self.send(|findings| findings.upkeep = Some(upkeep)).await;
             sleep(UPKEEP_INTERVAL).await;
         }
     }
+}
+
+/// Returns the keys that a member without a quorum still has.
+pub(crate) async fn last_known(keys: &dyn Keys, path: &str) -> Option<Change> {
+    timeout(TIMEOUT, mirror::last_known(keys, path)).await.ok()?.ok().map(Change::Listed)
 }
 
 pub(crate) async fn last_backup(keys: &dyn Keys) -> Backup {

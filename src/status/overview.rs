@@ -42,10 +42,13 @@ pub(crate) struct Overview {
 
 /// Reason why all else may be out of date.
 #[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct Outage {
     why: String,
     /// Unix time at which the store last answered.
     since: Option<u64>,
+    /// `false` if not even an old state is known.
+    has_data: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize)]
@@ -127,7 +130,11 @@ impl Overview {
             trouble: holder.trouble(now),
         });
         Self {
-            outage: findings.outage().map(|why| Outage { why: why.to_owned(), since }),
+            outage: findings.outage().map(|why| Outage {
+                why: why.to_owned(),
+                since,
+                has_data: findings.is_listed,
+            }),
             areas,
             machines: machines(findings, &members, inventory.instances),
             services: inventory.services.into_iter().map(|it| service(findings, it)).collect(),

@@ -82,6 +82,11 @@ impl TreeV2 {
         Ok(Event { action: Action::Get, node, prev: None, refresh: false })
     }
 
+    /// Returns the value of a key.
+    pub fn value(&self, path: &str) -> Option<Arc<str>> {
+        self.find(path).ok()?.value.clone()
+    }
+
     /// Finds the first change since the index `since` that a watcher of `target` sees.
     pub fn first_change(
         &self,

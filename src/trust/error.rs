@@ -32,6 +32,21 @@ pub enum CommandError {
     HasSecret(String),
     #[error("nothing was changed, because the list was not confirmed")]
     NotConfirmed,
+    /// The user has not said yes. This command does not ask.
+    #[error("nothing was changed, because it was not confirmed")]
+    NotAgreed(&'static str),
+    #[error("there is no setting `{0}`")]
+    UnknownSetting(String),
+    #[error("nothing was changed, because somebody else has just changed the settings")]
+    Overtaken,
+    #[error("nothing was changed, because the store was founded again, without its earlier data")]
+    FoundedAgain,
+    #[error("{machine} has the data {}, so nothing is removed", names.join(", "))]
+    HasData { machine: String, names: Vec<String> },
+    #[error("{0} has not reported its ssh host key: it runs 0.2.0, or is gone")]
+    NoHostKey(String),
+    #[error("ssh to {machine} has failed: {why}")]
+    Ssh { machine: String, why: String },
     #[error("cannot read the store's data directory `{}`", .0.display())]
     NoStore(PathBuf, #[source] io::Error),
     #[error("nothing was changed, because the other members may still run")]
@@ -73,7 +88,24 @@ impl Hint for CommandError {
             Self::FolderExists(_) => "choose another name",
             Self::ContextExists(_) => "choose another name, or run `corebox context rm NAME`",
             Self::NoSshKey => "name a public key with `corebox cluster new --ssh-key FILE`",
-            Self::HasSecret(_) => "change the secret with `corebox cluster rotate`",
+            Self::HasSecret(_) => {
+                "take it out with `corebox machine retire`, or change the secret with `corebox cluster rotate`"
+            }
+            Self::NotAgreed(command) => {
+                return Some(format!("confirm on a terminal, or give `{command}`"));
+            }
+            Self::UnknownSetting(_) => "`corebox cluster settings` lists them",
+            Self::Overtaken => "look at `corebox cluster settings`, and repeat the command",
+            Self::FoundedAgain => {
+                "restore a backup with `corebox cluster recover`, or accept this store with `corebox context refresh`"
+            }
+            Self::HasData { .. } => {
+                "move it by `fleetctl data export` and `fleetctl data import`, or give `corebox machine retire --abandon-data`"
+            }
+            Self::NoHostKey(_) => "update it, or run `corebox machine retire`",
+            Self::Ssh { .. } => {
+                "`ssh core@ADDRESS` must work without a question; `corebox machine retire` removes a machine that is gone"
+            }
             Self::NotConfirmed => {
                 "revoke what you do not know, then confirm, or give `corebox cluster rotate --yes`"
             }
@@ -86,7 +118,7 @@ impl Hint for CommandError {
             }
             Self::Absent(_) | Self::TooFewMembers(_) => {
                 "start them, with the new config if they have the secret, and repeat the command; \
-                 `corebox cluster rotate` adds workers that have joined since it began, and \
+                 `corebox cluster rotate` adds workers that have joined since it began, `--by-ssh` reaches members, and \
                  `corebox cluster rotate --finish --force` leaves a minority behind"
             }
             Self::Open(_) => {

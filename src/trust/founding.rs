@@ -1,5 +1,6 @@
 //! The directory of a cluster: the configs of its members and workers, which have all of its secrets.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::DirBuilder;
 use std::io::ErrorKind;
@@ -32,7 +33,7 @@ const NETWORK: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "wireg
 /// File with the settings of `etcd-backup.service`.
 pub(crate) const BACKUP_SETTINGS: &str = "/etc/corebox/backup.env";
 /// Number of backups that are kept: those of a week, from three members.
-const BACKUPS_KEPT: u32 = 3 * 7 * 24;
+pub(crate) const BACKUPS_KEPT: u32 = 3 * 7 * 24;
 /// Variables for S3 that go into the config.
 pub(crate) const S3_VARIABLES: [&str; 4] =
     ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION", "AWS_ENDPOINT_URL"];
@@ -87,34 +88,22 @@ pub(crate) fn with_acme(member: &str, email: &str) -> Result<String> {
     Ok(with_file(member, &file))
 }
 
-/// Adds hourly backups to a place. `variables` are those of [`S3_VARIABLES`] that are set.
+/// Adds hourly backups to a place. It and the `variables` for S3 must be checked.
 pub(crate) fn with_backups(
     member: &str,
     place: &str,
-    variables: &[(&str, String)],
-) -> Result<String> {
-    let is_s3 =
-        place.strip_prefix("s3://").is_some_and(|bucket| bucket.starts_with(char::is_alphanumeric));
-    if !is_s3 && !place.starts_with('/') {
-        return invalid(format!("`{place}` is neither `s3://BUCKET/PREFIX` nor an absolute path"));
-    }
-    let is_set = |name: &&str| variables.iter().any(|(set, _)| set == name);
-    if let Some(name) = S3_VARIABLES[..2].iter().find(|name| is_s3 && !is_set(name)) {
-        return invalid(format!("the members need keys for `{place}`; set `{name}`"));
-    }
-    let own = [("BACKUP_PLACE", place.to_owned()), ("BACKUP_KEEP", BACKUPS_KEPT.to_string())];
-    let mut content = String::new();
-    for (name, value) in own.iter().chain(variables.iter().filter(|_| is_s3)) {
-        if value.contains(|letter: char| letter == '\'' || letter.is_control()) {
-            return invalid(format!("`{name}` cannot have a `'` or a control character"));
-        }
+    variables: &BTreeMap<String, String>,
+) -> String {
+    let mut content = format!("      BACKUP_PLACE='{place}'\n      BACKUP_KEEP='{BACKUPS_KEPT}'\n");
+    for (name, value) in variables {
         _ = writeln!(content, "      {name}='{value}'");
     }
+
     let file = format!(
         "  - path: {BACKUP_SETTINGS}\n    permissions: \"0600\"\n    content: |\n{content}"
     );
     let timer = "\ncoreos:\n  units:\n    - name: etcd-backup.timer\n      command: start\n";
-    Ok(with_file(member, &file).replacen("\ncoreos:\n", timer, 1))
+    with_file(member, &file).replacen("\ncoreos:\n", timer, 1)
 }
 
 /// Adds the server from which a machine updates.
@@ -157,6 +146,17 @@ pub(crate) fn with_members(config: &str, members: &Members) -> Option<String> {
         .filter(is_way)
         .map(replaced)
         .find(|text| listed(text).as_ref() == Some(members))
+}
+
+/// Returns the members for a config: those that run, and as many of the `listed` ones as are missing. A shorter list would
+/// shrink the cluster.
+pub(crate) fn padded(mut running: Members, listed: &Members, wanted: usize) -> Members {
+    let missing = listed.hosts.iter().filter(|host| !running.hosts.contains(host));
+    let missing: Vec<_> =
+        missing.take(wanted.saturating_sub(running.hosts.len())).cloned().collect();
+    running.hosts.extend(missing);
+    running.hosts.sort();
+    running
 }
 
 /// Returns the config of a worker.
@@ -333,9 +333,7 @@ impl Folder {
             return Ok(());
         }
         let text = read(&self.worker())?;
-        let mut words =
-            text.split(|character: char| !character.is_ascii_alphanumeric() && character != '.');
-        let Some(old) = words.find(|word| word.parse::<Token>().is_ok()) else { return Ok(()) };
+        let Some(old) = token_in(&text) else { return Ok(()) };
         write(&self.worker(), &text.replace(old, &Token::first(&Secret::new(secret))?.text()))
     }
 
@@ -358,6 +356,12 @@ impl Folder {
         }
         Ok(path)
     }
+}
+
+/// Returns the token in a config.
+pub(crate) fn token_in(config: &str) -> Option<&str> {
+    let mut words = config.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.');
+    words.find(|word| word.parse::<Token>().is_ok())
 }
 
 pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
@@ -401,7 +405,8 @@ mod tests {
         let member =
             with_acme(&member_config(&"a".repeat(64), &members, &[]), "a@b.example").unwrap();
         let keys = [(S3_VARIABLES[0], "id".to_owned()), (S3_VARIABLES[1], "a#b $c\\d".to_owned())];
-        let config = with_backups(&member, "s3://backups/shop", &keys).unwrap();
+        let variables = keys.clone().map(|(name, value)| (name.to_owned(), value)).into();
+        let config = with_backups(&member, "s3://backups/shop", &variables);
         check(&config).unwrap();
         let config = CloudConfig::parse(&config).unwrap();
         let settings = base::env_file::parse(&config.write_files[1].content);
@@ -413,11 +418,6 @@ mod tests {
             (config.write_files[1].mode, &*config.coreos.units[0].name),
             (0o600, "etcd-backup.timer")
         );
-        for (place, keys) in
-            [("s3://backups", &keys[..1]), ("gs://backups", &keys), ("/a\nb", &keys)]
-        {
-            with_backups(&member, place, keys).unwrap_err();
-        }
     }
 
     #[test]

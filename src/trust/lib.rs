@@ -1,21 +1,28 @@
-//! Access to a cluster: its founding, the contexts of people, and the agent by which a worker joins.
+//! Access to a cluster: its founding and its settings, the contexts of people, and the agent by which a worker joins.
 //!
 //! ```text
 //!  cli ─┬─▶ founding: configs and the owner's context
-//!       ├─▶ machines, rotation, securing ─▶ store ─▶ the members
-//!       ├─▶ recovery ─▶ the data directory of this machine's store
+//!       ├─▶ settings, machines, retirement, rotation, securing ─▶ store ─▶ the members
+//!       ├─▶ by_ssh ─▶ the handover of another machine
+//!       ├─▶ recovery, restore_plan ─▶ the data directory of this machine's store
 //!       └─▶ agent ─┬─▶ worker ─▶ identity, gateway
-//!                  └─▶ holder: a machine with the secret
+//!                  ├─▶ holder: a machine with the secret
+//!                  └─▶ keeper ─▶ effects, logins: the settings on this machine
 //! ```
 //! **Not here:** the rights of each role and the issue of certificates (`etcd::trust`), the formats
 //! (`rpc::wire::trust`), and the sections of the cloud-config (`provision::wire::trust`).
 
 pub mod agent;
+mod by_ssh;
 pub mod cli;
 mod error;
 mod founding;
+mod itself;
 mod machines;
 mod recovery;
+mod restore_plan;
+mod retirement;
 pub mod rotation;
 pub mod securing;
+mod settings;
 pub mod store;

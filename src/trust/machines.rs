@@ -7,14 +7,15 @@ use serde_json::{Value, json};
 
 use crate::error::{CommandError, Result, invalid};
 use crate::store::Store;
-use base::net::tls::Role;
 use rpc::document;
 use rpc::keys::{Keys as _, Write, leaves};
 use rpc::wire::keys_v2::Code;
 use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
+use rpc::wire::report::{MachineState, Report};
 use rpc::wire::semaphore::Semaphore;
+use rpc::wire::settings::{RETIRED, SETTINGS, Settings};
 use rpc::wire::trust::{
-    CLIENTS, Call, Client, GRANTS, Grant, NODE_ANSWERS, NODE_REQUESTS, REPORTS, Report, Rotation,
+    CLIENTS, Call, Client, GRANTS, Grant, NODE_ANSWERS, NODE_REQUESTS, REPORTS, Rotation,
     is_machine_id,
 };
 
@@ -41,14 +42,27 @@ pub(crate) struct Machine {
     /// Id of its token.
     pub(crate) token: String,
     pub(crate) rotation: Option<Rotation>,
+    /// Id of its member of the store, as it has reported it.
+    #[serde(skip)]
+    pub(crate) member: String,
+    #[serde(skip)]
+    pub(crate) state: Option<MachineState>,
+    /// `true` if that is from an earlier boot, as after a rollback to 0.2.0.
+    #[serde(skip)]
+    pub(crate) has_rolled_back: bool,
+    #[serde(skip)]
+    pub(crate) is_retired: bool,
 }
 
 impl Machine {
-    /// Returns its hostname and the beginning of its id.
+    /// Returns its hostname, or else its address.
+    pub(crate) fn name(&self) -> String {
+        if base::host::is_named(&self.hostname) { &self.hostname } else { &self.address }.clone()
+    }
+
+    /// Returns its name and the beginning of its id.
     pub(crate) fn label(&self) -> String {
-        let name =
-            if base::host::is_named(&self.hostname) { &self.hostname } else { &self.address };
-        format!("{name} ({})", self.id.get(..8).unwrap_or(&self.id))
+        if self.id.is_empty() { self.name() } else { format!("{} ({:.8})", self.name(), self.id) }
     }
 }
 
@@ -57,8 +71,15 @@ pub(crate) fn printable(text: &str) -> String {
     text.chars().filter(char::is_ascii_graphic).take(64).collect()
 }
 
-/// Returns all machines that fleet has, that have reported, or that have joined.
+/// Returns all machines that fleet has, that have reported, or that have joined. A restore brings the report of a retired
+/// one back, so that alone does not count.
 pub(crate) async fn list(store: &Store) -> Result<Vec<Machine>> {
+    let mut all = list_with_retired(store).await?;
+    all.retain(|machine| machine.is_present || !machine.is_retired);
+    Ok(all)
+}
+
+pub(crate) async fn list_with_retired(store: &Store) -> Result<Vec<Machine>> {
     let mut all = BTreeMap::<String, Machine>::new();
     let first = |addresses: &std::collections::BTreeSet<std::net::IpAddr>| {
         addresses.first().map(ToString::to_string).unwrap_or_default()
@@ -73,6 +94,8 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Machine>> {
                 address,
                 standing,
                 rotation: report.rotation,
+                member: report.member,
+                state: report.state,
                 ..Machine::default()
             },
         );
@@ -81,11 +104,8 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Machine>> {
         store.list::<Client>(CLIENTS).await?.into_iter().filter(|(id, _)| is_machine_id(id))
     {
         let machine = all.entry(id).or_default();
-        machine.standing = if client.keys.contains_key(&Role::Worker) {
-            Standing::Worker
-        } else {
-            Standing::Revoked
-        };
+        machine.standing =
+            if client.keys.is_empty() { Standing::Revoked } else { Standing::Worker };
         if !client.hostname.is_empty() {
             machine.hostname = printable(&client.hostname);
         }
@@ -100,20 +120,45 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Machine>> {
             machine.address = printable(value["PublicIP"].as_str().unwrap_or_default());
         }
     }
-    Ok(all.into_iter().map(|(id, machine)| Machine { id: printable(&id), ..machine }).collect())
+    for (id, room) in store.list::<Value>(&format!("{FLEET}/rooms")).await? {
+        if let Some((machine, boot)) = all.get_mut(&id).zip(room["Vitals"]["bootId"].as_str()) {
+            machine.has_rolled_back = machine.state.as_ref().is_some_and(|it| it.boot_id != boot);
+        }
+    }
+
+    let (settings, _) = store.read::<Settings>(SETTINGS).await?;
+    let finished = |(id, machine): (String, Machine)| {
+        let is_retired = settings.item(&RETIRED, &id).is_some();
+        Machine { id: printable(&id), is_retired, ..machine }
+    };
+    Ok(all.into_iter().map(finished).collect())
 }
 
-/// Returns the only machine with this hostname, or whose id begins so.
-pub(crate) fn find(all: Vec<Machine>, typed: &str) -> Result<Machine> {
-    let is_named = |machine: &Machine| {
-        !typed.is_empty() && (machine.id.starts_with(typed) || machine.hostname == typed)
+/// Returns the only machine with this hostname or address, or whose id begins so. Revoked and retired ones come last,
+/// since their names are used again.
+pub(crate) fn find(all: &[Machine], typed: &str) -> Result<Machine> {
+    let start = typed.trim_end_matches('.');
+    let is_named = |machine: &&Machine| {
+        !start.is_empty()
+            && (machine.id.starts_with(start)
+                || machine.hostname == typed
+                || machine.address == typed)
     };
-    let mut found: Vec<_> = all.into_iter().filter(is_named).collect();
+    let mut found: Vec<_> = all.iter().filter(is_named).collect();
+    if let Some(whole) = found.iter().find(|machine| machine.id == typed) {
+        return Ok((*whole).clone());
+    }
+
+    let stays = |machine: &&Machine| machine.standing != Standing::Revoked && !machine.is_retired;
+    if found.iter().any(stays) {
+        found.retain(stays);
+    }
     if found.len() > 1 {
         let ids: Vec<_> = found.iter().map(|machine| machine.id.as_str()).collect();
         return invalid(format!("`{typed}` stands for several machines: {}", ids.join(", ")));
     }
-    found.pop().ok_or_else(|| CommandError::Unknown { kind: "machine", name: typed.to_owned() })
+    let unknown = || CommandError::Unknown { kind: "machine", name: typed.to_owned() };
+    found.pop().cloned().ok_or_else(unknown)
 }
 
 /// Returns all JSON values below a directory, by path.
@@ -157,11 +202,11 @@ pub(crate) async fn data(store: &Store, id: &str) -> Result<Vec<String>> {
     Ok(own.map(|(key, _)| key.replace(':', "/")).collect())
 }
 
-/// Removes all that a revoked machine has left, so that its units move and no packet or request goes to it.
+/// Removes all that a machine has left, so that its units move and no packet or request goes to it.
 pub(crate) async fn forget(store: &Store, id: &str) -> Result<()> {
     let mut paths =
         ["machines", "rooms", GRANTS].map(|folder| format!("{FLEET}/{folder}/{id}")).to_vec();
-    paths.extend([format!("{REPORTS}/{id}"), format!("{FLEET}/_facts/machine-{id}")]);
+    paths.push(format!("{FLEET}/_facts/machine-{id}"));
     for (folder, field) in
         [(SERVICES.to_owned(), "machine"), (format!("{NETWORK}/subnets"), "MachineID")]
     {
@@ -180,7 +225,7 @@ pub(crate) async fn forget(store: &Store, id: &str) -> Result<()> {
         // A member's agent answers this by deleting the Node.
         store.keys.put(&format!("{NODE_REQUESTS}/{id}"), Write::set("{}")).await?;
     }
-    for path in paths {
+    for path in paths.into_iter().chain([format!("{REPORTS}/{id}")]) {
         document::remove(&store.keys, &path).await?;
     }
     Ok(())

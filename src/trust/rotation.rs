@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  begin:   member.yml gets both secrets ─▶ the known clients get certificates of the new one ─▶ Prepared
+//!           with `--by-ssh`, the machines with the secret get both
 //!  finish:  all are Prepared ─▶ Switched ─▶ secrets are sealed anew ─▶ Finished ─▶ member.yml has one secret
 //! ```
 //! The state is in `member.yml` and in the store, and each part may be repeated after an interruption.
@@ -12,14 +13,18 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
+use crate::by_ssh::{self, Target};
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::{self, Folder, MemberFile};
-use crate::machines::{self, Standing, printable};
+use crate::machines::{self, Machine, Standing, printable};
 use crate::securing;
+use crate::settings::logins::{self, Login};
+use crate::settings::{self, Draft};
 use crate::store::Store;
 use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock, Timestamp};
+use base::exit::chain;
 use base::net::tls::{Holder, Issued, Role, Secret};
 use base::seal;
 use base::sha256::Sha256;
@@ -27,6 +32,7 @@ use provision::wire::kubernetes::Kubernetes;
 use provision::wire::trust::Membership;
 use rpc::document;
 use rpc::keys::{Expect, Keys as _, Write};
+use rpc::wire::settings::{ENDED, Settings};
 use rpc::wire::trust::{
     CLIENTS, Call, Certified, Client, REPORTS, ROTATION, Rotation, SECRETS, Step, TOKENS, Token,
     fingerprint, seal_key,
@@ -44,6 +50,14 @@ const CONCURRENT_WRITES_MAX: usize = 16;
 pub(crate) enum Absent {
     Await,
     Leave,
+}
+
+/// Way by which the machines get the new secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// The owner replaces their configs.
+    Config,
+    Ssh,
 }
 
 /// The owner of a cluster, with its directory and its context.
@@ -72,7 +86,11 @@ impl Behind {
 
 impl Owner<'_> {
     /// Begins a rotation, or adds the clients that have joined since. `confirm` asks the owner.
-    pub(crate) async fn begin(&mut self, confirm: impl FnOnce(&mut Output) -> bool) -> Result<()> {
+    pub(crate) async fn begin(
+        &mut self,
+        delivery: Delivery,
+        confirm: impl FnOnce(&mut Output) -> bool,
+    ) -> Result<()> {
         let mut file = MemberFile::read(&self.folder.member())?;
         if matches!(&file.config.coreos.kubernetes, Kubernetes::Given(section) if section.former_secret.is_some())
         {
@@ -88,6 +106,7 @@ impl Owner<'_> {
         file.finished()?;
         let known = if is_new { vec![old] } else { vec![old, new] };
         let (store, taken) = self.connect(&file, &known).await?;
+        store.check_context(self.contexts.open(self.name).ok().as_ref()).await?;
         securing::secure(&store, false).await?;
         let to = fingerprint(&Secret::new(new))?;
         if let Some(other) =
@@ -100,17 +119,23 @@ impl Owner<'_> {
         }
         let mut clients = store.list::<Client>(CLIENTS).await?;
         clients.retain(|name, client| client.is_valid(name) && !is_renewed(client, &to));
-        if !clients.is_empty() {
-            self.output
-                .line("These keep their access. Whoever had the old secret could have added one, or replaced its key;\n\
-`corebox context list` shows each person their own:");
-            for (name, client) in &clients {
-                self.output.line(describe(name, client));
-            }
-            if !confirm(self.output) {
-                return Err(CommandError::NotConfirmed);
-            }
+        clients.retain(|_, client| !client.has_expired(settings::now()));
+        let all = machines::list(&store).await?;
+        let targets =
+            if delivery == Delivery::Ssh { self.folder.targets(&all)? } else { Vec::new() };
+        if delivery == Delivery::Ssh && targets.len() < store.members().await?.len() {
+            return invalid(
+                "some members have not reported to the store; see `corebox machine list`",
+            );
         }
+
+        self.show_access(&clients, &all, &Draft::read(&store).await?.before, &targets);
+        let has_question = !clients.is_empty() || !targets.is_empty();
+        if has_question && !confirm(self.output) {
+            return Err(CommandError::NotConfirmed);
+        }
+        by_ssh::check_all(&targets, &self.folder).await?;
+
         // From here on the cluster depends on the new secret, so it is saved first.
         founding::write(&self.folder.member(), &file.text)?;
         self.folder.replace_token(new)?;
@@ -121,7 +146,12 @@ impl Owner<'_> {
         if taken.is_none_or(|taken| taken.to != to) {
             self.save_context(&file, &[old, new])?;
             announce(&store, &to, Step::Prepared).await?;
+            store.notify("cluster", "the secret", "is being rotated").await;
         }
+        if delivery == Delivery::Ssh {
+            return self.deliver(&targets, &file).await;
+        }
+
         let member = self.folder.member();
         self.output.line(format_args!(
             "{} has the new secret, and the old one as `former-tls-secret`.\n\
@@ -129,6 +159,56 @@ impl Owner<'_> {
              2. Let each other person run `corebox context refresh`.\n\
              3. Run `corebox cluster rotate {} --finish`.",
             member.display(),
+            self.name
+        ));
+        Ok(())
+    }
+
+    /// Lists who keeps access, who could fetch the new secret, and who gets it.
+    fn show_access(
+        &mut self,
+        clients: &BTreeMap<String, Client>,
+        machines: &[Machine],
+        settings: &Settings,
+        targets: &[Target],
+    ) {
+        let holders: Vec<_> =
+            machines.iter().filter(|it| it.standing == Standing::Secret).cloned().collect();
+        let logins = logins::all(settings, &holders, settings::now());
+        let login =
+            |(key, login): (&String, &Login)| format!("  {}: {}", login.name, login.describe(key));
+
+        let lists: [(_, Vec<_>); 3] = [
+            (
+                "These keep their access. Whoever had the old secret could have added one, or replaced its key;\n\
+                 `corebox context list` shows each person their own:",
+                clients.iter().map(|(name, client)| describe(name, client)).collect(),
+            ),
+            (
+                "These ssh keys can fetch the new secret; `corebox access revoke` ends one:",
+                logins.iter().map(login).collect(),
+            ),
+            (
+                "These machines get the new secret. Each shows its host key on its console:",
+                targets.iter().map(Target::line).collect(),
+            ),
+        ];
+        for (title, lines) in lists.iter().filter(|(_, lines)| !lines.is_empty()) {
+            self.output.line(format_args!("{title}\n{}", lines.join("\n")));
+        }
+    }
+
+    async fn deliver(&mut self, targets: &[Target], file: &MemberFile) -> Result<()> {
+        by_ssh::give_secrets(targets, &self.folder, self.output).await?;
+
+        self.output.complain(
+            "warning: a member that rolls back to 0.2.0 knows only the secret of its config, and then stays out",
+        );
+        if file.config.coreos.kubernetes != Kubernetes::Absent {
+            self.output.line("Reboot them one after the other, so that Kubernetes has it too.");
+        }
+        self.output.line(format_args!(
+            "Let each other person run `corebox context refresh`. Then run `corebox cluster rotate {} --finish`.",
             self.name
         ));
         Ok(())
@@ -173,10 +253,18 @@ impl Owner<'_> {
             document::remove(&store.keys, &format!("{REPORTS}/{id}")).await?;
         }
         let kept = self.folder.keep_former(old, &SystemClock.now().rfc3339())?;
+        let ended = fingerprint(&Secret::new(old))?;
+        let all =
+            settings::change(&store, |all, now| all.set_item(&ENDED, &ended, &true, now)).await?;
         founding::write(&self.folder.member(), &file.finished()?.text)?;
+        store.notify("cluster", "the secret", "is rotated, and the old one has ended").await;
+        if let Err(error) = self.folder.write_settings(&store, &all).await {
+            self.output.complain(format_args!("warning: {}", chain(&error)));
+        }
+
         self.output.line(format_args!(
             "The old secret and all old tokens have ended. {} keeps it for old backups.\n\
-             Use the present {} and {} from now on, also where the machines' configs are stored.",
+             Use the present {} and {} for new machines, and for those that run 0.2.0.",
             kept.display(),
             self.folder.member().display(),
             self.folder.worker().display(),
@@ -189,7 +277,7 @@ impl Owner<'_> {
         }
         if !left.labels().is_empty() {
             self.output.complain(format_args!(
-                "These are left behind. Give those that should return one of the files: {}",
+                "These are left behind. `corebox machine configure`, or one of the files, brings one back: {}",
                 left.labels().join(", ")
             ));
         }
@@ -310,7 +398,7 @@ fn describe(name: &str, client: &Client) -> String {
 async fn renew(store: &Store, secret: &Secret, clients: &BTreeMap<String, Client>) -> Result<()> {
     let (issuer, authority) = (&secret.role_authority()?.0, &secret.authority()?.1.certificate);
     let each = stream::iter(clients).map(async |(name, confirmed)| {
-        let renewed = Certified::issue(issuer, authority.clone(), name, &confirmed.keys)?;
+        let renewed = Certified::issue(issuer, authority.clone(), name, confirmed)?;
         let add = |client: &mut Client| {
             if client.keys == confirmed.keys {
                 client.renewed = Some(renewed.clone());

@@ -1,6 +1,6 @@
 //! The clients of one cluster's store, with one certificate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,22 +8,30 @@ use futures_util::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
-use crate::error::{CommandError, Result};
-use base::cli::context::{Access, Contexts, Members};
+use crate::error::{CommandError, Result, invalid};
+use crate::founding::Folder;
+use base::cli::context::{Access, Context, Contexts, Members};
+use base::cli::environment;
 use base::cli::local_store::LocalStore;
+use base::clock::{Clock as _, SystemClock};
 use base::http::client::HttpClient;
 use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
 use rpc::document::{self, ABSENT};
+use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
 use rpc::members_http::{Member, MembersClient};
 use rpc::trust_http::{TrustClient, TrustError};
-use rpc::wire::trust::{Call, MemberStatus};
+use rpc::wire::settings::{NOTICE_SECONDS, Notice};
+use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, fingerprints};
 
 /// Timeout for a request to one member. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for an answer that a member has at once.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a client without a certificate, for the discovery service.
 pub(crate) fn plain_client() -> HttpClient {
@@ -35,21 +43,34 @@ pub struct Store {
     pub(crate) keys: KeysClient,
     pub(crate) api: TrustClient,
     /// Files of a certificate that no context has.
-    _files: Option<TempDir>,
+    files: Option<Arc<TempDir>>,
+    /// Fingerprints of the CAs that it trusts.
+    pub(crate) authorities: BTreeSet<String>,
 }
 
 impl Store {
     /// Returns the clients of these endpoints.
     pub fn of(http: HttpClient, endpoints: Vec<Url>) -> Self {
         let keys = KeysClient::new(http.clone(), endpoints.clone()).with_deadline(TIMEOUT);
-        Self { keys, api: TrustClient { http, endpoints }, _files: None }
+        Self {
+            keys,
+            api: TrustClient { http, endpoints },
+            files: None,
+            authorities: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn new(tls: TlsFiles, endpoints: Vec<Url>) -> std::io::Result<Self> {
-        Ok(Self::of(
-            HttpClient::new(tls.secure(Arc::new(TokioNet::default()), Trust::Known)?),
-            endpoints,
-        ))
+        let authorities = tls.authorities.iter().filter_map(|it| std::fs::read_to_string(it).ok());
+        let authorities = fingerprints(&authorities.collect::<String>());
+        let net = tls.secure(Arc::new(TokioNet::default()), Trust::Known)?;
+        Ok(Self { authorities, ..Self::of(HttpClient::new(net), endpoints) })
+    }
+
+    /// Returns the same store at other endpoints.
+    pub(crate) fn at(&self, endpoints: Vec<Url>) -> Self {
+        let (files, authorities) = (self.files.clone(), self.authorities.clone());
+        Self { files, authorities, ..Self::of(self.api.http.clone(), endpoints) }
     }
 
     /// Returns the store of the context or of this machine. Call it outside of a runtime.
@@ -64,7 +85,7 @@ impl Store {
         let files = tempfile::tempdir()?;
         let tls = Contexts::at(files.path()).save("trial", access)?.tls();
         Ok(Self {
-            _files: Some(files),
+            files: Some(Arc::new(files)),
             ..Self::new(tls, access.members.find(&plain_client()).await?)?
         })
     }
@@ -127,6 +148,70 @@ impl Store {
             (member, answer)
         };
         Ok(members.into_iter().map(of_member).collect())
+    }
+
+    /// Returns the status of each endpoint that gives one in time.
+    pub async fn statuses(&self) -> Vec<MemberStatus> {
+        let ask = async |url: &Url| {
+            let client = TrustClient { http: self.api.http.clone(), endpoints: vec![url.clone()] };
+            timeout(STATUS_TIMEOUT, client.call(Call::Status, "", &())).await.ok()?.ok()
+        };
+        join_all(self.api.endpoints.iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the number of members that the cluster should have; 0 if no member knows it.
+    pub(crate) async fn wanted(&self) -> usize {
+        self.statuses().await.iter().map(|status| status.wanted).max().unwrap_or(0)
+    }
+
+    /// Refuses a store that anybody can write to.
+    pub(crate) async fn require_secured(&self) -> Result<()> {
+        let mut statuses = self.statuses().await;
+        if statuses.is_empty() {
+            // Its refusal names the reason.
+            statuses.push(self.api.call(Call::Status, "", &()).await?);
+        }
+        if statuses.iter().any(|status| status.is_open) {
+            return Err(CommandError::Open("settings need a secured cluster".to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Refuses a store that was founded later than the one that a context knows. The context learns an earlier one.
+    pub(crate) async fn check_context(&self, context: Option<&Context>) -> Result<()> {
+        let identity = self.read::<Option<ClusterIdentity>>(IDENTITY).await?.0;
+        let Some((context, identity)) = context.zip(identity) else { return Ok(()) };
+
+        let known = context.cluster::<ClusterIdentity>();
+        if known.as_ref().is_some_and(|known| known.founded < identity.founded) {
+            return Err(CommandError::FoundedAgain);
+        }
+        if known.as_ref() != Some(&identity) {
+            // A context may be on a read-only disk.
+            context.save_cluster(&identity).ok();
+        }
+        Ok(())
+    }
+
+    /// Refuses the directory of another cluster.
+    pub(crate) fn check_folder(&self, folder: &Folder) -> Result<()> {
+        if folder.authorities()?.is_disjoint(&self.authorities) {
+            return invalid(format!(
+                "`{}` is not the directory of this cluster",
+                folder.0.display()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Leaves an event with the user's name. What it tells has happened, so a failure is not the command's.
+    pub(crate) async fn notify(&self, kind: &str, subject: &str, text: &str) {
+        let by = environment::variable("USER").map(|user| format!(", by {user}"));
+        let notice = Notice::new(kind, subject, format!("{text}{}", by.unwrap_or_default()));
+
+        let path = Notice::path(SystemClock.now(), u64::from_le_bytes(base::random::secret()));
+        let write = Write::set(serde_json::json!(notice).to_string());
+        self.keys.put(&path, write.with_ttl(Duration::from_secs(NOTICE_SECONDS))).await.ok();
     }
 
     /// Reads a document, with the index of its last change. One that cannot be parsed is the default.

@@ -196,8 +196,12 @@ impl World {
         }
         self.note(format_args!("recover on {survivor}"));
         let path = |name| Path::new(DATA_DIR).join(name);
-        let request =
-            json!(recovery::Request { source: Source::OwnData, until: u64::MAX }).to_string();
+        let request = json!(recovery::Request {
+            source: Source::OwnData,
+            until: u64::MAX,
+            is_foreign: false
+        })
+        .to_string();
         disk::remove_if_present(&own.disk, &path(OUTCOME)).map_err(|error| error.to_string())?;
         disk::replace(&own.disk, &path(REQUEST), request.as_bytes())
             .map_err(|error| error.to_string())?;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  ~/.config/corebox/current          name of the context in use
-//!  ~/.config/corebox/contexts/NAME/   members.json, ca.pem, cert.pem, key.pem
+//!  ~/.config/corebox/contexts/NAME/   members.json, ca.pem, cert.pem, key.pem, cluster
 //! ```
 
 use std::io;
@@ -26,6 +26,7 @@ const MEMBERS: &str = "members.json";
 const AUTHORITIES: &str = "ca.pem";
 const CERTIFICATE: &str = "cert.pem";
 const KEY: &str = "key.pem";
+const CLUSTER: &str = "cluster";
 /// Longest name of a context, a person or a secret.
 const NAME_CHARS_MAX: usize = 64;
 /// Description of such a name.
@@ -155,6 +156,11 @@ impl Contexts {
         complete.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
     }
 
+    /// Returns the name of the context that the variable selects, or else of the current one.
+    pub fn in_use(&self) -> Option<String> {
+        environment::variable(VARIABLE).or_else(|| self.current())
+    }
+
     /// Returns the name of the current context.
     pub fn current(&self) -> Option<String> {
         let text = std::fs::read_to_string(self.0.join("current")).ok()?;
@@ -227,6 +233,16 @@ impl Context {
             authorities: text(AUTHORITIES)?,
             own: Issued { certificate: text(CERTIFICATE)?, key: text(KEY)? },
         })
+    }
+
+    /// Returns the identity of the cluster that it has seen.
+    pub fn cluster<T: serde::de::DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_slice(&read_key_file(&self.folder.join(CLUSTER)).ok()?).ok()
+    }
+
+    /// Remembers the identity of its cluster.
+    pub fn save_cluster(&self, identity: &impl Serialize) -> io::Result<()> {
+        write(&self.folder.join(CLUSTER), &format!("{}\n", serde_json::json!(identity)))
     }
 
     /// Writes its members.

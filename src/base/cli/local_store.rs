@@ -73,6 +73,11 @@ impl LocalStore {
         self.context.is_some()
     }
 
+    /// Returns that context, if it can be read.
+    pub fn context(&self) -> Option<&Context> {
+        self.context.as_ref()?.as_ref().ok()
+    }
+
     /// Returns the endpoints in `given`, or else the default ones, separated by commas. A terminal shows the name
     /// of a context, so that nobody changes the wrong cluster. Call it outside of a runtime.
     pub fn endpoints(&mut self, given: Option<String>) -> io::Result<Option<String>> {

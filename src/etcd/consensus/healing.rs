@@ -20,14 +20,17 @@ use crate::consensus::identity::{MEMBERS_MAX, Peer};
 use crate::consensus::membership_rules::MemberState;
 
 /// Request of a machine to be a member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub id: u64,
     pub peer_urls: Vec<String>,
     /// `true` if the id has been that of a member.
     pub was_member: bool,
-    /// Number of members that the machine's settings list.
+    /// Number of members that the machine's settings list. The cluster's own number holds over it.
     pub size: usize,
+    /// Id of a machine without data. 0.2.0 sends none.
+    #[serde(default)]
+    pub machine: String,
 }
 
 /// Answer of the leader to a [`Claim`].
@@ -40,6 +43,8 @@ pub enum Verdict {
     Removed,
     /// The cluster has enough members.
     NotNeeded,
+    /// The machine will never be a member or a spare again.
+    Retired,
     /// Nothing can be done now, for this reason.
     Wait(String),
 }
@@ -194,7 +199,8 @@ mod tests {
 
     /// Decides the claim of an id at a host, beside two members that answer. Ids below 9 have been members.
     fn decided(id: u64, host: u64, more: &[MemberState]) -> Step {
-        let claim = Claim { id, peer_urls: urls(host), was_member: id < 9, size: 3 };
+        let claim =
+            Claim { id, peer_urls: urls(host), was_member: id < 9, size: 3, ..Claim::default() };
         decide(&claim, &[&[voter(1, 0), voter(2, 0)], more].concat(), 1, AFTER)
     }
 

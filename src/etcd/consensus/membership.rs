@@ -32,6 +32,7 @@ use crate::consensus::transport::{PeerClient, Transport};
 use crate::consensus::types::{Raft, TypeConfig};
 use crate::consensus::versions;
 use base::clock::Clock;
+use rpc::wire::settings::{MEMBERS, RETIRED, SETTINGS, Settings};
 use store::Command;
 
 /// Percentage of the leader's log that a learner needs for a promotion, as in etcd.
@@ -221,7 +222,14 @@ impl Context {
     pub(super) async fn heal(&self, claim: &Claim) -> Result<Option<Verdict>, ChangeError> {
         let _changing = self.changing.lock().await;
         let decide = || {
+            let text = self.state_machine.state().machine.keys_v2.value(SETTINGS);
+            let settings = Settings::parse(&text.unwrap_or_default());
+            if settings.item(&RETIRED, &claim.machine).is_some() {
+                return Step::Answer(Verdict::Retired);
+            }
+
             let claim = Claim {
+                size: settings.get(&MEMBERS).unwrap_or(claim.size),
                 was_member: claim.was_member || self.has_removed(claim.id),
                 ..claim.clone()
             };

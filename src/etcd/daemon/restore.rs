@@ -14,6 +14,7 @@ use crate::daemon::stock_data;
 use base::disk::Disk;
 use base::exit::Hint;
 use store::snapshot::{HashCheck, SavedStore, SnapshotError, checked_meanwhile};
+use store::{Command, Compare, Delete};
 
 /// Number that is added to a revision that has reached [`NewRevision::AtLeast`] already. Clients such as Kubernetes
 /// have seen later ones.
@@ -37,6 +38,8 @@ pub struct RestoreOptions {
     pub revision: NewRevision,
     /// Epoch of the new cluster: the present time, in seconds since 1970.
     pub epoch: u64,
+    /// Keys of the v2 API that are left out.
+    pub left_out: &'static [&'static str],
 }
 
 /// A snapshot cannot be restored.
@@ -114,6 +117,11 @@ pub fn restore(
     let file = disk.map(snapshot).map_err(read)?;
     checked_meanwhile(&file, options.hash_check, |database| {
         let mut saved = SavedStore::read(database)?;
+        for path in options.left_out {
+            let (path, compare) = ((*path).to_owned(), Compare::default());
+            let delete = Command::Delete(Delete { path, dir: true, recursive: true, compare });
+            saved.machine.keys_v2.apply(&delete, saved.machine.time);
+        }
         match options.revision {
             NewRevision::Plus(bump) => saved.advance(bump, 0)?,
             NewRevision::AtLeast(floor) => saved.advance(REVISION_BUMP, floor)?,
@@ -147,6 +155,7 @@ mod tests {
         hash_check: HashCheck::Required,
         revision: NewRevision::Plus(0),
         epoch: 0,
+        left_out: &[],
     };
 
     /// Writes a snapshot of stock etcd whose bytes `change` may change, and restores it.

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::log_writer::WriterKind;
@@ -28,7 +29,7 @@ use crate::server::v3::deletions::Deletions;
 use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
 use crate::trust::securing::Securing;
-use crate::trust::{Trust, Unknown};
+use crate::trust::{Provenance, Trust, Unknown};
 use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
@@ -346,8 +347,8 @@ pub(super) async fn run_member(
     let member = Member::start(Options { has_new_id, ..options }, seams).await?;
     log_start(&member);
     let trust = config.security.trust.clone().zip(listeners.tls.clone()).map(|(files, clients)| {
-        let unknown = unknown_workers(&config, &identity);
-        Trust::new(member.clone(), files, (clients, tls), config.request_deadline(), unknown)
+        let origin = provenance(&config, &identity, healer, has_new_id);
+        Trust::new(member.clone(), files, (clients, tls), config.request_deadline(), origin)
     });
     let mut own = MemberAttributes {
         name: config.name.clone(),
@@ -355,6 +356,7 @@ pub(super) async fn run_member(
     };
     if let Some(trust) = trust.clone() {
         tasks.spawn_until_stopped("revocations", trust.clone().follow_revocations());
+        tasks.spawn_until_stopped("records", trust.clone().keep_records());
         if config.security.secures_in_steps {
             let disk = context.seams.disk.clone();
             let securing = Securing { trust, disk, folder: data.member(), http: http.clone(), own };
@@ -375,7 +377,8 @@ pub(super) async fn run_member(
         }
     }
     check_regularly(&config, &member, &http, &tasks);
-    publish(own, &member, &tasks, ready);
+    let placed = healer.map(|_| healing::placed(member.clone(), config.advertise_peer.clone()));
+    publish(own, &member, placed, &tasks, ready);
     let servers = tasks.child();
     let serve = || listeners.serve(&config, &context, &member, (users, trust), &servers);
     let watched = async {
@@ -401,9 +404,21 @@ pub(super) async fn run_member(
     ended
 }
 
-/// Returns the treatment of workers without a record. A restored store has none of those that joined after the backup.
-fn unknown_workers(config: &Config, identity: &Identity) -> Unknown {
-    if config.heals && identity.epoch == 0 { Unknown::Refused } else { Unknown::Served }
+fn provenance(
+    config: &Config,
+    identity: &Identity,
+    healer: Option<&Arc<Healer>>,
+    has_new_id: bool,
+) -> Provenance {
+    let is_restored = identity.epoch > 0;
+    Provenance {
+        // A restored store has no record of the workers that joined after the backup.
+        unknown: if config.heals && !is_restored { Unknown::Refused } else { Unknown::Served },
+        machine: healer.map(|healer| healer.machine.clone()).unwrap_or_default(),
+        size: healer.map_or(0, |healer| healer.size(identity)),
+        is_founder: has_new_id && !identity.joins,
+        is_restored,
+    }
 }
 
 /// Warns if the other members call this one at another address, and it has no leader. Never returns.
@@ -555,9 +570,19 @@ pub(crate) fn notify_ready(context: &Context, tasks: &Tasks) -> CancellationToke
     ready
 }
 
-/// Publishes the client URLs of this member as soon as there is a leader.
-fn publish(own: MemberAttributes, member: &Member, tasks: &Tasks, ready: CancellationToken) {
-    let publishing = member.publish(own);
+/// Publishes the client URLs of this member as soon as there is a leader, and it is `placed`.
+fn publish(
+    own: MemberAttributes,
+    member: &Member,
+    placed: Option<impl Future<Output = ()> + Send + 'static>,
+    tasks: &Tasks,
+    ready: CancellationToken,
+) {
+    let publication = member.publish(own);
+    let publishing = async {
+        OptionFuture::from(placed).await;
+        publication.await;
+    };
     tasks.spawn_until_stopped("publish", async move {
         publishing.await;
         // Test harnesses and supervisors wait for these words of etcd.

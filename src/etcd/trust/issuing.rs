@@ -12,9 +12,10 @@ use base::clock::Clock as _;
 use base::net::tls::{Authority, Role};
 use base::random;
 use rpc::wire::prefixes::FLEET;
+use rpc::wire::report::Report;
 use rpc::wire::trust::{
     BadToken, CLIENTS, Certified, Client, Join, MemberKeys, NewPerson, NewToken, REPORTS, ROTATING,
-    Report, TOKENS, Token, TokenRecord, USES_MAX, is_machine_id, is_of_secret,
+    TOKENS, Token, TokenRecord, USES_MAX, is_machine_id, is_of_secret,
 };
 use store::tree_v2::Depth;
 use store::{Compare, Expect};
@@ -78,12 +79,14 @@ impl Trust {
         let client = Client {
             keys: [(person.role, person.public_key)].into(),
             since: self.now(),
+            expires: person.expires,
             ..Client::default()
         };
-        let certified = certify(&keys, name, &client.keys)?;
+        let certified = certify(&keys, name, &client)?;
         let path = format!("{CLIENTS}/{name}");
         let old = self.stored(&path);
-        let known = old.as_ref().and_then(Stored::parsed::<Client>).unwrap_or_default().keys;
+        let known = old.as_ref().and_then(Stored::parsed::<Client>);
+        let known = known.filter(|known| !known.has_expired(self.now())).unwrap_or_default().keys;
         let expect = old.map_or(Expect::Absent, |old| at_index(old.index));
         if known == client.keys
             || (known.is_empty() && self.put(path, json!(client).to_string(), None, expect).await?)
@@ -112,7 +115,8 @@ impl Trust {
         let keys = self.current_keys().await?;
         let record = self.token(&token, &keys, &id)?;
         let is_known = self.check_id(&id, &public_keys, from)?;
-        let certified = certify(&keys, &id, &public_keys)?;
+        let client = Client { keys: public_keys, ..Client::default() };
+        let certified = certify(&keys, &id, &client)?;
         if record.uses.is_some() {
             self.count_use(&token, &keys, &id).await?;
         }
@@ -122,13 +126,12 @@ impl Trust {
             });
             addresses.extend(from);
             let client = Client {
-                keys: public_keys,
-                renewed: None,
                 since: self.now(),
                 hostname: Some(hostname).filter(|name| is_name(name)).unwrap_or_default(),
                 addresses,
                 token: token.id,
                 metadata: record.metadata,
+                ..client
             };
             if !self
                 .put(format!("{CLIENTS}/{id}"), json!(client).to_string(), None, Expect::Absent)
@@ -293,16 +296,16 @@ impl Trust {
         all.any(|known| known.contains(&address) && from.is_none_or(|from| !known.contains(&from)))
     }
 
-    fn now(&self) -> u64 {
+    pub(super) fn now(&self) -> u64 {
         self.member.clock().now().as_secs()
     }
 }
 
-fn at_index(index: u64) -> Expect {
+pub(super) fn at_index(index: u64) -> Expect {
     Expect::Equal(Compare { value: String::new(), index })
 }
 
-fn first_token(keys: &MemberKeys) -> Result<Token, Refusal> {
+pub(super) fn first_token(keys: &MemberKeys) -> Result<Token, Refusal> {
     keys.first_token.parse().map_err(|error: BadToken| Refusal::Transient(error.to_string()))
 }
 
@@ -317,13 +320,9 @@ fn is_routable(address: &IpAddr) -> bool {
     !(is_link_local || address.is_loopback() || address.is_unspecified() || address.is_multicast())
 }
 
-fn certify(
-    keys: &MemberKeys,
-    name: &str,
-    public_keys: &BTreeMap<Role, String>,
-) -> Result<Certified, Refusal> {
+fn certify(keys: &MemberKeys, name: &str, client: &Client) -> Result<Certified, Refusal> {
     let authority = Authority::load(&keys.role_authority)
         .map_err(|error| Refusal::Transient(error.to_string()))?;
-    let certified = Certified::issue(&authority, keys.authority.clone(), name, public_keys);
+    let certified = Certified::issue(&authority, keys.authority.clone(), name, client);
     certified.map_err(|error| Refusal::Final(error.to_string()))
 }

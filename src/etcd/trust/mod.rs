@@ -3,11 +3,13 @@
 //! ```text
 //!  handshake ─▶ revocations: is it still valid? ─▶ RoleHolder ─▶ rights ─▶ worker_keys ─▶ subnets
 //!  server::trust_api ─▶ issuing: tokens and certificates · secrets
+//!  records: the cluster's identity, and clients that a restore has forgotten
 //!  securing: an open cluster closes its ports
 //! ```
 //! All state is in v2 keys (`rpc::wire::trust`). `docs/adr/0025-roles.md` has the reasons.
 
 mod issuing;
+mod records;
 mod revocations;
 pub(crate) mod rights;
 mod secrets;
@@ -21,13 +23,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::consensus::Member;
+use crate::trust::revocations::Register;
 use crate::trust::rights::{Denied, Rights, Stored, Verdict};
 use base::clock::Clock as _;
 use base::net::tls::{RoleHolder, ServerTls, read_key_file};
-use rpc::wire::trust::{MemberKeys, MemberStatus, Token};
+use rpc::wire::settings::{MEMBERS, SETTINGS, Settings};
+use rpc::wire::trust::{IDENTITY, MemberKeys, MemberStatus, Token};
 use store::{Command, Expect, Outcome, Put};
 
 /// Time for which a request waits for a grant. The engine writes it right after the unit's machine.
@@ -50,6 +55,19 @@ pub(crate) enum Unknown {
     Refused,
 }
 
+/// History of a member and of its cluster.
+#[derive(Debug, Clone)]
+pub(crate) struct Provenance {
+    pub(crate) unknown: Unknown,
+    /// Id of its machine; empty if it is not known.
+    pub(crate) machine: String,
+    /// Number of members that its settings list; 0 if they do not say.
+    pub(crate) size: usize,
+    /// `true` if it has just founded its cluster.
+    pub(crate) is_founder: bool,
+    pub(crate) is_restored: bool,
+}
+
 /// A call has no result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
@@ -70,7 +88,8 @@ pub(crate) fn refused<T>(why: impl Into<String>) -> Result<T, Refusal> {
 pub struct Trust {
     pub(crate) member: Member,
     files: TrustFiles,
-    unknown: Unknown,
+    provenance: Provenance,
+    register: Register,
     /// TLS of the client port, and of the peer port.
     clients: ServerTls,
     peers: Option<ServerTls>,
@@ -88,11 +107,21 @@ impl Trust {
         files: TrustFiles,
         (clients, peers): (ServerTls, Option<ServerTls>),
         timeout: Duration,
-        unknown: Unknown,
+        provenance: Provenance,
     ) -> Arc<Self> {
-        clients.admit_roles(revocations::rules(&member, &files, unknown));
-        let (started, counting) = (Instant::now(), tokio::sync::Mutex::default());
-        Arc::new(Self { member, files, unknown, clients, peers, timeout, started, counting })
+        let register = Register::new(member.clone(), provenance.unknown);
+        clients.admit_roles(register.rules(&files));
+        Arc::new(Self {
+            member,
+            files,
+            provenance,
+            register,
+            clients,
+            peers,
+            timeout,
+            started: Instant::now(),
+            counting: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Reads the keys. They change during a rotation.
@@ -123,7 +152,12 @@ impl Trust {
     pub(crate) fn status(&self) -> Result<MemberStatus, Refusal> {
         let keys = self.keys()?;
         let plain_clients = self.clients.plain_clients(securing::QUIET_TIME);
+        let settings: Settings = self.document(SETTINGS).unwrap_or_default();
         Ok(MemberStatus {
+            machine: self.provenance.machine.clone(),
+            wanted: settings.get(&MEMBERS).unwrap_or(self.provenance.size),
+            cluster: self.document(IDENTITY),
+            is_restored: self.provenance.is_restored,
             member: format!("{:x}", self.member.id()),
             first_token: keys.first_token.parse().map(|token: Token| token.id).unwrap_or_default(),
             rotation: keys.rotation,
@@ -135,6 +169,10 @@ impl Trust {
 
     fn stored(&self, path: &str) -> Option<Stored> {
         stored(&self.member, path)
+    }
+
+    fn document<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+        self.stored(path)?.parsed()
     }
 
     /// Writes a key. Returns `false` if it is not as expected.

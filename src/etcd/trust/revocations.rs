@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consensus::Member;
 use crate::trust::{Refusal, Trust, TrustFiles, Unknown, stored};
+use base::clock::Clock as _;
 use base::net::tls::{Role, RoleHolder, RoleRules};
 use rpc::wire::trust::{CLIENTS, Client, MemberStatus, PREFIXES, Prefixes, is_of_secret};
 use store::history::WatchTarget;
@@ -16,21 +18,55 @@ use store::history::WatchTarget;
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two looks at the keys, so that a busy store pays for few of them.
 const KEYS_INTERVAL: Duration = Duration::from_millis(50);
+/// Time between two looks for clients whose access has ended.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Clients that wait for their records. Others get one when they connect again.
+const UNRECORDED_MAX: usize = 4_096;
 
-pub(super) fn rules(member: &Member, files: &TrustFiles, unknown: Unknown) -> RoleRules {
-    let member = member.clone();
-    RoleRules {
-        authorities: files.authorities.clone(),
-        is_revoked: Arc::new(move |holder| is_revoked(&member, holder, unknown)),
-    }
+/// The records of clients, as a handshake sees them.
+#[derive(Debug, Clone)]
+pub(super) struct Register {
+    member: Member,
+    unknown: Unknown,
+    /// Clients that were served without a record of their key.
+    pub(super) unrecorded: Arc<Mutex<BTreeMap<(String, Role), RoleHolder>>>,
 }
 
-fn is_revoked(member: &Member, holder: &RoleHolder, unknown: Unknown) -> bool {
-    let needs_record =
-        unknown == Unknown::Refused && matches!(holder.role, Role::Worker | Role::Balancer);
-    !is_of_secret(&holder.name)
-        && stored(member, &format!("{CLIENTS}/{}", holder.name))
-            .map_or(needs_record, |record| Client::refuses(&record.value, holder))
+impl Register {
+    pub(super) fn new(member: Member, unknown: Unknown) -> Self {
+        Self { member, unknown, unrecorded: Arc::default() }
+    }
+
+    pub(super) fn rules(&self, files: &TrustFiles) -> RoleRules {
+        let register = self.clone();
+        RoleRules {
+            authorities: files.authorities.clone(),
+            is_revoked: Arc::new(move |holder| register.is_revoked(holder)),
+        }
+    }
+
+    fn is_revoked(&self, holder: &RoleHolder) -> bool {
+        if is_of_secret(&holder.name) {
+            return false;
+        }
+
+        // A record that cannot be read has no valid key.
+        let record = stored(&self.member, &format!("{CLIENTS}/{}", holder.name));
+        let record = record.map(|record| record.parsed::<Client>().unwrap_or_default());
+        let needs_record = self.unknown == Unknown::Refused
+            && matches!(holder.role, Role::Worker | Role::Balancer);
+        let now = self.member.clock().now().as_secs();
+        let is_revoked = record.as_ref().map_or(needs_record, |it| it.refuses(holder, now));
+
+        let mut unrecorded = self.unrecorded.lock();
+        if !is_revoked
+            && record.is_none_or(|record| record.awaits(holder.role))
+            && unrecorded.len() < UNRECORDED_MAX
+        {
+            unrecorded.insert((holder.name.clone(), holder.role), holder.clone());
+        }
+        is_revoked
+    }
 }
 
 impl Trust {
@@ -39,12 +75,13 @@ impl Trust {
         let records = WatchTarget { path: CLIENTS.to_owned(), recursive: true };
         let mut progress = self.member.progress();
         let (mut seen, mut prefixes) = (0, Prefixes::new());
-        let mut files_seen_at = Instant::now();
+        let (mut files_seen_at, mut records_seen_at) = (Instant::now(), Instant::now());
         loop {
             let (change, index) = self.member.read(|machine| {
                 (machine.keys_v2.first_change(&records, seen + 1), machine.keys_v2.index())
             });
-            if !matches!(change, Ok(None)) {
+            if !matches!(change, Ok(None)) || records_seen_at.elapsed() >= EXPIRY_INTERVAL {
+                records_seen_at = Instant::now();
                 self.close_revoked();
             }
             seen = index;
@@ -81,7 +118,7 @@ impl Trust {
         let mut known = BTreeMap::new();
         self.clients.close_roles(|holder| {
             let key = (holder.name.clone(), holder.role, holder.public_key.clone());
-            *known.entry(key).or_insert_with(|| is_revoked(&self.member, holder, self.unknown))
+            *known.entry(key).or_insert_with(|| self.register.is_revoked(holder))
         });
     }
 

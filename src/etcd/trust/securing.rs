@@ -18,7 +18,10 @@ use crate::trust::Trust;
 use base::disk::{self, Disk};
 use base::http::client::HttpClient;
 use rpc::trust_http::TrustClient;
-use rpc::wire::trust::{CLIENTS, Call, MemberStatus, PREFIXES, ROTATION, SECURED, TOKENS};
+use rpc::wire::settings::SETTINGS;
+use rpc::wire::trust::{
+    CLIENTS, Call, IDENTITY, MemberStatus, PREFIXES, ROTATION, SECURED, TOKENS,
+};
 use store::machine::MemberAttributes;
 use store::{Command, Compare, Delete};
 
@@ -150,7 +153,8 @@ impl Securing {
                     compare: Compare::default(),
                 })
             };
-            let all = [CLIENTS, TOKENS, PREFIXES, ROTATION].map(delete).to_vec();
+            let all =
+                [CLIENTS, TOKENS, PREFIXES, ROTATION, IDENTITY, SETTINGS].map(delete).to_vec();
             if let Err(error) = self.member().propose(all, self.trust.timeout).await {
                 tracing::warn!(%error, "the records of the open cluster stay; check `corebox access list`");
             }

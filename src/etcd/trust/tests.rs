@@ -41,7 +41,13 @@ fn delete(path: &str, recursive: bool) -> Command {
 impl Site {
     fn new(role: Role) -> Self {
         let from = "10.0.0.5".parse().ok();
-        let holder = RoleHolder { role, name: "me".to_owned(), public_key: String::new(), from };
+        let holder = RoleHolder {
+            role,
+            name: "me".to_owned(),
+            public_key: String::new(),
+            from,
+            valid_until: NOW,
+        };
         let mut site = Self { tree: TreeV2::default(), holder };
         let listing = json!({"unit": "web@1.service", "port": 80, "route": "Host(`a`)"});
         let grant = json!({"units": ["web@1.service"], "secrets": ["db"], "listings": {"/services/web/1": listing}});

@@ -13,9 +13,10 @@ use serde_json::{Map, Value};
 use crate::trust::rights::{Denied, KeyWrite, Rights, Stored, Verdict, below, require};
 use rpc::wire::machines::{DISABLE_ENGINE, DRAIN, MOVE_FAILED};
 use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
+use rpc::wire::report::Report;
 use rpc::wire::semaphore::Semaphore;
 use rpc::wire::services::Entry;
-use rpc::wire::trust::{CLIENTS, Client, Listing, NODE_REQUESTS, NodeRequest, REPORTS, Report};
+use rpc::wire::trust::{CLIENTS, Client, Listing, NODE_REQUESTS, NodeRequest, REPORTS};
 use store::{Expect, Put};
 
 /// Longest value, in bytes. The longest usual one is a registration with its metadata.

@@ -104,7 +104,8 @@ fn restore_file(file: &Path, words: &ArgMatches) -> CommandResult<()> {
     let hash_check = if skip { HashCheck::Skip } else { HashCheck::Required };
     let disk: Arc<dyn Disk> = Arc::new(Files);
     let epoch = SystemClock.now().as_secs();
-    let options = RestoreOptions { hash_check, revision: NewRevision::Plus(bump_revision), epoch };
+    let revision = NewRevision::Plus(bump_revision);
+    let options = RestoreOptions { hash_check, revision, epoch, left_out: &[] };
     restore(&disk, file, &config, options).map_err(|error| failed(&error))
 }
 

@@ -24,7 +24,7 @@ pub const FILE: &str = "/etc/fleet/fleet.conf";
 /// Prefix of the environment variables.
 pub const ENVIRONMENT: &str = "FLEET_";
 /// Default directory for unit files.
-const UNITS_DIRECTORY: &str = "/run/fleet/units/";
+pub const UNITS_DIRECTORY: &str = "/run/fleet/units/";
 /// Default URLs of the store: a local member or proxy, at the new and the old port.
 const SERVERS: [&str; 2] = ["http://127.0.0.1:2379", "http://127.0.0.1:4001"];
 /// Default address of the name server. The image's resolver asks there.

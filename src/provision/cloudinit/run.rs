@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use tracing::{info, warn};
 
 use super::Machine;
@@ -30,7 +31,9 @@ use crate::wire::cloud_config::finding::{Finding, Kind};
 use crate::wire::cloud_config::metadata::Metadata;
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::cloud_config::validate;
+use crate::wire::kept::{COPY, SUCCESSOR, SettingsCopy, succeed};
 use crate::wire::network::NetworkKind;
+use crate::wire::trust::ROTATION_MARK;
 use crate::wire::{extension, ssh_keys};
 use base::exit::{Hint, chain};
 use base::host::Host;
@@ -282,8 +285,8 @@ async fn read_request(
     let is_understood = refused.is_none() && findings.iter().all(Finding::is_harmless);
     let is_complete = !is_empty && is_understood && failures.is_empty();
     let refusals = refuse_settings(&mut contents, &mut variants);
-    let rotation = std::fs::read(machine.root.at(crate::wire::trust::ROTATION_MARK)).ok();
-    let rotation = rotation.and_then(|text| serde_json::from_slice(&text).ok());
+    let rotation = kept(machine, ROTATION_MARK);
+    replace_ended_secret(&mut contents, &mut variants, machine, report);
     let planned = |contents: &Contents| {
         cloud_config::plan(PlanInput {
             config: &contents.config,
@@ -301,6 +304,31 @@ async fn read_request(
     let plan = Plan { steps: without_overwritten(steps), is_complete, record_file };
     let mistakes = findings.iter().filter(|finding| finding.kind == Kind::Error).count();
     Ok(Some(Request { plan, refused, mistakes, failures, for_ignition }))
+}
+
+/// Reads a file of the trust agent. Without a usable one, the config holds.
+fn kept<T: DeserializeOwned>(machine: &Machine, path: &str) -> Option<T> {
+    serde_json::from_slice(&std::fs::read(machine.root.at(path)).ok()?).ok()
+}
+
+/// Keeps the config from leading the machine back to the time before a rotation.
+fn replace_ended_secret(
+    contents: &mut Contents,
+    variants: &mut [(&'static str, Contents)],
+    machine: &Machine,
+    report: &mut Report<'_>,
+) {
+    let successor = kept(machine, SUCCESSOR).unwrap_or_default();
+    let SettingsCopy { settings, .. } = kept(machine, COPY).unwrap_or_default();
+    let taken = kept(machine, ROTATION_MARK);
+
+    for (_, variant) in variants {
+        succeed(&mut variant.config.coreos, &successor, &settings, taken.as_ref()).ok();
+    }
+    if let Err(ended) = succeed(&mut contents.config.coreos, &successor, &settings, taken.as_ref())
+    {
+        report.error(&ended.to_string());
+    }
 }
 
 /// Takes user-data away if it is for Ignition, which has no `$private_ipv4`.

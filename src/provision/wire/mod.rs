@@ -5,6 +5,7 @@ pub mod cloud_config;
 pub mod container_linux;
 pub mod extension;
 pub mod ignition;
+pub mod kept;
 pub mod kubernetes;
 pub mod network;
 pub mod ssh_keys;

@@ -2,7 +2,12 @@
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+
+use base::sha256::Sha256;
+
+const FINGERPRINT: &str = "SHA256:";
 
 /// Longest line in bytes: `sshd` ignores longer ones.
 pub const LINE_BYTES_MAX: usize = 8_192;
@@ -63,6 +68,61 @@ fn is_plain_key(line: &str) -> bool {
     let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
     // A blob that ends after its type has no key.
     rest.len() > length && rest.get(..length) == Some(kind.as_bytes())
+}
+
+/// Key in a line of `authorized_keys`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicKey<'a> {
+    /// `true` if the line begins with options.
+    pub has_options: bool,
+    pub kind: &'a str,
+    /// The blob in Base64.
+    pub text: &'a str,
+    pub comment: &'a str,
+    blob: Vec<u8>,
+}
+
+impl<'a> PublicKey<'a> {
+    /// Reads one of [`Parsed::keys`].
+    pub fn of(line: &'a str) -> Option<Self> {
+        let has_options = !is_plain_key(line);
+        let plain = if has_options { after_options(line)? } else { line };
+
+        let word = |text: &'a str| text.trim().split_once([' ', '\t']).unwrap_or((text.trim(), ""));
+        let (kind, rest) = word(plain);
+        let (text, comment) = word(rest);
+        let blob = BASE64.decode(text).ok().filter(|_| is_plain_key(plain))?;
+        Some(Self { has_options, kind, text, comment: comment.trim(), blob })
+    }
+
+    /// Returns the hash as `ssh-keygen -l` prints it.
+    pub fn fingerprint(&self) -> String {
+        format!("{FINGERPRINT}{}", STANDARD_NO_PAD.encode(Sha256::digest(&self.blob)))
+    }
+
+    /// Returns `true` if the blob has all fields of its type (RFC 4253, 5656 and 8709), and nothing else.
+    pub fn is_whole(&self) -> bool {
+        let (mut rest, mut count) = (&self.blob[..], 0);
+        while let Some((length, field)) = rest.split_first_chunk::<4>() {
+            let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
+            let Some(after) = field.get(length..) else { return false };
+            (rest, count) = (after, count + 1);
+        }
+
+        let wanted = match self.kind {
+            "ssh-ed25519" => 2,
+            "ssh-rsa" | "sk-ssh-ed25519@openssh.com" => 3,
+            "sk-ecdsa-sha2-nistp256@openssh.com" => 4,
+            kind if kind.starts_with("ecdsa-sha2-") && !kind.contains("-cert-") => 3,
+            _ => return false,
+        };
+        rest.is_empty() && count == wanted
+    }
+}
+
+/// Returns the hash in a fingerprint.
+pub fn hash_of(fingerprint: &str) -> Option<[u8; 32]> {
+    STANDARD_NO_PAD.decode(fingerprint.strip_prefix(FINGERPRINT)?).ok()?.try_into().ok()
 }
 
 /// Returns the text after the options. A space inside quotes does not end them.

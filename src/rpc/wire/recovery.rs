@@ -20,6 +20,9 @@ pub struct Request {
     pub source: Source,
     /// Time after which nobody waits for it, in seconds since 1970. The store then ignores it.
     pub until: u64,
+    /// `true` for the snapshot of another cluster, whose identity and settings are left out.
+    #[serde(default)]
+    pub is_foreign: bool,
 }
 
 /// Data with which a cluster continues.

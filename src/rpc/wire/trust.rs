@@ -18,12 +18,16 @@ use base::sha256::Sha256;
 pub const CLIENTS: &str = "/_corebox/trust/clients";
 /// Directory of the [`TokenRecord`]s, by id.
 pub const TOKENS: &str = "/_corebox/trust/tokens";
-/// Directory of the [`Report`]s, by machine id.
+/// Directory of the [`Report`](super::report::Report)s, by machine id.
 pub const REPORTS: &str = "/_corebox/trust/reports";
 /// Key with the last [`Rotation`].
 pub const ROTATION: &str = "/_corebox/trust/rotation";
 /// Key that exists once the store has served only TLS. A restored backup then never opens it again.
 pub const SECURED: &str = "/_corebox/trust/secured";
+/// Longest time after which the access of a person may end, in seconds: ten years.
+pub const AGE_SECONDS_MAX: u64 = 3_660 * 24 * 3_600;
+/// Key with the [`ClusterIdentity`].
+pub const IDENTITY: &str = "/_corebox/trust/identity";
 /// Key with the [`Prefixes`] of workers.
 pub const PREFIXES: &str = "/_corebox/trust/prefixes";
 /// Directory of the sealed secrets of units.
@@ -119,6 +123,12 @@ pub fn fingerprint(secret: &Secret) -> io::Result<String> {
     Ok(Holder::parse(&secret.authority()?.1.certificate)?.fingerprint())
 }
 
+/// Returns the fingerprints of the CAs in a text of PEM.
+pub fn fingerprints(authorities: &str) -> BTreeSet<String> {
+    let each = authorities.split_inclusive("-----END CERTIFICATE-----");
+    each.filter_map(|one| Some(Holder::parse(one.trim_start()).ok()?.fingerprint())).collect()
+}
+
 /// Returns the key that seals the secrets of units.
 pub fn seal_key(secret: &Secret) -> [u8; 32] {
     secret.bytes("unit secrets")
@@ -208,6 +218,12 @@ pub struct Client {
     pub renewed: Option<Certified>,
     /// Unix time at which it got its certificates.
     pub since: u64,
+    /// Unix time at which they end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
+    /// `true` if the store had lost the record, and has the keys from connections. One of a worker may still be missing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rebuilt: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hostname: String,
     /// Addresses that a worker had when it joined.
@@ -226,28 +242,45 @@ impl Client {
     pub fn is_valid(&self, name: &str) -> bool {
         match self.keys.keys().collect::<Vec<_>>()[..] {
             [Role::Worker, Role::Balancer] => is_machine_id(name),
+            [Role::Worker] => is_machine_id(name) && self.is_rebuilt,
             [Role::Admin | Role::ReadOnly] => !is_machine_id(name) && !is_of_secret(name),
             _ => false,
         }
     }
 
-    /// Returns `true` if the record with this text refuses a certificate. One that cannot be read does.
-    pub fn refuses(text: &str, holder: &RoleHolder) -> bool {
-        let client = serde_json::from_str::<Self>(text).unwrap_or_default();
-        client.keys.get(&holder.role) != Some(&holder.public_key)
+    /// Returns `true` if its certificates have ended at a Unix time.
+    pub fn has_expired(&self, now: u64) -> bool {
+        self.expires.is_some_and(|end| end <= now)
+    }
+
+    /// Returns `true` if the record still lacks the key of this role.
+    pub fn awaits(&self, role: Role) -> bool {
+        let of_machine = |role: &Role| matches!(role, Role::Worker | Role::Balancer);
+        self.is_rebuilt
+            && of_machine(&role)
+            && self.keys.keys().any(of_machine)
+            && !self.keys.contains_key(&role)
+    }
+
+    /// Returns `true` if the record refuses a certificate at a Unix time.
+    pub fn refuses(&self, holder: &RoleHolder, now: u64) -> bool {
+        let is_known = self.keys.get(&holder.role) == Some(&holder.public_key);
+        self.has_expired(now) || !(is_known || self.awaits(holder.role))
     }
 }
 
-/// Report of a machine's agent about itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Report {
-    pub hostname: String,
-    pub addresses: BTreeSet<IpAddr>,
-    /// `true` if the machine has `tls-secret`.
-    pub has_secret: bool,
-    /// Its step in a rotation.
-    pub rotation: Option<Rotation>,
+/// Identity of a cluster. The store writes it once, so it outlasts rotations, recoveries and restores.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterIdentity {
+    /// [`cluster_id`] of the secret that it had then.
+    pub id: String,
+    /// Unix time of its founding, which tells it from an empty cluster with the same secret. 0 if that is unknown.
+    pub founded: u64,
+}
+
+/// Returns the id of a cluster whose secret has this fingerprint.
+pub fn cluster_id(fingerprint: &str) -> String {
+    format!("{fingerprint:.16}")
 }
 
 /// Change of a cluster's secret.
@@ -333,9 +366,10 @@ impl Certified {
         issuer: &Authority,
         authority: String,
         name: &str,
-        keys: &BTreeMap<Role, String>,
+        Client { keys, expires, .. }: &Client,
     ) -> io::Result<Self> {
-        let each = keys.iter().map(|(role, key)| Ok((*role, issuer.certify(key, name, *role)?)));
+        let certify = |key, role| issuer.certify_until(key, name, role, *expires);
+        let each = keys.iter().map(|(role, key)| Ok((*role, certify(key, *role)?)));
         Ok(Self { authority, certificates: each.collect::<io::Result<_>>()? })
     }
 }
@@ -363,6 +397,9 @@ pub struct NewToken {
 pub struct NewPerson {
     pub role: Role,
     pub public_key: String,
+    /// Unix time of its end. 0.2.0 ignores it.
+    #[serde(default)]
+    pub expires: Option<u64>,
 }
 
 /// State of one member.
@@ -381,6 +418,13 @@ pub struct MemberStatus {
     pub plain_clients: Vec<IpAddr>,
     /// `true` if there were none for long enough.
     pub is_quiet: bool,
+    /// Id of its machine.
+    pub machine: String,
+    /// Number of members that the cluster should have; 0 if it does not know.
+    pub wanted: usize,
+    pub cluster: Option<ClusterIdentity>,
+    /// `true` if the cluster may have lost records, since it comes from a recovery or a backup.
+    pub is_restored: bool,
 }
 
 /// File `trust.json` of a member: the parts of the cluster's secret that the store needs.

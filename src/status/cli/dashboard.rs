@@ -7,8 +7,7 @@ use clap::{Arg, ArgMatches, Command};
 use crate::cli::serve;
 use crate::observer::Pace;
 use crate::web;
-use base::cli::context::{self, Contexts};
-use base::cli::environment;
+use base::cli::context::Contexts;
 use base::cli::local_store::LocalStore;
 use base::cli::output::Output;
 use base::exit::Exit;
@@ -41,7 +40,5 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
 
 /// Returns the name of the context in use.
 pub(super) fn context_name() -> Option<String> {
-    let name =
-        environment::variable(context::VARIABLE).or_else(|| Contexts::of_user().ok()?.current());
-    name.filter(|_| LocalStore::of_etcdctl().is_context())
+    Contexts::of_user().ok()?.in_use().filter(|_| LocalStore::of_etcdctl().is_context())
 }

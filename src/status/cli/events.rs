@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use crate::observer::last_known;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
 use base::clock::{Clock as _, SystemClock, Timestamp};
@@ -37,12 +38,19 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
     let access = ClusterAccess::of_user()?;
     runtime::on_this_thread(async {
         let tasks = Tasks::default();
-        let mut changes = mirror::follow(access.keys, &RegistryPaths::default().events(), &tasks);
+        let path = RegistryPaths::default().events();
+        let mut changes = mirror::follow(access.keys.clone(), &path, &tasks);
         let mut shown = Values::default();
-        while let Some(change) = changes.recv().await {
+        let mut outage = None;
+        while let Some(mut change) = changes.recv().await {
+            if let (Change::Lost { why }, false) = (&change, shown.is_listed) {
+                let old = last_known(&*access.keys, &path).await.ok_or_else(|| why.clone())?;
+                outage = Some(format!("there is no quorum, so later events may be missing: {why}"));
+                change = old;
+            }
+
             let is_new = |path: &String, value: &String| shown.by_path.get(path) != Some(value);
             let mut events = match &change {
-                Change::Lost { why } if !shown.is_listed => return Err(why.clone()),
                 Change::Lost { why } => {
                     output.complain(format_args!("waiting for the store: {why}"));
                     continue;
@@ -58,9 +66,12 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
             if !follows || output.has_failed() {
                 break;
             }
+            if let Some(why) = outage.take() {
+                output.complain(why);
+            }
             shown.apply(change);
         }
-        Ok(Exit::Ok)
+        outage.map_or(Ok(Exit::Ok), Err)
     })
 }
 

@@ -101,7 +101,15 @@ fn screen(areas: &[Area]) -> String {
             .ok();
         }
     }
-    text.push_str(if text.is_empty() { "All is well.\n\n" } else { "\n" });
+
+    let unknown: Vec<_> = areas.iter().filter(|it| it.is_unknown()).map(|it| it.name).collect();
+    match (text.is_empty(), unknown.is_empty()) {
+        (true, true) => text += "All is well.\n",
+        (true, false) => text = format!("No problem is known. Unknown: {}.\n", unknown.join(", ")),
+        (false, _) => {}
+    }
+
+    text.push('\n');
     for Area { name, summary, .. } in areas {
         writeln!(text, "{name:<9} {summary}").ok();
     }
@@ -116,6 +124,9 @@ mod tests {
     fn problems_come_first_with_their_commands() {
         let mut areas = [Area::new("system", "1.0"), Area::new("units", "none has failed")];
         assert_eq!(screen(&areas), "All is well.\n\nsystem    1.0\nunits     none has failed\n");
+        assert!(
+            screen(&[Area::new("a", "unknown")]).starts_with("No problem is known. Unknown: a.")
+        );
         (0..7).for_each(|number| areas[1].problem(format!("{number} has failed"), "look"));
         let shown = screen(&areas);
         assert!(

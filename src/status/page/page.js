@@ -36,6 +36,9 @@ const quoted = (word) => (/^[\w@.:-]+$/.test(word) ? word : `'${word.replaceAll(
 const shortName = (unit) => unit.replace(/\.service$/, "");
 const area = (name) => overview.areas.find((one) => one.name === name)?.summary ?? "";
 
+// Returns the summary of an empty list, which says nothing while the store is out of reach.
+const ifKnown = (summary) => (overview.outage?.hasData === false ? "unknown" : summary);
+
 // Returns a Unix time in the reader's zone.
 function localTime(seconds) {
   const date = new Date(seconds * 1000);
@@ -104,7 +107,9 @@ function showProblems() {
     return some.map((problem) => ({ name, ...problem }));
   });
   const root = document.getElementById("problems");
-  const verdict = total ? `${SIGNS.bad} ${counted(total, "problem")}` : `${SIGNS.good} All is well`;
+  const unknown = overview.areas.filter(({ summary }) => summary.startsWith("unknown")).map(({ name }) => name);
+  const calm = unknown.length ? `No problem is known. Unknown: ${unknown.join(", ")}` : `${SIGNS.good} All is well`;
+  const verdict = total ? `${SIGNS.bad} ${counted(total, "problem")}` : calm;
   root.className = `wide ${total ? "bad" : "good"}`;
   // A screen reader reads the heading again after each write.
   if (root.firstElementChild.textContent !== verdict) root.firstElementChild.textContent = verdict;
@@ -185,7 +190,7 @@ function drawService(service) {
 function showServices() {
   const rank = (service) => Object.keys(PHASES).indexOf(service.phase);
   const services = overview.services.toSorted((one, other) => rank(one) - rank(other));
-  const summary = services.length ? `${services.length} deployed` : "none yet; fleetctl deploy starts one";
+  const summary = services.length ? `${services.length} deployed` : ifKnown("none yet; fleetctl deploy starts one");
   section("services", summary, services, (service) => service.name, drawService);
 }
 
@@ -203,13 +208,13 @@ function drawCertificate({ name, notAfter, failure: why }) {
 
 function showRoutes() {
   const { routes, certificates } = overview;
-  section("routes", `${counted(routes.length, "route")}, ${counted(certificates.length, "certificate")}`,
+  section("routes", ifKnown(`${counted(routes.length, "route")}, ${counted(certificates.length, "certificate")}`),
     [...routes, ...certificates], (item) => item.name ?? item.rule + item.target,
     (item) => (item.name === undefined ? drawRoute(item) : drawCertificate(item)));
 }
 
 function showStore() {
-  const backup = overview.lastBackup ? `last backup ${localTime(overview.lastBackup)}` : "no backup is recorded";
+  const backup = overview.lastBackup ? `last backup ${localTime(overview.lastBackup)}` : overview.outage ? "the last backup is unknown" : "no backup is recorded";
   section("store", `${area("store")}; ${backup}`, overview.members, (member) => member.id, (member) => (
     element("li", "", line(element("strong", "", member.name || member.id), quiet(member.url), member.isLeader && quiet("leader"),
       atEnd(member.isHealthy ? badge("good", "healthy") : badge("bad", "unhealthy"))))));
@@ -226,12 +231,12 @@ function showUpdates() {
       atEnd(trouble ? badge("bad", "stuck") : badge("busy", "rebooting"))),
     failure(trouble), trouble && command(`locksmithctl unlock ${quoted(id)}`));
   const drawVersion = ({ version, count }) => element("li", "", line(`version ${version}`, atEnd(quiet(counted(count, "machine")))));
-  section("updates", reboots.length ? `${reboots.length} rebooting` : "no machine is rebooting", [...named, ...versions],
+  section("updates", reboots.length ? `${reboots.length} rebooting` : overview.outage ? "unknown" : "no machine is rebooting", [...named, ...versions],
     (item) => item.id ?? item.version, (item) => (item.id ? drawReboot(item) : drawVersion(item)));
 }
 
 function showEvents() {
-  const summary = overview.events.length ? "the newest first" : "none yet";
+  const summary = overview.events.length ? "the newest first" : ifKnown("none yet");
   section("events", summary, overview.events, (event) => event.number, ({ time, subject, text, isWarning }) => (
     element("li", "", element("time", "", localTime(time)),
       element("p", isWarning ? "failure" : "", isWarning && `${SIGNS.bad} `, element("strong", "", `${shortName(subject)} `), text))));
@@ -276,7 +281,8 @@ async function follow() {
       show();
     }
     const outage = overview?.outage;
-    showAge(outage ? `${oldSince(outage.since)}The store has no quorum, or is out of reach.` : overview ? "" : "Waiting for the store.");
+    const age = oldSince(outage?.since) || (outage?.hasData ? "This is the last state that a member has. " : "");
+    showAge(outage ? `${age}The store has no quorum, or is out of reach.` : overview ? "" : "Waiting for the store.");
   }
 }
 

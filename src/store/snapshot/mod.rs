@@ -31,7 +31,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-pub use saved::{SavedStore, saved_members};
+pub use saved::{SavedStore, saved_keys_v2, saved_members};
 pub use source::{SnapshotMember, SnapshotSource};
 pub use summary::Summary;
 

@@ -15,6 +15,7 @@ use crate::snapshot::{
     FINISHED_COMPACTION, KEY, LEASE, LeaseRecord, MEMBERS, META, SCHEDULED_COMPACTION,
     SnapshotError, SnapshotMember, TOMBSTONE, auth, extra,
 };
+use crate::tree_v2::TreeV2;
 use rpc::wire::v3::mvccpb;
 
 /// State of a store in a database.
@@ -86,6 +87,11 @@ impl<'a> SavedStore<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the v2 keys of a snapshot, without a look at its hash and its other keys.
+pub fn saved_keys_v2(database: &[u8]) -> Result<TreeV2, SnapshotError> {
+    Ok(extra::read(&Database::open(database)?.root())?.keys_v2)
 }
 
 /// Returns the members of the cluster that has written a database.

@@ -88,7 +88,12 @@ impl Identity {
             .filter(|authority| authority.fingerprint() == wanted.to)?;
         let mut next = Self { rotation: Some(wanted.clone()), ..self.clone() };
         for (role, key) in self.public_keys().ok()? {
-            let certificate = renewed.certificates.get(&role)?;
+            // A record that was rebuilt after a restore lacks the key of a balancer that never runs.
+            let certificate = renewed.certificates.get(&role);
+            if certificate.is_none() && role == Role::Balancer {
+                continue;
+            }
+            let certificate = certificate?;
             Holder::parse(certificate).ok().filter(|holder| holder.public_key == key)?;
             if wanted.step >= Step::Switched {
                 next.own.get_mut(&role)?.certificate.clone_from(certificate);
@@ -108,12 +113,13 @@ impl Identity {
 mod tests {
     use super::*;
     use base::net::tls::Secret;
+    use rpc::wire::trust::Client;
 
     fn certified(secret: &str, identity: &Identity) -> (Token, Certified) {
         let secret = Secret::new(secret);
         let (issuer, authority) =
             (secret.role_authority().unwrap().0, secret.authority().unwrap().1.certificate);
-        let keys = identity.public_keys().unwrap();
+        let keys = Client { keys: identity.public_keys().unwrap(), ..Client::default() };
         (
             Token::first(&secret).unwrap(),
             Certified::issue(&issuer, authority, &identity.id, &keys).unwrap(),

@@ -1,14 +1,19 @@
-//! The agent of a machine: it keeps the machine's certificates, and reports about it.
+//! The agent of a machine: it keeps the machine's certificates and settings, and reports about it.
 //!
 //! ```text
-//!  settings ─┬─ a token ─▶ worker: joins, leads clients to a member, follows rotations
-//!            └─ else ────▶ holder: follows a rotation, tells at login while the store is open, and ends
+//!  settings ─┬─ a token ─▶ worker: joins, leads clients to a member, follows rotations ─┬─▶ report
+//!            ├─ else ────▶ holder: follows a rotation, tells at login while the store is open ─┤
+//!            └─▶ keeper: the cluster's settings ─────────────────────────────────────────────┘
 //! ```
 //! Each failure is one sentence at login, and is tried again.
 
+pub(crate) mod effects;
 mod gateway;
+pub(crate) mod handover;
 mod holder;
 mod identity;
+mod keeper;
+mod logins;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -17,7 +22,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 
+use crate::agent::keeper::{Keeper, Outcome};
 use crate::error::CommandError;
 use crate::store::Store;
 use base::cli::local_store::TLS_FOLDER;
@@ -30,7 +37,8 @@ use base::url::{Origin, Url};
 use provision::cloudinit::Root;
 use provision::wire::trust::{AgentSettings, SETTINGS};
 use rpc::document;
-use rpc::wire::trust::{REPORTS, Report, Rotation};
+use rpc::wire::report::{OwnProblem, PROBLEMS_MAX, Report};
+use rpc::wire::trust::{REPORTS, Rotation};
 
 /// Agent of one machine.
 #[derive(Debug)]
@@ -39,22 +47,60 @@ pub struct Agent {
     pub root: Root,
     /// Address of the store on this machine. On a worker the agent serves it.
     pub store: SocketAddr,
+    /// Problems that only this machine can see.
+    pub problems: watch::Receiver<Vec<OwnProblem>>,
+}
+
+/// Name of the agent's login message. The cluster learns of its reasons in other ways.
+pub const LOGIN_MESSAGE: &str = "44-trust";
+
+/// Parts of the report that other tasks find.
+struct News<'a> {
+    id: &'a str,
+    outcome: watch::Receiver<Outcome>,
+    problems: watch::Receiver<Vec<OwnProblem>>,
+    /// `true` if the store may lack some.
+    is_fresh: bool,
+}
+
+impl News<'_> {
+    /// Waits for a change. Cancel safe.
+    async fn changed(&mut self) {
+        tokio::select! {
+            biased;
+            Ok(()) = self.outcome.changed() => {}
+            Ok(()) = self.problems.changed() => {}
+            () = std::future::pending() => {}
+        }
+        self.is_fresh = true;
+    }
 }
 
 impl Agent {
-    /// Runs until there is nothing to do, which on a worker is never. Calls `ready` once the files are there.
+    /// Runs until the future is dropped, unless the store refuses this machine. Calls `ready` once the files are there.
     pub async fn run(&self, ready: impl FnOnce()) -> Result<(), CommandError> {
         let settings: Option<AgentSettings> = self.read(SETTINGS)?;
         let settings =
             settings.ok_or_else(|| CommandError::Invalid(format!("there is no `{SETTINGS}`")))?;
+        let token = settings.token.as_deref().map(str::parse).transpose();
+        let token = token.map_err(|error| CommandError::Invalid(format!("{error}")))?;
+
         let id = self.host.machine_id()?;
-        match settings.token.as_deref().map(str::parse).transpose() {
-            Ok(Some(token)) => Box::pin(worker::run(self, &id, (token, &settings), ready)).await,
-            Ok(None) => {
+        let keeper = Box::pin(Keeper::open(self, &id, &settings)).await;
+        let (outcome, problems) = (keeper.outcome.subscribe(), self.problems.clone());
+        let news = News { id: &id, outcome, problems, is_fresh: true };
+        let role = async {
+            let Some(token) = token else {
                 ready();
-                holder::run(self, &id, &settings).await
-            }
-            Err(error) => Err(CommandError::Invalid(format!("{error}"))),
+                return Box::pin(holder::run(self, &settings, news)).await;
+            };
+            Box::pin(worker::run(self, (token, &settings), news, ready)).await
+        };
+
+        tokio::select! {
+            biased;
+            ended = role => ended,
+            never = Box::pin(keeper.run()) => match never {},
         }
     }
 
@@ -112,7 +158,7 @@ impl Agent {
         for problem in &problems {
             tracing::warn!("{problem}");
         }
-        let message = LoginMessage::new(&self.root.at("/"), "44-trust");
+        let message = LoginMessage::new(&self.root.at("/"), LOGIN_MESSAGE);
         if let Err(error) = message.set_for_config(&problems, &problems) {
             tracing::warn!("{}", chain(&error));
         }
@@ -123,17 +169,29 @@ impl Agent {
     async fn report(
         &self,
         store: &Store,
-        id: &str,
         settings: &AgentSettings,
         rotation: Option<Rotation>,
+        news: &mut News<'_>,
     ) -> Result<(), CommandError> {
-        let hostname = self.host.hostname().unwrap_or_default();
+        let (id, has_secret) = (news.id, settings.token.is_none());
+        // A spare passes the question on to a member.
+        let statuses = if has_secret { store.statuses().await } else { Vec::new() };
+        let member = statuses.into_iter().find(|status| status.machine == id);
+
+        let Outcome { mut state, is_retired } = news.outcome.borrow().clone();
+        if is_retired {
+            return Ok(());
+        }
+        state.problems = news.problems.borrow().iter().take(PROBLEMS_MAX).cloned().collect();
         let own = Report {
-            hostname,
+            hostname: self.host.hostname().unwrap_or_default(),
             addresses: addresses(settings),
-            has_secret: settings.token.is_none(),
+            has_secret,
             rotation,
+            member: member.map(|status| status.member).unwrap_or_default(),
+            state: Some(state),
         };
+
         let path = format!("{REPORTS}/{id}");
         let (known, _) = store.read::<Option<Report>>(&path).await?;
         if known.is_none() && own.has_secret {
@@ -143,10 +201,11 @@ impl Agent {
                 }
             }
         }
-        if known.as_ref() == Some(&own) {
-            return Ok(());
+        if known.as_ref() != Some(&own) {
+            store.change(&path, |report: &mut Report| report.clone_from(&own)).await?;
         }
-        store.change(&path, |report: &mut Report| report.clone_from(&own)).await
+        news.is_fresh = false;
+        Ok(())
     }
 }
 

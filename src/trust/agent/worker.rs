@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use crate::agent::identity::{FORMAT, Identity};
-use crate::agent::{Agent, addresses, gateway};
+use crate::agent::{Agent, News, addresses, gateway};
 use crate::error::{Result, invalid};
 use crate::store::{Store, plain_client};
 use base::backoff::Backoff;
@@ -47,15 +47,17 @@ struct Worker<'a> {
     has_reported: bool,
     /// Step of a rotation in the last report.
     reported: Option<Rotation>,
+    news: News<'a>,
 }
 
 /// Runs until the future is dropped.
 pub(super) async fn run(
     agent: &Agent,
-    id: &str,
     (token, settings): (Token, &AgentSettings),
+    news: News<'_>,
     ready: impl FnOnce(),
 ) -> Result<()> {
+    let id = news.id;
     let identity = match agent.read::<Identity>(IDENTITY)? {
         Some(found) if found.format != FORMAT => {
             return invalid(format!("`{IDENTITY}` is from a newer version"));
@@ -87,6 +89,7 @@ pub(super) async fn run(
         members_seen_at: None,
         has_reported: false,
         reported: None,
+        news,
     };
     let (mut shown, mut backoff) = (None, Backoff::new(RETRY_DELAY, INTERVAL));
     loop {
@@ -98,7 +101,7 @@ pub(super) async fn run(
             INTERVAL
         };
         agent.show(&mut shown, problem);
-        sleep(pause).await;
+        timeout(pause, worker.news.changed()).await.ok();
     }
 }
 
@@ -143,10 +146,9 @@ impl Worker<'_> {
         if followed.is_err() && self.identity.awaits(&self.token) && self.join().await.is_ok() {
             followed = self.follow().await;
         }
-        joined.and(
-            followed
-                .map_err(|error| format!("this machine cannot use the store: {}", chain(&error))),
-        )
+        joined.and(followed.map_err(|error| {
+            format!("this machine cannot use the store, so it starts no unit: {}", chain(&error))
+        }))
     }
 
     async fn join(&mut self) -> Result<()> {
@@ -201,7 +203,10 @@ impl Worker<'_> {
         let taken = wanted.filter(|wanted| self.identity.authorities.contains_key(&wanted.to));
         if !self.has_reported || self.reported != taken {
             store.api.call::<()>(Call::Return, "", &addresses(self.settings)).await?;
-            self.agent.report(&store, &id, self.settings, taken.clone()).await?;
+            self.news.is_fresh = true;
+        }
+        if self.news.is_fresh {
+            self.agent.report(&store, self.settings, taken.clone(), &mut self.news).await?;
             (self.has_reported, self.reported) = (true, taken);
         }
         if self.members_seen_at.is_none_or(|at| at.elapsed() >= MEMBERS_INTERVAL) {

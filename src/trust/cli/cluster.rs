@@ -4,22 +4,28 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 
-use crate::cli::{group, is_confirmed, list, name_argument, option, switch, text, texts, verb};
+use crate::cli::{
+    cluster_folder, group, is_confirmed, list, name_argument, option, settings, switch, text,
+    texts, verb,
+};
 use crate::error::{CommandError, Result, invalid};
-use crate::founding::{self, Folder, MemberFile};
+use crate::founding::{self, MemberFile};
+use crate::machines;
 use crate::recovery::Recovery;
-use crate::rotation::{Absent, Owner};
+use crate::rotation::{Absent, Delivery, Owner};
 use crate::securing;
+use crate::settings::{Draft, values};
 use crate::store::Store;
-use base::cli::context::{self, Access, Contexts, Members, NAME_RULE, is_name};
+use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
-use base::cli::{environment, runtime};
-use provision::wire::trust;
-use rpc::wire::trust::{Call, MemberStatus, ROTATION, Rotation};
+use base::cli::runtime;
+use provision::wire::trust::{self, Membership};
+use rpc::wire::settings::MEMBERS;
+use rpc::wire::trust::{Call, MemberStatus};
 
 pub(super) fn command() -> Command {
     let name = |help: &'static str| Arg::new("name").value_name("NAME").help(help);
-    group("cluster", "Set up a secured cluster, change its secret, and recover it").subcommands([
+    group("cluster", "Set up a secured cluster, change its settings and its secret, and recover it").subcommands(settings::commands()).subcommands([
         verb("new", "Write the configs of a new cluster to the directory NAME, and its context")
             .args([
                 name_argument("NAME"),
@@ -57,7 +63,7 @@ pub(super) fn command() -> Command {
             option("secret-from", "FILE", "Config of a member").required(true),
             list("server", "HOSTS", "Members, as this computer reaches them").required(true),
         ]),
-        verb("config", "Update the member list in the configs and the context")
+        verb("config", "Update the members and the settings in the configs, and the context")
             .arg(name("Directory of the cluster [default: the name of the context]")),
         verb("recover", "On a member: recover from quorum loss, or restore a backup").args([
             option(
@@ -67,6 +73,7 @@ pub(super) fn command() -> Command {
             )
             .num_args(0..=1)
             .default_missing_value(""),
+            switch("plan", "Only say what the backup would stop or change").requires("from"),
             switch("yes", "Do not ask whether the other members are off"),
             option("data-dir", "DIR", "Data directory of the store")
                 .default_value("/var/lib/etcd2"),
@@ -74,6 +81,8 @@ pub(super) fn command() -> Command {
         verb("rotate", "Rotate the secret without downtime").args([
             name("Directory of the cluster [default: the name of the context]"),
             switch("yes", "Do not ask whether the listed workers and people keep their access")
+                .conflicts_with("finish"),
+            switch("by-ssh", "Give the new secret to the members by ssh, in place of a new config")
                 .conflicts_with("finish"),
             switch("finish", "End the old secret, once all machines have the new one"),
             switch("force", "Leave the machines behind that do not have it").requires("finish"),
@@ -89,6 +98,9 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
+    if ["set", "settings"].contains(&verb) {
+        return settings::run(verb, matches, output);
+    }
     if verb == "secure" {
         let store = Store::of_user()?;
         runtime::on_this_thread(securing::secure(&store, matches.get_flag("now")))?;
@@ -96,35 +108,36 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         return Ok(());
     }
     if verb == "recover" {
-        let recovery = Recovery { data_dir: text(matches, "data-dir").into() };
+        let data_dir = text(matches, "data-dir").into();
+        let recovery = Recovery { data_dir, store: Store::of_user().ok() };
         let from = matches.get_one::<String>("from").map(String::as_str);
+        if let Some(from) = from.filter(|_| matches.get_flag("plan")) {
+            return runtime::on_this_thread(Box::pin(recovery.plan(from, output)));
+        }
         let confirm = |output: &mut Output| {
             matches.get_flag("yes") || is_confirmed("Are the other members off?", output)
         };
         return runtime::on_this_thread(Box::pin(recovery.run(from, output, confirm)));
     }
     let contexts = Contexts::of_user()?;
-    let given = Some(text(matches, "name").trim_end_matches('/').to_owned())
-        .filter(|name| !name.is_empty());
-    let name =
-        given.or_else(|| environment::variable(context::VARIABLE)).or_else(|| contexts.current());
-    let name = name.ok_or(CommandError::NoContext)?;
-    if !is_name(&name) {
-        return invalid(format!("`{name}` cannot name a cluster: {NAME_RULE}"));
-    }
-    let mut owner = Owner { name: &name, folder: Folder(PathBuf::from(&name)), contexts, output };
+    let (name, folder) = cluster_folder(text(matches, "name"), &contexts)?;
+    let mut owner = Owner { name: &name, folder, contexts, output };
     match verb {
         "new" => new(&mut owner, matches),
         "adopt" => runtime::on_this_thread(adopt(&mut owner, matches)),
-        "config" => runtime::on_this_thread(config(&mut owner)),
+        "config" => runtime::on_this_thread(Box::pin(config(&mut owner))),
         "reseal" => runtime::on_this_thread(owner.reseal()),
         _ if matches.get_flag("finish") => {
             let absent = if matches.get_flag("force") { Absent::Leave } else { Absent::Await };
             runtime::on_this_thread(Box::pin(owner.finish(absent)))
         }
-        _ => runtime::on_this_thread(owner.begin(|output| {
-            matches.get_flag("yes") || is_confirmed("Do you know all of them?", output)
-        })),
+        _ => {
+            let delivery =
+                if matches.get_flag("by-ssh") { Delivery::Ssh } else { Delivery::Config };
+            runtime::on_this_thread(Box::pin(owner.begin(delivery, |output| {
+                matches.get_flag("yes") || is_confirmed("Do you know all of them?", output)
+            })))
+        }
     }
 }
 
@@ -141,10 +154,7 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
         member = founding::with_acme(&member, email)?;
     }
     if let Some(place) = matches.get_one::<String>("backup") {
-        let set =
-            |name| Some((name, environment::variable(name).filter(|value| !value.is_empty())?));
-        let variables: Vec<_> = founding::S3_VARIABLES.into_iter().filter_map(set).collect();
-        member = founding::with_backups(&member, place, &variables)?;
+        member = founding::with_backups(&member, place, &values::backup_variables(place)?);
     }
     let mut worker = founding::worker_config(&secret, &members, &ssh_keys)?;
     if let Some(url) = matches.get_one::<String>("update-server") {
@@ -206,11 +216,15 @@ async fn adopt(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
         return Err(CommandError::ContextExists(owner.name.to_owned()));
     }
     if !MemberFile::read(&owner.folder.member()).is_ok_and(|known| known.secret == file.secret) {
-        let worker = founding::worker_config(
+        let mut worker = founding::worker_config(
             &file.secret,
             &store.advertised().await?,
             &file.config.ssh_authorized_keys,
         )?;
+        let mut lines = file.config.coreos.update.settings.iter();
+        if let Some(server) = lines.find(|line| line.variable == "SERVER") {
+            worker = founding::with_update_server(&worker, &server.value).unwrap_or(worker);
+        }
         owner.folder.create(&file.text, &worker)?;
     }
     select(owner, &access)?;
@@ -224,18 +238,36 @@ async fn adopt(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
     Ok(())
 }
 
-async fn config(owner: &mut Owner<'_>) -> Result<()> {
+/// Brings the directory and the context up to date.
+pub(super) async fn config(owner: &mut Owner<'_>) -> Result<()> {
     let mut context = owner.contexts.open(owner.name)?;
     let access = context.access()?;
     let store = Store::with_access(&access).await?;
-    // A member that is cut off may list members of long ago.
-    store.read::<Option<Rotation>>(ROTATION).await?;
+    store.check_folder(&owner.folder)?;
+    store.check_context(Some(&context)).await?;
+    // It needs a quorum. A member that is cut off may list members of long ago.
+    let settings = Draft::read(&store).await?.before;
     if let Some(member) = store.members().await?.iter().find(|member| member.client_urls.is_empty())
     {
         return invalid(format!("the member {} has not started; try again later", member.id));
     }
-    let mut members = store.advertised().await?;
-    members.hosts.sort();
+
+    let running = store.advertised().await?;
+    let listed = match MemberFile::read(&owner.folder.member())?.config.coreos.membership {
+        Membership::Member(listed) => listed,
+        Membership::Absent | Membership::Worker(..) => Members::default(),
+    };
+    let wanted = settings.get(&MEMBERS).unwrap_or(listed.hosts.len());
+    if running.hosts.len() < wanted {
+        owner.output.complain(format_args!(
+            "warning: the store has only {0} of {wanted} members; `corebox cluster set members={0}` keeps it so small",
+            running.hosts.len()
+        ));
+    }
+    // With a number in the settings, the list needs no machine that may be gone for good.
+    let least = if settings.get(&MEMBERS).is_some() { 0 } else { wanted };
+    let members = founding::padded(running, &listed, least);
+
     let mut changed = Vec::new();
     for path in [owner.folder.member(), owner.folder.worker()] {
         let Some(text) = founding::with_members(&founding::read(&path)?, &members) else {
@@ -247,6 +279,8 @@ async fn config(owner: &mut Owner<'_>) -> Result<()> {
         changed.push((path, text));
     }
     changed.iter().try_for_each(|(path, text)| founding::write(path, text))?;
+    owner.folder.write_settings(&store, &settings).await?;
+    owner.folder.pin_new(&machines::list(&store).await?)?;
     owner.output.line(format_args!(
         "The configs in {} name the members {}.",
         owner.name,

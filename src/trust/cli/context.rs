@@ -16,7 +16,9 @@ use base::cli::output::{Listing, Output, format_argument};
 use base::cli::{environment, runtime};
 use base::net::tls::{Holder, Issued, certified_key};
 use provision::wire::trust;
-use rpc::wire::trust::{CLIENTS, Call, Client, ROTATION, Rotation, Step};
+use rpc::wire::trust::{
+    CLIENTS, Call, Client, ClusterIdentity, IDENTITY, ROTATION, Rotation, Step,
+};
 
 /// Longest exported context. It has about 2 KiB.
 const EXPORT_BYTES_MAX: u64 = 1 << 20;
@@ -61,7 +63,7 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
     let contexts = Contexts::of_user()?;
-    let in_use = environment::variable(context::VARIABLE).or_else(|| contexts.current());
+    let in_use = contexts.in_use();
     let name = text(matches, "name");
     let open = || -> Result<Context> {
         let name = Some(name).filter(|name| !name.is_empty()).or(in_use.as_deref());
@@ -122,7 +124,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         }
         _ => {
             let context = open()?;
-            let access = runtime::on_this_thread(refresh(context.access()?))?;
+            let access = runtime::on_this_thread(refresh(&context))?;
             contexts.save(&context.name, &access)?;
             output.line(format_args!("The context {} is up to date.", context.name));
         }
@@ -185,8 +187,16 @@ fn import(file: &str) -> Result<Access> {
     )
 }
 
-async fn refresh(mut access: Access) -> Result<Access> {
+/// Makes the store that answers now the context's own, also if it was founded again.
+async fn remember_cluster(context: &Context, store: &Store) -> Result<()> {
+    let identity = store.read::<Option<ClusterIdentity>>(IDENTITY).await?.0;
+    Ok(identity.map_or(Ok(()), |identity| context.save_cluster(&identity))?)
+}
+
+async fn refresh(context: &Context) -> Result<Access> {
+    let mut access = context.access()?;
     let store = Store::with_access(&access).await?;
+    remember_cluster(context, &store).await?;
     let own = Holder::parse(&access.own.certificate)?;
     let rotation = store.read::<Option<Rotation>>(ROTATION).await?.0;
     let renewed = store.read::<Client>(&format!("{CLIENTS}/{}", own.subject.name)).await?.0.renewed;

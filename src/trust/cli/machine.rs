@@ -1,33 +1,80 @@
-//! `corebox machine`: lists the machines with their standing, and revokes a worker.
+//! `corebox machine`: lists the machines with their standing, and takes one out or brings it back.
 
 use std::io::{self, IsTerminal as _};
 
 use clap::{ArgMatches, Command};
 
-use crate::cli::{format, group, is_confirmed, name_argument, switch, text, token, verb};
+use crate::cli::{
+    cluster, cluster_folder, format, group, is_confirmed, name_argument, option, settings, switch,
+    text, token, verb,
+};
 use crate::error::{CommandError, Result};
 use crate::machines::{self, Machine, Standing};
+use crate::retirement::{Data, Retirement};
+use crate::rotation::Owner;
 use crate::store::Store;
+use base::cli::context::Contexts;
 use base::cli::output::{Listing, Output, format_argument};
 use base::cli::runtime;
+use base::exit::chain;
 
 pub(super) fn command() -> Command {
-    group("machine", "List machines and revoke workers").subcommands([
+    let machine = || {
+        name_argument("MACHINE").help("Its hostname, its address, its id, or the beginning of that")
+    };
+    group("machine", "List, retire and revoke machines").subcommands([
         verb("list", "List the machines, and show which have the secret").arg(format_argument()),
-        verb("revoke", "Revoke a worker permanently, and move its units")
-            .arg(name_argument("MACHINE").help("Its hostname, its id, or the beginning of that"))
-            .arg(switch("yes", "Do not ask about the data that it has")),
+        verb("retire", "Move the units of a machine, and remove it for good; it may be dead").args(
+            [
+                machine(),
+                switch("abandon-data", "Also if it has data, whose units then wait"),
+                switch("yes", "Do not ask"),
+            ],
+        ),
+        verb("revoke", "Revoke a worker at once, and move its units")
+            .args([machine(), switch("yes", "Do not ask about the data that it has")]),
+        verb(
+            "configure",
+            "Give the present secret or token to a machine with an old config, by ssh",
+        )
+        .args([
+            name_argument("ADDRESS"),
+            option("role", "ROLE", "A member gets the cluster's secret")
+                .value_parser(["member", "worker"])
+                .required(true),
+            option(
+                "directory",
+                "DIR",
+                "Directory of the cluster [default: the name of the context]",
+            ),
+            switch("yes", "Do not ask about its host key"),
+        ]),
     ])
 }
 
 pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
+    let (name, asks) =
+        (text(matches, "name"), || io::stdin().is_terminal() && !matches.get_flag("yes"));
+    if verb == "configure" {
+        let contexts = Contexts::of_user()?;
+        let (cluster, folder) = cluster_folder(text(matches, "directory"), &contexts)?;
+        let mut owner = Owner { name: &cluster, folder, contexts, output };
+        let confirm = |output: &mut Output| {
+            matches.get_flag("yes") || is_confirmed("Does its console show this host key?", output)
+        };
+        let is_worker = text(matches, "role") == "worker";
+        return runtime::on_this_thread(Box::pin(owner.configure((name, is_worker), confirm)));
+    }
+
     let store = Store::of_user()?;
+    if verb == "retire" {
+        let data = if matches.get_flag("abandon-data") { Data::Abandon } else { Data::Refuse };
+        return runtime::on_this_thread(Box::pin(retire(&store, (name, data), asks(), output)));
+    }
     runtime::on_this_thread(async {
         let all = machines::list(&store).await?;
         if verb == "revoke" {
-            let machine = machines::find(all, text(matches, "name"))?;
-            let asks = io::stdin().is_terminal() && !matches.get_flag("yes");
-            return revoke(&store, &machine, asks, output).await;
+            return revoke(&store, &machines::find(&all, name)?, asks(), output).await;
         }
         let cells = |machine: &Machine| {
             let standing = match machine.standing {
@@ -50,6 +97,38 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     })
 }
 
+async fn retire(
+    store: &Store,
+    (name, data): (&str, Data),
+    asks: bool,
+    output: &mut Output,
+) -> Result<()> {
+    store.check_context(settings::store_context().as_ref()).await?;
+    let retirement = Retirement::plan(store, name, data).await?;
+    let machine = &retirement.machine;
+    if asks && !is_confirmed(&format!("Retire {} for good?", machine.label()), output) {
+        return Err(CommandError::NotAgreed("corebox machine retire --yes"));
+    }
+
+    let store = retirement.run(store, output).await?;
+    if machine.standing != Standing::Secret {
+        return Ok(());
+    }
+    settings::advise_on_members(&store, output).await?;
+
+    let contexts = Contexts::of_user()?;
+    if let Some((name, folder)) = contexts.in_use().zip(settings::folder(&store))
+        && let Err(error) =
+            cluster::config(&mut Owner { name: &name, folder, contexts, output }).await
+    {
+        output.complain(format_args!(
+            "warning: run `corebox cluster config` later: {}",
+            chain(&error)
+        ));
+    }
+    Ok(())
+}
+
 async fn revoke(store: &Store, machine: &Machine, asks: bool, output: &mut Output) -> Result<()> {
     if machine.standing == Standing::Secret {
         return Err(CommandError::HasSecret(machine.label()));
@@ -64,7 +143,7 @@ async fn revoke(store: &Store, machine: &Machine, asks: bool, output: &mut Outpu
             data.join(", ")
         ));
         if asks && !is_confirmed("Revoke it now?", output) {
-            return Err(CommandError::NotConfirmed);
+            return Err(CommandError::NotAgreed("corebox machine revoke --yes"));
         }
     }
 
@@ -73,6 +152,7 @@ async fn revoke(store: &Store, machine: &Machine, asks: bool, output: &mut Outpu
         output.complain(format_args!("warning: {warning}"));
     }
     machines::forget(store, &machine.id).await?;
+    store.notify("access", &machine.name(), "is revoked").await;
     output.line(format_args!(
         "{} is revoked. Its units{} start elsewhere; turn it off, since they go on there.",
         machine.label(),

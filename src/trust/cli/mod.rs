@@ -5,15 +5,26 @@ mod agent;
 mod cluster;
 mod context;
 mod machine;
+mod settings;
 mod token;
 
+use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
+use std::path::Path;
+use std::pin::Pin;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use tokio::sync::watch;
 
-use crate::error::Result;
+use crate::error::{CommandError, Result, invalid};
+use crate::founding::Folder;
+use base::cli::context::{Contexts, NAME_RULE, is_name};
 use base::cli::output::{Format, Output};
 use base::exit::{Exit, report};
+use rpc::wire::report::OwnProblem;
+
+/// Function that keeps finding the problems of this machine. `corebox status` has it, which stands above this crate.
+pub type Watcher = fn(watch::Sender<Vec<OwnProblem>>) -> Pin<Box<dyn Future<Output = Infallible>>>;
 
 /// Describes the commands.
 pub fn commands() -> [Command; 6] {
@@ -28,14 +39,19 @@ pub fn commands() -> [Command; 6] {
 }
 
 /// Runs one of the commands. Returns `None` for another name.
-pub fn run(name: &str, matches: &ArgMatches, output: &mut Output) -> Option<Exit> {
+pub fn run(
+    name: &str,
+    matches: &ArgMatches,
+    watcher: Watcher,
+    output: &mut Output,
+) -> Option<Exit> {
     let verb: fn(&str, &ArgMatches, &mut Output) -> Result<()> = match name {
         "cluster" => cluster::run,
         "context" => context::run,
         "access" => access::run,
         "token" => token::run,
         "machine" => machine::run,
-        agent::NAME => return Some(agent::run()),
+        agent::NAME => return Some(agent::run(matches, watcher, output)),
         _ => return None,
     };
     let (word, matches) = matches.subcommand()?;
@@ -68,6 +84,21 @@ fn list(name: &'static str, shown: &'static str, help: &'static str) -> Arg {
 
 fn switch(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).help(help).action(ArgAction::SetTrue)
+}
+
+/// Returns the directory at a typed path, or else that of the context in use, with the name of its context.
+fn cluster_folder(typed: &str, contexts: &Contexts) -> Result<(String, Folder)> {
+    let given = Some(typed.to_owned()).filter(|path| !path.is_empty());
+    let typed = given.or_else(|| contexts.in_use()).ok_or(CommandError::NoContext)?;
+
+    // `.` and `..` have no name of their own.
+    let path = Path::new(&typed);
+    let whole = if path.file_name().is_some() { path.to_owned() } else { path.canonicalize()? };
+    let name = whole.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    if !is_name(&name) {
+        return invalid(format!("`{name}` cannot name a cluster: {NAME_RULE}"));
+    }
+    Ok((name, Folder(path.components().collect())))
 }
 
 /// Asks a user at a terminal. Elsewhere the answer is no.

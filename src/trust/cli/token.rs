@@ -53,8 +53,10 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     runtime::on_this_thread(async {
         match verb {
             "new" => {
-                output
-                    .line(store.api.call::<String>(Call::NewToken, "", &request(matches)?).await?);
+                let token: String = store.api.call(Call::NewToken, "", &request(matches)?).await?;
+                let id = token.parse().map(|token: Token| token.id).unwrap_or_default();
+                store.notify("access", &format!("the token {id}"), "is new").await;
+                output.line(token);
             }
             "list" => {
                 let cells = |row: &Row| {
@@ -94,6 +96,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
                 } else {
                     document::remove(&store.keys, &path).await?;
                 }
+                store.notify("access", &format!("the token {id}"), "is revoked").await;
                 output.line(format_args!("The token {id} is revoked."));
             }
         }

@@ -11,8 +11,12 @@ use base::env_file;
 use base::host::Host;
 use base::net::tls::TlsFiles;
 
-/// Files with settings. The first two belong to the machine, the others to the system.
-const FILES: [&str; 4] = [
+/// File with the settings of the cluster, which its trust agent writes.
+pub const OF_CLUSTER: &str = "/etc/corebox/settings/update.conf";
+
+/// Files with settings. The second and the third belong to the machine, the last two to the system.
+const FILES: [&str; 5] = [
+    OF_CLUSTER,
     "/etc/coreos/update.conf",
     FLATCAR,
     "/usr/share/coreos/update.conf",
@@ -129,7 +133,7 @@ fn merged(host: &dyn Host, paths: &[&str]) -> BTreeMap<String, String> {
 
 /// Warns of the lines in the machine's files that set nothing.
 pub fn warn_of_bad_line(host: &dyn Host) {
-    for path in &FILES[..2] {
+    for path in &FILES[1..3] {
         if let Some(line) =
             env_file::first_bad_line(&host.read(Path::new(path)).unwrap_or_default())
         {
@@ -138,7 +142,7 @@ pub fn warn_of_bad_line(host: &dyn Host) {
         if has_foreign_server(path, &merged(host, &[path])) {
             tracing::warn!(
                 "SERVER of {path} is for another system, and is not asked; name yours in {}",
-                FILES[0]
+                FILES[1]
             );
         }
     }
@@ -168,9 +172,9 @@ mod tests {
     #[test]
     fn first_file_with_a_setting_counts() {
         let host = MemoryHost::default();
-        host.write(FILES[0], "\u{feff}GROUP = beta  # ours\r\nREBOOT_STRATEGY=off\n".as_bytes());
-        host.write(FILES[2], b"GROUP=stable\nSERVER='https://update.example/v1/update/'\n");
-        host.write(FILES[3], b"COREOS_RELEASE_VERSION=0.2.0\nSERVER=http://other/\n");
+        host.write(FILES[1], "\u{feff}GROUP = beta  # ours\r\nREBOOT_STRATEGY=off\n".as_bytes());
+        host.write(FILES[3], b"GROUP=stable\nSERVER='https://update.example/v1/update/'\n");
+        host.write(FILES[4], b"COREOS_RELEASE_VERSION=0.2.0\nSERVER=http://other/\n");
         host.write(OEM_FILES[1], b"ID=qemu\nVERSION_ID=0.1\n");
         let config = Config::read(&host);
         assert_eq!(config.group, "beta");
@@ -178,9 +182,12 @@ mod tests {
         assert_eq!((config.version.as_str(), config.app_id.as_str()), ("0.2.0", APP_ID));
         assert_eq!(config.oem, ("qemu".to_owned(), "0.1".to_owned()));
         for disabled in ["SERVER=disabled", "SERVER="] {
-            host.write(FILES[0], disabled.as_bytes());
+            host.write(FILES[1], disabled.as_bytes());
             assert_eq!(Config::read(&host).server, None, "{disabled}");
         }
+
+        host.write(OF_CLUSTER, b"SERVER='http://cluster/'\n");
+        assert_eq!(Config::read(&host).server.as_deref(), Some("http://cluster/"));
     }
 
     #[test]
@@ -202,11 +209,11 @@ mod tests {
             assert_eq!(config.group, "beta");
             config.server.zip(Some(config.login.is_some()))
         };
-        host.write(FILES[2], b"SERVER=http://ours/\n");
+        host.write(FILES[3], b"SERVER=http://ours/\n");
         let ours = Some(("http://ours/".to_owned(), false));
         assert_eq!(server(FLATCAR, DISABLED), None);
         assert_eq!(server(FLATCAR, "https://nebraska.example/v1/update/"), ours);
-        assert_eq!(server(FILES[0], "https://public.update.flatcar-linux.net/v1/update/"), ours);
-        assert_eq!(server(FILES[0], "http://own/"), Some(("http://own/".to_owned(), true)));
+        assert_eq!(server(FILES[1], "https://public.update.flatcar-linux.net/v1/update/"), ours);
+        assert_eq!(server(FILES[1], "http://own/"), Some(("http://own/".to_owned(), true)));
     }
 }

@@ -42,7 +42,8 @@ const ABOUT: &str = "Load-balance HTTP requests, configured through the store";
 pub const APPLET: Applet =
     Applet { name: "vulcand", about: ABOUT, command: Flags::command, run: main, ..Applet::PLAIN };
 
-pub(super) const API_PORT: u16 = 8182;
+/// Default port of the API.
+pub const API_PORT: u16 = 8182;
 /// Id of the issuer of `-acme`, and of `vctl acme` by default.
 pub(super) const ISSUER: &str = "default";
 /// Name of the private key among the credentials of the image's unit.

@@ -158,7 +158,7 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
     assert_eq!(browser.value("document.body.textContent.includes('node1')").unwrap(), false);
     assert!(browser.console().unwrap().to_string().contains("401"));
     browser.open(&site.url).unwrap();
-    browser.sees("#problems", "All is well").unwrap();
+    browser.sees("#problems", "No problem is known. Unknown: network").unwrap();
 
     site.deploy("db", 1, "").run(LIMIT).unwrap();
     site.deploy("shop", 1, &route("shop.example", 4)).run(LIMIT).unwrap();

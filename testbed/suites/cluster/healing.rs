@@ -90,6 +90,43 @@ fn members_return_after_a_reinstall_a_move_and_a_replacement() {
 }
 
 #[test]
+fn first_member_returns_to_the_cluster_that_has_grown() {
+    let test_env = super::test_env("healing-grown");
+    let mut members = super::started_with(&test_env, &["a"], healing);
+    members[0].set("/paid", "yes").unwrap();
+    let others = ["b", "c"].map(|name| Member::new(&test_env, name).unwrap());
+    let list = members.iter().chain(&others).map(Member::listed).collect::<Vec<_>>().join(",");
+    for other in others {
+        members.push(healing(other.flag("initial-cluster", &list)));
+        members.last_mut().unwrap().start_healthy().unwrap();
+        are_members(&Vec::from_iter(&members));
+    }
+
+    reinstall(&mut members[0]);
+    // On a slow computer it founds a cluster first, and then leaves that.
+    wait::until("its first write", START, || members[0].value("/paid")).unwrap();
+    are_members(&Vec::from_iter(&members));
+}
+
+#[test]
+fn copy_of_a_running_member_changes_no_entry() {
+    let (test_env, mut members, operator) = started("healing-copy");
+    are_members(&Vec::from_iter(&members));
+    let list = members.iter().map(Member::listed).collect::<Vec<_>>().join(",");
+    let mut copy = healing(Member::new(&test_env, "d").unwrap().flag("initial-cluster", &list));
+    members[1].kill();
+    operator.run(&format!("cp -aT {} {}", members[1].data.display(), copy.data.display())).unwrap();
+    members[1].start_healthy().unwrap();
+    let before = listed(&members[0]);
+
+    copy.start().unwrap();
+    logs(&copy, "this member cannot move");
+    copy.kill();
+    members[0].set("/later", "yes").unwrap();
+    assert_eq!(listed(&members[0]), before);
+}
+
+#[test]
 fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
     let (_, mut members, operator) = started("healing-survivor");
     let said = operator.refused(&recover(&members[0], "--yes")).unwrap();

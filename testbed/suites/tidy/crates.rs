@@ -9,8 +9,13 @@ use testbed::process::Program;
 /// Crates that every product may use. Each of them uses only those before it.
 const SHARED: [&str; 3] = ["base", "rpc", "store"];
 /// Products that use another one. `docs/architecture.md` has the reasons.
-const EXCEPTIONS: [(&str, &str); 4] =
-    [("etcdctl", "etcd"), ("kubernetes", "provision"), ("trust", "provision"), ("update", "fleet")];
+const EXCEPTIONS: [(&str, &str); 5] = [
+    ("etcdctl", "etcd"),
+    ("kubernetes", "provision"),
+    ("trust", "provision"),
+    ("trust", "update"),
+    ("update", "fleet"),
+];
 
 /// Licences that allow a static binary under Apache-2.0.
 const LICENCES: &str =

@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -183,6 +184,7 @@ impl Handshake {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             tracing::debug!(from, %error, "TLS connection ended during the handshake");
         } else {
+            self.tls.shared.refusals.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(from, %error, "TLS connection refused");
         }
     }

@@ -246,8 +246,24 @@ impl Authority {
     /// Returns a certificate with a role for a public key, as [`Holder`](super::Holder) spells it. It never expires,
     /// so no clock and no long absence locks its holder out.
     pub fn certify(&self, public_key: &str, name: &str, role: Role) -> io::Result<String> {
+        self.certify_until(public_key, name, role, None)
+    }
+
+    /// Like [`Self::certify`], but the certificate may end with the day of a Unix time, in UTC.
+    pub fn certify_until(
+        &self,
+        public_key: &str,
+        name: &str,
+        role: Role,
+        end: Option<u64>,
+    ) -> io::Result<String> {
+        // The validity begins with the second day of 1970.
+        let day = |end: u64| (end / DAY_SECS.unsigned_abs()).saturating_sub(1).try_into().ok();
+        let days = end.and_then(day).map_or(FOR_EVER.days, |days: u32| days.min(FOR_EVER.days));
+
         let subject = Subject { name: name.to_owned(), hosts: Vec::new() };
-        self.certify_in(Some(&role.organization()), public_key, &subject, FOR_EVER)
+        let validity = Validity { days, ..FOR_EVER };
+        self.certify_in(Some(&role.organization()), public_key, &subject, validity)
     }
 
     /// Returns a certificate for a public key, whose holder may belong to an organization.

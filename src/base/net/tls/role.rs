@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::clock::Timestamp;
 use crate::net::tls::Holder;
 
 /// Protocol by which a machine without a certificate asks for one (RFC 7301).
@@ -64,17 +65,25 @@ pub struct RoleHolder {
     pub public_key: String,
     /// Address that it connects from.
     pub from: Option<IpAddr>,
+    /// End of its certificate.
+    pub valid_until: Timestamp,
 }
 
 impl RoleHolder {
     /// Reads a certificate in DER. Returns `None` if it has no role.
     pub(super) fn of(certificate: &[u8], from: Option<IpAddr>) -> Option<Self> {
-        let Holder { subject, role, public_key, .. } = Holder::of(certificate)?;
-        Some(Self { role: role?, name: subject.name, public_key, from })
+        let Holder { subject, role, public_key, valid_until, .. } = Holder::of(certificate)?;
+        Some(Self { role: role?, name: subject.name, public_key, from, valid_until })
     }
 
     pub(super) const fn joining(from: Option<IpAddr>) -> Self {
-        Self { role: Role::Joining, name: String::new(), public_key: String::new(), from }
+        Self {
+            role: Role::Joining,
+            name: String::new(),
+            public_key: String::new(),
+            from,
+            valid_until: Timestamp::EPOCH,
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -103,6 +103,7 @@ pub(super) struct Shared {
     pub(super) connections: Connections,
     /// `true` while all listeners also serve clients without TLS.
     pub(super) serves_plain: AtomicBool,
+    pub(super) refusals: AtomicU64,
 }
 
 /// Configuration from the files.
@@ -181,6 +182,11 @@ impl ServerTls {
                 }
             }
         }
+    }
+
+    /// Returns the number of handshakes that one of the sides has refused.
+    pub fn refusals(&self) -> u64 {
+        self.shared.refusals.load(Ordering::Relaxed)
     }
 
     /// Also serves clients without TLS, until [`Self::close_plain`].

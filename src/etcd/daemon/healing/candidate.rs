@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::healing::{Claim, Verdict};
@@ -22,17 +22,25 @@ use crate::proxy::peer_urls_file::PeerUrlsFile;
 use base::backoff::Backoff;
 use base::http::listen;
 use base::limits::STOP_GRACE;
+use base::net::tls::ServerTls;
 use base::tasks::Tasks;
 
 /// Delays between two rounds.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
+/// Time for which a machine that lists only itself waits for a call, beyond the timeout of one. A cluster that has
+/// grown calls each second.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which it waits after a call with other certificates. Members of 0.2.0 call only every ten seconds.
+const FOREIGN_CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Result of one round.
 enum Found {
     Place(Identity),
     /// The cluster has enough members.
     NotNeeded,
+    Retired,
     /// Nothing, for this reason.
     Nothing(String),
 }
@@ -41,6 +49,10 @@ struct Candidate<'a> {
     healer: &'a Healer,
     data: &'a DataDir,
     own: Arc<Mutex<Standing>>,
+    /// TLS of the peer port.
+    tls: Option<ServerTls>,
+    /// Number of its refusals, and the time from which this machine may found a cluster alone.
+    quiet: Mutex<(u64, Instant)>,
 }
 
 /// Waits until the machine has an identity, a recovery is taken, or `stop`.
@@ -57,11 +69,13 @@ pub(super) async fn run(
     let own = Arc::new(Mutex::new(own));
     let (tasks, shown) = (Tasks::default(), own.clone());
     let router = healer.exchange.describing(move || shown.lock().clone());
-    for incoming in bind_peers(config, context).await?.0 {
+    let (peers, tls) = bind_peers(config, context).await?;
+    for incoming in peers {
         listen::serve(incoming, router.clone(), &tasks);
     }
     let ready = notify_ready(context, &tasks);
-    let candidate = Candidate { healer, data, own };
+    let quiet = Mutex::new((0, Instant::now() + healer.exchange.timeout + CALL_TIMEOUT));
+    let candidate = Candidate { healer, data, own, tls, quiet };
     let ended = tokio::select! {
         biased;
         () = stop.cancelled() => Ok(None),
@@ -117,6 +131,7 @@ impl Candidate<'_> {
     ) -> Result<Option<Identity>, RunError> {
         let (healer, context) = (self.healer, &self.healer.context);
         let (mut backoff, mut spare) = (Backoff::new(DELAY_MIN, DELAY_MAX), None::<Spare>);
+        let forwarding = tasks.child();
         loop {
             // An address or a DNS record may come late.
             let config = healer.located().await;
@@ -131,10 +146,16 @@ impl Candidate<'_> {
             match Box::pin(self.find_place(&config, &own, &others)).await? {
                 Found::Place(identity) => return Ok(Some(identity)),
                 Found::Nothing(why) => healer.report(&why),
+                Found::Retired => {
+                    healer.report("this machine is retired; `corebox reset` gives it a new id");
+                    forwarding.stop();
+                    ready.cancel();
+                    return std::future::pending().await;
+                }
                 Found::NotNeeded => {
                     healer.report("spare: forwards its clients until a member is lost");
                     if spare.is_none() {
-                        spare = Some(Spare::start(&config, context, tasks).await?);
+                        spare = Some(Spare::start(&config, context, &forwarding).await?);
                     }
                 }
             }
@@ -169,10 +190,12 @@ impl Candidate<'_> {
             peer_urls: own.peer_urls.clone(),
             was_member: false,
             size: own.listed.len(),
+            machine: healer.machine.clone(),
         };
         Ok(match healer.exchange.claim(best, cluster.id, claim).await {
             Some(Verdict::Member) => Found::Place(with(&cluster.members).joining()),
             Some(Verdict::NotNeeded) => Found::NotNeeded,
+            Some(Verdict::Retired) => Found::Retired,
             Some(Verdict::Wait(why)) => Found::Nothing(why),
             Some(Verdict::Removed) => {
                 self.data.forget_candidate()?;
@@ -185,6 +208,22 @@ impl Candidate<'_> {
         })
     }
 
+    /// Returns the reason to believe that a cluster may still expect this machine.
+    fn expected_call(&self) -> Option<&'static str> {
+        let (refusals, mut quiet) =
+            (self.tls.as_ref().map_or(0, ServerTls::refusals), self.quiet.lock());
+        if refusals > quiet.0 {
+            *quiet = (refusals, Instant::now() + FOREIGN_CALL_TIMEOUT);
+        }
+
+        (Instant::now() < quiet.1).then_some(if refusals == 0 {
+            "waiting for the call of a cluster that may have had this member"
+        } else {
+            "machines with other certificates call this one, so it founds no cluster; if the secret was rotated, run \
+             `corebox machine configure`"
+        })
+    }
+
     /// Founds a cluster if all listed machines are empty.
     async fn found(&self, config: &Config, own: &Standing, others: &[Standing]) -> Found {
         let cluster = match founding(own, others) {
@@ -194,6 +233,10 @@ impl Candidate<'_> {
             Ok(cluster) => cluster,
             Err(why) => return Found::Nothing(why),
         };
+        if let Some(why) = self.expected_call().filter(|_| own.listed.len() == 1) {
+            return Found::Nothing(why.to_owned());
+        }
+
         // Two equal rounds prove that all were empty at the same moment.
         let again = self.healer.exchange.round(own).await;
         if newest(&again).is_some() || founding(own, &again).as_ref() != Ok(&cluster) {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use axum::Router;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::consensus::healing::{Claim, Verdict};
@@ -33,19 +33,22 @@ use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, Identity};
 use crate::daemon::healing::exchange::Exchange;
 use crate::daemon::healing::recover::Recovery;
-use crate::daemon::healing::standing::{Belonging, Standing, newest, reason_to_leave};
+use crate::daemon::healing::standing::{
+    Belonging, Standing, founded_again, newest, reason_to_leave,
+};
 use crate::daemon::own_entry;
 use crate::daemon::run::{Context, Notification, RunError, run_member, to_members};
 use crate::proxy::peer_urls_file::PeerUrlsFile;
 use crate::trust::securing::encrypted;
+use base::disk;
 use base::http::client::HttpClient;
 use base::url::Url;
 use rpc::wire::recovery::Source;
 
-/// Time between two looks of a member at its own state.
+/// Time between two rounds of a member.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two rounds of a member for which all is well.
-const QUIET_INTERVAL: Duration = Duration::from_secs(10);
+
+const MACHINE_ID: &str = "/etc/machine-id";
 
 /// State of a healing machine that outlasts its roles.
 #[derive(Debug)]
@@ -61,8 +64,10 @@ pub struct Healer {
     reported: Mutex<String>,
     /// `true` from a candidate's success until its first start as a member.
     has_new_id: AtomicBool,
-    /// `true` from a recovery until the member serves its clients.
-    is_recovering: AtomicBool,
+    /// Source of a recovery, until the member serves its clients.
+    recovered: Mutex<Option<Source>>,
+    /// Id of this machine; empty if it has none.
+    pub(super) machine: String,
 }
 
 /// Runs a machine until `stop`: as a member whenever it has a place.
@@ -104,7 +109,9 @@ impl Healer {
             callers: Mutex::default(),
             superseded: tokio::sync::watch::Sender::default(),
         });
+        let machine = disk::read(&*context.seams.disk, MACHINE_ID.as_ref()).unwrap_or_default();
         Ok(Self {
+            machine: String::from_utf8_lossy(&machine).trim().to_owned(),
             config,
             context,
             listed,
@@ -112,8 +119,14 @@ impl Healer {
             leaves: Mutex::default(),
             reported: Mutex::default(),
             has_new_id: AtomicBool::new(false),
-            is_recovering: AtomicBool::new(false),
+            recovered: Mutex::default(),
         })
+    }
+
+    /// Returns the number of members that the settings list, or that a discovery URL had for a founder.
+    pub(super) fn size(&self, identity: &Identity) -> usize {
+        let founders = if identity.joins { 0 } else { identity.members.len() };
+        if self.listed.is_empty() { founders } else { self.listed.len() }
     }
 
     /// Returns `true` if the member that starts now is the first with its id.
@@ -124,7 +137,8 @@ impl Healer {
     /// Takes the role that the data directory has, until it changes.
     async fn run_once(self: &Arc<Self>, stop: &CancellationToken) -> Result<(), RunError> {
         let Some(config) = stop.run_until_cancelled(self.located()).await else { return Ok(()) };
-        self.is_recovering.store(self.recovery(&config).finish().await?, Ordering::Relaxed);
+        let recovered = self.recovery(&config).finish().await?;
+        *self.recovered.lock() = recovered;
         let data = DataDir::open(self.context.seams.disk.clone(), &config.data_dir)?;
         let Some(identity) = data.read_identity().transpose() else {
             return candidate::run(self, &config, &data, stop).await;
@@ -269,45 +283,36 @@ impl Healer {
     ) {
         let (describe, recovery) =
             (self.describer(member, identity, config), self.recovery(config));
-        let (mut serve, mut next_round, mut known) = (Some(serve), Instant::now(), Vec::new());
+        let mut serve = Some(serve);
         let why = loop {
             let own = describe();
             let Some(cluster) = &own.cluster else { return };
-            // The way to TLS changes the scheme in steps of its own.
-            let has_moved = cluster
-                .members
-                .iter()
-                .any(|(id, peer)| *id == own.id && !same_places(&peer.peer_urls, &own.peer_urls));
-            let needs_claim = has_moved || cluster.leader.is_none();
-            let has_changed = std::mem::replace(&mut known, cluster.members.clone()) != known;
-            if needs_claim
-                || has_changed
-                || Instant::now() >= next_round
-                || recovery.requested().is_some()
-            {
-                next_round = Instant::now() + QUIET_INTERVAL;
-                let others = self.exchange.round(&own).await;
-                // The round may have taken seconds.
-                let own = describe();
-                if let Some(why) =
-                    own.cluster.as_ref().and_then(|cluster| reason_to_leave(cluster, &others))
-                {
-                    break why;
-                }
-                if recovery.take(&own, &others) {
-                    return;
-                }
-                if let Some(serve) = serve.take() {
-                    serve();
-                }
-                if needs_claim && self.claim(member, &own, others).await == Some(Verdict::Removed) {
-                    break Rejection::Removed.to_string();
-                }
+            let needs_claim = has_moved(member, &own.peer_urls) || cluster.leader.is_none();
+            // Also while all is well: a machine whose config lists only itself must get a call before it founds a cluster.
+            let others = self.exchange.round(&own).await;
+
+            // The round may have taken seconds.
+            let own = describe();
+            let left = own.cluster.as_ref().and_then(|own| reason_to_leave(own, &others));
+            if let Some(why) = left.or_else(|| founded_again(&own, &others)) {
+                break why;
             }
-            if self.is_recovering.load(Ordering::Relaxed) && member.barrier(INTERVAL).await.is_ok()
+            if recovery.take(&own, &others) {
+                return;
+            }
+
+            if let Some(serve) = serve.take() {
+                serve();
+            }
+            if needs_claim && self.claim(member, &own, others).await == Some(Verdict::Removed) {
+                break Rejection::Removed.to_string();
+            }
+            let recovered = *self.recovered.lock();
+            if let Some(source) = recovered
+                && member.barrier(INTERVAL).await.is_ok()
             {
-                self.is_recovering.store(false, Ordering::Relaxed);
-                recovery.confirm();
+                *self.recovered.lock() = None;
+                recovery.confirm(member, source).await;
             }
             sleep(INTERVAL).await;
         };
@@ -327,7 +332,7 @@ impl Healer {
         let listed = member.leader_watch().members().remove(&own.id).map(|peer| peer.peer_urls);
         let peer_urls = listed.filter(|listed| same_places(listed, &own.peer_urls));
         let peer_urls = peer_urls.unwrap_or_else(|| own.peer_urls.clone());
-        let claim = Claim { id: own.id, peer_urls, was_member: true, size: 0 };
+        let claim = Claim { id: own.id, peer_urls, was_member: true, ..Claim::default() };
         let verdict = if member.status().is_leader {
             member.heal(claim, self.exchange.change_timeout).await
         } else {
@@ -340,6 +345,19 @@ impl Healer {
             self.report(&format!("this member cannot move to {}: {why}", own.urls()));
         }
         verdict
+    }
+}
+
+/// Returns `true` if the cluster has a member at other URLs. The way to TLS changes the scheme in steps of its own.
+fn has_moved(member: &Member, peer_urls: &[String]) -> bool {
+    let listed = member.leader_watch().members().remove(&member.id());
+    listed.is_some_and(|peer| !same_places(&peer.peer_urls, peer_urls))
+}
+
+/// Waits until the cluster has a member at these URLs. For a copy of a running member, it never does.
+pub(super) async fn placed(member: Member, peer_urls: Vec<String>) {
+    while has_moved(&member, &peer_urls) {
+        sleep(INTERVAL / 10).await;
     }
 }
 

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::consensus::{Seams, force_new};
+use crate::consensus::{Member, Seams, force_new};
 use crate::daemon::config::{Config, InitialMembers};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
 use crate::daemon::healing::standing::{Standing, objection};
@@ -17,7 +17,10 @@ use base::disk;
 use base::exit::chain;
 use base::tasks::blocking;
 use rpc::wire::recovery::{OUTCOME, Outcome, REQUEST, Request, SNAPSHOT, Source, TAKEN};
+use rpc::wire::settings::{NOTICE_SECONDS, Notice, SETTINGS};
+use rpc::wire::trust::IDENTITY;
 use store::snapshot::HashCheck;
+use store::{Command, Expect, Put};
 
 /// Directory in which a snapshot is restored before it replaces anything.
 const RESTORED: &str = "restored";
@@ -71,32 +74,50 @@ impl Recovery<'_> {
         .unwrap_or(false)
     }
 
-    /// Carries out a request that was taken. After `true`, the command waits for [`Self::confirm`].
-    pub(super) async fn finish(self) -> Result<bool, DataDirError> {
-        let Some(request) = self.read(TAKEN) else { return Ok(false) };
+    /// Carries out a request that was taken, and returns its source. The command then waits for [`Self::confirm`].
+    pub(super) async fn finish(self) -> Result<Option<Source>, DataDirError> {
+        let Some(request) = self.read(TAKEN) else { return Ok(None) };
         let data = DataDir::open(self.context.seams.disk.clone(), &self.config.data_dir)?;
         // A machine may have lost power here. Its recovery must not win over one that was made while it was off.
         let time = self.context.seams.clock.now().as_secs().min(request.until);
         let done = match request.source {
             Source::OwnData => self.keep_data(&data, time),
-            Source::Snapshot => self.replace_data(data, time).await,
+            Source::Snapshot => self.replace_data(data, time, request).await,
         };
         let closed = match done.map_err(|error| chain(&*error)) {
             Ok(()) => {
                 tracing::warn!(source = ?request.source, "cluster recovered: this member continues alone");
-                self.close(TAKEN).map(|()| true)
+                self.close(TAKEN).map(|()| Some(request.source))
             }
             Err(why) => {
                 tracing::error!(why, "cluster not recovered");
-                self.refuse(TAKEN, why).map(|()| false)
+                self.refuse(TAKEN, why).map(|()| None)
             }
         };
         let path = self.config.data_dir.clone();
         closed.map_err(|source| DataDirError::Disk { operation: "write", path, source })
     }
 
-    /// Tells the command that the recovered member serves its clients.
-    pub(super) fn confirm(self) {
+    /// Leaves an event, and tells the command that the recovered member serves its clients.
+    pub(super) async fn confirm(self, member: &Member, source: Source) {
+        let text = match source {
+            Source::OwnData => "continues with the data of its member",
+            Source::Snapshot => "is restored from a backup, on its member",
+        };
+        let notice = Notice::new("cluster", "the store", format!("{text} {}", self.config.name));
+        let put = Put {
+            path: Notice::path(self.context.seams.clock.now(), member.cluster()),
+            value: serde_json::json!(notice).to_string(),
+            dir: false,
+            ttl: Some(NOTICE_SECONDS),
+            expect: Expect::Anything,
+            refresh: false,
+        };
+        let timeout = self.config.request_deadline();
+        if let Err(error) = member.propose(vec![Command::Put(put)], timeout).await {
+            tracing::warn!(%error, "the recovery has no event");
+        }
+
         if let Err(error) = self.answer(&Ok(())) {
             tracing::error!(%error, "the recovery cannot be confirmed");
         }
@@ -137,7 +158,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    async fn replace_data(self, data: DataDir, time: u64) -> Result<(), Failure> {
+    async fn replace_data(self, data: DataDir, time: u64, request: Request) -> Result<(), Failure> {
         let (disk, folder) = (self.context.seams.disk.clone(), self.path(RESTORED));
         if disk::exists(&*disk, &folder)? {
             remove_all(&*disk, &folder)?;
@@ -151,7 +172,9 @@ impl Recovery<'_> {
         let before = data.read_identity().ok().flatten().map_or(0, |old| old.epoch);
         let revision =
             NewRevision::AtLeast(next_epoch(before, time).saturating_mul(REVISIONS_PER_SECOND));
-        let options = RestoreOptions { hash_check: HashCheck::Required, revision, epoch: 0 };
+        let left_out: &[_] = if request.is_foreign { &[IDENTITY, SETTINGS] } else { &[] };
+        let options =
+            RestoreOptions { hash_check: HashCheck::Required, revision, epoch: 0, left_out };
         let (files, snapshot) = (disk.clone(), self.path(SNAPSHOT));
         blocking(move || restore(&files, &snapshot, &alone, options)).await.map_err(|error| {
             format!("the backup cannot be restored, and nothing has changed: {}", chain(&error))

@@ -142,6 +142,26 @@ pub(super) fn reason_to_leave(own: &Belonging, others: &[Standing]) -> Option<St
     has_failed.then(|| "the other founders lost their data before the cluster began".to_owned())
 }
 
+/// Returns the reason to leave a cluster that was founded beside a running one, as by a machine whose config lists only
+/// itself. The older one has the longer log and expects this machine, whereas this one has never heard of it.
+pub(super) fn founded_again(own: &Standing, others: &[Standing]) -> Option<String> {
+    let cluster = own.cluster.as_ref()?;
+    let expects = |machine: &Standing, other: &Standing| {
+        let listed = machine.listed.iter().flat_map(|peer| &peer.peer_urls);
+        listed.chain(machine.leads_to()).any(|url| other.peer_urls.contains(url))
+    };
+
+    let (older, _) = members(others).find(|(other, theirs)| {
+        theirs.id != cluster.id
+            && (theirs.epoch, cluster.epoch) == (0, 0)
+            && theirs.leader.is_some()
+            && theirs.last_index > cluster.last_index
+            && expects(other, own)
+            && !expects(own, other)
+    })?;
+    Some(format!("its cluster was founded beside the one that runs at {}", older.urls()))
+}
+
 /// Returns the reason for which a machine must not begin a recovery. `keeps_data` if it would continue with its own.
 pub(super) fn objection(own: &Standing, others: &[Standing], keeps_data: bool) -> Option<String> {
     let (id, own) = (own.id, own.cluster.as_ref());
@@ -234,6 +254,23 @@ mod tests {
         assert_eq!(reason_to_leave(&blank, &wiped[..1]), None);
         assert_eq!(reason_to_leave(&blank, &[empty(2), empty(3)]), None, "they will follow");
         assert!(reason_to_leave(&blank, &wiped).is_some());
+    }
+
+    #[test]
+    fn cluster_that_is_founded_again_gives_way_but_never_the_first() {
+        let alone = |last_index| {
+            let members = vec![(7, peer(1))];
+            let own = Belonging { members, leader: Some(7), last_index, ..cluster(2) };
+            Standing { listed: vec![peer(1)], ..member(1, own) }
+        };
+        let first = member(2, Belonging { leader: Some(2), ..cluster(1) });
+        let leaves = |own: &Standing, other: &Standing| {
+            founded_again(own, std::slice::from_ref(other)).is_some()
+        };
+
+        assert!(leaves(&alone(3), &first));
+        assert!(!leaves(&alone(10), &first) && !leaves(&alone(3), &member(2, cluster(1))));
+        assert!(!leaves(&first, &alone(3)) && !leaves(&first, &alone(10)));
     }
 
     #[test]

@@ -101,6 +101,9 @@ fn rotation_ends_all_of_the_old_secret_after_any_interruption() {
             thief.home.display()
         )))
         .unwrap();
+    // The member that was left behind still has the config with both secrets.
+    site.boot(1, &owner.secret("tls-secret").unwrap(), Some(SECRET));
+    site.is_served(&site.machines[1]);
     site.reboot(1);
     absent.boot(&site.settings(&site.first_token()));
     for machine in [&worker, &absent] {

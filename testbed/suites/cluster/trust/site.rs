@@ -13,12 +13,13 @@ use testbed::etcd::{Member, TestEnv};
 use testbed::etcd_v3;
 use testbed::operator::{NAME, Operator};
 use testbed::wait;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use trust::agent::Agent;
 
 use crate::SOON;
 
 pub(super) const SECRET: &str = "5d1f0c7a9be24368a7c1e0f4b6d28a93";
+const UPDATES: &str = "http://updates.example/";
 
 /// File system of a machine, and its agent while that runs.
 pub(super) struct Machine {
@@ -66,6 +67,7 @@ impl Machine {
             host: Arc::new(self.host.clone()),
             root: Root::new(&self.folder),
             store: self.store.into(),
+            problems: watch::channel(Vec::new()).1,
         };
         let (stop, stopped) = oneshot::channel();
         let run = async move {
@@ -161,13 +163,15 @@ impl Site {
     }
 
     pub(super) fn adopt(&self) {
-        let config =
-            format!("printf '#cloud-config\\ncoreos:\\n  tls-secret: {SECRET}\\n' > node.yml");
+        let config = format!(
+            "printf '#cloud-config\\ncoreos:\\n  tls-secret: {SECRET}\\n  update: {{server: \"{UPDATES}\"}}\\n' > node.yml"
+        );
         let adopt = format!(
             "corebox cluster adopt {NAME} --secret-from node.yml --server {}",
             self.hosts().join(",")
         );
         self.owner.until(&format!("{config}; {adopt}"), SOON).unwrap();
+        self.owner.run(&format!("grep {UPDATES} {NAME}/worker.yml")).unwrap();
     }
 
     /// Boots a member with the files and settings that a cloud-config with these secrets gives it.

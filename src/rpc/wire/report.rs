@@ -1,0 +1,111 @@
+//! The report of a machine's trust agent. A worker may write anything into its own.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::settings::Settings;
+use crate::wire::trust::Rotation;
+
+/// Most problems, failures and keys in a report. A worker's report has at most 16 KiB.
+pub const PROBLEMS_MAX: usize = 10;
+pub const KEYS_MAX: usize = 40;
+/// Longest sentence, in characters.
+const TEXT_CHARS_MAX: usize = 300;
+
+/// Report of a machine about itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    pub hostname: String,
+    pub addresses: BTreeSet<IpAddr>,
+    /// `true` if the machine has `tls-secret`.
+    pub has_secret: bool,
+    /// Its step in a rotation.
+    pub rotation: Option<Rotation>,
+    /// Id of its member of the store; empty if it is none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub member: String,
+    /// `None` from 0.2.0.
+    pub state: Option<MachineState>,
+}
+
+/// Settings, logins and problems of a machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineState {
+    /// Id of the boot. After a rollback, 0.2.0 leaves the report as it is.
+    pub boot_id: String,
+    /// [`Settings::digest`] and [`Settings::serial`] of the entries that have an effect on it.
+    pub settings: String,
+    pub serial: u64,
+    /// Reasons why some of them have none.
+    pub failures: Vec<String>,
+    /// Type and Base64 of its ssh host key.
+    pub host_key: String,
+    pub admin_keys: Vec<AdminKey>,
+    /// Number of further keys that the report has no room for.
+    pub keys_left_out: usize,
+    /// `true` if it makes backups, and keeps them in a directory.
+    pub has_local_backups: bool,
+    pub problems: Vec<OwnProblem>,
+}
+
+/// Ssh key of a user who can become root.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AdminKey {
+    /// `SHA256:` and Base64, as `ssh-keygen -l` prints it.
+    pub fingerprint: String,
+    pub comment: String,
+    pub user: String,
+    /// Name of its set of `update-ssh-keys`, or of its file.
+    pub source: String,
+}
+
+/// Problem that only the machine itself can see.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OwnProblem {
+    /// Area of `corebox status`.
+    pub area: String,
+    pub text: String,
+    /// Address of the other machine that it concerns; empty if there is none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub peer: String,
+}
+
+/// Reason why a machine does not have the cluster's settings.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Difference {
+    #[error("is too old for the cluster's settings, or its trust agent does not run")]
+    TooOld,
+    #[error("has not taken the last change of the settings")]
+    Behind,
+    #[error("has settings that the store has lost; repeat the last changes")]
+    Ahead,
+    #[error("cannot apply a setting: {0}")]
+    Failed(String),
+}
+
+impl Report {
+    /// Compares the machine with the settings of its cluster.
+    pub fn difference(&self, settings: &Settings) -> Option<Difference> {
+        let wanted = settings.for_machine(self.has_secret);
+        match &self.state {
+            None => (!wanted.0.is_empty()).then_some(Difference::TooOld),
+            Some(state) if state.settings == wanted.digest() => {
+                state.failures.first().map(|why| Difference::Failed(sentence(why)))
+            }
+            Some(state) if state.serial > wanted.serial() => Some(Difference::Ahead),
+            Some(_) => Some(Difference::Behind),
+        }
+    }
+}
+
+/// Returns the start of a reported text, without control characters.
+pub fn sentence(text: &str) -> String {
+    let letters = text.chars().take(TEXT_CHARS_MAX);
+    letters.map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
+}

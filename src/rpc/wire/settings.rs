@@ -1,0 +1,270 @@
+//! Settings that belong to a cluster, and hold over the configs of its machines. `docs/formats/settings.md` describes
+//! them.
+//!
+//! Each entry has a serial of its own, and none is ever removed. So any two copies merge, in any order, and an older
+//! one undoes nothing.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use base::clock::Timestamp;
+use base::net::tls::Role;
+use base::sha256::Sha256;
+
+/// Key of the store with the [`Settings`].
+pub const SETTINGS: &str = "/_corebox/settings";
+/// Key with the time and the host of the last backup, which `etcd-backup.service` writes.
+pub const LAST_BACKUP: &str = "/_corebox/last-backup";
+/// Directory of the [`Notice`]s.
+pub const NOTICES: &str = "/_corebox/notices";
+/// Time for which a notice waits for a leader of fleet, in seconds.
+pub const NOTICE_SECONDS: u64 = 7 * 24 * 3_600;
+
+/// Number of members that the store should have.
+pub const MEMBERS: Key<usize> = Key::new("members");
+pub const BACKUP: Key<Backup> = Key::new("backup");
+/// Number of backups that are kept.
+pub const BACKUP_KEEP: Key<u32> = Key::new("backup-keep");
+/// URL of the update server; empty for none.
+pub const UPDATE_SERVER: Key<String> = Key::new("update-server");
+pub const REBOOT_WINDOW: Key<RebootWindow> = Key::new("reboot-window");
+/// Address of the account for ACME; empty to turn it off.
+pub const ACME: Key<String> = Key::new("acme");
+/// URL of the CA's directory; empty for Let's Encrypt.
+pub const ACME_DIRECTORY: Key<String> = Key::new("acme-directory");
+/// URLs of the mirrors of Docker's default registry.
+pub const REGISTRY_MIRROR: Key<Vec<String>> = Key::new("registry-mirror");
+
+/// Ssh keys by their fingerprints. `None` is one that no machine accepts, whatever its source.
+pub const SSH_KEYS: Key<Option<SshKey>> = Key::new("ssh-key/");
+/// Certificates of people, by a hash of their keys.
+pub const PEOPLE: Key<Person> = Key::new("person/");
+/// Fingerprints of the secrets that a rotation has ended.
+pub const ENDED: Key<bool> = Key::new("ended/");
+/// Ids of the machines with the secret that never become members or spares again.
+pub const RETIRED: Key<bool> = Key::new("retired/");
+
+/// Entries that have an effect on each machine, and on those with the secret.
+const OF_ALL: [&str; 4] =
+    [SSH_KEYS.name, UPDATE_SERVER.name, REBOOT_WINDOW.name, REGISTRY_MIRROR.name];
+const OF_HOLDERS: [&str; 4] = [MEMBERS.name, BACKUP.name, BACKUP_KEEP.name, ACME.name];
+
+/// Name of a setting, with the type of its value. One that ends in `/` begins the names of a list.
+#[derive(Debug)]
+pub struct Key<T> {
+    pub name: &'static str,
+    kind: PhantomData<fn() -> T>,
+}
+
+impl<T> Key<T> {
+    const fn new(name: &'static str) -> Self {
+        Self { name, kind: PhantomData }
+    }
+}
+
+/// Place of the store's backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// Empty for no backups.
+    pub place: String,
+    /// Name of the secret with the variables for S3, as an object of JSON; empty for a directory.
+    pub secret: String,
+}
+
+/// Times at which machines may reboot, in locksmith's words. All are empty for any time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RebootWindow {
+    pub start: String,
+    pub length: String,
+    pub zone: String,
+}
+
+/// Key with which the user `core` logs in.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SshKey {
+    /// Line of `authorized_keys`.
+    pub line: String,
+    /// Name of its person; empty if it has none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub person: String,
+    /// Unix time of its end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expires: Option<u64>,
+}
+
+/// One certificate of a person. The store's own record may be lost by a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Person {
+    pub name: String,
+    pub role: Role,
+    pub key: String,
+    pub since: u64,
+    pub expires: Option<u64>,
+    pub is_revoked: bool,
+}
+
+/// Value of a setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Unix time of its change, or a higher number. So it also exceeds the serials that a restore has lost.
+    pub serial: u64,
+    pub value: Value,
+}
+
+/// All settings by their names, also those of later versions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Settings(pub BTreeMap<String, Entry>);
+
+impl Settings {
+    /// Reads the value of [`SETTINGS`]. A damaged one has no entries, so the machines keep theirs.
+    pub fn parse(text: &str) -> Self {
+        serde_json::from_str(text).unwrap_or_default()
+    }
+
+    /// Returns the serial of the last change.
+    pub fn serial(&self) -> u64 {
+        self.0.values().map(|entry| entry.serial).max().unwrap_or(0)
+    }
+
+    /// Returns a value; `None` if the configs decide.
+    pub fn get<T: DeserializeOwned>(&self, key: &Key<T>) -> Option<T> {
+        self.item(key, "")
+    }
+
+    /// Returns an element of a list.
+    pub fn item<T: DeserializeOwned>(&self, list: &Key<T>, name: &str) -> Option<T> {
+        T::deserialize(&self.0.get(&format!("{}{name}", list.name))?.value).ok()
+    }
+
+    /// Returns the elements of a list with their names.
+    pub fn items<T: DeserializeOwned>(&self, list: &Key<T>) -> Vec<(&str, T)> {
+        let item = |(name, entry): (&'_ String, &Entry)| {
+            name.starts_with(list.name).then(|| T::deserialize(&entry.value).ok())?
+        };
+        let named = self.0.iter().filter_map(|pair| Some((&pair.0[..], item(pair)?)));
+        named.map(|(name, value)| (&name[list.name.len()..], value)).collect()
+    }
+
+    /// Changes a value at a Unix time.
+    pub fn set<T: Serialize>(&mut self, key: &Key<T>, value: &T, now: u64) {
+        self.set_item(key, "", value, now);
+    }
+
+    /// Changes an element of a list at a Unix time.
+    pub fn set_item<T: Serialize>(&mut self, list: &Key<T>, name: &str, value: &T, now: u64) {
+        let name = format!("{}{name}", list.name);
+        let least = self.0.get(&name).map_or(0, |old| old.serial.saturating_add(1));
+        self.0.insert(name, Entry { serial: now.max(least), value: serde_json::json!(value) });
+    }
+
+    /// Takes the newer entries of another copy.
+    pub fn merge(&mut self, other: &Self) {
+        // Two histories can have the same serial. `null` sorts before an object, and a removal must win.
+        let rank = |entry: &Entry| (entry.serial, entry.value.is_null(), entry.value.to_string());
+        for (name, entry) in &other.0 {
+            if self.0.get(name).is_none_or(|own| rank(own) < rank(entry)) {
+                self.0.insert(name.clone(), entry.clone());
+            }
+        }
+    }
+
+    /// Returns the entries that have an effect on a machine with or without the secret.
+    #[must_use]
+    pub fn for_machine(&self, has_secret: bool) -> Self {
+        let counts = |name: &str| {
+            let name = name.find('/').map_or(name, |at| &name[..=at]);
+            OF_ALL.contains(&name) || (has_secret && OF_HOLDERS.contains(&name))
+        };
+        let mut own = self.clone();
+        own.0.retain(|name, _| counts(name));
+        own
+    }
+
+    /// Returns a short text that differs for other entries. It is empty without any.
+    pub fn digest(&self) -> String {
+        if self.0.is_empty() {
+            return String::new();
+        }
+        hex::encode(&Sha256::digest(serde_json::json!(self).to_string())[..8])
+    }
+}
+
+/// Change of the cluster itself, of which fleet's leader makes an event.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Notice {
+    pub kind: String,
+    pub subject: String,
+    /// Sentence that follows the subject.
+    pub text: String,
+}
+
+impl Notice {
+    pub fn new(kind: &str, subject: &str, text: impl Into<String>) -> Self {
+        Self { kind: kind.to_owned(), subject: subject.to_owned(), text: text.into() }
+    }
+
+    /// Returns a key that sorts by time. `unique` tells those of the same moment apart.
+    pub fn path(now: Timestamp, unique: u64) -> String {
+        format!("{NOTICES}/{:020}-{unique:x}", now.since(Timestamp::EPOCH).as_nanos())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn history(changes: &[(u8, bool, u64)]) -> Settings {
+        let mut settings = Settings::default();
+        for (name, is_valid, time) in changes {
+            let key = is_valid.then(SshKey::default);
+            settings.set_item(&SSH_KEYS, &name.to_string(), &key, *time);
+        }
+        settings
+    }
+
+    fn merged(one: &Settings, other: &Settings) -> Settings {
+        let mut all = one.clone();
+        all.merge(other);
+        all
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn older_copy_undoes_nothing_and_any_two_agree(
+            changes in prop::collection::vec((0..4_u8, any::<bool>(), 0..5_u64), 0..12),
+            cut in 0..12_usize,
+        ) {
+            let (earlier, later) = changes.split_at(cut.min(changes.len()));
+            let [whole, backup, fork] = [&changes[..], earlier, later].map(history);
+
+            prop_assert_eq!(merged(&whole, &backup), merged(&backup, &whole));
+            prop_assert_eq!(merged(&backup, &whole), whole);
+            prop_assert_eq!(merged(&backup, &fork), merged(&fork, &backup));
+        }
+    }
+
+    #[test]
+    fn worker_keeps_only_what_concerns_it_and_unknown_entries_survive() {
+        let mut settings = Settings::parse(r#"{"later": {"serial": 9, "value": [1]}}"#);
+        settings.set(&BACKUP_KEEP, &7, 1);
+        settings.set_item(&SSH_KEYS, "SHA256:a/b", &None, 1);
+
+        let names = |has_secret| settings.for_machine(has_secret).0.into_keys().collect::<Vec<_>>();
+        assert_eq!(names(false), ["ssh-key/SHA256:a/b"]);
+        assert_eq!(names(true), ["backup-keep", "ssh-key/SHA256:a/b"]);
+        assert_eq!((settings.serial(), settings.items(&SSH_KEYS)), (9, vec![("SHA256:a/b", None)]));
+    }
+}

@@ -1,0 +1,210 @@
+//! `corebox cluster settings` and `corebox cluster set`.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use crate::cli::{format, switch, texts, verb};
+use crate::error::{CommandError, Result, invalid};
+use crate::founding::{self, Folder};
+use crate::itself;
+use crate::machines;
+use crate::settings::values::{self, FORMS, Row, SSH};
+use crate::settings::{self, Draft, logins};
+use crate::store::Store;
+use base::cli::context::{Context, Contexts};
+use base::cli::local_store::LocalStore;
+use base::cli::output::{Listing, Output, format_argument};
+use base::cli::runtime;
+use rpc::document;
+use rpc::wire::settings::{BACKUP, MEMBERS, SSH_KEYS, Settings, SshKey};
+use rpc::wire::trust::SECRETS;
+
+pub(super) fn commands() -> [Command; 2] {
+    let mut forms = "Settings:".to_owned();
+    for (name, form) in FORMS {
+        _ = write!(forms, "\n  {name:<16} {form}");
+    }
+
+    let pairs = Arg::new("pairs").value_name("KEY=VALUE").required(true).action(ArgAction::Append);
+    [
+        verb("settings", "Show the settings that hold over the machines' configs")
+            .arg(format_argument()),
+        verb("set", "Change settings on all machines, for good")
+            .args([
+                pairs,
+                switch("no-check", "Do not try the bucket for backups from this computer"),
+            ])
+            .after_help(forms),
+    ]
+}
+
+pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
+    if verb == "set" {
+        let typed = texts(matches, "pairs");
+        let pairs: Vec<_> = typed.iter().map(|text| values::split(text)).collect::<Result<_>>()?;
+        let (store, checks) = (Store::of_user()?, !matches.get_flag("no-check"));
+        return runtime::on_this_thread(Box::pin(set(&store, &pairs, checks, output)));
+    }
+
+    let store = Store::of_user()?;
+    let rows = values::rows(&runtime::on_this_thread(Draft::read(&store))?.before);
+    let cells = |Row { key, value, changed }: &Row| {
+        let value = value.as_deref().unwrap_or("(as in each config)");
+        [*key, value, changed.as_deref().unwrap_or_default()].map(str::to_owned).into()
+    };
+    let headers = &["KEY", "VALUE", "CHANGED"];
+    output.listing(format(matches), &Listing { headers, rows: &rows, cells });
+    Ok(())
+}
+
+async fn set(
+    store: &Store,
+    pairs: &[(&str, &str)],
+    checks: bool,
+    output: &mut Output,
+) -> Result<()> {
+    let names: BTreeSet<_> = pairs.iter().map(|(name, _)| *name).collect();
+    if names.len() < pairs.len() {
+        return invalid("a setting is named twice");
+    }
+
+    // It is read first, so that no change during the checks is overwritten.
+    let (mut draft, now) = (Draft::read(store).await?, settings::now());
+    store.require_secured().await?;
+    store.check_context(store_context().as_ref()).await?;
+    let mut remarks = Vec::new();
+    for pair in pairs {
+        if pair.0 == SSH {
+            remarks = replace_ssh_keys(store, &mut draft.after.settings, pair.1).await?;
+        } else {
+            values::set(&mut draft.after, *pair, now)?;
+        }
+    }
+
+    let after = &draft.after;
+    let backup = after.settings.get(&BACKUP).unwrap_or_default();
+    if let Some(keys) = after.secrets.get(&backup.secret).filter(|keys| checks && !keys.is_empty())
+    {
+        let words = ["etcdctl", "snapshot", "check", "--", &backup.place].map(AsRef::as_ref);
+        let mut keys = values::only(keys);
+        keys.insert("AWS_CA_BUNDLE".to_owned(), String::new());
+        itself::run("nothing is changed, because the bucket fails", &words, &keys, output).await?;
+    }
+
+    let published = draft.publish(store).await;
+    if matches!(published, Err(CommandError::Overtaken)) {
+        for name in after.secrets.keys().filter(|name| !name.is_empty()) {
+            document::remove(&store.keys, &format!("{SECRETS}/{name}")).await?;
+        }
+    }
+    published?;
+    for remark in &remarks {
+        output.line(remark);
+    }
+    for row in values::rows(&after.settings).iter().filter(|row| names.contains(row.key)) {
+        let text = format!("is set to {}", row.value.as_deref().unwrap_or_default());
+        let text = if row.key == SSH { "are replaced" } else { &text };
+        store.notify("setting", row.key, text).await;
+        output.line(format_args!("{} {text}", row.key));
+    }
+
+    let spread = spread(store, &after.settings, output).await;
+    if names.contains(MEMBERS.name) {
+        advise_on_members(store, output).await?;
+    }
+    spread
+}
+
+/// Makes the keys in some files the only ones. Returns remarks on the others.
+async fn replace_ssh_keys(
+    store: &Store,
+    settings: &mut Settings,
+    files: &str,
+) -> Result<Vec<String>> {
+    let files: Vec<_> = files.split(',').map(expand_home).collect();
+    let mut keys = logins::checked(founding::ssh_keys(&files)?)?;
+    let (all, before, now) = (machines::list(store).await?, settings.clone(), settings::now());
+
+    let known = logins::all(settings, &all, now);
+    let mut others: BTreeSet<_> = known.keys().cloned().collect();
+    let configured = configured_keys(store);
+    others.extend(configured.clone());
+    others.retain(|fingerprint| !keys.contains_key(fingerprint));
+
+    // A key that is there keeps its person.
+    keys.retain(|name, _| {
+        before.item(&SSH_KEYS, name).flatten().is_none_or(|it| it.expires.is_some())
+    });
+    logins::add(settings, &keys, &SshKey::default(), now);
+    logins::remove(settings, &others, now);
+    logins::check_way_in((&before, settings), &all, &configured)?;
+
+    let line = |fingerprint: &String| {
+        let name = known.get(fingerprint).map_or("", |login| &login.name);
+        format!("No longer logs in: {fingerprint} {name}").trim_end().to_owned()
+    };
+    let unknown = logins::unknown(&all).map(|names| {
+        format!("Further ssh keys may stay on {names}; see `corebox access list` later")
+    });
+    let returning = keys.keys().filter(|name| before.item(&SSH_KEYS, name) == Some(None));
+    let returning = returning.map(|name| format!("Was revoked, and logs in again: {name}"));
+    Ok(others.iter().map(line).chain(returning).chain(unknown).collect())
+}
+
+/// Returns the fingerprints of the ssh keys in the cluster's directory, if that is here.
+pub(super) fn configured_keys(store: &Store) -> BTreeSet<String> {
+    folder(store).iter().flat_map(Folder::ssh_keys).collect()
+}
+
+/// Returns the context of [`Store::of_user`].
+pub(super) fn store_context() -> Option<Context> {
+    LocalStore::of_etcdctl().context().cloned()
+}
+
+/// A shell leaves `~` alone behind a comma, and most leave it behind `=`.
+fn expand_home(path: &str) -> PathBuf {
+    let home = base::cli::environment::variable("HOME");
+    match path.trim().strip_prefix("~/").zip(home) {
+        Some((rest, home)) => PathBuf::from(home).join(rest),
+        None => path.trim().into(),
+    }
+}
+
+/// Returns the directory of the store's cluster, if it is in the present one.
+pub(super) fn folder(store: &Store) -> Option<Folder> {
+    let folder = Folder(Contexts::of_user().ok()?.in_use()?.into());
+    store.check_folder(&folder).ok().map(|()| folder)
+}
+
+/// Brings new settings into the cluster's directory, and waits for the machines.
+pub(super) async fn spread(store: &Store, settings: &Settings, output: &mut Output) -> Result<()> {
+    let written = if let Some(folder) = folder(store) {
+        let pinned = folder.pin_new(&machines::list(store).await?);
+        folder.write_settings(store, settings).await.and(pinned)
+    } else {
+        output.complain(
+            "warning: the cluster's directory is not here; run `corebox cluster config` beside it, so that it has this too",
+        );
+        Ok(())
+    };
+    settings::await_machines(store, settings, output).await.and(written)
+}
+
+/// Says what is left to do until the store has as many members as it should.
+pub(super) async fn advise_on_members(store: &Store, output: &mut Output) -> Result<()> {
+    let (count, wanted) = (store.members().await?.len(), store.wanted().await);
+    if wanted > count {
+        output.line(format_args!(
+            "The store has {count} of {wanted} members. Spares and new machines with `member.yml` join by themselves; \
+             `corebox cluster set members={count}` keeps it as it is."
+        ));
+    } else if (1..count).contains(&wanted) {
+        output.line(format_args!(
+            "The store has {count} members, and should have {wanted}; `corebox machine retire` removes one."
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! Runs other applets of this program.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use crate::error::{Result, invalid};
+use base::cli::output::Output;
+use base::host::{Host as _, Linux, Program};
+
+/// Timeout for a download or a drain.
+const TIMEOUT: Duration = Duration::from_mins(30);
+
+/// Runs an applet with further variables, and passes its warnings on. Returns its output. `what` begins its error.
+pub(crate) async fn run(
+    what: &str,
+    words: &[&OsStr],
+    variables: &BTreeMap<String, String>,
+    output: &mut Output,
+) -> Result<String> {
+    // The keys go through a pipe, since anybody can read a command line.
+    let mut script = String::new();
+    for (name, value) in variables {
+        _ = writeln!(script, "export '{}'", format!("{name}={value}").replace('\'', r"'\''"));
+    }
+    script += "ETCDCTL_API=3 exec \"$@\" < /dev/null\n";
+
+    let mut arguments = vec!["-s".into(), "--".into(), std::env::current_exe()?.into()];
+    arguments.extend(words.iter().map(Into::into));
+    let program = Program {
+        path: "/bin/sh".into(),
+        arguments,
+        input: script.into_bytes(),
+        deadline: TIMEOUT,
+    };
+    let ended = Linux::default().run(&program).await?;
+
+    let errors = String::from_utf8_lossy(&ended.errors);
+    if ended.code != Some(0) {
+        return invalid(format!("{what}: {}", errors.trim().trim_start_matches("Error: ")));
+    }
+    errors.lines().for_each(|warning| output.complain(warning));
+    Ok(String::from_utf8_lossy(&ended.output).into_owned())
+}
