@@ -1,4 +1,4 @@
-//! `snapshot archive`, `list` and `fetch`: snapshots in a [`Place`], under names with their time.
+//! `snapshot archive`, `list`, `fetch` and `check`: snapshots in a [`Place`], under names with their time.
 //!
 //! A snapshot is complete and checked before an older one is removed.
 
@@ -10,24 +10,29 @@ use clap::{ArgMatches, Command};
 use crate::args::{value, verb};
 use crate::v3::keys::word;
 use crate::v3::place::{Place, on_disk};
+use crate::v3::shelf::{self, Choice, Shelf, is_snapshot, name_at};
 use crate::v3::show::SnapshotNames;
 use crate::v3::signals::Signals;
 use crate::v3::snapshot::Freshness;
 use crate::v3::snapshot_file::FILE;
 use crate::v3::{CommandError, CommandResult, Session};
 use base::cli::environment::variable;
-use base::clock::{Clock as _, SystemClock, Timestamp};
+use base::clock::{Clock as _, SystemClock};
 use base::disk::{Disk as _, Files};
+use rpc::wire::trust::{ClusterIdentity, IDENTITY};
+use store::snapshot::saved_keys_v2;
 
 /// Name of the argument for the directory or bucket.
 const PLACE: &str = "place";
+/// Name of the flag with the ids of a cluster.
+const CLUSTER: &str = "cluster";
 /// Directory for a snapshot on its way into a bucket, if the environment names none.
 const TEMPORARY: &str = "/var/tmp";
 /// Largest difference between the clocks of two machines that are both right.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(15);
 
 /// Describes the verbs.
-pub(super) fn verbs() -> [Command; 3] {
+pub(super) fn verbs() -> [Command; 4] {
     let place = || word(PLACE, "PLACE", "A directory, or `s3://BUCKET/PREFIX`");
     let keep = value("keep", "NUMBER", "Remove all but the newest snapshots there");
     let archive = verb("archive", "Add a snapshot to a directory or bucket, and remove old ones")
@@ -40,29 +45,22 @@ pub(super) fn verbs() -> [Command; 3] {
         )
         .arg(place())
         .arg(word("name", "NAME", "The snapshot [default: the newest that is not damaged]"))
-        .arg(word(FILE, "FILE", "The file [default: NAME]"));
-    [archive, list.arg(place()), fetch]
+        .arg(word(FILE, "FILE", "The file [default: NAME]"))
+        .arg(
+            value(CLUSTER, "IDS", "Take the newest of a cluster with one of these ids")
+                .value_delimiter(','),
+        );
+    let check = verb("check", "Check that a file can be added to a place, listed and removed");
+    [archive, list.arg(place()), fetch, check.arg(place())]
 }
 
-/// Returns the name of a snapshot of this time.
-fn name_at(time: Timestamp) -> String {
-    let time = Timestamp::from_secs(time.as_secs()).rfc3339().replace(':', "-");
-    format!("snapshot-{time}.db")
+async fn shelf(place: &Place) -> CommandResult<Shelf> {
+    Ok(Shelf::of(&place.names().await?))
 }
 
-/// Returns `true` for a name that [`name_at`] makes. No other file is touched.
-fn is_snapshot(name: &str) -> bool {
-    let pattern = "snapshot-0000-00-00T00-00-00Z.db";
-    let alike = |(c, p): (char, char)| if p == '0' { c.is_ascii_digit() } else { c == p };
-    name.len() == pattern.len() && name.chars().zip(pattern.chars()).all(alike)
-}
-
-/// Returns the names of the snapshots, the oldest first.
-async fn snapshots(place: &Place) -> CommandResult<Vec<String>> {
-    let mut names = place.names().await?;
-    names.retain(|name| is_snapshot(name));
-    names.sort();
-    Ok(names)
+/// Returns the identity of the cluster that has made a snapshot. An open cluster has none.
+fn owner_of(snapshot: &[u8]) -> Option<ClusterIdentity> {
+    serde_json::from_str(&saved_keys_v2(snapshot).ok()?.value(IDENTITY)?).ok()
 }
 
 /// Returns the number of sorted names that are not dated ahead of this machine's clock.
@@ -101,35 +99,57 @@ impl Session {
         let (place, text) = place_of(words, "archive")?;
         let mut signals = Signals::new()?;
         let name = name_at(SystemClock.now());
+        let folder = if let Place::Folder(folder) = &place {
+            Files.create_folder(folder).map_err(on_disk(folder))?;
+            folder.clone()
+        } else {
+            variable("TMPDIR").unwrap_or_else(|| TEMPORARY.to_owned()).into()
+        };
+        let file = Temporary(folder.join(format!("{name}.{}", std::process::id())));
+        signals.interrupt(self.save(&file.0, Freshness::Current)).await?;
+
+        // The label comes first: without it, any cluster would take the snapshot for its own.
+        let map = Files.map(&file.0).map_err(on_disk(&file.0))?;
+        let owner = owner_of(&map);
+        if let Some(owner) = &owner {
+            signals.interrupt(place.add_mark(&shelf::label(&name, owner))).await?;
+        }
         match &place {
-            Place::Folder(folder) => {
-                Files.create_folder(folder).map_err(on_disk(folder))?;
-                signals.interrupt(self.save(&folder.join(&name), Freshness::Current)).await?;
+            Place::Folder(_) => {
+                let renamed = Files.rename(&file.0, &folder.join(&name));
+                renamed.and_then(|()| Files.sync_folder(&folder)).map_err(on_disk(&folder))?;
             }
             Place::Bucket(bucket, prefix) => {
-                let folder = variable("TMPDIR").unwrap_or_else(|| TEMPORARY.to_owned());
-                let unique = format!("{name}.{}", std::process::id());
-                let file = Temporary(Path::new(&folder).join(unique));
-                signals.interrupt(self.save(&file.0, Freshness::Current)).await?;
-                let map = Files.map(&file.0).map_err(on_disk(&file.0))?;
                 bucket.put(&format!("{prefix}{name}"), &map, signals.next()).await?;
             }
         }
         self.output.line(format_args!("Snapshot saved at {text}/{name}"));
+
         let Some(keep) = words.get_one::<u32>("keep") else { return Ok(()) };
         let keep = usize::try_from(*keep).unwrap_or(usize::MAX);
-        signals.interrupt(self.remove_old(&place, &name, keep)).await
+        signals.interrupt(self.remove_old(&place, (&name, owner.as_ref()), keep)).await
     }
 
-    async fn remove_old(&mut self, place: &Place, new: &str, keep: usize) -> CommandResult<()> {
-        let names = snapshots(place).await?;
+    /// Removes the oldest snapshots of the cluster that has made a new one.
+    async fn remove_old(
+        &mut self,
+        place: &Place,
+        (new, owner): (&str, Option<&ClusterIdentity>),
+        keep: usize,
+    ) -> CommandResult<()> {
+        let kept = shelf(place).await?;
+        let names = kept.made_by(owner);
         let Some(old) = surplus(&names, new, keep) else {
             let text = format!("the place does not list {new}, so no snapshot is removed");
             return Err(CommandError::error(text));
         };
+
         for name in old {
             place.remove(name).await?;
             self.output.line(format_args!("Removed {name}"));
+        }
+        for label in owner.iter().flat_map(|owner| kept.labels_before(&names[old.len()], owner)) {
+            place.remove(&label).await?;
         }
         for name in &names[count_until_now(&names)..] {
             self.output.complain(format_args!("Warning: {name} is dated ahead, and stays"));
@@ -139,7 +159,21 @@ impl Session {
 
     pub(super) async fn list_snapshots(&mut self, words: &ArgMatches) -> CommandResult<()> {
         let (place, _) = place_of(words, "list")?;
-        self.show(&SnapshotNames(snapshots(&place).await?))
+        self.show(&SnapshotNames(shelf(&place).await?.names()))
+    }
+
+    pub(super) async fn check_place(&mut self, words: &ArgMatches) -> CommandResult<()> {
+        let (place, text) = place_of(words, "check")?;
+        let name = format!("check-{:x}", u64::from_le_bytes(base::random::secret()));
+
+        place.add_mark(&name).await?;
+        let is_listed = place.names().await.map(|names| names.contains(&name));
+        place.remove(&name).await?;
+        if !is_listed? {
+            return Err(CommandError::error(format_args!("`{text}` does not list a new file")));
+        }
+        self.output.line(format_args!("{text} takes snapshots"));
+        Ok(())
     }
 
     pub(super) async fn fetch_snapshot(&mut self, words: &ArgMatches) -> CommandResult<()> {
@@ -151,7 +185,10 @@ impl Session {
                 place.read(name, Path::new(file)).await?.finish()?;
                 (name.clone(), file)
             }
-            (Some(file), None) => (self.fetch_newest(&place, text, Path::new(file)).await?, file),
+            (Some(file), None) => {
+                let ids: Vec<_> = words.get_many(CLUSTER).unwrap_or_default().cloned().collect();
+                (self.fetch_newest((&place, text), &ids, Path::new(file)).await?, file)
+            }
             (Some(name), Some(_)) => {
                 return Err(CommandError::arguments(format_args!("`{name}` names no snapshot"))
                     .with_hint("`etcdctl snapshot list` shows the names"));
@@ -168,11 +205,23 @@ impl Session {
     /// because it may be whole.
     async fn fetch_newest(
         &mut self,
-        place: &Place,
-        text: &str,
+        (place, text): (&Place, &str),
+        ids: &[String],
         file: &Path,
     ) -> CommandResult<String> {
-        let names = snapshots(place).await?;
+        let kept = shelf(place).await?;
+        let Choice { names, passed_over } = kept.choose(ids);
+        if names.is_empty() && !kept.names().is_empty() {
+            let text = format!("`{text}` has only snapshots of other clusters");
+            return Err(
+                CommandError::error(text).with_hint("name one; `etcdctl snapshot list` shows them")
+            );
+        }
+        if let Some((name, why)) = passed_over {
+            self.output
+                .complain(format_args!("Warning: the newer {name} is passed over, since {why}"));
+        }
+
         let (past, ahead) = names.split_at(count_until_now(&names));
         for name in ahead {
             self.output.complain(format_args!("Warning: {name} is dated ahead, and is tried last"));
@@ -192,21 +241,6 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_sort_by_time_and_no_other_file_is_one() {
-        let name = name_at(Timestamp::from_nanos(1_795_406_684_100_000_000));
-        assert_eq!(name, "snapshot-2026-11-23T04-04-44Z.db");
-        assert!(is_snapshot(&name));
-        for other in [
-            "snapshot.db",
-            "snapshot-2026-11-23T04-04-44Z.db.part",
-            "x",
-            "snapshot-2026-11-23T04-04-4éZ.db",
-        ] {
-            assert!(!is_snapshot(other), "{other}");
-        }
-    }
 
     #[test]
     fn new_snapshot_and_later_ones_stay() {

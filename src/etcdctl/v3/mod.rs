@@ -37,6 +37,7 @@ mod place;
 #[cfg(test)]
 mod replay;
 mod settings;
+mod shelf;
 mod show;
 mod signals;
 mod snapshot;

@@ -100,6 +100,20 @@ impl Place {
         }
     }
 
+    /// Adds a file that has only its own name. An upload in parts cannot be empty.
+    pub(super) async fn add_mark(&self, name: &str) -> CommandResult<()> {
+        match self {
+            Self::Folder(folder) => {
+                let file = Files.open(&folder.join(name)).map_err(on_disk(folder))?;
+                let written = file.write_at(0, name.as_bytes()).and_then(|()| file.sync());
+                written.map_err(on_disk(folder))
+            }
+            Self::Bucket(bucket, prefix) => Ok(bucket
+                .put(&format!("{prefix}{name}"), name.as_bytes(), std::future::pending::<()>())
+                .await?),
+        }
+    }
+
     pub(super) async fn remove(&self, name: &str) -> CommandResult<()> {
         match self {
             Self::Folder(folder) => Files.remove(&folder.join(name)).map_err(on_disk(folder)),

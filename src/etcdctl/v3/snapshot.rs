@@ -51,6 +51,7 @@ impl Session {
             Some(("save", words)) => Signals::new()?.interrupt(self.save_snapshot(words)).await,
             Some(("archive", words)) => self.archive_snapshot(words).await,
             Some(("fetch", words)) => Signals::new()?.interrupt(self.fetch_snapshot(words)).await,
+            Some(("check", words)) => self.check_place(words).await,
             Some(("list", words)) => self.list_snapshots(words).await,
             Some((verb @ ("status" | "restore"), words)) => {
                 self.output
