@@ -17,7 +17,7 @@ pub struct Event {
     pub number: u64,
     /// Unix time at which the leader noticed it.
     pub time: u64,
-    /// Kind of its subject: `machine`, `unit`, `service`, `member`, `certificate` or `events`.
+    /// Kind of its subject: `machine`, `unit`, `service`, `member`, `certificate`, `events`, or that of a notice.
     pub kind: String,
     pub subject: String,
     /// `true` for a failure.

@@ -115,6 +115,14 @@ pub(super) fn of_members(members: Vec<Member>) -> Facts {
     started.map(fact).collect()
 }
 
+/// Returns `true` for a member whose URLs another one has now. A restore gives a member a new id.
+pub(super) fn has_heir(fact: &Fact, current: &Facts) -> bool {
+    let Fact::Member { peer_urls: own, .. } = fact else { return false };
+    current
+        .values()
+        .any(|other| matches!(other, Fact::Member { peer_urls, .. } if peer_urls == own))
+}
+
 /// Returns the fact for vulcand's record of a certificate.
 pub(super) fn of_certificate(text: &str) -> Option<(String, Fact)> {
     let Certificate { name, not_after, failure } = serde_json::from_str(text).ok()?;

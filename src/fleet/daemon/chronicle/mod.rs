@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!   registry, members, certificates ─▶ facts ─▶ compared with the stored ones ─▶ sentences ─┬─▶ journal ─▶ store
-//!   decisions of the engine ─────────▶ moves ───────────────────────────────────────────────┘
+//!   decisions of the engine ─────────▶ moves ───────────────────────────────────────────────┤
+//!   notices of the store and of the owner's commands ───────────────────────────────────────┘
 //! ```
 //! An event is written before its fact. So a new leader tells what has happened while there was none, and at worst
 //! repeats one event. There is one writer, so the limits need no coordination, and no worker has a right to write.
@@ -27,7 +28,7 @@ use crate::daemon::chronicle::journal::Journal;
 use crate::daemon::chronicle::moves::Moves;
 use crate::daemon::engine::schedule::Decision;
 use crate::daemon::registry::RegistryClient;
-use crate::wire::events::{Attendance, Fact};
+use crate::wire::events::{Attendance, Event, Fact, printable};
 use base::clock::Clock;
 use base::tasks::Tasks;
 use base::url::Url;
@@ -36,6 +37,7 @@ use rpc::keys::{KeysFailure, Write};
 use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change, Values};
 use rpc::wire::prefixes::CERTIFICATES;
+use rpc::wire::settings::{NOTICES, Notice};
 
 /// Decisions that wait for a round. More than these would exceed the rate of events anyway.
 pub const DECISIONS_MAX: usize = 4_096;
@@ -78,8 +80,9 @@ impl Chronicler {
             let _ends = term.stopping().drop_guard();
             let (members, certificates) = (Outside::default(), Outside::default());
             let changes = mirror::follow(self.registry.keys(), CERTIFICATES, &term);
-            let rounds =
-                self.rounds(&mut journal, &mut moves, &mut decisions, [&members, &certificates]);
+            let notices = mirror::follow(self.registry.keys(), NOTICES, &term);
+            let outside = [&members, &certificates];
+            let rounds = self.rounds(&mut journal, &mut moves, &mut decisions, outside, notices);
             let ended = tokio::select! {
                 biased;
                 ended = rounds => ended,
@@ -100,6 +103,7 @@ impl Chronicler {
         moves: &mut Moves,
         decisions: &mut mpsc::Receiver<Decision>,
         [members, certificates]: [&Outside; 2],
+        mut notices: mpsc::Receiver<Change>,
     ) -> Result<(), KeysFailure> {
         let view = self.registry.view();
         let mut triggers = view.triggers();
@@ -111,6 +115,9 @@ impl Chronicler {
                 // No answer is not the same as no facts.
                 let unchanged = || facts::with_prefix(&known, prefix);
                 current.extend(source.borrow().clone().unwrap_or_else(unchanged));
+            }
+            if std::iter::from_fn(|| notices.try_recv().ok()).filter(brings_keys).count() > 0 {
+                self.tell_notices(journal).await?;
             }
             self.tell(journal, &mut known, &current).await?;
             let decided = std::iter::from_fn(|| decisions.try_recv().ok());
@@ -138,6 +145,19 @@ impl Chronicler {
         Ok(parsed.collect())
     }
 
+    /// Makes events of the notices, and removes them.
+    async fn tell_notices(&self, journal: &mut Journal) -> Result<(), KeysFailure> {
+        let keys = self.registry.keys();
+        for (name, node) in document::list(&*keys, NOTICES).await? {
+            if let Ok(notice) = serde_json::from_str(&node.value.unwrap_or_default()) {
+                let Notice { kind, subject, text } = notice;
+                journal.add(&name, Event::new(&printable(&kind), &subject, &text)).await?;
+            }
+            document::remove(&*keys, &node.key).await?;
+        }
+        Ok(())
+    }
+
     /// Writes the events of some facts that differ, and then these facts.
     async fn tell(
         &self,
@@ -152,7 +172,9 @@ impl Chronicler {
         for name in names.into_iter().take(WRITES_MAX) {
             let (before, after) = (known.get(&name), current.get(&name));
             let view = self.registry.view();
-            for event in view.read(|cluster| sentences::events(before, after, cluster, known)) {
+            let events = view.read(|cluster| sentences::events(before, after, cluster, known));
+            let is_told = after.is_some() || !before.is_some_and(|it| facts::has_heir(it, current));
+            for event in events.into_iter().filter(|_| is_told) {
                 journal.add(&name, event).await?;
             }
             let path = format!("{folder}/{name}");
@@ -177,6 +199,14 @@ impl Chronicler {
             found.send_replace(listed.map(facts::of_members));
             sleep(INTERVAL).await;
         }
+    }
+}
+
+fn brings_keys(change: &Change) -> bool {
+    match change {
+        Change::Listed(all) => !all.entries.is_empty(),
+        Change::Changed { value, .. } => value.is_some(),
+        Change::Lost { .. } => false,
     }
 }
 
