@@ -67,7 +67,7 @@ enum Verb {
     },
     /// Take the slot of this machine, or of others
     Unlock {
-        /// Their ids
+        /// Their ids; in a secured cluster also their hostnames or addresses
         #[arg(value_name = "MACHINE-ID")]
         machines: Vec<String>,
         /// Take the slots of all machines that should be back for long
@@ -171,7 +171,7 @@ async fn act(
         }
         Verb::Unlock { machines, .. } => {
             for id in or_this(identity, machines)? {
-                lock.unlock(&id).await.map_err(|error| failed("unlocking", &error))?;
+                lock.unlock_named(&id).await.map_err(|error| failed("unlocking", &error))?;
             }
             Ok(())
         }

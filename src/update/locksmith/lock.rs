@@ -13,7 +13,9 @@ use base::random::Random;
 use rpc::document;
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, Read, Write, leaves};
 use rpc::wire::keys_v2::Code;
+use rpc::wire::report::Report;
 use rpc::wire::semaphore::{Refusal, Semaphore};
+use rpc::wire::trust::REPORTS;
 
 /// Number of attempts to change a semaphore that others change too.
 const ATTEMPTS_MAX: u32 = 20;
@@ -232,6 +234,26 @@ impl RebootLock {
             // Machines with the original have no such key.
             Ok(_) | Err(KeysFailure::Refused(_)) => Ok(()),
             Err(failure) => Err(failure.into()),
+        }
+    }
+
+    /// Like [`Self::unlock`], but in a secured cluster it also takes the hostname or the address of one machine.
+    pub async fn unlock_named(&self, typed: &str) -> Result<(), LockError> {
+        let unlocked = self.unlock(typed).await;
+        if !matches!(unlocked, Err(LockError::Refused(Refusal::NoHolder))) || typed.is_empty() {
+            return unlocked;
+        }
+
+        let is_named = |report: Report| {
+            report.hostname == typed || typed.parse().is_ok_and(|it| report.addresses.contains(&it))
+        };
+        let mut reports = document::list(&*self.keys, REPORTS).await.unwrap_or_default();
+        reports.retain(|_, node| {
+            serde_json::from_str(node.value.as_deref().unwrap_or_default()).is_ok_and(is_named)
+        });
+        match reports.pop_first() {
+            Some((id, _)) if reports.is_empty() => self.unlock(&id).await,
+            Some(_) | None => unlocked,
         }
     }
 
