@@ -1,11 +1,12 @@
-//! The clients of the site, of the store and of the database, and the count of the fenced unit's copies.
+//! The clients of the site, of the store and of the database, the count of the fenced unit's copies, and the verdicts
+//! of `corebox status`.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -21,6 +22,10 @@ pub(super) const DATABASE: &str = "the database";
 const RING: u64 = 2000;
 const REQUEST: Duration = Duration::from_mins(1);
 const PAUSE: Duration = Duration::from_millis(250);
+/// Time for which a client may fail while `corebox status` names no problem.
+const UNNOTICED_MAX: Duration = Duration::from_secs(45);
+const STATUS_PAUSE: Duration = Duration::from_secs(2);
+const STORE: &str = "the store";
 
 /// Scripts of a client. They get the request's number in `$N`, and the machines in `$MEMBERS` and `$WORKERS`.
 struct Scripts {
@@ -42,7 +47,7 @@ static SCRIPTS: [Scripts; 3] = [
         read: None,
     },
     Scripts {
-        name: "the store",
+        name: STORE,
         request: "etcdctl --command-timeout 15s put /chaos/$((N % RING)) $N",
         read: Some("etcdctl get --prefix /chaos/ --print-value-only"),
     },
@@ -62,6 +67,15 @@ struct Record {
     acknowledged: BTreeMap<u64, u64>,
     /// Number of the last request that has succeeded.
     last: u64,
+    /// End of the first request that has failed after that one.
+    fails_since: Option<Instant>,
+}
+
+/// What the run itself has done to the cluster.
+#[derive(Debug, Default)]
+pub(super) struct Expected {
+    pub is_database_stopped: bool,
+    pub lacks_member_since: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -71,6 +85,9 @@ pub(super) struct Clients {
     records: [Mutex<Record>; 3],
     failures: Mutex<Vec<(&'static str, String)>>,
     has_run_twice: AtomicBool,
+    expected: Mutex<Expected>,
+    /// Reason why an "All is well" was wrong.
+    false_verdict: Mutex<Option<String>>,
 }
 
 impl Clients {
@@ -81,6 +98,8 @@ impl Clients {
             records: Default::default(),
             failures: Mutex::default(),
             has_run_twice: AtomicBool::new(false),
+            expected: Mutex::default(),
+            false_verdict: Mutex::default(),
         }
     }
 
@@ -108,6 +127,7 @@ impl Clients {
                     self.has_run_twice.fetch_or(fenced_copies() > 1, Ordering::Relaxed);
                 });
             });
+            threads.spawn(|| repeat(&|| self.judge_status()));
             let _end = End(is_over);
             work()
         })
@@ -121,12 +141,46 @@ impl Clients {
                 let mut record = record.lock();
                 record.acknowledged.insert(number % RING, number);
                 record.served += 1;
-                record.last = number;
+                (record.last, record.fails_since) = (number, None);
+                return;
             }
             Err(LabError::Failed { output, .. }) => {
                 self.failures.lock().push((scripts.name, output));
             }
             Err(error) => self.failures.lock().push((scripts.name, chain(&error))),
+        }
+        record.lock().fails_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Notes an "All is well" that was wrong from the start of the command to its end.
+    fn judge_status(&self) {
+        let asked = Instant::now();
+        if self.operator.program("corebox status").run(2 * REQUEST).is_ok() {
+            let expected = self.expected.lock();
+            let mut clients = SCRIPTS.iter().zip(&self.records);
+            let failing = clients.find(|(scripts, record)| {
+                let is_late =
+                    record.lock().fails_since.is_some_and(|it| it + UNNOTICED_MAX < asked);
+                is_late && !(scripts.name == DATABASE && expected.is_database_stopped)
+            });
+
+            let lacks_member = expected.lacks_member_since.is_some_and(|since| since < asked);
+            let why = failing.map(|(scripts, _)| format!("{} has failed for 45 s", scripts.name));
+            if let Some(why) = why.or_else(|| lacks_member.then(|| "a member was off".to_owned())) {
+                self.false_verdict.lock().get_or_insert(why);
+            }
+        }
+        std::thread::sleep(STATUS_PAUSE);
+    }
+
+    pub(super) fn expect(&self, change: impl FnOnce(&mut Expected)) {
+        change(&mut self.expected.lock());
+    }
+
+    /// Accepts that a recovery or a restore has lost writes.
+    pub(super) fn forget_writes_to_the_store(&self) {
+        for (_, record) in SCRIPTS.iter().zip(&self.records).filter(|(it, _)| it.name == STORE) {
+            record.lock().acknowledged.clear();
         }
     }
 
@@ -167,8 +221,11 @@ impl Clients {
         Ok(())
     }
 
-    /// Fails if an acknowledged write is lost, or the fenced unit has run twice.
+    /// Fails if an acknowledged write is lost, the fenced unit has run twice, or `corebox status` has missed a problem.
     pub(super) fn check(&self) -> Result<(), LabError> {
+        if let Some(why) = self.false_verdict.lock().take() {
+            return Err(LabError::Missing(format!("`corebox status` found nothing, but {why}")));
+        }
         if self.has_run_twice.load(Ordering::Relaxed) {
             return Err(LabError::Missing("the fenced unit has run twice".to_owned()));
         }

@@ -60,6 +60,12 @@ impl Fault {
         Self { place, kind: super::pick(random, &kinds) }
     }
 
+    /// Returns `true` if the store lacks a member until the repair.
+    pub(super) fn takes_a_member(self) -> bool {
+        MEMBERS.contains(&self.place)
+            && [Kind::Killed, Kind::Wiped, Kind::NewAddress].contains(&self.kind)
+    }
+
     pub(super) fn begin(self, world: &mut World) -> Result<(), LabError> {
         let host = &mut world.hosts[self.place];
         let drop_if = |hook: &str, packets: &str| {

@@ -4,6 +4,7 @@
 
 mod clients;
 mod faults;
+mod membership;
 mod usage;
 mod work;
 mod world;
@@ -33,13 +34,16 @@ pub fn run(length: Duration, seed: u64) -> Result<(), LabError> {
 }
 
 fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabError> {
-    let (clients, mut usage, begun) = (Clients::of(world), Usage::default(), Instant::now());
+    let (clients, mut usage) = (Clients::of(world), Usage::default());
     let lived = clients.record_during(|| {
         clients.all_succeed(RECOVERY)?;
         // The first quarter is the measure for the last one, so it must see the cluster at its largest.
-        for work in Work::GROWTH {
+        for work in Work::OPENING {
             calm(world, &clients, work)?;
+            check(world, &clients)?;
         }
+
+        let begun = Instant::now();
         usage.measure(world, begun.elapsed())?;
         while begun.elapsed() < length {
             let minute = begun.elapsed().as_secs_f64() / 60.0;
@@ -51,7 +55,7 @@ fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabE
             } else {
                 storm(world, &clients, random)?;
             }
-            clients.check()?;
+            check(world, &clients)?;
             usage.measure(world, begun.elapsed())?;
         }
         Ok::<_, LabError>(())
@@ -60,15 +64,29 @@ fn live(world: &mut World, length: Duration, random: &Random) -> Result<(), LabE
     lived.and_then(|()| usage.levels_off(length))
 }
 
+fn check(world: &World, clients: &Clients) -> Result<(), LabError> {
+    clients.check().and_then(|()| membership::check(world))
+}
+
 /// Does planned work alone. It must succeed, and so must each request.
 fn calm(world: &mut World, clients: &Clients, work: Work) -> Result<(), LabError> {
     say(&format!("  {work:?}"));
     clients.take_failures();
-    work.run(world)?;
-    settle(world, clients)?;
-    let mut failures = clients.take_failures();
     // The database waits for its machine, or for its files.
     let has_waited = matches!(work, Work::Drain(_) | Work::Mishap(..));
+    clients.expect(|expected| expected.is_database_stopped = has_waited);
+    work.run(world)?;
+    settle(world, clients)?;
+    clients.expect(|expected| expected.is_database_stopped = false);
+
+    let mut failures = clients.take_failures();
+    if work.is_disaster() {
+        clients.forget_writes_to_the_store();
+    }
+    // These cut the power of a member, or restart it.
+    if work.is_disaster() || matches!(work, Work::Reinstall(_)) {
+        return Ok(());
+    }
     failures.retain(|(client, _)| *client != clients::DATABASE || !has_waited);
     match failures.first() {
         None => Ok(()),
@@ -90,12 +108,19 @@ fn storm(world: &mut World, clients: &Clients, random: &Random) -> Result<(), La
         let command = threads.spawn(|| command.run(work::LIMIT));
         faults.iter().try_for_each(|fault| fault.begin(world))?;
         let begun = Instant::now();
+        let lacks_member = faults.iter().any(|fault| fault.takes_a_member());
+        clients.expect(|expected| expected.lacks_member_since = lacks_member.then_some(begun));
+
         let mut repairs: Vec<_> = pauses.into_iter().zip(&faults).collect();
         repairs.sort_by_key(|(pause, _)| *pause);
         for (pause, fault) in repairs {
             std::thread::sleep(Duration::from_secs(pause).saturating_sub(begun.elapsed()));
+            if fault.takes_a_member() {
+                clients.expect(|expected| expected.lacks_member_since = None);
+            }
             fault.repair(world)?;
         }
+        world.configure_outdated()?;
         settle(world, clients)?;
         match command.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
             Err(late @ LabError::Late { .. }) => return Err(late),

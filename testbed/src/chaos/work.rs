@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use base::random::Random;
 
-use super::pick;
 use super::world::{BOOT, GUEST, MEMBERS, WORKERS, World};
+use super::{membership, pick};
 use crate::error::LabError;
-use crate::machine::Machine as _;
 use crate::operator::with_agent;
 
 /// Timeout for a command, which also waits for the repairs.
@@ -24,10 +23,20 @@ pub(super) enum Work {
     Scale(u64),
     /// The worker in this place is drained, and gets units again.
     Drain(usize),
-    /// A further worker joins, or is revoked if it is there.
+    /// A further worker joins, or is retired if it is there.
     Guest,
     /// The cluster gets a new secret.
     Rotate,
+    /// All machines get a reboot window that begins at this hour.
+    Set(u64),
+    /// The store grows to five members, and two are retired.
+    FiveMembers,
+    /// The first member continues alone, and the others join it again.
+    Recover,
+    /// The store returns to a backup.
+    Restore,
+    /// The member in this place gets an empty disk, and its first config.
+    Reinstall(usize),
     /// The database is saved, has a mishap, and gets its files on the worker in this place.
     Mishap(Mishap, usize),
 }
@@ -90,26 +99,44 @@ impl Mishap {
 }
 
 impl Work {
-    /// Work that gives a new cluster the most machines and instances that can be drawn.
-    pub(super) const GROWTH: [Self; 2] = [Self::Guest, Self::Scale(INSTANCES_MAX)];
+    /// Work with which each run begins. It gives the cluster the most machines and instances that can be drawn, and has
+    /// the work on the store, which is seldom drawn. The first member is reinstalled before and after a rotation.
+    pub(super) const OPENING: [Self; 8] = [
+        Self::Guest,
+        Self::Scale(INSTANCES_MAX),
+        Self::FiveMembers,
+        Self::Reinstall(0),
+        Self::Recover,
+        Self::Restore,
+        Self::Rotate,
+        Self::Reinstall(0),
+    ];
 
     /// Draws work that is one script.
     pub(super) fn command(random: &Random) -> Self {
         let scale = Self::Scale(random.between(2, INSTANCES_MAX));
-        pick(random, &[Self::Deploy("shop"), Self::Deploy("fenced"), Self::RollBack, scale])
+        let set = Self::Set(random.below(24));
+        pick(random, &[Self::Deploy("shop"), Self::Deploy("fenced"), Self::RollBack, scale, set])
     }
 
     pub(super) fn any(random: &Random) -> Self {
         let drain = Self::Drain(pick(random, &WORKERS.collect::<Vec<_>>()));
-        let (one, other) = (Self::command(random), Self::command(random));
-        pick(random, &[one, other, drain, drain, Self::Guest, Self::Guest, Self::Rotate])
+        let reinstall = Self::Reinstall(pick(random, &MEMBERS.collect::<Vec<_>>()));
+        let of_store = pick(random, &[Self::FiveMembers, Self::Recover, Self::Restore, reinstall]);
+        let command = Self::command(random);
+        pick(random, &[command, drain, Self::Guest, Self::Rotate, of_store, of_store])
     }
 
     pub(super) fn mishap(random: &Random) -> Self {
         Self::Mishap(pick(random, &Mishap::ALL), pick(random, &WORKERS.collect::<Vec<_>>()))
     }
 
-    /// Returns the commands that do it, or that begin it.
+    /// Returns `true` if the store has an outage, and may lose its last writes.
+    pub(super) const fn is_disaster(self) -> bool {
+        matches!(self, Self::Recover | Self::Restore)
+    }
+
+    /// Returns the commands that do it. Work on the store itself has none.
     pub(super) fn script(self, world: &World) -> String {
         let deploy = |name| {
             format!(
@@ -128,9 +155,8 @@ impl Work {
             Self::Drain(place) => {
                 format!("fleetctl drain {0}; fleetctl undrain {0}", world.hosts[place].id)
             }
-            Self::Guest => {
-                format!("fleetctl drain {0}; corebox machine revoke {0}", world.hosts[GUEST].id)
-            }
+            Self::Guest => format!("corebox machine retire {}", world.hosts[GUEST].id),
+            Self::Set(hour) => format!("corebox cluster set reboot-window={hour:02}:00/1h"),
             // The earlier files would fill the disks.
             Self::Mishap(mishap, place) => with_agent(&format!(
                 "{}; fleetctl data import db --machine {id} < db.tar
@@ -139,38 +165,36 @@ impl Work {
                 mishap.script(),
                 id = world.hosts[place].id
             )),
-            Self::Rotate => "corebox cluster rotate --yes".to_owned(),
+            Self::Rotate
+            | Self::FiveMembers
+            | Self::Recover
+            | Self::Restore
+            | Self::Reinstall(_) => String::new(),
         }
     }
 
     pub(super) fn run(self, world: &mut World) -> Result<(), LabError> {
-        if matches!(self, Self::Guest) && world.hosts.len() == GUEST {
-            world.install(GUEST)?;
-            world.is_well(BOOT)?;
-            return world.operator().run("fleetctl rebalance").map(drop);
-        }
-        world.operator().program(&self.script(world)).run(LIMIT)?;
+        let run_script = |world: &World| world.operator().program(&self.script(world)).run(LIMIT);
         match self {
-            Self::Guest => world.remove_guest(),
-            Self::Rotate => {
-                for place in MEMBERS {
-                    world.reconfigure(place)?;
-                    world.hosts[place].node.shut_down(BOOT)?;
-                    world.hosts[place].node.power_on()?;
-                    // Until the rotation is finished, `corebox status` is never content.
-                    world.hosts[place].node.ssh().ready(BOOT)?;
-                    world.hosts[place].node.ssh().root("systemctl start fleet vulcand")?;
-                    world.operator().until("corebox status | grep '3 of 3 members'", BOOT)?;
-                }
-                world.operator().run("corebox cluster rotate --finish")?;
-                MEMBERS.into_iter().try_for_each(|place| world.reconfigure(place))?;
+            Self::Guest if world.hosts.len() == GUEST => {
+                world.install(GUEST)?;
+                world.is_well(BOOT)?;
+                world.operator().run("fleetctl rebalance").map(drop)
+            }
+            Self::Guest => run_script(world).map(|_| world.remove_guest()),
+            Self::Rotate => membership::rotate(world),
+            Self::FiveMembers => membership::grow_and_shrink(world),
+            Self::Recover => membership::recover(world),
+            Self::Restore => membership::restore(world),
+            Self::Reinstall(place) => {
+                world.install(place).and_then(|()| world.configure_outdated())
             }
             Self::Deploy(_)
             | Self::RollBack
             | Self::Scale(_)
             | Self::Drain(_)
-            | Self::Mishap(..) => {}
+            | Self::Set(_)
+            | Self::Mishap(..) => run_script(world).map(drop),
         }
-        Ok(())
     }
 }

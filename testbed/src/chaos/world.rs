@@ -13,8 +13,9 @@ use crate::cluster::Kind;
 use crate::error::{LabError, chain};
 use crate::lab::{self, Lab};
 use crate::machine::{self, Machine as _};
+use crate::net::Net;
 use crate::nodes::Node;
-use crate::operator::Operator;
+use crate::operator::{NAME, Operator, with_agent};
 use crate::process::Program;
 use crate::{registry, wait};
 
@@ -22,7 +23,7 @@ use crate::{registry, wait};
 pub(super) const MEMBERS: std::ops::Range<usize> = 0..3;
 /// Places of the workers that stay.
 pub(super) const WORKERS: std::ops::Range<usize> = 3..6;
-/// Place of the worker that is added and revoked.
+/// Place of the worker that is added and retired.
 pub(super) const GUEST: usize = 6;
 /// Timeout for a boot or a shutdown.
 pub(super) const BOOT: Duration = Duration::from_mins(3);
@@ -38,10 +39,24 @@ pub(super) struct Host {
     pub disk: PathBuf,
 }
 
+impl Host {
+    fn remove(&mut self) {
+        self.node.kill();
+        lab::unmount(&self.disk);
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct World {
     /// Declared first, so that the machines stop before the lab is removed.
     pub hosts: Vec<Host>,
+    /// Members beyond the usual three.
+    further: Vec<Host>,
+    /// Config with which each member was first installed. The first one lists only itself.
+    first_configs: Vec<String>,
+    pub rotations: u32,
+    /// Places of the members that are reinstalled with an ended secret.
+    outdated: Vec<usize>,
     /// Numbers of the members and of the workers that stay. Clients follow them, as they would by DNS.
     pub numbers: Arc<Mutex<Vec<u8>>>,
     site: Site,
@@ -52,13 +67,31 @@ impl World {
         let (mut site, _) = Site::without_machines(Kind::Containers, CERTIFICATE_SECONDS)?;
         site.cluster.start_registry()?;
         registry::push_applications(site.cluster.lab())?;
-        Ok(Self { hosts: Vec::new(), numbers: Arc::new(Mutex::new((1..=6).collect())), site })
+        Ok(Self {
+            hosts: Vec::new(),
+            further: Vec::new(),
+            first_configs: Vec::new(),
+            rotations: 0,
+            outdated: Vec::new(),
+            numbers: Arc::new(Mutex::new((1..=6).collect())),
+            site,
+        })
     }
 
-    /// Boots the machines, and deploys the services.
+    /// Founds the cluster on one machine, adds the others, and deploys the services.
     pub(super) fn start(&mut self) -> Result<(), LabError> {
-        (MEMBERS.start..WORKERS.end).try_for_each(|place| self.install(place))?;
+        let first = Net::address(1);
+        self.operator().run(&format!(
+            "sed -i 's/members: .*/members: [\"{first}\"]/' {NAME}/*.yml; corebox context use {NAME} --members {first}"
+        ))?;
+        self.install(MEMBERS.start)?;
         self.is_well(BOOT)?;
+
+        self.operator().run("corebox cluster set members=3")?;
+        (MEMBERS.start + 1..WORKERS.end).try_for_each(|place| self.install(place))?;
+        self.is_well(BOOT)?;
+        self.refresh_configs()?;
+
         let (units, postgres) = (
             concat!(env!("CARGO_MANIFEST_DIR"), "/inputs/chaos"),
             registry::application_layer("postgres"),
@@ -81,25 +114,24 @@ impl World {
         self.site.cluster.lab()
     }
 
-    /// Boots a new machine with an empty disk, instead of any other in this place.
+    /// Boots a new machine with an empty disk, instead of any other in this place. A member gets the config that its
+    /// place has always had, as in a cloud that cannot change user-data.
     pub(super) fn install(&mut self, place: usize) -> Result<(), LabError> {
         if let Some(old) = self.hosts.get_mut(place) {
-            old.node.kill();
-            lab::unmount(&old.disk);
+            old.remove();
         }
+        let is_member = MEMBERS.contains(&place);
+        if is_member && place == self.first_configs.len() {
+            self.first_configs.push(self.site.member_config()?);
+        }
+        self.outdated.extend((is_member && self.rotations > 0).then_some(place));
+
         let number = self.numbers.lock().get(place).copied().unwrap_or(7);
-        let disk = self.lab().folder(&format!("node{number}"))?;
-        let format = "truncate -s 4G $0.disk; mkfs.ext4 -q -E lazy_journal_init $0.disk
-            mount -o loop,noinit_itable $0.disk $0; rm $0.disk";
-        Program::line("sh -euc").arg(format).arg(&disk).run(BOOT)?;
-        let id = Random::from_system().hex(16);
-        let mut node = Node::create(self.lab(), number, &self.config(place)?)?.with_id(&id);
-        if !MEMBERS.contains(&place) {
-            node.put_in_etc("docker/daemon.json", &registry::daemon_json())?;
-            node = node.with_docker()?;
-        }
-        node.power_on()?;
-        let host = Host { node, id, disk };
+        let config = match self.first_configs.get(place) {
+            Some(first) => first.clone(),
+            None => self.operator().config("worker")? + "  fleet: {metadata: docker=true}\n",
+        };
+        let host = self.boot(number, &config, !is_member)?;
         match self.hosts.get_mut(place) {
             Some(old) => *old = host,
             None => self.hosts.push(host),
@@ -107,12 +139,52 @@ impl World {
         Ok(())
     }
 
+    fn boot(&self, number: u8, config: &str, has_docker: bool) -> Result<Host, LabError> {
+        let disk = self.lab().folder(&format!("node{number}"))?;
+        let format = "truncate -s 4G $0.disk; mkfs.ext4 -q -E lazy_journal_init $0.disk
+            mount -o loop,noinit_itable $0.disk $0; rm $0.disk";
+        Program::line("sh -euc").arg(format).arg(&disk).run(BOOT)?;
+        let id = Random::from_system().hex(16);
+        let mut node = Node::create(self.lab(), number, config)?.with_id(&id);
+        if has_docker {
+            node.put_in_etc("docker/daemon.json", &registry::daemon_json())?;
+            node = node.with_docker()?;
+        }
+        node.power_on()?;
+        Ok(Host { node, id, disk })
+    }
+
+    /// Gives the present secret to the members that are reinstalled with an ended one.
+    pub(super) fn configure_outdated(&mut self) -> Result<(), LabError> {
+        for place in std::mem::take(&mut self.outdated) {
+            let address = self.hosts[place].node.address();
+            let script = format!("corebox machine configure {address} --role member --yes");
+            self.operator().until(&with_agent(&script), BOOT)?;
+
+            let node = &mut self.hosts[place].node;
+            wait::until("its reboot", BOOT, || {
+                node.awaits_reboot().then_some(()).ok_or("it runs")
+            })?;
+            node.kill();
+            node.power_on()?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_member(&mut self, number: u8) -> Result<(), LabError> {
+        let host = self.boot(number, &self.site.member_config()?, false)?;
+        self.further.push(host);
+        Ok(())
+    }
+
+    /// Turns the member that was added last off for good.
+    pub(super) fn remove_member(&mut self) {
+        self.further.pop().iter_mut().for_each(Host::remove);
+    }
+
     /// Turns the guest off for good.
     pub(super) fn remove_guest(&mut self) {
-        for mut guest in self.hosts.split_off(GUEST) {
-            guest.node.kill();
-            lab::unmount(&guest.disk);
-        }
+        self.hosts.split_off(GUEST).iter_mut().for_each(Host::remove);
     }
 
     /// Gives a machine that is off the other of its two addresses.
@@ -127,21 +199,10 @@ impl World {
         self.operator().run("corebox cluster config").map(drop)
     }
 
-    /// Gives a machine the operator's present config, for its next boot.
-    pub(super) fn reconfigure(&self, place: usize) -> Result<(), LabError> {
-        self.hosts[place].node.set_user_data(self.lab(), &self.config(place)?)
-    }
-
-    fn config(&self, place: usize) -> Result<String, LabError> {
-        if MEMBERS.contains(&place) {
-            return self.site.member_config();
-        }
-        Ok(self.operator().config("worker")? + "  fleet: {metadata: docker=true}\n")
-    }
-
     /// Waits until fleet has exactly these machines, and `corebox status` finds nothing.
     pub(super) fn is_well(&self, limit: Duration) -> Result<(), LabError> {
-        let mut ids: Vec<_> = self.hosts.iter().map(|host| host.id.as_str()).collect();
+        let mut ids: Vec<_> =
+            self.hosts.iter().chain(&self.further).map(|host| host.id.as_str()).collect();
         ids.sort_unstable();
         let script = format!(
             "sleep 0.5; machines=$(fleetctl list-machines --no-legend --full --fields machine | sort | xargs)
@@ -157,7 +218,7 @@ impl World {
 
     pub(super) fn keep_logs(&mut self) -> PathBuf {
         let failures = self.lab().failures();
-        for host in &mut self.hosts {
+        for host in self.hosts.iter_mut().chain(&mut self.further) {
             machine::collect(&mut host.node, &failures);
         }
         let state = "corebox status; fleetctl list-units; fleetctl list-machines; true";
