@@ -95,8 +95,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Sets the config of its next boot.
-    pub fn set_user_data(&self, lab: &Lab, user_data: &str) -> Result<(), LabError> {
+    fn set_user_data(&self, lab: &Lab, user_data: &str) -> Result<(), LabError> {
         let path = self.dir.join("root").join(USER_DATA);
         fs::write(&path, with_key(user_data, lab.key().public()))
             .map_err(LabError::file("write", &path))?;
@@ -121,6 +120,12 @@ impl Node {
     /// Gives a node that is off the address of another number. It keeps its name, id and files.
     pub fn readdress(&mut self, lab: &Lab, number: u8) {
         (self.number, self.ssh) = (number, lab.ssh(number));
+    }
+
+    /// Gives a node that is off the `/usr` of the image in a directory, as an update or a rollback does.
+    pub fn switch_to(&mut self, image: &Path) -> Result<(), LabError> {
+        self.usr = usr::unpack(image, false)?;
+        Ok(())
     }
 
     /// Adds Docker. Its containers use the node's network, with [`crate::registry::daemon_json_of_a_node`], or

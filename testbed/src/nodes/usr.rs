@@ -20,23 +20,27 @@ const OWNER_OPTIONS: [&str; 2] = ["--no-preserve-owner", "--preserve-perms"];
 
 /// Returns the directory with the content of the image's `/usr`.
 pub(crate) fn unpacked() -> Result<PathBuf, LabError> {
-    let image = crate::vm::image_folder()?;
+    // A lab that was left running may use an older one.
+    unpack(&crate::vm::image_folder()?, crate::lab::labs().len() <= 1)
+}
+
+/// Returns the same for the image in a directory. `cleans` removes all others first.
+pub(super) fn unpack(image: &Path, cleans: bool) -> Result<PathBuf, LabError> {
     let root = crate::lab::root().join(CACHE);
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&root)
         .map_err(LabError::file("make", &root))?;
-    let ready = root.join(root_hash(&image)?);
+    let ready = root.join(root_hash(image)?);
 
     // Tests that start together unpack it once.
-    let lock = fs::File::open(&image).map_err(LabError::file("open", &image))?;
-    lock.lock().map_err(LabError::file("lock", &image))?;
+    let lock = fs::File::open(image).map_err(LabError::file("open", image))?;
+    lock.lock().map_err(LabError::file("lock", image))?;
     if ready.exists() {
         return Ok(ready);
     }
-    // A lab that was left running may use an older one.
-    if crate::lab::labs().len() <= 1 {
+    if cleans {
         remove_older(&root);
     }
     // Only a complete directory gets the final name.

@@ -16,13 +16,13 @@ const WORKER: u8 = 4;
 /// Worker with Docker and the metadata `role=db`.
 const TRUSTED: u8 = 5;
 /// Unit that serves a page on each machine, behind vulcand.
-const SITE: &str = "[Service]\nExecStart=/usr/bin/busybox httpd -f -p 8080 -h /usr/share/corebox/example\n\
+pub(super) const SITE: &str = "[Service]\nExecStart=/usr/bin/busybox httpd -f -p 8080 -h /usr/share/corebox/example\n\
     [X-Fleet]\nGlobal=true\n[X-Service]\nPort=8080\nRoute=PathPrefix(`/`)\nHealthyAfter=1s\n";
 /// Value of the secret on the page, as a pattern that does not match itself in a journal.
 const PASSWORD: &str = "open-sesam[e]";
 
 /// Runs the blocks of a page on the operator's computer. The page has the members at 10.0.0.1 and so on.
-fn run_page(
+pub(super) fn run_page(
     operator: &Operator,
     page: &str,
     blocks: impl std::slice::SliceIndex<[manual::pages::Block], Output = [manual::pages::Block]>,
@@ -33,7 +33,7 @@ fn run_page(
     }
 }
 
-fn until(ssh: &Ssh, command: &str) -> String {
+pub(super) fn until(ssh: &Ssh, command: &str) -> String {
     wait::until(command, BOOT, || ssh.root(command).map_err(|error| chain(&error))).unwrap()
 }
 
