@@ -40,6 +40,8 @@ impl Clients {
     fn start(&self, client: &str, words: &[&str]) -> (RunningProgram, PathBuf) {
         let log =
             self.dir.join(format!("{client}-{}-{}.log", words.join("-"), self.endpoint.port()));
+        // An earlier client with the same words has left its lines there.
+        std::fs::write(&log, "").unwrap();
         (self.program(client, words).start(Lifetime::Owned, &log).unwrap(), log)
     }
 
