@@ -118,7 +118,8 @@ impl Hint for CommandError {
             }
             Self::Absent(_) | Self::TooFewMembers(_) => {
                 "start them, with the new config if they have the secret, and repeat the command; \
-                 `corebox cluster rotate` adds workers that have joined since it began, `--by-ssh` reaches members, and \
+                 `corebox cluster rotate` adds workers that have joined since it began, \
+                 `corebox cluster rotate --by-ssh` reaches members, and \
                  `corebox cluster rotate --finish --force` leaves a minority behind"
             }
             Self::Open(_) => {
