@@ -1,4 +1,4 @@
-//! What the members know about their cluster, beyond their own health.
+//! State of the cluster as its members know it, beyond their own health.
 
 use std::collections::BTreeSet;
 

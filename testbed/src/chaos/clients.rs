@@ -71,7 +71,7 @@ struct Record {
     fails_since: Option<Instant>,
 }
 
-/// What the run itself has done to the cluster.
+/// Disturbances that the run itself has caused.
 #[derive(Debug, Default)]
 pub(super) struct Expected {
     pub is_database_stopped: bool,
