@@ -1,4 +1,4 @@
-//! Removes a directory tree that somebody else has filled.
+//! Removes a directory tree that somebody else has filled, and copies one.
 //!
 //! `std::fs::remove_dir_all` empties a file system that is mounted in the tree, and keeps a descriptor open for each
 //! level. This removal stops at mount points, needs three descriptors at any depth, and writes nothing.
@@ -138,6 +138,21 @@ fn explained(errno: Errno) -> io::Error {
     } else {
         errno.into()
     }
+}
+
+/// Copies a directory into another one. Files keep their modes, and links are followed.
+pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let place = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy(&entry.path(), &place)?;
+        } else {
+            fs::copy(entry.path(), place)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

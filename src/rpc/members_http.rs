@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +11,9 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use base::exit::chain;
 use base::http::client::{HttpClient, Request, Response};
 use base::url::Url;
+
+/// Timeout for the advertised URL of a member that may answer at another one.
+const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Member in the format of `/v2/members`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +30,13 @@ pub struct Member {
     /// Client URLs.
     #[serde(rename = "clientURLs", default, deserialize_with = "null_is_empty")]
     pub client_urls: Vec<String>,
+}
+
+impl Member {
+    /// Returns the valid client URLs.
+    pub fn urls(&self) -> Vec<Url> {
+        self.client_urls.iter().filter_map(|url| url.parse().ok()).collect()
+    }
 }
 
 fn hex_or_number<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D::Error> {
@@ -154,6 +165,33 @@ impl MembersClient {
     pub async fn list(&self, endpoints: &[Url]) -> Result<Vec<Member>, NoAnswer> {
         let members: Members = self.first(endpoints, "/v2/members").await?;
         Ok(members.members)
+    }
+
+    /// Like [`Self::list`], with the client URLs at which this computer reaches the members. They may advertise private
+    /// addresses, while `endpoints` has their public ones.
+    pub async fn list_as_reached(&self, endpoints: &[Url]) -> Result<Vec<Member>, NoAnswer> {
+        let mut members = self.list(endpoints).await?;
+        let advertised: Vec<_> = members.iter().flat_map(Member::urls).collect();
+        let is_other = |url: &&Url| {
+            !url.origin.is_loopback() && advertised.iter().all(|own| own.origin != url.origin)
+        };
+        let others: Vec<_> = endpoints.iter().filter(is_other).collect();
+        if others.is_empty() {
+            return Ok(members);
+        }
+
+        let quick = Self::new(self.http.clone(), self.deadline.min(ADVERTISED_TIMEOUT));
+        let direct = members.iter().map(async |it| quick.id_at(&it.urls()).await.ok());
+        let indirect = others.iter().map(|url| self.id_at(std::slice::from_ref(url)));
+        let (direct, indirect) = tokio::join!(biased; join_all(direct), join_all(indirect));
+
+        for (member, id) in members.iter_mut().zip(direct) {
+            let at = indirect.iter().position(|id| id.as_ref() == Ok(&member.id));
+            if let Some(at) = at.filter(|_| id.as_ref() != Some(&member.id)) {
+                member.client_urls = vec![others[at].origin.to_string()];
+            }
+        }
+        Ok(members)
     }
 
     /// Returns the leader. Tries `endpoints` in order.

@@ -56,6 +56,22 @@ pub fn member_url(host: &str) -> Option<Url> {
     format!("https://{authority}").parse().ok()
 }
 
+/// Returns the members through which ssh may reach a machine with a private address. There are none if this computer
+/// reaches the store at a private address, or on loopback.
+pub fn jump_hosts(endpoints: &[Url], machine: &str) -> Vec<String> {
+    let hosts = endpoints.iter().map(|url| url.origin.server_name());
+    let is_inside = |url: &Url| url.origin.is_loopback() || is_private(url.origin.server_name());
+    if is_private(machine) && !endpoints.iter().any(is_inside) {
+        hosts.map(str::to_owned).collect()
+    } else {
+        Vec::new()
+    }
+}
+
+fn is_private(host: &str) -> bool {
+    host.parse().is_ok_and(crate::interfaces::is_private)
+}
+
 /// Way to the members of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -307,5 +323,18 @@ mod tests {
         assert_eq!(contexts.open("shop").unwrap().access().unwrap(), access);
         assert!(contexts.open("other").unwrap_err().to_string().contains("no context `other`"));
         assert!(contexts.save("../shop", &access).is_err());
+    }
+
+    #[test]
+    fn only_a_private_machine_behind_public_members_needs_a_jump() {
+        let jumps = |member, machine| jump_hosts(&[member_url(member).unwrap()], machine);
+
+        assert_eq!(jumps("203.0.113.5", "10.0.0.7"), ["203.0.113.5"]);
+        assert_eq!(jumps("one.example", "100.64.0.7"), ["one.example"]);
+        for (member, machine) in
+            [("10.0.0.1", "10.0.0.7"), ("127.0.0.1", "10.0.0.7"), ("one.example", "100.128.0.7")]
+        {
+            assert!(jumps(member, machine).is_empty(), "{member} {machine}");
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
@@ -69,6 +70,19 @@ pub fn take_turns() -> io::Result<()> {
 /// Makes the kernel give memory to this process in small pages, so that it takes no more than it uses.
 pub fn use_small_pages() -> io::Result<()> {
     Ok(rustix::thread::disable_transparent_huge_pages(true)?)
+}
+
+/// Loads a kernel for the next `systemctl kexec`. The files are not needed afterwards.
+#[expect(unsafe_code, reason = "neither rustix nor libc wraps this call")]
+pub fn load_kernel(kernel: &fs::File, initrd: &fs::File, options: &str) -> io::Result<()> {
+    let options = std::ffi::CString::new(options)?;
+    let (bytes, no_flags) = (options.as_bytes_with_nul().len(), 0_usize);
+    let [kernel, initrd] = [kernel, initrd].map(|file| libc::c_long::from(file.as_raw_fd()));
+    // SAFETY: the call reads both files, which stay open, and as many bytes as `options` has.
+    let result = unsafe {
+        libc::syscall(libc::SYS_kexec_file_load, kernel, initrd, bytes, options.as_ptr(), no_flags)
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Returns freed memory to the kernel. By itself mimalloc does so only while the program allocates.
@@ -155,5 +169,11 @@ mod tests {
         unsafe { mimalloc::MiMalloc.dealloc(block, layout) };
         return_free_memory();
         assert!(resident() < full - BYTES / 2);
+    }
+
+    #[test]
+    fn empty_file_is_not_loaded_as_a_kernel() {
+        let empty = tempfile::tempfile().unwrap();
+        assert!(load_kernel(&empty, &empty, "quiet").unwrap_err().raw_os_error().is_some());
     }
 }

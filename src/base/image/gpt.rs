@@ -157,17 +157,41 @@ pub fn sectors_after(partitions: &[Partition], number: u32, disk_sectors: u64) -
     next.saturating_sub(last.saturating_add(1))
 }
 
-/// Replaces the GUID in the header of a new disk. Returns `None` for any other sector.
-pub fn with_guid(sector: &[u8], guid: Uuid) -> Option<Vec<u8>> {
-    if uuid_at(sector, 56)? != NEW_DISK {
-        return None;
-    }
-    let bytes = header(sector)?.own_bytes;
-    let mut patched = sector.to_vec();
-    patched[56..72].copy_from_slice(&in_table_order(guid));
-    let sum = header_crc(&patched[..bytes]);
-    patched[16..20].copy_from_slice(&sum.to_le_bytes());
-    Some(patched)
+/// Returns the writes that give a new disk a GUID of its own, each as an offset with bytes. With `esp`, its EFI system
+/// partition gets that UUID. There are none for any other disk. `read` is that of [`read_copy`].
+pub fn with_own_uuids(
+    sector_bytes: u64,
+    (guid, esp): (Uuid, Option<Uuid>),
+    read: impl Fn(u64, usize) -> Option<Vec<u8>>,
+) -> Vec<(u64, Vec<u8>)> {
+    let copy = |at: u64| {
+        let at = at.checked_mul(sector_bytes)?;
+        let mut sector = read(at, usize::try_from(sector_bytes).ok()?)?;
+        let own = header(&sector).filter(|_| uuid_at(&sector, 56) == Some(NEW_DISK))?;
+        let entries_at = own.entries_sector.checked_mul(sector_bytes)?;
+        let mut entries = read(entries_at, own.entries_bytes)?;
+        partitions(&own, &entries)?;
+
+        let mut each = entries.chunks_exact_mut(own.entry_bytes);
+        if let Some((entry, esp)) = each.find(|it| uuid_at(it, 0) == Some(ESP_TYPE)).zip(esp) {
+            entry[16..32].copy_from_slice(&in_table_order(esp));
+        }
+        sector[56..72].copy_from_slice(&in_table_order(guid));
+        sector[88..92].copy_from_slice(&crc(&entries).to_le_bytes());
+        let sum = header_crc(&sector[..own.own_bytes]);
+        sector[16..20].copy_from_slice(&sum.to_le_bytes());
+
+        // The kernel reads only the first copy, so its header and its entries change in one write.
+        let writes = if entries_at == at + sector_bytes {
+            vec![(at, [sector, entries].concat())]
+        } else {
+            vec![(entries_at, entries), (at, sector)]
+        };
+        Some((own.other_sector, writes))
+    };
+
+    let Some((other, first)) = copy(1) else { return Vec::new() };
+    copy(other).into_iter().flat_map(|(_, writes)| writes).chain(first).collect()
 }
 
 /// Computes the checksum of a header. Its own field counts as zero.
@@ -283,13 +307,23 @@ mod tests {
     }
 
     #[test]
-    fn new_disk_gets_a_guid_once() {
-        let (sector, _) = table();
-        let patched = with_guid(&sector, Uuid([5; 16])).unwrap();
-        assert_eq!(uuid_at(&patched, 56), Some(Uuid([5; 16])));
-        assert_eq!(header(&patched), header(&sector));
-        assert_eq!(with_guid(&patched, Uuid([6; 16])), None);
-        assert_eq!(with_guid(&vec![0; 512], Uuid([6; 16])), None);
+    fn new_disk_gets_its_own_uuids_once() {
+        let (mut sector, mut entries) = table();
+        entries[..16].copy_from_slice(&in_table_order(ESP_TYPE));
+        sector[88..92].copy_from_slice(&crc(&entries).to_le_bytes());
+        let sum = header_crc(&sector[..92]);
+        sector[16..20].copy_from_slice(&sum.to_le_bytes());
+        let writes = |disk: &[u8]| {
+            let read =
+                |at, bytes| Some(disk.get(usize::try_from(at).ok()?..)?.get(..bytes)?.to_vec());
+            with_own_uuids(512, (Uuid([5; 16]), Some(Uuid([6; 16]))), read)
+        };
+
+        let [(512, new)] = &writes(&[vec![0; 512], sector, entries].concat())[..] else { panic!() };
+        let found = partitions(&header(&new[..512]).unwrap(), &new[512..]).unwrap();
+        assert_eq!(uuid_at(new, 56), Some(Uuid([5; 16])));
+        assert_eq!([found[0].uuid, found[1].uuid], [Uuid([6; 16]), hash().verity_uuid()]);
+        assert_eq!(writes(&[&[0; 512], &new[..]].concat()), []);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //!
 //! The image builder writes these values to the disk, and `corebox-init` finds its slot by them.
 
+pub mod cpio;
 pub mod gpt;
 pub mod verity;
 
@@ -64,6 +65,15 @@ impl RootHash {
     /// Returns the UUID of the partition that holds the hash tree: the second half.
     pub fn verity_uuid(&self) -> Uuid {
         Uuid(std::array::from_fn(|at| self.0[16 + at]))
+    }
+}
+
+impl Uuid {
+    /// Returns the UUID of version 4 (RFC 9562) for random bytes.
+    pub const fn of_random(mut bytes: [u8; 16]) -> Self {
+        bytes[6] = bytes[6] & 0x0f | 0x40;
+        bytes[8] = bytes[8] & 0x3f | 0x80;
+        Self(bytes)
     }
 }
 

@@ -57,6 +57,9 @@ pub fn prefix(text: &str) -> Result<String, String> {
     }
 }
 
+/// Word that stands for the address of an account that has none.
+pub const NO_EMAIL: &str = "on";
+
 /// Checks the address of an account with a CA.
 pub fn email(text: &str) -> Result<(), String> {
     let is_plain = |part: &str| {
@@ -67,6 +70,7 @@ pub fn email(text: &str) -> Result<(), String> {
         Some((name, domain)) if is_plain(name) && is_plain(domain) && domain.contains('.') => {
             Ok(())
         }
+        None if text == NO_EMAIL => Ok(()),
         _ => Err(format!("{text:?} is not an e-mail address")),
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::wire::firewall::Opening;
 use crate::wire::settings::Settings;
 use crate::wire::trust::Rotation;
 
@@ -50,6 +51,12 @@ pub struct MachineState {
     /// `true` if it makes backups, and keeps them in a directory.
     pub has_local_backups: bool,
     pub problems: Vec<OwnProblem>,
+    /// Ports that its firewall lets through; `None` if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub open_ports: Option<Vec<Opening>>,
+    /// Ports on which its programs listen, beyond loopback and the system's own.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub listening: Vec<Opening>,
 }
 
 /// Ssh key of a user who can become root.

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::wire::firewall::FirewallSetting;
 use base::clock::Timestamp;
 use base::net::tls::Role;
 use base::sha256::Sha256;
@@ -38,6 +39,7 @@ pub const ACME: Key<String> = Key::new("acme");
 pub const ACME_DIRECTORY: Key<String> = Key::new("acme-directory");
 /// URLs of the mirrors of Docker's default registry.
 pub const REGISTRY_MIRROR: Key<Vec<String>> = Key::new("registry-mirror");
+pub const FIREWALL: Key<FirewallSetting> = Key::new("firewall");
 
 /// Ssh keys by their fingerprints. `None` is one that no machine accepts, whatever its source.
 pub const SSH_KEYS: Key<Option<SshKey>> = Key::new("ssh-key/");
@@ -49,8 +51,8 @@ pub const ENDED: Key<bool> = Key::new("ended/");
 pub const RETIRED: Key<bool> = Key::new("retired/");
 
 /// Entries that have an effect on each machine, and on those with the secret.
-const OF_ALL: [&str; 4] =
-    [SSH_KEYS.name, UPDATE_SERVER.name, REBOOT_WINDOW.name, REGISTRY_MIRROR.name];
+const OF_ALL: [&str; 5] =
+    [SSH_KEYS.name, UPDATE_SERVER.name, REBOOT_WINDOW.name, REGISTRY_MIRROR.name, FIREWALL.name];
 const OF_HOLDERS: [&str; 4] = [MEMBERS.name, BACKUP.name, BACKUP_KEEP.name, ACME.name];
 
 /// Name of a setting, with the type of its value. One that ends in `/` begins the names of a list.

@@ -5,6 +5,8 @@ const FOLDER: u32 = 0o040_000;
 const FILE: u32 = 0o100_000;
 const CHARACTER_DEVICE: u32 = 0o020_000;
 
+const HEADER_BYTES: usize = 110;
+
 /// Device number of the console.
 const CONSOLE: (u32, u32) = (5, 1);
 
@@ -29,6 +31,18 @@ impl Archive {
     /// Adds a file.
     pub fn file(&mut self, path: &str, contents: &[u8]) {
         self.entry(path, FILE | 0o644, (0, 0), contents);
+    }
+
+    /// Adds a file that only root can read.
+    pub fn secret(&mut self, path: &str, contents: &[u8]) {
+        self.entry(path, FILE | 0o600, (0, 0), contents);
+    }
+
+    /// Adds a file whose content begins at a multiple of 16 bytes, as a CPU needs it for its microcode.
+    pub fn aligned(&mut self, path: &str, contents: &[u8]) {
+        let unpadded = self.bytes.len() + HEADER_BYTES + path.len() + 1;
+        let padding = "\0".repeat(unpadded.next_multiple_of(16) - unpadded);
+        self.file(&format!("{path}{padding}"), contents);
     }
 
     /// Adds the console device, which the kernel opens for the first program.
@@ -100,5 +114,15 @@ mod tests {
         assert!(text.contains("000041ed"), "a directory with mode 0755");
         assert!(text.contains("00002180"), "a character device with mode 0600");
         assert!(text.contains("init\0\x0012345\0"));
+    }
+
+    #[test]
+    fn microcode_is_aligned_to_sixteen_bytes() {
+        for before in 0..16 {
+            let mut archive = Archive::default();
+            archive.file("a", &vec![1; before]);
+            archive.aligned("kernel/x86/microcode/GenuineIntel.bin", &[0xff]);
+            assert_eq!(archive.finish().iter().position(|byte| *byte == 0xff).unwrap() % 16, 0);
+        }
     }
 }

@@ -1,0 +1,159 @@
+//! The host firewall of a cluster, as its configs, its settings and the reports of its machines name it.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+/// Most openings of a config or a setting. Each machine's report repeats them.
+pub const OPENINGS_MAX: usize = 64;
+/// Ports that are always open, for vulcand or for a container that publishes them.
+pub const WEB_PORTS: [Opening; 2] = [Opening::tcp(80), Opening::tcp(443)];
+
+/// Ports that a firewall lets through, such as `2222` or `8000-8099/udp from 192.0.2.0/24`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Opening {
+    pub first: u16,
+    pub last: u16,
+    pub is_udp: bool,
+    /// Sources that may pass; `None` for all.
+    pub from: Option<IpNet>,
+}
+
+/// Text that is not an [`Opening`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{}` is not a port such as `5432`, `53/udp` or `8000-8099 from 192.0.2.0/24`", .0.escape_debug())]
+pub struct BadOpening(String);
+
+impl Opening {
+    /// Returns one port of TCP for all sources.
+    pub const fn tcp(port: u16) -> Self {
+        Self { first: port, last: port, is_udp: false, from: None }
+    }
+
+    /// Returns one port of UDP for all sources.
+    pub const fn udp(port: u16) -> Self {
+        Self { is_udp: true, ..Self::tcp(port) }
+    }
+
+    /// Returns `true` if it has all the ports of another one, for whichever sources.
+    pub const fn covers(&self, other: &Self) -> bool {
+        self.is_udp == other.is_udp && self.first <= other.first && other.last <= self.last
+    }
+}
+
+impl FromStr for Opening {
+    type Err = BadOpening;
+
+    fn from_str(text: &str) -> Result<Self, BadOpening> {
+        parse(&text.to_ascii_lowercase()).ok_or_else(|| BadOpening(text.trim().to_owned()))
+    }
+}
+
+fn parse(text: &str) -> Option<Opening> {
+    let network = |text: &str| text.parse().ok().or(text.parse::<IpAddr>().ok().map(IpNet::from));
+    let (ports, from) = match text.split_whitespace().collect::<Vec<_>>()[..] {
+        [ports] => (ports, None),
+        [ports, "from", sources] => (ports, Some(network(sources)?.trunc())),
+        _ => return None,
+    };
+
+    let (range, protocol) = ports.split_once('/').unwrap_or((ports, "tcp"));
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    let (first, last, is_udp) = (first.parse().ok()?, last.parse().ok()?, protocol == "udp");
+    let is_valid = (1..=last).contains(&first) && (is_udp || protocol == "tcp");
+    is_valid.then_some(Opening { first, last, is_udp, from })
+}
+
+impl fmt::Display for Opening {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.first)?;
+        if self.last != self.first {
+            write!(f, "-{}", self.last)?;
+        }
+        if self.is_udp {
+            f.write_str("/udp")?;
+        }
+        self.from.map_or(Ok(()), |sources| write!(f, " from {sources}"))
+    }
+}
+
+impl TryFrom<String> for Opening {
+    type Error = BadOpening;
+
+    fn try_from(text: String) -> Result<Self, BadOpening> {
+        text.parse()
+    }
+}
+
+impl From<Opening> for String {
+    fn from(opening: Opening) -> Self {
+        opening.to_string()
+    }
+}
+
+/// Returns openings as `corebox cluster set` takes them.
+pub fn listed(openings: &[Opening]) -> String {
+    openings.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Wish of a cluster for the firewalls of its machines.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Firewall {
+    /// The config of each machine decides.
+    #[default]
+    AsConfigured,
+    Off,
+    /// It is on, and these ports are open beside the system's own.
+    On(Vec<Opening>),
+}
+
+/// Value of the setting `firewall`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FirewallSetting {
+    pub lasting: Firewall,
+    /// Openings that each machine tries for a minute, until the owner's command makes them last.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trial: Option<Vec<Opening>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn usual_spellings_are_read_and_slips_are_refused() {
+        for (typed, shown) in [
+            (" 22/TCP ", "22"),
+            ("53/udp  from 192.0.2.7", "53/udp from 192.0.2.7/32"),
+            ("1-65535 from 2001:db8::1/32", "1-65535 from 2001:db8::/32"),
+        ] {
+            assert_eq!(typed.parse::<Opening>().unwrap().to_string(), shown);
+        }
+        for slip in ["", "0", "65536", "9-8", "80:80", "ssh", "1/sctp", "1 from", "1 from a", "1 2"]
+        {
+            assert!(slip.parse::<Opening>().is_err(), "{slip}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default()
+        })]
+        #[test]
+        fn accepted_text_is_shown_as_the_same_opening(
+            text in "[+0-9]{0,5}(-[0-9]{0,5})?(/[udtcp]{3})?( from [0-9a-f.:/;]{0,12})?\\PC?"
+        ) {
+            if let Ok(opening) = text.parse::<Opening>() {
+                prop_assert_eq!(opening.to_string().parse(), Ok(opening));
+            }
+        }
+    }
+}
