@@ -8,9 +8,11 @@
 //!
 //! **Not here:** the answer to a challenge and the redirect (`proxy::admission`), and the ports (`proxy::listeners`).
 
+mod advice;
 mod order;
 mod plan;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +42,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const DENIED_DELAY: Duration = Duration::from_mins(10);
 /// Timeout for a whole order.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(110);
+/// Timeout for the question about a renewal.
+const ADVICE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Seconds between two such questions.
+const ADVICE_INTERVAL: u64 = 12 * 3600;
 
 fn now() -> u64 {
     SystemClock.now().as_secs()
@@ -48,8 +54,18 @@ fn now() -> u64 {
 /// Next piece of work.
 enum Work {
     Order(String, Wish),
+    /// The CA is asked about the renewal.
+    Ask(Box<CertificateRecord>),
     /// The name has no route any more.
     Forget(String),
+}
+
+/// Last answer of the CA about a name. Each balancer asks for itself, since those of 0.2.0 refuse a record with a new field.
+#[derive(Debug, Clone, Copy, Default)]
+struct Advice {
+    /// End of the certificate, and the time for its renewal.
+    renewal: Option<(u64, u64)>,
+    ask_at: u64,
 }
 
 pub(crate) struct Acme {
@@ -66,13 +82,19 @@ impl Acme {
                 wait_after(&failure).await;
             }
         }
-        let mut changes = self.follower.changes.subscribe();
+        let (mut changes, mut advice) = (self.follower.changes.subscribe(), BTreeMap::new());
         loop {
             sleep(PAUSE).await;
             changes.mark_unchanged();
-            let done = match self.next() {
+            let done = match self.next(&mut advice) {
                 Some((at, Work::Order(name, wish), key)) if at <= now() => {
                     Box::pin(self.order(&name, &wish, &key)).await
+                }
+                Some((at, Work::Ask(record), key)) if at <= now() => {
+                    let new = Box::pin(self.ask(&record, &key)).await;
+                    let kept = advice.entry(record.name).or_default();
+                    *kept = Advice { renewal: new.renewal.or(kept.renewal), ..new };
+                    Ok(())
                 }
                 Some((at, Work::Forget(name), _)) if at <= now() => self.forget(&name).await,
                 later => {
@@ -110,13 +132,18 @@ impl Acme {
     }
 
     /// Returns the earliest work with its time.
-    fn next(&self) -> Option<(u64, Work, SealKey)> {
+    fn next(&self, advice: &mut BTreeMap<String, Advice>) -> Option<(u64, Work, SealKey)> {
         // Without all routes, a name would look unused.
         let knows_all =
             matches!(*self.follower.contacts.borrow(), [Contact::Following, Contact::Following, _]);
         let config = self.follower.config.lock();
         let key = config.seal_key()?.clone();
-        let wishes = wishes(&config, &self.follower.table.read(), SystemClock.now());
+        let mut wishes = wishes(&config, &self.follower.table.read(), SystemClock.now());
+        advice.retain(|name, _| wishes.contains_key(name));
+        for (name, wish) in &mut wishes {
+            wish.advice = advice.get(name).and_then(|it| it.renewal);
+        }
+
         let records = config.list(Kind::Certificate, "");
         let record = |name: &str| {
             if let Object::Certificate(record) = &records.get(name)?.object {
@@ -137,7 +164,18 @@ impl Acme {
                 Work::Order(name.clone(), wish.clone()),
             )
         });
-        orders.chain(unused).min_by_key(|(at, _)| *at).map(|(at, work)| (at, work, key))
+        let work = orders.chain(unused).min_by_key(|(at, _)| *at);
+
+        let valid = wishes.keys().filter_map(|name| {
+            let record = record(name).filter(|it| it.not_after > now())?;
+            Some((advice.get(name).map_or(0, |it| it.ask_at), name, record))
+        });
+        // A CA that is slow to answer must not delay an order.
+        let question = valid.min_by_key(|(at, ..)| *at).map(|(at, name, record)| {
+            let record = CertificateRecord { name: name.clone(), ..record.clone() };
+            (at.max(now()), Work::Ask(Box::new(record)))
+        });
+        work.into_iter().chain(question).min_by_key(|(at, _)| *at).map(|(at, work)| (at, work, key))
     }
 
     fn path(&self, name: &str) -> String {
@@ -165,6 +203,18 @@ impl Acme {
         }
         let unchanged = Delete { recursive: false, dir: false, expect: Expect::Index(index) };
         self.keys.delete(&self.path(name), unchanged).await.map(drop)
+    }
+
+    async fn ask(&self, record: &CertificateRecord, seal_key: &SealKey) -> Advice {
+        let asked = async {
+            let certificate = Certificate::of(&seal_key.open(&record.key_pair).ok()?).ok()?;
+            advice::window(&self.http, &record.directory_url, &certificate).await
+        };
+        let window = timeout(ADVICE_TIMEOUT, asked).await.ok().flatten();
+        Advice {
+            ask_at: now() + if window.is_some() { ADVICE_INTERVAL } else { ADVICE_INTERVAL / 4 },
+            renewal: window.map(|window| (record.not_after, record.within(window))),
+        }
     }
 
     async fn order(&self, name: &str, wish: &Wish, seal_key: &SealKey) -> Result<(), KeysFailure> {

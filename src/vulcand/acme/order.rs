@@ -199,7 +199,7 @@ impl Ordering<'_> {
 
     /// Returns the cluster's account, or opens one.
     async fn account(&self) -> Result<Account, Failure> {
-        let builder = Account::builder_with_http(Box::new(Transport(self.http.clone())));
+        let builder = || Account::builder_with_http(Box::new(Transport(self.http.clone())));
         let path = self.account_path();
         if let Some((text, _)) = document::read(self.keys, &path).await? {
             let opened = text.parse().ok().and_then(|sealed| self.seal_key.open(&sealed).ok());
@@ -207,14 +207,23 @@ impl Ordering<'_> {
                 let why = format!("a balancer has another seal key than the account; if that one is lost, remove {path}");
                 Failure::new(Setback::OtherSealKey, &why)
             })?;
-            return Ok(builder.from_credentials(credentials).await?);
+            return Ok(builder().from_credentials(credentials).await?);
         }
         let contact = format!("mailto:{}", self.wish.email);
         let contact = if self.wish.email.is_empty() { &[][..] } else { &[contact.as_str()] };
         let new =
             NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
-        let (account, credentials) =
-            builder.create(&new, self.wish.directory.clone(), None).await?;
+        let mut created = builder().create(&new, self.wish.directory.clone(), None).await;
+        if let Err(instant_acme::Error::Api(problem)) = &created
+            && ["invalidContact", "invalidEmail", "unsupportedContact"]
+                .iter()
+                .any(|kind| is(problem, kind))
+        {
+            tracing::warn!(self.wish.email, "the CA refuses the address, so the account gets none");
+            let new = NewAccount { contact: &[], ..new };
+            created = builder().create(&new, self.wish.directory.clone(), None).await;
+        }
+        let (account, credentials) = created?;
         let pair =
             KeyPair { key: Blob(json::text(&credentials).into_bytes()), cert: Blob::default() };
         self.keys.put(&self.account_path(), Write::set(self.seal_key.seal(&pair))).await?;

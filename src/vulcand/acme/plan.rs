@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::certificates::Certificate;
@@ -14,6 +15,7 @@ use crate::table::Table;
 use crate::wire::{AutoCert, CertificateRecord, Issuer, Kind, Object};
 use base::clock::Timestamp;
 use base::route::options;
+use base::sha256::Sha256;
 use base::url::Url;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -24,6 +26,13 @@ const PRIVATE: [&str; 7] = ["arpa", "cluster", "home", "internal", "lan", "local
 const AFTER_REFUSAL: (u64, u64) = (120, 24 * 3600);
 /// The same if the CA does not work, which counts against no limit.
 const AFTER_OUTAGE: (u64, u64) = (5, 3600);
+/// Longest delay while the old certificate is valid, and the number of attempts with it. A CA tries one address of a
+/// name, so one dead machine lets some orders fail. Let's Encrypt pauses a name after 1,152 failures in a row.
+const WHILE_VALID: (u64, u32) = (3600, 750);
+/// Lifetime below which a certificate is renewed at half, in seconds.
+const SHORT_LIFETIME: u64 = 10 * 24 * 3600;
+/// Age before which no advice renews a certificate, in seconds. Let's Encrypt issues five for a name in a week.
+const YOUNG: u64 = 36 * 3600;
 /// Longest `Retry-After` that counts, in seconds.
 const RETRY_AFTER_MAX: u64 = 7 * 24 * 3600;
 /// Seconds for which no other balancer takes an order over, even for the shortest certificate.
@@ -39,12 +48,15 @@ pub(crate) struct Wish {
     pub(super) directory: String,
     /// Seconds before the expiry at which it is renewed.
     renew_before: Option<u64>,
+    /// End of the present certificate, and the time at which the CA wants its renewal.
+    pub(super) advice: Option<(u64, u64)>,
 }
 
 impl Wish {
     pub(crate) fn of_issuer(issuer: &Issuer) -> Result<Self, ObjectError> {
         options::email(&issuer.email).map_err(ObjectError::inside("Email"))?;
-        Self::new(&issuer.email, &issuer.directory_url)
+        let email = if issuer.email == options::NO_EMAIL { "" } else { &issuer.email };
+        Self::new(email, &issuer.directory_url)
     }
 
     pub(crate) fn of_host(name: &str, auto: &AutoCert) -> Result<Self, ObjectError> {
@@ -70,7 +82,12 @@ impl Wish {
         if !directory.starts_with("https://") || directory.parse::<Url>().is_err() {
             return Err(ObjectError::Invalid("DirectoryURL", "is not a URL with `https://`"));
         }
-        Ok(Self { email: email.to_owned(), directory: directory.to_owned(), renew_before: None })
+        Ok(Self {
+            email: email.to_owned(),
+            directory: directory.to_owned(),
+            renew_before: None,
+            advice: None,
+        })
     }
 }
 
@@ -123,8 +140,8 @@ impl CertificateRecord {
         self.not_after.saturating_sub(self.not_before)
     }
 
-    /// Returns the time of the next order. A renewal is due when a third of the lifetime is left, and never before half.
-    /// One from another CA, such as that for staging, is replaced at once.
+    /// Returns the time of the next order. A renewal is due when a third of the lifetime is left, or half of a short one.
+    /// Only the CA can ask for it before half. One from another CA, such as that for staging, is replaced at once.
     pub(super) fn due_at(&self, wish: &Wish, now: u64) -> u64 {
         // A later time is from a balancer with a wrong clock.
         let is_possible = self.retry_at <= now + RETRY_AFTER_MAX.max(self.lifetime() / 2);
@@ -133,9 +150,20 @@ impl CertificateRecord {
         if self.directory_url != wish.directory {
             return retry_at;
         }
-        let before =
-            wish.renew_before.map_or(self.lifetime() / 3, |before| before.min(self.lifetime() / 2));
-        (self.not_after - before).max(retry_at)
+        let usual = self.lifetime() / if self.lifetime() < SHORT_LIFETIME { 2 } else { 3 };
+        let before = wish.renew_before.map_or(usual, |before| before.min(self.lifetime() / 2));
+        let planned = (self.not_after - before).max(retry_at);
+
+        let Some((_, advised)) = wish.advice.filter(|(end, _)| *end == self.not_after) else {
+            return planned;
+        };
+        let young = self.not_before + YOUNG.min(self.lifetime() / 4);
+        planned.min(advised.max(if self.attempts == 0 { young } else { retry_at }))
+    }
+
+    /// Returns the time for the renewal within the CA's window. The names spread over it.
+    pub(super) fn within(&self, Range { start, end }: Range<u64>) -> u64 {
+        start + (end - start) / 256 * u64::from(Sha256::digest(&self.name)[0])
     }
 
     /// Returns the time at which a record of a name without a route is removed, or loses its failure. A valid
@@ -194,6 +222,8 @@ impl CertificateRecord {
 
     /// A certificate with a short life gets several attempts before it expires.
     fn delay(&self, (first, longest): (u64, u64), count: u32, now: u64) -> u64 {
+        let longest =
+            if now < self.not_after && count <= WHILE_VALID.1 { WHILE_VALID.0 } else { longest };
         let delay = (first << count.saturating_sub(1).min(20)).min(longest);
         if now < self.not_after + self.lifetime() {
             delay.min((self.lifetime() / 20).max(AFTER_OUTAGE.0))
@@ -253,15 +283,37 @@ mod tests {
         for record in [valid(0, 0), valid(0, 6 * DAY), valid(0, 90 * DAY)] {
             let times = attempts(record, Setback::Refusal(0), 1, 365 * DAY);
             assert!(times.windows(6).all(|six| six[5] - six[0] > 3600), "{times:?}");
-            assert!((300..450).contains(&times.len()), "{}", times.len());
+            assert!((300..1_152).contains(&times.len()), "{}", times.len());
         }
         assert_eq!(attempts(valid(0, 0), Setback::Refusal(DAY), 1, DAY + 1), [1, DAY + 1]);
     }
 
     #[test]
     fn short_certificate_is_tried_often_before_it_expires() {
-        assert_eq!(attempts(valid(0, 120), Setback::Outage, 0, 105), [80, 85, 91, 97, 103]);
+        assert_eq!(attempts(valid(0, 120), Setback::Outage, 0, 85), [60, 65, 71, 77, 83]);
         assert_eq!(valid(0, 120).claimed(&Wish::new("", "").unwrap(), 80).retry_at, 95);
+    }
+
+    #[test]
+    fn valid_certificate_is_tried_each_hour() {
+        let times = attempts(valid(0, 90 * DAY), Setback::Refusal(0), 1, 90 * DAY);
+        assert!(times.windows(2).all(|two| two[1] - two[0] <= 3600) && times.len() > 700);
+    }
+
+    #[test]
+    fn advice_only_brings_a_renewal_forward() {
+        let wish = Wish::new("", "").unwrap();
+        let new = CertificateRecord {
+            retry_at: 22 * DAY,
+            asked_url: wish.directory.clone(),
+            ..valid(0, 90 * DAY)
+        };
+        let due_at = |end, at| {
+            new.due_at(&Wish { advice: Some((end * DAY, at * DAY)), ..wish.clone() }, DAY)
+        };
+
+        assert_eq!([due_at(90, 5), due_at(90, 0)], [5 * DAY, YOUNG]);
+        assert_eq!([due_at(90, 80), due_at(30, 5)], [60 * DAY; 2]);
     }
 
     #[test]

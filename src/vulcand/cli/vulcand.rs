@@ -100,7 +100,7 @@ struct Flags {
     /// File with a certificate and its private key: that port speaks TLS
     #[arg(long, value_name = "FILE")]
     cert_path: Option<PathBuf>,
-    /// Turn ACME on for the cluster unless it is, and accept the CA's terms [default: `VULCAND_ACME`]
+    /// Turn ACME on for the cluster unless it is, and accept the CA's terms; `on` for no address [default: `VULCAND_ACME`]
     #[arg(long, value_name = "EMAIL")]
     acme: Option<String>,
     /// Directory of the CA for that [default: `VULCAND_ACME_DIRECTORY`, or Let's Encrypt]
