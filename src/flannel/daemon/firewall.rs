@@ -1,5 +1,6 @@
 //! Rules of the firewall for one network: masquerade to the outside, and passage of forwarded packets.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -7,8 +8,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use crate::daemon::config::Context;
-use crate::daemon::masquerade;
-use crate::netlink::{Condition, Netlink, Ports, Rule, Verdict, forward_chains};
+use crate::daemon::{guard, masquerade};
+use crate::netlink::{Condition, NatTable, Netlink, Ports, Rule, Verdict, forward_chains};
 use base::host::{Host, Program};
 
 /// Timeout for a call of `iptables-legacy`.
@@ -94,10 +95,31 @@ pub(super) async fn maintain(
     warnings
 }
 
+/// Makes the guard of a network cover the present cards, or removes it if there is no `underlay`. `written` is its last
+/// table.
+pub(super) async fn maintain_guard(
+    netlink: &dyn Netlink,
+    (network, underlay): (IpNet, Option<u32>),
+    written: &mut Option<NatTable>,
+) -> io::Result<()> {
+    let mut cards = BTreeSet::new();
+    if let Some(underlay) = underlay {
+        cards = guard::cards(netlink, underlay, network).await?;
+    }
+
+    let table = guard::table(network, &cards);
+    if written.as_ref() != Some(&table) || netlink.nat_rules(&table).await? != table.rules.len() {
+        netlink.replace_nat(&table).await?;
+        *written = Some(table);
+    }
+    Ok(())
+}
+
 /// Removes all rules for a network that the node has left.
 pub(super) async fn remove(context: &Context, network: IpNet) {
     let none = FirewallSettings { forwards: false, ..FirewallSettings::default() };
     maintain(context, &none, (network, network), Rules::All).await;
+    maintain_guard(&*context.netlink, (network, None), &mut None).await.ok();
 }
 
 /// Adds or removes the accepting rules in the chains of nftables. Returns the chains that drop without them.

@@ -55,7 +55,11 @@ mod tests {
     fn masquerades(table: &NatTable, from: &str, to: &str) -> bool {
         let [from, to] = [from, to].map(|ip| ip.parse::<IpAddr>().unwrap());
         let holds = |condition: &Condition| match condition {
-            Condition::Of(_) | Condition::Marked(_) => false,
+            Condition::Of(_)
+            | Condition::Marked(_)
+            | Condition::Through(_)
+            | Condition::Known
+            | Condition::Redirected => false,
             Condition::From(network) => network.contains(&from),
             Condition::NotFrom(network) => !network.contains(&from),
             Condition::To(network) => network.contains(&to),

@@ -15,6 +15,7 @@ pub mod acquire;
 pub mod config;
 pub mod extension;
 pub mod firewall;
+mod guard;
 pub mod health;
 mod joined_networks;
 pub mod masquerade;

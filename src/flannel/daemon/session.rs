@@ -17,7 +17,7 @@ use crate::daemon::own_lease::{OwnLease, Subnet};
 use crate::daemon::peer_leases::PeerLeases;
 use crate::daemon::reach::Reachability;
 use crate::daemon::registry::Registry;
-use crate::netlink::Change;
+use crate::netlink::{Change, NatTable};
 use crate::wire::status::NodeStatus;
 use crate::wire::{NetworkConfig, SubnetEnv};
 use base::durable_file::{self, Attributes};
@@ -77,6 +77,8 @@ pub(super) struct Session<'a> {
     next_check: Instant,
     next_firewall: Instant,
     firewall_warnings: Vec<String>,
+    /// Last guard of each network.
+    guards: [Option<NatTable>; 2],
     /// Reason for which the tables or the subnet file could not be written.
     failure: Option<String>,
     /// `true` once the node has its routes and has written its subnet file.
@@ -117,6 +119,7 @@ impl<'a> Session<'a> {
             next_check: now + CHECK_PERIOD,
             next_firewall: now,
             firewall_warnings: Vec::new(),
+            guards: [None, None],
             failure: None,
             is_ready: false,
             responder: None,
@@ -314,8 +317,16 @@ impl<'a> Session<'a> {
 
     async fn maintain_firewall(&mut self, rules: Rules) {
         let (settings, mut warnings) = (&self.config.firewall, Vec::new());
-        for network in self.node.network().networks() {
+        let is_guarded = settings.forwards && self.node.backend().is_encrypted();
+        let underlay = is_guarded.then_some(self.node.underlay().device);
+        for (network, guard) in self.node.network().networks().zip(&mut self.guards) {
             let Some(own) = self.node.acquired.subnets.of_family(network.addr()) else { continue };
+            // It comes first, since the other rules let all packets for the network pass.
+            let guarded =
+                firewall::maintain_guard(&*self.context.netlink, (network, underlay), guard).await;
+            if let Some(why) = guarded.err().filter(|_| is_guarded) {
+                warnings.push(format!("cannot keep other machines out of the network: {why}"));
+            }
             warnings
                 .extend(firewall::maintain(self.context, settings, (network, own), rules).await);
         }

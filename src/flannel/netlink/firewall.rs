@@ -1,4 +1,4 @@
-//! Tables of address translation, as nftables has them.
+//! Tables that translate addresses or drop packets, as nftables has them.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,8 +21,14 @@ use base::interfaces::kernel_socket::KernelSocket;
 const NFTABLES: u16 = 10;
 /// Priority of source translation among the chains of a hook.
 const SOURCE_NAT: u32 = 100;
-/// Name of the only chain.
-const CHAIN: &str = "postrouting";
+/// Attributes of the expression `ct`, and its keys.
+const CT_REGISTER: u16 = 1;
+const CT_KEY: u16 = 2;
+const CT_STATE: u32 = 0;
+const CT_STATUS: u32 = 2;
+/// States `established` and `related`, and the status `dnat`.
+const KNOWN: u32 = 0b110;
+const REDIRECTED: u32 = 1 << 5;
 /// Base of payload offsets: the network header.
 const NETWORK_HEADER: u32 = 1;
 /// Attribute of the expression `masq`, and its flag `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
@@ -30,6 +36,8 @@ const MASQUERADE_FLAGS: u16 = 1;
 const FULLY_RANDOM: u32 = 1 << 4;
 /// Verdict `NF_ACCEPT`, which is also the policy that lets packets pass.
 pub(super) const ACCEPT: u32 = 1;
+/// Verdict `NF_DROP`.
+pub(super) const DROP: u32 = 0;
 
 /// Address family of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +64,18 @@ pub struct NatTable {
     pub rules: Vec<Rule>,
 }
 
+impl NatTable {
+    /// Returns `true` if it drops forwarded packets, and translates none.
+    fn is_filter(&self) -> bool {
+        self.rules.iter().any(|rule| rule.verdict == Verdict::Drop)
+    }
+
+    /// Returns the name of its only chain.
+    fn chain(&self) -> String {
+        if self.is_filter() { "forward" } else { "postrouting" }.to_owned()
+    }
+}
+
 /// Verdict for the packets that fulfil all conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
@@ -78,6 +98,12 @@ pub enum Condition {
     To(IpNet),
     /// Its destination is elsewhere.
     NotTo(IpNet),
+    /// It has come in by the interface with this index.
+    Through(u32),
+    /// It belongs to a connection that has passed before.
+    Known,
+    /// A rule has translated its destination, as for a published port.
+    Redirected,
 }
 
 /// Verdict of a rule.
@@ -89,6 +115,7 @@ pub enum Verdict {
     Masquerade(Ports),
     /// The packet passes this chain.
     Accept,
+    Drop,
 }
 
 /// Source ports of masqueraded connections.
@@ -114,13 +141,13 @@ pub(super) fn replace(socket: &KernelSocket, table: &NatTable) -> io::Result<()>
     ];
     if !table.rules.is_empty() {
         messages.push((message(NfTablesMessage::NewTable(name())), NLM_F_CREATE));
-        messages.push((message(NfTablesMessage::NewChain(chain(&table.name))), NLM_F_CREATE));
+        messages.push((message(NfTablesMessage::NewChain(chain(table))), NLM_F_CREATE));
     }
     for rule in &table.rules {
         let rule = RuleMessage {
             attributes: vec![
                 RuleAttribute::Table(table.name.clone()),
-                RuleAttribute::Chain(CHAIN.to_owned()),
+                RuleAttribute::Chain(table.chain()),
                 RuleAttribute::Expressions(expressions(rule)),
             ],
         };
@@ -170,15 +197,20 @@ impl From<Family> for NetfilterProtoFamily {
     }
 }
 
-fn chain(table: &str) -> ChainMessage {
+fn chain(table: &NatTable) -> ChainMessage {
+    let (kind, hook, priority) = if table.is_filter() {
+        ("filter", InetHookNumber::Forward, 0)
+    } else {
+        ("nat", InetHookNumber::PostRouting, SOURCE_NAT)
+    };
     ChainMessage {
         attributes: vec![
-            ChainAttribute::Table(table.to_owned()),
-            ChainAttribute::Name(CHAIN.to_owned()),
-            ChainAttribute::Type("nat".to_owned()),
+            ChainAttribute::Table(table.name.clone()),
+            ChainAttribute::Name(table.chain()),
+            ChainAttribute::Type(kind.to_owned()),
             ChainAttribute::Hook(vec![
-                Hook::Number(HookNumber::Inet(InetHookNumber::PostRouting)),
-                Hook::Priority(SOURCE_NAT),
+                Hook::Number(HookNumber::Inet(hook)),
+                Hook::Priority(priority),
             ]),
             ChainAttribute::Policy(ACCEPT),
         ],
@@ -194,6 +226,7 @@ pub(super) fn expressions(rule: &Rule) -> Vec<Expression> {
     expressions.push(match rule.verdict {
         Verdict::Return => verdict(KernelVerdict::Return),
         Verdict::Accept => verdict(KernelVerdict::Other(ACCEPT)),
+        Verdict::Drop => verdict(KernelVerdict::Other(DROP)),
         Verdict::Masquerade(ports) => {
             let random = DefaultNla::new(MASQUERADE_FLAGS, FULLY_RANDOM.to_be_bytes().into());
             let attributes = if ports == Ports::Random { vec![random] } else { Vec::new() };
@@ -216,6 +249,11 @@ fn condition(condition: &Condition) -> Vec<Expression> {
             let bit = bit.to_ne_bytes().to_vec();
             return vec![load(MetaKey::Mark), masked(bit.clone()), compared(Operator::Equal, bit)];
         }
+        Condition::Through(index) => {
+            return vec![load(MetaKey::Iif), compared(Operator::Equal, index.to_ne_bytes().into())];
+        }
+        Condition::Known => return tracked(CT_STATE, KNOWN),
+        Condition::Redirected => return tracked(CT_STATUS, REDIRECTED),
         Condition::From(network) => (network, true, Operator::Equal),
         Condition::NotFrom(network) => (network, true, Operator::NotEqual),
         Condition::To(network) => (network, false, Operator::Equal),
@@ -233,6 +271,19 @@ fn condition(condition: &Condition) -> Vec<Expression> {
         load.into(),
         masked(octets(network.netmask())),
         compared(operator, octets(network.network())),
+    ]
+}
+
+/// Returns the condition that the connection of a packet has one of some bits.
+fn tracked(key: u32, bits: u32) -> Vec<Expression> {
+    let attributes = [(CT_REGISTER, Register::Reg1.into()), (CT_KEY, key)];
+    let attributes =
+        attributes.map(|(kind, value): (_, u32)| DefaultNla::new(kind, value.to_be_bytes().into()));
+    vec![
+        Expressions::Other { expression_type: "ct".to_owned(), attributes: attributes.into() }
+            .into(),
+        masked(bits.to_ne_bytes().into()),
+        compared(Operator::NotEqual, vec![0; 4]),
     ]
 }
 

@@ -12,7 +12,7 @@ use netlink_packet_netfilter::nftables::{
 };
 use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE, NlasIterator};
 
-use crate::netlink::firewall::{self, ACCEPT, Condition, Family, Rule, header};
+use crate::netlink::firewall::{self, ACCEPT, Condition, DROP, Family, Rule, header};
 use base::interfaces::kernel_socket::{KernelSocket, RawMessage, attribute, text_attribute};
 
 /// Size of the header of netfilter in bytes.
@@ -31,8 +31,6 @@ const EXPRESSION_DATA: u16 = 2;
 const EXTENSION_NAME: u16 = 1;
 /// Nested attributes that lead from the data of `immediate` to its verdict.
 const VERDICT_CODE: [u16; 3] = [2, 2, 1];
-/// Verdict `NF_DROP`.
-const DROP: u32 = 0;
 /// Number of the hook for forwarded packets.
 const FORWARD: u32 = 2;
 

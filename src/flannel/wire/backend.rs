@@ -123,6 +123,11 @@ impl Backend {
         }
     }
 
+    /// Returns `true` if only nodes can send packets through the backend.
+    pub const fn is_encrypted(&self) -> bool {
+        matches!(self, Self::Wireguard(_) | Self::Udp(Udp { encrypt: true, .. }))
+    }
+
     /// Returns `true` if the backend can connect IPv6 subnets.
     pub const fn has_ipv6(&self) -> bool {
         !matches!(self, Self::Udp(_) | Self::Ipip(_))

@@ -272,6 +272,20 @@ fn nodes_with_v3_keys_connect_encrypted_and_tell_it() {
         if line.contains(" arrive ") { Ok(()) } else { Err(status) }
     };
     wait::until("packets of the full MTU to arrive", SOON, status).unwrap();
+
+    // A neighbour on the nodes' link reaches a container only while the guard is away.
+    let container = nodes.address(2);
+    nodes.lab.net().ip(&format!("route add {container} via {}", Net::address(2))).unwrap();
+    let ping = |seconds| {
+        let ping = Program::line(&format!("ping -c 1 -w {seconds} {container}"));
+        ping.inside(nodes.lab.id()).finish(SOON).unwrap().status.success()
+    };
+    assert!(!ping(1));
+    nodes.daemons[&2].signal(rustix::process::Signal::STOP).unwrap();
+    let tables = nodes.on_node(2, "nft list tables");
+    let guard = tables.lines().find(|line| line.ends_with("-guard")).unwrap();
+    nodes.on_node(2, &format!("nft delete {guard}"));
+    assert!(ping(15));
 }
 
 #[test]
