@@ -1,7 +1,7 @@
 //! Search for the disk and the partitions whose UUIDs are derived from the root hash.
 //!
 //! Several disks may contain the same system, such as an attached copy. Then the disk that the
-//! firmware booted from is used, as systemd-boot recorded it. Without a record, or if that disk
+//! firmware booted from is used, as the boot loader recorded it. Without a record, or if that disk
 //! does not appear, the first one is used.
 
 use std::fs::{self, File};
@@ -43,6 +43,8 @@ pub(crate) struct Slot {
     pub(crate) oem: Option<PathBuf>,
     /// Unallocated bytes after ROOT.
     pub(crate) free_after_root: u64,
+    /// Other disks that the machine may have been started from.
+    pub(crate) twins: Vec<String>,
 }
 
 struct Disk {
@@ -60,7 +62,9 @@ pub(crate) fn find(
 ) -> Result<Slot, BootError> {
     let found = wait_for(modules, |attempt| {
         let booted = booted.filter(|_| attempt < BOOT_DISK_ATTEMPTS);
-        Ok(choose(disks_with(hash)?, booted).and_then(|disk| device_nodes(&disk)))
+        let disks = candidates(disks_with(hash)?, booted);
+        let twins = disks.iter().skip(1).map(|disk| disk.name.clone()).collect();
+        Ok(disks.first().and_then(device_nodes).map(|slot| Slot { twins, ..slot }))
     })?;
     found.ok_or_else(|| BootError::NoDisk { hash: hash.to_string() })
 }
@@ -118,35 +122,25 @@ fn partition_table(disk: &str) -> Option<Vec<Partition>> {
     gpt::partitions(&gpt::header(&header)?, &entries)
 }
 
-/// Replaces the GUID of a new disk by a random one, in both copies of the partition table. Returns
-/// `true` if the disk was new.
-pub(crate) fn randomize_guid(disk: &str) -> io::Result<bool> {
-    let mut random = [0; 16];
-    File::open("/dev/urandom")?.read_exact(&mut random)?;
-    // Version 4, variant of RFC 9562.
-    random[6] = random[6] & 0x0f | 0x40;
-    random[8] = random[8] & 0x3f | 0x80;
+/// Gives a new disk a random GUID, and with `esp_too` its EFI system partition. Returns `true` if the disk was new.
+pub(crate) fn randomize_uuids(disk: &str, esp_too: bool) -> io::Result<bool> {
+    let mut random = [[0; 16]; 2];
+    File::open("/dev/urandom")?.read_exact(random.as_flattened_mut())?;
+    let [guid, esp] = random.map(Uuid::of_random);
+
     let device = File::options().read(true).write(true).open(Path::new("/dev").join(disk))?;
     let sector_bytes = sysfs_number(disk, "queue/logical_block_size").unwrap_or(SYSFS_SECTOR_BYTES);
-    let first = sector(&device, 1, sector_bytes).unwrap_or_default();
-    let Some(patched) = gpt::with_guid(&first, Uuid(random)) else { return Ok(false) };
-    if let Some(other) = gpt::header(&first).map(|header| header.other_sector)
-        && let Some(copy) = sector(&device, other, sector_bytes)
-        && let Some(patched) = gpt::with_guid(&copy, Uuid(random))
-    {
-        device.write_all_at(&patched, other * sector_bytes)?;
+    let read = |from, length| bytes(&device, from, length).ok();
+    let writes = gpt::with_own_uuids(sector_bytes, (guid, esp_too.then_some(esp)), read);
+    for (at, bytes) in &writes {
+        device.write_all_at(bytes, *at)?;
+        device.sync_all()?;
     }
-    device.write_all_at(&patched, sector_bytes)?;
-    device.sync_all()?;
-    Ok(true)
+    Ok(!writes.is_empty())
 }
 
 fn sysfs_number(disk: &str, file: &str) -> Option<u64> {
     read(&format!("{BLOCK_DEVICES}/{disk}/{file}")).ok()?.trim().parse().ok()
-}
-
-fn sector(device: &File, at: u64, sector_bytes: u64) -> Option<Vec<u8>> {
-    bytes(device, at.checked_mul(sector_bytes)?, usize::try_from(sector_bytes).ok()?).ok()
 }
 
 fn bytes(device: &File, from: u64, length: usize) -> io::Result<Vec<u8>> {
@@ -155,12 +149,12 @@ fn bytes(device: &File, from: u64, length: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns the disk with the boot partition, or the first disk if the boot partition is unknown.
-fn choose(disks: Vec<Disk>, booted: Option<Uuid>) -> Option<Disk> {
-    let fits = |disk: &Disk| {
+/// Returns the disks with the boot partition, or all if that is unknown.
+fn candidates(mut disks: Vec<Disk>, booted: Option<Uuid>) -> Vec<Disk> {
+    disks.retain(|disk| {
         booted.is_none_or(|booted| disk.partitions.iter().any(|one| one.uuid == booted))
-    };
-    disks.into_iter().find(fits)
+    });
+    disks
 }
 
 fn free_after(disk: &Disk, partition: u32) -> Option<u64> {
@@ -197,6 +191,7 @@ fn device_nodes(disk: &Disk) -> Option<Slot> {
         esp: of_kind(gpt::ESP_TYPE),
         oem: of_kind(gpt::OEM_TYPE),
         free_after_root: free_after(disk, disk.slot.root).unwrap_or(0),
+        twins: Vec::new(),
     })
 }
 
@@ -213,10 +208,11 @@ mod tests {
         };
         let chosen = |booted: Option<u8>| {
             let disks = vec![disk("vda", 1), disk("vdb", 2)];
-            choose(disks, booted.map(|uuid| Uuid([uuid; 16]))).map(|disk| disk.name)
+            let found = candidates(disks, booted.map(|uuid| Uuid([uuid; 16])));
+            found.into_iter().map(|disk| disk.name).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(chosen(None).as_deref(), Some("vda"));
-        assert_eq!(chosen(Some(2)).as_deref(), Some("vdb"));
-        assert_eq!(chosen(Some(3)), None);
+        assert_eq!(chosen(None), "vda vdb");
+        assert_eq!(chosen(Some(2)), "vdb");
+        assert_eq!(chosen(Some(3)), "");
     }
 }

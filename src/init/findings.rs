@@ -44,7 +44,7 @@ pub(crate) fn has_own_users(etc: &Path) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     /// Files with their content, by their paths on the running machine.
-    pub(crate) files: Vec<(String, &'static str)>,
+    pub(crate) files: Vec<(String, String)>,
     /// Names of links in `/run/corebox`, with their devices.
     pub(crate) links: Vec<(&'static str, PathBuf)>,
     /// `true` if the system runs from memory.
@@ -54,7 +54,7 @@ pub(crate) struct Findings {
 impl Findings {
     /// Adds an empty file if a condition holds.
     pub(crate) fn note(&mut self, path: &str, holds: bool) {
-        self.files.extend(holds.then(|| (path.to_owned(), "")));
+        self.files.extend(holds.then(|| (path.to_owned(), String::new())));
     }
 
     /// Returns `true` if a file was added.
@@ -77,7 +77,7 @@ impl Findings {
                         format!(
                             "/run/systemd/system/{unit}@{terminal}.service.d/10-autologin.conf"
                         ),
-                        AUTOLOGIN,
+                        AUTOLOGIN.to_owned(),
                     )
                 }));
             }
@@ -96,7 +96,7 @@ impl Findings {
                 .map_err(|source| BootError::Mount { what: LIVE.to_owned(), source })?;
             let messages =
                 [format!("{}/10-live", base::motd::DIRECTORY), "/run/issue.d/live.issue".into()];
-            self.files.extend(messages.map(|path| (path, LIVE_MESSAGE)));
+            self.files.extend(messages.map(|path| (path, LIVE_MESSAGE.to_owned())));
         }
         for (path, text) in self.files {
             let path = PathBuf::from(path.trim_start_matches('/'));

@@ -28,6 +28,8 @@ const HASH: &str = "/live/usrhash";
 /// Directory with the disk image.
 pub(crate) const UNPACKED: &str = "/live/disk";
 const IMAGE: &str = "/live/disk/corebox.img";
+/// Files that stand for those of the OEM partition.
+const OEM: &str = "/live/oem";
 
 const SECTOR_BYTES: u64 = 512;
 
@@ -64,6 +66,16 @@ pub(crate) fn partitions(hash: &RootHash) -> Result<[PathBuf; 2], BootError> {
         attach(number, IMAGE, partition.bytes(SECTOR_BYTES))
     };
     Ok([device(1, hash.usr_uuid())?, device(2, hash.verity_uuid())?])
+}
+
+/// Copies the files that were appended to the initrd to `oem` in the present directory, which is the new root.
+pub(crate) fn copy_oem_files() -> Result<(), BootError> {
+    if !Path::new(OEM).exists() {
+        return Ok(());
+    }
+    let path = PathBuf::from("oem");
+    base::file_tree::copy(Path::new(OEM), &path)
+        .map_err(|source| BootError::Create { path, source })
 }
 
 /// Makes a part of a file a read-only loop device. An empty range stands for the whole file.

@@ -8,11 +8,15 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use crate::BootError;
 use crate::sysroot::{create_folder, mount_filesystem};
 use base::image::Uuid;
+use base::image::gpt::in_table_order;
 
 const EFI_VARIABLES: &str = "/sys/firmware/efi/efivars";
 /// Vendor of systemd-boot's variables.
 const VENDOR: &str = "4a67b082-0a4c-41cf-b6c7-440b29bb8c4f";
+/// Vendor of the standard variables.
+const GLOBAL: &str = "8be4df61-93ca-11d2-aa0d-00e098032b8c";
 const GRUB_TRIAL: &str = "corebox.trial=";
+const GRUB_PARTITION: &str = "corebox.esp=";
 
 /// Directory at which the EFI system partition is mounted for a moment.
 const ESP: &str = "/esp";
@@ -20,8 +24,10 @@ const ESP: &str = "/esp";
 /// Facts about this boot.
 #[derive(Debug)]
 pub(crate) struct Loader {
-    /// UUID of the partition that contains systemd-boot.
+    /// UUID of the partition that contains the boot loader.
     pub(crate) partition: Option<Uuid>,
+    /// `true` if the firmware's entry for this boot has that UUID, which must then stay.
+    pub(crate) is_named_by_firmware: bool,
     /// File name of the kernel image, if it has a counter of tries.
     pub(crate) trial: Option<String>,
 }
@@ -36,11 +42,23 @@ impl Loader {
         let path = variable("LoaderBootCountPath").ok().and_then(|bytes| text_of_variable(&bytes));
         let trial = path.as_deref().and_then(|path| path.rsplit('\\').next());
         let of_grub =
-            || cmdline.split_ascii_whitespace().find_map(|word| word.strip_prefix(GRUB_TRIAL));
-        let trial = trial.or_else(of_grub).map(str::to_owned);
+            |name| cmdline.split_ascii_whitespace().find_map(|word| word.strip_prefix(name));
+        let trial = trial.or_else(|| of_grub(GRUB_TRIAL)).map(str::to_owned);
+
+        let is_named_by_firmware = partition.zip(boot_entry()).is_some_and(|(uuid, entry)| {
+            entry.windows(16).any(|bytes| bytes == in_table_order(uuid))
+        });
+        let partition = partition.or_else(|| uuid_of(of_grub(GRUB_PARTITION)?));
         unmount(EFI_VARIABLES, UnmountFlags::empty()).ok();
-        Self { partition, trial }
+        Self { partition, is_named_by_firmware, trial }
     }
+}
+
+/// Returns the firmware's entry by which the machine has booted.
+fn boot_entry() -> Option<Vec<u8>> {
+    let variable = |name: &str| fs::read(format!("{EFI_VARIABLES}/{name}-{GLOBAL}")).ok();
+    let number = u16::from_le_bytes(variable("BootCurrent")?.get(4..)?.try_into().ok()?);
+    variable(&format!("Boot{number:04X}"))
 }
 
 /// Takes all tries from a kernel image, so that the next boot starts the other system.
@@ -65,7 +83,11 @@ fn text_of_variable(value: &[u8]) -> Option<String> {
 }
 
 fn uuid_of_variable(value: &[u8]) -> Option<Uuid> {
-    let digits: Vec<u8> = text_of_variable(value)?
+    uuid_of(&text_of_variable(value)?)
+}
+
+fn uuid_of(text: &str) -> Option<Uuid> {
+    let digits: Vec<u8> = text
         .chars()
         .filter_map(|digit| digit.to_digit(16))
         .map(|digit| u8::try_from(digit).unwrap_or(0))

@@ -115,6 +115,9 @@ fn boot() -> Result<Infallible, BootError> {
         }
     }
     let seen = sysroot::assemble(root.as_deref(), &log)?;
+    if root.is_none() {
+        live::copy_oem_files()?;
+    }
     findings.note(findings::OWN_USERS, seen.own_users);
     findings.add_autologin(&cmdline);
     if let Err(why) = findings.write() {
@@ -136,7 +139,16 @@ fn open_disk(
     let loader = Loader::read(cmdline);
     findings.note(TRIAL_MARK, loader.trial.is_some());
     let slot = disk::find(&hash, loader.partition, modules)?;
-    match disk::randomize_guid(&slot.disk) {
+    if !slot.twins.is_empty() {
+        let doubt = format!(
+            "{} is used, but {} has the same system and may be the boot disk; erase or detach the wrong one",
+            slot.disk,
+            slot.twins.join(" and ")
+        );
+        log(&doubt);
+        findings.files.push((format!("{}/11-disks", base::motd::DIRECTORY), doubt + "\n"));
+    }
+    match disk::randomize_uuids(&slot.disk, !loader.is_named_by_firmware) {
         Ok(true) => log(&format!("{} has a new random GUID", slot.disk)),
         Ok(false) => {}
         // A read-only disk keeps its GUID. A later step reports the disk if it matters.

@@ -34,11 +34,11 @@ enum Verb {
 
 #[derive(Debug, Args)]
 struct Changes {
-    /// Add an option, such as `console=ttyS1,115200`
+    /// Add an option, such as `consoleblank=0`
     #[arg(long, value_name = "OPTION")]
     add: Vec<String>,
 
-    /// Remove an option, or all with this name
+    /// Remove an option, or all with this name; `console=ttyS0` turns the serial ports off
     #[arg(long, value_name = "OPTION")]
     remove: Vec<String>,
 

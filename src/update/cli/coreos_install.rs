@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgGroup, CommandFactory as _, FromArgMatches as _, Parser};
@@ -12,17 +13,20 @@ use crate::engine::config::{NoKeys, trusted_keys};
 use crate::engine::daemon::Seams;
 use crate::engine::download::Download;
 use crate::installer::{
-    ConfigError, Image, ImageError, OpenError, Target, TargetError, add_cloud_config, add_ignition,
-    add_kernel_options, read_partitions, write,
+    ConfigError, Image, ImageError, OpenError, Target, TargetError, VARIABLES, add_boot_entry,
+    add_cloud_config, add_ignition, add_kernel_options, add_oem_files, give_own_uuids,
+    partition_table, read_partitions, verify, write,
 };
 use crate::wire::boot_files::KernelOptions;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::cli::applet::Applet;
 use base::cli::output::Output;
 use base::cli::{BINARY, daemon};
+use base::disk::DiskFile;
 use base::exit::{Exit, Hint, report};
 use base::host::{Host, Program};
 use base::image::LIVE;
+use base::image::gpt::{ESP_TYPE, Partition};
 use base::tasks::blocking;
 
 /// The entry in the table of applets.
@@ -44,9 +48,10 @@ const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Install the operating system on a disk
 ///
-/// Erases the disk. An image from a URL must be signed; one from a file is verified if `FILE.sig` exists. A system
+/// Erases the disk, after it has checked the whole image. An image from a URL must be signed; one from a file is verified if `FILE.sig` exists. A system
 /// that runs from memory installs itself unless an image is named.
 #[derive(Debug, Parser)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 #[command(name = NAME, disable_version_flag = true)]
 #[command(group = ArgGroup::new("source").required(!Path::new(LIVE).exists()))]
 struct Cli {
@@ -77,6 +82,22 @@ struct Cli {
     /// Options that each boot adds to the kernel command line
     #[arg(long, value_name = "OPTIONS", value_parser = KernelOptions::parse)]
     kernel_options: Option<KernelOptions>,
+
+    /// Directory whose files go to the OEM partition
+    #[arg(long, value_name = "DIR")]
+    oem_files: Option<PathBuf>,
+
+    /// Further disk to erase, such as the other half of a mirror
+    #[arg(long, value_name = "DEVICE")]
+    wipe: Vec<PathBuf>,
+
+    /// Put the disk into this machine's UEFI boot order, in the place of the erased system
+    #[arg(long)]
+    boot_entry: bool,
+
+    /// Accept a disk behind a controller from which the system cannot boot
+    #[arg(long, conflicts_with = "boot_entry")]
+    for_another_machine: bool,
 
     /// Public key that has signed the image [default: those of this machine]
     #[arg(long, value_name = "FILE")]
@@ -126,6 +147,8 @@ enum Failure {
     Open(#[from] OpenError),
     #[error("no machine could apply `{}`:\n{why}", path.display())]
     Ignition { path: PathBuf, why: String },
+    #[error("`{}` is named twice", .0.display())]
+    Twice(PathBuf),
     #[error("the disk is not erased")]
     Declined,
 }
@@ -138,6 +161,9 @@ impl Hint for Failure {
             Self::Target(TargetError::Sectors(_)) => {
                 "choose another disk, or give this one sectors of 512 bytes"
             }
+            Self::Target(TargetError::Controller { .. }) => {
+                "choose another disk, or give `coreos-install --for-another-machine`"
+            }
             Self::Keys(_) => "name the public key with `coreos-install --key`",
             Self::Declined => "answer `yes`, or use `coreos-install --yes`",
             Self::Target(_)
@@ -146,6 +172,7 @@ impl Hint for Failure {
             | Self::Ignition { .. }
             | Self::Key { .. }
             | Self::Read { .. }
+            | Self::Twice(_)
             | Self::Open(_) => return None,
         };
         Some(hint.to_owned())
@@ -176,9 +203,11 @@ async fn install(
     stop: CancellationToken,
 ) -> Result<(), Failure> {
     let (disk, host) = (&*seams.disk, &*seams.host);
-    // `/dev/disk/by-id` has links to the devices.
-    let device_path = std::fs::canonicalize(&cli.device).unwrap_or_else(|_| cli.device.clone());
-    let target = Target::examine(disk, host, &device_path)?;
+    let targets = targets(&cli, seams)?;
+    let device_path = targets[0].device.clone();
+    if let Some(path) = cli.oem_files.clone() {
+        std::fs::read_dir(&path).map_err(|source| Failure::Read { path, source })?;
+    }
     let config = cli.cloud_config.as_deref().map(read).transpose()?;
     let ignition = cli.ignition.as_deref().map(read).transpose()?;
     if let Some(config) = &config
@@ -194,33 +223,53 @@ async fn install(
     {
         return Err(Failure::Ignition { path, why });
     }
-    let Image { mut source, signature } = open(&cli, seams, stop).await?;
-    let keys = match (&signature, &cli.key) {
-        (None, _) => TrustedKeys::default(),
+    let image = open(&cli, seams, stop).await?;
+    let keys = match (&image.signature, &cli.key) {
+        (None, None) => TrustedKeys::default(),
+        (None, Some(_)) => {
+            output.complain(
+                "warning: `--key` has no effect, since the image has no `.sig` beside it",
+            );
+            TrustedKeys::default()
+        }
         (Some(_), None) => trusted_keys(host)?,
         (Some(_), Some(path)) => TrustedKeys::from_pem(&read(path)?)
             .map_err(|source| Failure::Key { path: path.clone(), source })?,
     };
-    show(&target, output);
+
+    let claims = targets.iter().map(Target::claim).collect::<Result<Vec<_>, _>>()?;
+    for target in &targets {
+        show(target, output);
+    }
     if !cli.yes && !is_confirmed(output) {
         return Err(Failure::Declined);
     }
-    let device = disk.open(&device_path);
-    let device = device.map_err(|source| Failure::Read { path: device_path.clone(), source })?;
-    output.complain("writing the image");
-    let write = move || {
-        let signature = signature.as_ref().map(|signature| (&keys, signature));
-        let mut output = Output::of_process();
-        let written = write(&mut *source, signature, &*device, &mut |percent| match percent {
-            100 => output.progress("reading it back"),
-            _ => output.progress(format_args!("{percent} %")),
-        });
-        output.progress("");
-        written
+
+    // udev reads the table of a disk again after a write, which removes its partitions for a moment. A lock defers that.
+    let locked = std::fs::File::options().write(true).open(&device_path);
+    let _lock = locked
+        .and_then(|file| file.lock().map(|()| file))
+        .map_err(|why| TargetError::Open(device_path.clone(), why))?;
+
+    let open = |target: &Target| {
+        let file = disk
+            .open(&target.device)
+            .map_err(|why| TargetError::Open(target.device.clone(), why))?;
+        Ok((target.clone(), file))
     };
-    blocking(write).await?;
-    read_partitions(host, &device_path).await?;
+    let opened = targets.iter().map(open).collect::<Result<Vec<_>, Failure>>()?;
+    let old: Vec<_> =
+        opened.iter().flat_map(|(_, file)| partition_table(&**file)).map(|it| it.uuid).collect();
+    let esp = blocking(move || replace(image, &keys, &opened)).await?;
+    drop(claims);
+
+    for target in &targets {
+        read_partitions(host, &target.device).await?;
+    }
     let partitions = || Target::examine(disk, host, &device_path).map(|target| target.partitions);
+    if let Some(files) = &cli.oem_files {
+        add_oem_files(host, &partitions()?, files).await?;
+    }
     if let Some(config) = config {
         add_cloud_config(host, &partitions()?, &config).await?;
     }
@@ -230,8 +279,62 @@ async fn install(
     if let Some(options) = &cli.kernel_options {
         add_kernel_options(host, &partitions()?, options).await?;
     }
+    if let Some(esp) = esp.filter(|_| cli.boot_entry && Path::new(VARIABLES).exists())
+        && let Err(why) = add_boot_entry(VARIABLES.as_ref(), &esp, &old)
+    {
+        output.complain(format_args!(
+            "warning: the firmware takes no entry, and must find the disk by itself: {why}"
+        ));
+    }
     output.line(format_args!("{} boots CoreBox now", cli.device.display()));
     Ok(())
+}
+
+/// Returns the disk to install on, and then the others to erase.
+fn targets(cli: &Cli, seams: &Seams) -> Result<Vec<Target>, Failure> {
+    let mut targets: Vec<Target> = Vec::new();
+    for typed in [&cli.device].into_iter().chain(&cli.wipe) {
+        // `/dev/disk/by-id` has links to the devices.
+        let device = std::fs::canonicalize(typed).unwrap_or_else(|_| typed.clone());
+        if targets.iter().any(|earlier| earlier.device == device) {
+            return Err(Failure::Twice(device));
+        }
+        targets.push(Target::examine(&*seams.disk, &*seams.host, &device)?);
+    }
+
+    if !cli.for_another_machine {
+        targets[0].check_controller()?;
+    }
+    Ok(targets)
+}
+
+/// Checks the image, erases the disks, and writes it to the first one. Returns the new EFI system partition.
+fn replace(
+    Image { mut source, signature }: Image,
+    keys: &TrustedKeys,
+    disks: &[(Target, Arc<dyn DiskFile>)],
+) -> Result<Option<Partition>, ImageError> {
+    let signature = signature.as_ref().map(|signature| (keys, signature));
+    let ((target, disk), mut output) = (&disks[0], Output::of_process());
+
+    let mut show = |percent| output.progress(format_args!("checking the image: {percent} %"));
+    let verified = verify(&mut *source, signature, target.bytes, &mut show);
+    output.progress("");
+    verified?;
+
+    output.complain("writing the image");
+    for (target, disk) in disks {
+        target.erase_signatures(&**disk).map_err(ImageError::Write)?;
+    }
+    let written = write(&mut *source, signature, &**disk, &mut |percent| match percent {
+        100 => output.progress("reading it back"),
+        _ => output.progress(format_args!("{percent} %")),
+    });
+    output.progress("");
+    written?;
+
+    give_own_uuids(&**disk).map_err(ImageError::Write)?;
+    Ok(partition_table(&**disk).into_iter().find(|partition| partition.kind == ESP_TYPE))
 }
 
 /// Gives a config to the applet that checks it. Returns its messages unless it succeeds.
@@ -261,7 +364,7 @@ async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Image
 }
 
 fn show(target: &Target, output: &mut Output) {
-    let Target { device, bytes, model, partitions } = target;
+    let Target { device, bytes, model, partitions, .. } = target;
     let (device, gibibytes) = (device.display(), bytes >> 30);
     output.complain(format_args!("{device} has {gibibytes} GiB {model}"));
     for (node, label) in partitions {

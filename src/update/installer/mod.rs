@@ -1,19 +1,23 @@
 //! Installs an image on the disk of a real machine.
 //!
 //! ```text
-//!  target: which disk, what is on it ─▶ writer: image, read back ─▶ settings: for the first boot
+//!  target: which disk, what is on it ─▶ writer: check, write, read back ─▶ settings, boot_entry: for the first boot
 //! ```
-//! The first bytes, with the partition table, are written last. So a disk whose installation failed never
-//! boots a part of an image.
+//! The disk changes only after the whole image was checked. Its first bytes, with the partition table, are erased
+//! first and written last. So a disk whose installation failed never boots a part of an image.
 
+mod boot_entry;
+pub mod drivers;
 mod image;
 mod settings;
 mod target;
 mod writer;
 
+pub use boot_entry::{VARIABLES, add_boot_entry};
 pub use image::{Image, OpenError};
 pub use settings::{
-    CLOUD_CONFIG, ConfigError, add_cloud_config, add_ignition, add_kernel_options, read_partitions,
+    CLOUD_CONFIG, ConfigError, add_cloud_config, add_ignition, add_kernel_options, add_oem_files,
+    read_partitions,
 };
-pub use target::{Target, TargetError};
-pub use writer::{ImageError, write};
+pub use target::{Target, TargetError, partition_table};
+pub use writer::{ImageError, give_own_uuids, verify, write};

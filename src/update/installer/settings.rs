@@ -14,6 +14,9 @@ pub const CLOUD_CONFIG: &str = "var/lib/coreos-install/user_data";
 
 /// Timeout for a program.
 const TIMEOUT: Duration = Duration::from_mins(1);
+/// Attempts on a busy disk, and the time between two.
+const ATTEMPTS_MAX: u32 = 30;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Error while a setting is written.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +40,17 @@ pub enum ConfigError {
 
 /// Makes the kernel read the partition table of a disk again.
 pub async fn read_partitions(host: &dyn Host, device: &Path) -> Result<(), ConfigError> {
-    run(host, "blockdev", &["--rereadpt".as_ref(), device.as_os_str()]).await
+    // udev opens the partitions of a disk that was written, and the kernel refuses meanwhile.
+    let mut attempts = 1;
+    loop {
+        match run(host, "blockdev", &["--rereadpt".as_ref(), device.as_os_str()]).await {
+            Err(error) if attempts < ATTEMPTS_MAX && error.to_string().contains("busy") => {
+                attempts += 1;
+            }
+            done => return done,
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
 /// Writes the cloud-config to the partition ROOT. `partitions` are those of the new disk.
@@ -67,11 +80,36 @@ pub async fn add_kernel_options(
     add_file(host, partitions, ("EFI-SYSTEM", OPTIONS), &options.to_file()).await
 }
 
+/// Copies a directory to the OEM partition.
+pub async fn add_oem_files(
+    host: &dyn Host,
+    partitions: &[(PathBuf, String)],
+    files: &Path,
+) -> Result<(), ConfigError> {
+    let copy = |folder: &Path| {
+        base::file_tree::copy(files, folder)
+            .map_err(|source| WriteError { path: files.to_owned(), source })
+    };
+    change(host, partitions, "OEM", copy).await
+}
+
 async fn add_file(
     host: &dyn Host,
     partitions: &[(PathBuf, String)],
     (label, path): (&'static str, &str),
     bytes: &[u8],
+) -> Result<(), ConfigError> {
+    let write =
+        |folder: &Path| durable_file::replace(&folder.join(path), bytes, Attributes::mode(0o600));
+    change(host, partitions, label, write).await
+}
+
+/// Mounts a partition for a moment.
+async fn change(
+    host: &dyn Host,
+    partitions: &[(PathBuf, String)],
+    label: &'static str,
+    write: impl FnOnce(&Path) -> Result<(), WriteError>,
 ) -> Result<(), ConfigError> {
     let found = partitions.iter().find(|(_, own)| own == label);
     let (device, _) = found.ok_or(ConfigError::NoPartition(label))?;
@@ -80,7 +118,7 @@ async fn add_file(
     let mount = [device.as_os_str(), folder.as_os_str()];
     let written = match run(host, "mount", &mount).await {
         Ok(()) => {
-            let written = durable_file::replace(&folder.join(path), bytes, Attributes::mode(0o600));
+            let written = write(&folder);
             let unmounted = run(host, "umount", &[folder.as_os_str()]).await;
             written.map_err(ConfigError::from).and(unmounted)
         }

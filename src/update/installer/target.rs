@@ -1,15 +1,24 @@
 //! Disk to install on: its size, its contents, and its use.
 
+use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
 use crate::engine::devices::partitions;
-use base::disk::Disk;
+use crate::installer::drivers::missing_for_disk;
+use base::disk::{Disk, DiskFile};
 use base::host::Host;
+use base::image::gpt;
 
 const BLOCK_DEVICES: &str = "/sys/block";
 /// Unit of sizes in sysfs and in the partition table of an image, in bytes.
 const SECTOR_BYTES: u64 = 512;
+/// Part at each end of a device that may have a signature. That of ZFS is the furthest from the end, with 768 KiB.
+const SIGNATURE_BYTES: u64 = 1 << 20;
 
 /// Error for a device.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +37,10 @@ pub enum TargetError {
         /// Its use.
         reason: String,
     },
+    #[error("the system cannot boot from `{}`, since its initrd lacks the driver `{driver}`", device.display())]
+    Controller { device: PathBuf, driver: String },
+    #[error("cannot open `{}`", .0.display())]
+    Open(PathBuf, #[source] io::Error),
 }
 
 /// Disk to install on.
@@ -40,6 +53,8 @@ pub struct Target {
     pub model: String,
     /// Partitions: their device nodes and labels.
     pub partitions: Vec<(PathBuf, String)>,
+    /// Their places, in bytes.
+    places: Vec<Range<u64>>,
 }
 
 impl Target {
@@ -59,11 +74,21 @@ impl Target {
         if let Some(other) = sector_bytes.filter(|bytes| *bytes != SECTOR_BYTES) {
             return Err(TargetError::Sectors(other));
         }
+        let partitions = partitions(disk, host, &folder).map_err(TargetError::Read)?;
+        let place = |(node, _): &(PathBuf, String)| {
+            let number =
+                |name| text(folder.join(node.file_name()?).join(name))?.parse::<u64>().ok();
+            Some(
+                number("start")? * SECTOR_BYTES
+                    ..(number("start")? + number("size")?) * SECTOR_BYTES,
+            )
+        };
         let target = Self {
             device: device.to_owned(),
             bytes: sectors * SECTOR_BYTES,
             model: text(folder.join("device/model")).unwrap_or_default(),
-            partitions: partitions(disk, host, &folder).map_err(TargetError::Read)?,
+            places: partitions.iter().filter_map(place).collect(),
+            partitions,
         };
         let nodes = target.partitions.iter().map(|(node, _)| node).chain([&target.device]);
         let mounts = text("/proc/mounts".into()).unwrap_or_default();
@@ -83,6 +108,66 @@ impl Target {
         }
         Ok(target)
     }
+
+    /// Keeps others from the disk until the result is dropped. The kernel refuses a disk with any use, also one that
+    /// has no name here.
+    pub fn claim(&self) -> Result<File, TargetError> {
+        let device = self.device.clone();
+        match rustix::fs::open(
+            &device,
+            OFlags::RDWR | OFlags::EXCL | OFlags::CLOEXEC,
+            Mode::empty(),
+        ) {
+            Ok(claim) => Ok(claim.into()),
+            Err(Errno::BUSY) => {
+                let reason = "a mount, an array, a volume, swap or a program has it".to_owned();
+                Err(TargetError::InUse { device, reason })
+            }
+            Err(other) => Err(TargetError::Open(device, other.into())),
+        }
+    }
+
+    /// Refuses a disk from which the image could not boot.
+    pub fn check_controller(&self) -> Result<(), TargetError> {
+        let folder = Path::new(BLOCK_DEVICES).join(self.device.file_name().unwrap_or_default());
+        let folder = folder.canonicalize().map_err(TargetError::Read)?;
+        let driver = |above: &Path| {
+            let link = above
+                .join("driver/module")
+                .read_link()
+                .or_else(|_| above.join("driver").read_link());
+            Some(link.ok()?.file_name()?.to_str()?.to_owned())
+        };
+
+        let drivers: Vec<_> = folder.ancestors().filter_map(driver).collect();
+        let Some(driver) = missing_for_disk(&drivers) else { return Ok(()) };
+        Err(TargetError::Controller { device: self.device.clone(), driver: driver.to_owned() })
+    }
+
+    /// Erases both ends of each partition and of the disk. Arrays, volumes, pools and tables keep their signatures there.
+    pub fn erase_signatures(&self, disk: &dyn DiskFile) -> io::Result<()> {
+        for place in self.places.iter().chain([&(0..self.bytes)]) {
+            let (start, end) = (place.start.min(self.bytes), place.end.min(self.bytes));
+            let bytes = SIGNATURE_BYTES.min(end - start);
+            if bytes > 0 {
+                disk.write_zeros(start, bytes)?;
+                disk.write_zeros(end - bytes, bytes)?;
+            }
+        }
+        disk.sync()
+    }
+}
+
+/// Returns the partitions in the GPT of a disk; none if it has no such table.
+pub fn partition_table(disk: &dyn DiskFile) -> Vec<gpt::Partition> {
+    let read = |at, length| {
+        let mut bytes = vec![0; length];
+        disk.read_at(at, &mut bytes).ok().map(|()| bytes)
+    };
+    let table = gpt::read_copy(SECTOR_BYTES, disk.len().unwrap_or(0) / SECTOR_BYTES, read);
+    let all =
+        table.and_then(|(_, sector, entries)| gpt::partitions(&gpt::header(&sector)?, &entries));
+    all.unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -123,6 +208,26 @@ mod tests {
         assert_eq!(
             examine("/dev/sdb").unwrap_err(),
             "the disk has sectors of 4096 bytes, and the image needs 512"
+        );
+    }
+
+    #[test]
+    fn signatures_at_the_ends_of_partitions_are_erased() {
+        let memory = MemoryDisk::new(Random::seeded(1), 0);
+        memory.create_folder("/d".as_ref()).unwrap();
+        let disk = memory.open("/d/disk".as_ref()).unwrap();
+        disk.write_at(0, &vec![1; 8 << 20]).unwrap();
+        let (device, model, partitions) = Default::default();
+        let places = vec![2 << 20..5 << 20, 7 << 20..9 << 20];
+        Target { device, bytes: 8 << 20, model, partitions, places }
+            .erase_signatures(&*disk)
+            .unwrap();
+
+        let mut bytes = vec![9; 8 << 20];
+        disk.read_at(0, &mut bytes).unwrap();
+        assert_eq!(
+            bytes.into_iter().step_by(1 << 20).collect::<Vec<_>>(),
+            [0, 1, 0, 1, 0, 1, 1, 0]
         );
     }
 }

@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 use crate::engine::source::{Source, TransferError};
 use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
 use base::disk::DiskFile;
-use base::image::gpt;
+use base::image::{Uuid, gpt};
 use base::sha256::Sha256;
 
 /// Size of one read or write, in bytes. The partition table fits into one.
@@ -39,64 +39,49 @@ pub enum ImageError {
     Damaged(u64),
 }
 
-/// Writes an image. With a signature, it is verified before the disk can boot. `progress` receives the written part
+/// Trusted keys, and the signature of an image.
+type Signature<'a> = Option<(&'a TrustedKeys, &'a [u8; SIGNATURE_BYTES])>;
+
+/// Reads an image, and refuses all that [`write`] would refuse for a disk of this size.
+pub fn verify(
+    source: &mut dyn Source,
+    signature: Signature<'_>,
+    room_bytes: u64,
+    progress: &mut dyn FnMut(u64),
+) -> Result<(), ImageError> {
+    if signature.is_none() {
+        // Only the table and the size of a plain file can be wrong.
+        let first = piece(&mut SourceReader::new(source, false))?;
+        if !first.starts_with(&ZSTD) {
+            return check_size(size_of(source)?, whole_bytes(&first)?, room_bytes);
+        }
+    }
+    unpack(source, signature, room_bytes, &mut |_, _| Ok(()), progress)
+}
+
+/// Writes an image. A signature is verified again before the disk can boot. `progress` receives the written part
 /// in percent.
 pub fn write(
     source: &mut dyn Source,
-    signature: Option<(&TrustedKeys, &[u8; SIGNATURE_BYTES])>,
+    signature: Signature<'_>,
     disk: &dyn DiskFile,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
-    source.read_in_order();
     let room_bytes = disk.len().map_err(ImageError::Write)?;
-    let file_bytes =
-        source.size_bytes().map_err(|error| ImageError::Read(io::Error::other(error)))?;
-    let mut reader =
-        BufReader::with_capacity(PIECE_BYTES, SourceReader::new(source, signature.is_some()));
-    let is_compressed = reader.fill_buf().map_err(ImageError::Read)?.starts_with(&ZSTD);
     let (mut sums, mut first) = (Vec::new(), Vec::new());
-    let mut copy = |image: &mut dyn Read| {
-        first = piece(image)?;
-        let table = first.get(512..1024).and_then(gpt::header).ok_or(ImageError::NoImage)?;
-        // The copy of the table is in the last sector.
-        let whole_bytes = table.other_sector.saturating_add(1).saturating_mul(512);
-        let check = |bytes: u64| match bytes {
-            _ if bytes.max(whole_bytes) > room_bytes => Err(ImageError::TooLarge(room_bytes)),
-            _ if bytes < whole_bytes => Err(ImageError::Cut { bytes, whole_bytes }),
-            _ => Ok(()),
-        };
-        check(if is_compressed { whole_bytes } else { file_bytes })?;
-        sums.push((crc32c::crc32c(&first), first.len()));
-        let mut at = first.len() as u64;
-        loop {
-            let piece = piece(image)?;
-            let end = at + piece.len() as u64;
-            if piece.is_empty() || end > room_bytes {
-                return check(end);
-            }
-            sums.push((crc32c::crc32c(&piece), piece.len()));
-            if piece.iter().all(|byte| *byte == 0) {
-                disk.write_zeros(at, piece.len() as u64).map_err(ImageError::Write)?;
-            } else {
-                disk.write_at(at, &piece).map_err(ImageError::Write)?;
-            }
-            at = end;
-            progress((at * 100 / whole_bytes).min(100));
+    let mut put = |at, piece: Vec<u8>| {
+        sums.push((crc32c::crc32c(&piece), piece.len()));
+        if at == 0 {
+            first = piece;
+            Ok(())
+        } else if piece.iter().all(|byte| *byte == 0) {
+            disk.write_zeros(at, piece.len() as u64)
+        } else {
+            disk.write_at(at, &piece)
         }
     };
-    if is_compressed {
-        let mut image =
-            zstd::stream::read::Decoder::with_buffer(&mut reader).map_err(ImageError::Read)?;
-        copy(&mut image)?;
-    } else {
-        copy(&mut reader)?;
-    }
-    let digest = reader.into_inner().finish().map_err(ImageError::Read)?;
-    if let Some((keys, signature)) = signature
-        && !keys.verify(&digest, signature)
-    {
-        return Err(ImageError::Signature);
-    }
+    unpack(source, signature, room_bytes, &mut put, progress)?;
+
     disk.sync().and_then(|()| disk.write_at(0, &first)).map_err(ImageError::Write)?;
     disk.sync().and_then(|()| disk.drop_cache()).map_err(ImageError::Write)?;
     let mut piece = vec![0; PIECE_BYTES];
@@ -108,6 +93,76 @@ pub fn write(
         }
     }
     Ok(())
+}
+
+/// Gives a written disk and its EFI system partition random UUIDs. A boot tells disks apart by them.
+pub fn give_own_uuids(disk: &dyn DiskFile) -> io::Result<()> {
+    let [guid, esp] = [(); 2].map(|()| Uuid::of_random(base::random::secret()));
+    let read = |at, length| {
+        let mut bytes = vec![0; length];
+        disk.read_at(at, &mut bytes).ok().map(|()| bytes)
+    };
+    for (at, bytes) in gpt::with_own_uuids(512, (guid, Some(esp)), read) {
+        disk.write_at(at, &bytes)?;
+    }
+    disk.sync()
+}
+
+/// Passes each piece of an image to `put`, with its offset.
+fn unpack(
+    source: &mut dyn Source,
+    signature: Signature<'_>,
+    room_bytes: u64,
+    put: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
+    progress: &mut dyn FnMut(u64),
+) -> Result<(), ImageError> {
+    source.read_in_order();
+    let file_bytes = size_of(source)?;
+    let mut reader =
+        BufReader::with_capacity(PIECE_BYTES, SourceReader::new(source, signature.is_some()));
+    let is_compressed = reader.fill_buf().map_err(ImageError::Read)?.starts_with(&ZSTD);
+    let mut copy = |image: &mut dyn Read| {
+        let mut next = piece(image)?;
+        let (whole_bytes, mut at) = (whole_bytes(&next)?, 0);
+        check_size(if is_compressed { whole_bytes } else { file_bytes }, whole_bytes, room_bytes)?;
+        loop {
+            let end = at + next.len() as u64;
+            if next.is_empty() || end > room_bytes {
+                return check_size(end, whole_bytes, room_bytes);
+            }
+            put(at, next).map_err(ImageError::Write)?;
+            progress((end * 100 / whole_bytes).min(100));
+            (at, next) = (end, piece(image)?);
+        }
+    };
+    if is_compressed {
+        let mut image =
+            zstd::stream::read::Decoder::with_buffer(&mut reader).map_err(ImageError::Read)?;
+        copy(&mut image)?;
+    } else {
+        copy(&mut reader)?;
+    }
+    let digest = reader.into_inner().finish().map_err(ImageError::Read)?;
+    let is_refused = signature.is_some_and(|(keys, signature)| !keys.verify(&digest, signature));
+    if is_refused { Err(ImageError::Signature) } else { Ok(()) }
+}
+
+fn size_of(source: &dyn Source) -> Result<u64, ImageError> {
+    source.size_bytes().map_err(|error| ImageError::Read(io::Error::other(error)))
+}
+
+/// Returns the size of an image by its partition table, whose copy is in the last sector.
+fn whole_bytes(first: &[u8]) -> Result<u64, ImageError> {
+    let table = first.get(512..1024).and_then(gpt::header).ok_or(ImageError::NoImage)?;
+    Ok(table.other_sector.saturating_add(1).saturating_mul(512))
+}
+
+fn check_size(bytes: u64, whole_bytes: u64, room_bytes: u64) -> Result<(), ImageError> {
+    match bytes {
+        _ if bytes.max(whole_bytes) > room_bytes => Err(ImageError::TooLarge(room_bytes)),
+        _ if bytes < whole_bytes => Err(ImageError::Cut { bytes, whole_bytes }),
+        _ => Ok(()),
+    }
 }
 
 fn piece(image: &mut dyn Read) -> Result<Vec<u8>, ImageError> {
@@ -187,7 +242,9 @@ mod tests {
         let mut source = FileSource::new(file(&disk, "image", image));
         let signature = pair(secret).0.sign(&Sha256::digest(image));
         let (_, keys) = pair(1);
+        let verdict = verify(&mut source, Some((&keys, &signature)), 4 << 20, &mut |_| {});
         let result = write(&mut source, Some((&keys, &signature)), &*target, &mut |_| {});
+        assert_eq!(format!("{verdict:?}"), format!("{result:?}"), "it fails only after erasing");
         let mut bytes = vec![0; 3 << 20];
         target.read_at(0, &mut bytes).unwrap();
         assert!(result.is_ok() || bytes[..PIECE_BYTES] == vec![7; PIECE_BYTES], "it may boot");

@@ -9,6 +9,9 @@ pub const GRUB_RECORD: &str = "grub/grubenv";
 /// Place of [`KernelOptions`] on the partition.
 pub const OPTIONS: &str = "loader/addons/corebox-options.addon.efi";
 
+/// Option that turns the serial ports off. Options only append, so it takes the place of removing the image's console.
+pub const NO_SERIAL_PORTS: &str = "8250.nr_uarts=0";
+
 /// First line of GRUB's environment block, and the usual size of one.
 const BLOCK_HEAD: &str = "# GRUB Environment Block\n";
 const RECORD_BYTES: usize = 1024;
@@ -91,12 +94,19 @@ impl KernelOptions {
 
     /// Appends options. One that is there already moves to the end, since the order of consoles counts.
     pub fn with(mut self, more: &Self) -> Result<Self, BadOptions> {
-        self.0.retain(|word| !more.0.contains(word));
+        let needs_port = more.0.iter().any(|word| word.starts_with("console=ttyS"));
+        self.0.retain(|word| !(more.0.contains(word) || needs_port && word == NO_SERIAL_PORTS));
         Self::parse(&format!("{self} {more}"))
     }
 
     /// Removes an option, or all with a name. Returns `false` if there is none.
     pub fn remove(&mut self, option: &str) -> bool {
+        if is_serial_console(option) {
+            self.0.retain(|word| !is_serial_console(word) && word != NO_SERIAL_PORTS);
+            self.0.push(NO_SERIAL_PORTS.to_owned());
+            return true;
+        }
+
         let before = self.0.len();
         self.0.retain(|word| word != option && name_of(word) != option);
         self.0.len() < before
@@ -140,6 +150,11 @@ impl KernelOptions {
         file.extend(block(&format!("options={text}\n"), BLOCK_BYTES));
         file
     }
+}
+
+/// Returns `true` for the serial console of the image, at any speed.
+fn is_serial_console(option: &str) -> bool {
+    option.split(',').next() == Some("console=ttyS0")
 }
 
 fn name_of(option: &str) -> &str {
@@ -202,5 +217,15 @@ mod tests {
         }
         let long = options(&"a".repeat(1023));
         assert_eq!(long.with(&options("b")), Err(BadOptions::TooLong));
+    }
+
+    #[test]
+    fn serial_console_of_the_image_is_removed_and_returns() {
+        let mut options = KernelOptions::parse("a=1 console=ttyS0,9600").unwrap();
+        assert!(options.remove("console=ttyS0"));
+        assert_eq!(options.to_string(), "a=1 8250.nr_uarts=0");
+
+        let again = options.with(&KernelOptions::parse("console=ttyS0").unwrap()).unwrap();
+        assert_eq!(again.to_string(), "a=1 console=ttyS0");
     }
 }
