@@ -21,7 +21,7 @@ pub(crate) const DISK_SCRIPT: &str = include_str!("../grub/disk.cfg");
 /// Modules that each of our scripts needs.
 const MODULES: &str = "normal linux serial terminal echo test";
 const DISK_MODULES: &str =
-    "biosdisk part_gpt fat loadenv loopback regexp configfile boot sleep reboot";
+    "biosdisk part_gpt fat loadenv loopback regexp probe configfile boot sleep reboot";
 
 /// Size of the code in the first sector. The partition table follows it.
 const CODE_BYTES: usize = 440;

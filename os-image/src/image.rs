@@ -299,6 +299,7 @@ impl Build<'_> {
         let parts = usr::Parts {
             tree: &tree.root,
             docker: &tree.docker,
+            firmware: &tree.firmware,
             overlays: &overlays,
             corebox: &self.request.corebox,
             files: &files,
@@ -350,7 +351,7 @@ impl Build<'_> {
         let (image, initrd, kernel) =
             (self.out("corebox.efi"), self.out("initrd"), self.out("vmlinuz"));
         self.progress.step("initrd: corebox-init and its modules", || {
-            let archive = initrd::make(init, modules, &[], &self.scratch)?;
+            let archive = initrd::make(init, (modules, &tree.firmware), &[], &self.scratch)?;
             files::write(&initrd, archive).map_err(BuildError::from)
         })?;
         files::write(&self.out("cmdline"), cmdline)?;

@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::cpio::Archive;
+use base::image::cpio::Archive;
+use update::installer::drivers::DISK_DRIVERS;
+
 use crate::files::{self, FileError};
+use crate::firmware;
 use crate::modules::{Modules, ModulesError};
 use crate::tools::{self, ToolError};
 
@@ -40,16 +43,21 @@ struct Plan<'a> {
     devices: String,
 }
 
-/// Creates the initrd. `folder` contains the modules of the kernel. `live` has the files of a system that runs
+/// Creates the initrd. `folder` contains the modules of the kernel, and `firmware` those packages. `live` has the files of a system that runs
 /// from memory, or none. `scratch` is for temporary files.
 pub fn make(
     init: &[u8],
-    folder: &Path,
+    (folder, firmware): (&Path, &Path),
     live: &[(&str, &[u8])],
     scratch: &Path,
 ) -> Result<Vec<u8>, InitrdError> {
     let modules = Modules::read(folder)?;
     let (mut wanted, mut archive) = (lines(WANTED), Archive::default());
+    wanted.extend(DISK_DRIVERS.split_whitespace());
+    // The kernel finds them in the archive, and unpacks no file without a directory.
+    for (path, updates) in firmware::microcode(firmware)? {
+        archive.aligned(&path, &updates);
+    }
     if !live.is_empty() {
         wanted.extend(LIVE_MODULES);
         archive.folder("live");

@@ -18,12 +18,12 @@
 //! **Not here:** building the programs (`xtask`), update payloads, signing.
 
 pub mod apt;
-pub mod cpio;
 pub mod debian;
 pub mod esp;
 pub mod extension;
 pub mod files;
 pub mod filesystems;
+mod firmware;
 pub mod grub;
 mod ids;
 pub mod image;

@@ -63,7 +63,8 @@ pub fn make(parts: &Parts<'_>, scratch: &Path, out: &Path) -> Result<(), LiveErr
     // The hash is last, so that an initrd that is cut off has none.
     let hash = parts.hash.to_string();
     let live = [("disk.squashfs", &*files::read(&packed)?), ("usrhash", hash.as_bytes())];
-    files::write(&out.join(INITRD), initrd::make(parts.init, parts.modules, &live, scratch)?)?;
+    let initrd = initrd::make(parts.init, (parts.modules, &parts.tree.firmware), &live, scratch)?;
+    files::write(&out.join(INITRD), initrd)?;
     let script = format!(
         "#!ipxe\nkernel vmlinuz initrd={INITRD} {} ${{options}}\ninitrd {INITRD}\nboot\n",
         parts.options

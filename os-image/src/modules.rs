@@ -1,6 +1,6 @@
 //! Kernel modules: their dependencies, their devices, and the selection for the image.
 //!
-//! The data comes from the index files of `depmod`: `modules.dep`, `modules.alias` and
+//! The data comes from the index files of `depmod`: `modules.dep`, `modules.softdep`, `modules.alias` and
 //! `modules.builtin`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,13 +36,28 @@ struct Module {
     needs: Vec<String>,
     /// Patterns of the devices for which this is a driver.
     devices: Vec<String>,
+    /// Names of its soft dependencies: modules that it needs without using their symbols.
+    wants: Vec<String>,
 }
 
 impl Modules {
     /// Reads the index files in a module directory.
     pub fn read(folder: &Path) -> Result<Self, FileError> {
         let text = |name: &str| files::read_text(&folder.join(name));
-        Ok(Self::parse(&text("modules.dep")?, &text("modules.alias")?, &text("modules.builtin")?))
+        let modules =
+            Self::parse(&text("modules.dep")?, &text("modules.alias")?, &text("modules.builtin")?);
+        Ok(modules.with_soft_dependencies(&text("modules.softdep")?))
+    }
+
+    /// Reads lines such as `softdep r8169 pre: realtek`.
+    fn with_soft_dependencies(mut self, lines: &str) -> Self {
+        for line in lines.lines().filter_map(|line| line.strip_prefix("softdep ")) {
+            let mut words = line.split_ascii_whitespace().map(name);
+            if let Some(module) = words.next().and_then(|own| self.modules.get_mut(&own)) {
+                module.wants.extend(words);
+            }
+        }
+        self
     }
 
     pub(crate) fn parse(dependencies: &str, aliases: &str, builtin: &str) -> Self {
@@ -50,7 +65,7 @@ impl Modules {
         for (path, needs) in dependencies.lines().filter_map(|line| line.split_once(':')) {
             // The list is transitive, in reverse load order.
             let needs = needs.split_ascii_whitespace().rev().map(str::to_owned).collect();
-            let module = Module { path: path.to_owned(), needs, devices: Vec::new() };
+            let module = Module { path: path.to_owned(), needs, ..Module::default() };
             modules.insert(name(path), module);
         }
         for line in aliases.lines() {
@@ -102,6 +117,15 @@ impl Modules {
             }
             for module in inside {
                 selected.extend(module.needs.iter().chain([&module.path]).map(String::as_str));
+            }
+        }
+
+        let mut unseen: Vec<_> = selected.iter().copied().collect();
+        while let Some(path) = unseen.pop() {
+            // The other names are those of ciphers, which the list has, or of modules of other systems.
+            for wanted in self.get(path)?.wants.iter().filter_map(|name| self.load_order(name).ok())
+            {
+                unseen.extend(wanted.into_iter().filter(|path| selected.insert(path)));
             }
         }
         Ok(selected)
@@ -189,5 +213,12 @@ mod tests {
             let refused = modules.selected(&[missing]).unwrap_err().to_string();
             assert!(refused.contains(&format!("`{missing}`")), "{refused}");
         }
+    }
+
+    #[test]
+    fn soft_dependencies_come_along() {
+        let soft = "softdep e1000 pre: snd post: other\nsoftdep snd pre: dm-bufio e1000\n";
+        let modules = modules().with_soft_dependencies(soft);
+        assert_eq!(modules.selected(&["e1000"]).unwrap().len(), 4);
     }
 }

@@ -15,6 +15,7 @@ const UNITS: &str = "rootfs/usr/lib/systemd/system";
 const DEBIAN_PROGRAMS: &[&str] = &[
     "bash",
     "containerd",
+    "cp",
     "dockerd",
     "env",
     "fsck.fat",

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::apt::{self, AptError};
 use crate::extension::{self, ExtensionError};
 use crate::files::{self, FileError};
+use crate::firmware;
 use crate::grub;
 use crate::ids;
 use crate::initrd::lines;
@@ -33,6 +34,9 @@ const DOCKER: &str = "docker.raw";
 
 /// Directory with GRUB.
 const GRUB: &str = "grub";
+
+/// Directory with the packages of firmware.
+const FIRMWARE: &str = "firmware";
 
 /// Directory with the copyright file of each package.
 const LICENSES: &str = "licenses";
@@ -64,7 +68,7 @@ pub enum TreeError {
     /// The extension with Docker cannot be created.
     #[error(transparent)]
     Extension(#[from] ExtensionError),
-    /// GRUB cannot be fetched.
+    /// GRUB or firmware cannot be fetched.
     #[error(transparent)]
     Grub(#[from] AptError),
 }
@@ -78,11 +82,13 @@ pub struct Tree {
     pub docker: PathBuf,
     /// Root directory of GRUB's packages.
     pub grub: PathBuf,
+    /// Root directory of the packages with firmware.
+    pub firmware: PathBuf,
     /// Directory with the copyright file of each package.
     pub licenses: PathBuf,
     /// File with the sources of packages.
     pub sources: PathBuf,
-    /// Packages of all three.
+    /// Packages of all of them.
     pub lock: Lock,
 }
 
@@ -135,6 +141,7 @@ fn open(folder: &Path) -> Result<Tree, TreeError> {
         root: folder.join("tree"),
         docker: folder.join(DOCKER),
         grub: folder.join(GRUB),
+        firmware: folder.join(FIRMWARE),
         licenses: folder.join(LICENSES),
         sources: folder.with_file_name(SOURCES),
         lock,
@@ -144,8 +151,15 @@ fn open(folder: &Path) -> Result<Tree, TreeError> {
 /// Returns the cache key of a tree: a hash over everything that determines its content.
 fn key() -> String {
     let mut sum = Sha256::default();
-    let lists =
-        [RELEASE, PACKAGES, ids::PINNED, extension::PACKAGES, extension::DROPPED, grub::PACKAGES];
+    let lists = [
+        RELEASE,
+        PACKAGES,
+        ids::PINNED,
+        extension::PACKAGES,
+        extension::DROPPED,
+        grub::PACKAGES,
+        firmware::PACKAGES,
+    ];
     for part in lists
         .into_iter()
         .flat_map(lines)
@@ -186,7 +200,8 @@ fn unpack(list: &Path, folder: &Path) -> Result<(), TreeError> {
     files::remove(&indexes)?;
     lock.extend(extension::build(&tree, list, &folder.join(DOCKER), &folder.join(LICENSES))?);
     lock.extend(apt::unpack(grub::PACKAGES, &tree, list, &folder.join(GRUB))?);
-    for root in [tree, folder.join(GRUB)] {
+    lock.extend(apt::unpack(firmware::PACKAGES, &tree, list, &folder.join(FIRMWARE))?);
+    for root in [tree, folder.join(GRUB), folder.join(FIRMWARE)] {
         licenses::keep(&root, &folder.join(LICENSES))?;
     }
     files::write(&folder.join(FINISHED), lock.to_string())?;

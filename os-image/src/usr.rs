@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use base::cli::applet::Applet;
 use base::directory::matching;
 use corebox::APPLETS;
+use update::installer::drivers::{CARD_DRIVERS, DISK_DRIVERS};
 
 use crate::files::{self, FileError};
+use crate::firmware;
 use crate::ids;
 use crate::initrd::lines;
 use crate::modules::{self, ModulesError};
@@ -49,6 +51,8 @@ pub struct Parts<'a> {
     pub tree: &'a Path,
     /// Extension with Docker.
     pub docker: &'a Path,
+    /// Tree of the packages with firmware.
+    pub firmware: &'a Path,
     /// Directories with the structure of the disk. Later ones override earlier ones.
     pub overlays: &'a [PathBuf],
     /// Path of the `corebox` program.
@@ -70,8 +74,11 @@ pub fn assemble(parts: &Parts<'_>, root: &Path) -> Result<(), UsrError> {
             files::remove(&path)?;
         }
     }
+    firmware::copy_for_cards(parts.firmware, root)?;
+    let mut kept = lines(KEPT_MODULES);
+    kept.extend([DISK_DRIVERS, CARD_DRIVERS].into_iter().flat_map(str::split_whitespace));
     for version in files::names(&root.join("usr/lib/modules"))? {
-        modules::keep(&lines(KEPT_MODULES), &root.join("usr"), &version)?;
+        modules::keep(&kept, &root.join("usr"), &version)?;
         // kubeadm checks the kernel by it.
         let config = parts.tree.join(format!("boot/config-{version}"));
         files::copy(&config, &root.join(format!("usr/lib/modules/{version}/config")), 0o644)?;

@@ -10,7 +10,8 @@ use testbed::{fleet, inputs};
 
 use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit};
 
-/// Script that checks the files in its directory. `$1` is an empty directory, `$2` the private key.
+/// Script that checks the files in its directory. `$1` is an empty directory, `$2` the private key, `$3` the page
+/// with the drivers.
 const CHECK: &str = r#"
 grep -q '"flavour": "production"' manifest.json
 [ "$(grep -c ^deb components.tsv)" = "$(grep -cv '^#' packages.lock)" ]
@@ -37,6 +38,24 @@ for file in vmlinuz:vmlinuz initrd:corebox-pxe.initrd; do
     xorriso -osirrox on -indev corebox.iso -extract /corebox/${file%:*} "$1/${file%:*}" 2> /dev/null
     cmp "$1/${file%:*}" ${file#*:}
 done
+
+# Each driver of machines.md is there with its soft dependencies, and those of disks are in the initrd too.
+fsck.erofs --extract="$1/usr" usr.erofs
+modules=$(echo "$1"/usr/lib/modules/*)
+table=$(grep '^|.*|.*|.*|$' "$3" | sed '/identified by/,$d')
+drivers() { echo "$table" | cut -d '|' -f $1 | grep -o '`[^`]*`' | tr -d '`' | sed 's/[-_]/[-_]/g'; }
+[ "$(drivers 3,4 | wc -l)" -gt 40 ]
+set -f
+for driver in $(drivers 3,4) vfio; do
+    for module in $driver $(sed -n "s/^softdep $driver \(pre\|post\): \([^ ]*\).*/\2/p" $modules/modules.softdep | sed 's/[-_]/[-_]/g'); do
+        grep -q "/$module\.ko[.a-z]*:" $modules/modules.dep
+    done
+done
+for driver in $(drivers 3); do grep -aq "modules/$driver\.ko" initrd; done
+set +f
+[ -s "$1/usr/lib/firmware/intel/ice/ddp/ice.pkg" ] && [ -s "$1/usr/lib/firmware/rtl_nic/rtl8168h-2.fw" ] || false
+[ "$(grep -ac 'kernel/x86/microcode/\(GenuineIntel\|AuthenticAMD\)\.bin' initrd)" = 2 ]
+
 dpkg-deb --extract corebox_*.deb "$1/package"
 [ "$("$1/package/usr/bin/corebox" --version)" = "$(./corebox --version)" ]
 "#;
@@ -52,7 +71,7 @@ fn files_hold_the_same_system_and_are_signed() {
     let shell =
         Program::line("env -C").arg(target("image/dist")).args(["bash", "-euxo", "pipefail"]);
     let script = shell.args(["-c", CHECK, "bash"]).arg(scratch.path());
-    script.arg(update_key()).run(BOOT * 2).unwrap();
+    script.arg(update_key()).arg(target("../docs/machines.md")).run(BOOT * 2).unwrap();
 }
 
 #[test]

@@ -111,8 +111,9 @@ impl Mirror {
     fn sources(&self, release: &str) -> String {
         let suites =
             [(&self.archive, ""), (&self.archive, "-updates"), (&self.security, "-security")];
-        let line =
-            |(url, suffix)| format!("deb [signed-by={KEYRING}] {url} {release}{suffix} main\n");
+        let line = |(url, suffix)| {
+            format!("deb [signed-by={KEYRING}] {url} {release}{suffix} main non-free-firmware\n")
+        };
         suites.map(line)[..if release == UNSTABLE { 1 } else { 3 }].concat()
     }
 }
@@ -133,9 +134,9 @@ mod tests {
     fn sources_trust_only_debian() {
         assert_eq!(
             Mirror::parse("http://a/debian/").unwrap().sources("trixie").replace(KEYRING, "K"),
-            "deb [signed-by=K] http://a/debian/ trixie main\n\
-             deb [signed-by=K] http://a/debian/ trixie-updates main\n\
-             deb [signed-by=K] http://a/debian-security trixie-security main\n"
+            "deb [signed-by=K] http://a/debian/ trixie main non-free-firmware\n\
+             deb [signed-by=K] http://a/debian/ trixie-updates main non-free-firmware\n\
+             deb [signed-by=K] http://a/debian-security trixie-security main non-free-firmware\n"
         );
     }
 
