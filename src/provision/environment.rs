@@ -34,7 +34,7 @@ pub enum EnvironmentError {
     /// OEM file has an invalid line.
     #[error(
         "line {line} of `{OEM_FILE}` is neither `private-interface=NAME` nor \
-         `public-interface=NAME`: `{text}`"
+         `public-interface=NAME`, `address=IPV4` or `public-address=IPV4`: `{text}`"
     )]
     Oem {
         /// Line number, from 1.
@@ -96,17 +96,21 @@ impl Hint for EnvironmentError {
     }
 }
 
-/// Interfaces that the OEM file names.
+/// Interfaces and addresses that the OEM file names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OemInterfaces {
     /// Interface for the other nodes of the cluster.
     pub private: Option<String>,
     /// Interface for the internet.
     pub public: Option<String>,
+    /// Address for store, fleet and flannel.
+    pub address: Option<Ipv4Addr>,
+    /// Address on the internet, which no interface has behind NAT.
+    pub public_address: Option<Ipv4Addr>,
 }
 
 impl OemInterfaces {
-    /// Parses `private-interface=` and `public-interface=` lines and `#` comments.
+    /// Parses lines of `key=value`, and `#` comments.
     pub fn parse(text: &str) -> Result<Self, EnvironmentError> {
         let mut named = Self::default();
         for (number, line) in text.lines().map(str::trim).enumerate() {
@@ -123,6 +127,11 @@ impl OemInterfaces {
                 named.private = Some(name);
             } else if let Some(name) = interface("public-interface") {
                 named.public = Some(name);
+            } else if let Some(ip) = interface("address").and_then(|text| text.parse().ok()) {
+                named.address = Some(ip);
+            } else if let Some(ip) = interface("public-address").and_then(|text| text.parse().ok())
+            {
+                named.public_address = Some(ip);
             } else {
                 let text = line.chars().take(80).collect();
                 return Err(EnvironmentError::Oem { line: number + 1, text });
@@ -202,7 +211,11 @@ pub fn choose(named: &OemInterfaces, network: &NetworkState) -> ChosenAddresses 
     let public = select_interface(named.public.as_deref(), network)
         .or(private.filter(|_| named.public.is_none()));
     let of = |link: Option<&Link>| link.map(|link| addresses_of(link, network)).unwrap_or_default();
-    ChosenAddresses { private: of(private), public: of(public) }
+    let public = of(public);
+    ChosenAddresses {
+        private: of(private),
+        public: Addresses { ipv4: named.public_address.or(public.ipv4), ..public },
+    }
 }
 
 fn select_interface<'a>(named: Option<&str>, network: &'a NetworkState) -> Option<&'a Link> {
@@ -327,7 +340,7 @@ mod tests {
 
     fn named(private: &str, public: &str) -> OemInterfaces {
         let of = |name: &str| (!name.is_empty()).then(|| name.to_owned());
-        OemInterfaces { private: of(private), public: of(public) }
+        OemInterfaces { private: of(private), public: of(public), ..OemInterfaces::default() }
     }
 
     /// Returns a machine with two network interfaces and a bridge, each with an address.

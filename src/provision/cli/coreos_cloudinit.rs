@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::cli::{cloudinit_plan, cloudinit_try, ignition};
 use crate::cloudinit::claims::{KEY_SET, WORKSPACE};
 use crate::cloudinit::fetch::client::HttpFetch;
+use crate::cloudinit::own_address::KernelRoutes;
 use crate::cloudinit::rollback::{Rollback, RollbackError, TryResult};
 use crate::cloudinit::run::{self, Options, Outcome};
 use crate::cloudinit::sources::presets::{self, PRESETS, detect, service};
@@ -234,6 +235,7 @@ pub(super) fn machine(tasks: &Tasks) -> Machine {
         host: Arc::new(Linux::default()),
         systemd: Arc::new(DbusSystemd::system(tasks)),
         fetch: Arc::new(HttpFetch::new(Arc::new(TokioNet::default()))),
+        routes: Arc::new(KernelRoutes::default()),
         root: Root::new("/"),
         random: Arc::new(Random::from_system()),
     }

@@ -84,6 +84,7 @@ pub(super) fn secured(
         token: None,
         hosts: hosts(coreos, hostname, addresses),
         has_roles: members.is_some(),
+        firewall: coreos.firewall.clone().filter(|_| members.is_some()),
         members: members.unwrap_or_default(),
     };
     config.write_files.extend(files(secret, &settings, taken)?);
@@ -167,6 +168,7 @@ pub(super) fn hosts(coreos: &CoreOs, hostname: &str, addresses: &Addresses) -> V
     let known = local.chain(addresses.each().map(|(_, _, address)| address));
     let mut hosts: Vec<_> = known.filter(|host| !host.is_empty()).map(str::to_owned).collect();
     hosts.extend(advertised::hosts(coreos, hostname));
+    hosts.extend(coreos.own_address.map(|own| own.ip.to_string()));
     hosts.sort();
     hosts.dedup();
     hosts

@@ -32,7 +32,9 @@ pub(super) fn expand(
     let Section { extension, former_secret, mut settings } = *section;
     config.coreos.extensions.push(extension);
     let known = [&addresses.private_ipv4, &addresses.public_ipv4];
-    settings.address = settings.address.or(known.iter().find_map(|address| address.parse().ok()));
+    let own = config.coreos.own_address.filter(|own| own.is_local).map(|own| own.ip);
+    settings.address =
+        settings.address.or(own).or(known.iter().find_map(|address| address.parse().ok()));
     settings.names.extend(hosts(&config.coreos, hostname, addresses));
     settings.has_token = secret.is_none();
     let mut files = Vec::new();

@@ -5,7 +5,9 @@
 use super::cluster_tls::{self, file, set};
 use super::kubernetes::{STORES, start};
 use super::steps::{Step, UnitStep};
-use crate::wire::cloud_config::config::{CloudConfig, CoreOs, DropIn, FILE_MODE, Setting, Unit};
+use crate::wire::cloud_config::config::{
+    CloudConfig, CoreOs, DropIn, FILE_MODE, OwnAddress, Setting, Unit,
+};
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::trust::{AGENT, AgentSettings, Membership, SETTINGS};
 use base::cli::context::Members;
@@ -27,7 +29,8 @@ pub(super) fn expand(config: &mut CloudConfig, hostname: &str, addresses: &Addre
     match config.coreos.membership.clone() {
         Membership::Absent => return,
         Membership::Member(members) => {
-            member(&mut config.coreos.etcd2, &members, hostname, addresses);
+            let own = config.coreos.own_address.map(|own| own.ip.to_string());
+            member(&mut config.coreos.etcd2, &members, (hostname, own.as_deref()), addresses);
             start(config, &STORES);
         }
         Membership::Worker(token, members) => {
@@ -38,14 +41,22 @@ pub(super) fn expand(config: &mut CloudConfig, hostname: &str, addresses: &Addre
                 members,
                 hosts,
                 has_roles: true,
+                firewall: config.coreos.firewall.clone(),
             };
             config.write_files.extend(cluster_tls::for_clients(&settings));
             set(&mut config.coreos.fleet, "FLEET_DISABLE_ENGINE", "true");
             cluster_tls::secure_agents(&mut config.coreos);
         }
     }
-    let CoreOs { fleet, flannel, units, .. } = &mut config.coreos;
-    if !addresses.private_ipv4.is_empty() {
+    let CoreOs { fleet, flannel, units, own_address, .. } = &mut config.coreos;
+    if let Some(OwnAddress { ip, is_local }) = own_address {
+        set(fleet, "FLEET_PUBLIC_IP", &ip.to_string());
+        set(
+            flannel,
+            if *is_local { "FLANNELD_IFACE" } else { "FLANNELD_PUBLIC_IP" },
+            &ip.to_string(),
+        );
+    } else if !addresses.private_ipv4.is_empty() {
         set(fleet, "FLEET_PUBLIC_IP", &addresses.private_ipv4);
         set(flannel, "FLANNELD_IFACE", &addresses.private_ipv4);
     }
@@ -67,14 +78,24 @@ pub(super) fn expand(config: &mut CloudConfig, hostname: &str, addresses: &Addre
     config.write_files.push(file(CLUSTER_MARK, text.to_owned(), "", FILE_MODE));
 }
 
-fn member(store: &mut Vec<Setting>, members: &Members, hostname: &str, addresses: &Addresses) {
+fn member(
+    store: &mut Vec<Setting>,
+    members: &Members,
+    (hostname, chosen): (&str, Option<&str>),
+    addresses: &Addresses,
+) {
     let url = |host: &str, port| Origin::tcp(host, port).with_tls().to_string();
     let known = addresses.each().map(|(_, _, address)| address);
-    let known: Vec<_> = known.into_iter().filter(|address| !address.is_empty()).collect();
+    let known: Vec<_> =
+        chosen.into_iter().chain(known).filter(|address| !address.is_empty()).collect();
     let listed = members.urls();
     let listed: Vec<_> = listed.iter().map(|url| url.origin.server_name()).collect();
     let own = [&addresses.private_ipv4, &addresses.private_ipv6].into_iter().map(String::as_str);
-    let own = own.chain(known.iter().copied()).find(|address| !address.is_empty());
+    let own = chosen
+        .into_iter()
+        .chain(own)
+        .chain(known.iter().copied())
+        .find(|address| !address.is_empty());
     // The store replaces this host by that of its entry, if it has a list.
     let own = own.or_else(|| listed.first().map(|_| "localhost")).unwrap_or(hostname);
     let any =
@@ -232,5 +253,29 @@ mod tests {
         let has = |variable: &str| store.iter().any(|setting| setting.variable == variable);
         assert!(has("ETCD_OWN_HOSTS") && !has("ETCD_DISCOVERY"));
         assert_eq!(listed_hosts(&store), ["new.example"]);
+    }
+
+    #[test]
+    fn store_fleet_and_flannel_share_the_chosen_address() {
+        let text =
+            format!("coreos:\n  tls-secret: {}\n  cluster: {{members: [a]}}\n", "ab".repeat(16));
+        let mut config = CloudConfig::parse(&text).unwrap();
+        config.coreos.own_address =
+            Some(OwnAddress { ip: [203, 0, 113, 5].into(), is_local: false });
+        expand(
+            &mut config,
+            "a",
+            &Addresses { private_ipv4: "10.0.0.2".into(), ..Addresses::default() },
+        );
+
+        let CoreOs { etcd2, fleet, flannel, .. } = config.coreos;
+        let with_it = [etcd2, fleet, flannel]
+            .concat()
+            .into_iter()
+            .filter(|it| it.value.contains("203.0.113.5"));
+        assert_eq!(
+            with_it.map(|it| it.variable).collect::<Vec<_>>().join(" "),
+            "ETCD_ADVERTISE_CLIENT_URLS ETCD_INITIAL_ADVERTISE_PEER_URLS ETCD_OWN_HOSTS FLEET_PUBLIC_IP FLANNELD_PUBLIC_IP"
+        );
     }
 }

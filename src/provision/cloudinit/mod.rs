@@ -41,6 +41,7 @@ mod machine_state;
 mod membership;
 mod missing_addresses;
 mod network;
+pub mod own_address;
 mod owner;
 mod plan;
 pub mod preview;
@@ -84,6 +85,7 @@ pub struct Machine {
     pub host: Arc<dyn Host>,
     pub systemd: Arc<dyn Systemd>,
     pub fetch: Arc<dyn fetch::Fetch>,
+    pub routes: Arc<dyn own_address::Routes>,
     /// File system.
     pub root: Root,
     /// Randomness for unique names.

@@ -15,6 +15,7 @@ use super::cloud_config::{self, PlanInput};
 use super::error::ApplyError;
 use super::missing_addresses::{refuse_settings, refuse_steps};
 use super::network;
+use super::own_address;
 use super::plan::Plan;
 use super::preview::{self, PreviewLine};
 use super::provisioned::RecordFile;
@@ -287,6 +288,10 @@ async fn read_request(
     let refusals = refuse_settings(&mut contents, &mut variants);
     let rotation = kept(machine, ROTATION_MARK);
     replace_ended_secret(&mut contents, &mut variants, machine, report);
+    for contents in [&mut contents].into_iter().chain(variants.iter_mut().map(|(_, it)| it)) {
+        let coreos = &mut contents.config.coreos;
+        coreos.own_address = Box::pin(own_address::find(coreos, &addresses, machine)).await;
+    }
     let planned = |contents: &Contents| {
         cloud_config::plan(PlanInput {
             config: &contents.config,

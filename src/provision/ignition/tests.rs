@@ -105,6 +105,7 @@ impl Lab {
             host: self.target.host.clone(),
             systemd: Arc::new(MemorySystemd::below(&Tasks::default(), &self.target.root)),
             fetch: Arc::new(MockFetch::new(&[])),
+            routes: Arc::new(crate::cloudinit::own_address::MemoryRoutes::default()),
             root: Root::new(&self.target.root),
             random: Arc::new(Random::seeded(1)),
         };

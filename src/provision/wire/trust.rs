@@ -1,4 +1,4 @@
-//! The sections `cluster` and `join` of a cloud-config, and the file that they leave for the trust agent.
+//! The sections `cluster`, `join` and `firewall` of a cloud-config, and the file that they leave for the trust agent.
 
 use std::net::IpAddr;
 
@@ -9,6 +9,7 @@ use super::cloud_config::tls_secret::TlsSecret;
 use base::cli::context::{CLIENT_PORT, Members, member_url};
 use base::url::{Origin, Url};
 use base::yaml::Node;
+use rpc::wire::firewall::{OPENINGS_MAX, Opening};
 use rpc::wire::trust::Token;
 
 /// File with the [`AgentSettings`].
@@ -71,6 +72,48 @@ impl Membership {
             }
         }
     }
+}
+
+/// Finds the keys that have an effect only beside `cluster` or `join`.
+pub(super) fn needless_keys(written: &Node) -> Vec<Finding> {
+    let entry = |name| written.get("coreos")?.entry(name);
+    if entry("cluster").or(entry("join")).is_some() {
+        return Vec::new();
+    }
+    let keys = ["address", "firewall"].into_iter().filter_map(entry);
+    keys.map(|it| {
+        Finding::error(
+            it.line,
+            format!("`{}` is not applied: it needs `cluster` or `join` beside it", it.key),
+        )
+    })
+    .collect()
+}
+
+/// Reads the section `firewall`. With a mistake in it, the firewall is on without that port.
+pub(super) fn firewall(
+    written: &Node,
+    fitted: &Node,
+    findings: &mut Vec<Finding>,
+) -> Option<Vec<Opening>> {
+    let section = written.get("coreos")?.entry("firewall")?;
+    let listed = fitted.get("coreos").and_then(|coreos| coreos.get("firewall")?.get("open"));
+
+    let mut open = Vec::new();
+    for node in listed.map_or(&[][..], Node::elements) {
+        match node.text().unwrap_or_default().parse::<Opening>() {
+            Ok(opening) => open.push(opening),
+            Err(why) => findings.push(Finding::error(node.line, why.to_string())),
+        }
+    }
+    if open.len() > OPENINGS_MAX {
+        open.truncate(OPENINGS_MAX);
+        findings.push(Finding::error(
+            section.line,
+            format!("only the first {OPENINGS_MAX} entries of `open` count"),
+        ));
+    }
+    Some(open)
 }
 
 /// Reads the way to the members. With one missing, the others would found another cluster.
@@ -143,6 +186,9 @@ pub struct AgentSettings {
     pub hosts: Vec<String>,
     /// `true` if vulcand has a role of its own.
     pub has_roles: bool,
+    /// Open ports of the config's firewall.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub firewall: Option<Vec<Opening>>,
 }
 
 impl std::fmt::Debug for AgentSettings {
@@ -186,5 +232,21 @@ mod tests {
                 "{lines}: {findings}"
             );
         }
+    }
+
+    #[test]
+    fn firewall_with_a_mistake_is_on() {
+        let read = |section: &str| {
+            let read = CloudConfig::read(&format!("coreos:\n  firewall:{section}\n")).unwrap();
+            (read.config.coreos.firewall, format!("{:?}", read.undecodable))
+        };
+
+        let (open, findings) = read("\n    open: [2222, ssh, 53/udp]");
+        assert_eq!(open, Some(vec![Opening::tcp(2222), Opening::udp(53)]));
+        assert!(
+            findings.contains("`ssh` is not a port") && findings.contains("it needs `cluster`"),
+            "{findings}"
+        );
+        assert_eq!([read("").0, read(" [22]").0], [Some(Vec::new()), Some(Vec::new())]);
     }
 }

@@ -151,6 +151,7 @@ impl Lab {
             host: Arc::new(self.host.clone()),
             systemd: Arc::new(self.systemd.clone()),
             fetch: self.fetch.clone(),
+            routes: Arc::new(super::own_address::MemoryRoutes::default()),
             root: Root::new(self.folder.path()),
             random: Arc::new(Random::seeded(1)),
         }

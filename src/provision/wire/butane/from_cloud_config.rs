@@ -218,7 +218,15 @@ impl Converter {
         let sections: Vec<_> = SERVICES
             .iter()
             .map(|(section, _)| *section)
-            .chain(["tls_secret", "former_tls_secret", "cluster", "join", "kubernetes"])
+            .chain([
+                "tls_secret",
+                "former_tls_secret",
+                "cluster",
+                "join",
+                "kubernetes",
+                "address",
+                "firewall",
+            ])
             .filter_map(|key| tree.entry(key))
             .collect();
         let stays = sections.iter().any(|entry| {

@@ -1,5 +1,6 @@
 //! Decoded cloud-config. Every value has its type and matches its pattern.
 
+use std::net::Ipv4Addr;
 use std::path::{Component, Path, PathBuf};
 
 use super::content;
@@ -9,9 +10,10 @@ use super::schema::{self, Field, Type};
 use super::tls_secret::TlsSecret;
 use crate::wire::extension::{BadExtension, Extension};
 use crate::wire::kubernetes::Kubernetes;
-use crate::wire::trust::Membership;
+use crate::wire::trust::{self, Membership};
 use base::yaml::scalar;
 use base::yaml::{self, Node, Value, YamlError};
+use rpc::wire::firewall::Opening;
 
 /// Cloud-config. Missing texts are empty.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -32,6 +34,12 @@ pub struct CloudConfig {
 /// The section `coreos`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CoreOs {
+    /// `auto` or an IPv4 address, for store, fleet and flannel.
+    pub address: String,
+    /// The address that this stands for on the machine.
+    pub own_address: Option<OwnAddress>,
+    /// Open ports of the firewall; `None` for no firewall.
+    pub firewall: Option<Vec<Opening>>,
     /// `false` turns off the Docker of the image.
     pub docker: Option<bool>,
     /// System extensions to fetch and merge.
@@ -56,6 +64,14 @@ pub struct CoreOs {
     pub update: Update,
     /// Units to write, enable, mask and run, in this order.
     pub units: Vec<Unit>,
+}
+
+/// Address at which the other machines reach this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OwnAddress {
+    pub ip: Ipv4Addr,
+    /// `false` if no interface has it, as behind NAT.
+    pub is_local: bool,
 }
 
 /// Environment variable of a service. Empty values, zero and false are omitted.
@@ -213,6 +229,8 @@ impl CloudConfig {
         let (mut kubernetes, refusal) = Kubernetes::read(&tree, &fitted.tree, &tls_secret);
         let (mut membership, mistake) = Membership::read(&tree, &fitted.tree, &tls_secret);
         let mut undecodable: Vec<_> = refusal.into_iter().chain(mistake).collect();
+        undecodable.extend(trust::needless_keys(&tree));
+        let firewall = trust::firewall(&tree, &fitted.tree, &mut undecodable);
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
         let mut section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
@@ -228,7 +246,13 @@ impl CloudConfig {
         }
         let config = Self {
             ssh_authorized_keys: texts(tree, "ssh_authorized_keys"),
-            coreos: CoreOs { kubernetes, tls_secret, membership, ..section.unwrap_or_default() },
+            coreos: CoreOs {
+                firewall,
+                kubernetes,
+                tls_secret,
+                membership,
+                ..section.unwrap_or_default()
+            },
             write_files: files
                 .filter_map(|file| write_file(file).map_err(|found| undecodable.push(found)).ok())
                 .collect(),
@@ -255,6 +279,10 @@ impl CloudConfig {
         let other = part.coreos;
         coreos.units.extend(other.units);
         coreos.extensions.extend(other.extensions);
+        if !other.address.is_empty() {
+            coreos.address = other.address;
+        }
+        coreos.firewall = other.firewall.or(coreos.firewall.take());
         coreos.docker = other.docker.or(coreos.docker);
         for (settings, others) in [
             (&mut coreos.etcd, other.etcd),
@@ -322,6 +350,9 @@ fn coreos(node: &Node, findings: &mut Vec<Finding>) -> CoreOs {
     update.sort_by(|a, b| a.variable.cmp(&b.variable));
     let docker = text(node, "docker");
     CoreOs {
+        address: text(node, "address"),
+        own_address: None,
+        firewall: None,
         docker: scalar::as_bool(&docker).filter(|_| !docker.is_empty()),
         extensions: extensions(elements(node, "extensions"), findings),
         etcd: of("etcd", schema::ETCD, "ETCD_"),

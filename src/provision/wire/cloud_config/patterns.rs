@@ -13,6 +13,13 @@ pub fn reboot_strategy(text: &str) -> bool {
     ["best-effort", "etcd-lock", "reboot", "off"].contains(&text)
 }
 
+/// `auto`, an IPv4 address, or a variable that becomes one.
+pub fn own_address(text: &str) -> bool {
+    let is_address =
+        text.parse().is_ok_and(|ip: std::net::Ipv4Addr| base::interfaces::is_global(ip.into()));
+    is_address || ["auto", "$private_ipv4", "$public_ipv4"].contains(&text)
+}
+
 /// `localhost`.
 pub fn etc_hosts(text: &str) -> bool {
     text == "localhost"

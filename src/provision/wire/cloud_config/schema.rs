@@ -103,11 +103,13 @@ pub const CLOUD_CONFIG: &[Field] = &[
 
 /// `coreos`.
 pub const COREOS: &[Field] = &[
+    Field::new("address", Type::Text).accepts(patterns::own_address),
     Field::new("cluster", Type::Struct(CLUSTER)),
     Field::new("docker", Type::Flag),
     Field::new("etcd", Type::Struct(ETCD)).deprecated(NO_ETCD),
     Field::new("etcd2", Type::Struct(ETCD2)),
     Field::new("extensions", Type::Structs(EXTENSIONS)),
+    Field::new("firewall", Type::Struct(FIREWALL)),
     Field::new("flannel", Type::Struct(FLANNEL)),
     Field::new("fleet", Type::Struct(FLEET)),
     Field::new("former_tls_secret", Type::Text),
@@ -123,6 +125,9 @@ pub const COREOS: &[Field] = &[
 /// `coreos.cluster`. [`crate::wire::trust`] checks the values.
 pub const CLUSTER: &[Field] =
     &[Field::new("members", Type::Texts), Field::new("discovery", Type::Text)];
+
+/// `coreos.firewall`. [`crate::wire::trust`] checks the values.
+pub const FIREWALL: &[Field] = &[Field::new("open", Type::Texts)];
 
 /// `coreos.join`.
 pub const JOIN: &[Field] = &[
