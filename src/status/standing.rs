@@ -40,7 +40,7 @@ impl Standing {
             (member.name, Some(client.own_health(&url).await))
         };
         let each = async {
-            let listed = client.list(&members.endpoints).await.unwrap_or_default();
+            let listed = client.list_as_reached(&members.endpoints).await.unwrap_or_default();
             join_all(listed.into_iter().map(health)).await
         };
         let (statuses, each) = tokio::join!(biased; store.statuses(), each);

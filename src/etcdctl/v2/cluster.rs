@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::v2::session::{CommandResult, Session};
 use crate::v2::{NOT_HEALTHY, SERVER_ERROR};
+use base::cli::local_store::LocalStore;
 use base::url::Url;
 use rpc::members_http::{Health, Member};
 
@@ -12,7 +13,12 @@ const ROUND: Duration = Duration::from_secs(10);
 
 impl Session {
     pub(super) async fn cluster_health(&mut self, forever: bool) -> CommandResult<()> {
-        let members = match self.members().await {
+        let listed = if LocalStore::of_etcdctl().is_context() {
+            self.members_client().list_as_reached(&self.settings.endpoints).await
+        } else {
+            self.members().await
+        };
+        let members = match listed {
             Ok(members) => members,
             Err(failed) => {
                 self.output.line("cluster may be unhealthy: failed to list members");

@@ -10,6 +10,7 @@ use crate::v2::render::{self, AnswerKind, Rendered};
 use crate::v2::words::{Operation, WatchTarget};
 use crate::v2::{BAD_CONNECTION, EndpointSource, SERVER_ERROR, Settings, exec};
 use base::cli::endpoints;
+use base::cli::local_store::LocalStore;
 use base::cli::output::Output;
 use base::disk::{Disk, Files};
 use base::exit::{Exit, Hint as _, chain, with_hint};
@@ -169,9 +170,15 @@ impl Session {
             return Err(self.complain("client: no endpoints available", SERVER_ERROR));
         }
         let endpoints = endpoints::parse(&published.join(","));
-        self.settings.endpoints = endpoints.map_err(|why| {
+        let endpoints = endpoints.map_err(|why| {
             self.complain(format!("a member publishes what cannot be asked: {why}"), SERVER_ERROR)
         })?;
+
+        // A context has other addresses if this computer does not reach the published ones.
+        let is_published = self.settings.endpoints.iter().all(|own| endpoints.contains(own));
+        if is_published || !LocalStore::of_etcdctl().is_context() {
+            self.settings.endpoints = endpoints;
+        }
         self.debug(|settings| {
             format!("got endpoints({}) after sync", join(&settings.endpoints, ","))
         });

@@ -36,7 +36,8 @@ impl Members {
         &self,
         deadline: Duration,
     ) -> Result<Vec<(Member, Result<(), String>)>, String> {
-        let listed = MembersClient::new(self.http.clone(), deadline).list(&self.endpoints).await;
+        let client = MembersClient::new(self.http.clone(), deadline);
+        let listed = client.list_as_reached(&self.endpoints).await;
         let members = listed
             .map_err(|why| format!("the members are not known: {}", why.reasons.join("; ")))?;
         let checked = join_all(members.iter().map(|member| self.check_one(member, deadline))).await;
@@ -46,7 +47,7 @@ impl Members {
     async fn check_one(&self, member: &Member, deadline: Duration) -> Result<(), String> {
         let name = if member.name.is_empty() { &member.id } else { &member.name };
         let failed = |why: &str| format!("{name} {why}");
-        let urls: Vec<_> = member.client_urls.iter().filter_map(|url| url.parse().ok()).collect();
+        let urls = member.urls();
         if urls.is_empty() {
             return Err(failed("has not started"));
         }

@@ -59,8 +59,10 @@ pub(super) async fn open(
     output: &mut Output,
 ) -> Result<Connections, ConnectError> {
     let (http, ssh) = route(&settings, net, tasks, output).await?;
-    let shells = Shells { ssh, port: settings.ssh_port };
     let is_secured = settings.driver != Driver::Api && settings.endpoints[0].origin.is_encrypted();
+    let is_direct = is_secured && settings.tunnel.is_none();
+    let members = if is_direct { settings.endpoints.clone() } else { Vec::new() };
+    let shells = Shells { ssh, port: settings.ssh_port, members };
     let vault = is_secured.then(|| Vault::new(&settings, &http));
     Ok(Connections { client: client(settings, http, tasks).await?, shells, vault })
 }

@@ -67,7 +67,9 @@ impl Session {
                 }
             }
         }
-        self.follow(service, wait_limit).await
+        self.follow(service, wait_limit).await?;
+        self.show_reach(&name, &file).await;
+        Ok(())
     }
 
     /// Warns if any worker may get the secrets of a unit.

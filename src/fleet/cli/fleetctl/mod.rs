@@ -42,6 +42,7 @@ mod images;
 mod instances;
 mod listings;
 mod locks;
+mod reach;
 mod remote;
 mod replaced;
 mod restarting;

@@ -30,7 +30,9 @@ use rpc::document;
 use rpc::keys::KeysFailure;
 use rpc::keys_http::KeysClient;
 use rpc::trust_http::{TrustClient, TrustError};
-use rpc::wire::trust::{SECRET_BYTES_MAX, SECRETS};
+use rpc::wire::firewall::Opening;
+use rpc::wire::report::Report;
+use rpc::wire::trust::{REPORTS, SECRET_BYTES_MAX, SECRETS};
 
 #[derive(Debug)]
 pub(super) enum Verb {
@@ -61,6 +63,16 @@ impl Vault {
 
     pub(super) async fn names(&self) -> Result<BTreeSet<String>, SecretError> {
         Ok(document::list(&*self.keys, SECRETS).await?.into_keys().collect())
+    }
+
+    /// Returns the openings of a machine's firewall; `None` if it has no firewall.
+    pub(super) async fn open_ports(
+        &self,
+        machine: &str,
+    ) -> Result<Option<Vec<Opening>>, SecretError> {
+        let report = document::read(&*self.keys, &format!("{REPORTS}/{machine}")).await?;
+        Ok(report
+            .and_then(|(text, _)| serde_json::from_str::<Report>(&text).ok()?.state?.open_ports))
     }
 
     /// Returns `false` if there was no such secret.

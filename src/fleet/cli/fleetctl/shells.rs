@@ -3,18 +3,27 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal as _};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use crate::cli::fleetctl::terminal::{RawTerminal, Tty};
 use crate::ssh::command::Input;
 use crate::ssh::{Connection, Server, SshClient, SshError, known_hosts};
 use crate::wire::api::Machine;
+use base::cli::context::jump_hosts;
 use base::cli::output::Output;
 use base::exit::{Exit, Hint};
 use base::host::{Host as _, Linux};
+use base::net::dial;
 use base::tasks::blocking;
+use base::url::Url;
 
 /// Longest answer to a question, in bytes.
 const ANSWER_BYTES_MAX: u64 = 256;
+/// Timeout for a direct connection to a private address, if a member can carry it instead.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A command line did not run to its end.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +51,8 @@ impl Hint for ShellError {
 pub(super) struct Shells {
     pub(super) ssh: SshClient,
     pub(super) port: u16,
+    /// Members of the store, which reach the machines that this computer does not. Empty inside a tunnel.
+    pub(super) members: Vec<Url>,
 }
 
 /// Place at which command lines run.
@@ -77,7 +88,8 @@ impl Shells {
         if is_here(machine) {
             return Ok(Shell::Here);
         }
-        Ok(Shell::There(Box::new(self.ssh.connect(&self.server(machine)?).await?)))
+        let server = self.server(machine)?;
+        Ok(Shell::There(Box::new(self.way_to(&server).await.connect(&server).await?)))
     }
 
     /// Runs a command line without input.
@@ -108,7 +120,29 @@ impl Shells {
         machine: &Machine,
         output: &mut Output,
     ) -> Result<Connection, ShellError> {
-        Ok(log_in(&self.ssh, &self.server(machine)?, output).await?)
+        let server = self.server(machine)?;
+        Ok(log_in(&self.way_to(&server).await, &server, output).await?)
+    }
+
+    /// Returns the client for a server. It goes through a member if this computer does not reach a private address.
+    async fn way_to(&self, server: &Server) -> SshClient {
+        let (mut client, hosts) = (self.ssh.clone(), jump_hosts(&self.members, &server.host));
+        let until = Some(Instant::now() + DIRECT_TIMEOUT);
+        if hosts.is_empty() || dial(&*client.route, &server.host, server.port, until).await.is_ok()
+        {
+            return client;
+        }
+
+        // The member only carries a connection whose host key is checked, and gets no agent. So it needs no trust.
+        let mut carrier = self.ssh.clone();
+        (carrier.settings.known_hosts, carrier.settings.forwards_agent) = (None, false);
+        for host in hosts {
+            if let Ok(member) = carrier.connect(&Server { host, port: self.port }).await {
+                client.route = Arc::new(member);
+                break;
+            }
+        }
+        client
     }
 
     fn server(&self, machine: &Machine) -> Result<Server, ShellError> {

@@ -418,6 +418,7 @@ impl Session {
                     ports.join(", "),
                     hosts.join(", ")
                 ));
+                self.show_reach(service.unit.as_str(), &service.file).await;
             }
         }
     }
