@@ -17,10 +17,11 @@ use crate::machines::{self, Machine, Standing};
 use crate::rotation::Owner;
 use crate::settings::{Draft, configs};
 use crate::store::Store;
-use base::cli::context::member_url;
+use base::cli::context::{jump_hosts, member_url};
 use base::cli::output::Output;
-use base::host::{Host as _, Linux, Program};
+use base::host::{Host as _, Linux, Program, ProgramOutput};
 use base::net::tls::Secret;
+use base::url::Url;
 use provision::wire::kept::Successor;
 use provision::wire::kubernetes::Kubernetes;
 use provision::wire::ssh_keys::PublicKey;
@@ -33,6 +34,11 @@ const KNOWN_HOSTS: &str = "known_hosts";
 const TIMEOUT: Duration = Duration::from_mins(2);
 /// Exit code of `corebox` for a flag that it does not know.
 const USAGE: i32 = 2;
+/// Exit code of `ssh` for a failure of its own.
+pub(crate) const SSH_FAILED: i32 = 255;
+/// Command that logs in to a member which only carries a connection.
+const CARRIER: &str = "ssh -a -l core -o BatchMode=yes -o ConnectTimeout=5 -o StrictHostKeyChecking=no \
+    -o UserKnownHostsFile=/dev/null -o LogLevel=quiet -o ControlPath=none";
 
 /// Machine, and the only host key that it may show.
 #[derive(Debug, Clone)]
@@ -43,6 +49,8 @@ pub(crate) struct Target {
     address: String,
     host_key: String,
     is_pinned: bool,
+    /// Endpoints of the store.
+    members: Vec<Url>,
 }
 
 impl Target {
@@ -56,28 +64,14 @@ impl Target {
 
     /// Runs `corebox trust-agent` with a flag, and returns its output.
     async fn ask(&self, flag: &str, input: String) -> Result<Vec<u8>> {
-        let Self { label, address, host_key, .. } = self;
+        let Self { label, address, host_key, members, .. } = self;
         let hosts = tempfile::NamedTempFile::new()?;
         std::fs::write(hosts.path(), format!("machine {host_key}\n"))?;
 
-        // A shared connection, or a key from another file, would go around the pin.
-        let known = format!("UserKnownHostsFile=\"{}\"", hosts.path().display());
-        let options = [
-            &known,
-            "GlobalKnownHostsFile=/dev/null",
-            "KnownHostsCommand=none",
-            "VerifyHostKeyDNS=no",
-            "NoHostAuthenticationForLocalhost=no",
-            "HostKeyAlias=machine",
-            "StrictHostKeyChecking=yes",
-            "ControlPath=none",
-            "BatchMode=yes",
-            "ConnectTimeout=15",
-        ];
-        let words = options.into_iter().flat_map(|option| ["-o", option]);
-        let words =
-            words.chain(["-aT", "-l", "core", "--", address, "sudo corebox trust-agent", flag]);
-        let ended = Linux::default().run(&program("ssh", words, input)).await?;
+        let mut options = pinned_to(hosts.path());
+        options.push("ControlPath=none".to_owned());
+        let command = format!("sudo corebox trust-agent {flag}");
+        let ended = ssh(&options, (address, members), &command, &input).await?;
 
         let errors = String::from_utf8_lossy(&ended.errors);
         match ended.code {
@@ -116,13 +110,52 @@ impl Target {
     }
 }
 
-fn program(
-    path: &str,
-    words: impl IntoIterator<Item: Into<std::ffi::OsString>>,
-    input: String,
-) -> Program {
-    let arguments = words.into_iter().map(Into::into).collect();
-    Program { path: path.into(), arguments, input: input.into_bytes(), deadline: TIMEOUT }
+/// Returns the options with which `ssh` accepts only the key of the host `machine` in a file. A shared connection of
+/// the user's would go around them.
+pub(crate) fn pinned_to(known_hosts: &Path) -> Vec<String> {
+    let known = format!("UserKnownHostsFile=\"{}\"", known_hosts.display());
+    let options = [
+        &known,
+        "GlobalKnownHostsFile=/dev/null",
+        "KnownHostsCommand=none",
+        "VerifyHostKeyDNS=no",
+        "NoHostAuthenticationForLocalhost=no",
+        "UpdateHostKeys=no",
+        "HostKeyAlias=machine",
+        "StrictHostKeyChecking=yes",
+    ];
+    options.map(str::to_owned).into()
+}
+
+/// Runs a command as `core`. If this computer does not reach a private address, one of the `members` carries the
+/// connection. It needs no trust for that, since the host key at the end is checked.
+async fn ssh(
+    options: &[String],
+    (address, members): (&str, &[Url]),
+    command: &str,
+    input: &str,
+) -> Result<ProgramOutput> {
+    let run = async |way: String| {
+        let options =
+            options.iter().map(String::as_str).chain([&way, "BatchMode=yes", "ConnectTimeout=15"]);
+        let words = options.flat_map(|option| ["-o", option]);
+        let arguments = words.chain(["-aT", "-l", "core", "--", address, command]);
+        let (arguments, input) = (arguments.map(Into::into).collect(), input.into());
+        let program = Program { path: "ssh".into(), arguments, input, deadline: TIMEOUT };
+        Linux::default().run(&program).await
+    };
+
+    let carriers = jump_hosts(members, address);
+    let seconds = if carriers.is_empty() { 15 } else { 3 };
+    let mut ended = run(format!("ConnectTimeout={seconds}")).await?;
+    for member in carriers {
+        let errors = String::from_utf8_lossy(&ended.errors);
+        if ended.code != Some(SSH_FAILED) || errors.contains("Permission denied (") {
+            break;
+        }
+        ended = run(format!("ProxyCommand={CARRIER} -W '[%h]:%p' -- {member}")).await?;
+    }
+    Ok(ended)
 }
 
 /// Returns the type and the Base64 of a key that a machine has sent.
@@ -139,7 +172,7 @@ impl Folder {
         Ok(pairs.map(|(id, key)| (id.to_owned(), key.trim().to_owned())).collect())
     }
 
-    fn save_pins(&self, new: impl IntoIterator<Item = (String, String)>) -> Result<()> {
+    pub(crate) fn save_pins(&self, new: impl IntoIterator<Item = (String, String)>) -> Result<()> {
         let (before, mut pins) = (self.pins()?, BTreeMap::new());
         pins.extend(before.clone().into_iter().chain(new));
         if pins == before {
@@ -150,7 +183,7 @@ impl Folder {
     }
 
     /// Returns the machines with the secret. One without a pin has the host key of its report.
-    pub(crate) fn targets(&self, machines: &[Machine]) -> Result<Vec<Target>> {
+    pub(crate) fn targets(&self, machines: &[Machine], members: &[Url]) -> Result<Vec<Target>> {
         let pins = self.pins()?;
         let target = |machine: &Machine| {
             if machine.is_retired {
@@ -174,7 +207,8 @@ impl Folder {
                 ));
             }
             let (id, address) = (machine.id.clone(), machine.address.clone());
-            Ok(Target { id, label, address, host_key, is_pinned: pinned.is_some() })
+            let (is_pinned, members) = (pinned.is_some(), members.to_vec());
+            Ok(Target { id, label, address, host_key, is_pinned, members })
         };
         machines.iter().filter(|it| it.standing == Standing::Secret).map(target).collect()
     }
@@ -182,7 +216,7 @@ impl Folder {
     /// Pins the host keys of the machines with the secret that it sees for the first time. The earlier that is, the
     /// less a later thief can plant.
     pub(crate) fn pin_new(&self, machines: &[Machine]) -> Result<()> {
-        let each = machines.chunks(1).filter_map(|one| self.targets(one).ok()).flatten();
+        let each = machines.chunks(1).filter_map(|one| self.targets(one, &[]).ok()).flatten();
         self.save_pins(each.map(|target| (target.id, target.host_key)))
     }
 }
@@ -240,10 +274,16 @@ impl Owner<'_> {
         let members = Some(store.advertised().await?);
 
         let address = address_of(address, machines::list(&store).await?, is_worker);
-        let host_key = scan(&address).await?;
+        let host_key = scan(&address, &store.api.endpoints).await?;
         let is_pinned = folder.pins()?.values().any(|key| *key == host_key);
-        let target =
-            Target { id: String::new(), label: address.clone(), address, host_key, is_pinned };
+        let target = Target {
+            id: String::new(),
+            label: address.clone(),
+            address,
+            host_key,
+            is_pinned,
+            members: store.api.endpoints.clone(),
+        };
         let gift = if is_worker { "a token" } else { "the cluster's secret" };
         self.output.line(format_args!("This machine gets {gift}, and reboots:\n{}", target.line()));
         if !confirm(self.output) {
@@ -288,7 +328,7 @@ fn worker_token(config: &Path) -> Result<Option<Token>> {
 }
 
 /// Returns the host key that a machine shows.
-async fn scan(address: &str) -> Result<String> {
+async fn scan(address: &str, members: &[Url]) -> Result<String> {
     if member_url(address).is_none() || address.starts_with('-') {
         return invalid(format!("`{address}` is not an address or a name"));
     }
@@ -303,12 +343,8 @@ async fn scan(address: &str) -> Result<String> {
         "StrictHostKeyChecking=accept-new",
         "PreferredAuthentications=none",
         "ControlPath=none",
-        "BatchMode=yes",
-        "ConnectTimeout=15",
     ];
-    let words = options.into_iter().flat_map(|option| ["-o", option]);
-    let words = words.chain(["-l", "core", "--", address, "true"]);
-    let ended = Linux::default().run(&program("ssh", words, String::new())).await?;
+    let ended = ssh(&options.map(str::to_owned), (address, members), "true", "").await?;
 
     let text = std::fs::read_to_string(hosts.path())?;
     text.lines().find_map(|line| plain_key(line.split_once(' ')?.1)).ok_or_else(|| {
@@ -339,7 +375,7 @@ mod tests {
     #[test]
     fn retired_machine_gets_no_secret() {
         let retired = Machine { is_retired: true, ..machine("node3", Standing::Secret) };
-        let why = Folder("/nowhere".into()).targets(&[retired]).unwrap_err().to_string();
+        let why = Folder("/nowhere".into()).targets(&[retired], &[]).unwrap_err().to_string();
         assert!(why.contains("is retired"), "{why}");
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use crate::install::InstallError;
 use base::durable_file::WriteError;
 use base::exit::Hint;
 use rpc::keys::KeysFailure;
@@ -21,6 +22,12 @@ pub enum CommandError {
     ContextExists(String),
     #[error("no ssh key was found, and nobody could log in to the machines")]
     NoSshKey,
+    #[error(
+        "the members have only IPv6 addresses, and the container network needs IPv4 between the machines"
+    )]
+    OnlyIpv6,
+    #[error(transparent)]
+    Install(#[from] InstallError),
     #[error("`{}` has no usable `tls-secret`", .0.display())]
     NoSecret(PathBuf),
     /// An argument or a file has this mistake.
@@ -88,6 +95,10 @@ impl Hint for CommandError {
             Self::FolderExists(_) => "choose another name",
             Self::ContextExists(_) => "choose another name, or run `corebox context rm NAME`",
             Self::NoSshKey => "name a public key with `corebox cluster new --ssh-key FILE`",
+            Self::OnlyIpv6 => {
+                "list their IPv4 addresses, or give `corebox cluster new --dual-stack` if they have some"
+            }
+            Self::Install(error) => return error.hint(),
             Self::HasSecret(_) => {
                 "take it out with `corebox machine retire`, or change the secret with `corebox cluster rotate`"
             }

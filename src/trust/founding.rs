@@ -28,8 +28,10 @@ const FORMER_SECRETS: &str = "former-secrets";
 
 /// Public keys below `~/.ssh` that the machines get by default.
 const SSH_KEYS: [&str; 3] = ["id_ed25519.pub", "id_ecdsa.pub", "id_rsa.pub"];
-/// The container network. Only WireGuard keeps others on the network out of it.
-const NETWORK: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "wireguard"}}"#;
+/// Backend of the container network. Only WireGuard keeps others out of it, and its keep-alive holds a NAT open.
+const BACKEND: &str = r#"{"Type": "wireguard", "PersistentKeepaliveInterval": 25}"#;
+/// Lines that only new clusters get. An existing one keeps its addresses and its open ports.
+const OF_NEW_CLUSTERS: &str = "  address: auto\n  firewall:\n    open: []\n";
 /// File with the settings of `etcd-backup.service`.
 pub(crate) const BACKUP_SETTINGS: &str = "/etc/corebox/backup.env";
 /// Number of backups that are kept: those of a week, from three members.
@@ -73,11 +75,25 @@ pub(crate) fn read(path: &Path) -> Result<String> {
 pub(crate) fn member_config(secret: &str, members: &Members, ssh_keys: &[String]) -> String {
     let head =
         head("For the members of the store. Whoever reads this file owns the cluster.", ssh_keys);
+    let network =
+        format!(r#"{{"Network": "{}", "Backend": {BACKEND}}}"#, container_network(members));
     let members = way_to(members);
     format!(
-        "{head}  tls-secret: {}\n  cluster:\n{members}  flannel:\n    network: '{NETWORK}'\n{REBOOTS}",
+        "{head}  tls-secret: {}\n  cluster:\n{members}  flannel:\n    network: '{network}'\n{REBOOTS}",
         json!(secret)
     )
+}
+
+/// Returns a network for containers that has the address of no member.
+fn container_network(members: &Members) -> String {
+    let is_free = |start: &String| !members.hosts.iter().any(|host| host.starts_with(start));
+    let start = (0..=244).rev().map(|number| format!("10.{number}.")).find(is_free);
+    format!("{}0.0/16", start.unwrap_or_default())
+}
+
+/// Gives a machine one address for all its services, and a firewall.
+pub(crate) fn of_new_cluster(config: &str) -> String {
+    config.replacen(REBOOTS, &format!("{OF_NEW_CLUSTERS}{REBOOTS}"), 1)
 }
 
 /// Adds the setting with which a member's vulcand turns ACME on for the cluster.
@@ -468,5 +484,16 @@ mod tests {
         let finished = MemberFile::parse(text).unwrap().finished().unwrap();
         assert_eq!(finished.former(), None);
         assert!(finished.text.contains(&format!("# mine\n     former-tls-secret: \"{old}\"\n")));
+    }
+
+    #[test]
+    fn containers_get_a_network_without_a_member() {
+        let of = |hosts: [&str; 2]| {
+            container_network(&Members { hosts: hosts.map(str::to_owned).into(), discovery: None })
+        };
+        assert_eq!(
+            [of(["10.24.4.1", "a"]), of(["10.244.0.5", "10.243.9.9"])],
+            ["10.244.0.0/16", "10.242.0.0/16"]
+        );
     }
 }

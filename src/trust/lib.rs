@@ -4,10 +4,11 @@
 //!  cli ─┬─▶ founding: configs and the owner's context
 //!       ├─▶ settings, machines, retirement, rotation, securing ─▶ store ─▶ the members
 //!       ├─▶ by_ssh ─▶ the handover of another machine
+//!       ├─▶ install ─▶ a rented server, by ssh
 //!       ├─▶ recovery, restore_plan ─▶ the data directory of this machine's store
 //!       └─▶ agent ─┬─▶ worker ─▶ identity, gateway
 //!                  ├─▶ holder: a machine with the secret
-//!                  └─▶ keeper ─▶ effects, logins: the settings on this machine
+//!                  └─▶ keeper ─▶ effects, logins, firewall: the settings on this machine
 //! ```
 //! **Not here:** the rights of each role and the issue of certificates (`etcd::trust`), the formats
 //! (`rpc::wire::trust`), and the sections of the cloud-config (`provision::wire::trust`).
@@ -16,7 +17,9 @@ pub mod agent;
 mod by_ssh;
 pub mod cli;
 mod error;
+mod firewall;
 mod founding;
+mod install;
 mod itself;
 mod machines;
 mod recovery;

@@ -88,9 +88,10 @@ impl Retirement {
     }
 
     /// Returns the store without the member that leaves.
-    fn remaining(&self, store: &Store) -> Result<Store> {
-        let own = self.member.iter().flat_map(|member| &member.client_urls);
-        let own: Vec<Url> = own.filter_map(|url| url.parse().ok()).collect();
+    async fn remaining(&self, store: &Store) -> Result<Store> {
+        let reached = store.members_client().list_as_reached(&store.api.endpoints).await?;
+        let leaves = |it: &&Member| self.member.as_ref().is_some_and(|own| own.id == it.id);
+        let own: Vec<Url> = reached.iter().filter(leaves).flat_map(Member::urls).collect();
         let is_own = |url: &&Url| own.iter().any(|own| own.origin == url.origin);
         let others: Vec<_> =
             store.api.endpoints.iter().filter(|url| !is_own(url)).cloned().collect();
@@ -106,7 +107,7 @@ impl Retirement {
 
     /// Returns the store of the other members.
     pub(crate) async fn run(&self, store: &Store, output: &mut Output) -> Result<Store> {
-        let (machine, store) = (&self.machine, self.remaining(store)?);
+        let (machine, store) = (&self.machine, self.remaining(store).await?);
         if machine.is_present {
             output.line(format_args!("Moving the units of {}", machine.label()));
             let words = ["fleetctl", "drain", &machine.id].map(AsRef::as_ref);

@@ -121,8 +121,11 @@ impl Owner<'_> {
         clients.retain(|name, client| client.is_valid(name) && !is_renewed(client, &to));
         clients.retain(|_, client| !client.has_expired(settings::now()));
         let all = machines::list(&store).await?;
-        let targets =
-            if delivery == Delivery::Ssh { self.folder.targets(&all)? } else { Vec::new() };
+        let targets = if delivery == Delivery::Ssh {
+            self.folder.targets(&all, &store.api.endpoints)?
+        } else {
+            Vec::new()
+        };
         if delivery == Delivery::Ssh && targets.len() < store.members().await?.len() {
             return invalid(
                 "some members have not reported to the store; see `corebox machine list`",

@@ -17,6 +17,7 @@ use base::cli::environment;
 use base::cli::local_store::LocalStore;
 use base::clock::{Clock as _, SystemClock};
 use base::http::client::HttpClient;
+use base::interfaces::is_public;
 use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
@@ -25,8 +26,9 @@ use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
 use rpc::members_http::{Member, MembersClient};
 use rpc::trust_http::{TrustClient, TrustError};
+use rpc::wire::report::Report;
 use rpc::wire::settings::{NOTICE_SECONDS, Notice};
-use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, fingerprints};
+use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, REPORTS, fingerprints};
 
 /// Timeout for a request to one member. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -107,6 +109,31 @@ impl Store {
             .filter_map(|member| member.client_urls.into_iter().next())
             .collect();
         Ok(Members::at(&urls))
+    }
+
+    /// Returns the present members at addresses that a context reaches: those that they advertise, or else their public
+    /// ones.
+    pub(crate) async fn reachable(&self, access: &Access) -> Result<Option<Members>> {
+        let (members, reports) = (self.members().await?, self.list::<Report>(REPORTS).await);
+        let public = |member: &Member| {
+            let report = reports
+                .as_ref()
+                .ok()?
+                .values()
+                .find(|it| it.has_secret && it.member == member.id)?;
+            report.addresses.iter().find(|it| is_public(**it)).map(ToString::to_string)
+        };
+        let public =
+            Members { hosts: members.iter().filter_map(public).collect(), discovery: None };
+        let is_whole = public.hosts.len() == members.len();
+
+        for members in [self.advertised().await?].into_iter().chain(is_whole.then_some(public)) {
+            let trial = Access { members: members.clone(), ..access.clone() };
+            if !Self::with_access(&trial).await?.statuses().await.is_empty() {
+                return Ok(Some(members));
+            }
+        }
+        Ok(None)
     }
 
     /// Asks each member for its status, by TLS. A member's advertised address may be out of this computer's reach,

@@ -195,7 +195,7 @@ impl Agent {
     }
 
     /// Writes or removes a file. Returns `true` if that has changed it.
-    pub(super) fn put(&self, path: &str, content: Option<&[u8]>, mode: u32) -> Result<bool> {
+    pub(crate) fn put(&self, path: &str, content: Option<&[u8]>, mode: u32) -> Result<bool> {
         if std::fs::read(self.root.at(path)).ok().as_deref() == content {
             return Ok(false);
         }
@@ -207,10 +207,19 @@ impl Agent {
     }
 
     /// Runs a program with the words of a line, and returns its output.
-    pub(super) async fn call(&self, path: &str, words: &str) -> Result<String> {
+    pub(crate) async fn call(&self, path: &str, words: &str) -> Result<String> {
+        self.feed(path, words, &[]).await
+    }
+
+    /// Like [`Self::call`], with an input.
+    pub(crate) async fn feed(&self, path: &str, words: &str, input: &[u8]) -> Result<String> {
         let arguments = words.split(' ').map(Into::into).collect();
-        let program =
-            Program { path: path.into(), arguments, input: Vec::new(), deadline: PROGRAM_TIMEOUT };
+        let program = Program {
+            path: path.into(),
+            arguments,
+            input: input.to_vec(),
+            deadline: PROGRAM_TIMEOUT,
+        };
         let ended = self.host.run(&program).await?;
         if ended.code != Some(0) {
             let why = String::from_utf8_lossy(&ended.errors);

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use crate::agent::effects::{Reader, backup_variables};
 use crate::agent::{Agent, logins};
 use crate::error::Result;
+use crate::firewall::warden::Warden;
 use crate::securing::Awaited;
 use crate::settings::{self, Draft};
 use crate::store::Store;
@@ -51,6 +52,7 @@ pub(super) struct Keeper<'a> {
     copy: SettingsCopy,
     /// Programs that have not learnt of a change.
     pending: BTreeSet<Reader>,
+    firewall: Warden<'a>,
     pub(super) outcome: watch::Sender<Outcome>,
 }
 
@@ -85,7 +87,8 @@ impl<'a> Keeper<'a> {
             .extend(copy.settings.get(&rpc::wire::settings::BACKUP).map(|_| Reader::BackupTimer));
         pending.retain(|reader| has_secret || *reader != Reader::BackupTimer);
         let outcome = watch::Sender::default();
-        let mut keeper = Self { agent, id, has_secret, copy, pending, outcome };
+        let firewall = Warden::new(agent, own.firewall.clone(), &copy.settings);
+        let mut keeper = Self { agent, id, has_secret, copy, pending, firewall, outcome };
         keeper.apply().await;
         keeper
     }
@@ -108,7 +111,11 @@ impl<'a> Keeper<'a> {
         let mut is_shared = true;
         loop {
             let pause = if is_shared { INTERVAL } else { RETRY_DELAY };
-            let change = timeout(pause, changes.recv()).await.ok().flatten();
+            let change = tokio::select! {
+                biased;
+                change = timeout(pause, changes.recv()) => change.ok().flatten(),
+                () = self.firewall.changed() => None,
+            };
             let text = match &change {
                 Some(Change::Listed(all)) => Some(all.entries.get(SETTINGS).map(|it| &*it.value)),
                 Some(Change::Changed { value, .. }) => Some(value.as_deref()),
@@ -125,6 +132,7 @@ impl<'a> Keeper<'a> {
                 }
                 is_shared = shared.is_ok();
             }
+            self.firewall.learn(&store, &self.copy.settings, &tasks).await;
             self.apply().await;
             if matches!(change, Some(Change::Listed(_))) {
                 // After a restore, the store has an earlier report.
@@ -166,7 +174,8 @@ impl<'a> Keeper<'a> {
         let text = (!copy.settings.0.is_empty()).then(|| json!(copy).to_string());
         let saved = agent.put(COPY, text.as_ref().map(String::as_bytes), 0o600);
         let mut failures = agent.apply(copy, &mut self.pending).await;
-        failures.extend(saved.err().map(|error| chain(&error)));
+        let guarded = self.firewall.apply(&copy.settings).await;
+        failures.extend([saved.err(), guarded.err()].iter().flatten().map(|error| chain(error)));
 
         let own = copy.settings.for_machine(self.has_secret);
         let is_enforced = logins::has_list(agent) && !self.pending.contains(&Reader::Sshd);
@@ -182,6 +191,8 @@ impl<'a> Keeper<'a> {
             admin_keys,
             has_local_backups: backups.get("BACKUP_PLACE").is_some_and(|it| it.starts_with('/')),
             problems: Vec::new(),
+            open_ports: self.firewall.open.clone(),
+            listening: self.firewall.listening(),
         };
 
         let outcome =

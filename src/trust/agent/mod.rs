@@ -31,6 +31,7 @@ use base::cli::local_store::TLS_FOLDER;
 use base::durable_file::{self, Attributes};
 use base::exit::chain;
 use base::host::Host;
+use base::interfaces::Interfaces;
 use base::motd::LoginMessage;
 use base::net::tls::{TlsFiles, read_key_file};
 use base::url::{Origin, Url};
@@ -44,6 +45,7 @@ use rpc::wire::trust::{REPORTS, Rotation};
 #[derive(Debug)]
 pub struct Agent {
     pub host: Arc<dyn Host>,
+    pub interfaces: Arc<dyn Interfaces>,
     pub root: Root,
     /// Address of the store on this machine. On a worker the agent serves it.
     pub store: SocketAddr,
@@ -105,7 +107,7 @@ impl Agent {
     }
 
     /// Reads a file of JSON. Returns `None` if there is none.
-    fn read<T: DeserializeOwned>(&self, path: &str) -> io::Result<Option<T>> {
+    pub(crate) fn read<T: DeserializeOwned>(&self, path: &str) -> io::Result<Option<T>> {
         match read_key_file(&self.root.at(path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             // serde's message could quote a key.

@@ -15,6 +15,7 @@ use base::cli::output::Output;
 use base::cli::{daemon, runtime};
 use base::exit::{Exit, chain};
 use base::host::Linux;
+use base::interfaces::KernelInterfaces;
 use provision::cloudinit::Root;
 
 pub(super) const NAME: &str = "trust-agent";
@@ -38,6 +39,7 @@ pub(super) fn run(matches: &ArgMatches, watcher: Watcher, output: &mut Output) -
     let (found, problems) = watch::channel(Vec::new());
     let agent = Agent {
         host: Arc::new(Linux::default()),
+        interfaces: Arc::new(KernelInterfaces),
         root: Root::new("/"),
         store: (Ipv4Addr::LOCALHOST, CLIENT_PORT).into(),
         problems,

@@ -19,6 +19,7 @@ use crate::store::Store;
 use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
 use base::cli::runtime;
+use base::route::options::NO_EMAIL;
 use provision::wire::trust::{self, Membership};
 use rpc::wire::settings::MEMBERS;
 use rpc::wire::trust::{Call, MemberStatus};
@@ -34,8 +35,11 @@ pub(super) fn command() -> Command {
                 option(
                     "acme",
                     "EMAIL",
-                    "Get HTTPS certificates from Let's Encrypt, and accept its terms",
-                ),
+                    "Get HTTPS certificates from Let's Encrypt, and accept its terms; the address is optional",
+                )
+                .num_args(0..=1)
+                .default_missing_value(NO_EMAIL),
+                switch("dual-stack", "The members, which are listed by IPv6, have IPv4 too"),
                 option(
                     "backup",
                     "URL",
@@ -147,16 +151,27 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
         discovery: matches.get_one("discovery").cloned(),
     };
     trust::check(&members).map_err(CommandError::Invalid)?;
+    let is_ipv6 =
+        |host: &String| host.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>().is_ok();
+    if members.hosts.iter().any(is_ipv6)
+        && members.hosts.iter().all(is_ipv6)
+        && !matches.get_flag("dual-stack")
+    {
+        return Err(CommandError::OnlyIpv6);
+    }
+
     let files: Vec<_> = texts(matches, "ssh-key").into_iter().map(PathBuf::from).collect();
     let (secret, ssh_keys) = (founding::new_secret(), founding::ssh_keys(&files)?);
-    let mut member = founding::member_config(&secret, &members, &ssh_keys);
+    let mut member =
+        founding::of_new_cluster(&founding::member_config(&secret, &members, &ssh_keys));
     if let Some(email) = matches.get_one::<String>("acme") {
         member = founding::with_acme(&member, email)?;
     }
     if let Some(place) = matches.get_one::<String>("backup") {
         member = founding::with_backups(&member, place, &values::backup_variables(place)?);
     }
-    let mut worker = founding::worker_config(&secret, &members, &ssh_keys)?;
+    let mut worker =
+        founding::of_new_cluster(&founding::worker_config(&secret, &members, &ssh_keys)?);
     if let Some(url) = matches.get_one::<String>("update-server") {
         member = founding::with_update_server(&member, url)?;
         worker = founding::with_update_server(&worker, url)?;
@@ -221,6 +236,9 @@ async fn adopt(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
             &store.advertised().await?,
             &file.config.ssh_authorized_keys,
         )?;
+        if !file.config.coreos.address.is_empty() && file.config.coreos.firewall.is_some() {
+            worker = founding::of_new_cluster(&worker);
+        }
         let mut lines = file.config.coreos.update.settings.iter();
         if let Some(server) = lines.find(|line| line.variable == "SERVER") {
             worker = founding::with_update_server(&worker, &server.value).unwrap_or(worker);
@@ -286,14 +304,9 @@ pub(super) async fn config(owner: &mut Owner<'_>) -> Result<()> {
         owner.name,
         members.hosts.join(", ")
     ));
-    // Advertised addresses may be out of this computer's reach.
-    if Store::with_access(&Access { members: members.clone(), ..access })
-        .await?
-        .members()
-        .await
-        .is_ok()
-    {
-        context.members = members;
+    if let Some(reached) = store.reachable(&access).await? {
+        let is_advertised = reached.hosts.iter().all(|host| members.hosts.contains(host));
+        context.members = if is_advertised { members } else { reached };
         context.save_members()?;
     }
     Ok(())

@@ -225,12 +225,8 @@ async fn refresh(context: &Context) -> Result<Access> {
             access.authorities += &authority;
         }
     }
-    // Advertised addresses may be out of this computer's reach.
-    let advertised = store.advertised().await?;
-    let trial =
-        Store::with_access(&Access { members: advertised.clone(), ..access.clone() }).await?;
-    if trial.members().await.is_ok() {
-        access.members = advertised;
+    if let Some(members) = store.reachable(&access).await? {
+        access.members = members;
     }
     Ok(access)
 }

@@ -1,12 +1,12 @@
-//! `corebox machine`: lists the machines with their standing, and takes one out or brings it back.
+//! `corebox machine`: installs machines, lists the machines with their standing, and takes one out or brings it back.
 
 use std::io::{self, IsTerminal as _};
 
 use clap::{ArgMatches, Command};
 
 use crate::cli::{
-    cluster, cluster_folder, format, group, is_confirmed, name_argument, option, settings, switch,
-    text, token, verb,
+    cluster, cluster_folder, format, group, install, is_confirmed, name_argument, option, settings,
+    switch, text, token, verb,
 };
 use crate::error::{CommandError, Result};
 use crate::machines::{self, Machine, Standing};
@@ -22,37 +22,42 @@ pub(super) fn command() -> Command {
     let machine = || {
         name_argument("MACHINE").help("Its hostname, its address, its id, or the beginning of that")
     };
-    group("machine", "List, retire and revoke machines").subcommands([
-        verb("list", "List the machines, and show which have the secret").arg(format_argument()),
-        verb("retire", "Move the units of a machine, and remove it for good; it may be dead").args(
-            [
-                machine(),
-                switch("abandon-data", "Also if it has data, whose units then wait"),
-                switch("yes", "Do not ask"),
-            ],
-        ),
-        verb("revoke", "Revoke a worker at once, and move its units")
-            .args([machine(), switch("yes", "Do not ask about the data that it has")]),
-        verb(
-            "configure",
-            "Give the present secret or token to a machine with an old config, by ssh",
-        )
-        .args([
-            name_argument("ADDRESS"),
-            option("role", "ROLE", "A member gets the cluster's secret")
-                .value_parser(["member", "worker"])
-                .required(true),
-            option(
-                "directory",
-                "DIR",
-                "Directory of the cluster [default: the name of the context]",
-            ),
-            switch("yes", "Do not ask about its host key"),
-        ]),
-    ])
+    group("machine", "Install, list, retire and revoke machines")
+        .subcommands(install::commands())
+        .subcommands([
+            verb("list", "List the machines, and show which have the secret")
+                .arg(format_argument()),
+            verb("retire", "Move the units of a machine, and remove it for good; it may be dead")
+                .args([
+                    machine(),
+                    switch("abandon-data", "Also if it has data, whose units then wait"),
+                    switch("yes", "Do not ask"),
+                ]),
+            verb("revoke", "Revoke a worker at once, and move its units")
+                .args([machine(), switch("yes", "Do not ask about the data that it has")]),
+            verb(
+                "configure",
+                "Give the present secret or token to a machine with an old config, by ssh",
+            )
+            .args([
+                name_argument("ADDRESS"),
+                option("role", "ROLE", "A member gets the cluster's secret")
+                    .value_parser(["member", "worker"])
+                    .required(true),
+                option(
+                    "directory",
+                    "DIR",
+                    "Directory of the cluster [default: the name of the context]",
+                ),
+                switch("yes", "Do not ask about its host key"),
+            ]),
+        ])
 }
 
 pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Result<()> {
+    if install::NAMES.contains(&verb) {
+        return install::run(verb, matches, output);
+    }
     let (name, asks) =
         (text(matches, "name"), || io::stdin().is_terminal() && !matches.get_flag("yes"));
     if verb == "configure" {

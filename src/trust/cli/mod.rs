@@ -4,6 +4,7 @@ mod access;
 mod agent;
 mod cluster;
 mod context;
+mod install;
 mod machine;
 mod settings;
 mod token;

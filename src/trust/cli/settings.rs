@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::cli::{format, switch, texts, verb};
+use crate::cli::{format, is_confirmed, switch, texts, verb};
 use crate::error::{CommandError, Result, invalid};
+use crate::firewall::trial;
 use crate::founding::{self, Folder};
 use crate::itself;
 use crate::machines;
@@ -19,7 +21,7 @@ use base::cli::local_store::LocalStore;
 use base::cli::output::{Listing, Output, format_argument};
 use base::cli::runtime;
 use rpc::document;
-use rpc::wire::settings::{BACKUP, MEMBERS, SSH_KEYS, Settings, SshKey};
+use rpc::wire::settings::{BACKUP, FIREWALL, MEMBERS, SSH_KEYS, Settings, SshKey};
 use rpc::wire::trust::SECRETS;
 
 pub(super) fn commands() -> [Command; 2] {
@@ -36,6 +38,7 @@ pub(super) fn commands() -> [Command; 2] {
             .args([
                 pairs,
                 switch("no-check", "Do not try the bucket for backups from this computer"),
+                switch("yes", "Do not ask before a firewall closes ports"),
             ])
             .after_help(forms),
     ]
@@ -45,8 +48,8 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     if verb == "set" {
         let typed = texts(matches, "pairs");
         let pairs: Vec<_> = typed.iter().map(|text| values::split(text)).collect::<Result<_>>()?;
-        let (store, checks) = (Store::of_user()?, !matches.get_flag("no-check"));
-        return runtime::on_this_thread(Box::pin(set(&store, &pairs, checks, output)));
+        let (store, fresh) = (Store::of_user()?, Store::of_user()?);
+        return runtime::on_this_thread(Box::pin(set((&store, &fresh), &pairs, matches, output)));
     }
 
     let store = Store::of_user()?;
@@ -60,12 +63,14 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     Ok(())
 }
 
+/// `fresh` is the same store, to which no connection is open.
 async fn set(
-    store: &Store,
+    (store, fresh): (&Store, &Store),
     pairs: &[(&str, &str)],
-    checks: bool,
+    matches: &ArgMatches,
     output: &mut Output,
 ) -> Result<()> {
+    let checks = !matches.get_flag("no-check");
     let names: BTreeSet<_> = pairs.iter().map(|(name, _)| *name).collect();
     if names.len() < pairs.len() {
         return invalid("a setting is named twice");
@@ -94,28 +99,63 @@ async fn set(
         itself::run("nothing is changed, because the bucket fails", &words, &keys, output).await?;
     }
 
+    let tried = after
+        .settings
+        .get(&FIREWALL)
+        .and_then(|it| it.trial)
+        .filter(|_| names.contains(FIREWALL.name));
+    let mut answering = None;
+    if let Some(open) = tried {
+        agree_to_close(&trial::closing(store, &open).await?, matches.get_flag("yes"), output)?;
+        answering = Some(store.statuses().await.len());
+        // The question may have taken long, and the machines ignore an old trial.
+        let setting = draft.after.settings.get(&FIREWALL).unwrap_or_default();
+        draft.after.settings.set(&FIREWALL, &setting, settings::now());
+    }
+
     let published = draft.publish(store).await;
     if matches!(published, Err(CommandError::Overtaken)) {
-        for name in after.secrets.keys().filter(|name| !name.is_empty()) {
+        for name in draft.after.secrets.keys().filter(|name| !name.is_empty()) {
             document::remove(&store.keys, &format!("{SECRETS}/{name}")).await?;
         }
     }
     published?;
+    let mut settings = draft.after.settings;
+    if let Some(answering) = answering {
+        settings = trial::conclude((store, fresh), &settings, answering, output).await?;
+    }
+
     for remark in &remarks {
         output.line(remark);
     }
-    for row in values::rows(&after.settings).iter().filter(|row| names.contains(row.key)) {
+    for row in values::rows(&settings).iter().filter(|row| names.contains(row.key)) {
         let text = format!("is set to {}", row.value.as_deref().unwrap_or_default());
         let text = if row.key == SSH { "are replaced" } else { &text };
         store.notify("setting", row.key, text).await;
         output.line(format_args!("{} {text}", row.key));
     }
 
-    let spread = spread(store, &after.settings, output).await;
+    let spread = spread(store, &settings, output).await;
     if names.contains(MEMBERS.name) {
         advise_on_members(store, output).await?;
     }
     spread
+}
+
+/// Names the ports that a firewall closes, and asks a user at a terminal.
+fn agree_to_close(ports: &[String], is_agreed: bool, output: &mut Output) -> Result<()> {
+    if ports.is_empty() {
+        return Ok(());
+    }
+
+    let ports = ports.join("\n");
+    output.line(format_args!(
+        "The firewall closes these ports, but for the cluster and its private network:\n{ports}"
+    ));
+    if is_agreed || !std::io::stdin().is_terminal() || is_confirmed("Close them?", output) {
+        return Ok(());
+    }
+    Err(CommandError::NotAgreed("corebox cluster set --yes"))
 }
 
 /// Makes the keys in some files the only ones. Returns remarks on the others.

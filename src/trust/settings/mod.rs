@@ -24,6 +24,7 @@ use base::clock::{Clock as _, SystemClock};
 use provision::wire::kept::SettingsCopy;
 use rpc::document::{self, ABSENT};
 use rpc::keys::{Keys as _, Write};
+use rpc::wire::prefixes::ISSUERS;
 use rpc::wire::report::{Difference, Report};
 use rpc::wire::settings::{ACME, ACME_DIRECTORY, BACKUP, LAST_BACKUP, PEOPLE, SETTINGS, Settings};
 use rpc::wire::trust::{CLIENTS, Client, REPORTS, SECRETS};
@@ -37,8 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: u32 = 10;
 /// Machines that one message names.
 const NAMED_MAX: usize = 10;
-/// Directory with vulcand's account for ACME.
-const ISSUERS: &str = "/vulcand/issuers";
 
 /// Settings as the store has them, and as they are to be.
 #[derive(Debug)]
@@ -192,11 +191,12 @@ pub(crate) async fn restore_people(store: &Store, settings: &Settings) -> Result
 }
 
 /// Waits until the machines that run have the settings, and names the others. Fails if one cannot apply them.
+/// Returns the number of those that run and do not answer.
 pub(crate) async fn await_machines(
     store: &Store,
     settings: &Settings,
     output: &mut Output,
-) -> Result<()> {
+) -> Result<usize> {
     let mut all = machines::list(store).await?;
     all.retain(|machine| machine.standing != Standing::Revoked);
     // Without fleet, nobody knows which machines run.
@@ -243,7 +243,7 @@ pub(crate) async fn await_machines(
     if has_failed {
         invalid("the change is saved, but has no effect on some machines")
     } else {
-        Ok(())
+        Ok(differing.iter().filter(|(it, why)| *why == Difference::Behind && runs(it)).count())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads the values of `corebox cluster set`, and shows them again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path};
 
 use serde::Serialize;
@@ -12,25 +12,28 @@ use base::clock::Timestamp;
 use base::host::Linux;
 use base::url::Url;
 use provision::wire::kept::SettingsCopy;
+use rpc::wire::firewall::{self, Firewall, FirewallSetting, OPENINGS_MAX, Opening};
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, Backup, MEMBERS, REBOOT_WINDOW, REGISTRY_MIRROR,
-    RebootWindow, SSH_KEYS, Settings, UPDATE_SERVER,
+    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, Backup, FIREWALL, MEMBERS, REBOOT_WINDOW,
+    REGISTRY_MIRROR, RebootWindow, SSH_KEYS, Settings, UPDATE_SERVER,
 };
 
 /// Name of the setting that replaces all ssh keys.
 pub(crate) const SSH: &str = "ssh-keys";
 /// Names of the settings, each with the form of its value.
-pub(crate) const FORMS: [(&str, &str); 9] = [
+pub(crate) const FORMS: [(&str, &str); 10] = [
     (SSH, "FILE[,FILE]…"),
     (MEMBERS.name, "NUMBER"),
     (BACKUP.name, "s3://BUCKET/PREFIX, with the keys in AWS_*; DIRECTORY; off"),
     (BACKUP_KEEP.name, "NUMBER"),
     (UPDATE_SERVER.name, "URL; off"),
     (REBOOT_WINDOW.name, "START/LENGTH[/ZONE], as in 'Thu 04:00/1h/Europe/Berlin'; off"),
-    (ACME.name, "EMAIL, which accepts the CA's terms; off"),
+    (ACME.name, "on or EMAIL, which accept the CA's terms; off"),
     (ACME_DIRECTORY.name, "URL; off for Let's Encrypt"),
     (REGISTRY_MIRROR.name, "URL[,URL]…; off"),
+    (FIREWALL.name, "on; the ports to open, as in '5432 from 192.0.2.0/24,53/udp'; off"),
 ];
+const ON: &str = "on";
 const OFF: &str = "off";
 /// Most members. Each further one slows all writes.
 const MEMBERS_MAX: usize = 9;
@@ -75,6 +78,11 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
     } else if name == REGISTRY_MIRROR.name {
         let urls = given.into_iter().flat_map(|list| list.split(',')).map(mirror);
         settings.set(&REGISTRY_MIRROR, &urls.collect::<Result<_>>()?, now);
+    } else if name == FIREWALL.name {
+        let trial = given.map(openings).transpose()?;
+        let before = settings.get(&FIREWALL).unwrap_or_default().lasting;
+        let lasting = if trial.is_some() { before } else { Firewall::Off };
+        settings.set(&FIREWALL, &FirewallSetting { lasting, trial }, now);
     } else if name == ACME_DIRECTORY.name {
         settings.set(&ACME_DIRECTORY, &given.map(directory).transpose()?.unwrap_or_default(), now);
     } else {
@@ -90,6 +98,16 @@ fn number<T: std::str::FromStr + PartialOrd + From<u8> + std::fmt::Display + Cop
 ) -> Result<T> {
     let number = text.parse().ok().filter(|number| (T::from(1)..=max).contains(number));
     number.map_or_else(|| invalid(format!("`{name}` takes a number from 1 to {max}")), Ok)
+}
+
+fn openings(text: &str) -> Result<Vec<Opening>> {
+    let parts = text.split(',').filter(|_| text != ON).map(str::parse::<Opening>);
+    let open: BTreeSet<_> =
+        parts.collect::<std::result::Result<_, _>>().or_else(|why| invalid(why.to_string()))?;
+    if open.len() > OPENINGS_MAX {
+        return invalid(format!("`firewall` takes at most {OPENINGS_MAX} entries; use ranges"));
+    }
+    Ok(open.into_iter().collect())
 }
 
 /// Checks a URL. Each worker reads the settings, so it must have no password.
@@ -209,7 +227,10 @@ pub(crate) fn rows(settings: &Settings) -> Vec<Row> {
         let name = if key == SSH { SSH_KEYS.name } else { key };
         let is_own = |own: &str| own == name || (key == SSH && own.starts_with(name));
         let own = settings.0.iter().filter(|(own, _)| is_own(own));
-        let serial = own.map(|(_, entry)| entry.serial).max();
+        // A trial that was undone leaves the firewall to the configs.
+        let is_set = key != FIREWALL.name
+            || settings.get(&FIREWALL).is_some_and(|it| it.lasting != Firewall::AsConfigured);
+        let serial = own.map(|(_, entry)| entry.serial).max().filter(|_| is_set);
 
         let value = serial.map(|_| shown(settings, key));
         let value = value.map(|text| if text.is_empty() { OFF.to_owned() } else { text });
@@ -228,6 +249,12 @@ fn shown(settings: &Settings, key: &str) -> String {
     } else if key == REBOOT_WINDOW.name {
         let RebootWindow { start, length, zone } = settings.get(&REBOOT_WINDOW).unwrap_or_default();
         [start, length, zone].join("/").trim_end_matches('/').to_owned()
+    } else if key == FIREWALL.name {
+        return match settings.get(&FIREWALL).unwrap_or_default().lasting {
+            Firewall::On(open) if open.is_empty() => ON.to_owned(),
+            Firewall::On(open) => firewall::listed(&open),
+            Firewall::Off | Firewall::AsConfigured => String::new(),
+        };
     } else if key == REGISTRY_MIRROR.name {
         settings.get(&REGISTRY_MIRROR).unwrap_or_default().join(",")
     } else {

@@ -65,6 +65,7 @@ impl Machine {
         self.write(SETTINGS, &serde_json::to_vec(settings).unwrap());
         let agent = Agent {
             host: Arc::new(self.host.clone()),
+            interfaces: Arc::new(base::interfaces::MemoryInterfaces::default()),
             root: Root::new(&self.folder),
             store: self.store.into(),
             problems: watch::channel(Vec::new()).1,

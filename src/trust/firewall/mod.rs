@@ -1,0 +1,13 @@
+//! The host firewall: one table of nftables on each machine, which its trust agent keeps.
+//!
+//! ```text
+//!   the owner's command ─▶ trial ─▶ the setting ─┐
+//!   the config ──────────────────────────────────┼─▶ warden ─▶ rules ─▶ nft
+//!   flannel's leases, members, cards, sockets ───┘
+//! ```
+//! **Not here:** the rule that keeps strangers out of an encrypted container network (`flannel`).
+
+mod rules;
+mod sockets;
+pub(crate) mod trial;
+pub(crate) mod warden;

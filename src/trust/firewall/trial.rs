@@ -1,0 +1,104 @@
+//! Turns the firewall of a running cluster on. The machines undo that, unless this computer connects again.
+
+use std::collections::BTreeMap;
+
+use crate::error::{CommandError, Result, invalid};
+use crate::firewall::rules::PLAIN_HTTP;
+use crate::firewall::warden::TRIAL_TIME;
+use crate::machines::{self, Machine};
+use crate::settings::{self, Draft, some_of};
+use crate::store::Store;
+use base::cli::output::Output;
+use base::exit::chain;
+use rpc::document;
+use rpc::wire::firewall::{Firewall, FirewallSetting, Opening};
+use rpc::wire::prefixes::ISSUERS;
+use rpc::wire::settings::{FIREWALL, Settings};
+
+/// Returns a line for each port with a listener that these openings close.
+pub(crate) async fn closing(store: &Store, open: &[Opening]) -> Result<Vec<String>> {
+    let has_acme = !document::list(&store.keys, ISSUERS).await?.is_empty();
+    let mut open = open.to_vec();
+    open.extend((!has_acme).then_some(PLAIN_HTTP));
+    Ok(closed_on(&machines::list(store).await?, &open))
+}
+
+fn closed_on(machines: &[Machine], open: &[Opening]) -> Vec<String> {
+    let is_open =
+        |open: &[Opening], port| open.iter().any(|it| it.from.is_none() && it.covers(port));
+    let mut by_port = BTreeMap::<_, Vec<_>>::new();
+    for (machine, state) in machines.iter().filter_map(|it| Some((it, it.state.as_ref()?))) {
+        let was_open = |port| match &state.open_ports {
+            Some(before) => before.iter().any(|it| it.covers(port) && !open.contains(it)),
+            None => true,
+        };
+        for port in state.listening.iter().filter(|port| was_open(port) && !is_open(open, port)) {
+            by_port.entry(*port).or_default().push(machine.name());
+        }
+    }
+    by_port.into_iter().map(|(port, names)| format!("  {port} on {}", some_of(&names))).collect()
+}
+
+/// Ends the trial in some published settings, and returns the new ones. `fresh` is the store without an open connection,
+/// and `answering` the number of its members that have answered before.
+pub(crate) async fn conclude(
+    (store, fresh): (&Store, &Store),
+    published: &Settings,
+    answering: usize,
+    output: &mut Output,
+) -> Result<Settings> {
+    let FirewallSetting { lasting, trial: Some(open) } =
+        published.get(&FIREWALL).unwrap_or_default()
+    else {
+        return Ok(published.clone());
+    };
+
+    output.complain("The machines try the firewall.");
+    let mut tried = match settings::await_machines(store, published, output).await {
+        Ok(1..) => invalid("not all machines that run have answered"),
+        other => other.map(drop),
+    };
+    if tried.is_ok() && fresh.statuses().await.len() < answering {
+        tried = invalid("this computer no longer reaches the members that it reached");
+    }
+
+    let lasting = if tried.is_ok() { Firewall::On(open) } else { lasting };
+    let ended = async {
+        let mut draft = Draft::read(store).await?;
+        if draft.before.0.get(FIREWALL.name) != published.0.get(FIREWALL.name) {
+            return Err(CommandError::Overtaken);
+        }
+        draft.after.settings.set(
+            &FIREWALL,
+            &FirewallSetting { lasting, trial: None },
+            settings::now(),
+        );
+        draft.publish(store).await.map(|()| draft.after.settings)
+    };
+    let ended = ended.await;
+
+    tried.and(ended).or_else(|why| {
+        invalid(format!(
+            "the firewall is as before within {} s: {}",
+            TRIAL_TIME.as_secs(),
+            chain(&why)
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rpc::wire::report::MachineState;
+
+    #[test]
+    fn only_ports_that_were_open_and_have_a_listener_are_named() {
+        let machine = |hostname: &str, open_ports| {
+            let listening = [25, 5432, 6379].map(Opening::tcp).into();
+            let state = Some(MachineState { open_ports, listening, ..MachineState::default() });
+            Machine { hostname: hostname.into(), state, ..Machine::default() }
+        };
+        let all = [machine("a", None), machine("b", Some(vec![Opening::tcp(6379)]))];
+        assert_eq!(closed_on(&all, &["20-30".parse().unwrap()]), ["  5432 on a", "  6379 on a, b"]);
+    }
+}

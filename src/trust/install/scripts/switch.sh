@@ -1,0 +1,15 @@
+#!/bin/sh
+# step: switch
+# Loads the kernel and the initrd in a directory with these options, removes the directory, and stops the system for them.
+set -eu
+trap '' HUP PIPE
+cd "$1"
+chmod 700 corebox
+cat oem.cpio >> corebox-pxe.initrd
+status=0
+./corebox machine load-kernel vmlinuz corebox-pxe.initrd "$2" || status=$?
+cd /
+rm -r "$1"
+[ $status = 0 ] || exit $status
+# An inhibitor, such as that of an automatic upgrade, would stop `systemctl kexec`.
+systemd-run --quiet --on-active=1 --timer-property=AccuracySec=100ms systemctl start --job-mode=replace-irreversibly --no-block kexec.target

@@ -1,0 +1,99 @@
+//! `corebox machine install` with an `ssh` that plays a server, and breaks the connection at any call.
+
+use testbed::operator::Operator;
+
+/// It notes each call in `calls`, and breaks the one with the number in `break`, before or after its effect.
+const SSH: &str = r#"#!/bin/bash
+case " $* " in
+    *' -G '*) echo hostname 127.0.0.1; exit ;;
+    *' -O '*) exit ;;
+esac
+cd; system=$(cat system); read -r broken when < break
+if [[ $* == *User=core* ]]; then expected=new; else expected=old; fi
+if [ $system = old ] && [ $expected = new ] || { [ $system != old ] && [ $expected = old ]; }; then
+    echo 'REMOTE HOST IDENTIFICATION HAS CHANGED' >&2; exit 255
+fi
+
+step=$(grep -o '# step: [a-z]*' <<< "${!#}" | head -n 1 | cut -d ' ' -f 3)
+echo >> count; [ "$(wc -l < count)" = $broken ] || when=never
+[ $when != before ] || exit 255
+[ $step != put ] || { step="put $(grep -o "'/[a-z]*/[^' ]*' '[0-9a-f]*'$" <<< "${!#}" | cut -d "'" -f 2)"; cat >> received-$system; }
+echo "$system $step" >> calls
+case "$system $step" in
+    'old switch') echo memory > system ;;
+    'memory begin') echo disk > system ;;
+    'old survey') cat survey ;;
+    'memory survey') sed 's/^options=/&corebox.unproved /' survey ;;
+    'disk survey') sed 's/^configured=/&yes/' survey ;;
+    'disk state') echo @@joined 0123456789abcdef0123456789abcdef ;;
+esac
+[ $when != after ] || exit 255
+"#;
+const PREPARE: &str =
+    "chmod +x bin/ssh; echo old > system; mkdir .ssh release; touch calls received-old
+    ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; corebox cluster new shop --members 127.0.0.1
+    cd release; for name in corebox vmlinuz corebox-pxe.initrd cmdline; do echo $name > $name; done
+    sha256sum * > SHA256SUMS";
+const INSTALL: &str = "corebox machine install root@server --release release";
+
+/// Returns the computer of an owner whose connection breaks as `mishap` says.
+fn owner(mishap: &str) -> (tempfile::TempDir, Operator) {
+    let home = tempfile::tempdir().unwrap();
+    let operator = Operator::at(home.path()).unwrap();
+    let survey = include_str!("../../inputs/survey.txt");
+    for (name, text) in [("bin/ssh", SSH), ("survey", survey), ("break", &format!("{mishap}\n"))] {
+        std::fs::write(home.path().join(name), text).unwrap();
+    }
+    operator.run(PREPARE).unwrap();
+    (home, operator)
+}
+
+/// Installs the server with two runs at most, checks the order of its calls, and returns their number.
+fn installs(mishap: &str) -> usize {
+    let (_home, operator) = owner(mishap);
+    let printed = operator.run(&format!("{INSTALL} --yes || {INSTALL} --yes")).unwrap();
+    assert!(printed.ends_with("root@server is in the cluster.\n"), "{mishap}: {printed}");
+
+    let calls = operator.run("cat calls").unwrap();
+    let (unproved, _) = calls.split_once("memory prove").unwrap();
+    let is_harmless = |call: &str| {
+        let steps = [" survey", " switch", " unstage", " greet"];
+        call.starts_with("old put /var/lib/corebox-install/")
+            || steps.iter().any(|step| call.ends_with(step))
+    };
+    assert!(unproved.lines().all(is_harmless), "{mishap}: {calls}");
+    assert_eq!(calls.matches(" begin").count(), 1, "{mishap}: {calls}");
+
+    let secret = operator.secret("tls-secret").unwrap();
+    let holders = operator.run(&format!("grep -laF -e '{secret}' received-*")).unwrap();
+    assert_eq!(holders, "received-memory\n");
+    calls.lines().count()
+}
+
+#[test]
+fn second_run_finishes_wherever_the_connection_breaks() {
+    let calls = installs("0 never");
+    std::thread::scope(|threads| {
+        for (call, when) in (1..=calls).flat_map(|call| [(call, "before"), (call, "after")]) {
+            threads.spawn(move || installs(&format!("{call} {when}")));
+        }
+    });
+}
+
+#[test]
+fn only_a_survey_runs_without_consent() {
+    let (_home, operator) = owner("0 never");
+    let plan = operator.run(&format!("{INSTALL} --plan")).unwrap();
+    assert!(plan.contains("the member 127.0.0.1") && plan.contains("ERASES   /dev/vda"), "{plan}");
+
+    for (script, words) in [
+        (INSTALL.to_owned(), "--yes"),
+        (format!("{INSTALL} --yes root@alias"), "named twice"),
+        (format!("{INSTALL} --yes --disk /dev/sdz"), "none of its disks"),
+        (format!("echo >> release/vmlinuz; {INSTALL} --yes"), "does not have its sum"),
+    ] {
+        let why = operator.refused(&script).unwrap();
+        assert!(why.contains(words), "{why}");
+    }
+    assert_eq!(operator.run("sort -u calls").unwrap(), "old survey\n");
+}
