@@ -55,7 +55,15 @@ impl Site {
 
     /// Starts only the CA. Also returns the config of the members, whose `write_files` ends before `coreos:`.
     pub fn without_machines(kind: Kind, validity: u32) -> Result<(Self, String), LabError> {
-        let mut cluster = Cluster::empty(kind, Lifetime::Owned)?;
+        Self::in_lab_of(Cluster::empty(kind, Lifetime::Owned)?, validity)
+    }
+
+    /// The same in a lab like a hoster.
+    pub fn at_a_hoster(kind: Kind, validity: u32) -> Result<Self, LabError> {
+        Ok(Self::in_lab_of(Cluster::at_a_hoster(kind)?, validity)?.0)
+    }
+
+    fn in_lab_of(mut cluster: Cluster, validity: u32) -> Result<(Self, String), LabError> {
         let operator = Operator::of(&cluster)?;
         let (dir, host) = (operator.home.clone(), Net::host());
         let secret = Secret::new(crate::inputs::TLS_SECRET);
@@ -84,7 +92,11 @@ impl Site {
         let names = format!(
             "pebble-challtestsrv -dns01 127.0.0.1:8053 -http01= -https01= -tlsalpn01= -management 127.0.0.1:8055 \
              -defaultIPv6= -defaultIPv4 {}",
-            Net::address(MEMBERS[0])
+            if cluster.net().is_hoster() {
+                crate::hoster::public(MEMBERS[0])
+            } else {
+                Net::address(MEMBERS[0])
+            }
         );
         let names = start(&names, "names.log")?;
         // Three refused nonces in a row would cost a test its time, and no reuse makes each renewal a whole order.

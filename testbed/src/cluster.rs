@@ -58,6 +58,12 @@ impl Cluster {
         })
     }
 
+    /// Creates a lab like a [hoster](crate::hoster), without machines.
+    pub fn at_a_hoster(kind: Kind) -> Result<Self, LabError> {
+        let cluster = Self::empty(kind, Lifetime::Owned)?;
+        crate::hoster::open(cluster.net()).map(|()| cluster)
+    }
+
     /// Creates a lab with `size` nodes that bootstrap a store through the discovery service. On
     /// return they are powered on, but not ready.
     pub fn found(kind: Kind, size: u8, lifetime: Lifetime) -> Result<Self, LabError> {

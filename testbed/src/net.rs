@@ -24,6 +24,7 @@ use std::time::Duration;
 use rustix::thread::LinkNameSpaceType;
 
 use crate::error::LabError;
+use crate::hoster;
 use crate::process::{Lifetime, Program, RunningProgram};
 
 /// Timeout for a step that needs only the host's kernel.
@@ -106,10 +107,23 @@ impl Net {
 
     /// Creates the network port of a virtual machine and returns its name.
     pub fn tap(&self, number: u8) -> Result<String, LabError> {
-        let name = format!("tap{number}");
+        self.tap_on(BRIDGE, format!("tap{number}"))
+    }
+
+    /// The same for its public card, at a [hoster].
+    pub(crate) fn public_tap(&self, number: u8) -> Result<String, LabError> {
+        self.tap_on(hoster::BRIDGE, format!("wan{number}"))
+    }
+
+    /// Returns `true` after [`hoster::open`].
+    pub(crate) fn is_hoster(&self) -> bool {
+        Path::new("/run/netns").join(hoster::outside(self)).exists()
+    }
+
+    fn tap_on(&self, bridge: &str, name: String) -> Result<String, LabError> {
         if self.ip(&format!("link show {name}")).is_err() {
             self.ip(&format!("tuntap add {name} mode tap"))?;
-            self.ip(&format!("link set {name} master {BRIDGE} up"))?;
+            self.ip(&format!("link set {name} master {bridge} up"))?;
         }
         Ok(name)
     }
@@ -119,6 +133,13 @@ impl Net {
         let node = self.node_namespace(number);
         self.unplug(number);
         ip(&format!("netns add {node}"))?;
+        if self.is_hoster() {
+            let (hardware, bridge) = (hoster::hardware(number), hoster::BRIDGE);
+            self.ip(&format!(
+                "link add wan{number} type veth peer name host1 address {hardware} netns {node}"
+            ))?;
+            self.ip(&format!("link set wan{number} master {bridge} up"))?;
+        }
         self.add_port(number, &node).map(|()| node)
     }
 
@@ -153,6 +174,9 @@ impl Net {
         remove_namespace(&self.node_namespace(number));
         // The kernel removes the interfaces of a namespace some time after its name.
         self.ip(&format!("link del veth{number}")).ok();
+        if self.is_hoster() {
+            self.ip(&format!("link del wan{number}")).ok();
+        }
     }
 
     fn node_namespace(&self, number: u8) -> String {
@@ -188,12 +212,12 @@ impl Net {
         });
         let mut dnsmasq = Program::line(
             "dnsmasq --keep-in-foreground --conf-file=/dev/null --user=root --no-resolv \
-             --no-hosts --pid-file= --domain=lab --local=/lab/ --dhcp-authoritative \
+             --no-hosts --pid-file= --domain=lab --local=/lab/example/ --dhcp-authoritative \
              --dhcp-range=10.99.0.0,static --no-ping --log-facility=- --enable-tftp --tftp-no-fail \
              --tftp-root=/usr/lib/ipxe --dhcp-userclass=set:ipxe,iPXE --dhcp-boot=tag:!ipxe,snponly.efi",
         )
         .arg(format!("--dhcp-boot=tag:ipxe,http://{}:{BOOT_PORT}/boot.ipxe", Self::host()))
-        .arg(format!("--interface={BRIDGE}"))
+        .args([BRIDGE, hoster::BRIDGE].map(|bridge| format!("--interface={bridge}")))
         .arg(format!("--dhcp-leasefile={}", dir.join("leases").display()))
         .args(leases)
         .args(resolver.map(|resolver| format!("--server={resolver}")))

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::{LabError, chain};
+use crate::hoster;
 use crate::lab::Lab;
 use crate::net::Net;
 use crate::process::{Outcome, Program};
@@ -39,13 +40,16 @@ impl Operator {
         Ok(Self { home: home.to_owned(), lab: None, cluster: NAME })
     }
 
-    /// Creates one in a lab, with the lab's ssh key.
+    /// Creates one in a lab, with the lab's ssh key. At a hoster it is outside.
     pub fn of(cluster: &Cluster) -> Result<Self, LabError> {
         Self::in_lab(cluster.lab())
     }
 
     pub(crate) fn in_lab(lab: &Lab) -> Result<Self, LabError> {
-        let operator = Self::existing(lab);
+        let mut operator = Self::existing(lab);
+        if lab.net().is_hoster() {
+            operator.lab = Some(hoster::outside(lab.net()));
+        }
         Self::at(&operator.home)?;
 
         let public = lab.key().public();
@@ -54,6 +58,16 @@ impl Operator {
             "chmod 700 .; mkdir .ssh; echo '{public}' > .ssh/id_ed25519.pub; ln -s {private} .ssh/lab"
         ))?;
         Ok(operator)
+    }
+
+    /// Gives `ssh` a config with the lab's key. It would take its files from the home in `/etc/passwd`.
+    pub fn configure_ssh(&self) -> Result<(), LabError> {
+        self.run(
+            r#"printf '%s\n' "IdentityFile $HOME/.ssh/lab" "UserKnownHostsFile $HOME/.ssh/known_hosts" \
+                'StrictHostKeyChecking accept-new' > .ssh/config
+            printf '%s\n' '#!/bin/sh' 'exec /usr/bin/ssh -F ~/.ssh/config "$@"' > bin/ssh; chmod +x bin/ssh"#,
+        )
+        .map(drop)
     }
 
     /// Opens the one that a lab has.
@@ -70,6 +84,12 @@ impl Operator {
     pub fn found(cluster: &mut Cluster, members: &[u8]) -> Result<Self, LabError> {
         let operator = Self::of(cluster)?;
         operator.new_cluster(members)?;
+        if cluster.net().is_hoster() {
+            operator.run(&format!(
+                "corebox context use {NAME} --members {}",
+                hoster::listed(members)
+            ))?;
+        }
         cluster.credentials = Some(operator.credentials()?);
         Ok(operator)
     }

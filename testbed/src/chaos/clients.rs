@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 
 use super::world::{MEMBERS, WORKERS, World};
 use crate::error::{LabError, chain};
-use crate::net::Net;
 use crate::operator::Operator;
 use crate::wait;
 
@@ -188,7 +187,7 @@ impl Clients {
         let [members, workers] = [MEMBERS, WORKERS].map(|places| {
             let mut numbers = self.numbers.lock()[places].to_vec();
             numbers.rotate_left((number % 3) as usize);
-            numbers.iter().map(|it| Net::address(*it).to_string()).collect::<Vec<_>>().join(",")
+            crate::hoster::listed(&numbers)
         });
         let variables = format!("N={number} RING={RING} MEMBERS={members} WORKERS={workers}");
         self.operator.program(&format!("{variables}; {FUNCTIONS}\n{script}")).run(REQUEST)

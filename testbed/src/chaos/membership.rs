@@ -66,7 +66,8 @@ pub(super) fn restore(world: &World) -> Result<(), LabError> {
 /// Fails unless all members serve the same cluster, and refuse each certificate of an ended secret.
 pub(super) fn check(world: &World) -> Result<(), LabError> {
     let numbers = world.numbers.lock()[MEMBERS].to_vec();
-    let hosts: Vec<_> = numbers.into_iter().map(|it| Net::address(it).to_string()).collect();
+    let hosts: Vec<_> =
+        numbers.into_iter().map(|it| crate::hoster::public(it).to_string()).collect();
     let script = format!(
         "ask() {{ curl -ksSfi -m 20 --cert $1/cert.pem --key $1/key.pem https://$2:2379/v2/members; }}
         shopt -s nullglob

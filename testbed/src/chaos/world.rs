@@ -17,9 +17,9 @@ use crate::net::Net;
 use crate::nodes::Node;
 use crate::operator::{NAME, Operator, with_agent};
 use crate::process::Program;
-use crate::{registry, wait};
+use crate::{hoster, registry, wait};
 
-/// Places of the members. The CA and the operator's context rely on the address of the first.
+/// Places of the members. They are listed by private addresses. The CA and the operator's context rely on those of the first.
 pub(super) const MEMBERS: std::ops::Range<usize> = 0..3;
 /// Places of the workers that stay.
 pub(super) const WORKERS: std::ops::Range<usize> = 3..6;
@@ -64,7 +64,7 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new() -> Result<Self, LabError> {
-        let (mut site, _) = Site::without_machines(Kind::Containers, CERTIFICATE_SECONDS)?;
+        let mut site = Site::at_a_hoster(Kind::Containers, CERTIFICATE_SECONDS)?;
         site.cluster.start_registry()?;
         registry::push_applications(site.cluster.lab())?;
         Ok(Self {
@@ -80,14 +80,17 @@ impl World {
 
     /// Founds the cluster on one machine, adds the others, and deploys the services.
     pub(super) fn start(&mut self) -> Result<(), LabError> {
-        let first = Net::address(1);
+        let (first, public) = (Net::address(1), hoster::public(1));
         self.operator().run(&format!(
-            "sed -i 's/members: .*/members: [\"{first}\"]/' {NAME}/*.yml; corebox context use {NAME} --members {first}"
+            "sed -i 's/members: .*/members: [\"{first}\"]/' {NAME}/*.yml; corebox context use {NAME} --members {public}"
         ))?;
         self.install(MEMBERS.start)?;
         self.is_well(BOOT)?;
 
-        self.operator().run("corebox cluster set members=3")?;
+        self.operator().run(&format!(
+            "corebox cluster set members=3 firewall='5432 from {}'",
+            hoster::OPERATOR
+        ))?;
         (MEMBERS.start + 1..WORKERS.end).try_for_each(|place| self.install(place))?;
         self.is_well(BOOT)?;
         self.refresh_configs()?;

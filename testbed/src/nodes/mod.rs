@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::error::LabError;
+use crate::hoster;
 use crate::lab::{Lab, LabContext};
 use crate::machine::Machine;
 use crate::net::Net;
@@ -167,6 +168,17 @@ impl Node {
             .env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network")
     }
 
+    /// Gives a node at a hoster the files that an installation would leave.
+    fn describe_network(&self) -> Result<(), LabError> {
+        for (path, text) in hoster::network_files(self.number) {
+            self.put_in_etc(path, &text)?;
+        }
+        let oem = self.dir.join("root/oem");
+        let written = fs::create_dir_all(&oem)
+            .and_then(|()| fs::write(oem.join("network.conf"), hoster::oem_file(self.number)));
+        written.map_err(LabError::file("fill", &oem))
+    }
+
     fn net(&self) -> Net {
         Net::existing(self.lab.namespace())
     }
@@ -193,6 +205,9 @@ impl Machine for Node {
 
     fn power_on(&mut self) -> Result<(), LabError> {
         let cgroup = Cgroup::make(self.lab.namespace(), &self.name)?;
+        if self.net().is_hoster() {
+            self.describe_network()?;
+        }
         let namespace = self.net().plug(self.number)?;
         let program = self.program(&namespace, &cgroup);
         let nspawn = program.start(self.lab.lifetime(), &self.console())?;

@@ -15,6 +15,7 @@ use crate::error::{LabError, chain};
 use crate::lab::Lab;
 use crate::local::PowerCommand;
 use crate::machine::{self, Machine};
+use crate::net::Net;
 use crate::nodes::{self, Node};
 use crate::operator::Operator;
 use crate::process::Program;
@@ -58,6 +59,8 @@ impl<'a> Machines<'a> {
                 (System::Disk(disk), inputs::with_long_timeouts(&(member + "  etcd2:\n  fleet:\n")))
             }
         };
+        // The gateway on this computer forwards to each published port.
+        let member = member.replace("open: []", &format!("open: [1-65535 from {}]", Net::host()));
         let member = member + &registry::write_files();
         fs::write(&config, member).map_err(LabError::file("write", &config))?;
 

@@ -10,6 +10,7 @@
 mod accelerator;
 pub mod config_drive;
 mod qmp;
+pub mod stock;
 
 pub use accelerator::Accelerator;
 pub use config_drive::Drive;
@@ -62,6 +63,8 @@ pub struct Spec {
     pub boot: Boot,
     /// Firmware. A kernel that QEMU loads always has a BIOS.
     pub firmware: Firmware,
+    /// `false` for a machine without a serial port, and so without a log of its console.
+    pub has_serial_port: bool,
     /// Further arguments of QEMU.
     pub devices: Vec<String>,
 }
@@ -92,6 +95,7 @@ impl Spec {
             processors: 1,
             boot: Boot::Disk,
             firmware: Firmware::Uefi,
+            has_serial_port: true,
             devices: Vec::new(),
         }
     }
@@ -117,6 +121,8 @@ pub enum Boot {
     Disk,
     /// As from the disk, but by PXE while the disk is blank.
     Network,
+    /// In the order of the firmware's own variables, which may name any disk and PXE.
+    Variables,
     /// QEMU loads the kernel.
     Kernel {
         kernel: PathBuf,
@@ -182,7 +188,7 @@ impl Vm {
         let (first, card) = match self.spec.boot {
             Boot::Disk => (",bootindex=0", "romfile="),
             Boot::Network => (",bootindex=0", "bootindex=1"),
-            Boot::Kernel { .. } => ("", "romfile="),
+            Boot::Variables | Boot::Kernel { .. } => ("", "romfile="),
         };
         let mut program = Program::line(QEMU)
             .args(accelerator.arguments(self.spec.memory))
@@ -191,7 +197,7 @@ impl Vm {
             .args(["-pidfile", &at("qemu.pid")])
             .args(["-qmp", &format!("unix:{},server=on,wait=off", self.qmp.display())])
             .args(["-chardev", &format!("file,id=console,append=on,path={}", at("console.log"))])
-            .args(["-serial", "chardev:console"])
+            .args(["-serial", if self.spec.has_serial_port { "chardev:console" } else { "none" }])
             .args(drive("disk", &format!("file={},format=qcow2", at("disk.qcow2")), first))
             .args(["-netdev", &format!("tap,id=net,ifname={},script=no,downscript=no", self.tap)])
             .args(["-device", &format!("virtio-net-pci,netdev=net,{card},mac={hardware}")]);
@@ -228,7 +234,7 @@ impl Vm {
         match &self.spec.boot {
             Boot::Disk | Boot::Network if self.spec.firmware == Firmware::Bios => program,
             Boot::Disk => program.args(uefi(&at("vars.fd"), &["IPv4", "IPv6"])),
-            Boot::Network => program.args(uefi(&at("vars.fd"), &["IPv6"])),
+            Boot::Network | Boot::Variables => program.args(uefi(&at("vars.fd"), &["IPv6"])),
             Boot::Kernel { kernel, initrd, append } => program
                 .arg("-kernel")
                 .arg(kernel)
@@ -323,6 +329,13 @@ pub fn image() -> Result<PathBuf, LabError> {
 /// Directory with all results of the image build.
 pub fn image_folder() -> Result<PathBuf, LabError> {
     crate::from_xtask("COREBOX_IMAGE")
+}
+
+/// Returns the lab's kernel options for an emulator, which another system needs too.
+pub fn emulator_options() -> Result<String, LabError> {
+    let path = image_folder()?.join("cmdline");
+    let all = fs::read_to_string(&path).map_err(LabError::file("read", &path))?;
+    Ok(all[all.find("tsc=").unwrap_or(all.len())..].trim().to_owned())
 }
 
 /// Path of the private key whose updates the images of the lab accept.

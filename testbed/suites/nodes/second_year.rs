@@ -1,8 +1,10 @@
-//! A running cluster is changed by commands alone. No machine ever gets another config.
+//! A running cluster at a hoster is changed by commands alone. No machine ever gets another config.
 
+use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use testbed::cluster::{Cluster, Kind};
+use testbed::hoster::{self, public};
 use testbed::machine::Machine as _;
 use testbed::net::Net;
 use testbed::nodes::Node;
@@ -12,6 +14,7 @@ use testbed::progress::{Steps, say};
 use testbed::ssh::Ssh;
 use testbed::wait;
 
+use super::firewall::reached;
 use super::trust::{SITE, run_page, until};
 use super::{BOOT, MEMBERS, SHUTDOWN};
 
@@ -34,7 +37,7 @@ struct Site {
 
 impl Site {
     fn start(workers: impl IntoIterator<Item = u8>) -> Self {
-        let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
+        let mut cluster = Cluster::at_a_hoster(Kind::Containers).unwrap();
         let operator = Operator::found(&mut cluster, &MEMBERS).unwrap();
         let [first_config, worker] = ["member", "worker"].map(|it| operator.config(it).unwrap());
         let mut all = Vec::new();
@@ -82,11 +85,10 @@ impl Site {
 }
 
 /// Returns a command that logs in to a machine with one key only.
-fn login(key: &str, number: u8) -> String {
+fn login(key: &str, address: Ipv4Addr) -> String {
     format!(
         "ssh -F none -o IdentitiesOnly=yes -o BatchMode=yes -o StrictHostKeyChecking=no \
-         -o UserKnownHostsFile=/dev/null -i {key} core@{} true",
-        Net::address(number)
+         -o UserKnownHostsFile=/dev/null -i {key} core@{address} true"
     )
 }
 
@@ -97,6 +99,7 @@ fn running_cluster_is_changed_without_new_configs() {
     site.run(&format!("echo '{SITE}' > all.service; fleetctl start all.service"));
 
     steps.step("settings.md: settings, backups and a colleague's ssh key", || settings(&site));
+    steps.step("the firewall is turned off, and on with an opening", || firewall(&site));
     steps.step("a context sees what only a machine can see", || own_problems(&site));
     steps.step("another cluster's identity is noticed", || identity(&site));
     steps
@@ -149,17 +152,42 @@ fn settings(site: &Site) {
     assert!(why.contains("somebody else"), "{why}");
 
     run_page(&site.operator, PAGE, 1..2);
-    site.run(&[1, WORKER].map(|number| login("ada", number)).join(";"));
+    site.run(&[1, WORKER].map(|number| login("ada", public(number))).join(";"));
     // She puts her key into a place of her own.
     let key = site.run("cat ada.pub");
     site.ssh(WORKER).run(&format!("echo '{key}' | update-ssh-keys -a mine")).unwrap();
     run_page(&site.operator, PAGE, 2..);
     for number in [1, WORKER] {
         site.operator
-            .until(&format!("{} 2>&1 | grep 'Permission denied'", login("ada", number)), BOOT)
+            .until(
+                &format!("{} 2>&1 | grep 'Permission denied'", login("ada", public(number))),
+                BOOT,
+            )
             .unwrap();
-        site.operator.until(&login(".ssh/lab", number), BOOT).unwrap();
+        site.operator.until(&login(".ssh/lab", public(number)), BOOT).unwrap();
     }
+}
+
+fn firewall(site: &Site) {
+    let (stranger, outside) =
+        (hoster::stranger(site.cluster.net()), hoster::outside(site.cluster.net()));
+    let reaches = |namespace: &str, ports: &[u16]| {
+        let look = || {
+            let found = reached(namespace, public(WORKER).into(), &[22, 7000]);
+            if found == ports { Ok(()) } else { Err(format!("{found:?}")) }
+        };
+        wait::until(&format!("the ports {ports:?}"), BOOT, look).unwrap();
+    };
+    site.ssh(WORKER).root("systemd-run --unit open busybox httpd -f -p 7000").unwrap();
+    reaches(&stranger, &[22]);
+    site.run("corebox cluster set firewall=off");
+    reaches(&stranger, &[22, 7000]);
+
+    let set = format!("corebox cluster set firewall='7000 from {}'", hoster::OPERATOR);
+    assert!(site.run(&set).contains("7000 on node4"));
+    reaches(&stranger, &[22]);
+    reaches(&outside, &[22, 7000]);
+    site.ssh(WORKER).root("systemctl stop open").unwrap();
 }
 
 fn own_problems(site: &Site) {
@@ -215,7 +243,7 @@ fn restore(site: &mut Site) {
     site.cluster.remove(LATE_WORKER);
 
     site.run("corebox cluster settings | grep 05:00/2h; corebox access list | grep 'bob *revoked'");
-    site.operator.refused(&login("bob", 1)).unwrap();
+    site.operator.refused(&login("bob", public(1))).unwrap();
     assert!(site.operator.refused("corebox access revoke lab").unwrap().contains("the comment of"));
     site.operator.until("corebox events | grep 'is restored from a backup'", BOOT).unwrap();
 }
@@ -231,12 +259,12 @@ fn rotation(site: &mut Site) {
     until(site.ssh(2), "ETCDCTL_API=2 etcdctl get --quorum /coreos.com/network/config");
     let old = format!(
         "curl -ksS --cert ended/cert.pem --key ended/key.pem https://{}:2379/v2/keys",
-        Net::address(2)
+        public(2)
     );
     site.operator.refused(&old).unwrap();
 
     until(site.ssh(3), "grep 'corebox machine configure' /run/motd.d/*");
-    site.run(&format!("corebox machine configure {} --role member --yes", Net::address(3)));
+    site.run(&format!("corebox machine configure {} --role member --yes", public(3)));
     let machine = site.cluster.machine_mut(3);
     wait::until("its reboot", BOOT, || machine.awaits_reboot().then_some(()).ok_or("it runs"))
         .unwrap();
@@ -340,7 +368,7 @@ fn soak_cluster_on_the_disk_of_2a8c068a_updates_and_takes_a_setting() {
         run("corebox access revoke ada");
         for at in [1, 3] {
             switch(&mut nodes[at], &old);
-            operator.refused(&login("ada", nodes[at].number())).unwrap();
+            operator.refused(&login("ada", nodes[at].address())).unwrap();
             run("corebox status | grep 'is too old'; corebox cluster set reboot-window=06:00/1h");
             switch(&mut nodes[at], &new);
         }

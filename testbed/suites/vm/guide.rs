@@ -7,13 +7,13 @@ use std::time::Duration;
 use testbed::acme::Site;
 use testbed::cluster::Kind;
 use testbed::error::chain;
-use testbed::net::Net;
+use testbed::machine::Machine;
 use testbed::nodes::{Node, START_DOCKER};
 use testbed::operator::with_agent;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
-use testbed::vm::{Spec, Vm, image_folder};
-use testbed::{inputs, registry, ssh, wait};
+use testbed::vm::{Vm, emulator_options, stock};
+use testbed::{hoster, inputs, registry, ssh, wait};
 
 use super::{THREE, manual, rolling};
 
@@ -23,9 +23,8 @@ const LIMIT: Duration = Duration::from_mins(5);
 const LONG_LIMIT: Duration = Duration::from_mins(30);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
-const CHANGES: [(&str, &str); 5] = [
-    ("updates.example", "10.99.0.1"),
-    ("10.0.0.", "10.99.0.1"),
+const CHANGES: [(&str, &str); 4] = [
+    ("updates.example", "198.51.100.2"),
     (":${GITEA:-1.24}", "\n    hostname: v${GITEA:-1.24}"),
     ("postgres:17", "postgres"),
     // The stand-in for Gitea does not start as root.
@@ -45,27 +44,32 @@ const ACCOUNT: &str = "curl -sSf https://git.example/api/v1/users/owner";
 struct Reader {
     site: Site,
     blocks: Vec<manual::pages::Block>,
-    /// Disk of the virtual machines. Without one, they are container nodes.
-    image: Option<PathBuf>,
+    /// Release for servers with Debian. Without one, the machines are container nodes.
+    release: Option<PathBuf>,
     /// Timeout for a step.
     limit: Duration,
 }
 
 impl Reader {
     fn new(kind: Kind, limit: Duration, connect_seconds: u32) -> Self {
-        let (mut site, _) = Site::without_machines(kind, 86_400).unwrap();
+        let mut site = Site::at_a_hoster(kind, 86_400).unwrap();
         site.cluster.start_registry().unwrap();
         registry::push_applications(site.cluster.lab()).unwrap();
-        let addresses = THREE.map(|number| Net::address(number).to_string()).join(",");
+        let addresses = hoster::listed(&THREE);
         let curl = format!(
             "cacert root.pem\nconnect-timeout {connect_seconds}\nresolve git.example:443:{addresses}"
         );
         site.operator.run(&format!("rm -r shop .config; echo '{curl}' > .curlrc")).unwrap();
-        Self { site, blocks: manual::blocks("../getting-started.md", "guide"), image: None, limit }
+        Self {
+            site,
+            blocks: manual::blocks("../getting-started.md", "guide"),
+            release: None,
+            limit,
+        }
     }
 
     fn try_block(&self, block: &manual::pages::Block) -> Result<(), String> {
-        let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.image.is_some()));
+        let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.release.is_some()));
         let script = changes.fold(block.script.clone(), |text, (old, new)| text.replace(old, new));
         let script = if block.script.contains("fleetctl data") {
             with_unknown_hosts(&script)
@@ -101,25 +105,57 @@ impl Reader {
         self.site.operator.until(script, self.limit).unwrap()
     }
 
-    fn install(&mut self, number: u8) {
+    /// Returns the members' config with the lab's CA and registry.
+    fn config(&self) -> String {
         let docker = registry::daemon_json();
         let docker = format!("  - {{path: /etc/docker/daemon.json, content: '{docker}'}}\n");
-        // The lab names its machines, but nothing names a server that is installed on its disk.
+        // The lab names its machines, but a hoster may not.
         let more = format!("{docker}hostname: localhost\ncoreos:\n");
-        let config = self.site.member_config().unwrap().replacen("coreos:\n", &more, 1);
-        let cluster = &mut self.site.cluster;
-        cluster.wipe(number);
-        let Some(image) = &self.image else {
-            let node = Node::create(cluster.lab(), number, &config).unwrap();
-            return cluster.add_machine(Box::new(node.with_docker().unwrap())).unwrap();
-        };
+        self.site.member_config().unwrap().replacen("coreos:\n", &more, 1)
+    }
+
+    /// Gives the cluster's directory the config for emulated machines.
+    fn prepare_for_servers(&self) {
         // Only container nodes need another backend than the command has written.
-        let config = config.replace("vxlan", "wireguard");
-        let config = inputs::with_long_timeouts(&(config + "  etcd2:\n  fleet:\n"));
-        let devices = emulator_options();
-        let spec = Spec { disk: Some(image.clone()), devices, ..Spec::large(number, &config) };
-        let vm = Vm::create(cluster.lab(), spec).unwrap();
-        cluster.add_machine(Box::new(vm)).unwrap();
+        let config = self.config().replace("vxlan", "wireguard") + "  etcd2:\n  fleet:\n";
+        fs::write(
+            self.site.operator.home.join("shop/member.yml"),
+            inputs::with_long_timeouts(&config),
+        )
+        .unwrap();
+        self.site.operator.configure_ssh().unwrap();
+    }
+
+    /// Rents servers, and runs the page's command on them. Container nodes cannot be installed, so they boot with the config.
+    fn install(&mut self, numbers: &[u8], block: &manual::pages::Block) {
+        for number in numbers.iter().copied() {
+            self.site.cluster.wipe(number);
+            let lab = self.site.cluster.lab();
+            let machine: Box<dyn Machine> = if self.release.is_some() {
+                Box::new(
+                    Vm::create(lab, stock::plain(lab, number, "console=ttyS0").unwrap()).unwrap(),
+                )
+            } else {
+                Box::new(Node::create(lab, number, &self.config()).unwrap().with_docker().unwrap())
+            };
+            self.site.cluster.add_machine(machine).unwrap();
+        }
+
+        let Some(release) = &self.release else { return };
+        self.site.operator.run("rm -f .ssh/known_hosts").unwrap();
+        for number in numbers {
+            self.until(&format!("ssh root@{} true", hoster::public(*number)));
+        }
+        let flags = format!(
+            "--yes --kernel-options '{}' --release {}",
+            emulator_options().unwrap(),
+            release.display()
+        );
+        let mut script = block.script.replace("--release target/dist", &flags);
+        for other in THREE.iter().filter(|number| !numbers.contains(number)) {
+            script = script.replace(&format!("root@{} ", hoster::public(*other)), "");
+        }
+        say(&self.site.operator.program(&script).run(self.limit).unwrap());
     }
 
     fn start_docker(&self, number: u8) {
@@ -161,13 +197,6 @@ fn with_unknown_hosts(script: &str) -> String {
     )
 }
 
-/// Returns QEMU's arguments that pass the lab's kernel options for an emulator to another image (`systemd-stub(7)`).
-fn emulator_options() -> Vec<String> {
-    let of_lab = fs::read_to_string(image_folder().unwrap().join("cmdline")).unwrap();
-    let options = of_lab[of_lab.find("tsc=").unwrap()..].trim();
-    vec!["-smbios".into(), format!("type=11,value=io.systemd.stub.kernel-cmdline-extra={options}")]
-}
-
 #[test]
 fn soak_guide_leads_container_nodes_to_a_restore() {
     follow(&mut Reader::new(Kind::Containers, LIMIT, 6), &Steps::default());
@@ -184,9 +213,9 @@ fn soak_guide_leads_the_production_image_to_an_update() {
     // Builds would starve the emulated machines, so the second one comes early.
     steps.step("two releases are built", || {
         reader.builds(&manual::blocks("release.md", "release")[0]);
-        let image = reader.site.operator.home.join("corebox.img");
-        fs::rename(format!("{CLONE}/target/dist/corebox.img"), &image).unwrap();
-        reader.image = Some(image);
+        let release = reader.site.operator.home.join("release");
+        fs::rename(format!("{CLONE}/target/dist"), &release).unwrap();
+        reader.release = Some(release);
         reader.builds(publish);
     });
     follow(&mut reader, &steps);
@@ -209,14 +238,16 @@ fn soak_guide_leads_the_production_image_to_an_update() {
 
 /// Follows the guide up to the update.
 fn follow(reader: &mut Reader, steps: &Steps) {
+    let installation = reader.blocks.remove(1);
     steps.step("the cluster", || {
         reader.types();
-        reader.site.cluster.credentials = Some(reader.site.operator.credentials().unwrap());
-        for number in THREE {
-            reader.install(number);
+        if reader.release.is_some() {
+            reader.prepare_for_servers();
         }
+        reader.site.cluster.credentials = Some(reader.site.operator.credentials().unwrap());
+        reader.install(&THREE, &installation);
         reader.waits();
-        for number in THREE.into_iter().filter(|_| reader.image.is_none()) {
+        for number in THREE.into_iter().filter(|_| reader.release.is_none()) {
             reader.start_docker(number);
         }
     });
@@ -232,8 +263,10 @@ fn follow(reader: &mut Reader, steps: &Steps) {
         reader.measures(r#"sum(corebox_daemon_up{daemon="vulcand"})"#, 3);
     });
     let home = reader.until("fleetctl data list | grep ^git_db");
-    let home =
-        THREE.into_iter().find(|number| home.contains(&Net::address(*number).to_string())).unwrap();
+    let home = THREE
+        .into_iter()
+        .find(|number| home.contains(&hoster::public(*number).to_string()))
+        .unwrap();
     steps.step("a machine is lost", || {
         reader.site.cluster.remove(home);
         reader.waits();
@@ -245,14 +278,14 @@ fn follow(reader: &mut Reader, steps: &Steps) {
     steps.step("the data and the machine are restored", || {
         reader.types();
         reader.site.operator.run(ACCOUNT).unwrap();
-        reader.install(home);
+        reader.install(&[home], &installation);
         reader.until("corebox status | grep '3 in fleet' && corebox status");
         reader.measures("count(corebox_machine_present) == sum(corebox_machine_present)", 3);
     });
     assert_eq!(reader.blocks, []);
     let events = reader.until("corebox events | grep -B 99 -A 99 'is removed from the store'");
     say(&events);
-    assert!(events.contains(&format!("{} is lost", Net::address(home))), "{events}");
+    assert!(events.contains(&format!("{} is lost", hoster::public(home))), "{events}");
     assert!(!events.split("is lost").next().unwrap().contains("has failed"), "{events}");
     assert!(events.contains("git.example is issued"), "{events}");
 }

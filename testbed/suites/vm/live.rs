@@ -22,9 +22,14 @@ pub(super) fn built(name: &str) -> PathBuf {
     image_folder().unwrap().with_file_name("live").join(name)
 }
 
-/// Returns a lab whose DHCP server leads to the files for PXE, and to a config with the lab's key.
 fn lab() -> Cluster {
     let cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
+    serve(&cluster);
+    cluster
+}
+
+/// Serves the files for PXE to which the lab's DHCP server leads, and a config with the lab's key.
+pub(super) fn serve(cluster: &Cluster) {
     let server = SocketAddrV4::new(Net::host(), BOOT_PORT);
     let files = [
         (
@@ -33,13 +38,12 @@ fn lab() -> Cluster {
                 "#!ipxe\nset options cloud-config-url=http://{server}/config\nchain corebox.ipxe\n"
             ),
         ),
-        ("/config", with_key(&cluster, "#cloud-config\n")),
+        ("/config", with_key(cluster, "#cloud-config\n")),
     ];
     mock::serve(cluster.net(), server, move |request| {
         let name = request.line.trim_start_matches("GET /");
         fs::read(built(name)).map_or_else(|_| mock::file(&files, request), |bytes| (200, bytes))
     });
-    cluster
 }
 
 fn with_key(cluster: &Cluster, config: &str) -> String {
@@ -47,7 +51,7 @@ fn with_key(cluster: &Cluster, config: &str) -> String {
 }
 
 /// Returns a machine with a blank disk, and without a config drive.
-fn blank(cluster: &Cluster, number: u8, firmware: Firmware) -> Spec {
+pub(super) fn blank(cluster: &Cluster, number: u8, firmware: Firmware) -> Spec {
     let disk = cluster.lab().dir().join(format!("blank{number}.raw"));
     File::create(&disk).unwrap().set_len(DISK_BYTES).unwrap();
     let spec =
@@ -55,7 +59,7 @@ fn blank(cluster: &Cluster, number: u8, firmware: Firmware) -> Spec {
     Spec { memory: 1536, processors: 2, firmware, ..spec }
 }
 
-fn start(cluster: &mut Cluster, spec: Spec) {
+pub(super) fn start(cluster: &mut Cluster, spec: Spec) {
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
 }
 

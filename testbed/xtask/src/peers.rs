@@ -10,6 +10,7 @@
 //!   target/peers/kubernetes-*  Kubernetes and CoreDNS of conda-forge
 //!   target/peers/applications  images of Gitea, WordPress and their databases
 //!   target/peers/postgres      that of PostgreSQL alone, for `try`
+//!   target/peers/stock         disk of a rented server with Debian
 //! ```
 //! Debian's packages have the revision that the archive serves, and apt verifies them. The other one has a
 //! fixed checksum.
@@ -147,23 +148,39 @@ pub(crate) fn postgres() -> Result<(), Failure> {
     make_images(image, None)
 }
 
+/// Makes the disk of a rented server if it is missing.
+pub(crate) fn stock() -> Result<(), Failure> {
+    let (directory, apt) = (folder().join("stock"), folder().join("apt-trixie"));
+    if directory.exists() {
+        return Ok(());
+    }
+    say("installing Debian on the disk of a server");
+    mirror::write_sources("trixie", &apt)?;
+    make(directory, "stock/build.sh", [apt.join("sources.list")])
+}
+
 fn make_images(directory: PathBuf, gitea: Option<PathBuf>) -> Result<(), Failure> {
     let apt = folder().join("apt-bookworm");
     mirror::write_sources("bookworm", &apt)?;
-
-    let script = "mkdir -p -m 700 \"$0.new\"; cd \"$0.new\"; sh \"$@\"; mv \"$0.new\" \"$0\"";
-    let recipe = root().join("testbed/inputs/applications/images/build.sh");
-    let build = Invocation::line("sh -euc").args([script]).args([
+    make(
         directory,
-        recipe,
-        apt.join("sources.list"),
-    ]);
-    let output = build.args(gitea).privileged().run_shown()?;
-    output
-        .status
-        .success()
-        .then_some(())
-        .ok_or_else(|| Failure::Invocation("images/build.sh".to_owned()))
+        "applications/images/build.sh",
+        [apt.join("sources.list")].into_iter().chain(gitea),
+    )
+}
+
+/// Runs a script of `testbed/inputs` as root, in a directory that gets its name only after a success.
+fn make(
+    directory: PathBuf,
+    recipe: &str,
+    arguments: impl IntoIterator<Item = PathBuf>,
+) -> Result<(), Failure> {
+    let script = "mkdir -p -m 700 \"$0.new\"; cd \"$0.new\"; sh \"$@\"; mv \"$0.new\" \"$0\"";
+    let build = Invocation::line("sh -euc")
+        .args([script])
+        .args([directory, root().join("testbed/inputs").join(recipe)]);
+    let output = build.args(arguments).privileged().run_shown()?;
+    output.status.success().then_some(()).ok_or_else(|| Failure::Invocation(recipe.to_owned()))
 }
 
 fn from_conda_forge(name: &str, packages: &str) -> Result<PathBuf, Failure> {

@@ -22,7 +22,7 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("soak_disks") {
         packages::ensure(&[Need::Ignition, Need::Tpm])?;
     }
-    if ["disk_use_levels_off", "soak_renewals", "soak_healing"]
+    if ["disk_use_levels_off", "soak_renewals", "soak_healing", "soak_install"]
         .iter()
         .any(|name| selected.contains(name))
     {
@@ -62,6 +62,10 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::Dist])?;
         build::released()?;
     }
+    if selected.contains("soak_install") || selected.contains("soak_guide_leads_the_production") {
+        packages::ensure(&[Need::Dist, Need::Platforms])?;
+        peers::stock()?;
+    }
     if selected.contains("releases_are_made") {
         // It downloads the packages now, since the test does not get the user's proxy.
         build::image(Build::Dev)?;
@@ -69,7 +73,7 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("soak_production_image") {
         Dist::default().build(Build::Release)?;
     }
-    if selected.contains("soak_live") {
+    if selected.contains("soak_live") || selected.contains("soak_install") {
         build::live_image(build)?;
     }
     build::programs(&["corebox"])?;

@@ -1,0 +1,44 @@
+#!/bin/sh
+# Writes `disk.raw`: Debian as a hoster installs it, with sshd and GRUB for both firmwares. Its kernel and initrd are
+# beside it. $1 has apt's sources.
+set -eu
+
+mmdebstrap --quiet --mode=root --variant=apt --dpkgopt=force-unsafe-io \
+    --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
+    --include=linux-image-cloud-amd64,systemd-sysv,systemd-resolved,udev,dbus,openssh-server,iproute2,mdadm,efibootmgr,zstd \
+    --include=grub-pc-bin,grub-efi-amd64-bin trixie tree "$1"
+
+# With `mirror=A,B` among the kernel's options, the first boot makes an array of two equal partitions.
+cat > tree/etc/initramfs-tools/scripts/local-top/mirror <<'END'
+#!/bin/sh
+[ "${1:-}" != prereqs ] && [ -n "${mirror:-}" ] || exit 0
+until [ -e "${mirror%,*}" ] && [ -e "${mirror#*,}" ]; do sleep 1; done
+mdadm --examine "${mirror%,*}" > /dev/null 2>&1 ||
+    mdadm --create /dev/md0 --run --assume-clean --bitmap=none --metadata=1.0 --level=1 --raid-devices=2 "${mirror%,*}" "${mirror#*,}"
+END
+chmod +x tree/etc/initramfs-tools/scripts/local-top/mirror
+echo COMPRESSLEVEL=1 > tree/etc/initramfs-tools/conf.d/fast
+chroot tree sh -c 'update-initramfs -u && systemctl enable systemd-networkd && ln -sf ../run/systemd/resolve/stub-resolv.conf /etc/resolv.conf'
+: > tree/etc/machine-id
+
+truncate -s 12G disk.raw
+printf '%s\n' size=1M,type=21686148-6449-6E6F-744E-656564454649 size=126M,type=uefi size=3G,type=linux |
+    sfdisk --quiet --label gpt disk.raw
+chroot tree sh -euc "mkdir -p /boot/grub; cd /tmp
+    image() { grub-mkimage -p '(,gpt3)/boot/grub' part_gpt ext2 normal linux \"\$@\"; }
+    image -O x86_64-efi -o BOOTX64.EFI efi_gop; image -O i386-pc -o core.img biosdisk"
+mformat -i disk.raw@@2M -T 258048 ::
+mmd -i disk.raw@@2M ::/EFI ::/EFI/BOOT
+mcopy -i disk.raw@@2M tree/tmp/BOOTX64.EFI ::/EFI/BOOT
+
+# GRUB's first sector names that of its image, 2048, and the image names its own second one.
+put() { dd of=disk.raw bs=1M seek="$1" oflag=seek_bytes conv=notrunc status=none; }
+head -c 440 tree/usr/lib/grub/i386-pc/boot.img | put 0
+put 1048576 < tree/tmp/core.img
+printf '\000\010' | put 92
+printf '\001\010' | put 1049076
+
+# The array needs the end of the partition.
+mkfs.ext4 -q -F -L stock -d tree -E offset=134217728,nodiscard disk.raw 3000M
+cp tree/vmlinuz tree/initrd.img .
+rm -r tree
