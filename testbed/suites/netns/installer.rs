@@ -4,7 +4,8 @@ use testbed::operator::Operator;
 
 const SCRIPT: &str = r#"
 PATH=$PATH:/usr/sbin
-truncate -s 16M image; echo ',8M,uefi' | sfdisk -q --label gpt image
+truncate -s 16M image
+printf '%s\n' 'label: gpt' 'label-id: 00000000-0000-0000-0000-000000000001' ,8M,uefi | sfdisk -q image
 omahad key other.pem > other.pub; omahad key own.pem > own.pub; omahad sign image --key own.pem
 head -c 32M /dev/urandom > disk; mkfs.ext4 -q -E nodiscard disk
 disk=$(losetup --partscan --find --show disk); trap 'losetup --detach $disk' EXIT

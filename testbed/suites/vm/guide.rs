@@ -283,7 +283,8 @@ fn follow(reader: &mut Reader, steps: &Steps) {
         reader.measures("count(corebox_machine_present) == sum(corebox_machine_present)", 3);
     });
     assert_eq!(reader.blocks, []);
-    let events = reader.until("corebox events | grep -B 99 -A 99 'is removed from the store'");
+    let events =
+        reader.until("corebox events | tee events; [ $(grep -c 'joined the store' events) -gt 3 ]");
     say(&events);
     assert!(events.contains(&format!("{} is lost", hoster::public(home))), "{events}");
     assert!(!events.split("is lost").next().unwrap().contains("has failed"), "{events}");
