@@ -212,7 +212,7 @@ impl Net {
         });
         let mut dnsmasq = Program::line(
             "dnsmasq --keep-in-foreground --conf-file=/dev/null --user=root --no-resolv \
-             --no-hosts --pid-file= --domain=lab --local=/lab/example/ --dhcp-authoritative \
+             --no-hosts --pid-file= --domain=lab --local=/lab/ --dhcp-authoritative \
              --dhcp-range=10.99.0.0,static --no-ping --log-facility=- --enable-tftp --tftp-no-fail \
              --tftp-root=/usr/lib/ipxe --dhcp-userclass=set:ipxe,iPXE --dhcp-boot=tag:!ipxe,snponly.efi",
         )
@@ -220,7 +220,8 @@ impl Net {
         .args([BRIDGE, hoster::BRIDGE].map(|bridge| format!("--interface={bridge}")))
         .arg(format!("--dhcp-leasefile={}", dir.join("leases").display()))
         .args(leases)
-        .args(resolver.map(|resolver| format!("--server={resolver}")))
+        // An installation needs an answer from DNS, and a refusal is none.
+        .arg(resolver.map_or("--local=/example/".to_owned(), |resolver| format!("--server={resolver}")))
         .inside(&self.id)
         .start(self.lifetime, &dir.join("dnsmasq.log"))?;
         self.wait_for_dhcp(&mut dnsmasq)?;
