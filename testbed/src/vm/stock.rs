@@ -1,4 +1,4 @@
-//! Rented servers: virtual machines with plain Debian in a lab like a [hoster](crate::hoster).
+//! Rented servers: virtual machines with plain Debian in a lab like a [hoster].
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
