@@ -42,7 +42,7 @@ pub enum ImageError {
 /// Trusted keys, and the signature of an image.
 type Signature<'a> = Option<(&'a TrustedKeys, &'a [u8; SIGNATURE_BYTES])>;
 
-/// Reads an image, and refuses all that [`write`] would refuse for a disk of this size.
+/// Reads an image, and refuses all that [`write()`] would refuse for a disk of this size.
 pub fn verify(
     source: &mut dyn Source,
     signature: Signature<'_>,
