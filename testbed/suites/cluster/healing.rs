@@ -119,11 +119,24 @@ fn copy_of_a_running_member_changes_no_entry() {
     members[1].start_healthy().unwrap();
     let before = listed(&members[0]);
 
-    copy.start().unwrap();
-    logs(&copy, "this member cannot move");
-    copy.kill();
-    members[0].set("/later", "yes").unwrap();
-    assert_eq!(listed(&members[0]), before);
+    // The original follows, and then leads.
+    let endpoints =
+        members.iter().map(|member| member.client.to_string()).collect::<Vec<_>>().join(",");
+    for (round, name) in ["a", "b"].into_iter().enumerate() {
+        let id = before.iter().find(|member| member["name"] == name).unwrap()["id"].as_str();
+        let hand_over = format!("etcdctl --endpoints {endpoints} move-leader {}", id.unwrap());
+        operator.until(&format!("ETCDCTL_API=3 {hand_over}"), START).unwrap();
+
+        copy.start().unwrap();
+        wait::until("the refusal", START, || {
+            let log = copy.log().unwrap();
+            if log.matches("this member cannot move").count() > round { Ok(()) } else { Err(log) }
+        })
+        .unwrap();
+        copy.kill();
+        members[0].set("/later", "yes").unwrap();
+        assert_eq!(listed(&members[0]), before);
+    }
 }
 
 #[test]

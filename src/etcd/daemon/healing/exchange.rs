@@ -164,6 +164,11 @@ impl Exchange {
             if cluster != member.cluster() || !is_valid {
                 return empty(StatusCode::BAD_REQUEST);
             }
+            // A leader decides about its own move without a call, so this is a copy of it.
+            if claim.id == member.id() {
+                return answer(&Verdict::Wait("a member with this data still leads".to_owned()));
+            }
+
             let verdict = member.heal(claim, timeout).await;
             verdict
                 .map_or_else(|| empty(StatusCode::SERVICE_UNAVAILABLE), |verdict| answer(&verdict))
