@@ -12,7 +12,10 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::by_ssh::{SSH_FAILED, pinned_to};
+use base::host::{Host as _, Linux, Program};
 use rpc::wire::report::sentence;
+
+const OFFERS: &str = include_str!("scripts/offers.sh");
 
 /// Timeout for a script, and for a person who types a password.
 const TIMEOUT: Duration = Duration::from_mins(3);
@@ -95,6 +98,14 @@ impl Login {
             .find_map(|line| line.strip_prefix("hostname "))
             .unwrap_or_default()
             .to_owned())
+    }
+
+    /// Returns `true` if it is certain that `ssh` offers none of these public keys.
+    pub(super) async fn lacks_keys(&self, keys: &[String]) -> bool {
+        let Ok(config) = self.call(&["-G"], None, None).await else { return false };
+        let arguments = ["-c", OFFERS, "sh", &keys.join("\n"), &config].map(Into::into).into();
+        let script = Program { path: "sh".into(), arguments, input: Vec::new(), deadline: TIMEOUT };
+        Linux::default().run(&script).await.is_ok_and(|ended| ended.output == b"none\n")
     }
 
     /// Runs a script for `sh` with arguments, and returns its output.

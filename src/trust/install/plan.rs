@@ -57,7 +57,7 @@ pub(super) struct Cluster {
     named: Option<Host>,
     /// Fingerprints of its secrets.
     pub(super) authorities: BTreeSet<String>,
-    ssh_keys: Vec<String>,
+    pub(super) ssh_keys: Vec<String>,
     /// `true` if its machines find their own addresses among the members.
     finds_addresses: bool,
 }

@@ -123,6 +123,13 @@ impl Server {
             (format!("{HOST_KEY}.pub"), format!("{host_key}\n")),
         ]);
         let (stage, login) = (Stage::Old(login), Login::pinned(typed, &host_key)?);
+        if login.lacks_keys(&cluster.ssh_keys).await {
+            return Err(refused(
+                typed,
+                "your ssh offers no key of the cluster's config, so the new system would not let you in; \
+                 load one with `ssh-add`, or name it as `IdentityFile`",
+            ));
+        }
         Ok(Self { name, boot, stage, record: Record { host_key, plan }, login })
     }
 

@@ -5,7 +5,7 @@ use testbed::operator::Operator;
 /// It notes each call in `calls`, and breaks the one with the number in `break`, before or after its effect.
 const SSH: &str = r#"#!/bin/bash
 case " $* " in
-    *' -G '*) echo hostname 127.0.0.1; exit ;;
+    *' -G '*) echo hostname 127.0.0.1; echo identityfile ~/.ssh/${KEY:-id_ed25519}; exit ;;
     *' -O '*) exit ;;
 esac
 cd; system=$(cat system); read -r broken when < break
@@ -90,6 +90,10 @@ fn only_a_survey_runs_without_consent() {
         (INSTALL.to_owned(), "--yes"),
         (format!("{INSTALL} --yes root@alias"), "named twice"),
         (format!("{INSTALL} --yes --disk /dev/sdz"), "none of its disks"),
+        (
+            format!("ssh-keygen -q -N '' -t ecdsa -f .ssh/other; KEY=other {INSTALL} --yes"),
+            "offers no key",
+        ),
         (format!("echo >> release/vmlinuz; {INSTALL} --yes"), "does not have its sum"),
     ] {
         let why = operator.refused(&script).unwrap();
