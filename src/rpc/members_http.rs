@@ -1,16 +1,21 @@
 //! Client of etcd's members API over HTTP: list, health and changes of the members.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
-use serde::{Deserialize, Serialize};
-
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
+use crate::wire::report::Report;
+use crate::wire::trust::REPORTS;
 use base::exit::chain;
 use base::http::client::{HttpClient, Request, Response};
-use base::url::Url;
+use base::interfaces::is_public;
+use base::url::{Origin, Url};
 
 /// Timeout for the advertised URL of a member that may answer at another one.
 const ADVERTISED_TIMEOUT: Duration = Duration::from_secs(1);
@@ -168,7 +173,7 @@ impl MembersClient {
     }
 
     /// Like [`Self::list`], with the client URLs at which this computer reaches the members. They may advertise private
-    /// addresses, while `endpoints` has their public ones.
+    /// addresses, while `endpoints` has the public ones of some.
     pub async fn list_as_reached(&self, endpoints: &[Url]) -> Result<Vec<Member>, NoAnswer> {
         let mut members = self.list(endpoints).await?;
         let advertised: Vec<_> = members.iter().flat_map(Member::urls).collect();
@@ -185,13 +190,45 @@ impl MembersClient {
         let indirect = others.iter().map(|url| self.id_at(std::slice::from_ref(url)));
         let (direct, indirect) = tokio::join!(biased; join_all(direct), join_all(indirect));
 
+        let mut unreached = Vec::new();
         for (member, id) in members.iter_mut().zip(direct) {
-            let at = indirect.iter().position(|id| id.as_ref() == Ok(&member.id));
-            if let Some(at) = at.filter(|_| id.as_ref() != Some(&member.id)) {
-                member.client_urls = vec![others[at].origin.to_string()];
+            match indirect.iter().position(|id| id.as_ref() == Ok(&member.id)) {
+                _ if id.as_ref() == Some(&member.id) => {}
+                Some(at) => member.client_urls = vec![others[at].origin.to_string()],
+                None => unreached.push(member),
+            }
+        }
+
+        // These have joined or moved since the endpoints were written.
+        let answering = others.iter().zip(&indirect).find(|(_, id)| id.is_ok());
+        if let Some((url, _)) = answering.filter(|_| !unreached.is_empty()) {
+            let public = self.public_addresses(std::slice::from_ref(url)).await;
+            for member in unreached {
+                let advertised = member.urls().into_iter().next().map(|url| url.origin);
+                if let Some((ip, Origin::Tcp { port, tls, .. })) =
+                    public.get(&member.id).zip(advertised)
+                {
+                    let host = ip.to_string();
+                    member.client_urls = vec![Origin::Tcp { host, port, tls }.to_string()];
+                }
             }
         }
         Ok(members)
+    }
+
+    /// Returns the public addresses that the members' machines report, by the IDs of the members. Needs no quorum.
+    pub async fn public_addresses(&self, endpoints: &[Url]) -> BTreeMap<String, IpAddr> {
+        let listing = self.first::<Value>(endpoints, &format!("/v2/keys{REPORTS}")).await;
+        let listing = listing.unwrap_or_default();
+        let values = listing["node"]["nodes"].as_array().into_iter().flatten();
+        let reports =
+            values.filter_map(|key| serde_json::from_str::<Report>(key["value"].as_str()?).ok());
+
+        // The store lets no worker claim the secret.
+        let of_member = |report: Report| {
+            Some((report.member, report.addresses.into_iter().find(|ip| is_public(*ip))?))
+        };
+        reports.filter(|report| report.has_secret).filter_map(of_member).collect()
     }
 
     /// Returns the leader. Tries `endpoints` in order.
@@ -311,6 +348,8 @@ fn parse<T: for<'de> Deserialize<'de>>(endpoint: &Url, response: &Response) -> R
 mod tests {
     use std::sync::Arc;
 
+    use serde_json::json;
+
     use super::*;
     use base::http::scripted::{Reply, ScriptedServer, origin};
     use base::net::MemoryNet;
@@ -329,6 +368,32 @@ mod tests {
         let (client, url, _tasks) = client_of(Reply::ok(body)).await;
         let members = client.list(&[url]).await.unwrap();
         assert_eq!((members[0].name.as_str(), members[0].client_urls.len()), ("a", 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn member_that_no_endpoint_names_is_reached_at_its_reported_address() {
+        let member = |id| json!({"id": id, "clientURLs": [format!("http://10.9.0.{id}:2379")]});
+        let report = |id, has_secret| {
+            let addresses = [format!("10.9.0.{id}"), format!("203.0.113.{id}")];
+            let report = json!({"member": id, "has_secret": has_secret, "addresses": addresses});
+            json!({"value": report.to_string()})
+        };
+        let answers = [
+            json!({"members": (["1", "2", "3"].map(member))}),
+            member("1"),
+            json!({"node": {"nodes": [report("2", true), report("3", false)]}}),
+        ];
+        let (net, tasks) = (MemoryNet::default(), Tasks::default());
+        let replies = answers.map(|answer| Reply::ok(&answer.to_string())).into();
+        let _server = ScriptedServer::start(&net, &origin(), &tasks, replies).await;
+
+        let client = MembersClient::new(HttpClient::new(Arc::new(net)), Duration::from_secs(1));
+        let reached = client.list_as_reached(&["http://10.0.0.1:2379".parse().unwrap()]).await;
+        let urls: Vec<_> = reached.unwrap().into_iter().flat_map(|it| it.client_urls).collect();
+        assert_eq!(
+            urls,
+            ["http://10.0.0.1:2379", "http://203.0.113.2:2379", "http://10.9.0.3:2379"]
+        );
     }
 
     #[tokio::test(start_paused = true)]

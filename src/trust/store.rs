@@ -17,7 +17,6 @@ use base::cli::environment;
 use base::cli::local_store::LocalStore;
 use base::clock::{Clock as _, SystemClock};
 use base::http::client::HttpClient;
-use base::interfaces::is_public;
 use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
@@ -26,9 +25,8 @@ use rpc::keys::{Keys as _, Write};
 use rpc::keys_http::KeysClient;
 use rpc::members_http::{Member, MembersClient};
 use rpc::trust_http::{TrustClient, TrustError};
-use rpc::wire::report::Report;
 use rpc::wire::settings::{NOTICE_SECONDS, Notice};
-use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, REPORTS, fingerprints};
+use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, fingerprints};
 
 /// Timeout for a request to one member. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,15 +112,9 @@ impl Store {
     /// Returns the present members at addresses that a context reaches: those that they advertise, or else their public
     /// ones.
     pub(crate) async fn reachable(&self, access: &Access) -> Result<Option<Members>> {
-        let (members, reports) = (self.members().await?, self.list::<Report>(REPORTS).await);
-        let public = |member: &Member| {
-            let report = reports
-                .as_ref()
-                .ok()?
-                .values()
-                .find(|it| it.has_secret && it.member == member.id)?;
-            report.addresses.iter().find(|it| is_public(**it)).map(ToString::to_string)
-        };
+        let members = self.members().await?;
+        let reported = self.members_client().public_addresses(&self.api.endpoints).await;
+        let public = |member: &Member| reported.get(&member.id).map(ToString::to_string);
         let public =
             Members { hosts: members.iter().filter_map(public).collect(), discovery: None };
         let is_whole = public.hosts.len() == members.len();
@@ -142,7 +134,7 @@ impl Store {
         &self,
         call: Call,
     ) -> Result<Vec<(Member, std::result::Result<MemberStatus, TrustError>)>> {
-        let members = self.members().await?;
+        let members = self.members_client().list_as_reached(&self.api.endpoints).await?;
         let advertised = members.iter().flat_map(|member| &member.client_urls);
         let advertised = advertised.filter_map(|url| url.parse::<Url>().ok());
         let mut urls: Vec<_> =
