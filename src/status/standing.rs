@@ -21,6 +21,8 @@ pub(crate) struct Standing {
     wanted: usize,
     /// Names of the members that answer.
     running: Vec<String>,
+    /// `true` if they are too few, and yet have a quorum with members that this computer does not reach.
+    has_quorum: bool,
     /// Names of the raised alarms, such as `NOSPACE`.
     alarms: BTreeSet<String>,
     /// Identities of the clusters that answer at the endpoints.
@@ -35,9 +37,9 @@ impl Standing {
         let store = Store::of(members.http.clone(), members.endpoints.clone());
         let client = MembersClient::new(members.http.clone(), TIMEOUT);
         let health = async |member: Member| {
-            let url = member.client_urls.first().and_then(|url| url.parse().ok());
+            let url = member.urls().into_iter().next();
             let Some(url) = url else { return (member.name, None) };
-            (member.name, Some(client.own_health(&url).await))
+            (member.name, Some((client.own_health(&url).await, url)))
         };
         let each = async {
             let listed = client.list_as_reached(&members.endpoints).await.unwrap_or_default();
@@ -52,13 +54,19 @@ impl Standing {
             known: context.and_then(Context::cluster),
             ..Self::default()
         };
-        for (name, health) in each {
-            if let Some(Health::Unhealthy(why)) = &health {
+        let mut survivor = None;
+        for (name, answer) in each {
+            let Some((health @ (Health::Healthy | Health::Unhealthy(_)), url)) = answer else {
+                continue;
+            };
+            if let Health::Unhealthy(why) = &health {
                 standing.alarms.extend(why.strip_prefix("ALARM ").map(str::to_owned));
             }
-            if matches!(health, Some(Health::Healthy | Health::Unhealthy(_))) {
-                standing.running.push(name);
-            }
+            standing.running.push(name);
+            survivor = Some(url);
+        }
+        if let Some(url) = survivor.filter(|_| standing.is_minority()) {
+            standing.has_quorum = client.health(&url).await == Health::Healthy;
         }
 
         if let Some((context, identity)) = context.zip(standing.to_remember()) {
@@ -66,6 +74,10 @@ impl Standing {
             context.save_cluster(identity).ok();
         }
         standing
+    }
+
+    fn is_minority(&self) -> bool {
+        self.running.len() <= self.listed / 2 && !self.has_quorum
     }
 
     /// Returns the identity of the earliest founding, if the context lacks it. A restore brings that one back.
@@ -77,7 +89,7 @@ impl Standing {
     /// Adds its problems to the area of the store.
     pub(crate) fn add_to(&self, store: &mut Area) {
         let Self { listed, wanted, running, .. } = self;
-        if let Some(survivor) = running.first().filter(|_| running.len() <= listed / 2) {
+        if let Some(survivor) = running.first().filter(|_| self.is_minority()) {
             let text = format!(
                 "of {listed} members, only {} can be reached; start the others, or if they are gone for good, run \
                  `sudo corebox cluster recover` on {survivor}",
@@ -137,6 +149,8 @@ mod tests {
     #[test]
     fn missing_member_alarm_and_minority_are_problems() {
         assert_eq!(problems(&whole()), [""; 0]);
+        let out_of_reach = Standing { running: vec!["b".to_owned()], has_quorum: true, ..whole() };
+        assert_eq!(problems(&out_of_reach), [""; 0], "a recovery would lose writes");
 
         let cases = [
             (Standing { wanted: 5, ..whole() }, "it has 3 of the 5 members"),
