@@ -148,6 +148,7 @@ impl Steps<'_> {
 
         let (started, mut was_down) = (Instant::now(), false);
         loop {
+            let asked = Instant::now();
             match server.login.run("# step: greet", &[]).await {
                 Ok(_) => return Ok(()),
                 Err(Failure::OtherHostKey) if was_down => {
@@ -166,7 +167,7 @@ impl Steps<'_> {
                 }
                 Err(why) => was_down |= why != Failure::OtherHostKey,
             }
-            sleep(POLL_INTERVAL).await;
+            pause_after(asked).await;
         }
     }
 
@@ -257,6 +258,7 @@ impl Steps<'_> {
         let (name, started) = (server.name.clone(), Instant::now());
         let (mut login, mut gone_at) = (writer, None);
         loop {
+            let asked = Instant::now();
             let mut found = state(login).await;
             if matches!(found, Err(Failure::OtherHostKey)) {
                 // A rescue system may have lost only its connection.
@@ -294,7 +296,7 @@ impl Steps<'_> {
                     login = &server.login;
                 }
             }
-            sleep(POLL_INTERVAL).await;
+            pause_after(asked).await;
         }
 
         self.say(server, "it runs from its disk");
@@ -310,6 +312,7 @@ impl Steps<'_> {
 
         let started = Instant::now();
         let (id, news) = loop {
+            let asked = Instant::now();
             match state(&server.login).await {
                 Ok(State::Joined(id)) => break (id, "is in the cluster".to_owned()),
                 Ok(State::Booted(id)) if may_wait && started.elapsed() > ALONE_TIMEOUT => {
@@ -334,7 +337,7 @@ impl Steps<'_> {
             if started.elapsed() > JOIN_TIMEOUT {
                 return Err(InstallError::NotJoined(server.name.clone()).into());
             }
-            sleep(POLL_INTERVAL).await;
+            pause_after(asked).await;
         };
 
         if server.entry().is_some() && is_machine_id(&id) {
@@ -367,6 +370,11 @@ async fn state(login: &Login) -> std::result::Result<State, Failure> {
         Some(("joined", id)) => State::Joined(id.to_owned()),
         Some(_) | None => State::Writing,
     })
+}
+
+/// Waits about as long as the last call has taken, so that logins do not starve a slow server.
+async fn pause_after(asked: Instant) {
+    sleep(asked.elapsed().clamp(POLL_INTERVAL, 5 * POLL_INTERVAL)).await;
 }
 
 async fn unstage(server: &Server) {

@@ -1,6 +1,14 @@
 #!/bin/sh
 # step: state
 # Prints the progress of an installation: `writing`, `other`, `failed` with the reason, or `booted` or `joined` with the machine's id.
+# It first waits a while for the writer or the boot, which costs a small server less than many calls.
+writer=$(systemctl show --value -p MainPID corebox-install.service)
+if [ "${writer:-0}" != 0 ]; then
+    timeout 60 tail --pid="$writer" -f /dev/null
+else
+    timeout 20 systemctl is-system-running --wait > /dev/null
+fi
+
 if [ "$(systemctl show --value -p ActiveState corebox-install.service)" = failed ]; then
     echo "@@failed $(journalctl -q -b -t sh -u corebox-install.service -o cat | tail -n 3 | tr '\n' ' ')"
 elif [ -e /run/corebox-install ]; then
