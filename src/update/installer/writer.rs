@@ -68,13 +68,18 @@ pub fn write(
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
     let room_bytes = disk.len().map_err(ImageError::Write)?;
+    // Five sixths of an image are zeros, which are faster to compare than to sum up.
+    let zeros = vec![0; PIECE_BYTES];
+    let sum_of = |piece: &[u8]| (*piece != zeros[..piece.len()]).then(|| crc32c::crc32c(piece));
+
     let (mut sums, mut first) = (Vec::new(), Vec::new());
     let mut put = |at, piece: Vec<u8>| {
-        sums.push((crc32c::crc32c(&piece), piece.len()));
+        let sum = sum_of(&piece);
+        sums.push((sum, piece.len()));
         if at == 0 {
             first = piece;
             Ok(())
-        } else if piece.iter().all(|byte| *byte == 0) {
+        } else if sum.is_none() {
             disk.write_zeros(at, piece.len() as u64)
         } else {
             disk.write_at(at, &piece)
@@ -88,7 +93,7 @@ pub fn write(
     for (number, (sum, bytes)) in sums.into_iter().enumerate() {
         let at = (number * PIECE_BYTES) as u64;
         disk.read_at(at, &mut piece[..bytes]).map_err(ImageError::Write)?;
-        if crc32c::crc32c(&piece[..bytes]) != sum {
+        if sum_of(&piece[..bytes]) != sum {
             return Err(ImageError::Damaged(at));
         }
     }
