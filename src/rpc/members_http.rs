@@ -293,13 +293,13 @@ impl MembersClient {
             Ok(response) => response,
             Err(error) => return Health::Unreachable(chain(&error)),
         };
-        let body: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         // The value is a string or a boolean, depending on the etcd version.
         let healthy = body.get("health").is_some_and(|value| *value == true || *value == "true");
         if healthy && response.status.is_success() {
             return Health::Healthy;
         }
-        let reason = body.get("reason").and_then(serde_json::Value::as_str);
+        let reason = body.get("reason").and_then(Value::as_str);
         Health::Unhealthy(reason.unwrap_or_default().to_owned())
     }
 
