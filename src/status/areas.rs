@@ -63,8 +63,10 @@ impl Area {
 }
 
 pub(crate) fn units(states: &BTreeMap<String, UnitState>) -> Area {
-    let failed: Vec<_> =
-        states.iter().filter(|(_, state)| state.active == "failed").map(|(name, _)| name).collect();
+    // The scope of a login that has broken off stays until the next boot.
+    let is_login = |name: &str| base::glob::matches("session-*.scope", name);
+    let failed = states.iter().filter(|(name, state)| state.active == "failed" && !is_login(name));
+    let failed: Vec<_> = failed.map(|(name, _)| name).collect();
     let mut area = Area::new("units", format!("{} have failed on this machine", failed.len()));
     for name in failed {
         area.problem(format!("{name} has failed"), format!("systemctl status '{name}'"));
