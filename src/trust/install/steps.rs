@@ -36,8 +36,6 @@ const CONFIG: &str = "/run/corebox-install/config";
 
 /// Time from the switch to a login. It covers the return of the old system.
 const SWITCH_TIMEOUT: Duration = Duration::from_mins(15);
-/// Time after which an old system that has got the order to switch no longer answers.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a second card and a slow disk to appear.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for the writing, and that for the boot from the disk.
@@ -151,21 +149,27 @@ impl Steps<'_> {
             let asked = Instant::now();
             match server.login.run("# step: greet", &[]).await {
                 Ok(_) => return Ok(()),
-                Err(Failure::OtherHostKey) if was_down => {
-                    return Err(InstallError::Returned(server.name.clone()).into());
-                }
-                Err(Failure::OtherHostKey)
-                    if switched.is_err() && started.elapsed() > STOP_TIMEOUT =>
-                {
-                    return Err(no_switch(server, &"the connection has broken"));
-                }
-                Err(Failure::OtherHostKey) if started.elapsed() > SWITCH_TIMEOUT / 3 => {
-                    return Err(no_switch(server, &"the old system does not stop"));
+                Err(Failure::OtherHostKey) => {
+                    // A busy system loses connections, and may yet stop.
+                    let is_early = started.elapsed() < SWITCH_TIMEOUT / 3;
+                    let is_in_doubt = is_early && (was_down || switched.is_err());
+                    let is_switching = if is_in_doubt { is_switching(old).await } else { None };
+
+                    match is_switching {
+                        Some(false) | None if was_down => {
+                            return Err(InstallError::Returned(server.name.clone()).into());
+                        }
+                        Some(false) => return Err(no_switch(server, &"the connection has broken")),
+                        None if !is_early => {
+                            return Err(no_switch(server, &"the old system does not stop"));
+                        }
+                        Some(true) | None => {}
+                    }
                 }
                 Err(why) if started.elapsed() > SWITCH_TIMEOUT => {
                     return Err(no_proof(server, &why));
                 }
-                Err(why) => was_down |= why != Failure::OtherHostKey,
+                Err(_) => was_down = true,
             }
             pause_after(asked).await;
         }
@@ -370,6 +374,12 @@ async fn state(login: &Login) -> std::result::Result<State, Failure> {
         Some(("joined", id)) => State::Joined(id.to_owned()),
         Some(_) | None => State::Writing,
     })
+}
+
+/// Returns `true` if an old system has got the order to switch in this boot; `None` if it does not answer.
+async fn is_switching(old: &Login) -> Option<bool> {
+    let script = "# step: greet\n[ ! -e /run/corebox-switching ] || echo @@switching";
+    Some(old.run(script, &[]).await.ok()?.contains("@@switching"))
 }
 
 /// Waits about as long as the last call has taken, so that logins do not starve a slow server.

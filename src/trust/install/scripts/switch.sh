@@ -3,6 +3,10 @@
 # Loads the kernel and the initrd in a directory with these options, removes the directory, and stops the system for them.
 set -eu
 trap '' HUP PIPE
+# A client whose connection breaks asks for this file.
+: > /run/corebox-switching
+trap '[ $? = 0 ] || rm /run/corebox-switching' EXIT
+
 cd "$1"
 chmod 700 corebox
 cat oem.cpio >> corebox-pxe.initrd
