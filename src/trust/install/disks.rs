@@ -276,6 +276,12 @@ fn check_others(erased: &[Device], kept: &[Device]) -> Result<Vec<String>, Refus
         if shares(disk, &of_any) {
             notes.push(format!("/dev/{name} keeps its data, and loses its mirror"));
         }
+        let mounts = disk.all().into_iter().map(|it| it.text("mountpoint"));
+        for path in mounts.filter(|path| path.starts_with('/')) {
+            notes.push(format!(
+                "/dev/{name} is no longer mounted at {path}, unless the config has a unit for that"
+            ));
+        }
     }
     if erased[1..].iter().any(|disk| shares(disk, &erased[0].uuids(|_| true))) {
         notes.push("the new system has no mirror: it is on one disk".to_owned());

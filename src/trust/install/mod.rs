@@ -10,6 +10,7 @@
 //!
 //! **Not here:** the writing of a disk (`coreos-install`), and the system in memory (`init`).
 
+mod admission;
 mod disks;
 mod login;
 mod network;
@@ -28,7 +29,7 @@ use futures_util::future::join_all;
 use crate::error::{CommandError, Result, invalid};
 use crate::install::plan::{Cluster, Host};
 use crate::install::release::Release;
-use crate::install::server::{Server, Stage};
+use crate::install::server::Server;
 use crate::install::steps::Steps;
 use crate::rotation::Owner;
 use crate::store::Store;
@@ -140,6 +141,8 @@ impl Owner<'_> {
             );
         }
         check_together(&servers)?;
+        let running = Box::pin(self.running_store(&cluster, &servers)).await;
+        Box::pin(admission::check(&self.folder, running.as_ref(), &servers)).await?;
 
         for server in &servers {
             self.output.line(server.description());
@@ -150,13 +153,10 @@ impl Owner<'_> {
         if request.only_plans {
             return Ok(());
         }
-        let erases =
-            servers.iter().any(|server| matches!(server.stage, Stage::Old(_) | Stage::InMemory));
-        if erases && !confirm(self.output) {
+        if servers.iter().any(Server::is_to_be_erased) && !confirm(self.output) {
             return Err(CommandError::NotAgreed("corebox machine install --yes"));
         }
 
-        let is_running = Box::pin(self.is_running(&cluster, &servers)).await;
         let output = RefCell::new(&mut *self.output);
         let steps = Steps {
             request,
@@ -164,7 +164,7 @@ impl Owner<'_> {
             release: &release,
             folder: &self.folder,
             servers: &servers,
-            is_running,
+            is_running: running.is_some(),
             output,
         };
         let installed = Box::pin(steps.run()).await;
@@ -172,15 +172,16 @@ impl Owner<'_> {
         installed.and(reached)
     }
 
-    /// Returns `true` if members that are not among the servers have a quorum.
-    async fn is_running(&self, cluster: &Cluster, servers: &[Server]) -> bool {
+    /// Returns the store, if members that are not among the servers have a quorum.
+    async fn running_store(&self, cluster: &Cluster, servers: &[Server]) -> Option<Store> {
         let is_named = |host: &Host| servers.iter().any(|it| it.entry() == Some(&host.name));
-        let read = async {
-            let context = self.contexts.open(self.name).ok()?;
-            let store = Store::new(context.tls(), context.members.urls()).ok()?;
-            store.read::<ClusterIdentity>(IDENTITY).await.ok()
-        };
-        !cluster.listed.iter().all(is_named) && read.await.is_some()
+        if cluster.listed.iter().all(is_named) {
+            return None;
+        }
+
+        let context = self.contexts.open(self.name).ok()?;
+        let store = Store::new(context.tls(), context.members.urls()).ok()?;
+        store.read::<ClusterIdentity>(IDENTITY).await.is_ok().then_some(store)
     }
 
     /// Gives the context the public address of each member whose listed one this computer does not reach.

@@ -142,7 +142,9 @@ pub(super) fn read(survey: &Survey) -> Result<Network, Refusal> {
                 return Err(format!("its uplink {name} cannot be kept: {why}"));
             }
             Err(_) if OF_CONTAINERS.iter().any(|start| name.starts_with(start)) => {}
-            Err(why) => network.lines.push(format!("{name} is left out: {why}")),
+            Err(why) => network
+                .lines
+                .push(format!("{name} is left out: {why}; it has {}", description(link))),
         }
     }
     if !network.addresses.iter().any(IpAddr::is_ipv4) {

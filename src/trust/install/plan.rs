@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::error::{CommandError, Result, invalid};
-use crate::founding::{self, Folder, MemberFile};
+use crate::founding::{Folder, MemberFile};
 use crate::install::disks::{self, DiskMark};
 use crate::install::survey::{Refusal, Survey};
 use crate::install::{Request, network};
@@ -64,6 +64,12 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) async fn read(folder: &Folder, request: &Request) -> Result<Self> {
+        if !folder.member().exists() {
+            return invalid(format!(
+                "there is no `{}`; name the cluster's directory with `--directory`",
+                folder.member().display()
+            ));
+        }
         let MemberFile { config, .. } = MemberFile::read(&folder.member())?;
         let Membership::Member(Members { hosts, .. }) = &config.coreos.membership else {
             return invalid(format!(
@@ -74,9 +80,6 @@ impl Cluster {
         if let Some(typed) = request.member.as_ref().filter(|typed| member_url(typed).is_none()) {
             return invalid(format!("`{typed}` is not an address or a name"));
         }
-
-        // A worker must not find out after its disk is erased.
-        founding::read(&folder.worker())?;
 
         let seed = config.write_files.iter().find(|file| file.path == SEED);
         let seed: SettingsCopy =
@@ -95,6 +98,19 @@ impl Cluster {
         let named = listed.pop_if(|_| request.member.is_some());
         let finds_addresses = config.coreos.address == "auto";
         Ok(Self { listed, named, authorities: folder.authorities()?, ssh_keys, finds_addresses })
+    }
+
+    /// Returns the signs of a slip in `--member`, for a server that is known by these addresses.
+    fn notes_on_named(&self, known: &[IpAddr]) -> Vec<String> {
+        let Some(Host { name, addresses }) = &self.named else { return Vec::new() };
+        let mut notes = Vec::new();
+        if self.listed.iter().all(|it| it.name != *name) {
+            notes.push(format!("{name} is not listed, so it is a spare until a member is missing"));
+        }
+        if !addresses.is_empty() && !addresses.iter().any(|ip| known.contains(ip)) {
+            notes.push(format!("{name} is none of its addresses, so a NAT must lead from there"));
+        }
+        notes
     }
 
     /// Returns the entry of a server with these addresses, which `ssh` reaches as `reached`.
@@ -183,6 +199,8 @@ impl Plan {
         lines.extend(choice.kept.iter().map(|disk| format!("keeps    {}", disk.description())));
         lines.extend(network.lines.iter().map(|line| format!("network  {line}")));
         lines.extend(choice.notes.iter().map(|note| format!("note     {note}")));
+        let known = [&*network.addresses, &reached.addresses].concat();
+        lines.extend(cluster.notes_on_named(&known).iter().map(|note| format!("note     {note}")));
         if let Some(ip) =
             reached.ipv4().filter(|ip| is_public(*ip) && !network.addresses.contains(ip))
         {
@@ -295,6 +313,17 @@ mod tests {
                 (entry, conf)
             );
         }
+    }
+
+    #[test]
+    fn plan_names_a_member_address_that_is_neither_listed_nor_its_own() {
+        let notes = |named| {
+            let (listed, named) = (vec![host("203.0.113.11")], Some(host(named)));
+            let cluster = Cluster { listed, named, ..Cluster::default() };
+            let plan = Plan::of(&with(&[]), host("203.0.113.11"), &cluster, &Request::default());
+            plan.unwrap().lines.iter().filter(|line| line.starts_with("note")).count()
+        };
+        assert_eq!(["203.0.113.11", "10.99.0.11", "203.0.113.41"].map(notes), [0, 1, 2]);
     }
 
     #[test]

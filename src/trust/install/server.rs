@@ -133,6 +133,11 @@ impl Server {
         Ok(Self { name, boot, stage, record: Record { host_key, plan }, login })
     }
 
+    /// Returns `true` if its disks are still to be erased.
+    pub(super) fn is_to_be_erased(&self) -> bool {
+        matches!(self.stage, Stage::Old(_) | Stage::InMemory)
+    }
+
     /// Returns its name among the members.
     pub(super) fn entry(&self) -> Option<&String> {
         self.record.plan.entry.as_ref()
@@ -181,6 +186,7 @@ impl Record {
 /// Returns the path of a record. The user is no part of its name, since the new system has another one.
 fn record_path(folder: &Folder, typed: &str) -> PathBuf {
     let host = typed.trim_start_matches("ssh://").rsplit('@').next().unwrap_or_default();
+    let host = host.strip_suffix(":22").filter(|_| typed.starts_with("ssh://")).unwrap_or(host);
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
     folder.0.join("servers").join(format!("{}.json", host.replace(|letter| !is_plain(letter), "_")))
 }

@@ -108,7 +108,7 @@ fn rewrite(path: &Path, seed: &SettingsCopy) -> Result<()> {
     }
 }
 
-fn parsed(text: &str) -> Option<CloudConfig> {
+pub(crate) fn parsed(text: &str) -> Option<CloudConfig> {
     CloudConfig::parse(&cloud_config_in(text)).ok()
 }
 

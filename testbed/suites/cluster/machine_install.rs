@@ -86,6 +86,15 @@ fn only_a_survey_runs_without_consent() {
     let plan = operator.run(&format!("{INSTALL} --plan")).unwrap();
     assert!(plan.contains("the member 127.0.0.1") && plan.contains("ERASES   /dev/vda"), "{plan}");
 
+    operator
+        .run("corebox cluster new other --members 192.0.2.1; corebox context use shop")
+        .unwrap();
+    let as_worker = |slip: &str| {
+        format!(
+            "mkdir -p far; cp -r shop far; sed -i s/127.0.0.1/127.0.0.9/ far/shop/member.yml
+            {slip} far/shop/worker.yml; {INSTALL} --yes --directory far/shop"
+        )
+    };
     for (script, words) in [
         (INSTALL.to_owned(), "--yes"),
         (format!("{INSTALL} --yes root@alias"), "named twice"),
@@ -94,6 +103,8 @@ fn only_a_survey_runs_without_consent() {
             format!("ssh-keygen -q -N '' -t ecdsa -f .ssh/other; KEY=other {INSTALL} --yes"),
             "offers no key",
         ),
+        (as_worker(": >"), "no valid section `join`"),
+        (as_worker("cp other/worker.yml"), "a token of another cluster"),
         (format!("echo >> release/vmlinuz; {INSTALL} --yes"), "does not have its sum"),
     ] {
         let why = operator.refused(&script).unwrap();
