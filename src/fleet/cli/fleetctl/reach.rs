@@ -60,7 +60,9 @@ fn reach(port: Opening, open: Option<&[Opening]>) -> String {
         return format!("  everybody reaches {port}");
     };
 
-    let wider = listed(&[open, &[port]].concat());
+    // The command refuses sources for a port that it opens to everybody.
+    let others = open.iter().copied().filter(|it| !port.covers(it));
+    let wider = listed(&others.chain([port]).collect::<Vec<_>>());
     format!(
         "  only the cluster{sources} and its private network reach {port}; \
          `corebox cluster set firewall='{wider}'` opens it to everybody"
@@ -87,6 +89,7 @@ mod tests {
 
         assert_eq!([of(25), of(443)], ["  everybody reaches 25", "  everybody reaches 443"]);
         assert!(of(5432).starts_with("  only the cluster, 192.0.2.0/24 and"), "{}", of(5432));
+        assert!(of(5432).contains("firewall='25,5432'"), "{}", of(5432));
         assert!(of(6379).contains("firewall='25,5432 from 192.0.2.0/24,6379'"), "{}", of(6379));
     }
 }
