@@ -181,12 +181,20 @@ fn has_own_tunnel(lease: &Attributes, node: Node<'_>) -> bool {
 /// Returns `true` for a lease with the public address of this node, or with its id and its last subnet.
 fn is_by_address(subnets: &Subnets, lease: &Attributes, node: Node<'_>) -> bool {
     let me = node.attributes;
-    let same_address = (me.public_ip.is_some() && me.public_ip == lease.public_ip)
-        || (me.public_ip.is_none()
-            && me.public_ipv6.is_some()
-            && me.public_ipv6 == lease.public_ipv6);
     let same_machine = me.machine_id.is_some() && me.machine_id == lease.machine_id;
-    same_address || (same_machine && node.previous == Some(*subnets))
+    has_same_address(me, lease) || (same_machine && node.previous == Some(*subnets))
+}
+
+/// Returns `true` for the lease of a machine with another id and another address.
+pub(super) fn is_of_another_machine(me: &Attributes, lease: &Attributes) -> bool {
+    lease.machine_id.is_some() && lease.machine_id != me.machine_id && !has_same_address(me, lease)
+}
+
+fn has_same_address(me: &Attributes, lease: &Attributes) -> bool {
+    match me.public_ip {
+        Some(_) => me.public_ip == lease.public_ip,
+        None => me.public_ipv6.is_some() && me.public_ipv6 == lease.public_ipv6,
+    }
 }
 
 fn address_of(attributes: &Attributes) -> String {

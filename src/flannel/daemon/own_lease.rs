@@ -72,6 +72,11 @@ impl OwnLease {
         {
             return Subnet::Kept;
         }
+        // A restored backup can have this subnet for another machine, which may still run containers in it.
+        if acquire::is_of_another_machine(own, &found) {
+            tracing::warn!(%subnets, "the store has this subnet for another machine; asking for another one");
+            return Subnet::Lost;
+        }
         if let Some(rival) = found.machine_id.filter(|id| Some(id) == acquired.taken_from.as_ref())
         {
             memory.rivals.insert(rival);

@@ -235,6 +235,22 @@ async fn machine_keeps_its_subnet_from_another_with_its_address() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn machine_leaves_a_subnet_that_a_restored_backup_has_for_another() {
+    let cluster = Cluster::pair(r#"{"Type":"host-gw"}"#).await;
+    let (drawn, former) = (cluster.subnet_of(1).await, "10.42.200.0-24");
+
+    for (subnet, ip, id) in [(former, "192.0.2.1", "former"), (&*drawn, "192.0.2.7", "machine-7")] {
+        let lease = format!(r#"{{"PublicIP":"{ip}","BackendType":"host-gw","MachineID":"{id}"}}"#);
+        cluster.keys.put(&format!("{PREFIX}/subnets/{subnet}"), Write::set(lease)).await.unwrap();
+    }
+    settle().await;
+
+    assert_eq!(cluster.subnet_of(7).await, drawn);
+    assert_eq!(cluster.subnet_of(1).await, former);
+    cluster.is_connected(3).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn udp_daemon_knows_the_nodes_of_all_subnets() {
     let mut cluster = Cluster::new(r#"{"Network":"10.42.0.0/16"}"#).await;
     cluster.start(1, 1);
