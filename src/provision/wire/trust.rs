@@ -9,7 +9,7 @@ use super::cloud_config::tls_secret::TlsSecret;
 use base::cli::context::{CLIENT_PORT, Members, member_url};
 use base::url::{Origin, Url};
 use base::yaml::Node;
-use rpc::wire::firewall::{OPENINGS_MAX, Opening};
+use rpc::wire::firewall::{OPENINGS_MAX, Opening, check_sources};
 use rpc::wire::trust::Token;
 
 /// File with the [`AgentSettings`].
@@ -114,6 +114,13 @@ pub(super) fn firewall(
         ));
     }
     Some(open)
+}
+
+/// Warns about sources in the section `firewall` that limit nothing.
+pub(super) fn futile_sources(written: &Node, open: Option<&[Opening]>) -> Option<Finding> {
+    let section = written.get("coreos")?.entry("firewall")?;
+    let why = check_sources(open?, &[]).err()?;
+    Some(Finding::warning(section.line, why.to_string()))
 }
 
 /// Reads the way to the members. With one missing, the others would found another cluster.
@@ -248,5 +255,14 @@ mod tests {
             "{findings}"
         );
         assert_eq!([read("").0, read(" [22]").0], [Some(Vec::new()), Some(Vec::new())]);
+    }
+
+    #[test]
+    fn sources_that_limit_nothing_get_a_warning() {
+        let warns = |entry: &str| {
+            let read = CloudConfig::read(&format!("coreos:\n  firewall: {{open: [{entry}]}}\n"));
+            format!("{:?}", read.unwrap().fitted.structure).contains("has no effect")
+        };
+        assert_eq!(["22 from 192.0.2.7", "25 from 192.0.2.7"].map(warns), [true, false]);
     }
 }

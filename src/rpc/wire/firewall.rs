@@ -11,6 +11,17 @@ use serde::{Deserialize, Serialize};
 pub const OPENINGS_MAX: usize = 64;
 /// Ports that are always open, for vulcand or for a container that publishes them.
 pub const WEB_PORTS: [Opening; 2] = [Opening::tcp(80), Opening::tcp(443)];
+/// The store, which demands certificates, WireGuard and DHCP. A machine needs them before anybody knows it.
+pub const JOINING_PORTS: [Opening; 6] = [
+    Opening::tcp(2379),
+    Opening::tcp(2380),
+    Opening::udp(51_820),
+    Opening::udp(51_821),
+    Opening::udp(68),
+    Opening::udp(546),
+];
+/// Port of sshd, unless a machine has others.
+pub const SSH_PORT: u16 = 22;
 
 /// Ports that a firewall lets through, such as `2222` or `8000-8099/udp from 192.0.2.0/24`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -27,6 +38,11 @@ pub struct Opening {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{}` is not a port such as `5432`, `53/udp` or `8000-8099 from 192.0.2.0/24`", .0.escape_debug())]
 pub struct BadOpening(String);
+
+/// Opening with sources for a port that everybody reaches anyway. Its owner would think that it is closed to others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` has no effect, since that port is open to everybody")]
+pub struct FutileSources(Opening);
 
 impl Opening {
     /// Returns one port of TCP for all sources.
@@ -100,6 +116,16 @@ pub fn listed(openings: &[Opening]) -> String {
     openings.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
+/// Checks that the sources of each opening have an effect. `further` are open to all, beside the system's own ports.
+pub fn check_sources(open: &[Opening], further: &[Opening]) -> Result<(), FutileSources> {
+    let always = [&[Opening::tcp(SSH_PORT)][..], &WEB_PORTS, &JOINING_PORTS, further].concat();
+    let for_all = || always.iter().chain(open).filter(|it| it.from.is_none());
+
+    let mut limited = open.iter().filter(|entry| entry.from.is_some());
+    let futile = limited.find(|entry| for_all().any(|it| it.covers(entry)));
+    futile.map_or(Ok(()), |entry| Err(FutileSources(*entry)))
+}
+
 /// Wish of a cluster for the firewalls of its machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -140,6 +166,20 @@ mod tests {
         for slip in ["", "0", "65536", "9-8", "80:80", "ssh", "1/sctp", "1 from", "1 from a", "1 2"]
         {
             assert!(slip.parse::<Opening>().is_err(), "{slip}");
+        }
+    }
+
+    #[test]
+    fn sources_are_refused_for_a_port_that_everybody_reaches() {
+        let is_taken = |list: &str| {
+            let open: Vec<_> = list.split(',').map(|it| it.parse().unwrap()).collect();
+            check_sources(&open, &[]).is_ok()
+        };
+        for list in ["22", "1-65535 from 10.0.0.0/8", "443/udp from 192.0.2.7"] {
+            assert!(is_taken(list), "{list}");
+        }
+        for list in ["22 from 192.0.2.7", "2379 from 192.0.2.7", "20-30,25 from 192.0.2.7"] {
+            assert!(!is_taken(list), "{list}");
         }
     }
 

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use base::interfaces::{Link, LinkAddress, is_private};
-use rpc::wire::firewall::{Opening, WEB_PORTS};
+use rpc::wire::firewall::{JOINING_PORTS, Opening, SSH_PORT, WEB_PORTS};
 
 /// Script that removes the table, also if there is none.
 pub(super) const REMOVAL: &str = "table inet corebox\ndelete table inet corebox\n";
@@ -17,15 +17,6 @@ pub(super) const REMOVAL: &str = "table inet corebox\ndelete table inet corebox\
 /// Devices of containers and of their network.
 const OWN_DEVICES: [&str; 9] =
     ["lo", "docker*", "br-*", "flannel*", "cni*", "veth*", "rkt*", "cali*", "cilium*"];
-/// The store, which demands certificates, WireGuard and DHCP. A machine needs them before anybody knows it.
-const JOINING: [Opening; 6] = [
-    Opening::tcp(2379),
-    Opening::tcp(2380),
-    Opening::udp(51_820),
-    Opening::udp(51_821),
-    Opening::udp(68),
-    Opening::udp(546),
-];
 /// vulcand's own port. With ACME it would serve the sites without TLS.
 pub(super) const PLAIN_HTTP: Opening = Opening::tcp(8181);
 const APISERVER: Opening = Opening::tcp(6443);
@@ -58,10 +49,10 @@ impl Services {
             .ssh_ports
             .iter()
             .copied()
-            .chain(self.ssh_ports.is_empty().then_some(22))
+            .chain(self.ssh_ports.is_empty().then_some(SSH_PORT))
             .map(Opening::tcp);
         ssh.chain(WEB_PORTS)
-            .chain(JOINING)
+            .chain(JOINING_PORTS)
             .chain(self.has_kubernetes.then_some(APISERVER))
             .collect()
     }

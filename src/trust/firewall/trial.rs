@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::error::{CommandError, Result, invalid};
-use crate::firewall::rules::{PLAIN_HTTP, Services};
+use crate::firewall::rules::PLAIN_HTTP;
 use crate::firewall::warden::TRIAL_TIME;
 use crate::machines::{self, Machine};
 use crate::settings::{self, Draft, some_of};
@@ -11,7 +11,7 @@ use crate::store::Store;
 use base::cli::output::Output;
 use base::exit::chain;
 use rpc::document;
-use rpc::wire::firewall::{Firewall, FirewallSetting, Opening};
+use rpc::wire::firewall::{Firewall, FirewallSetting, Opening, check_sources};
 use rpc::wire::prefixes::ISSUERS;
 use rpc::wire::settings::{FIREWALL, Settings};
 
@@ -19,23 +19,10 @@ use rpc::wire::settings::{FIREWALL, Settings};
 pub(crate) async fn closing(store: &Store, open: &[Opening]) -> Result<Vec<String>> {
     let has_acme = !document::list(&store.keys, ISSUERS).await?.is_empty();
     let plain_http = Vec::from_iter((!has_acme).then_some(PLAIN_HTTP));
-    check_sources(open, &[Services::default().ports(), plain_http.clone()].concat())?;
+    check_sources(open, &plain_http)
+        .or_else(|why| invalid(format!("{why}; nothing is changed")))?;
 
     Ok(closed_on(&machines::list(store).await?, &[open, &plain_http].concat()))
-}
-
-/// Refuses sources for a port that everybody reaches anyway, since the owner would think that it is closed to others.
-fn check_sources(open: &[Opening], always_open: &[Opening]) -> Result<()> {
-    let is_futile = |entry: &&Opening| {
-        let for_all = open.iter().filter(|it| it.from.is_none());
-        entry.from.is_some() && always_open.iter().chain(for_all).any(|it| it.covers(entry))
-    };
-    match open.iter().find(is_futile) {
-        Some(entry) => invalid(format!(
-            "`{entry}` has no effect, since that port is open to everybody; nothing is changed"
-        )),
-        None => Ok(()),
-    }
 }
 
 fn closed_on(machines: &[Machine], open: &[Opening]) -> Vec<String> {
@@ -105,20 +92,6 @@ pub(crate) async fn conclude(
 mod tests {
     use super::*;
     use rpc::wire::report::MachineState;
-
-    #[test]
-    fn sources_are_refused_for_a_port_that_everybody_reaches() {
-        let is_taken = |list: &str| {
-            let open: Vec<_> = list.split(',').map(|it| it.parse().unwrap()).collect();
-            check_sources(&open, &Services::default().ports()).is_ok()
-        };
-        for list in ["22", "1-65535 from 10.0.0.0/8", "443/udp from 192.0.2.7"] {
-            assert!(is_taken(list), "{list}");
-        }
-        for list in ["22 from 192.0.2.7", "2379 from 192.0.2.7", "20-30,25 from 192.0.2.7"] {
-            assert!(!is_taken(list), "{list}");
-        }
-    }
 
     #[test]
     fn only_ports_that_were_open_and_have_a_listener_are_named() {

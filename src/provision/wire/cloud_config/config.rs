@@ -231,6 +231,7 @@ impl CloudConfig {
         let mut undecodable: Vec<_> = refusal.into_iter().chain(mistake).collect();
         undecodable.extend(trust::needless_keys(&tree));
         let firewall = trust::firewall(&tree, &fitted.tree, &mut undecodable);
+        fitted.structure.extend(trust::futile_sources(&tree, firewall.as_deref()));
         let tree = &fitted.tree;
         let files = elements(tree, "write_files").iter();
         let mut section = tree.get("coreos").map(|node| coreos(node, &mut undecodable));
