@@ -214,9 +214,7 @@ impl Trust {
                 "the token is unknown, has expired, or is revoked"
             });
         }
-        if record.uses.is_some_and(|uses| record.used_by.len() >= uses)
-            && !record.used_by.contains(id)
-        {
+        if !record.has_uses_for(1) && !record.used_by.contains(id) {
             return refused("the token is spent: as many machines as it allows have joined");
         }
         Ok(record)

@@ -206,6 +206,13 @@ pub struct TokenRecord {
     pub metadata: BTreeMap<String, String>,
 }
 
+impl TokenRecord {
+    /// Returns `true` if so many more machines may join.
+    pub fn has_uses_for(&self, machines: usize) -> bool {
+        self.uses.is_none_or(|uses| self.used_by.len() + machines <= uses)
+    }
+}
+
 /// Record of a worker or a person. A certificate without a record is valid, since the store may be from a
 /// backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

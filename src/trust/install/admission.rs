@@ -54,8 +54,7 @@ async fn check_token(folder: &Folder, store: Option<&Store>, workers: usize) -> 
 /// Returns `true` if so many more machines may join by a token with this record.
 fn admits(record: Option<TokenRecord>, token: &Token, keys: &MemberKeys, machines: usize) -> bool {
     let Some(record) = record else { return token.text() == keys.first_token };
-    record.hash == token.hash(&keys.token_salt)
-        && record.uses.is_none_or(|uses| record.used_by.len() + machines <= uses)
+    record.hash == token.hash(&keys.token_salt) && record.has_uses_for(machines)
 }
 
 /// Refuses a server whose place among the members is that of one that runs.
