@@ -10,6 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::wire::keys_v2::Event;
 use crate::wire::report::Report;
 use crate::wire::trust::REPORTS;
 use base::exit::chain;
@@ -218,11 +219,10 @@ impl MembersClient {
 
     /// Returns the public addresses that the members' machines report, by the IDs of the members. Needs no quorum.
     pub async fn public_addresses(&self, endpoints: &[Url]) -> BTreeMap<String, IpAddr> {
-        let listing = self.first::<Value>(endpoints, &format!("/v2/keys{REPORTS}")).await;
-        let listing = listing.unwrap_or_default();
-        let values = listing["node"]["nodes"].as_array().into_iter().flatten();
+        let listing = self.first::<Event>(endpoints, &format!("/v2/keys{REPORTS}")).await;
+        let keys = listing.ok().and_then(|event| event.node).unwrap_or_default().nodes;
         let reports =
-            values.filter_map(|key| serde_json::from_str::<Report>(key["value"].as_str()?).ok());
+            keys.into_iter().filter_map(|key| serde_json::from_str::<Report>(&key.value?).ok());
 
         // The store lets no worker claim the secret.
         let of_member = |report: Report| {
@@ -381,7 +381,7 @@ mod tests {
         let answers = [
             json!({"members": (["1", "2", "3"].map(member))}),
             member("1"),
-            json!({"node": {"nodes": [report("2", true), report("3", false)]}}),
+            json!({"action": "get", "node": {"nodes": [report("2", true), report("3", false)]}}),
         ];
         let (net, tasks) = (MemoryNet::default(), Tasks::default());
         let replies = answers.map(|answer| Reply::ok(&answer.to_string())).into();
