@@ -19,6 +19,7 @@ mod release;
 mod server;
 mod steps;
 mod survey;
+mod switch;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -15,6 +15,7 @@ use crate::install::plan::Cluster;
 use crate::install::release::{IMAGE, INITRD, PROGRAM, Part, Release};
 use crate::install::server::{POLL_INTERVAL, Server, Stage};
 use crate::install::survey::{self, Survey, UNPROVED};
+use crate::install::switch::{self, Setback, Wait};
 use crate::install::{InstallError, Request, disks, first_failure};
 use base::cli::environment;
 use base::cli::output::Output;
@@ -34,8 +35,6 @@ const STAGE: &str = "/var/lib/corebox-install";
 /// Place of the cluster's config. It is in memory, and comes only after the proof.
 const CONFIG: &str = "/run/corebox-install/config";
 
-/// Time from the switch to a login. It covers the return of the old system.
-const SWITCH_TIMEOUT: Duration = Duration::from_mins(15);
 /// Time for a second card and a slow disk to appear.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for the writing, and that for the boot from the disk.
@@ -144,32 +143,31 @@ impl Steps<'_> {
             return Err(no_switch(server, &format_args!("kexec has failed: {why}")));
         }
 
-        let (started, mut was_down) = (Instant::now(), false);
+        let (started, mut wait) = (Instant::now(), Wait::new(switched.is_ok()));
         loop {
             let asked = Instant::now();
             match server.login.run("# step: greet", &[]).await {
                 Ok(_) => return Ok(()),
                 Err(Failure::OtherHostKey) => {
-                    // A busy system loses connections, and may yet stop.
-                    let is_early = started.elapsed() < SWITCH_TIMEOUT / 3;
-                    let is_in_doubt = is_early && (was_down || switched.is_err());
-                    let is_switching = if is_in_doubt { is_switching(old).await } else { None };
-
-                    match is_switching {
-                        Some(false) | None if was_down => {
+                    let waited = started.elapsed();
+                    let mark = if wait.is_in_doubt(waited) { has_mark(old).await } else { None };
+                    match wait.setback(waited, mark) {
+                        Some(Setback::Returned) => {
                             return Err(InstallError::Returned(server.name.clone()).into());
                         }
-                        Some(false) => return Err(no_switch(server, &"the connection has broken")),
-                        None if !is_early => {
+                        Some(Setback::NotOrdered) => {
+                            return Err(no_switch(server, &"the connection has broken"));
+                        }
+                        Some(Setback::NotStopped) => {
                             return Err(no_switch(server, &"the old system does not stop"));
                         }
-                        Some(true) | None => {}
+                        None => {}
                     }
                 }
-                Err(why) if started.elapsed() > SWITCH_TIMEOUT => {
+                Err(why) if started.elapsed() > switch::TIMEOUT => {
                     return Err(no_proof(server, &why));
                 }
-                Err(_) => was_down = true,
+                Err(_) => wait.was_down = true,
             }
             pause_after(asked).await;
         }
@@ -377,7 +375,7 @@ async fn state(login: &Login) -> std::result::Result<State, Failure> {
 }
 
 /// Returns `true` if an old system has got the order to switch in this boot; `None` if it does not answer.
-async fn is_switching(old: &Login) -> Option<bool> {
+async fn has_mark(old: &Login) -> Option<bool> {
     let script = "# step: greet\n[ ! -e /run/corebox-switching ] || echo @@switching";
     Some(old.run(script, &[]).await.ok()?.contains("@@switching"))
 }
