@@ -3,6 +3,8 @@
 # beside it. $1 has apt's sources.
 set -eu
 
+# A failed run has left them.
+rm -rf --one-file-system tree disk.raw
 mmdebstrap --quiet --mode=root --variant=apt --dpkgopt=force-unsafe-io \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
     --include=linux-image-cloud-amd64,systemd-sysv,systemd-resolved,udev,dbus,openssh-server,iproute2,mdadm,efibootmgr,zstd \

@@ -22,7 +22,7 @@ pub(crate) enum Need {
     Drives,
     /// Virtual machines.
     Machines,
-    /// Boots by PXE, and drives of cloud-init.
+    /// Boots by PXE, drives of cloud-init, and the disk of a rented server.
     Platforms,
     /// Way from a lab to the internet.
     Gateway,
@@ -96,6 +96,7 @@ impl Need {
             Self::Platforms => &[
                 ("cloud-image-utils", "/usr/bin/cloud-localds"),
                 ("ipxe", "/usr/lib/ipxe/snponly.efi"),
+                ("fdisk", "/usr/sbin/sfdisk"),
             ],
             Self::Gateway => {
                 &[("slirp4netns", "/usr/bin/slirp4netns"), ("nftables", "/usr/sbin/nft")]
