@@ -21,6 +21,8 @@ use super::{THREE, manual, rolling};
 const LIMIT: Duration = Duration::from_mins(5);
 /// Timeout for a build, and for a step on emulated machines.
 const LONG_LIMIT: Duration = Duration::from_mins(30);
+/// Timeout for the installation of three servers that share two cores.
+const INSTALL_LIMIT: Duration = Duration::from_hours(1);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
 const CHANGES: [(&str, &str); 4] = [
@@ -155,7 +157,7 @@ impl Reader {
         for other in THREE.iter().filter(|number| !numbers.contains(number)) {
             script = script.replace(&format!("root@{} ", hoster::public(*other)), "");
         }
-        say(&self.site.operator.program(&script).run(self.limit).unwrap());
+        say(&self.site.operator.program(&script).run(INSTALL_LIMIT).unwrap());
     }
 
     fn start_docker(&self, number: u8) {
