@@ -2,6 +2,8 @@
 //!
 //! Each setting and each unit of the config itself wins.
 
+use std::net::Ipv4Addr;
+
 use super::cluster_tls::{self, file, set};
 use super::kubernetes::{STORES, start};
 use super::steps::{Step, UnitStep};
@@ -20,6 +22,8 @@ const PEER_PORT: u16 = 2380;
 const INITIAL_CLUSTER: &str = "ETCD_INITIAL_CLUSTER";
 /// Unit that keeps users and containers from the config.
 const HIDE_CONFIG: &str = "corebox-hide-config.service";
+/// Unit by which a machine behind NAT reaches itself at its public address.
+const OWN_ROUTE: &str = "corebox-own-address.service";
 const VULCAND: &str = "vulcand.service";
 /// Name of the drop-ins.
 const DROP_IN: &str = "15-cluster.conf";
@@ -56,6 +60,9 @@ pub(super) fn expand(config: &mut CloudConfig, hostname: &str, addresses: &Addre
             if *is_local { "FLANNELD_IFACE" } else { "FLANNELD_PUBLIC_IP" },
             &ip.to_string(),
         );
+        if !*is_local && units.iter().all(|unit| unit.name != OWN_ROUTE) {
+            units.insert(0, own_route(*ip));
+        }
     } else if !addresses.private_ipv4.is_empty() {
         set(fleet, "FLEET_PUBLIC_IP", &addresses.private_ipv4);
         set(flannel, "FLANNELD_IFACE", &addresses.private_ipv4);
@@ -136,6 +143,17 @@ pub(super) fn listed_hosts(store: &[Setting]) -> Vec<String> {
         .flat_map(|list| list.value.split(','))
         .filter_map(|entry| entry.split_once('=')?.1.trim().parse::<Url>().ok());
     urls.map(|url| url.origin.server_name().to_owned()).collect()
+}
+
+/// Many NATs return no packet to its sender, so the machine would take its own member and services for dead. A route
+/// leaves the interfaces as they are, from which other programs choose their addresses.
+fn own_route(ip: Ipv4Addr) -> Unit {
+    let content = format!(
+        "[Unit]\nDescription=Deliver packets for this machine's address behind NAT to itself\n\
+         [Service]\nType=oneshot\nExecStart=ip route replace local {ip} dev lo\n"
+    );
+    let (name, command) = (OWN_ROUTE.to_owned(), "start".to_owned());
+    Unit { name, command, content, runtime: true, ..Unit::default() }
 }
 
 fn with_drop_in(name: &str, content: &str) -> Unit {
@@ -268,7 +286,8 @@ mod tests {
             &Addresses { private_ipv4: "10.0.0.2".into(), ..Addresses::default() },
         );
 
-        let CoreOs { etcd2, fleet, flannel, .. } = config.coreos;
+        let CoreOs { etcd2, fleet, flannel, units, .. } = config.coreos;
+        assert!(units.iter().any(|unit| unit.content.contains("local 203.0.113.5 dev lo")));
         let with_it = [etcd2, fleet, flannel]
             .concat()
             .into_iter()

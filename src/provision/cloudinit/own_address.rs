@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt as _, join_all};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Machine;
@@ -12,7 +12,7 @@ use crate::environment::{OEM_FILE, OemInterfaces};
 use crate::wire::cloud_config::config::{CoreOs, OwnAddress};
 use crate::wire::cloud_config::substitute::Addresses;
 use crate::wire::trust::Membership;
-use base::interfaces::{Call, is_global, is_private, is_public};
+use base::interfaces::{Call, Interfaces as _, KernelInterfaces, is_global, is_private, is_public};
 use base::net::{Net as _, TokioNet};
 
 /// Time for a second card to get its address, or for DNS to answer.
@@ -41,8 +41,9 @@ impl Routes for KernelRoutes {
     }
 
     fn is_local(&self, ip: Ipv4Addr) -> bool {
-        // With `ip_nonlocal_bind` each address can be bound, but no route leads from it.
-        UdpSocket::bind((ip, 0)).and_then(|socket| socket.connect((ip, 9))).is_ok()
+        // A socket cannot tell, since the address of a NAT has a local route. The call never waits.
+        let addresses = KernelInterfaces.addresses().now_or_never().and_then(Result::ok);
+        addresses.unwrap_or_default().iter().any(|address| address.ip == ip)
     }
 
     fn source_for(&self, ip: Ipv4Addr) -> Option<Ipv4Addr> {

@@ -74,6 +74,11 @@ fn soak_firewall_shows_a_stranger_only_the_documented_ports() {
         operator.until("corebox status >&2", BOOT).unwrap();
     });
 
+    steps.step("the worker reaches itself at its public address", || {
+        let ssh = cluster.machine(WORKER).ssh();
+        ssh.run(&format!("nc -z -w 5 {} 22", hoster::public(WORKER))).unwrap();
+    });
+
     let container = steps.step("a container publishes a port", || {
         let start =
             format!("docker run -d --name db --restart always -p 6379:80 {}", registry::IMAGE);
