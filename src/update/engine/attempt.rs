@@ -217,6 +217,7 @@ impl Attempt<'_> {
         let keys = self.trusted_keys()?;
         self.status.send_modify(|status| {
             status.operation = Operation::UpdateAvailable;
+            status.failure.clear();
             if let Some(offer) = &offer {
                 status.version.clone_from(&offer.version);
                 status.size_bytes = i64::try_from(offer.size_bytes.get()).unwrap_or(i64::MAX);

@@ -221,6 +221,22 @@ async fn server_hears_each_step_of_an_update() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn update_ends_the_failure_of_an_earlier_check() {
+    let (old, new) = systems();
+    let mut machine = Machine::new(&old);
+    machine.offer("2.0.0", payload(&new, &[&old]));
+
+    // A scheduled check begins with the failure of the one before.
+    let scheduled = async |engine: &EngineHandle| {
+        engine.update(Order::default()).unwrap();
+        engine.status.send_modify(|status| status.failure = "no answer".to_owned());
+    };
+    let (status, _) = machine.session(scheduled).await;
+
+    assert_eq!((status.operation, &*status.failure), (Operation::UpdatedNeedReboot, ""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn extension_for_the_new_version_comes_first() {
     let (old, new) = systems();
     let mut machine = Machine::new(&old);
