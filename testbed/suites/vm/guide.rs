@@ -42,6 +42,9 @@ const PATIENCE: [(&str, &str); 6] = [
     ("interval: 5s", "interval: 30s, timeout: 30s, start_period: 15m"),
 ];
 const ACCOUNT: &str = "curl -sSf https://git.example/api/v1/users/owner";
+/// Check for three machines, and for no problem but the update server, which the reader starts later.
+const IS_WHOLE: &str = "corebox status | tee status | grep '3 in fleet' && \
+    ! grep -v 'update server does not answer' status | grep '^[a-z]*: '";
 
 struct Reader {
     site: Site,
@@ -281,7 +284,7 @@ fn follow(reader: &mut Reader, steps: &Steps) {
         reader.types();
         reader.site.operator.run(ACCOUNT).unwrap();
         reader.install(&[home], &installation);
-        reader.until("corebox status | grep '3 in fleet' && corebox status");
+        reader.until(IS_WHOLE);
         reader.measures("count(corebox_machine_present) == sum(corebox_machine_present)", 3);
     });
     assert_eq!(reader.blocks, []);
