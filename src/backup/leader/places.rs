@@ -140,14 +140,19 @@ fn remote(work: &Work<'_>, host: String, kind: Kind) -> Remote {
     Remote::new(work.store, Repository { host, kind, stack: work.stack.to_owned() })
 }
 
+/// Returns `false` for a worker, and for a machine that is retired or reinstalled: those have no report.
+async fn has_secret(work: &Work<'_>, machine: &str) -> Result<bool> {
+    let report = work.store.read::<Report>(&format!("{REPORTS}/{machine}")).await?;
+    Ok(report.is_some_and(|report| report.has_secret))
+}
+
 /// Asks all places, since the store may be older than they are. Updates the catalog, and returns those that answer.
 pub(super) async fn survey(work: &Work<'_>, state: &mut StackState) -> Result<Vec<Site>> {
     work.step("Asking the places");
     let mut remotes = BTreeMap::new();
     let machines = work.machines.lock().clone();
     for machine in machines.values().filter(|machine| !machine.is_worker) {
-        let report = work.store.read::<Report>(&format!("{REPORTS}/{}", machine.id)).await?;
-        if report.is_some_and(|report| report.has_secret) {
+        if has_secret(work, &machine.id).await? {
             remotes
                 .insert(machine.id.clone(), remote(work, machine.primary_ip.clone(), Kind::Disk));
         }
@@ -157,6 +162,14 @@ pub(super) async fn survey(work: &Work<'_>, state: &mut StackState) -> Result<Ve
         remotes.insert(S3.to_owned(), remote(work, work.own_address()?, Kind::S3));
     } else {
         catalog.places.remove(S3);
+    }
+
+    // A retired or reinstalled member does not return, so another one takes its place at once.
+    let absent = catalog.places.keys().filter(|id| !remotes.contains_key(*id));
+    for id in absent.cloned().collect::<Vec<_>>() {
+        if !has_secret(work, &id).await? {
+            catalog.places.remove(&id);
+        }
     }
 
     for place in catalog.places.values_mut() {
