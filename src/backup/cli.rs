@@ -17,7 +17,6 @@ use base::cli::output::Output;
 use base::cli::{BINARY, daemon, environment, runtime};
 use base::exit::{Exit, report};
 use base::host::{Host as _, Linux};
-use base::s3::SCHEME;
 use base::tasks::Tasks;
 use fleet::ssh::command::quoted;
 use fleet::wire::backups::Source;
@@ -67,15 +66,7 @@ pub fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
 async fn locate(stack: &str, from: &str, directory: &Path) -> Result<[(&'static str, String); 2]> {
     let source = Source::read(from, directory, environment::variable)?;
     let (shelf, key) = keys::find(&source, stack, None).await?;
-
-    let variable = |names: [&str; 2]| names.into_iter().find_map(|name| source.variables.get(name));
-    let region = variable(["AWS_REGION", "AWS_DEFAULT_REGION"]).map_or("us-east-1", |it| it);
-    let endpoint = variable(["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]).cloned();
-    let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-    let bucket = from.trim_start_matches(SCHEME).split('/').next().unwrap_or_default();
-
-    let path = shelf.name(&place::repository(stack));
-    let repository = format!("s3:{}/{bucket}/{path}", endpoint.trim_end_matches('/'));
+    let repository = shelf.for_restic(&place::repository(stack));
     Ok([("RESTIC_REPOSITORY", repository), ("RESTIC_PASSWORD", key.password(stack))])
 }
 

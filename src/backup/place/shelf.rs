@@ -79,6 +79,16 @@ impl Shelf {
         }
     }
 
+    /// Returns the address of a directory, as restic takes it.
+    pub(crate) fn for_restic(&self, directory: &str) -> String {
+        match self {
+            Self::Directory(_) => self.name(directory),
+            Self::Bucket(location) => {
+                format!("s3:{}/{}", location.bucket.url(), self.name(directory))
+            }
+        }
+    }
+
     /// Returns the reason why it takes no more data.
     pub(super) fn lack_of_room(&self) -> Option<String> {
         let Self::Directory(root) = self else { return None };

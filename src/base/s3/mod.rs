@@ -103,6 +103,7 @@ const CONTENT_MD5: &str = "content-md5";
 /// A bucket.
 #[derive(Debug)]
 pub struct Bucket {
+    url: String,
     requests: rusty_s3::Bucket,
     credentials: Credentials,
     http: HttpClient,
@@ -126,7 +127,17 @@ impl Bucket {
         }
         let url = endpoint.parse().map_err(|_| bad())?;
         let bucket = rusty_s3::Bucket::new(url, style, name.to_owned(), region);
-        Ok(Self { requests: bucket.map_err(|_| bad())?, credentials, http })
+        Ok(Self {
+            url: format!("{endpoint}{name}"),
+            requests: bucket.map_err(|_| bad())?,
+            credentials,
+            http,
+        })
+    }
+
+    /// Returns the store's URL, with the bucket's name as the first step of its path.
+    pub fn url(&self) -> &str {
+        &self.url
     }
 
     /// Sends a request to the signed address of an action, and again if the failure may pass.
