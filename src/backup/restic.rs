@@ -55,7 +55,9 @@ impl Restic {
             fs::read(&path).map_err(failed("read", &path))
         };
         let both = [read("client.pem")?, read("client-key.pem")?].join(&b'\n');
-        durable_file::replace(&identity, &both, Attributes::mode(0o600))?;
+        if !fs::read(&identity).is_ok_and(|present| present == both) {
+            durable_file::replace(&identity, &both, Attributes::mode(0o600))?;
+        }
 
         let program =
             Program::new("restic").args(["--cleanup-cache", "--stuck-request-timeout=2m"]);
