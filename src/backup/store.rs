@@ -65,8 +65,7 @@ impl Store {
 
     /// Reads a document. One that cannot be parsed counts as none.
     pub(crate) async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
-        let found = document::read(&*self.keys, path).await?;
-        Ok(found.and_then(|(text, _)| serde_json::from_str(&text).ok()))
+        Ok(document::parsed(&*self.keys, path).await?)
     }
 
     /// Reads the documents of a directory, by name.
@@ -74,10 +73,7 @@ impl Store {
         &self,
         path: &str,
     ) -> Result<BTreeMap<String, T>> {
-        let all = document::list(&*self.keys, path).await?.into_iter();
-        Ok(all
-            .filter_map(|(name, it)| Some((name, serde_json::from_str(&it.value?).ok()?)))
-            .collect())
+        Ok(document::all_parsed(&*self.keys, path).await?)
     }
 
     /// Writes a document. Returns the index of the write.

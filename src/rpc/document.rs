@@ -4,8 +4,10 @@
 //! [`KeysFailure::is_conflict`] it begins again.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::keys::{Delete, Expect, Keys, KeysFailure, Read, Write};
 use crate::wire::keys_v2::{Code, Node};
@@ -33,6 +35,42 @@ pub async fn list(keys: &dyn Keys, folder: &str) -> Result<BTreeMap<String, Node
     };
     let named = |node: Node| Some((node.key.rsplit_once('/')?.1.to_owned(), node));
     Ok(found.unwrap_or_default().nodes.into_iter().filter_map(named).collect())
+}
+
+/// Reads a document. One that cannot be parsed, such as that of a later version, counts as none.
+pub async fn parsed<T: DeserializeOwned>(
+    keys: &dyn Keys,
+    path: &str,
+) -> Result<Option<T>, KeysFailure> {
+    Ok(read(keys, path).await?.and_then(|(text, _)| serde_json::from_str(&text).ok()))
+}
+
+/// Reads the documents of a directory by their names, without those that cannot be parsed.
+pub async fn all_parsed<T: DeserializeOwned>(
+    keys: &dyn Keys,
+    directory: &str,
+) -> Result<BTreeMap<String, T>, KeysFailure> {
+    let parse =
+        |(name, node): (String, Node)| Some((name, serde_json::from_str(&node.value?).ok()?));
+    Ok(list(keys, directory).await?.into_iter().filter_map(parse).collect())
+}
+
+/// Takes or renews a lease: a key with its holder's name. Returns `false` if another one has it.
+pub async fn hold(
+    keys: &dyn Keys,
+    path: &str,
+    holder: &str,
+    ttl: Duration,
+) -> Result<bool, KeysFailure> {
+    let expect = match read(keys, path).await? {
+        Some((other, _)) if other != holder => return Ok(false),
+        Some((_, index)) => Expect::Index(index),
+        None => Expect::Absent,
+    };
+    match keys.put(path, Write::set(holder).with_ttl(ttl).expecting(expect)).await {
+        Err(failure) if failure.is_conflict() => Ok(false),
+        written => written.map(|_| true),
+    }
 }
 
 /// Removes a key, or a directory with all its keys. Returns `false` if there is none.

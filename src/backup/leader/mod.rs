@@ -40,7 +40,6 @@ use base::url::{Origin, Url};
 use fleet::client::FleetClient;
 use fleet::wire::api::SOCKET;
 use fleet::wire::backups::{JOBS, Job, JobPhase, LEADER};
-use rpc::keys::{Expect, Write};
 use rpc::mirror::{self, Values};
 use rpc::wire::backups::{ANSWERS, ORDERS};
 
@@ -87,13 +86,7 @@ impl Leader {
 
     /// Takes or renews the lease. Returns `false` if another member has it.
     async fn renew(&self) -> Result<bool> {
-        let expect = match rpc::document::read(&*self.store.keys, LEADER).await? {
-            Some((holder, _)) if holder != self.id => return Ok(false),
-            Some((_, index)) => Expect::Index(index),
-            None => Expect::Absent,
-        };
-        self.store.keys.put(LEADER, Write::set(&self.id).with_ttl(LEASE).expecting(expect)).await?;
-        Ok(true)
+        Ok(rpc::document::hold(&*self.store.keys, LEADER, &self.id, LEASE).await?)
     }
 
     /// Returns when the lease may be lost.

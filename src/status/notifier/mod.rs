@@ -114,20 +114,7 @@ impl Notifier {
 
     /// Takes or renews the lease. Returns `false` if another member has it, and fails without a quorum.
     async fn renew(&self) -> Result<bool, KeysFailure> {
-        let expect = match document::read(&*self.access.keys, LEADER).await? {
-            Some((holder, _)) if holder != self.id => return Ok(false),
-            Some((_, index)) => Expect::Index(index),
-            None => Expect::Absent,
-        };
-        match self
-            .access
-            .keys
-            .put(LEADER, Write::set(&self.id).with_ttl(LEASE).expecting(expect))
-            .await
-        {
-            Err(failure) if failure.is_conflict() => Ok(false),
-            written => written.map(|_| true),
-        }
+        document::hold(&*self.access.keys, LEADER, &self.id, LEASE).await
     }
 
     async fn lead(&self, term: &mut Option<Term>) -> Result<(), KeysFailure> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::{Arg, ArgMatches, Command};
 
 use crate::cli::fleetctl::command_line::{switch, value};
-use crate::cli::fleetctl::jobs::{self, JobError};
+use crate::cli::fleetctl::jobs::JobError;
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::compose::Stack;
 use crate::wire::backups::{
@@ -134,10 +134,7 @@ impl Verb {
 
 /// Returns the catalogs by their stacks.
 pub(super) async fn catalogs(keys: &dyn Keys) -> Result<BTreeMap<String, Catalog>, KeysFailure> {
-    let all = document::list(keys, CATALOGS).await?.into_iter();
-    Ok(all
-        .filter_map(|(stack, node)| Some((stack, serde_json::from_str(&node.value?).ok()?)))
-        .collect())
+    document::all_parsed(keys, CATALOGS).await
 }
 
 /// Returns the size and the last backup of some data, for `data list`.
@@ -290,7 +287,7 @@ impl Session {
         let result = self.find_and_restore(stack, restore).await;
 
         // A job that goes on needs it, and removes it.
-        let job = jobs::read::<Job>(&*vault.keys, &format!("{JOBS}/{stack}")).await;
+        let job = document::parsed::<Job>(&*vault.keys, &format!("{JOBS}/{stack}")).await;
         if job.is_ok_and(|job| job.is_none_or(|job| job.has_ended())) {
             vault.remove(&name).await.ok();
         }
@@ -390,9 +387,10 @@ impl Session {
         self.of_store(written)?;
 
         let settings: Settings =
-            self.of_store(jobs::read(&*keys, SETTINGS).await)?.unwrap_or_default();
+            self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
         // Without the setting the members' configs decide, and only the catalog shows how.
-        let catalog = jobs::read::<Catalog>(&*keys, &format!("{CATALOGS}/{}", stack.name)).await;
+        let catalog =
+            document::parsed::<Catalog>(&*keys, &format!("{CATALOGS}/{}", stack.name)).await;
         let has_schedule = self.of_store(catalog)?.is_some_and(|catalog| catalog.every > 0);
         let is_on = settings.get(&DATA_BACKUPS).unwrap_or(has_schedule);
         Ok(stack.backup.as_ref().unwrap_or(&Policy::default()).period(is_on) > 0)

@@ -3,7 +3,6 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use crate::cli::fleetctl::session::Session;
@@ -40,14 +39,6 @@ impl base::exit::Hint for JobError {
     fn hint(&self) -> Option<String> {
         None
     }
-}
-
-/// Reads a document. One of a later version counts as none.
-pub(super) async fn read<T: DeserializeOwned>(
-    keys: &dyn Keys,
-    path: &str,
-) -> Result<Option<T>, KeysFailure> {
-    Ok(document::read(keys, path).await?.and_then(|(text, _)| serde_json::from_str(&text).ok()))
 }
 
 impl Session {
@@ -87,7 +78,7 @@ impl Session {
         let (mut is_taken, mut led_at, mut told_at) = (false, Instant::now(), Instant::now());
         loop {
             sleep(POLL_INTERVAL).await;
-            let job = match read::<Job>(keys, path).await {
+            let job = match document::parsed::<Job>(keys, path).await {
                 Err(failure) if led_at.elapsed() > OUTAGE_TIMEOUT => return Err(failure.into()),
                 Err(_) => continue,
                 Ok(job) => job.filter(|job| job.id == id),
