@@ -117,12 +117,12 @@ impl Transfer {
         let leader = place_of(world, "etcdctl get /_corebox/backups/leader")?;
         let script = format!(
             "mkfifo changes.$$; etcdctl watch --forever --recursive /_corebox/backups > changes.$$ & exec < changes.$$; rm changes.$$
-            sleep 0.5; ({command} < /dev/null; echo $? > ended) > said 2>&1 &
+            sleep 0.5; ({command} < /dev/null; echo $? > exit-code) > said 2>&1 &
             timeout {} grep -q -m 1 '\"{}' || echo the step has not come; kill %1",
             STEP_TIMEOUT.as_secs(),
             self.step
         );
-        let came = world.operator().run(&format!("set +e; rm -f ended; {script}"))?;
+        let came = world.operator().run(&format!("set +e; rm -f exit-code; {script}"))?;
 
         let kill = "systemctl kill --kill-whom=main -s KILL corebox-backup || true";
         let (daemons, machine) = match self.victim {
@@ -141,7 +141,7 @@ impl Transfer {
             node.ssh().ready(BOOT)?;
         }
 
-        let said = world.operator().until("test -s ended && tail -n 1 said", LIMIT);
+        let said = world.operator().until("test -s exit-code && tail -n 1 said", LIMIT);
         say(&format!(
             "  {came}{}",
             said.as_ref().map_or_else(|error| chain(error), |line| line.trim().to_owned())
