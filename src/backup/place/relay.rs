@@ -1,29 +1,25 @@
 //! Joins the connections of the two machines of a move. Workers serve no port, so both call a member.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
+use http::StatusCode;
 use http::request::Parts;
-use http::{StatusCode, header};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Result, refused};
 use crate::place::remote::Repository;
-use base::http::dial;
-use base::http::upgrade::Upgrade;
-use base::net::{Alpn, Io, Net};
+use base::http::upgrade::{self, Upgrade};
+use base::net::{Io, Net};
 
 const PROTOCOL: &str = "corebox-relay/1";
 /// Time for the other machine to call, and for the member to answer.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest head of the member's response, in bytes.
-const HEAD_BYTES_MAX: usize = 4 << 10;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// Connection of a receiver, after the query of its request. That names its job.
@@ -52,8 +48,7 @@ impl Relay {
                 splice(&mut io, &mut receiver).await;
             }
         });
-        let headers = [(header::CONNECTION, "upgrade"), (header::UPGRADE, PROTOCOL)];
-        (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+        upgrade::agreement(PROTOCOL)
     }
 
     async fn receiver(&self, stack: &str, job: &str) -> Box<dyn Io> {
@@ -83,30 +78,8 @@ pub(crate) async fn call(
     end: &str,
     job: &str,
 ) -> Result<Box<dyn Io>> {
-    let (origin, until) = (relay.origin(), Instant::now() + TIMEOUT);
-    let request = format!(
-        "GET {}{end}?{job} HTTP/1.1\r\nHost: {}\r\nConnection: upgrade\r\nUpgrade: {PROTOCOL}\r\n\r\n",
-        relay.path(),
-        origin.host_header()
-    );
-
-    let call = async {
-        let mut io = dial::connect(net, &origin, Alpn::Unnamed, Some(until)).await?;
-        io.write_all(request.as_bytes()).await?;
-        io.flush().await?;
-
-        // The bytes after it are rsync's.
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") && head.len() < HEAD_BYTES_MAX {
-            head.push(io.read_u8().await?);
-        }
-        if head.starts_with(b"HTTP/1.1 101") {
-            return Ok(io);
-        }
-        Err(io::Error::other(
-            String::from_utf8_lossy(&head).lines().next().unwrap_or_default().to_owned(),
-        ))
-    };
-    let called = base::net::within(Some(until), call).await.flatten();
+    let (origin, target) = (relay.origin(), format!("{}{end}?{job}", relay.path()));
+    let called =
+        upgrade::request(net, (&origin, &target), PROTOCOL, Instant::now() + TIMEOUT).await;
     called.or_else(|error| refused(format!("cannot use the relay at {origin}: {error}")))
 }

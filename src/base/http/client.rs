@@ -203,6 +203,11 @@ impl HttpClient {
         }
     }
 
+    /// Returns the network through which it connects.
+    pub fn net(&self) -> &Arc<dyn Net> {
+        &self.net
+    }
+
     /// Uses proxies. They are for servers outside of the cluster.
     #[must_use]
     pub fn with_proxies(self, proxies: Proxies) -> Self {

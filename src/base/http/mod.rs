@@ -7,7 +7,7 @@
 //!                                  └─▶ HTTP/2: authority ─▶ connection_task, one task for all requests
 //! ```
 //! `body` reads a request's body within its limits. `guard` decides about the clients of the agents'
-//! ports. `upgrade` gives a connection to another protocol.
+//! ports. `upgrade` gives a connection to another protocol, at either end.
 //! Only clients use `streams`. `scripted` is a server for the tests of clients.
 //!
 //! **Not here:** routes and responses, which are in the products.
