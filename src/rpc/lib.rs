@@ -3,12 +3,14 @@
 //! ```text
 //!   mirror ─▶ Keys (trait) ─┬─▶ keys_http ─▶ base::http: the v2 API
 //!                           └─▶ keys_v3 ─▶ v3: gRPC ─▶ base::net
+//!   calls: connections to a daemon of another machine, through a member
 //!   wire: the messages of both APIs
 //! ```
 //!
 //! **Not here:** the servers (the crate `etcd`), and the twin of `Keys` in memory (`store::memory_keys`).
 
 pub mod balancers;
+pub mod calls;
 pub mod document;
 pub mod keys;
 pub mod keys_contract;

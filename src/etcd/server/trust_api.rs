@@ -1,4 +1,4 @@
-//! The API for workers, people and secrets: JSON below [`API`](rpc::wire::trust::API).
+//! The API for workers, people and secrets: JSON below [`API`](rpc::wire::trust::API), and calls to machines.
 
 use std::time::Duration;
 
@@ -13,10 +13,12 @@ use serde::de::DeserializeOwned;
 use crate::server::claims::Claim;
 use crate::server::response::{json_response, message, not_found, to_line};
 use crate::server::v2;
-use crate::trust::rights::Denied;
+use crate::trust::rights::{Denied, Verdict};
 use crate::trust::{self, Refusal, Trust, refused};
 use base::http::body;
+use base::http::upgrade::{self, Upgrade};
 use base::net::tls::{Role, RoleHolder};
+use rpc::wire::calls::{CallRoute, PROTOCOL};
 use rpc::wire::trust::{CLIENTS, Call, SECRET_BYTES_MAX, SECRETS};
 use store::auth::v2::KeyAccess;
 
@@ -24,6 +26,8 @@ use store::auth::v2::KeyAccess;
 const BODY_BYTES_MAX: usize = 2 * SECRET_BYTES_MAX;
 /// Timeout for its body. Strangers can send one.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const LACKS_RIGHT: &str = "permission denied: the user lacks this right";
 
 /// Responds to a request. `holder` is its client, unless that has all rights.
 pub(super) async fn respond(
@@ -34,28 +38,81 @@ pub(super) async fn respond(
 ) -> Response {
     let claim = Claim::of(&request);
     let (head, body) = request.into_parts();
-    let Some((call, name)) = Call::parse(head.method.as_str(), head.uri.path()) else {
-        return not_found();
-    };
     let answer = async {
         // A browser shows its certificate for any page.
-        if head.headers.contains_key(http::header::ORIGIN) {
-            return refused("requests from web pages are refused");
-        }
-        let Some(trust) = trust else {
-            return refused(
-                "this needs a cluster with `tls-secret`; `corebox cluster new` makes one",
-            );
+        let trust = || match trust {
+            _ if head.headers.contains_key(http::header::ORIGIN) => {
+                refused("requests from web pages are refused")
+            }
+            None => {
+                refused("this needs a cluster with `tls-secret`; `corebox cluster new` makes one")
+            }
+            Some(trust) => Ok(trust),
         };
+        if let Some(route) = CallRoute::parse(head.uri.path()) {
+            return connect(trust()?, users, (holder, claim), route, head.extensions.get()).await;
+        }
+        let Some((call, name)) = Call::parse(head.method.as_str(), head.uri.path()) else {
+            return Ok(not_found());
+        };
+
+        let trust = trust()?;
         permit(users, holder, claim, (call, name)).await?;
         let body = body::read_within(body, BODY_BYTES_MAX, BODY_TIMEOUT).await;
-        execute(trust, holder, (call, name), &body.or_else(|error| refused(error.to_string()))?)
-            .await
+        let body = body.or_else(|error| refused(error.to_string()))?;
+        Ok(json_response(StatusCode::OK, execute(trust, holder, (call, name), &body).await?))
     };
     match answer.await {
-        Ok(text) => json_response(StatusCode::OK, text),
+        Ok(response) => response,
         Err(Refusal::Final(why)) => message(StatusCode::FORBIDDEN, &why),
         Err(Refusal::Transient(why)) => message(StatusCode::SERVICE_UNAVAILABLE, &why),
+    }
+}
+
+/// Takes one end of a call to a machine.
+async fn connect(
+    trust: &Trust,
+    users: &v2::Service,
+    (holder, claim): (Option<&RoleHolder>, Claim),
+    route: CallRoute<'_>,
+    upgrade: Option<&Upgrade>,
+) -> Result<Response, Refusal> {
+    let plain = || Ok(message(StatusCode::UPGRADE_REQUIRED, "a call needs the header `Upgrade`"));
+    let (machine, topic) = match route {
+        CallRoute::Call { machine, topic } => (machine, topic),
+        CallRoute::Answer { id } => {
+            let pickup = trust.pick_up(id, holder)?;
+            let Some(upgrade) = upgrade else { return plain() };
+            upgrade.accept(async move |io| drop(pickup.send(io)));
+            return Ok(upgrade::agreement(PROTOCOL));
+        }
+    };
+
+    if let Some(holder) = holder {
+        allowed(
+            trust::decide(&users.member, holder, users.deadline, |rights| rights.call(topic)).await,
+        )?;
+    }
+    let key = topic.key(machine);
+    let access =
+        KeyAccess { key: &key, names_folder: false, writes: holder.is_none(), recursive: false };
+    if !users.permits(claim, access).await {
+        return refused(LACKS_RIGHT);
+    }
+
+    let Some(upgrade) = upgrade else { return plain() };
+    let Some(answered) = trust.ring(machine, topic, holder).await? else {
+        return Ok(message(StatusCode::GATEWAY_TIMEOUT, "the machine does not answer"));
+    };
+    upgrade.accept(move |io| answered.join(io));
+    Ok(upgrade::agreement(PROTOCOL))
+}
+
+fn allowed(verdict: Verdict) -> Result<(), Refusal> {
+    match verdict {
+        Err(denied @ Denied::NoQuorum) => Err(Refusal::Transient(denied.to_string())),
+        Err(denied) => refused(format!("permission denied: {denied}")),
+        Ok(()) => Ok(()),
     }
 }
 
@@ -80,11 +137,7 @@ async fn permit(
         (_, Some(_)) => Err(Denied::Role),
         (_, None) => Ok(()),
     };
-    match verdict {
-        Err(denied @ Denied::NoQuorum) => return Err(Refusal::Transient(denied.to_string())),
-        Err(denied) => return refused(format!("permission denied: {denied}")),
-        Ok(()) => {}
-    }
+    allowed(verdict)?;
     let is_secret = matches!(call, Call::GetSecret | Call::SetSecret);
     let key = format!("{}/{name}", if is_secret { SECRETS } else { CLIENTS });
     let access = KeyAccess {
@@ -99,7 +152,7 @@ async fn permit(
     {
         Ok(())
     } else {
-        refused("permission denied: the user lacks this right")
+        refused(LACKS_RIGHT)
     }
 }
 

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!  handshake ─▶ revocations: is it still valid? ─▶ RoleHolder ─▶ rights ─▶ worker_keys ─▶ subnets
-//!  server::trust_api ─▶ issuing: tokens and certificates · secrets
+//!  server::trust_api ─▶ issuing: tokens and certificates · secrets · calls: joins a person and a machine
 //!  records: the cluster's identity, and clients that a restore has forgotten
 //!  securing: an open cluster closes its ports
 //! ```
 //! All state is in v2 keys (`rpc::wire::trust`). `docs/adr/0025-roles.md` has the reasons.
 
+pub(crate) mod calls;
 mod issuing;
 mod records;
 mod revocations;
@@ -98,6 +99,7 @@ pub struct Trust {
     started: Instant,
     /// Held while a token with a limit is used, so that the machines of one member do not overtake each other.
     counting: tokio::sync::Mutex<()>,
+    switchboard: calls::Switchboard,
 }
 
 impl Trust {
@@ -121,6 +123,7 @@ impl Trust {
             timeout,
             started: Instant::now(),
             counting: tokio::sync::Mutex::default(),
+            switchboard: calls::Switchboard::default(),
         })
     }
 

@@ -9,7 +9,9 @@ use serde::de::DeserializeOwned;
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers;
+use rpc::wire::calls::Topic;
 use rpc::wire::prefixes::{FLEET, KUBERNETES, OF_ACME, SERVICES, VULCAND};
+use rpc::wire::settings::{PEOPLE, SETTINGS, Settings};
 use rpc::wire::trust::{
     self, CLIENTS, Client, GRANTS, Grant, MEMBER_BALANCER, PREFIXES, Prefixes, REPORTS, ROTATION,
 };
@@ -62,6 +64,8 @@ pub(crate) enum Denied {
     Role,
     #[error("fleet has not assigned this to the machine")]
     NotGranted,
+    #[error("this context may not read logs; `corebox access add --logs` makes one that may")]
+    NoLogs,
     /// The key is its own, but the value breaks this rule.
     #[error("{0}")]
     Value(&'static str),
@@ -210,6 +214,23 @@ impl Rights<'_> {
                 require(name == balancers::SEAL_KEY && self.serves_tls(), Denied::Role)
             }
             Role::ReadOnly | Role::Joining => Err(Denied::Role),
+        }
+    }
+
+    /// Checks that the client may call the machines.
+    pub(crate) fn call(&self, topic: Topic) -> Verdict {
+        let reads_logs = || {
+            let settings: Settings = self.document(SETTINGS);
+            let mut people = settings.items(&PEOPLE).into_iter();
+            people
+                .any(|(_, it)| it.key == self.holder.public_key && it.reads_logs && !it.is_revoked)
+        };
+        match (self.holder.role, topic) {
+            (Role::Admin, _) => Ok(()),
+            (Role::ReadOnly, Topic::Logs) => require(reads_logs(), Denied::NoLogs),
+            (Role::ReadOnly | Role::Worker | Role::Balancer | Role::Joining, _) => {
+                Err(Denied::Role)
+            }
         }
     }
 

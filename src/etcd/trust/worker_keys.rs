@@ -17,11 +17,10 @@ use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
 use rpc::wire::report::Report;
 use rpc::wire::semaphore::Semaphore;
 use rpc::wire::services::Entry;
-use rpc::wire::trust::{CLIENTS, Client, Listing, NODE_REQUESTS, NodeRequest, REPORTS};
+use rpc::wire::trust::{
+    CLIENTS, Client, Listing, NODE_REQUESTS, NodeRequest, REPORTS, WORKER_VALUE_BYTES_MAX,
+};
 use store::{Expect, Put};
-
-/// Longest value, in bytes. The longest usual one is a registration with its metadata.
-const VALUE_BYTES_MAX: usize = 16 << 10;
 
 const OTHER_FORMAT: Denied = Denied::Value("the value has another format");
 const NOT_OWN: Denied = Denied::Value("the value names another machine");
@@ -82,7 +81,7 @@ impl Rights<'_> {
     pub(super) fn write_as_worker(&self, path: &str, write: KeyWrite<'_>) -> Verdict {
         if let KeyWrite::Put(put) = write {
             require(
-                put.value.len() <= VALUE_BYTES_MAX,
+                put.value.len() <= WORKER_VALUE_BYTES_MAX,
                 Denied::Value("the value has more than 16 KiB"),
             )?;
         }

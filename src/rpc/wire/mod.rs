@@ -3,6 +3,7 @@
 //! `docs/formats/README.md` says how to add a field.
 
 pub mod backups;
+pub mod calls;
 pub mod firewall;
 pub mod keys_v2;
 pub mod machines;

@@ -123,6 +123,9 @@ pub struct Person {
     pub since: u64,
     pub expires: Option<u64>,
     pub is_revoked: bool,
+    /// `true` if a person who only reads may read logs too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reads_logs: bool,
 }
 
 /// Value of a setting.

@@ -50,6 +50,8 @@ pub const MEMBER_BALANCER: &str = "balancer";
 
 /// Largest secret of a unit, in bytes.
 pub const SECRET_BYTES_MAX: usize = 64 << 10;
+/// Longest value that a worker may write, in bytes.
+pub const WORKER_VALUE_BYTES_MAX: usize = 16 << 10;
 /// Largest limit of a token's uses. Its record lists the machines.
 pub const USES_MAX: usize = 1_000;
 
@@ -329,6 +331,9 @@ pub struct Grant {
     pub secrets: BTreeSet<String>,
     /// Their keys below [`SERVICES`], by path.
     pub listings: BTreeMap<String, Listing>,
+    /// Digests of their images, of those that the members keep.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub images: BTreeSet<String>,
 }
 
 /// The parts of an [`Entry`](super::services::Entry) that come from the unit file.

@@ -46,6 +46,7 @@ pub(super) fn command() -> Command {
                 .required(true),
             option("ssh-key", "FILE", "Let this admin log in to all machines as `core`")
                 .action(ArgAction::Append),
+            switch("logs", "Let this read-only context read the logs of services, as admins can"),
             option("expires", "AGE", "End the access after a time such as `12h` or `90d`")
                 .value_parser(parse_age),
         ]),
@@ -139,7 +140,9 @@ async fn add(store: &Store, name: &str, matches: &ArgMatches, output: &mut Outpu
     }
     let (record, _) = store.read::<Client>(&format!("{CLIENTS}/{name}")).await?;
     let (key, since) = (own.public_key, record.since);
-    let person = Person { name: name.to_owned(), role, key, since, expires, is_revoked: false };
+    let reads_logs = matches.get_flag("logs") && role == Role::ReadOnly;
+    let person =
+        Person { name: name.to_owned(), role, key, since, expires, is_revoked: false, reads_logs };
     let of_person = SshKey { person: name.to_owned(), expires, ..SshKey::default() };
     let all = settings::change(store, |all, now| {
         all.set_item(&PEOPLE, &short_key(&person.key), &person, now);
@@ -150,6 +153,7 @@ async fn add(store: &Store, name: &str, matches: &ArgMatches, output: &mut Outpu
     context::export(&access, output);
     let until = expires.map(|end| format!(" until {}", Timestamp::from_secs(end).rfc3339()));
     let how = if keys.is_empty() { "" } else { ", also by ssh" };
+    let how = if reads_logs { ", with logs" } else { how };
     store.notify("access", name, &format!("is {role}{}{how}", until.unwrap_or_default())).await;
     if keys.is_empty() { Ok(()) } else { spread(store, &all, output).await }
 }
@@ -201,6 +205,11 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         role: role.to_owned(),
         detail,
     };
+    let (settings, all) = (Draft::read(store).await?.before, machines::list(store).await?);
+    let readers =
+        settings.items(&PEOPLE).into_iter().filter(|(_, it)| it.reads_logs && !it.is_revoked);
+    let readers: BTreeSet<_> = readers.map(|(_, person)| person.key).collect();
+
     let mut rows = vec![row(OWNER, "admin", "has the secret".to_owned())];
     for (name, client) in
         store.list::<Client>(CLIENTS).await?.iter().filter(|(name, _)| !is_machine_id(name))
@@ -211,10 +220,11 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         let time = |seconds| Timestamp::from_secs(seconds).rfc3339();
         let until = client.expires.map(|end| format!(" until {}", time(end))).unwrap_or_default();
         let since = (client.since > 0).then(|| format!("since {}", time(client.since)));
-        rows.push(row(name, role, since.unwrap_or_default() + &until));
+        let logs =
+            if client.keys.values().any(|key| readers.contains(key)) { ", with logs" } else { "" };
+        rows.push(row(name, role, since.unwrap_or_default() + &until + logs));
     }
 
-    let (settings, all) = (Draft::read(store).await?.before, machines::list(store).await?);
     for (fingerprint, login) in logins::all(&settings, &all, settings::now()) {
         let name = if login.name.is_empty() { "-" } else { &login.name };
         rows.push(row(name, "ssh", login.describe(&fingerprint)));
@@ -272,6 +282,7 @@ async fn revoke(store: &Store, name: &str, output: &mut Output) -> Result<()> {
             since,
             expires,
             is_revoked: false,
+            reads_logs: false,
         });
         let own: Vec<_> =
             recorded.chain(known).filter(|it| it.name == name && !it.is_revoked).collect();

@@ -13,7 +13,7 @@ use testbed::etcd::Member;
 use testbed::etcd_v3;
 
 use super::caller::{Caller, Proof};
-use super::table::TRUST;
+use super::table::{MACHINE_CALLS, TRUST};
 use super::{Site, Users, Way, check, is_refusal, prepare, requests};
 
 const ROLES: [(Role, Proof); 5] = [
@@ -62,6 +62,12 @@ fn each_role_passes_only_its_doors() {
                 }
                 if !is_refusal(&answer) && request.undoes_preparation() {
                     prepare(&root, NO_USERS).await;
+                }
+            }
+            for (route, roles) in MACHINE_CALLS {
+                let answer = caller.ask("GET", &route.path(), "").await;
+                if is_refusal(&answer) == roles.contains(&role) || answer.starts_with("404") {
+                    wrong.push(format!("{role} at {at} {route:?}: {answer:.120}"));
                 }
             }
             for (call, method, path) in Call::ALL {

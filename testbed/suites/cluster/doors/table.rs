@@ -6,6 +6,7 @@
 use Need::{Anybody, KeysV2, KeysV3, Root, Status, UserV3};
 use Roles::{Admin, All, Readers};
 use base::net::tls::Role;
+use rpc::wire::calls::{CallRoute, ITSELF, Topic};
 use rpc::wire::trust::Call;
 
 /// Callers that a request needs.
@@ -55,6 +56,13 @@ pub(super) const TRUST: &[(Call, &[Role])] = &[
     (Call::Status, &[Role::Admin, Role::ReadOnly, Role::Worker, Role::Balancer]),
     (Call::SetSecret, &[Role::Admin]),
     (Call::GetSecret, &[Role::Admin]),
+];
+
+/// Calls to machines. `from_source` in the suite `nodes` has those that are put through, and readers with `--logs`.
+pub(super) const MACHINE_CALLS: &[(CallRoute<'_>, &[Role])] = &[
+    (CallRoute::Call { machine: ITSELF, topic: Topic::Logs }, &[Role::Admin]),
+    (CallRoute::Call { machine: ITSELF, topic: Topic::Images }, &[Role::Admin]),
+    (CallRoute::Answer { id: "unknown" }, &[]),
 ];
 
 /// Methods of gRPC, each with a request as JSON. The JSON gateway has the same methods.
