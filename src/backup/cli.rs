@@ -8,11 +8,12 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, Command};
 
 use crate::error::{Result, refused};
+use crate::images::{registry, upkeep};
 use crate::leader;
 use crate::leader::Leader;
 use crate::machine;
 use crate::place::{self, keys};
-use crate::store::{Store, tls_file};
+use crate::store::{Store, local_fleet, tls_file};
 use base::cli::output::Output;
 use base::cli::{BINARY, daemon, environment, runtime};
 use base::exit::{Exit, report};
@@ -95,9 +96,14 @@ async fn work(tasks: &Tasks) -> Result<Infallible> {
     };
 
     if Path::new(&tls_file(keys::MEMBER_KEYS)).exists() {
-        place::server::start(store.clone(), tasks).await?;
+        let keeper = place::server::start(store.clone(), id.clone(), tasks).await?;
+        tasks.spawn_until_stopped("images", upkeep::run(keeper, local_fleet(), id.clone()));
         let leader = Arc::new(Leader::new(id.clone(), store.clone()));
         tasks.spawn_until_stopped("leader", leader::contend(leader));
+    }
+    // Backups go on if a program of the owner has that port.
+    if let Err(error) = registry::start(store.clone(), tasks).await {
+        tracing::error!(why = error.sentence(), "images of the cluster cannot be pulled here");
     }
     Ok(machine::obey(id, store, tasks).await)
 }

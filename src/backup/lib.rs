@@ -1,9 +1,10 @@
-//! Backs up, restores and moves the data of stacks, with restic and rsync.
+//! Backs up, restores and moves the data of stacks, with restic and rsync, and keeps the images that `deploy` builds.
 //!
 //! ```text
 //!   fleetctl ─▶ job ─▶ leader ─▶ orders ─▶ machine: copies, freezes, exchanges ─┐ restic, rsync
 //!                        │ manifests, copies, checks                            │
 //!                        └──────────▶ place: a member's disk, or a bucket ◀─────┘
+//!   deploy ─▶ images: on each member and in the bucket ─▶ the registry on each machine's loopback ─▶ Docker
 //! ```
 //! `corebox-backup.service` runs on each machine. One with the secret also serves a place, and may lead.
 //!
@@ -18,6 +19,7 @@
 
 pub mod cli;
 mod error;
+mod images;
 mod leader;
 mod machine;
 mod manifest;

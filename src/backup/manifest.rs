@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use fleet::wire::UnitOption;
 use fleet::wire::backups::{Point, Policy};
 use fleet::wire::image::Pin;
+use fleet::wire::{UnitOption, built};
 
 pub(crate) const FORMAT: u32 = 1;
 
@@ -55,6 +55,16 @@ pub(crate) struct SavedService {
 }
 
 impl Manifest {
+    /// Returns `None` for one of a later version. serde's message could quote a secret.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        serde_json::from_slice(text).ok().filter(|own: &Self| own.format == FORMAT)
+    }
+
+    /// Returns the digests of its images, of those that the members keep.
+    pub(crate) fn images(&self) -> BTreeSet<String> {
+        self.services.iter().flat_map(|service| built::images_of(&service.options)).collect()
+    }
+
     pub(crate) fn trees(&self) -> BTreeSet<&str> {
         self.parts.iter().map(|part| &*part.tree).collect()
     }

@@ -16,6 +16,8 @@ use base::http::client::HttpClient;
 use base::net::tls::{TlsFiles, Trust};
 use base::net::{Net, TokioNet};
 use base::url::{Origin, Url};
+use fleet::client::FleetClient;
+use fleet::wire::api::SOCKET;
 use rpc::document;
 use rpc::keys::{Keys, Write};
 use rpc::keys_http::KeysClient;
@@ -24,6 +26,7 @@ use rpc::wire::settings::{NOTICE_SECONDS, Notice};
 
 /// Timeout for a request. It covers an election.
 const TIMEOUT: Duration = Duration::from_secs(8);
+const FLEET_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Clients of the store, and the way to the members.
 #[derive(Debug, Clone)]
@@ -37,6 +40,12 @@ pub(crate) struct Store {
 /// Returns the path of a file among the machine's certificates.
 pub(crate) fn tls_file(name: &str) -> String {
     format!("{TLS_FOLDER}/{name}")
+}
+
+/// Returns the client of this machine's fleetd.
+pub(crate) fn local_fleet() -> FleetClient {
+    let endpoint = Url { origin: Origin::unix(SOCKET), target: "/".to_owned() };
+    FleetClient::new(HttpClient::new(Arc::new(TokioNet::default())), endpoint, FLEET_TIMEOUT)
 }
 
 /// Returns the Unix time.

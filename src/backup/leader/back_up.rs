@@ -14,6 +14,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 use crate::error::{BackupError, Result, refused};
+use crate::images::members::MemberClient;
 use crate::leader::places::{self, Site};
 use crate::leader::schedule::StackState;
 use crate::leader::services;
@@ -24,6 +25,7 @@ use crate::store::{new_id, now};
 use base::clock::Timestamp;
 use fleet::client::holdings::Holding;
 use fleet::wire::backups::{Catalog, Cause, Point, S3, size};
+use fleet::wire::built::ImageRequest;
 use fleet::wire::data::overlaps;
 use rpc::wire::report::sentence;
 
@@ -146,6 +148,19 @@ pub(super) fn take_nested(
     nested
 }
 
+/// Gives a place the images of a backup. The data is saved without them too.
+async fn add_images(work: &Work<'_>, manifest: &Manifest, site: &Site, catalog: &Catalog) {
+    let member = MemberClient::at(work.store, site.remote.repository.host.clone());
+    for image in &manifest.images() {
+        if let Err(error) =
+            member.order(ImageRequest::Copy { image, to_bucket: site.id == S3 }).await
+        {
+            let place = catalog.labels([&site.id]);
+            return work.warn(format!("{place} lacks the image {image:.12}: {}", error.sentence()));
+        }
+    }
+}
+
 /// Puts a backup into all places, and into the catalog.
 async fn list(
     work: &Work<'_>,
@@ -154,6 +169,7 @@ async fn list(
     catalog: &mut Catalog,
 ) -> Result<()> {
     work.step("Copying it to the other places");
+    join_all(ready.iter().map(|site| add_images(work, manifest, site, catalog))).await;
     let manifests = [manifest];
     let filled = join_all(ready.iter().map(|site| site.fill(&manifests, ready))).await;
 

@@ -31,14 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::{Result, refused};
 use crate::leader::work::Work;
-use crate::store::Store;
+use crate::store::{Store, local_fleet};
 use base::exit::chain;
-use base::http::client::HttpClient;
-use base::net::TokioNet;
 use base::tasks::Tasks;
-use base::url::{Origin, Url};
 use fleet::client::FleetClient;
-use fleet::wire::api::SOCKET;
 use fleet::wire::backups::{JOBS, Job, JobPhase, LEADER};
 use rpc::mirror::{self, Values};
 use rpc::wire::backups::{ANSWERS, ORDERS};
@@ -47,7 +43,6 @@ const LEASE: Duration = Duration::from_secs(15);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after the last renewal at which a leader ends its work, before another one can begin.
 const TERM_TIMEOUT: Duration = Duration::from_secs(12);
-const FLEET_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval between two looks at what is due.
 const SCHEDULE_INTERVAL: Duration = Duration::from_mins(1);
@@ -76,10 +71,7 @@ enum News {
 
 impl Leader {
     pub(crate) fn new(id: String, store: Store) -> Self {
-        let http = HttpClient::new(Arc::new(TokioNet::default()));
-        let endpoint = Url { origin: Origin::unix(SOCKET), target: "/".to_owned() };
-        let mut fleet =
-            FleetClient::new(http, endpoint, FLEET_TIMEOUT).with_author("a restore".to_owned());
+        let mut fleet = local_fleet().with_author("a restore".to_owned());
         fleet.become_patient();
         Self { id, store, fleet }
     }

@@ -13,6 +13,7 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use crate::error::{Result, refused};
+use crate::images::members::MemberClient;
 use crate::leader::handover::{self, insist};
 use crate::leader::places::{self, Site};
 use crate::leader::schedule::StackState;
@@ -22,6 +23,7 @@ use crate::manifest::{Manifest, SavedService};
 use crate::order::{Names, Step};
 use base::clock::Timestamp;
 use fleet::wire::backups::{Catalog, Handover, Point};
+use fleet::wire::built::ImageRequest;
 use fleet::wire::data::Data;
 use fleet::wire::lock;
 use rpc::wire::report::sentence;
@@ -162,6 +164,7 @@ pub(super) async fn run(
 
     refuse_foreign_data(work, state, &handover).await?;
     handover::refuse_one_offs(work, &handover.copied).await?;
+    fetch_images(work, &manifest, is_foreign).await?;
     let machines = by_machine(&handover);
     let fetched = machines
         .iter()
@@ -172,6 +175,22 @@ pub(super) async fn run(
     try_join_all(machines.iter().map(|(machine, names)| stop(work, machine, names))).await?;
     handover::commit(work, &handover).await?;
     finish(work, &manifest, &handover).await
+}
+
+/// Gives two members the images of a backup. Its data is restored without them too.
+async fn fetch_images(work: &Work<'_>, manifest: &Manifest, is_foreign: bool) -> Result<()> {
+    let member = MemberClient::at(work.store, work.own_address()?);
+    for image in &manifest.images() {
+        work.step("Reading its images");
+        let restored = is_foreign.then_some(work.stack);
+        if let Err(error) = member.order(ImageRequest::Keep { image, restored }).await {
+            work.warn(format!(
+                "the image {image:.12} may be lost, and `corebox deploy` builds it again: {}",
+                error.sentence()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses to replace a directory in which other units have their data.

@@ -62,12 +62,12 @@ impl Key {
         hex::encode(self.bytes(&format!("password of {stack}")))
     }
 
-    /// Seals a manifest. It opens only under its own path.
-    pub(super) fn seal(&self, path: &str, manifest: &[u8]) -> String {
+    /// Seals a manifest, or a chunk of an image. It opens only under its own path.
+    pub(crate) fn seal(&self, path: &str, manifest: &[u8]) -> String {
         seal::seal(&self.bytes("manifests"), path, manifest)
     }
 
-    pub(super) fn open(&self, path: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn open(&self, path: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         seal::open(&self.bytes("manifests"), path, str::from_utf8(sealed).ok()?)
     }
 }

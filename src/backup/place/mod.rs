@@ -11,7 +11,7 @@ pub(crate) mod relay;
 pub(crate) mod remote;
 mod rights;
 pub(crate) mod server;
-mod shelf;
+pub(crate) mod shelf;
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,9 @@ use rpc::wire::trust::ClusterIdentity;
 pub(crate) use shelf::has_bucket;
 
 /// Directory of the manifests in a repository. restic ignores it.
-const POINTS: &str = "points";
+pub(crate) const POINTS: &str = "points";
+/// Directory of the repositories on a shelf.
+pub(crate) const STACKS: &str = "stacks";
 /// Directory of the clusters in a bucket, beside the backups of the store.
 const IN_BUCKET: &str = "data";
 
@@ -51,7 +53,7 @@ impl Kind {
 
 /// Returns the directory of a stack's repository on a shelf.
 pub(crate) fn repository(stack: &str) -> String {
-    format!("stacks/{stack}")
+    format!("{STACKS}/{stack}")
 }
 
 /// Returns the directory of a cluster. One that is founded again with the same secret has another.

@@ -8,7 +8,7 @@ use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, refused};
-use crate::manifest::{FORMAT, Manifest};
+use crate::manifest::Manifest;
 use crate::place::{Kind, POINTS};
 use crate::store::Store;
 use base::http::client::{HttpClient, Request};
@@ -116,11 +116,8 @@ impl Remote {
 
     pub(crate) async fn manifest(&self, id: &str) -> Result<Manifest> {
         let text = self.call(self.request(Method::GET, &format!("{POINTS}/{id}"))).await?;
-        // serde's message could quote a secret.
-        match serde_json::from_slice::<Manifest>(&text) {
-            Ok(manifest) if manifest.format == FORMAT => Ok(manifest),
-            Ok(_) | Err(_) => refused(format!("the backup {id} is of a later version")),
-        }
+        Manifest::parse(&text)
+            .map_or_else(|| refused(format!("the backup {id} is of a later version")), Ok)
     }
 
     /// Lists a backup, whose snapshots must be in this place.

@@ -1,4 +1,4 @@
-//! A member's port for backups: restic's REST protocol 2, the passwords, the manifests, and the relay.
+//! A member's port for backups: restic's REST protocol 2, the passwords, the manifests, the relay, and images.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -17,6 +17,7 @@ use http::{Method, StatusCode, header};
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::error::{BackupError, Result, refused};
+use crate::images::keeper::Keeper;
 use crate::order::Order;
 use crate::place::keys::{self, Key, Spare};
 use crate::place::relay::Relay;
@@ -32,7 +33,10 @@ use base::net::{Address, CertificateSlot, Net as _, TokioNet};
 use base::sha256::Sha256;
 use base::tasks::Tasks;
 use fleet::wire::backups::{JOBS, Job, Source};
+use fleet::wire::built::ImageRequest;
+use rpc::calls::Callee;
 use rpc::wire::backups::{ORDERS, PORT};
+use rpc::wire::calls::Topic;
 use rpc::wire::trust::{CLIENTS, Client, ClusterIdentity, IDENTITY, ROLE_AUTHORITIES};
 
 /// Spare copies of the keys of this member's disk and of the bucket.
@@ -51,8 +55,17 @@ const LISTING_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// Shelf of another cluster, with its key.
 type Foreign = (Arc<Shelf>, Key);
 
-struct Server {
-    store: Store,
+/// Client of the port, by its certificate.
+enum Standing<'a> {
+    /// It has the cluster's secret.
+    Member,
+    /// It has the machine's id.
+    Worker(&'a str),
+    Stranger,
+}
+
+pub(crate) struct Server {
+    pub(crate) store: Store,
     relay: Arc<Relay>,
     /// Those for the disk and for the bucket, so that one that hangs stops no other.
     uploads: [Semaphore; 2],
@@ -62,7 +75,8 @@ struct Server {
     sources: parking_lot::Mutex<BTreeMap<String, (String, Foreign)>>,
 }
 
-pub(crate) async fn start(store: Store, tasks: &Tasks) -> Result<()> {
+/// Serves the port, and the calls that upload images to this machine.
+pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Result<Arc<Keeper>> {
     let failed = |error| BackupError::Refused(format!("cannot listen on port {PORT}: {error}"));
     let (certificate, key) = (tls_file("member.pem").into(), tls_file("member-key.pem").into());
     let tls = ServerTls::new(ServerTlsOptions {
@@ -93,14 +107,24 @@ pub(crate) async fn start(store: Store, tasks: &Tasks) -> Result<()> {
         opening: Default::default(),
         sources: parking_lot::Mutex::default(),
     });
-    let router = Router::new().fallback(move |request| server.clone().answer(request));
+    let keeper = Keeper::new(server.clone(), tasks.clone());
+    let router = |is_call| {
+        let (server, keeper) = (server.clone(), keeper.clone());
+        Router::new()
+            .fallback(move |request| server.clone().answer(keeper.clone(), is_call, request))
+    };
+
+    let (Store { keys, net, .. }, of_calls, stop) =
+        (server.store.clone(), router(true), tasks.stopping());
+    Callee { keys, net, machine, topic: Topic::Images }
+        .answer(tasks, move |io| listen::http1_connection(io, of_calls.clone(), stop.clone()));
     listen::serve_limited(
         tls.listen(incoming),
-        router,
+        router(false),
         &ConnectionLimit::new(CONNECTIONS_MAX),
         tasks,
     );
-    Ok(())
+    Ok(keeper)
 }
 
 fn plain(status: StatusCode, text: impl Into<String>) -> Response {
@@ -108,18 +132,35 @@ fn plain(status: StatusCode, text: impl Into<String>) -> Response {
 }
 
 impl Server {
-    async fn answer(self: Arc<Self>, request: Request) -> Response {
+    /// A call comes from an admin, and is only for images.
+    async fn answer(
+        self: Arc<Self>,
+        images: Arc<Keeper>,
+        is_call: bool,
+        request: Request,
+    ) -> Response {
         let (head, body) = request.into_parts();
-        let Some(route) = Route::parse(head.uri.path()) else {
-            return plain(StatusCode::BAD_REQUEST, "there is nothing at this path");
-        };
+        let forbidden = || plain(StatusCode::FORBIDDEN, "only an order of the cluster allows this");
 
         let answer = async {
-            if !self.allows(&head, &route).await? {
-                return Ok(plain(
-                    StatusCode::FORBIDDEN,
-                    "only an order of the cluster allows this",
-                ));
+            let worker = match self.client(&head).await? {
+                Standing::Worker(id) => Some(id),
+                Standing::Stranger if !is_call => return Ok(forbidden()),
+                Standing::Member | Standing::Stranger => None,
+            };
+            if let Some(request) = ImageRequest::parse(&head.method, head.uri.path()) {
+                return Box::pin(images.answer(request, worker, body)).await;
+            }
+            let Some(route) = Route::parse(head.uri.path()).filter(|_| !is_call) else {
+                return Ok(plain(StatusCode::BAD_REQUEST, "there is nothing at this path"));
+            };
+
+            if let Some(id) = worker {
+                let order =
+                    self.store.read::<Order>(&format!("{ORDERS}/{id}/{}", route.stack)).await?;
+                if !order.is_some_and(|order| route.is_granted(&head.method, &order.step)) {
+                    return Ok(forbidden());
+                }
             }
             Box::pin(self.serve(&head, route, body)).await
         };
@@ -129,19 +170,19 @@ impl Server {
         })
     }
 
-    async fn allows(&self, head: &Parts, route: &Route<'_>) -> Result<bool> {
+    async fn client<'a>(&self, head: &'a Parts) -> Result<Standing<'a>> {
         let slot = head.extensions.get::<CertificateSlot>();
-        let Some(certificate) = slot.and_then(CertificateSlot::get) else { return Ok(false) };
-        let Some(holder) = &certificate.holder else { return Ok(true) };
-        if holder.role != Role::Worker {
-            return Ok(false);
-        }
+        let Some(certificate) = slot.and_then(CertificateSlot::get) else {
+            return Ok(Standing::Stranger);
+        };
+        let Some(holder) = &certificate.holder else { return Ok(Standing::Member) };
 
-        let order = format!("{ORDERS}/{}/{}", holder.name, route.stack);
-        let order = self.store.read::<Order>(&order).await?;
-        let client = self.store.read::<Client>(&format!("{CLIENTS}/{}", holder.name)).await?;
-        Ok(order.is_some_and(|order| route.is_granted(&head.method, &order.step))
-            && !client.is_some_and(|client| client.refuses(holder, now())))
+        let record = self.store.read::<Client>(&format!("{CLIENTS}/{}", holder.name)).await?;
+        if holder.role != Role::Worker || record.is_some_and(|record| record.refuses(holder, now()))
+        {
+            return Ok(Standing::Stranger);
+        }
+        Ok(Standing::Worker(&holder.name))
     }
 
     async fn serve(&self, head: &Parts, route: Route<'_>, body: Body) -> Result<Response> {
@@ -154,7 +195,7 @@ impl Server {
             return Ok(plain(StatusCode::FORBIDDEN, "the bucket of another cluster is only read"));
         }
 
-        let (storage, root) = (self.shelf(route).await?, repository(stack));
+        let (storage, root) = (self.shelf(kind, stack).await?, repository(stack));
         let file = match target {
             Target::Config => format!("{root}/config"),
             Target::Manifest(id) => format!("{root}/{POINTS}/{id}"),
@@ -164,7 +205,10 @@ impl Server {
                 return list(&storage, &format!("{root}/{directory}")).await;
             }
             Target::Password if reads => {
-                return Ok(plain(StatusCode::OK, self.key(route, &storage).await?.password(stack)));
+                return Ok(plain(
+                    StatusCode::OK,
+                    self.key(kind, stack, &storage).await?.password(stack),
+                ));
             }
             Target::Room if reads => return Ok(lack_of_room(&storage).unwrap_or_default()),
             Target::Repository if head.method == Method::POST => return Ok(Response::default()),
@@ -207,7 +251,7 @@ impl Server {
         };
 
         if matches!(route.target, Target::Manifest(_)) {
-            let opened = self.key(route, storage).await?.open(file, &bytes);
+            let opened = self.key(route.kind, route.stack, storage).await?.open(file, &bytes);
             return opened.map_or_else(
                 || refused(format!("`{file}` is damaged")),
                 |it| Ok(it.into_response()),
@@ -250,7 +294,9 @@ impl Server {
             Target::Config if storage.get(file, None).await?.is_some() => {
                 return Ok(plain(StatusCode::FORBIDDEN, "the repository exists"));
             }
-            Target::Manifest(_) => Bytes::from(self.key(route, storage).await?.seal(file, &bytes)),
+            Target::Manifest(_) => {
+                Bytes::from(self.key(route.kind, route.stack, storage).await?.seal(file, &bytes))
+            }
             Target::File(..)
             | Target::Config
             | Target::Repository
@@ -272,21 +318,22 @@ impl Server {
             .map_or_else(|| refused("the cluster has no identity yet; update all its members"), Ok)
     }
 
-    async fn shelf(&self, route: Route<'_>) -> Result<Arc<Shelf>> {
-        match route.kind {
-            Kind::Source => Ok(self.source(route.stack).await?.0),
+    /// Only the bucket of another cluster depends on the stack.
+    pub(crate) async fn shelf(&self, kind: Kind, stack: &str) -> Result<Arc<Shelf>> {
+        match kind {
+            Kind::Source => Ok(self.source(stack).await?.0),
             Kind::S3 => Shelf::in_bucket(&self.cluster().await?).map(Arc::new),
             Kind::Disk | Kind::Relay => Ok(Arc::new(Shelf::on_disk(&self.cluster().await?))),
         }
     }
 
-    async fn key(&self, route: Route<'_>, storage: &Shelf) -> Result<Key> {
-        let spare = match route.kind {
-            Kind::Source => return Ok(self.source(route.stack).await?.1),
+    pub(crate) async fn key(&self, kind: Kind, stack: &str, storage: &Shelf) -> Result<Key> {
+        let spare = match kind {
+            Kind::Source => return Ok(self.source(stack).await?.1),
             Kind::S3 => Spare::Secret(&self.store, SPARE_SECRET),
             Kind::Disk | Kind::Relay => Spare::File(Path::new(SPARE_FILE)),
         };
-        let _turn = self.opening[usize::from(route.kind == Kind::S3)].lock().await;
+        let _turn = self.opening[usize::from(kind == Kind::S3)].lock().await;
         keys::open(storage, &spare, &keys::seal_keys()?).await
     }
 

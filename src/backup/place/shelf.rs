@@ -89,17 +89,20 @@ impl Shelf {
         }
     }
 
-    /// Returns the reason why it takes no more data.
-    pub(super) fn lack_of_room(&self) -> Option<String> {
+    /// Returns the use of its disk; `None` for a bucket.
+    pub(crate) fn disk_percent(&self) -> Option<u8> {
         let Self::Directory(root) = self else { return None };
-        let disk = root.ancestors().find_map(|path| DiskUse::read(path).ok())?;
-        (disk.percent() >= FULL_PERCENT).then(|| {
-            format!("its disk is {} % full, and backups stop at {FULL_PERCENT} %", disk.percent())
-        })
+        Some(root.ancestors().find_map(|path| DiskUse::read(path).ok())?.percent())
+    }
+
+    /// Returns the reason why it takes no more data.
+    pub(crate) fn lack_of_room(&self) -> Option<String> {
+        let percent = self.disk_percent().filter(|percent| *percent >= FULL_PERCENT)?;
+        Some(format!("its disk is {percent} % full, and backups stop at {FULL_PERCENT} %"))
     }
 
     /// Stores a file, whole or not at all. It is synced when this returns.
-    pub(super) async fn put(&self, file: &str, bytes: Bytes) -> Result<()> {
+    pub(crate) async fn put(&self, file: &str, bytes: Bytes) -> Result<()> {
         let name = self.name(file);
         match self {
             Self::Bucket(location) => Ok(location.bucket.put_whole(&name, bytes).await?),
@@ -112,7 +115,7 @@ impl Shelf {
     }
 
     /// Reads a file, or as much of a range as it has. Returns `None` if there is no such file.
-    pub(super) async fn get(&self, file: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
+    pub(crate) async fn get(&self, file: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let name = self.name(file);
         if let Self::Bucket(location) = self {
             return Ok(location.bucket.read(&name, range).await?);
@@ -122,7 +125,7 @@ impl Shelf {
     }
 
     /// Returns the sizes of all files below a directory, by their paths in it.
-    pub(super) async fn list(&self, directory: &str) -> Result<Vec<(String, u64)>> {
+    pub(crate) async fn list(&self, directory: &str) -> Result<Vec<(String, u64)>> {
         let name = self.name(directory) + "/";
         if let Self::Bucket(location) = self {
             let mut all = location.bucket.listing(&name, Depth::All).await?.objects;
@@ -134,8 +137,19 @@ impl Shelf {
         Ok(blocking(move || files(&path).map_err(failed("list", &path))).await?)
     }
 
+    /// Returns the names in a directory that has only directories.
+    pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>> {
+        let name = self.name(directory) + "/";
+        if let Self::Bucket(location) = self {
+            let all = location.bucket.listing(&name, Depth::Children).await?.directories;
+            return Ok(all.iter().map(|name| name.trim_end_matches('/').to_owned()).collect());
+        }
+        let all = blocking(move || base::directory::list(name.as_ref())).await?;
+        Ok(all.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect())
+    }
+
     /// Removes a file, if it exists.
-    pub(super) async fn remove(&self, file: &str) -> Result<()> {
+    pub(crate) async fn remove(&self, file: &str) -> Result<()> {
         let name = self.name(file);
         if let Self::Bucket(location) = self {
             return Ok(location.bucket.remove(&name).await?);

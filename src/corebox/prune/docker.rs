@@ -172,6 +172,10 @@ impl DockerImage<'_> {
         if self.digests.is_empty() {
             return Err(DockerError::Local);
         }
+        // The members keep each one that a version or a backup names, and tell a worker only of those that it runs.
+        if self.tags.iter().chain(&self.digests).all(|name| fleet::wire::built::is_own(name)) {
+            return Ok(());
+        }
         for name in if self.tags.is_empty() { &self.digests } else { &self.tags } {
             let is_pulled = |digest: &&String| repository(digest) == repository(name);
             let mut pulled = self.digests.iter().filter(is_pulled).peekable();

@@ -6,6 +6,7 @@
 
 pub mod drain;
 pub mod holdings;
+pub mod logs;
 mod stacks;
 pub mod turns;
 

@@ -3,7 +3,8 @@
 use crate::compose::draft::{Context, Draft};
 use crate::compose::flags::{self, Shape};
 use crate::compose::tree::{Item, Value};
-use crate::compose::{Build, Note, Notes};
+use crate::compose::{Build, Note, Notes, Request};
+use crate::wire::built::REGISTRY;
 
 const FLAGS: [(&str, &str, Shape); 9] = [
     ("cache_from", "--cache-from", Shape::Texts),
@@ -42,23 +43,17 @@ pub(super) fn add_image(
     notes: &mut Notes,
 ) -> Result<(), Note> {
     let named = service.text_of("image")?;
-    match (service.get("build"), &context.request.registry) {
-        (Some(build), Some(registry)) => {
-            let name = format!("{}-{}", context.stack, draft.key.to_lowercase());
-            let repository = format!("{}/{name}", registry.trim_end_matches('/'));
-            draft.image = context.request.built.get(&draft.key).unwrap_or(&repository).clone();
+    let Request { registry, builds_all, built, .. } = context.request;
+    match service.get("build") {
+        Some(build) if named.is_none() || registry.is_some() || *builds_all => {
+            let registry = registry.as_deref().unwrap_or(REGISTRY).trim_end_matches('/');
+            let repository = format!("{registry}/{}-{}", context.stack, draft.key.to_lowercase());
+            draft.image = built.get(&draft.key).unwrap_or(&repository).clone();
             draft.build = Some(Build { repository, arguments: arguments(service, build, notes)? });
             return Ok(());
         }
-        (Some(build), None) if named.is_none() => {
-            return Err(build.note(
-                "machines need the image in a registry; name one by `--registry HOST/PREFIX`",
-            ));
-        }
-        (Some(build), None) => {
-            notes.warn(build.note("without `--registry`, `image` is used as it is"));
-        }
-        (None, _) => {}
+        Some(build) => notes.warn(build.note("`image` is used as it is; `--build` builds it")),
+        None => {}
     }
     let image = named.ok_or_else(|| service.note("it needs `image` or `build`"))?;
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-:/@[]".contains(it);

@@ -108,8 +108,10 @@ pub struct Request {
     pub only: Vec<String>,
     /// Variables of the shell.
     pub variables: BTreeMap<String, String>,
-    /// `HOST/PREFIX` for the images that are built.
+    /// `HOST/PREFIX` for the images that are built. Without it the cluster keeps them.
     pub registry: Option<String>,
+    /// `true` if a service with both `build` and `image` is built, also without a registry.
+    pub builds_all: bool,
     /// Images that have been built, by service.
     pub built: BTreeMap<String, String>,
     /// Text that makes the units new, so that they pull their images again.

@@ -1,10 +1,11 @@
 //! One unit of the cluster, as the registry describes it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::wire::registry::JobState;
 use crate::wire::service::SECTION;
-use crate::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName};
+use crate::wire::{Requirements, ServiceOptions, UnitFile, UnitHash, UnitName, built};
 
 /// Unit with its file.
 #[derive(Debug, PartialEq, Eq)]
@@ -19,6 +20,8 @@ pub struct Unit {
     pub requirements: Requirements,
     /// Its `[X-Service]` section. One with a mistake, which only fleet 1.0 stores, counts as none.
     pub service: Option<Box<ServiceOptions>>,
+    /// Digests of its images, of those that the members keep.
+    pub images: BTreeSet<String>,
 }
 
 impl Unit {
@@ -33,7 +36,9 @@ impl Unit {
         let service = ServiceOptions::read(&name, &file).ok().flatten().map(Box::new);
         let is_counted = service.as_ref().is_some_and(|options| options.instances.is_some());
         let essence = if is_counted { file.without(SECTION, "Instances").hash() } else { hash };
-        Self { requirements: Requirements::read(&name, &file), service, hash, essence, name, file }
+        let (requirements, images) =
+            (Requirements::read(&name, &file), built::images_of(file.options()));
+        Self { name, hash, essence, file, requirements, service, images }
     }
 
     /// Returns an instance of this template.

@@ -50,6 +50,8 @@ pub enum RejectReason {
     NoStacks,
     /// Daemon of the machine would not fence the unit.
     NoFences,
+    /// Machine cannot pull the images that the members keep.
+    NoImages,
     /// Data of the unit is on another machine.
     Data {
         name: String,
@@ -111,6 +113,9 @@ impl fmt::Display for RejectReason {
             }
             Self::NoStacks => f.write_str("its fleetd is too old for a key of [X-Service]"),
             Self::NoFences => f.write_str("its fleetd is too old for Fence="),
+            Self::NoImages => {
+                f.write_str("its system is too old for images that the cluster keeps")
+            }
             Self::Data { name, machine, is_away } => {
                 let away = ", which is away; if that is lost, `fleetctl data restore`, `import` or `forget` frees the unit";
                 let away = if *is_away { away } else { "" };
@@ -413,6 +418,9 @@ impl<'a> Placements<'a> {
         }
         if requirements.fence && !candidate.machine.features.fences {
             return Err(RejectReason::NoFences);
+        }
+        if !unit.images.is_empty() && !candidate.machine.features.calls {
+            return Err(RejectReason::NoImages);
         }
         // A unit keeps its room, also if the machine returns with less.
         if !candidate.scheduled.names.contains(name) {

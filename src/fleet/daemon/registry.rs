@@ -23,6 +23,7 @@ use crate::wire::vitals::Vitals;
 use crate::wire::{UnitFile, UnitHash, UnitName};
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, KeysResponse, Read, Write, leaves};
 use rpc::wire::keys_v2::Code;
+use rpc::wire::trust::WORKER_VALUE_BYTES_MAX;
 
 /// Time after which a requested move is dropped. An engine of CoreOS never carries it out.
 const MOVE_TTL: Duration = Duration::from_hours(1);
@@ -399,13 +400,17 @@ impl RegistryClient {
         ttl: Duration,
     ) -> WriteResult {
         let Some(room) = machine.room else { return Ok(()) };
-        let object = RoomObject {
+        let mut object = RoomObject {
             room,
             conditions: machine.conditions.clone(),
             features: machine.features,
             vitals,
             copies,
         };
+        // The store would refuse a worker's key, and the machine would lose its units.
+        if to_json(&object).len() > WORKER_VALUE_BYTES_MAX {
+            object.vitals.iter_mut().for_each(|vitals| vitals.containers.clear());
+        }
         self.renew(&Key::Room(machine.id.clone()), &to_json(&object), ttl * 2).await
     }
 

@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::daemon::agent::drop_ins::DropIns;
 use crate::daemon::agent::fence::{self, FenceContext, Fences, Uptime};
+use crate::daemon::agent::logs::Logs;
 use crate::daemon::agent::presence::Presence;
 use crate::daemon::agent::publisher::Publisher;
 use crate::daemon::agent::secrets::SecretFolder;
@@ -54,10 +55,12 @@ use base::net::{Address, Incoming, Net, TokioNet};
 use base::systemd::Systemd;
 use base::tasks::Tasks;
 use base::url::Url;
+use rpc::calls::Callee;
 use rpc::keys::Keys;
 use rpc::keys_http::KeysClient;
 use rpc::members_http::MembersClient;
 use rpc::mirror;
+use rpc::wire::calls::Topic;
 use rpc::wire::prefixes::SERVICES;
 
 /// Version of fleet with the same formats and protocols.
@@ -121,7 +124,7 @@ pub struct Context {
     pub conditions: watch::Receiver<Conditions>,
     /// Report of this machine about itself, if it makes one.
     pub vitals: watch::Receiver<Option<Vitals>>,
-    /// Network on which the store lists its members, for the events. A store in memory has none.
+    /// Network of the store, for the list of its members and for calls. A store in memory has none.
     pub store_net: Option<Arc<dyn Net>>,
     pub checker: Arc<dyn Checker>,
     /// Addresses of the services. They outlast a reload.
@@ -292,6 +295,13 @@ impl Daemon {
         });
         let (loaded_units, agent) =
             start_agent(config, context, &me, &registry, address, (&tasks, &registration));
+        if let Some(net) = context.store_net.as_ref().filter(|_| me.features.calls) {
+            let (net, logs) =
+                (way_to_store(net, config).0.net().clone(), Logs::new(registry.clone()));
+            let callee =
+                Callee { keys: registry.keys(), net, machine: me.id.clone(), topic: Topic::Logs };
+            callee.answer(&tasks, move |io| logs.clone().serve(io));
+        }
         let api = Arc::new(ApiHandler::new(view.clone(), registry.clone(), config.token_limit));
         let watched = view.clone();
         let servers = config.etcd_servers.join(", ");
@@ -409,6 +419,7 @@ fn features(config: &Config) -> Features {
         generations: true,
         peers: true,
         runs: true,
+        calls: own.is_some(),
     }
 }
 

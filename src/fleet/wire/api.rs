@@ -109,12 +109,20 @@ pub struct Machine {
     /// `true` if it reports its copies of data, and stops their units for a transfer.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reports_data: bool,
+    /// `true` if it answers calls, and pulls the cluster's own images.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub takes_calls: bool,
     /// Empty if it has none, or the client has not asked for [`REPORTS`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hostname: String,
 }
 
 impl Machine {
+    /// Returns its hostname, or else its address.
+    pub fn name(&self) -> &str {
+        if base::host::is_named(&self.hostname) { &self.hostname } else { &self.primary_ip }
+    }
+
     /// Returns `true` if a text is its hostname, its address, or the start of its id.
     pub fn is_called(&self, typed: &str) -> bool {
         !typed.is_empty()

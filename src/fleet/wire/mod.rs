@@ -6,19 +6,21 @@
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
-//! These formats are compatible with fleet 1.0.0. `copies`, `data`, `events`, `image`, `lock`, `login`, `vitals` and the
-//! three about services are CoreBox's own.
+//! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `image`, `lock`, `login`, `logs`,
+//! `vitals` and the three about services are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; `daemon` has them.
 
 pub mod api;
 pub mod backups;
+pub mod built;
 pub mod copies;
 pub mod data;
 pub mod events;
 pub mod image;
 pub mod lock;
 pub mod login;
+pub mod logs;
 pub mod names;
 pub mod one_off;
 pub mod registry;

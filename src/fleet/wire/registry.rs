@@ -368,6 +368,9 @@ pub struct Features {
     /// `true` if it knows `Schedule=`, and as the leader removes one-off commands that have ended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub runs: bool,
+    /// `true` if its machine answers calls and pulls the cluster's own images, and as the leader it grants those.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub calls: bool,
 }
 
 /// Value of `rooms/<id>`.

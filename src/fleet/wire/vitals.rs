@@ -33,6 +33,19 @@ pub struct Vitals {
     /// Those of [`DAEMONS`] that are started. `false` stands for one that has failed, or waits for its restart.
     pub daemons: BTreeMap<String, bool>,
     pub usage: Usage,
+    /// Its containers, by their names. It has those with the most memory.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub containers: BTreeMap<String, Load>,
+}
+
+/// Use of a machine by containers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Load {
+    /// Thousandths of a CPU.
+    pub cpu: u32,
+    /// KiB, without the files that the kernel would drop first, as in `docker stats`.
+    pub memory: u32,
 }
 
 impl Vitals {

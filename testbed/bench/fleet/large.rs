@@ -205,6 +205,7 @@ async fn vary(
             boot_id: id(if number.is_multiple_of(100) { round.into() } else { 0 }),
             daemons: DAEMONS.map(|name| (name.to_owned(), true)).into(),
             usage: Usage { cpu: round, memory: round, disk: round },
+            ..Vitals::default()
         }));
         tokio::time::sleep(fleet::daemon::agent::vitals::INTERVAL).await;
     }

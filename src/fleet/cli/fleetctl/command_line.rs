@@ -315,6 +315,7 @@ impl Arguments<'_> {
                 ("yes", ""),
                 ("env-file", ""),
                 ("profile", ""),
+                ("build", ""),
                 ("registry", ""),
                 ("pull", ""),
                 ("prune", ""),
@@ -348,6 +349,7 @@ impl Arguments<'_> {
             profiles: self.words("profile"),
             variables: base::cli::environment::with_prefix(""),
             registry: self.text("registry"),
+            builds_all: self.is_set("build"),
             stamp: self.is_set("pull").then(|| SystemClock.now().rfc3339()),
             ..Request::default()
         }

@@ -172,7 +172,7 @@ fn env_file() -> Arg {
         .help("Read the variables of the Compose files from this file [default: .env]")
 }
 
-fn stack_flags() -> [Arg; 10] {
+fn stack_flags() -> [Arg; 11] {
     [
         switch("dry-run").help("Only print the units of the Compose files; this needs no cluster"),
         switch("plan")
@@ -185,9 +185,10 @@ fn stack_flags() -> [Arg; 10] {
             .value_name("NAME")
             .action(ArgAction::Append)
             .help("Deploy the services of this profile too"),
+        switch("build").help("Also build the services that have both `build` and `image`"),
         value("registry")
             .value_name("HOST/PREFIX")
-            .help("Build the images that have `build`, and push them there"),
+            .help("Like `--build`, but push the images there instead of to the cluster"),
         switch("pull").help("Ask the registries for newer images of the same tags"),
         switch("no-backup").help("Make no backup before a job runs or a service with data changes"),
         switch("prune").help("Destroy the services that have left the Compose files"),

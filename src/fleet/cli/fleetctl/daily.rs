@@ -100,7 +100,7 @@ fn log_flags() -> [Arg; 4] {
     let lines = value("lines").short('n').visible_alias("tail").value_name("N");
     [
         switch("follow").short('f').help("Go on with new lines"),
-        lines.help("Number of the last lines of each instance, or `all` [default: 100]"),
+        lines.help("Number of the last lines, or `all` [default: 100]"),
         since(),
         value("output")
             .value_name("FORMAT")

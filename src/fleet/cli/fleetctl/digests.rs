@@ -13,7 +13,7 @@ use crate::cli::fleetctl::stack_plan::Present;
 use crate::compose::{self, Image, Stack};
 use crate::wire::image::{self, Pin, PinRequest};
 use crate::wire::service::SECTION;
-use crate::wire::{UnitFile, UnitName};
+use crate::wire::{UnitFile, UnitName, built};
 use base::exit::Exit;
 
 /// Digits of a digest in `X-Pulled=`.
@@ -62,7 +62,7 @@ fn pin_of(answer: &Answer, name: &str, known: Option<&Pin>) -> Option<Pin> {
 }
 
 pub(super) fn is_local(service: &compose::Service) -> bool {
-    service.pull_policy == "never"
+    service.pull_policy == "never" && !built::is_own(&service.image)
 }
 
 /// Returns the pin of a service. An image that is never pulled may differ among the machines, and runs by its tag.
@@ -254,7 +254,9 @@ impl Session {
 
     fn announce(&mut self, errands: &[Errand<'_>]) {
         let pulled = errands.iter().filter(|errand| !is_local(errand.service));
-        for name in pulled.map(|errand| &errand.service.image).collect::<BTreeSet<_>>() {
+        for name in
+            pulled.map(|errand| built::label(&errand.service.image)).collect::<BTreeSet<_>>()
+        {
             self.output.line(format_args!("Getting {name}"));
         }
     }

@@ -7,6 +7,7 @@
 //!                                                 ├─▶ deploying, stacks ─▶ compose_files, stack_plan, digests, errands
 //!                                                 ├─▶ remote, instances, replaced, transfer ─▶ shells ─▶ ssh
 //!   daily: the verbs of `corebox` ──────▶         ├─▶ subjects, one_off
+//!                                                 ├─▶ logs, building ─▶ calls to the machines, through a member
 //!                                                 ├─▶ backups ─▶ jobs ─▶ the store
 //!                                                 └─▶ client ─▶ fleetd
 //! ```
@@ -29,6 +30,7 @@ use base::net::{Net, TokioNet};
 use base::tasks::Tasks;
 
 mod backups;
+mod building;
 mod columns;
 mod command_line;
 mod commands;
@@ -43,11 +45,11 @@ mod draining;
 mod errands;
 #[cfg(test)]
 mod fake;
-mod images;
 mod instances;
 mod jobs;
 mod listings;
 mod locks;
+mod logs;
 mod one_off;
 mod reach;
 mod remote;

@@ -43,7 +43,7 @@ impl Session {
         let shown = timeout(LAST_LINES_TIMEOUT, Box::pin(self.last_lines(version))).await;
         if !matches!(shown, Ok(Some(()))) && failed_unit(version).is_some() {
             let name = short_name(&service.name);
-            self.output.complain(format_args!("hint: `fleetctl journal {name}` shows its output"));
+            self.output.complain(format_args!("hint: `corebox logs {name}` shows its output"));
         }
     }
 
@@ -51,12 +51,20 @@ impl Session {
         let (unit, address) = failed_unit(version)?;
         let machines = self.client.machines().await.ok()?;
         let machine = machines.iter().find(|machine| machine.primary_ip == address)?;
-        let shell = self.shells.open_unasked(machine).await.ok()?;
-
-        self.output.complain(format_args!("Last lines of {unit} on {}:", label(machine)));
+        let title = format!("Last lines of {unit} on {}:", label(machine));
         let format = "cat".to_owned();
         let (lines, since) = (Some(LAST_LINES), Some(version.time));
         let options = JournalOptions { lines, since, format, ..JournalOptions::default() };
+
+        if let Some(lines) = self.lines_on(machine, unit, &options).await {
+            self.output.complain(title);
+            for line in lines {
+                self.output.complain(format_args!("  | {}", line.text));
+            }
+            return Some(());
+        }
+        let shell = self.shells.open_unasked(machine).await.ok()?;
+        self.output.complain(title);
         let line = format!("{} >&2", options.labelled(&options.line(unit), "' '"));
         succeeded(shell.run(&line, Input::Closed).await.ok()?).ok()
     }

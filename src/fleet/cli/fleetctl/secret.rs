@@ -27,6 +27,7 @@ use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::net::Net;
 use base::tasks::Tasks;
+use rpc::calls::Caller;
 use rpc::document;
 use rpc::keys::KeysFailure;
 use rpc::keys_http::KeysClient;
@@ -57,6 +58,10 @@ impl Vault {
         let trust = TrustClient { http: http.clone(), endpoints: settings.endpoints.clone() };
         let keys = KeysClient::new(http.clone(), settings.endpoints.clone());
         Self { keys: Arc::new(keys.with_deadline(settings.deadline)), trust }
+    }
+
+    pub(super) fn caller(&self) -> Caller {
+        Caller::new(self.trust.http.net().clone(), self.trust.endpoints.clone())
     }
 
     pub(super) async fn names(&self) -> Result<BTreeSet<String>, SecretError> {

@@ -13,7 +13,6 @@ use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::compose_files::{Disk, tell};
 use crate::cli::fleetctl::digests::{Images, is_local};
 use crate::cli::fleetctl::errands::{Errand, Failure, Place};
-use crate::cli::fleetctl::images;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::stack_plan::{Member, Present};
 use crate::client::FleetError;
@@ -159,7 +158,7 @@ impl Session {
         let built = stack.services.iter().filter(|service| service.build.is_some());
         let mut unbuilt: BTreeSet<_> = built.map(|service| &*service.image).collect();
         if *consent != Consent::PlanOnly {
-            self.build(&stack, request).await?;
+            Box::pin(self.build(&stack, &present, request)).await?;
             unbuilt.clear();
         }
         let images = {
@@ -174,19 +173,6 @@ impl Session {
             }
         }
         Ok(Prepared { stack: self.translate(request)?, present, images })
-    }
-
-    /// Builds the images, and gives the request their digests.
-    async fn build(&mut self, stack: &Stack, request: &mut Request) -> CommandResult {
-        for service in &stack.services {
-            let Some(build) = &service.build else { continue };
-            self.output.line(format_args!("Building {}", build.repository));
-            let image = images::build_and_push(build).await;
-            let image = image
-                .map_err(|error| self.failed(&format!("Error building {}", service.key), &error))?;
-            request.built.insert(service.key.clone(), image);
-        }
-        Ok(())
     }
 
     /// Refuses what the cluster would refuse for any service.

@@ -12,11 +12,11 @@ use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::targets::{short_name, why_idle};
 use crate::cli::fleetctl::terminal::Tty;
 use crate::client::StateFilter;
-use crate::wire::JobState;
-use crate::wire::api::UnitState;
+use crate::wire::api::{Machine, UnitState};
 use crate::wire::events::printable;
 use crate::wire::one_off::OneOff;
 use crate::wire::service_api::{Condition, Instance, Service, ServiceChange};
+use crate::wire::{JobState, built};
 use base::cli::output::{Format, Listing};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -143,10 +143,8 @@ impl Session {
         let (names, endless) = (std::slice::from_ref(&name), WaitLimit::Endless);
 
         match (verb, meant) {
-            (Verb::Logs(options), Meant::Unit(_)) => self.journal(names, &options).await,
-            (Verb::Logs(options), meant) => {
-                self.journal_of_services(meant.services(), &options).await
-            }
+            (Verb::Logs(options), Meant::Unit(_)) => self.logs_of_unit(&name, &options).await,
+            (Verb::Logs(options), meant) => self.logs_of_services(meant.services(), &options).await,
             (Verb::Why(options), Meant::Unit(_)) => self.why(names, &options).await,
             (Verb::Why(options), meant) => self.why_of_services(&meant.services(), &options).await,
             (Verb::Stop(limit), Meant::Unit(_)) => self.lower(names, JobState::Loaded, limit).await,
@@ -363,12 +361,12 @@ impl Session {
         for service in services {
             let row = |name: &str, version: Option<u32>, machine: &str, state: &str| {
                 let version = version.map_or("-".to_owned(), |number| number.to_string());
-                [name, &version, machine, &service.image, state].map(printable).to_vec()
+                [name, &version, machine, &built::label(&service.image), state]
+                    .map(printable)
+                    .to_vec()
             };
             for Instance { unit, machine_id, version, condition, failure } in &service.instances {
-                let machine = machines.get(machine_id).map_or("-", |it| {
-                    if base::host::is_named(&it.hostname) { &it.hostname } else { &it.primary_ip }
-                });
+                let machine = machines.get(machine_id).map_or("-", Machine::name);
                 let why = if condition.is_ready() || failure.is_empty() {
                     String::new()
                 } else {

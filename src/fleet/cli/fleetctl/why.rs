@@ -40,6 +40,14 @@ impl Session {
             troubled.into_iter().take(if options.lines == Some(0) { 0 } else { JOURNALS_MAX })
         {
             self.output.line(format_args!("\nJournal on {}:", label(machine)));
+            // Without lines of the unit, only the daemon's own journal tells why.
+            let lines = self.lines_on(machine, &unit.name, options).await.unwrap_or_default();
+            if !lines.is_empty() {
+                for line in &lines {
+                    self.output.line(options.show(machine.name(), line));
+                }
+                continue;
+            }
             // The explanation holds without the journal, and the failure is printed.
             self.run_on(machine, &journal_line(&unit.name, options)).await.ok();
         }

@@ -146,7 +146,12 @@ impl Presence {
         });
         let can_wait = self.vitals.as_ref().is_some_and(|(old, since)| {
             since.elapsed() < LARGE_USAGE_INTERVAL
-                && *old == Vitals { usage: old.usage, ..new.clone() }
+                && *old
+                    == Vitals {
+                        usage: old.usage,
+                        containers: old.containers.clone(),
+                        ..new.clone()
+                    }
         });
         if !(is_large && can_wait) {
             self.vitals = Some((new, Instant::now()));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::daemon::agent::loads::Meter;
 use crate::wire::vitals::{DAEMONS, Usage, Vitals};
 use base::host::conditions::DiskUse;
 use base::host::{Host as _, Linux};
@@ -23,10 +24,12 @@ pub fn follow(systemd: Arc<dyn Systemd>, tasks: &Tasks) -> watch::Receiver<Optio
     let units = DAEMONS.iter().filter_map(|name| UnitName::parse(&format!("{name}.service")).ok());
     let units: Vec<UnitName> = units.collect();
     tasks.spawn_until_stopped("vitals", async move {
+        let mut meter = Meter::default();
+        meter.measure().await;
         loop {
             tokio::time::sleep(INTERVAL).await;
             let (mut vitals, now) = blocking(move || measure(ticks, &DiskUse::of_system())).await;
-            ticks = now;
+            (ticks, vitals.containers) = (now, meter.measure().await);
             for (unit, state) in systemd.states(&units).await.unwrap_or_default() {
                 let name = unit.as_str().trim_end_matches(".service").to_owned();
                 vitals.daemons.extend(works(&state).map(|works| (name, works)));
@@ -43,7 +46,7 @@ fn works(state: &UnitState) -> Option<bool> {
     (state.active != "inactive").then_some(!is_down)
 }
 
-/// Measures all but the daemons. The use of the CPUs is that since `before`.
+/// Measures all but the daemons and the containers. The use of the CPUs is that since `before`.
 fn measure(before: CpuTicks, disks: &[DiskUse]) -> (Vitals, CpuTicks) {
     let host = Linux::default();
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();

@@ -202,7 +202,12 @@ impl ApiHandler {
                 if is_asked {
                     return whole;
                 }
-                api::Machine { reports_data: false, hostname: String::new(), ..whole }
+                api::Machine {
+                    reports_data: false,
+                    takes_calls: false,
+                    hostname: String::new(),
+                    ..whole
+                }
             };
             let rest =
                 cluster.machines().values().filter(|machine| machine.id.as_str() > page.after);
@@ -559,6 +564,7 @@ pub(super) fn machine_entity(cluster: &Cluster, machine: &MachineObject) -> api:
         metadata: machine.metadata.clone(),
         is_worker: machine.features.worker,
         reports_data: cluster.catalog().report(&machine.id).is_some(),
+        takes_calls: machine.features.calls,
         hostname: hostname.filter(|name| base::host::is_named(name)).unwrap_or_default(),
     }
 }

@@ -1,4 +1,4 @@
-//! The leader tells the store what each worker has: its units, their addresses and their secrets.
+//! The leader tells the store what each worker has: its units, their addresses, secrets and images.
 //!
 //! The store refuses a worker all else, and needs to know nothing of unit files for that.
 
@@ -79,6 +79,7 @@ fn grant(cluster: &Cluster, machine: &MachineObject) -> Grant {
             let listing = Listing { unit: name.clone(), port: service.port, route, frontend };
             grant.listings.insert(directory::path(&directory::place(&unit, &machine.id)), listing);
         }
+        grant.images.extend(unit.images.iter().cloned());
         grant.units.insert(name);
     }
     grant

@@ -285,8 +285,19 @@ impl Engine {
         let lacks_generations = !holder.features.generations && !cluster.data().is_empty();
         let lacks_runs =
             !holder.features.runs && cluster.services().all().any(Service::has_schedule);
-        [lacks_services, lacks_secrets, lacks_stacks, lacks_fences, lacks_generations, lacks_runs]
-            .contains(&true)
+        let lacks_images = self.grants.is_some()
+            && !holder.features.calls
+            && has_unit(|unit| !unit.images.is_empty());
+        [
+            lacks_services,
+            lacks_secrets,
+            lacks_stacks,
+            lacks_fences,
+            lacks_generations,
+            lacks_runs,
+            lacks_images,
+        ]
+        .contains(&true)
     }
 
     /// Returns `true` if the engine version in the registry allows this machine to lead.

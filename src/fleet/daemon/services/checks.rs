@@ -47,7 +47,7 @@ pub struct Container {
     pub passes: bool,
 }
 
-const DOCKER_SOCKET: &str = "/run/docker.sock";
+pub(crate) const DOCKER_SOCKET: &str = "/run/docker.sock";
 
 impl Container {
     /// Reads Docker's answer.

@@ -1,0 +1,249 @@
+//! Answers the requests for images on a member, and decides who may make them.
+//!
+//! | client | it may |
+//! |---|---|
+//! | a machine with the secret, and an admin's call | all |
+//! | a worker | read the images of its units, and those that an order tells it to pull |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::{IntoResponse as _, Response};
+use http::StatusCode;
+use tokio::sync::{Mutex, Notify, Semaphore, mpsc};
+use tokio::time::{Instant, sleep};
+
+use crate::error::{BackupError, Result, refused};
+use crate::images::chunks::{Chunk, Chunks, Origin};
+use crate::images::members::{self, MemberClient};
+use crate::images::upkeep;
+use crate::order::{Order, Step};
+use crate::place::server::Server;
+use crate::place::{Kind, has_bucket};
+use crate::store::Store;
+use base::tasks::Tasks;
+use fleet::wire::built::{self, ImageRequest, PACKED_BYTES_MAX};
+use rpc::members_http::MembersClient;
+use rpc::wire::backups::ORDERS;
+use rpc::wire::prefixes::FLEET;
+use rpc::wire::trust::{GRANTS, Grant};
+
+/// Chunks that are in memory at once for clients, and on their way from an admin.
+const READS_MAX: usize = 4;
+const UPLOADS_MAX: usize = 6;
+const UPLOAD_TIMEOUT: Duration = Duration::from_mins(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time for which a worker waits for its grant. The engine writes that right after the unit's machine.
+const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
+const GRANT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Images of one member.
+pub(crate) struct Keeper {
+    pub(super) places: Arc<Server>,
+    /// Held while chunks are removed, and while an image is declared to be needed.
+    pub(super) removal: Mutex<()>,
+    /// Told when a machine asks for a chunk that this member lacks.
+    pub(super) is_lacking: Notify,
+    reads: Semaphore,
+    uploads: Semaphore,
+    tasks: Tasks,
+}
+
+impl Keeper {
+    pub(crate) fn new(places: Arc<Server>, tasks: Tasks) -> Arc<Self> {
+        let (reads, uploads) = (Semaphore::new(READS_MAX), Semaphore::new(UPLOADS_MAX));
+        Arc::new(Self {
+            places,
+            removal: Mutex::default(),
+            is_lacking: Notify::new(),
+            reads,
+            uploads,
+            tasks,
+        })
+    }
+
+    pub(super) fn store(&self) -> &Store {
+        &self.places.store
+    }
+
+    /// `worker` is the id of the client, unless that may do all.
+    pub(crate) async fn answer(
+        self: &Arc<Self>,
+        request: ImageRequest<'_>,
+        worker: Option<&str>,
+        body: Body,
+    ) -> Result<Response> {
+        if let Some(worker) = worker {
+            let is_allowed = match request {
+                ImageRequest::Read { image, .. } => self.is_granted(worker, image).await?,
+                ImageRequest::Has(_)
+                | ImageRequest::Put(_)
+                | ImageRequest::Keep { .. }
+                | ImageRequest::Copy { .. } => false,
+            };
+            if !is_allowed {
+                return Ok((StatusCode::FORBIDDEN, "a worker only reads the images of its units")
+                    .into_response());
+            }
+        }
+
+        let disk = self.chunks(Kind::Disk, "").await?;
+        match request {
+            ImageRequest::Read { image, chunk } => return self.read(&disk, image, chunk).await,
+            ImageRequest::Has(name) if disk.has(name).await? => {}
+            ImageRequest::Has(_) => return Ok(StatusCode::NOT_FOUND.into_response()),
+            ImageRequest::Put(name) => self.put(&disk, name, body).await?,
+            ImageRequest::Keep { image, restored } => self.keep(&disk, image, restored).await?,
+            ImageRequest::Copy { image, to_bucket: false } => self.hold(&disk, image, None).await?,
+            ImageRequest::Copy { image, to_bucket: true } => self.copy_to_bucket(image).await?,
+        }
+        Ok(Response::default())
+    }
+
+    async fn is_granted(&self, worker: &str, image: &str) -> Result<bool> {
+        let is_pulled = |order: &Order| matches!(&order.step, Step::Prepare { images, .. } if images.iter().any(|it| built::digest_in(it) == Some(image)));
+
+        let until = Instant::now() + GRANT_TIMEOUT;
+        loop {
+            let grant = self.store().read::<Grant>(&format!("{FLEET}/{GRANTS}/{worker}")).await?;
+            if grant.is_some_and(|grant| grant.images.contains(image))
+                || self.store().list(&format!("{ORDERS}/{worker}")).await?.values().any(is_pulled)
+            {
+                return Ok(true);
+            }
+            if Instant::now() > until {
+                return Ok(false);
+            }
+            sleep(GRANT_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn chunks(&self, kind: Kind, stack: &str) -> Result<Chunks> {
+        let storage = self.places.shelf(kind, stack).await?;
+        let key = if kind == Kind::Disk {
+            None
+        } else {
+            Some(self.places.key(kind, stack, &storage).await?)
+        };
+        Ok(Chunks { shelf: storage, key })
+    }
+
+    async fn read(&self, disk: &Chunks, image: &str, name: &str) -> Result<Response> {
+        let _turn = self.reads.acquire().await;
+        let parts = disk.parts_of(image).await?;
+        if !parts.is_empty() && !parts.contains(name) {
+            return Ok((StatusCode::FORBIDDEN, "that is no part of the image").into_response());
+        }
+
+        let chunk = if parts.is_empty() { None } else { disk.get(name).await? };
+        let Some(Chunk { packed, .. }) = chunk else {
+            self.is_lacking.notify_one();
+            return Ok(StatusCode::NOT_FOUND.into_response());
+        };
+        Ok(packed.into_response())
+    }
+
+    async fn put(&self, disk: &Chunks, name: &str, body: Body) -> Result<()> {
+        let _turn = self.uploads.acquire().await;
+        let packed = base::http::body::read_within(body, PACKED_BYTES_MAX, UPLOAD_TIMEOUT).await;
+        match Chunk::check(name, packed.or_else(|error| refused(error.to_string()))?).await {
+            Some(chunk) => disk.put(name, chunk).await,
+            None => refused("the name is not the hash of the content"),
+        }
+    }
+
+    /// Returns the other members.
+    async fn others(&self) -> Result<Vec<MemberClient>> {
+        let trust = &self.store().trust;
+        let own =
+            MembersClient::new(trust.http.clone(), STORE_TIMEOUT).id_at(&trust.endpoints).await;
+        let own = own.or_else(|why| refused(why.to_string()))?;
+        Ok(members::all(self.store())
+            .await?
+            .into_iter()
+            .filter(|member| member.id != own)
+            .collect())
+    }
+
+    /// Completes an image in a place, from this member, the others, or the bucket.
+    pub(super) async fn complete(&self, place: &Chunks, image: &str) -> Result<()> {
+        if place.complete(image, &[]).await.is_ok() {
+            return Ok(());
+        }
+        let mut origins = vec![Origin::Shelf(self.chunks(Kind::Disk, "").await?)];
+        origins.extend(self.others().await?.into_iter().map(Origin::Member));
+
+        // The bucket is opened only if it is needed, since it may hang.
+        match place.complete(image, &origins).await {
+            Err(_) if has_bucket() && place.key.is_none() => {
+                origins.push(Origin::Shelf(self.chunks(Kind::S3, "").await?));
+                place.complete(image, &origins).await
+            }
+            result => result,
+        }
+    }
+
+    /// Completes an image, and keeps it until a version or a backup can name it.
+    async fn hold(&self, place: &Chunks, image: &str, restored: Option<&str>) -> Result<()> {
+        match restored {
+            Some(stack) => {
+                place
+                    .complete(image, &[Origin::Shelf(self.chunks(Kind::Source, stack).await?)])
+                    .await?
+            }
+            None => self.complete(place, image).await?,
+        }
+        let _turn = self.removal.lock().await;
+        upkeep::reprieve(place, &place.parts_of(image).await?).await?;
+        place.complete(image, &[]).await
+    }
+
+    async fn copy_to_bucket(&self, image: &str) -> Result<()> {
+        self.hold(&self.chunks(Kind::S3, "").await?, image, None).await
+    }
+
+    /// Returns once a second member has the image. The others and the bucket get it afterwards.
+    async fn keep(
+        self: &Arc<Self>,
+        disk: &Chunks,
+        image: &str,
+        restored: Option<&str>,
+    ) -> Result<()> {
+        self.hold(disk, image, restored).await?;
+        let others = self.others().await?;
+        let (sender, mut results) = mpsc::channel(others.len() + 1);
+
+        for member in others {
+            let (image, sender) = (image.to_owned(), sender.clone());
+            self.tasks.spawn_until_stopped("image", async move {
+                sender
+                    .send(
+                        member.order(ImageRequest::Copy { image: &image, to_bucket: false }).await,
+                    )
+                    .await
+                    .ok();
+            });
+        }
+        drop(sender);
+        if has_bucket() {
+            let (keeper, image) = (self.clone(), image.to_owned());
+            self.tasks.spawn_until_stopped("image", async move {
+                if let Err(error) = Box::pin(keeper.copy_to_bucket(&image)).await {
+                    tracing::warn!(image, why = error.sentence(), "image not copied to the bucket");
+                }
+            });
+        }
+
+        let mut failures = Vec::new();
+        while let Some(result) = results.recv().await {
+            let Err(error) = result else { return Ok(()) };
+            failures.push(error);
+        }
+        if failures.is_empty() {
+            return Ok(());
+        }
+        let causes: Vec<_> = failures.iter().map(BackupError::sentence).collect();
+        refused(format!("no second member takes the image: {}", causes.join("; ")))
+    }
+}

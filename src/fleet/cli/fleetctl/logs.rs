@@ -1,0 +1,163 @@
+//! `corebox logs`: reads the journals by calls to the machines. A cluster that takes none is read by ssh.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use tokio::sync::watch;
+
+use crate::cli::fleetctl::remote::{JournalOptions, UNREACHED};
+use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::cli::fleetctl::targets::short_name;
+use crate::client::logs::{self, LogNews, MACHINES_MAX, Sources};
+use crate::client::{FleetClient, FleetError};
+use crate::wire::api::Machine;
+use crate::wire::logs::{Line, Query};
+use crate::wire::names::mangle;
+use crate::wire::service_api::Service;
+use base::clock::Timestamp;
+use rpc::calls::Caller;
+
+/// Interval between two looks for new machines.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const MICROS: u64 = 1_000_000;
+
+impl JournalOptions {
+    fn query(&self, units: Vec<String>) -> Query {
+        let since = self.since.map(|seconds| seconds.saturating_mul(MICROS));
+        Query { units, lines: self.lines, since, follows: self.follows }
+    }
+
+    pub(super) fn show(&self, machine: &str, Line { time, unit, text, .. }: &Line) -> String {
+        let (seconds, name) = (Timestamp::from_secs(time / MICROS).rfc3339(), short_name(unit));
+        let precise = || format!("{}.{:06}Z", seconds.trim_end_matches('Z'), time % MICROS);
+        match &*self.format {
+            "json" => {
+                serde_json::json!({"time": precise(), "machine": machine, "unit": unit, "text": text}).to_string()
+            }
+            "cat" => format!("{name} | {text}"),
+            "short-precise" => format!("{} {machine} {name} | {text}", precise()),
+            _ => format!("{seconds} {machine} {name} | {text}"),
+        }
+    }
+}
+
+impl Session {
+    /// Returns the way to some machines, if all of them take calls.
+    pub(super) fn caller_of(&self, machines: &[Machine]) -> Option<Caller> {
+        let vault = self.vault.as_ref().filter(|_| machines.iter().all(|it| it.takes_calls))?;
+        Some(vault.caller())
+    }
+
+    pub(super) async fn logs_of_services(
+        &mut self,
+        services: Vec<Service>,
+        options: &JournalOptions,
+    ) -> CommandResult {
+        let machines = self.machines().await?;
+        let Some(caller) = self.caller_of(&machines) else {
+            return self.journal_of_services(services, options).await;
+        };
+        let query = options.query(services.into_iter().map(|it| it.name).collect());
+        Box::pin(self.show_logs(caller, query, machines.len(), options)).await
+    }
+
+    pub(super) async fn logs_of_unit(
+        &mut self,
+        name: &str,
+        options: &JournalOptions,
+    ) -> CommandResult {
+        let machines = self.machines().await?;
+        let Some(caller) = self.caller_of(&machines) else {
+            return self.journal(&[name.to_owned()], options).await;
+        };
+        Box::pin(self.show_logs(caller, options.query(vec![mangle(name)]), machines.len(), options))
+            .await
+    }
+
+    async fn show_logs(
+        &mut self,
+        caller: Caller,
+        query: Query,
+        machines: usize,
+        options: &JournalOptions,
+    ) -> CommandResult {
+        if machines > MACHINES_MAX {
+            self.output.complain(format_args!(
+                "WARNING: only {MACHINES_MAX} machines are asked, those with an instance first"
+            ));
+        }
+        let first = sources(&self.client, &query).await;
+        let first =
+            first.map_err(|error| self.failed("Error retrieving list of machines", &error))?;
+        let (sender, receiver) = watch::channel(first);
+        let Self { client, output, .. } = self;
+
+        let look = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if query.follows
+                    && let Ok(now) = sources(client, &query).await
+                {
+                    sender.send_replace(now);
+                }
+            }
+        };
+        let print = async {
+            let (mut news, mut result) =
+                (pin!(logs::read(caller, query.clone(), receiver)), Ok(()));
+            while let Some(news) = news.next().await.filter(|_| !output.has_failed()) {
+                match news {
+                    LogNews::Line { machine, line } => output.line(options.show(&machine, &line)),
+                    LogNews::Gap { machine, why } => {
+                        output.complain(format_args!("WARNING: no logs from {machine}: {why}"));
+                        result = Err(UNREACHED);
+                    }
+                    LogNews::Refused { why } => {
+                        output.complain(format_args!("Error reading logs: {why}"));
+                        return Err(base::exit::Exit::Failure);
+                    }
+                    LogNews::Present => {}
+                }
+            }
+            result
+        };
+        tokio::select! {
+            biased;
+            result = print => result,
+            never = look => never,
+        }
+    }
+
+    /// Returns some lines of a unit on one machine. `None` if that takes no calls, or they are not complete.
+    pub(super) async fn lines_on(
+        &self,
+        machine: &Machine,
+        unit: &str,
+        options: &JournalOptions,
+    ) -> Option<Vec<Line>> {
+        let caller = self.caller_of(std::slice::from_ref(machine))?;
+        let only = watch::channel([(machine.id.clone(), String::new())].into()).1;
+        let query = Query { follows: false, ..options.query(vec![unit.to_owned()]) };
+
+        let (mut news, mut lines) = (pin!(logs::read(caller, query, only)), Vec::new());
+        loop {
+            match news.next().await? {
+                LogNews::Line { line, .. } => lines.push(line),
+                LogNews::Present => return Some(lines),
+                LogNews::Gap { .. } | LogNews::Refused { .. } => return None,
+            }
+        }
+    }
+}
+
+async fn sources(client: &FleetClient, query: &Query) -> Result<Sources, FleetError> {
+    let (machines, mut hosts) = (client.machines().await?, BTreeSet::new());
+    if machines.len() > MACHINES_MAX {
+        let units = client.units().await?.into_iter().filter(|unit| query.covers(&unit.name));
+        hosts.extend(units.map(|unit| unit.machine_id));
+    }
+    let source = |it: &Machine| (it.id.clone(), it.name().to_owned(), hosts.contains(&it.id));
+    Ok(logs::sources(machines.iter().map(source)))
+}

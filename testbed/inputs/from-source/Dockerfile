@@ -1,0 +1,4 @@
+FROM coreos/example
+COPY bulk /bulk
+COPY start page /www/
+ENTRYPOINT ["sh", "/www/start"]

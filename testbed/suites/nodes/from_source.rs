@@ -1,0 +1,332 @@
+//! A project goes from its Dockerfile to a cluster, from a computer that has only Docker and a context.
+
+use std::time::Instant;
+
+use testbed::hosting::{BOOT, Hosting};
+use testbed::net::Net;
+use testbed::nodes::Node;
+use testbed::progress::{Steps, say};
+use testbed::ssh::quoted;
+use testbed::{bucket, registry, wait};
+
+const MEMBERS: [u8; 3] = [1, 2, 3];
+const WORKER: u8 = 4;
+const LAPTOP: u8 = 5;
+/// The only member of a second cluster.
+const HEIR: u8 = 6;
+const CHUNKS: &str = "/var/lib/corebox/backups/*/images";
+
+struct Site(Hosting);
+
+impl Site {
+    /// `new` is the command that makes the cluster.
+    fn found(mut hosting: Hosting, new: &str) -> Self {
+        hosting.found(new, 3, 1).unwrap();
+        let laptop = Node::create(hosting.cluster.lab(), LAPTOP, "#cloud-config\n").unwrap();
+        laptop.put_in_etc("docker/daemon.json", &registry::daemon_json_of_a_node()).unwrap();
+        hosting.cluster.add_machine(Box::new(laptop.with_docker().unwrap())).unwrap();
+        hosting.cluster.machine(LAPTOP).ssh().ready(BOOT).unwrap();
+
+        let site = Self(hosting);
+        let project =
+            concat!("tar -cC '", env!("CARGO_MANIFEST_DIR"), "/inputs' from-source | base64");
+        let (project, context) =
+            (site.run(project), site.run("corebox access add dev --role admin 2> /dev/null"));
+        let prepare = format!(
+            "echo {} | base64 -d | tar -x; echo {} | corebox context import shop
+            head -c 24M /dev/urandom > from-source/bulk",
+            quoted(&project),
+            quoted(&context)
+        );
+        site.0.cluster.machine(LAPTOP).ssh().run(&prepare).unwrap();
+        site
+    }
+
+    fn run(&self, script: &str) -> String {
+        self.0.run(script).unwrap()
+    }
+
+    fn until(&self, script: &str) -> String {
+        self.0.until(script).unwrap()
+    }
+
+    fn root(&self, number: u8, script: &str) -> String {
+        self.0.root(number, script).unwrap()
+    }
+
+    fn until_root(&self, number: u8, script: &str) {
+        wait::until(script, BOOT, || {
+            self.0.root(number, script).map_err(|error| error.to_string())
+        })
+        .unwrap();
+    }
+
+    /// Runs a script in the project. The laptop cannot log in to any machine.
+    fn develop(&self, script: &str) -> String {
+        let script =
+            format!("bash -euc {}", quoted(&format!("exec 2>&1; cd from-source; {script}")));
+        let (began, said) = (
+            Instant::now(),
+            self.0.cluster.machine(LAPTOP).ssh().run_within(&script, BOOT).unwrap(),
+        );
+        let telling = said.lines().filter(|line| {
+            !line.starts_with([' ', 'S']) && !line.starts_with("DEPRECATED")
+                || line.starts_with("Sent")
+        });
+        telling.filter(|line| !line.is_empty()).for_each(|line| say(&format!("  {line}")));
+        say(&format!("  {:.1?}", began.elapsed()));
+        said
+    }
+
+    fn refused(&self, script: &str, why: &str) -> String {
+        let said = self.develop(&format!("if {script}; then false; fi"));
+        assert!(said.contains(why), "{said}");
+        said
+    }
+
+    fn deploy(&self, page: &str) -> String {
+        self.develop(&format!("echo {page} > page; corebox deploy"))
+    }
+
+    fn serves(&self, through: u8, page: &str) {
+        let url = format!("http://{}:8181/page", Net::address(through));
+        self.until(&format!("curl -sSf -m 5 -H 'Host: app.example' {url} | grep -x {page}"));
+    }
+
+    /// Returns the digest of a service's image.
+    fn image_of(&self, service: &str) -> String {
+        self.run(&format!("fleetctl cat {service}.app | grep -o '@sha256:[0-9a-f]*' | cut -d: -f2"))
+            .trim()
+            .to_owned()
+    }
+
+    fn has(&self, member: u8, image: &str) -> bool {
+        self.0.root(member, &format!("test -e {CHUNKS}/{image}")).is_ok()
+    }
+
+    /// Lets a container of `web` write to its log.
+    fn log(&self, command: &str) {
+        let script = quoted(&format!("{command} > /www/said"));
+        self.run(&format!("corebox exec -T web.app sh -c {script} < /dev/null"));
+    }
+}
+
+#[test]
+fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
+    let steps = Steps::default();
+    let mut site = steps.step("three members, a worker and a laptop boot", || {
+        Site::found(Hosting::empty().unwrap(), "corebox cluster new shop")
+    });
+
+    steps.step("only what the cluster lacks is sent", || {
+        assert_eq!(site.deploy("one").matches("Sent 2").count(), 1);
+        assert!(MEMBERS.iter().filter(|it| site.has(**it, &site.image_of("web"))).count() >= 2);
+        assert!(!site.deploy("one").contains("Sent "));
+        let said = site.deploy("two");
+        assert!(said.contains("Sent 1.") && said.contains(" KiB for"), "{said}");
+        site.serves(1, "two");
+    });
+    steps.step("a bug is in the logs, and is rolled back", || {
+        site.refused("echo bug > page; corebox deploy web", "  | serving bug <script>\\u{1b}[2J");
+        let said = site.develop("corebox logs web | grep -o 'serving [a-z]*' | uniq | xargs");
+        assert!(said.starts_with("serving one serving two serving bug"), "{said}");
+        assert_eq!(site.develop("corebox logs --tail 3 --output json").lines().count(), 3);
+
+        site.develop("corebox rollback web 1");
+        site.serves(1, "one");
+    });
+    steps.step("a bad build changes nothing", || {
+        site.refused("printf 'FROM scratch\\nCOPY missing /' > Bad; sed 's/build: ./build: {dockerfile: Bad}/' compose.yaml > bad.yaml; corebox deploy bad.yaml", "`docker build` has failed");
+        site.refused("printf 'FROM scratch\\nCOPY page /' > Bad; sed -i 's/  web:/&\\n    platform: linux\\/arm64/' bad.yaml; corebox deploy bad.yaml", "the image is for linux/arm64");
+    });
+    steps.step("only those who may read logs do", || readers(&site));
+    steps.step("a worker pulls only its own images", || doors(&site));
+    steps.step("a machine is lost while the laptop is off", || {
+        site.0.cluster.remove(LAPTOP);
+        site.run("corebox scale web.app 1; corebox drain node3; corebox drain node4");
+        for number in [3, WORKER] {
+            site.root(number, "docker images -qa | xargs -r docker rmi -f");
+        }
+        site.run("corebox undrain node4; corebox drain node2");
+        site.0.cluster.remove(1);
+        site.until("corebox ps web.app | grep 'node4.*healthy'");
+        site.serves(2, "one");
+    });
+}
+
+fn readers(site: &Site) {
+    site.run(
+        "for flags in 'plain' 'reader --logs'; do
+            corebox access add --context shop $flags --role read-only | corebox context import ${flags% *}
+        done; corebox context use shop; corebox access list | grep 'reader.*with logs'",
+    );
+    site.run("{ corebox logs --context plain web.app || true; } 2>&1 | grep 'may not read logs'");
+
+    site.run(
+        "timeout 300 corebox logs --context reader -f --tail 1 app > followed 2>&1 & echo $! > pid",
+    );
+    site.until("grep . followed");
+    site.log("echo new line");
+    site.until("grep 'new line' followed");
+    site.run("corebox restart notes.app");
+    site.until("grep 'notes.app@.* | serving' followed");
+
+    // A client of one's own may ask for any unit.
+    let machine = site.root(WORKER, "cat /etc/machine-id");
+    let call = |number, name: &str, path: &str| {
+        let request = format!(
+            "GET /corebox/v1/{path} HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: a\r\n\r\n{{\"units\": [\"fleet.service\"]}}\n"
+        );
+        let client = format!(
+            "openssl s_client -quiet -cert {name}.pem -key {name}-key.pem -connect {}:2379",
+            Net::address(1)
+        );
+        site.root(number, &format!("cd /run/corebox/tls; printf %s {} | timeout 60 {client} 2> /dev/null | grep -m 1 -e '^HTTP/1.1 [^1]' -e '^{{' || true", quoted(&request)))
+    };
+    let logs = format!("calls/{}/logs", machine.trim());
+    assert!(call(1, "client", &logs).contains("the cluster has no such unit"));
+    for (name, path) in [
+        ("client", &*logs),
+        ("balancer", &logs),
+        ("client", "calls/self/images"),
+        ("client", "answers/1"),
+    ] {
+        assert!(call(WORKER, name, path).contains("403"), "{name}: {path}");
+    }
+
+    site.run("corebox access revoke reader");
+    site.until("grep 'no logs from' followed");
+    site.log("echo secret");
+    site.until("corebox logs web.app | grep secret");
+    site.run("kill $(cat pid); ! grep secret followed");
+}
+
+fn doors(site: &Site) {
+    site.run("corebox ps notes.app | grep node2 || corebox data move app_notes --machine node2; corebox scale web.app 4");
+    site.until("corebox ps web.app | grep 'node4.*healthy'");
+    let [own, other] = ["web", "notes"].map(|service| site.image_of(service));
+    assert_ne!(own, other);
+
+    let status = |name: &str, method: &str, path: &str| {
+        let url = format!("https://{}:2384/images/{path}", Net::address(2));
+        let shown = format!("--cacert ca.pem --cert {name}.pem --key {name}-key.pem");
+        site.root(WORKER, &format!("cd /run/corebox/tls; curl -so /dev/null -w '%{{http_code}}' {shown} -X {method} {url}"))
+    };
+    assert_eq!(status("client", "GET", &format!("{own}/{own}")), "200");
+    for (name, method, path) in [
+        ("balancer", "GET", format!("{own}/{own}")),
+        ("client", "GET", format!("{other}/{other}")),
+        ("client", "GET", format!("{own}/{other}")),
+        ("client", "PUT", own.clone()),
+        ("client", "POST", format!("{own}/keep")),
+    ] {
+        assert_eq!(status(name, method, &path), "403", "{name}: {method} {path}");
+    }
+
+    let pull = format!("curl -sSf http://127.0.0.1:2385/v2/a/manifests/sha256:{own}");
+    site.root(WORKER, &format!("{pull} && ! runuser -u core -- {pull}"));
+}
+
+#[test]
+fn soak_images_outlive_a_cut_upload_a_flood_and_the_whole_cluster() {
+    let (steps, hosting) = (Steps::default(), Hosting::empty().unwrap());
+    let _bucket = bucket::start(&hosting.operator).unwrap();
+    let keys = format!("export {}", bucket::variables());
+    let mut site = steps.step("three members, a worker and a laptop boot", || {
+        Site::found(
+            hosting,
+            &format!("{keys}; corebox cluster new shop --backup s3://backups/shop"),
+        )
+    });
+
+    steps.step("an upload that is cut off goes on at the next deploy", || {
+        site.develop("echo one > page; head -c 400M /dev/urandom > bulk; corebox deploy > said 2>&1 & echo $! > pid");
+        site.until_root(1, &format!("[ $(ls {CHUNKS} | wc -l) -gt 30 ]"));
+        site.develop("kill $(cat pid)");
+        site.run("if corebox ps app; then false; fi");
+
+        let said = site.deploy("one");
+        assert!(said.contains("Sent ") && !said.contains("Sent 40"), "{said}");
+    });
+    steps.step("a service logs 100 MB a minute", || flood(&site));
+
+    let first = site.image_of("web");
+    site.run("corebox exec -T notes.app sh -c 'echo kept > /notes/a' < /dev/null");
+    assert!(!site.run("corebox data backup app").contains("WARNING"));
+    steps.step("only the images of versions and backups stay", || {
+        site.develop("echo small > bulk");
+        site.deploy("two");
+        let second = site.image_of("web");
+        site.run("corebox destroy app");
+
+        let places: Vec<_> = MEMBERS
+            .into_iter()
+            .filter(|it| {
+                site.0.root(*it, "ls /var/lib/corebox/backups/*/stacks/app/points/*").is_ok()
+            })
+            .collect();
+        for member in MEMBERS {
+            let age = "sed -i 's/:[0-9]*/:1/g' /var/lib/corebox/backups/*/unneeded-chunks";
+            site.root(member, "systemctl restart corebox-backup");
+            site.until_root(
+                member,
+                &format!("grep -q {second} /var/lib/corebox/backups/*/unneeded-chunks"),
+            );
+            site.root(member, &format!("{age}; systemctl restart corebox-backup"));
+            site.until_root(member, &format!("! test -e {CHUNKS}/{second}"));
+            assert_eq!(site.has(member, &first), places.contains(&member));
+        }
+    });
+    steps.step("a new cluster restores the stack from the bucket alone", || {
+        for number in 1..=LAPTOP {
+            site.0.cluster.remove(number);
+        }
+        site.run(&format!(
+            "corebox cluster new heir --members {}; corebox context use heir",
+            Net::address(HEIR)
+        ));
+        site.0.install(HEIR, "heir/member.yml").unwrap();
+        site.0.start_docker(HEIR).unwrap();
+        site.until("corebox status");
+
+        let said = site.0.show(&format!(
+            "{keys}; corebox data restore app --yes --from s3://backups/shop --directory shop"
+        ));
+        assert!(!said.unwrap().contains("lost"));
+        site.serves(HEIR, "one");
+        site.run("corebox exec -T notes.app cat /notes/a < /dev/null | grep kept");
+    });
+}
+
+/// One reader takes all lines, and one takes none.
+fn flood(site: &Site) {
+    const SECONDS: u64 = 30;
+    let memory = || {
+        let of = "for name in fleet etcd2; do awk '/RssAnon/ {print $2}' /proc/$(systemctl show -P MainPID $name)/status; done";
+        MEMBERS
+            .iter()
+            .flat_map(|it| {
+                site.root(*it, of)
+                    .lines()
+                    .map(|kib| kib.parse::<u64>().unwrap())
+                    .collect::<Vec<_>>()
+            })
+            .sum::<u64>()
+    };
+    let before = memory();
+
+    site.run(&format!(
+        "timeout {0} corebox logs -f --tail 0 app 2> said | wc -c > bytes &
+        timeout {0} corebox logs -f --tail 0 app 2> said | sleep {0} &",
+        SECONDS + 20
+    ));
+    site.log(&format!("for second in $(busybox seq {SECONDS}); do busybox yes $(busybox seq -s . 500) | busybox head -c 1700000; busybox sleep 1; done"));
+    let after = memory();
+    site.serves(1, "one");
+
+    let bytes: u64 = site.until("grep . bytes").trim().parse().unwrap();
+    say(&format!(
+        "  {bytes} bytes read; the daemons of the members have {before} and then {after} KiB"
+    ));
+    assert!(bytes > 10_000_000 && after < before + 30_000);
+}
