@@ -36,6 +36,10 @@ impl Catalogs {
         Self(keys.filter_map(entry).collect())
     }
 
+    pub(crate) fn of(&self, stack: &str) -> Option<&Catalog> {
+        self.0.get(stack)
+    }
+
     pub(crate) fn of_stacks(&self) -> Vec<DataBackup> {
         let with_data = self.0.iter().filter(|(_, catalog)| catalog.has_data());
         let backup = |(stack, catalog): (&String, &Catalog)| DataBackup {

@@ -1,7 +1,7 @@
 //! Shows a cluster: `corebox status`, `events`, `dashboard` and `exporter`, which only read, and the notifier.
 //!
 //! ```text
-//!   store ─▶ observer ─▶ findings ─▶ overview ─┬─▶ page     the dashboard
+//!   store ─▶ observer ─▶ findings ─▶ overview ─┬─▶ page     the dashboard, with `stacks` and `logs`
 //!                                       │      └─▶ metrics  the exporter
 //!   daemons of this machine ─▶ machine ─┴─▶ areas           summaries and problems, for all three
 //!                              └─▶ watcher ─▶ the machine's report in the store ─▶ reports
@@ -15,12 +15,14 @@ pub mod cli;
 mod conditions;
 mod data_backups;
 mod findings;
+mod logs;
 mod machine;
 mod metrics;
 mod notifier;
 mod observer;
 mod overview;
 mod reports;
+mod stacks;
 mod standing;
 mod watcher;
 mod web;

@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::overview::{Machine, Overview, ServiceState};
+use crate::overview::{Machine, Overview};
+use crate::stacks::ServiceState;
 use base::host::conditions::DiskUse;
 use base::metrics::{Kind, Page, label};
 use base::url::Url;

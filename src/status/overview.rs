@@ -10,13 +10,14 @@ use serde_json::Value;
 use crate::areas::{Area, Backup};
 use crate::data_backups::{Catalogs, DataBackup};
 use crate::findings::Findings;
+use crate::stacks::{self, ServiceState, Volume};
 use base::clock::Timestamp;
 use base::host::conditions::Conditions;
 use base::url::Url;
 use fleet::daemon::api::inventory::Inventory;
 use fleet::wire::events::{Attendance, Certificate, Event, MachineFact};
 use fleet::wire::registry::MachineObject;
-use fleet::wire::service_api::{Condition, Instance, Service};
+use fleet::wire::service_api::{Condition, Instance};
 use fleet::wire::vitals::{Usage, Vitals};
 
 /// Number of the latest events that it has.
@@ -30,6 +31,7 @@ pub(crate) struct Overview {
     pub(crate) areas: Vec<Area>,
     pub(crate) machines: Vec<Machine>,
     pub(crate) services: Vec<ServiceState>,
+    volumes: Vec<Volume>,
     pub(crate) routes: Vec<Route>,
     pub(crate) certificates: Vec<Certificate>,
     pub(crate) members: Vec<StoreMember>,
@@ -68,20 +70,7 @@ pub(crate) struct Machine {
     pub(crate) daemons: BTreeMap<&'static str, bool>,
     pub(crate) conditions: Conditions,
     metadata: BTreeMap<String, String>,
-    instances: Vec<Instance>,
-}
-
-#[derive(Debug, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ServiceState {
-    pub(crate) short_name: String,
-    /// Author of the last command.
-    asked_by: String,
-    /// Number of ready instances of the version that is being deployed.
-    updated: usize,
-    /// The service without its instances, which the machines have.
-    #[serde(flatten)]
-    pub(crate) service: Service,
+    pub(crate) instances: Vec<Instance>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -116,11 +105,15 @@ pub(crate) struct Reboot {
 impl Overview {
     pub(crate) fn of(findings: &Findings, now: Timestamp) -> Self {
         let inventory = Inventory::of(&findings.cluster);
+        let catalogs = Catalogs::parse(findings.catalogs.by_path.iter());
         let areas = findings.areas(&inventory, now);
         let routes = routes(findings, &inventory);
         let members = members(findings);
-        let certificates =
-            findings.certificates.all().filter_map(|text| serde_json::from_str(text).ok());
+        let certificates: Vec<_> = findings
+            .certificates
+            .all()
+            .filter_map(|text| serde_json::from_str(text).ok())
+            .collect();
         let upkeep = findings.upkeep.as_ref();
         let since = findings.confirmed_at.map(Timestamp::as_secs);
         let reboots = upkeep.iter().flat_map(|upkeep| &upkeep.reboots).map(|(id, holder)| Reboot {
@@ -137,9 +130,14 @@ impl Overview {
             }),
             areas,
             machines: machines(findings, &members, inventory.instances),
-            services: inventory.services.into_iter().map(|it| service(findings, it)).collect(),
+            services: inventory
+                .services
+                .into_iter()
+                .map(|it| stacks::service(findings, &certificates, it))
+                .collect(),
+            volumes: stacks::volumes(&findings.cluster, &catalogs, &inventory.data),
             routes,
-            certificates: certificates.collect(),
+            certificates,
             members,
             reboots: reboots.collect(),
             events: Event::sorted(findings.events.all())
@@ -148,7 +146,7 @@ impl Overview {
                 .take(EVENTS_MAX)
                 .collect(),
             unplaced_units: findings.cluster.index().unplaced.len(),
-            data_backups: Catalogs::parse(findings.catalogs.by_path.iter()).of_stacks(),
+            data_backups: catalogs.of_stacks(),
             last_backup: upkeep.and_then(|upkeep| match &upkeep.backup {
                 Backup::Made { time, .. } => Some(time.as_secs()),
                 Backup::Never | Backup::Failed { .. } | Backup::Unknown => None,
@@ -225,18 +223,6 @@ impl Machine {
     fn is_at(&self, host: &str) -> bool {
         let domain = host.strip_prefix(&self.name);
         host == self.address || domain.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-    }
-}
-
-fn service(findings: &Findings, mut service: Service) -> ServiceState {
-    let own = findings.cluster.services().get(&service.name);
-    let instances = std::mem::take(&mut service.instances);
-    let is_updated = |it: &&Instance| it.version == service.next && it.condition.is_ready();
-    ServiceState {
-        short_name: own.map(|own| own.name.prefix().to_owned()).unwrap_or_default(),
-        asked_by: own.map(|own| own.record.asked_by.clone()).unwrap_or_default(),
-        updated: instances.iter().filter(is_updated).count(),
-        service,
     }
 }
 

@@ -15,12 +15,14 @@ use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::logs;
 use crate::metrics;
 use crate::observer::{Observer, Pace};
 use crate::overview::Overview;
 use base::clock::{Clock as _, SystemClock};
 use base::metrics::CONTENT_TYPE;
 use base::tasks::Tasks;
+use rpc::calls::Caller;
 use update::cli::locksmith::ClusterAccess;
 
 /// Shortest pause after an overview, and the pause for each second that it took. Changes gather meanwhile.
@@ -30,11 +32,14 @@ const PAUSE_FACTOR: u32 = 3;
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const JSON: &str = "application/json";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
 /// Files of the page: path, content type and content.
-const FILES: [(&str, &str, &str); 3] = [
+const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
-    ("/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
+    ("/page.js", SCRIPT, include_str!("page/page.js")),
+    ("/logs.js", SCRIPT, include_str!("page/logs.js")),
+    ("/parts.js", SCRIPT, include_str!("page/parts.js")),
 ];
 /// The page may load only its own files, and the browser refuses to take a text for HTML.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
@@ -44,7 +49,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 #[derive(Debug, Default)]
 pub(crate) struct Edition {
     number: u64,
-    overview: Overview,
+    pub(crate) overview: Overview,
     json: Bytes,
 }
 
@@ -73,9 +78,10 @@ pub(crate) fn publish(access: ClusterAccess, name: String, pace: Pace, tasks: &T
 }
 
 /// Returns the routes of the dashboard. Only the files of the page, which have no data, need no token.
-pub(crate) fn dashboard(editions: Editions, token: String) -> Router {
-    let serve = async |State((editions, token)): State<(Editions, String)>, request: Request| {
-        let mut response = dashboard_response(editions, &token, request).await;
+pub(crate) fn dashboard(editions: Editions, caller: Caller, token: String) -> Router {
+    let serve = async |State((editions, caller, token)): State<(Editions, Caller, String)>,
+                       request: Request| {
+        let mut response = dashboard_response(editions, caller, &token, request).await;
         for (name, value) in [
             (header::CONTENT_SECURITY_POLICY, POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -85,10 +91,15 @@ pub(crate) fn dashboard(editions: Editions, token: String) -> Router {
         }
         response
     };
-    Router::new().fallback_service(get(serve).with_state((editions, token)))
+    Router::new().fallback_service(get(serve).with_state((editions, caller, token)))
 }
 
-async fn dashboard_response(mut editions: Editions, token: &str, request: Request) -> Response {
+async fn dashboard_response(
+    mut editions: Editions,
+    caller: Caller,
+    token: &str,
+    request: Request,
+) -> Response {
     let head = request.into_parts().0;
     if !host(&head).is_some_and(|host| is_loopback(&host)) {
         return foreign_host();
@@ -99,6 +110,12 @@ async fn dashboard_response(mut editions: Editions, token: &str, request: Reques
     let shown = head.headers.get(header::AUTHORIZATION).map_or(&[][..], |value| value.as_bytes());
     if !bool::from(shown.ct_eq(format!("Bearer {token}").as_bytes())) {
         return (StatusCode::UNAUTHORIZED, "open the URL that `corebox dashboard` has printed\n")
+            .into_response();
+    }
+    if let Some(name) = head.uri.path().strip_prefix("/logs/") {
+        let body = logs::follow(caller, editions, name).ok_or(StatusCode::NOT_FOUND);
+        return body
+            .map(|body| ([(header::CONTENT_TYPE, "application/x-ndjson")], body))
             .into_response();
     }
     if head.uri.path() != "/overview" {

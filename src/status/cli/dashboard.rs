@@ -11,6 +11,7 @@ use base::cli::context::Contexts;
 use base::cli::local_store::LocalStore;
 use base::cli::output::Output;
 use base::exit::Exit;
+use rpc::calls::Caller;
 use update::cli::locksmith::ClusterAccess;
 
 pub(super) const NAME: &str = "dashboard";
@@ -34,7 +35,9 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Result<Exit, Str
         let token = hex::encode(base::random::secret::<16>());
         // A browser sends the fragment to nobody.
         output.line(format_args!("http://{at}/#{token}"));
-        web::dashboard(web::publish(access, name, Pace::LIVE, tasks), token)
+        let caller =
+            Caller::new(access.members.http.net().clone(), access.members.endpoints.clone());
+        web::dashboard(web::publish(access, name, Pace::LIVE, tasks), caller, token)
     })
 }
 

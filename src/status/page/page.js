@@ -1,5 +1,8 @@
 // Shows the overview of a cluster, and asks for each newer one. All data becomes text nodes, never HTML.
 
+import { authorized, element, localTime } from "./parts.js";
+import { openLogs } from "./logs.js";
+
 // The server answers within 5 s, even if nothing is new.
 const POLL_TIMEOUT_MS = 10000;
 const RETRY_DELAY_MS = 1000;
@@ -19,13 +22,6 @@ const limits = { machines: 48, services: 30, routes: 30, events: 20 };
 const filter = document.querySelector("input");
 let overview;
 
-function element(tag, className, ...children) {
-  const node = document.createElement(tag);
-  if (className) node.className = className;
-  node.append(...children.flat().filter(Boolean));
-  return node;
-}
-
 const badge = (tone, text) => element("span", `badge ${tone}`, `${SIGNS[tone]} ${text}`);
 const quiet = (text) => element("span", "quiet", text);
 const line = (...parts) => element("div", "line", ...parts);
@@ -38,14 +34,6 @@ const area = (name) => overview.areas.find((one) => one.name === name)?.summary 
 
 // Returns the summary of an empty list, which says nothing while the store is out of reach.
 const ifKnown = (summary) => (overview.outage?.hasData === false ? "unknown" : summary);
-
-// Returns a Unix time in the reader's zone.
-function localTime(seconds) {
-  const date = new Date(seconds * 1000);
-  const two = (number) => String(number).padStart(2, "0");
-  const day = [date.getFullYear(), date.getMonth() + 1, date.getDate()].map(two).join("-");
-  return `${day} ${[date.getHours(), date.getMinutes(), date.getSeconds()].map(two).join(":")}`;
-}
 
 function bar(percent, tone = "") {
   const filled = element("div");
@@ -155,7 +143,7 @@ function drawMachine(machine) {
     tiles.filter((one) => isBroken(one) && one.failure).slice(0, 2).map((one) => failure(`${shortName(one.unit)}: ${one.failure}`)),
     isPresent && details("Metadata and commands",
       element("p", "quiet", Object.entries(metadata).map((pair) => pair.join("=")).join(", ")),
-      [`fleetctl ssh ${id}`, `fleetctl ${machine.isDrained ? "undrain" : "drain"} ${id}`].map(command)));
+      [`fleetctl ssh ${id}`, `corebox ${machine.isDrained ? "undrain" : "drain"} ${id}`].map(command)));
 }
 
 function showMachines() {
@@ -170,28 +158,77 @@ function showMachines() {
   section("machines", summary, fitting, (machine) => machine.id, drawMachine);
 }
 
+function size(bytes) {
+  const step = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
+  const number = bytes / 1024 ** step;
+  return `${number.toFixed(number < 10 && step ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][step]}`;
+}
+
+function logsButton(name) {
+  const button = element("button", "action", "Logs");
+  button.setAttribute("aria-label", `Logs of ${name}`);
+  button.onclick = () => openLogs(name);
+  return button;
+}
+
+function link(url) {
+  const node = element("a", "", `${new URL(url).host} ↗`);
+  return Object.assign(node, { href: url, target: "_blank", rel: "noreferrer" });
+}
+
+// Returns the work of a service in a few words.
+function extent({ isStopped, isJob, runs, healthy, wanted }) {
+  if (isStopped) return "stopped";
+  if (runs?.next) return `next run ${localTime(runs.next).slice(0, -3)}`;
+  return isJob ? "job" : `${healthy} of ${wanted} healthy`;
+}
+
 function drawService(service) {
   const name = quoted(service.shortName);
-  const { stable, next, wanted, updated } = service;
-  const versions = [stable && `version ${stable}`, next && `version ${next}`].filter(Boolean).join(" → ");
+  const { stable, next, wanted, updated, load } = service;
   const author = service.askedBy ? `, asked by ${service.askedBy}` : "";
   const history = service.versions.toReversed().map(({ number, time, failure: why }) => (
     element("p", "quiet", `version ${number}, ${localTime(time)}${why ? `: ${why}` : ""}`)));
-  const commands = [service.phase === "waiting" && `promote ${name}`, `journal ${name}`, `rollback ${name}`,
+  const commands = [service.phase === "waiting" && `promote ${name}`, `logs -f ${name}`, `rollback ${name}`,
     service.name.includes("@") && !service.isJob && `scale ${name} ${wanted + 1}`];
+  const figure = (label, text) => element("span", "figure", load ? [quiet(`${label} `), text] : []);
   return element("li", "",
-    line(element("h3", "", service.shortName), quiet([versions, !service.isJob && `${service.healthy} of ${wanted} healthy`].filter(Boolean).join(" · ")),
-      atEnd(badge(PHASES[service.phase], service.phase))),
+    element("div", "service",
+      element("strong", "", service.shortName),
+      element("code", "quiet", service.imageLabel),
+      element("span", "", [stable, next].filter(Boolean).map((number) => `v${number}`).join(" → "), quiet(` · ${extent(service)}`)),
+      figure("CPU", `${Math.round(load?.cpu / 10)} %`),
+      figure("Memory", size(load?.memory * 1024)),
+      atEnd(service.isStopped ? badge("idle", "stopped") : badge(PHASES[service.phase], service.phase)),
+      logsButton(service.shortName)),
     next && element("div", "", quiet(`${updated} of ${wanted} have version ${next}${author}`), bar(100 * updated / Math.max(wanted, 1))),
     failure(service.problem || (service.hasReturned && `The last deploy has failed: ${service.versions.at(-1).failure}`)),
-    details("Versions and commands", history, commands.filter(Boolean).map((words) => command(`fleetctl ${words}`))));
+    details("Versions and commands", history, commands.filter(Boolean).map((words) => command(`corebox ${words}`))));
 }
 
+function drawVolume({ name, place, bytes, lastBackup, skipped }) {
+  const backup = lastBackup && !skipped ? badge("good", `backed up ${localTime(lastBackup).slice(0, -3)}`)
+    : badge("idle", skipped ? `no backup: ${skipped}` : "no backup yet");
+  return element("li", "volume", line(quiet("Volume"), element("code", "", name),
+    quiet([place && `on ${place}`, bytes !== null && size(bytes)].filter(Boolean).join(" · ")), atEnd(backup)));
+}
+
+// A stack keeps its node, so that each of its rows keeps the focus and its open details.
 function showServices() {
   const rank = (service) => Object.keys(PHASES).indexOf(service.phase);
-  const services = overview.services.toSorted((one, other) => rank(one) - rank(other));
-  const summary = services.length ? `${services.length} deployed` : ifKnown("none yet; fleetctl deploy starts one");
-  section("services", summary, services, (service) => service.name, drawService);
+  const stacks = Map.groupBy(overview.services.toSorted((one, other) => rank(one) - rank(other)), (service) => service.stack);
+  const volumes = Map.groupBy(overview.volumes, (volume) => volume.stack);
+  const places = new Map(overview.machines.map(({ id, name }) => [id, name]));
+  const summary = stacks.size ? `${overview.services.length} in ${counted(stacks.size, "stack")}` : ifKnown("none yet; corebox deploy starts one");
+  section("services", summary, [...stacks.keys()], (name) => name, (name) => (
+    element("li", "", line(element("h3", "", name), element("span", "sites"), atEnd(logsButton(name))), element("ul", "rows"))));
+
+  for (const node of document.querySelector(".stacks").children) {
+    const services = stacks.get(node.key).toSorted((one, other) => one.name.localeCompare(other.name));
+    const own = (volumes.get(node.key) ?? []).map((volume) => ({ ...volume, place: places.get(volume.machine) }));
+    fill(node.querySelector(".sites"), [...new Set(services.flatMap((service) => service.sites))], (url) => url, link);
+    fill(node.querySelector("ul"), [...services, ...own], (item) => item.name, (item) => (item.phase ? drawService(item) : drawVolume(item)));
+  }
 }
 
 function drawRoute({ rule, target, healthy }) {
@@ -215,8 +252,7 @@ function showRoutes() {
 
 function showStore() {
   const backup = overview.lastBackup ? `last backup ${localTime(overview.lastBackup)}` : overview.outage ? "the last backup is unknown" : "no backup is recorded";
-  const data = overview.dataBackups.map(({ stack, last }) => `; data of ${stack} ${last ? `saved ${localTime(last)}` : "not saved"}`).join("");
-  section("store", `${area("store")}; ${backup}${data}`, overview.members, (member) => member.id, (member) => (
+  section("store", `${area("store")}; ${backup}`, overview.members, (member) => member.id, (member) => (
     element("li", "", line(element("strong", "", member.name || member.id), quiet(member.url), member.isLeader && quiet("leader"),
       atEnd(member.isHealthy ? badge("good", "healthy") : badge("bad", "unhealthy"))))));
 }
@@ -262,10 +298,7 @@ const oldSince = (seconds) => (seconds ? `This data is from ${localTime(seconds)
 async function follow() {
   let [seen, answeredAt] = [0, 0];
   for (;;) {
-    const response = await fetch(`overview?after=${seen}`, {
-      headers: { Authorization: `Bearer ${encodeURIComponent(location.hash.slice(1))}` },
-      signal: AbortSignal.timeout(POLL_TIMEOUT_MS),
-    }).catch(() => null);
+    const response = await authorized(`overview?after=${seen}`, AbortSignal.timeout(POLL_TIMEOUT_MS));
     if (response?.status === 401) return showAge(`${oldSince(answeredAt)}Open the URL that corebox dashboard has printed, with its token.`);
     const edition = response?.status === 200 && await response.json().catch(() => null);
     if (!edition && response?.status !== 204) {

@@ -170,11 +170,11 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
     say(&format!("a change is on the page after {took:.2?}"));
     site.deploy("shop", 2, &route("shop.example", 4)).arg("--canary=1").run(LIMIT).unwrap();
     browser.sees("#services", "1 of 4 have version 2, asked by release@").unwrap();
-    browser.sees("#services", "fleetctl promote shop").unwrap();
+    browser.sees("#services", "corebox promote shop").unwrap();
     photograph("deploy");
 
     // The keyboard opens the commands of a service. They keep the focus while it changes.
-    browser.value("document.querySelector('#services').focus()").unwrap();
+    browser.value("document.querySelector('[aria-label=\"Logs of shop\"]').closest('li').querySelector('.service button').focus()").unwrap();
     let keys = ['\u{e004}', '\u{e007}']
         .map(|key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key})));
     browser
@@ -185,7 +185,7 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
         .unwrap();
     site.nodes.layout().fleetctl(1).args(["promote", "shop"]).run(LIMIT).unwrap();
     browser.sees("#events", "runs version 2").unwrap();
-    browser.sees("details[open]:has(:focus)", "fleetctl rollback shop").unwrap();
+    browser.sees("details[open]:has(:focus)", "corebox rollback shop").unwrap();
 
     let id = testbed::local::layout::machine_id(1);
     site.set(&format!("/_coreos.com/fleet/machines/{id}/metadata/note"), HOSTILE);

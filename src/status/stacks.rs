@@ -1,0 +1,139 @@
+//! The services of the dashboard, with their stacks, sites, loads and volumes. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use crate::data_backups::Catalogs;
+use crate::findings::Findings;
+use base::route::Route;
+use fleet::client::holdings::stack_of;
+use fleet::daemon::cluster::Cluster;
+use fleet::wire::built;
+use fleet::wire::data::Data;
+use fleet::wire::events::Certificate;
+use fleet::wire::service::is_dns_name;
+use fleet::wire::service_api::{Instance, Service};
+use fleet::wire::vitals::Load;
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ServiceState {
+    pub(crate) short_name: String,
+    /// A service outside of stacks has its own name here.
+    pub(crate) stack: String,
+    image_label: String,
+    /// URLs of the hosts in its route.
+    sites: BTreeSet<String>,
+    /// Sum over its containers; `None` if no machine reports one.
+    load: Option<Load>,
+    /// Author of the last command.
+    asked_by: String,
+    /// Number of ready instances of the version that is being deployed.
+    updated: usize,
+    /// The service without its instances, which the machines have.
+    #[serde(flatten)]
+    pub(crate) service: Service,
+}
+
+/// Data that a unit names.
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Volume {
+    name: String,
+    stack: String,
+    /// Id of its machine.
+    machine: String,
+    /// Size in its last backup, and the Unix time of that.
+    bytes: Option<u64>,
+    last_backup: Option<u64>,
+    /// Reason why it is in no backup.
+    skipped: Option<String>,
+}
+
+pub(crate) fn service(
+    findings: &Findings,
+    certificates: &[Certificate],
+    mut service: Service,
+) -> ServiceState {
+    let own = findings.cluster.services().get(&service.name);
+    let unit = own.and_then(|own| own.latest());
+    let instances = std::mem::take(&mut service.instances);
+    let is_updated = |it: &&Instance| it.version == service.next && it.condition.is_ready();
+
+    let route = unit.and_then(|unit| unit.service.as_ref()).map_or("", |it| &it.frontend.route);
+    let add = |sum: Load, own: Load| Load {
+        cpu: sum.cpu.saturating_add(own.cpu),
+        memory: sum.memory.saturating_add(own.memory),
+    };
+    ServiceState {
+        short_name: own.map(|own| own.name.prefix().to_owned()).unwrap_or_default(),
+        stack: unit.map(|unit| stack_of(&unit.name, &unit.file)).unwrap_or_default(),
+        image_label: built::label(&service.image),
+        sites: sites(route, certificates),
+        load: instances.iter().filter_map(|it| load(&findings.cluster, it)).reduce(add),
+        asked_by: own.map(|own| own.record.asked_by.clone()).unwrap_or_default(),
+        updated: instances.iter().filter(is_updated).count(),
+        service,
+    }
+}
+
+fn load(cluster: &Cluster, instance: &Instance) -> Option<Load> {
+    let unit = cluster.job(&instance.unit)?.unit.as_ref()?;
+    let named = unit.service.as_ref()?.container.clone();
+    let container = named.unwrap_or_else(|| unit.name.expand(fleet::compose::CONTAINER));
+    cluster.vitals(&instance.machine_id)?.containers.get(&container).copied()
+}
+
+fn sites(route: &str, certificates: &[Certificate]) -> BTreeSet<String> {
+    let site = |host: &str| {
+        let is_secured = certificates.iter().any(|it| it.name == host && it.not_after > 0);
+        format!("http{}://{host}/", if is_secured { "s" } else { "" })
+    };
+    let rules = Route::parse(route).map(|route| route.0).unwrap_or_default();
+    rules.iter().filter_map(|rule| rule.host()).filter(|host| is_dns_name(host)).map(site).collect()
+}
+
+pub(crate) fn volumes(cluster: &Cluster, catalogs: &Catalogs, all: &[Data]) -> Vec<Volume> {
+    let mut stacks = BTreeMap::new();
+    for service in cluster.services().all().filter_map(|it| it.latest()) {
+        stacks.extend(service.data().map(|name| (name, stack_of(&service.name, &service.file))));
+    }
+
+    let volume = |data: &Data| {
+        // Each of some peers has data of its own.
+        let of_instance = || data.units.iter().find_map(|name| cluster.job(name)?.unit.as_ref());
+        let stack = stacks
+            .get(&*data.name)
+            .cloned()
+            .or_else(|| of_instance().map(|it| stack_of(&it.name, &it.file)))?;
+        let catalog = catalogs.of(&stack);
+        let point = catalog.and_then(|catalog| catalog.newest_of(&data.name));
+        Some(Volume {
+            name: data.name.clone(),
+            machine: data.machine.clone(),
+            bytes: point.and_then(|point| point.sizes.get(&data.name).copied()),
+            last_backup: point.map(|point| point.time),
+            skipped: catalog.and_then(|catalog| catalog.skipped.get(&data.name).cloned()),
+            stack,
+        })
+    };
+    all.iter().filter_map(volume).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_plain_host_becomes_a_link() {
+        let issued =
+            [Certificate { name: "a.example".into(), not_after: 1, failure: String::new() }];
+        let route =
+            r#"Host("a.example") || Host("b.example") || Host("<any>.example") || Path("/")"#;
+        assert_eq!(
+            Vec::from_iter(sites(route, &issued)),
+            ["http://b.example/", "https://a.example/"]
+        );
+    }
+}
