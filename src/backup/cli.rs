@@ -31,7 +31,7 @@ pub fn command() -> Command {
     let option =
         |name, value, help| Arg::new(name).long(name).value_name(value).required(true).help(help);
     Command::new(NAME)
-        .about("Open backups without a cluster; `fleetctl data` makes and restores them")
+        .about("Open backups without a cluster; `corebox data` makes and restores them")
         .subcommand_required(true)
         .subcommands([
             Command::new("locate")

@@ -106,7 +106,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "The data of {{ $labels.stack }} has missed two backups. See fleetctl data backups."
+          summary: "The data of {{ $labels.stack }} has missed two backups. See corebox data backups."
       - alert: CoreBoxProblem
         expr: corebox_problems > 0
         for: 20m

@@ -111,7 +111,7 @@ pub(crate) fn machines(machines: &[api::Machine]) -> Area {
         if let Some(why) = machine.metadata.get(MOVE_FAILED) {
             area.problem(
                 format!("units could not leave {}: {why}", machine.primary_ip),
-                format!("fleetctl drain {}", machine.id),
+                format!("corebox drain {}", machine.id),
             );
         }
     }
@@ -141,7 +141,7 @@ pub(crate) fn services(
     let in_use = data.iter().filter(|data| !data.units.is_empty() && !data.problem.is_empty());
     let of_data: BTreeSet<_> = in_use.map(|data| &data.problem).collect();
     for problem in &of_data {
-        area.problem(*problem, "fleetctl data list --all");
+        area.problem(*problem, "corebox data list --all");
     }
 
     let others = services.iter().filter(|service| !of_data.contains(&service.problem));
@@ -172,7 +172,7 @@ pub(crate) fn services(
     let troubled: BTreeMap<_, _> =
         unplaced.map(|unit| (&unit.name, "has no machine")).chain(broken).collect();
     for (name, what) in troubled.into_iter().filter(|(name, _)| !deployed.contains(name)) {
-        area.problem(format!("{name} {what}"), format!("fleetctl why '{name}'"));
+        area.problem(format!("{name} {what}"), format!("corebox why '{name}'"));
     }
     area
 }

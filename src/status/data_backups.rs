@@ -75,7 +75,7 @@ impl Catalogs {
             for problem in catalog.problems(stack, now) {
                 area.problem(
                     problem.replace(char::is_control, " "),
-                    format!("fleetctl data backups {stack}"),
+                    format!("corebox data backups {stack}"),
                 );
             }
         }
@@ -103,7 +103,7 @@ impl Catalogs {
             let (name, age) = (&lost.name, age(point.time, now));
             area.problem(
                 format!("{stack} waits for the data `{name}`; if that is lost, its last backup is from {age}"),
-                format!("fleetctl data restore {stack}"),
+                format!("corebox data restore {stack}"),
             );
         }
     }
@@ -140,6 +140,6 @@ mod tests {
 
         catalogs.add_restores(&mut area, &data, &[], 7_200);
         assert!(area.problems[0].text.ends_with("its last backup is from 2 hours ago"));
-        assert_eq!(area.problems[0].command, "fleetctl data restore shop");
+        assert_eq!(area.problems[0].command, "corebox data restore shop");
     }
 }

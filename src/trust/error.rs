@@ -111,7 +111,7 @@ impl Hint for CommandError {
                 "restore a backup with `corebox cluster recover`, or accept this store with `corebox context refresh`"
             }
             Self::HasData { .. } => {
-                "give `corebox machine retire --move-data`; if it is dead, run `fleetctl data restore`, or give `corebox machine retire --abandon-data`"
+                "give `corebox machine retire --move-data`; if it is dead, run `corebox data restore`, or give `corebox machine retire --abandon-data`"
             }
             Self::NoHostKey(_) => "update it, or run `corebox machine retire`",
             Self::Ssh { .. } => {

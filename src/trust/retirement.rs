@@ -143,7 +143,7 @@ impl Retirement {
         output.line(format_args!("{} is retired. Turn it off.", machine.label()));
         if !data.is_empty() {
             output.line(format_args!(
-                "The units of {} wait for `fleetctl data restore`, `fleetctl data import` or `fleetctl data forget`.",
+                "The units of {} wait for `corebox data restore`, `corebox data import` or `corebox data forget`.",
                 data.join(", ")
             ));
         }

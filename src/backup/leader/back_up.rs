@@ -54,7 +54,7 @@ struct Backup<'a> {
 pub(super) async fn run(work: &Work<'_>, state: &mut StackState, cause: Cause) -> Result<()> {
     if state.holding.data.is_empty() {
         return refused(format!(
-            "no stack or service {} has data; see `fleetctl data list`",
+            "no stack or service {} has data; see `corebox data list`",
             work.stack
         ));
     }

@@ -133,7 +133,7 @@ pub(super) async fn insist<T, F: Future<Output = Result<T>>>(
 
         work.step(format!("Waiting: {why}"));
         if !is_shown && began.elapsed() > QUIET_TIME {
-            let obstacle = format!("{why}; `fleetctl data cancel {} --force` gives up", work.stack);
+            let obstacle = format!("{why}; `corebox data cancel {} --force` gives up", work.stack);
             is_shown = set_obstacle(work, obstacle).await.is_ok();
         }
         sleep(RETRY_DELAY).await;

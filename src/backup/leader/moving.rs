@@ -69,7 +69,7 @@ pub(super) async fn run(work: &Work<'_>, name: &str, wanted: Option<&str>) -> Re
     }
     if !work.machines.lock().contains_key(from) {
         return refused(format!(
-            "the machine of `{name}` is away; `fleetctl data restore` takes a backup"
+            "the machine of `{name}` is away; `corebox data restore` takes a backup"
         ));
     }
     if let Some(data) = moved.iter().find(|data| !data.problem.is_empty()) {
@@ -118,7 +118,7 @@ async fn prepare(work: &Work<'_>, from: &str, to: &str, mut names: Names) -> Res
         work.ask(from, Step::Measure(names.clone())).await?;
     if let Some((name, why)) = skipped.first_key_value() {
         let why = sentence(&format!("`{name}` cannot be copied, since {why}"));
-        return refused(format!("{why}; `fleetctl data use` or `forget` gives it another machine"));
+        return refused(format!("{why}; `corebox data use` or `forget` gives it another machine"));
     }
     if let Some(mount) = mounts.first() {
         return refused(format!("the file system on `{}` would stay behind", sentence(mount)));
@@ -231,7 +231,7 @@ pub(super) async fn resume(work: &Work<'_>, handover: Handover) -> Result<()> {
             work.ask(machine, Step::Confirm(handover.copied.clone())).await
         };
         if !handover::insist(work, confirm).await?.skipped.is_empty() {
-            return refused("the new copy is gone; `fleetctl data list --all` shows the others");
+            return refused("the new copy is gone; `corebox data list --all` shows the others");
         }
     }
     finish(work, handover).await
@@ -250,7 +250,7 @@ async fn until_started(work: &Work<'_>, units: &BTreeSet<String>, machine: &str)
         while !work.fleet.states(StateFilter::Unit(unit)).await?.iter().any(is_there) {
             if Instant::now() > until {
                 return refused(format!(
-                    "the data has moved, but {unit} does not start; see `fleetctl why {unit}`"
+                    "the data has moved, but {unit} does not start; see `corebox why {unit}`"
                 ));
             }
             sleep(POLL_INTERVAL).await;

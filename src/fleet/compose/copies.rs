@@ -381,7 +381,7 @@ impl<'a> Copies<'a> {
 /// Returns the end of a refusal to copy the directory `path`, which is to become the `data`.
 pub(super) fn import_hint(path: &str, data: &str) -> String {
     format!(
-        "; to bring existing data, give an archive of `{path}` to `fleetctl data import {data}`, and move the directory away"
+        "; to bring existing data, give an archive of `{path}` to `corebox data import {data}`, and move the directory away"
     )
 }
 

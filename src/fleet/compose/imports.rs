@@ -43,7 +43,7 @@ pub(super) fn warn_of_skipped(project: &Project<'_>, paths: &[String], notes: &m
         let all: Vec<_> = list.split(separator.unwrap_or(":")).collect();
         if all.iter().any(is_skipped) {
             notes.warn(place.note(format!(
-                "`COMPOSE_FILE` has no effect; name its files, as in `fleetctl deploy {}`",
+                "`COMPOSE_FILE` has no effect; name its files, as in `corebox deploy {}`",
                 all.join(" ")
             )));
         }
@@ -59,7 +59,7 @@ pub(super) fn warn_of_skipped(project: &Project<'_>, paths: &[String], notes: &m
         // A user who names further files has chosen, also under Compose.
         if let Some(name) = names.into_iter().find(exists).filter(|_| paths.len() == 1) {
             notes.warn(place.note(format!(
-                "`{name}` is read only if you name it, as in `fleetctl deploy {own} {name}`"
+                "`{name}` is read only if you name it, as in `corebox deploy {own} {name}`"
             )));
         }
     }

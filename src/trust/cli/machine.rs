@@ -148,8 +148,8 @@ async fn revoke(store: &Store, machine: &Machine, asks: bool, output: &mut Outpu
     let data = machines::data(store, &machine.id).await?;
     if !data.is_empty() {
         output.complain(format_args!(
-            "warning: {} has the data {}. The units of that wait until `fleetctl data import` brings it to another \
-             machine; `fleetctl data export` works as long as this one is on.",
+            "warning: {} has the data {}. The units of that wait until `corebox data import` brings it to another \
+             machine; `corebox data export` works as long as this one is on.",
             machine.label(),
             data.join(", ")
         ));

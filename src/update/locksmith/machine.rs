@@ -244,7 +244,7 @@ impl LocalMachine {
     async fn take_units(&self) {
         let Ok(id) = self.host.machine_id() else { return };
         if let Err(error) = drain::end(&self.fleet, &id).await {
-            tracing::warn!(why = %error, "this machine gets no units until `fleetctl undrain`");
+            tracing::warn!(why = %error, "this machine gets no units until `corebox undrain`");
         }
     }
 

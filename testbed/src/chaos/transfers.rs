@@ -91,7 +91,7 @@ impl Transfer {
             world.install(home)?;
             world
                 .operator()
-                .until("{ corebox status || true; } | grep 'fleetctl data restore db'", BOOT)?;
+                .until("{ corebox status || true; } | grep 'corebox data restore db'", BOOT)?;
         }
         self.interrupt(world, command, home)?;
 

@@ -157,7 +157,7 @@ fn soak_backups_outlive_slips_a_disk_and_the_whole_cluster() {
     steps.step("the disk of the database is lost", || {
         let row = site.back_up();
         site.0.cluster.remove(WORKER);
-        site.until("{ corebox status || true; } | grep 'fleetctl data restore shop'");
+        site.until("{ corebox status || true; } | grep 'corebox data restore shop'");
         site.refused("fleetctl data backup shop", "it is partial");
         let said = site.show("fleetctl data restore shop --yes");
         assert!(said.contains("`shop_scratch` is excluded and its machine is away"), "{said}");

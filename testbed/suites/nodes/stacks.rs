@@ -202,7 +202,7 @@ fn image_with_a_volume(cluster: &Cluster, desk: &Desk) {
     let remove = "sudo docker rm -f db.keeps-1 && sudo docker volume rm $(sudo docker volume ls -qf name=keeps)";
     desk.run(&format!("fleetctl ssh db.keeps@1 '{remove}'"));
     let waits = "fleetctl journal db.keeps@1 | grep 'Waiting: the data .* is missing' \
-                 && { corebox status || true; } | grep 'is missing; .*`fleetctl data restore'";
+                 && { corebox status || true; } | grep 'is missing; .*`corebox data restore'";
     desk.operator.until(&with_agent(waits), SOON).unwrap();
     desk.run("fleetctl data import $(fleetctl data list | grep -o '^keeps[^ ]*') < keeps.tar");
     has("one");
@@ -224,7 +224,7 @@ fn restore_before_a_move(cluster: &Cluster, desk: &Desk) {
     import(&new);
     member.run("sudo corebox cluster recover --yes --from /var/tmp/before.db").unwrap();
 
-    let choice = format!("fleetctl data use app_data --machine {new}");
+    let choice = format!("corebox data use app_data --machine {new}");
     let waits = format!(
         "fleetctl list-units | grep '^db.app@1.*{old}.*inactive' && fleetctl why --lines 0 db.app@1 | grep '{choice}'"
     );

@@ -88,7 +88,7 @@ fn hint(name: &str, all: &[Data]) -> String {
     let names: Vec<_> = others.map(|data| &*data.name).collect();
     match similar::get_close_matches(name, &names, 1, LIKENESS_MIN)[..] {
         [meant] => format!("hint: did you mean `{meant}`?"),
-        _ => "hint: `fleetctl data list --all` lists the names".to_owned(),
+        _ => "hint: `corebox data list --all` lists the names".to_owned(),
     }
 }
 
@@ -224,7 +224,7 @@ impl Session {
             Some(_) => self.machine(typed).await,
             None if data.machine.is_empty() => Err(self.refuse(format_args!(
                 "The data `{}` has no machine\n\
-                 hint: name one by `--machine`; `fleetctl data list --all` shows the copies",
+                 hint: name one by `--machine`; `corebox data list --all` shows the copies",
                 data.name
             ))),
             None => Ok(data.machine.clone()),

@@ -25,7 +25,7 @@ pub(super) enum JobError {
     NoStore,
     #[error(transparent)]
     Store(#[from] KeysFailure),
-    #[error("a {noun} of {stack} runs, by {by}; `fleetctl data cancel {stack}` ends it")]
+    #[error("a {noun} of {stack} runs, by {by}; `corebox data cancel {stack}` ends it")]
     Busy { noun: &'static str, stack: String, by: String },
     #[error("no member has taken it; `systemctl status corebox-backup` on a member tells why")]
     NotTaken,

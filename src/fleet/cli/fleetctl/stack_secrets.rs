@@ -72,7 +72,7 @@ impl Session {
             let mut outer = needed.iter().filter(|name| !service.secrets.contains_key(*name));
             if let Some(name) = outer.find(|name| !request.secrets.contains(*name)) {
                 return Err(self.refuse(format_args!(
-                    "Error deploying {}: there is no secret `{name}`\nhint: `fleetctl secret set {name}` stores it",
+                    "Error deploying {}: there is no secret `{name}`\nhint: `corebox secret set {name}` stores it",
                     service.unit
                 )));
             }

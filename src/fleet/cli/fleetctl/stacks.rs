@@ -182,7 +182,7 @@ impl Session {
             if present.machines.values().all(|machine| machine.reports_data) {
                 return Err(self.refuse(format_args!(
                     "Error deploying: {why}, so nothing is changed\n\
-                     hint: create it on a member, or name its machine by `fleetctl data use` or `fleetctl data import`"
+                     hint: create it on a member, or name its machine by `corebox data use` or `corebox data import`"
                 )));
             }
             self.output.complain(format_args!("WARNING: {why}, so it may start empty"));
@@ -310,7 +310,7 @@ impl Session {
                     let name = printable(name);
                     self.output.complain(format_args!(
                         "WARNING: {key} may start without its last files at `{path}`; the volume `{name}` has them\n\
-                         hint: `fleetctl data export {name} --machine {machine:.SHORT_ID_CHARS$}` saves them"
+                         hint: `corebox data export {name} --machine {machine:.SHORT_ID_CHARS$}` saves them"
                     ));
                 }
                 Some(Ok(_)) | None => {}

@@ -135,11 +135,11 @@ fn file_that_only_compose_reads_is_named() {
     let of = |other| said(&stack_of(Request::default(), &[main, other]));
     has_all(
         &of(("compose.override.yml", "")),
-        &["`fleetctl deploy compose.yaml compose.override.yml`"],
+        &["`corebox deploy compose.yaml compose.override.yml`"],
     );
     has_all(
         &of((".env", "COMPOSE_FILE=compose.yaml:live.yml")),
-        &["`fleetctl deploy compose.yaml live.yml`"],
+        &["`corebox deploy compose.yaml live.yml`"],
     );
     assert_eq!(
         of(("compose.override.yaml", "")) + &of((".env", "COMPOSE_FILE=./compose.yaml")),

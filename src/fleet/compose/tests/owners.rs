@@ -114,6 +114,6 @@ fn refusal_of_existing_data_names_the_import() {
     let refusals = stack_of(Request::default(), &files).notes.refusals;
     has_all(
         &refusals.first().unwrap().text,
-        &["`fleetctl data import /var/lib/fleet/data/shop/db`"],
+        &["`corebox data import /var/lib/fleet/data/shop/db`"],
     );
 }

@@ -379,7 +379,7 @@ impl ApiHandler {
             let path = format!("{SECRETS}/{name}");
             if with_retries(|| document::read(&*keys, &path)).await?.is_none() {
                 let why =
-                    format!("there is no secret `{name}`; `fleetctl secret set {name}` stores it");
+                    format!("there is no secret `{name}`; `corebox secret set {name}` stores it");
                 return Err(ApiResponse::error(409, &why));
             }
         }

@@ -135,7 +135,7 @@ impl<'a> Standing<'a> {
             let all: Vec<_> = candidates.iter().take(NAMED_MAX).map(|id| short(id)).collect();
             return Some(format!(
                 "the cluster has no record of `{0}`, of which there is a copy on {1}; {2} takes it, and \
-                 `fleetctl data forget {0}` starts empty",
+                 `corebox data forget {0}` starts empty",
                 self.name,
                 all.join(" and on "),
                 self.use_command(first)
@@ -187,7 +187,7 @@ impl<'a> Standing<'a> {
     }
 
     fn use_command(&self, machine: &str) -> String {
-        format!("`fleetctl data use {} --machine {}`", self.name, short(machine))
+        format!("`corebox data use {} --machine {}`", self.name, short(machine))
     }
 
     /// Returns the condition on which a machine may start units on the data.
@@ -298,13 +298,13 @@ fn short(machine: &str) -> String {
 /// Returns the sentence about a machine's own copy.
 pub fn describe(name: &str, machine: &str, defect: &Defect) -> String {
     let machine = short(machine);
-    let import = "`fleetctl data restore` takes a backup, `import` an archive";
+    let import = "`corebox data restore` takes a backup, `import` an archive";
     let way_out = match defect {
         Defect::Missing => format!(
-            "; if its disk is not mounted, mount it; {import}, and `fleetctl data forget {name}` starts empty"
+            "; if its disk is not mounted, mount it; {import}, and `corebox data forget {name}` starts empty"
         ),
         Defect::Older | Defect::Replaced => {
-            format!("; {import}, and `fleetctl data use {name} --machine {machine}` accepts it")
+            format!("; {import}, and `corebox data use {name} --machine {machine}` accepts it")
         }
         Defect::Unusable(_) => format!("; {import}"),
         Defect::Withheld => String::new(),

@@ -62,7 +62,7 @@ async fn restored_store_waits_for_the_choice_between_two_copies() {
     sites.pass(30).await;
 
     assert_eq!(sites.writers(ONE), [0; 0]);
-    let choice = "`fleetctl data use shop_one --machine m3`";
+    let choice = "`corebox data use shop_one --machine m3`";
     expect(sites.fleetctl("why --lines 0 db.shop@1").await, 0, choice);
     expect(sites.fleetctl("data list --all").await, 0, "doubtful");
 
@@ -124,7 +124,7 @@ async fn disk_in_another_machine_is_offered() {
     sites.all[1].set_disk(sites.all[0].disk());
     sites.pass(90).await;
 
-    let choice = "`fleetctl data use shop_one --machine m2`";
+    let choice = "`corebox data use shop_one --machine m2`";
     expect(sites.fleetctl("data list --all").await, 0, choice);
 }
 

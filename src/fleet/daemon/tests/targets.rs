@@ -73,7 +73,7 @@ async fn journal_looks_for_an_instance_that_was_given_up() {
     let node = with_stack(&cluster).await;
     let broken =
         node.file("web.app@.service", "[X-Service]\nHealthCheck=exec:fail\nHealthyWithin=2s");
-    refuses(&node, &format!("deploy {broken}"), "\nhint: `fleetctl journal web.app` shows").await;
+    refuses(&node, &format!("deploy {broken}"), "\nhint: `corebox logs web.app` shows").await;
 
     // The test has no ssh, so the search ends at the login.
     for (typed, code) in [("journal web.app", 255), ("journal app", 255), ("journal web.app@3", 1)]

@@ -153,14 +153,14 @@ impl Catalog {
         for Place { label, damage, .. } in self.places.values().filter(|it| !it.damage.is_empty()) {
             all.push(format!(
                 "the backups of {stack} on {label} fail their check: {damage}; \
-                 `fleetctl data purge {stack} --place {label}` replaces them"
+                 `corebox data purge {stack} --place {label}` replaces them"
             ));
         }
         for Place { label, obstacle, .. } in
             self.places.values().filter(|it| !it.obstacle.is_empty())
         {
             all.push(format!(
-                "the backups of {stack} on {label} are not checked: {obstacle}; `fleetctl data check {stack}` tries again"
+                "the backups of {stack} on {label} are not checked: {obstacle}; `corebox data check {stack}` tries again"
             ));
         }
         if !self.mistake.is_empty() {
