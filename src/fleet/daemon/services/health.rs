@@ -28,8 +28,9 @@ const RESTARTS_MAX: u32 = 2;
 /// Time of crashes without health in between after which a unit wants another machine.
 const CRASH_LOOP_MAX: Duration = Duration::from_mins(1);
 
-/// Longest time between two checks until the first one passes.
-const START_INTERVAL: Duration = Duration::from_secs(1);
+/// Bounds of the time between two checks until the first one passes. It is half of the time since the start.
+const START_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const START_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Time after a start in which failed checks are not even reported.
 const QUIET_START: Duration = Duration::from_secs(5);
@@ -184,8 +185,9 @@ impl Tracker {
     pub fn next_look(&self, now: Instant) -> Instant {
         let proven_at = self.run.passes_since.map(|since| since + self.options.healthy_after);
         let due = [proven_at, self.restart_at].into_iter().flatten().filter(|at| *at > now);
+        let early = ((now - self.run.began) / 2).clamp(START_INTERVAL_MIN, START_INTERVAL_MAX);
         let interval = match self.run.passes_since {
-            None if !self.run.is_proven => self.options.interval.min(START_INTERVAL),
+            None if !self.run.is_proven => self.options.interval.min(early),
             None | Some(_) => self.options.interval,
         };
         due.fold(now + interval, Instant::min)
@@ -276,6 +278,17 @@ mod tests {
     fn first_failed_checks_do_not_count_and_a_later_one_counts_once() {
         let seen = |second| if second < 5 || second == 30 { fails() } else { Seen::Passes };
         assert_eq!(life(60, seen), "15 healthy, 30 unhealthy, 31 healthy");
+    }
+
+    #[test]
+    fn quick_start_is_seen_soon_and_a_slow_one_is_checked_each_second() {
+        let start = Instant::now();
+        let tracker = Tracker::new(ServiceOptions::default(), false, start);
+        let wait = |millis| {
+            let now = start + Duration::from_millis(millis);
+            (tracker.next_look(now) - now).as_millis()
+        };
+        assert_eq!([0, 600, 60_000].map(wait), [100, 300, 1_000]);
     }
 
     #[test]
