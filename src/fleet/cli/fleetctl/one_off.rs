@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::fleetctl::locks::{INTERRUPTED, interrupted};
 use crate::cli::fleetctl::remote::succeeded;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::cli::fleetctl::targets::short_name;
 use crate::cli::fleetctl::terminal::Tty;
 use crate::cli::fleetctl::waiting::is_down;
 use crate::client::StateFilter;
@@ -63,6 +64,23 @@ impl Session {
         result
     }
 
+    /// Returns the units of the commands that some services have, each with its service.
+    pub(super) async fn commands_of<'a>(
+        &mut self,
+        services: &'a [Service],
+    ) -> CommandResult<Vec<(Unit, &'a Service)>> {
+        let units = self.client.units().await;
+        let units = units.map_err(|error| self.failed("Error retrieving list of units", &error))?;
+
+        let with_service = |unit: Unit| {
+            let name =
+                UnitName::parse(&unit.name).ok().filter(|name| one_off::time_of(name).is_some())?;
+            let own = name.prefix().strip_prefix(one_off::PREFIX)?;
+            Some((unit, services.iter().find(|service| short_name(&service.name) == own)?))
+        };
+        Ok(units.into_iter().filter_map(with_service).collect())
+    }
+
     /// Waits until a machine has started the unit of a command.
     async fn machine_of_command(&mut self, name: &str) -> Result<Machine, String> {
         let (until, mut why) = (Instant::now() + START_TIMEOUT, String::new());
@@ -98,11 +116,13 @@ impl Session {
 }
 
 /// Returns the command line that waits for the container of a unit, and runs it. Docker's own failures have the code 125.
+/// For a missing program, `docker start` exits with 1, and only the container has the usual 127.
 fn start_line(unit: &UnitName) -> String {
     let (container, unit) = (quoted(&unit.expand(CONTAINER)), quoted(unit.as_str()));
     format!(
         "until sudo docker container inspect {container} > /dev/null 2>&1; do \
            systemctl -q is-active {unit} || {{ sudo journalctl -q -n 5 -o cat _SYSTEMD_UNIT={unit} >&2; exit 125; }}; sleep 0.1; \
-         done; trap \"sudo docker kill {container}\" HUP; sudo docker start --attach --interactive {container}"
+         done; trap \"sudo docker kill {container}\" HUP; sudo docker start --attach --interactive {container} || {{ code=$?; \
+           own=$(sudo docker inspect -f '{{{{if .State.Error}}}}{{{{.State.ExitCode}}}}{{{{end}}}}' {container} 2> /dev/null); exit ${{own:-$code}}; }}"
     )
 }

@@ -519,6 +519,12 @@ impl Session {
             return Err(self.refuse(format_args!("The stack {stack} has no services")));
         }
 
+        for (unit, _) in self.commands_of(&members).await? {
+            let removed = self.client.destroy(&unit.name).await;
+            removed
+                .map_err(|error| self.failed(&format!("Error destroying {}", unit.name), &error))?;
+            self.output.line(format_args!("Destroyed {}", unit.name));
+        }
         for Service { name, .. } in members {
             self.destroy_member(&name).await?;
         }

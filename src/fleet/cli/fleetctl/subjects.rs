@@ -382,6 +382,18 @@ impl Session {
             }
         }
 
+        for (unit, service) in self.commands_of(services).await? {
+            let machine = machines.get(&unit.machine_id).map_or("-", Machine::name);
+            let row = [
+                short_name(&unit.name),
+                "-",
+                machine,
+                &built::label(&service.image),
+                "one-off command",
+            ];
+            rows.push(row.map(printable).to_vec());
+        }
+
         rows.sort_by_key(|row| row[0].split('@').next().map(str::to_owned));
         let headers = &["NAME", "VERSION", "MACHINE", "IMAGE", "STATE"];
         self.output.listing(format, &Listing { headers, rows: &rows, cells: Clone::clone });
