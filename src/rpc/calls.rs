@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::keys::Keys;
 use crate::mirror::{self, Change};
-use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Ring, Topic};
+use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Rank, Ring, Topic};
 use crate::wire::report::sentence;
 use base::http::upgrade::{self, UpgradeError};
 use base::net::{self, Address, Incoming, Io, Net};
@@ -22,7 +22,10 @@ use base::url::Url;
 /// Timeout for a call at one member: the connection, the write of the key, and the answer.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 /// Calls that a daemon answers at once, which includes those that it only refuses.
-const ANSWERS_MAX: usize = 64;
+const ANSWERS_MAX: usize = 128;
+
+/// Words in the error of a handshake with a revoked or expired certificate.
+const REFUSES_CLIENT: &str = "refuses the client's certificate";
 
 /// A call has not come about.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +73,10 @@ impl Caller {
                 Err(CallError::NoMember(why)) => causes.push(format!("{}: {why}", member.origin)),
                 Err(error) => return Err(error),
             }
+        }
+        // A member that is down says nothing.
+        if let Some(why) = causes.iter().find(|why| why.contains(REFUSES_CLIENT)) {
+            return Err(CallError::Refused(why.clone()));
         }
         Err(if causes.is_empty() {
             CallError::TooOld
@@ -152,8 +159,11 @@ pub struct Callee {
 
 impl Callee {
     /// Runs `serve` on the connection of each call, until the tasks stop.
-    pub fn answer<F>(self, tasks: &Tasks, serve: impl Fn(Box<dyn Io>) -> F + Send + Sync + 'static)
-    where
+    pub fn answer<F>(
+        self,
+        tasks: &Tasks,
+        serve: impl Fn(Box<dyn Io>, Rank) -> F + Send + Sync + 'static,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let mut changes = mirror::follow(self.keys, &self.topic.key(&self.machine), tasks);
@@ -168,7 +178,7 @@ impl Callee {
                 let (net, serve) = (net.clone(), serve.clone());
                 owner.spawn_until_stopped("call", async move {
                     if let Some(io) = pick_up(&*net, &ring).await {
-                        serve(io).await;
+                        serve(io, ring.rank).await;
                     }
                     drop(place);
                 });
@@ -186,7 +196,7 @@ fn ring_in(change: Change) -> Option<Ring> {
     serde_json::from_str(&text).ok()
 }
 
-async fn pick_up(net: &dyn Net, Ring { id, urls }: &Ring) -> Option<Box<dyn Io>> {
+async fn pick_up(net: &dyn Net, Ring { id, urls, .. }: &Ring) -> Option<Box<dyn Io>> {
     let members = urls.iter().filter_map(|url| url.parse::<Url>().ok());
     // Without TLS, anybody on the way could be the caller.
     for member in members.filter(|member| member.origin.is_encrypted()) {

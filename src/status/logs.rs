@@ -21,17 +21,20 @@ const BATCH_MAX: usize = 64;
 /// Follows the logs of a service, or else of a stack. Returns `None` if there is none with that name.
 pub(crate) fn follow(caller: Caller, mut editions: Editions, name: &str) -> Option<Body> {
     let edition = editions.borrow_and_update().clone();
-    let meant =
-        edition.overview.services.iter().filter(|it| it.short_name == name || it.stack == name);
-    let units: Vec<_> = meant.map(|it| it.service.name.clone()).collect();
-    let query = Query { units, lines: Some(EARLIER_LINES), since: None, follows: true };
-    query.units.first()?;
+    let first = sources(&edition.overview, name);
+    first.units.first()?;
+    let query = Query {
+        units: first.units.clone(),
+        lines: Some(EARLIER_LINES),
+        since: None,
+        follows: true,
+    };
 
-    let (sender, receiver) = watch::channel(sources(&edition.overview, &query));
-    let news = logs::read(caller, query.clone(), receiver);
+    let ((sender, receiver), name) = (watch::channel(first), name.to_owned());
+    let news = logs::read(caller, query, receiver);
     let look = async move {
         while editions.changed().await.is_ok() {
-            sender.send_replace(sources(&editions.borrow_and_update().overview, &query));
+            sender.send_replace(sources(&editions.borrow_and_update().overview, &name));
         }
     };
 
@@ -43,11 +46,14 @@ pub(crate) fn follow(caller: Caller, mut editions: Editions, name: &str) -> Opti
     Some(Body::from_stream(news.take_until(look).ready_chunks(BATCH_MAX).map(lines)))
 }
 
-fn sources(overview: &Overview, query: &Query) -> Sources {
+fn sources(overview: &Overview, name: &str) -> Sources {
+    let meant = overview.services.iter().filter(|it| it.short_name == name || it.stack == name);
+    let query =
+        Query { units: meant.map(|it| it.service.name.clone()).collect(), ..Query::default() };
+
     let source = |it: &Machine| {
         (it.id.clone(), it.name.clone(), it.instances.iter().any(|own| query.covers(&own.unit)))
     };
-    logs::sources(
-        overview.machines.iter().filter(|it| it.attendance == Attendance::Present).map(source),
-    )
+    let present = overview.machines.iter().filter(|it| it.attendance == Attendance::Present);
+    Sources { machines: logs::machines(present.map(source)), units: query.units }
 }

@@ -117,7 +117,7 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
     let (Store { keys, net, .. }, of_calls, stop) =
         (server.store.clone(), router(true), tasks.stopping());
     Callee { keys, net, machine, topic: Topic::Images }
-        .answer(tasks, move |io| listen::http1_connection(io, of_calls.clone(), stop.clone()));
+        .answer(tasks, move |io, _| listen::http1_connection(io, of_calls.clone(), stop.clone()));
     listen::serve_limited(
         tls.listen(incoming),
         router(false),

@@ -12,7 +12,7 @@ use crate::trust::{Refusal, Trust, refused};
 use base::http::WRITE_BYTES;
 use base::net::Io;
 use base::net::tls::{Role, RoleHolder};
-use rpc::wire::calls::{ANSWER_TIMEOUT, ITSELF, Ring, Topic};
+use rpc::wire::calls::{ANSWER_TIMEOUT, ITSELF, Rank, Ring, Topic};
 use store::Expect;
 
 /// Calls at once, of admins and of those who only read logs. Each has two connections and two buffers.
@@ -57,15 +57,16 @@ impl Trust {
     ) -> Result<Option<Answered>, Refusal> {
         self.current_keys().await?;
         let Switchboard { ringing, of_admins, of_readers } = &self.switchboard;
-        let place =
-            if caller.is_some() { of_readers } else { of_admins }.clone().try_acquire_owned();
+        let (rank, places) =
+            if caller.is_some() { (Rank::Reader, of_readers) } else { (Rank::Admin, of_admins) };
+        let place = places.clone().try_acquire_owned();
         let place =
             place.map_err(|_| Refusal::Transient(format!("it has {CALLS_MAX} calls already")))?;
 
         let machine = if machine == ITSELF { &self.provenance.machine } else { machine };
         let own = self.member.members_published().into_iter().find(|it| it.0 == self.member.id());
         let urls = own.map(|(_, _, published)| published.client_urls).unwrap_or_default();
-        let ring = Ring { id: hex::encode(base::random::secret::<16>()), urls };
+        let ring = Ring { id: hex::encode(base::random::secret::<16>()), urls, rank };
 
         let (pickup, answer) = oneshot::channel();
         {

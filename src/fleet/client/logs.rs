@@ -29,8 +29,25 @@ const MISSED_LINES_MAX: u32 = 10_000;
 /// Lines between the machines and the reader.
 const QUEUED_MAX: usize = 64;
 
-/// Names of the machines to ask, by their ids.
-pub type Sources = BTreeMap<String, String>;
+/// Machines and units whose lines are wanted now.
+#[derive(Debug, Clone, Default)]
+pub struct Sources {
+    /// Names by their ids.
+    pub machines: BTreeMap<String, String>,
+    /// Units beside those of the query, such as a stack's new services.
+    pub units: Vec<String>,
+}
+
+/// Place in the journal of a machine. All lines of one write have the same time.
+#[derive(Debug, Clone, Copy, Default)]
+struct Position {
+    time: u64,
+    /// Number of the lines with that time that have arrived.
+    count: usize,
+}
+
+/// One connection's share of a query: the id of a machine, and the number of a group of units.
+type Share = (String, usize);
 
 /// Result for the reader. Its texts have no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -53,13 +70,14 @@ pub enum LogNews {
 struct Tap {
     name: String,
     reader: BufReader<Box<dyn Io>>,
-    /// Time of the machine up to which its lines have arrived.
-    seen: u64,
+    seen: Position,
+    /// Number of the lines with the time of `seen` that an earlier connection has brought.
+    repeated: usize,
 }
 
 /// Chooses among machines, each with its id, its name and `true` if it has an instance. Former instances may have been
 /// on any machine.
-pub fn sources(all: impl Iterator<Item = (String, String, bool)>) -> Sources {
+pub fn machines(all: impl Iterator<Item = (String, String, bool)>) -> BTreeMap<String, String> {
     let mut all: Vec<_> = all.collect();
     all.sort_by_key(|(_, _, has_instance)| !has_instance);
     all.into_iter().take(MACHINES_MAX).map(|(id, name, _)| (id, name)).collect()
@@ -87,9 +105,11 @@ struct Reader {
 impl Reader {
     async fn run(self) {
         let began = SystemClock.now().as_nanos() / 1_000;
-        let first = self.sources.borrow().clone();
-        let opened =
-            join_all(first.iter().map(|(id, name)| self.open(id, name, &self.query))).await;
+        let first = self.sources.borrow().machines.clone();
+        let opened = join_all(
+            first.iter().map(|(id, name)| self.open(id, name, &self.query, Position::default())),
+        )
+        .await;
 
         let mut taps = BTreeMap::new();
         for ((id, name), tap) in first.iter().zip(opened) {
@@ -115,12 +135,23 @@ impl Reader {
         self.tell(LogNews::Gap { machine: machine.to_owned(), why }).await;
     }
 
-    async fn open(&self, id: &str, name: &str, query: &Query) -> Result<Tap, CallError> {
+    async fn open(
+        &self,
+        id: &str,
+        name: &str,
+        query: &Query,
+        seen: Position,
+    ) -> Result<Tap, CallError> {
         let mut io = self.caller.call(id, Topic::Logs).await?;
         let line = format!("{}\n", serde_json::json!(query));
         let sent = async { io.write_all(line.as_bytes()).await.and(io.flush().await) };
         match timeout(SILENCE_MAX, sent).await {
-            Ok(Ok(())) => Ok(Tap { name: name.to_owned(), reader: BufReader::new(io), seen: 0 }),
+            Ok(Ok(())) => Ok(Tap {
+                name: name.to_owned(),
+                reader: BufReader::new(io),
+                seen,
+                repeated: seen.count,
+            }),
             Ok(Err(_)) | Err(_) => Err(CallError::Silent),
         }
     }
@@ -165,20 +196,37 @@ impl Reader {
         began: u64,
     ) {
         let (mut sources, mut running) = (self.sources.clone(), FuturesUnordered::new());
-        // The machines that nothing follows now, each with the time of its last line.
+        let mut groups = vec![self.query.units.clone()];
+        // The shares that are followed, and the positions of those that were.
         let (mut followed, mut paused) = (BTreeSet::new(), BTreeMap::new());
         loop {
-            for (id, name) in sources.borrow_and_update().clone() {
-                if followed.insert(id.clone()) {
-                    let (tap, seen) = (taps.remove(&id), paused.remove(&id));
-                    let is_told = tap.is_none() && (seen.is_some() || first.contains(&id));
-                    running.push(self.follow(id, name, tap, seen.unwrap_or(began), is_told));
+            let Sources { machines, mut units } = sources.borrow_and_update().clone();
+            units.retain(|unit| !groups.iter().any(|group| group.contains(unit)));
+            groups.extend(Some(units).filter(|new| !new.is_empty()));
+
+            for (id, name) in &machines {
+                for (number, units) in groups.iter().enumerate() {
+                    let share = (id.clone(), number);
+                    if !followed.insert(share.clone()) {
+                        continue;
+                    }
+                    let (tap, seen) = (taps.remove(id), paused.remove(&share));
+                    let is_told = tap.is_none() && (seen.is_some() || first.contains(id));
+                    let seen = seen.unwrap_or(Position { time: began, count: 0 });
+                    running.push(self.follow(
+                        share,
+                        (name.clone(), units.clone()),
+                        tap,
+                        seen,
+                        is_told,
+                    ));
                 }
             }
+
             tokio::select! {
                 biased;
                 Some(ended) = running.next() => match ended {
-                    Ok((id, seen)) => drop((followed.remove(&id), paused.insert(id, seen))),
+                    Ok((share, seen)) => drop((followed.remove(&share), paused.insert(share, seen))),
                     Err(why) => return self.tell(LogNews::Refused { why }).await,
                 },
                 Ok(()) = sources.changed() => {}
@@ -187,22 +235,22 @@ impl Reader {
         }
     }
 
-    /// Passes on the new lines of a machine, also after an interruption, until it is no source any more. Returns its id
-    /// and the time of its last line, or a refusal. `is_told` is `true` if the reader knows of an interruption.
+    /// Passes on the new lines of a machine, also after an interruption, until it is no source any more. Returns where it
+    /// has ended, or a refusal. `is_told` is `true` if the reader knows of an interruption.
     async fn follow(
         &self,
-        id: String,
-        name: String,
+        share: Share,
+        (name, units): (String, Vec<String>),
         mut tap: Option<Tap>,
-        mut seen: u64,
+        mut seen: Position,
         mut is_told: bool,
-    ) -> Result<(String, u64), String> {
-        while self.sources.borrow().contains_key(&id) {
-            let since = Some(seen.saturating_add(1));
-            let missed = Query { since, lines: Some(MISSED_LINES_MAX), ..self.query.clone() };
+    ) -> Result<(Share, Position), String> {
+        let mut missed = Query { units, lines: Some(MISSED_LINES_MAX), since: None, follows: true };
+        while self.sources.borrow().machines.contains_key(&share.0) {
+            missed.since = Some(seen.time);
             let opened = match tap.take() {
                 Some(tap) => Ok(tap),
-                None => self.open(&id, &name, &missed).await.map(|tap| Tap { seen, ..tap }),
+                None => self.open(&share.0, &name, &missed, seen).await,
             };
 
             let why = match opened {
@@ -223,7 +271,7 @@ impl Reader {
             }
             sleep(RETRY_DELAY).await;
         }
-        Ok((id, seen))
+        Ok((share, seen))
     }
 }
 
@@ -238,8 +286,12 @@ impl Tap {
             };
 
             match serde_json::from_slice(&line) {
+                Ok(Reply::Line(line)) if line.time == self.seen.time && self.repeated > 0 => {
+                    self.repeated -= 1;
+                }
                 Ok(Reply::Line(line)) => {
-                    self.seen = self.seen.max(line.time);
+                    self.reach(line.time);
+                    self.seen.count += usize::from(line.time == self.seen.time);
                     return Ok(Some(Line {
                         unit: sentence(&line.unit),
                         text: plain(&line.text),
@@ -247,7 +299,7 @@ impl Tap {
                     }));
                 }
                 Ok(Reply::Present(time)) => {
-                    self.seen = self.seen.max(time);
+                    self.reach(time);
                     return Ok(None);
                 }
                 Ok(Reply::Alive) => {}
@@ -257,7 +309,92 @@ impl Tap {
         }
     }
 
+    fn reach(&mut self, time: u64) {
+        if time > self.seen.time {
+            (self.seen, self.repeated) = (Position { time, count: 0 }, 0);
+        }
+    }
+
     fn news(&self, line: Line) -> LogNews {
         LogNews::Line { machine: self.name.clone(), line }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::AsyncBufReadExt as _;
+
+    use super::*;
+    use base::net::{Address, MemoryNet, Net as _};
+
+    /// Returns the first news from the machines `a` and `b`. A member answers each call with the lines that `script` gives
+    /// for the machine and the query, and then closes the connection.
+    async fn heard(
+        query: Query,
+        count: usize,
+        script: fn(char, &Query) -> Vec<Reply>,
+    ) -> Vec<String> {
+        let net = Arc::new(MemoryNet::default());
+        let mut incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 1).into())).await.unwrap();
+        let serve = async |io| {
+            let (mut io, mut lines) = (BufReader::new(io), String::new());
+            while !lines.ends_with("\r\n\r\n") {
+                io.read_line(&mut lines).await.unwrap();
+            }
+            io.write_all(b"HTTP/1.1 101 Yes\r\n\r\n").await.unwrap();
+            let query =
+                serde_json::from_slice(&read_line(&mut io).await.unwrap().unwrap()).unwrap();
+            for reply in script(if lines.contains("/a/") { 'a' } else { 'b' }, &query) {
+                io.write_all(format!("{}\n", serde_json::json!(reply)).as_bytes()).await.unwrap();
+            }
+        };
+        let member = async {
+            loop {
+                serve(incoming.accept().await.unwrap().0).await;
+            }
+        };
+
+        let machines = ["a", "b"].map(|id| (id.to_owned(), id.to_owned())).into();
+        let (_sender, sources) = watch::channel(Sources { machines, units: vec!["new".into()] });
+        let caller = Caller::new(net.clone(), vec!["http://127.0.0.1:1".parse().unwrap()]);
+        let texts = read(caller, query, sources).filter_map(async |news| match news {
+            LogNews::Line { machine, line } => Some(machine + &line.text),
+            LogNews::Gap { .. } | LogNews::Refused { .. } | LogNews::Present => None,
+        });
+        tokio::select! {
+            biased;
+            texts = timeout(Duration::from_mins(9), texts.take(count).collect()) => texts.unwrap(),
+            never = member => never,
+        }
+    }
+
+    fn line(time: u64, text: &str) -> Reply {
+        Reply::Line(Line { time, text: text.to_owned(), ..Line::default() })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn last_lines_of_all_machines_come_in_the_order_of_time() {
+        let script = |machine, _: &Query| match machine {
+            'a' => vec![line(1, "1"), line(3, "3"), line(4, "\x07"), Reply::Present(9)],
+            _ => vec![line(2, "2"), Reply::Alive, line(5, "5"), Reply::Present(9)],
+        };
+        let query = Query { lines: Some(4), ..Query::default() };
+        assert_eq!(heard(query, 9, script).await, ["b2", "a3", r"a\u{7}", "b5"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interruption_within_a_write_loses_and_repeats_no_line() {
+        let script = |machine, query: &Query| match (machine, &*query.units[0], query.since) {
+            ('a', "old", None) => vec![Reply::Present(1), line(7, "1"), line(7, "2")],
+            ('a', "old", Some(7)) => {
+                vec![line(7, "1"), line(7, "2"), line(7, "3"), Reply::Present(8)]
+            }
+            ('b', "new", Some(since)) if since < u64::MAX => vec![line(u64::MAX, "new")],
+            _ => vec![Reply::Present(1)],
+        };
+        let query = Query { units: vec!["old".into()], follows: true, ..Query::default() };
+        assert_eq!(heard(query, 4, script).await, ["a1", "a2", "bnew", "a3"]);
     }
 }

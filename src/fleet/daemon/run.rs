@@ -300,7 +300,7 @@ impl Daemon {
                 (way_to_store(net, config).0.net().clone(), Logs::new(registry.clone()));
             let callee =
                 Callee { keys: registry.keys(), net, machine: me.id.clone(), topic: Topic::Logs };
-            callee.answer(&tasks, move |io| logs.clone().serve(io));
+            callee.answer(&tasks, move |io, rank| logs.clone().serve(io, rank));
         }
         let api = Arc::new(ApiHandler::new(view.clone(), registry.clone(), config.token_limit));
         let watched = view.clone();

@@ -34,6 +34,16 @@ pub struct Ring {
     pub id: String,
     /// Client URLs of the member at which the caller waits.
     pub urls: Vec<String>,
+    pub rank: Rank,
+}
+
+/// Kind of a caller. Each has its own limits, so that readers cannot crowd admins out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Rank {
+    Admin,
+    #[serde(other)]
+    Reader,
 }
 
 /// Request of one end.

@@ -101,7 +101,9 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
     if let Some(ago) = ago.or_else(|| base::go_duration::parse(text).map(|ago| ago.as_secs())) {
         return Ok(now().saturating_sub(ago));
     }
-    let time = text.parse::<jiff::Timestamp>().ok().and_then(|it| it.as_second().try_into().ok());
+    // As for events, a date is its beginning in UTC.
+    let time = text.parse::<jiff::Timestamp>().or_else(|_| format!("{text}T00:00:00Z").parse());
+    let time = time.ok().and_then(|it| it.as_second().try_into().ok());
     time.ok_or("write a time with its zone, such as `2027-01-31T03:00:00Z`, or an age such as `2h`")
 }
 

@@ -458,6 +458,7 @@ impl Arguments<'_> {
             format: self.words("output").pop().unwrap_or_else(|| "short".to_owned()),
             follows: self.is_set("follow"),
             as_root: self.is_set("sudo"),
+            prefers_calls: false,
         })
     }
 

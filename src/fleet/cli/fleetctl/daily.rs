@@ -10,6 +10,7 @@ use crate::cli::fleetctl::command_line::{
 };
 use crate::cli::fleetctl::commands::{self, no_block, since};
 use crate::cli::fleetctl::compose_files::{Disk, is_compose};
+use crate::cli::fleetctl::remote::JournalOptions;
 use crate::cli::fleetctl::settings::Settings;
 use crate::cli::fleetctl::subjects::{Project, Subject, Verb};
 use crate::cli::fleetctl::terminal::Tty;
@@ -96,12 +97,15 @@ pub fn commands() -> Vec<Command> {
     ]
 }
 
-fn log_flags() -> [Arg; 4] {
+fn log_flags() -> [Arg; 6] {
     let lines = value("lines").short('n').visible_alias("tail").value_name("N");
     [
         switch("follow").short('f').help("Go on with new lines"),
         lines.help("Number of the last lines, or `all` [default: 100]"),
         since(),
+        // Lines always have their times, and never colours.
+        switch("timestamps").short('t').hide(true),
+        switch("no-color").hide(true),
         value("output")
             .value_name("FORMAT")
             .value_parser(["short", "short-iso", "short-precise", "cat", "json"])
@@ -248,7 +252,9 @@ impl Arguments<'_> {
         let verb = match verb {
             "ps" => Verb::List(format()),
             "logs" => Verb::Logs(self.journal(LOG_LINES)?),
-            "why" => Verb::Why(self.journal(JOURNAL_LINES)?),
+            "why" => {
+                Verb::Why(JournalOptions { prefers_calls: true, ..self.journal(JOURNAL_LINES)? })
+            }
             "history" => Verb::History(format()),
             "exec" => Verb::Exec(words, self.tty()),
             "run" => Verb::Run(Box::new(OneOff {

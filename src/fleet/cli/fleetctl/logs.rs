@@ -12,14 +12,18 @@ use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::cli::fleetctl::targets::short_name;
 use crate::client::logs::{self, LogNews, MACHINES_MAX, Sources};
 use crate::client::{FleetClient, FleetError};
+use crate::wire::RegistryPaths;
 use crate::wire::api::Machine;
+use crate::wire::events::{Attendance, Fact, printable};
 use crate::wire::logs::{Line, Query};
 use crate::wire::names::mangle;
 use crate::wire::service_api::Service;
 use base::clock::Timestamp;
 use rpc::calls::Caller;
+use rpc::document;
+use rpc::wire::prefixes::FLEET;
 
-/// Interval between two looks for new machines.
+/// Interval between two looks for new machines and services.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MICROS: u64 = 1_000_000;
 
@@ -52,6 +56,7 @@ impl Session {
 
     pub(super) async fn logs_of_services(
         &mut self,
+        stack: Option<&str>,
         services: Vec<Service>,
         options: &JournalOptions,
     ) -> CommandResult {
@@ -60,7 +65,7 @@ impl Session {
             return self.journal_of_services(services, options).await;
         };
         let query = options.query(services.into_iter().map(|it| it.name).collect());
-        Box::pin(self.show_logs(caller, query, machines.len(), options)).await
+        Box::pin(self.show_logs(caller, (query, stack), &machines, options)).await
     }
 
     pub(super) async fn logs_of_unit(
@@ -72,23 +77,31 @@ impl Session {
         let Some(caller) = self.caller_of(&machines) else {
             return self.journal(&[name.to_owned()], options).await;
         };
-        Box::pin(self.show_logs(caller, options.query(vec![mangle(name)]), machines.len(), options))
-            .await
+        Box::pin(self.show_logs(
+            caller,
+            (options.query(vec![mangle(name)]), None),
+            &machines,
+            options,
+        ))
+        .await
     }
 
     async fn show_logs(
         &mut self,
         caller: Caller,
-        query: Query,
-        machines: usize,
+        (query, stack): (Query, Option<&str>),
+        machines: &[Machine],
         options: &JournalOptions,
     ) -> CommandResult {
-        if machines > MACHINES_MAX {
+        for name in self.lost_machines(machines).await {
+            self.output.complain(format_args!("WARNING: no logs from {name}, which is lost"));
+        }
+        if machines.len() > MACHINES_MAX {
             self.output.complain(format_args!(
                 "WARNING: only {MACHINES_MAX} machines are asked, those with an instance first"
             ));
         }
-        let first = sources(&self.client, &query).await;
+        let first = sources(&self.client, &query, None).await;
         let first =
             first.map_err(|error| self.failed("Error retrieving list of machines", &error))?;
         let (sender, receiver) = watch::channel(first);
@@ -98,7 +111,7 @@ impl Session {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 if query.follows
-                    && let Ok(now) = sources(client, &query).await
+                    && let Ok(now) = sources(client, &query, stack).await
                 {
                     sender.send_replace(now);
                 }
@@ -130,6 +143,20 @@ impl Session {
         }
     }
 
+    /// Returns the names of the machines that were lost in the last day, and are not reinstalled.
+    async fn lost_machines(&self, present: &[Machine]) -> Vec<String> {
+        let Some(vault) = &self.vault else { return Vec::new() };
+        let facts = document::all_parsed(&*vault.keys, &RegistryPaths::below(FLEET).facts()).await;
+
+        let lost = |fact| {
+            let Fact::Machine(fact) = fact else { return None };
+            let is_there =
+                present.iter().any(|it| it.id == fact.id || it.primary_ip == fact.address);
+            (fact.attendance != Attendance::Left && !is_there).then(|| printable(fact.name()))
+        };
+        facts.unwrap_or_default().into_values().filter_map(lost).collect()
+    }
+
     /// Returns some lines of a unit on one machine. `None` if that takes no calls, or they are not complete.
     pub(super) async fn lines_on(
         &self,
@@ -138,7 +165,11 @@ impl Session {
         options: &JournalOptions,
     ) -> Option<Vec<Line>> {
         let caller = self.caller_of(std::slice::from_ref(machine))?;
-        let only = watch::channel([(machine.id.clone(), String::new())].into()).1;
+        let only = watch::channel(Sources {
+            machines: [(machine.id.clone(), String::new())].into(),
+            units: Vec::new(),
+        })
+        .1;
         let query = Query { follows: false, ..options.query(vec![unit.to_owned()]) };
 
         let (mut news, mut lines) = (pin!(logs::read(caller, query, only)), Vec::new());
@@ -152,12 +183,25 @@ impl Session {
     }
 }
 
-async fn sources(client: &FleetClient, query: &Query) -> Result<Sources, FleetError> {
+async fn sources(
+    client: &FleetClient,
+    query: &Query,
+    stack: Option<&str>,
+) -> Result<Sources, FleetError> {
     let (machines, mut hosts) = (client.machines().await?, BTreeSet::new());
     if machines.len() > MACHINES_MAX {
         let units = client.units().await?.into_iter().filter(|unit| query.covers(&unit.name));
         hosts.extend(units.map(|unit| unit.machine_id));
     }
     let source = |it: &Machine| (it.id.clone(), it.name().to_owned(), hosts.contains(&it.id));
-    Ok(logs::sources(machines.iter().map(source)))
+    let machines = logs::machines(machines.iter().map(source));
+
+    let Some(end) = stack.map(|stack| format!(".{stack}")) else {
+        return Ok(Sources { machines, units: Vec::new() });
+    };
+    let services = client.services().await?.unwrap_or_default().into_iter().map(|it| it.name);
+    Ok(Sources {
+        machines,
+        units: services.filter(|name| short_name(name).ends_with(&end)).collect(),
+    })
 }

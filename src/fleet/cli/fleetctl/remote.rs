@@ -37,6 +37,8 @@ pub(super) struct JournalOptions {
     pub(super) format: String,
     pub(super) follows: bool,
     pub(super) as_root: bool,
+    /// `true` if `why` asks the machine by a call. `fleetctl` prints what journalctl does, by ssh.
+    pub(super) prefers_calls: bool,
 }
 
 impl JournalOptions {

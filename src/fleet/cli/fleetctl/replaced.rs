@@ -208,10 +208,9 @@ mod tests {
         let service = serde_json::from_value(service).unwrap();
         let options = JournalOptions {
             lines: Some(1),
-            since: None,
             format: "cat".into(),
             follows: true,
-            as_root: false,
+            ..JournalOptions::default()
         };
 
         let line = search_line(&[&service], wanted, machine, &options);

@@ -144,7 +144,10 @@ impl Session {
 
         match (verb, meant) {
             (Verb::Logs(options), Meant::Unit(_)) => self.logs_of_unit(&name, &options).await,
-            (Verb::Logs(options), meant) => self.logs_of_services(meant.services(), &options).await,
+            (Verb::Logs(options), meant) => {
+                let stack = matches!(meant, Meant::Stack(..)).then_some(&*name);
+                self.logs_of_services(stack, meant.services(), &options).await
+            }
             (Verb::Why(options), Meant::Unit(_)) => self.why(names, &options).await,
             (Verb::Why(options), meant) => self.why_of_services(&meant.services(), &options).await,
             (Verb::Stop(limit), Meant::Unit(_)) => self.lower(names, JobState::Loaded, limit).await,

@@ -41,8 +41,10 @@ impl Session {
         {
             self.output.line(format_args!("\nJournal on {}:", label(machine)));
             // Without lines of the unit, only the daemon's own journal tells why.
-            let lines = self.lines_on(machine, &unit.name, options).await.unwrap_or_default();
-            if !lines.is_empty() {
+            if options.prefers_calls
+                && let Some(lines) = self.lines_on(machine, &unit.name, options).await
+                && !lines.is_empty()
+            {
                 for line in &lines {
                     self.output.line(options.show(machine.name(), line));
                 }

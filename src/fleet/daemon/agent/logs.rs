@@ -23,10 +23,11 @@ use crate::wire::logs::{ALIVE_INTERVAL, Line, Query, Reply, plain, read_line};
 use base::clock::{Clock as _, SystemClock};
 use base::net::Io;
 use rpc::keys::Read;
+use rpc::wire::calls::Rank;
 use rpc::wire::keys_v2::Code;
 
-/// Readers at once. Each has a journalctl.
-const READERS_MAX: usize = 16;
+/// Admins at once, and as many others. Each has a journalctl.
+const READERS_MAX: usize = 32;
 /// Most units of a query: all services of the largest stack.
 const UNITS_MAX: usize = 500;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +40,8 @@ const QUEUED_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Logs {
     registry: RegistryClient,
-    readers: Semaphore,
+    /// Places of admins, and of the others.
+    readers: [Semaphore; 2],
 }
 
 /// Entry as journalctl prints it. A field is a text, a list of bytes, or a list of several values.
@@ -89,11 +91,11 @@ fn is_tidying(Line { unit, text, .. }: &Line) -> bool {
 
 impl Logs {
     pub fn new(registry: RegistryClient) -> Arc<Self> {
-        Arc::new(Self { registry, readers: Semaphore::new(READERS_MAX) })
+        Arc::new(Self { registry, readers: [READERS_MAX; 2].map(Semaphore::new) })
     }
 
     /// Serves one reader, until that has all or has gone.
-    pub async fn serve(self: Arc<Self>, io: Box<dyn Io>) {
+    pub async fn serve(self: Arc<Self>, io: Box<dyn Io>, rank: Rank) {
         let (reader, writer) = split(io);
         let mut reader = BufReader::new(reader);
         let Ok(Ok(Some(query))) = timeout(QUERY_TIMEOUT, read_line(&mut reader)).await else {
@@ -102,7 +104,7 @@ impl Logs {
 
         let (sender, replies) = mpsc::channel(QUEUED_MAX);
         let produce = async move {
-            if let Err(error) = self.answer(&query, &sender).await {
+            if let Err(error) = self.answer(&query, rank, &sender).await {
                 sender.send(Reply::Failed(error.to_string())).await.ok();
             }
             drop(sender);
@@ -116,8 +118,13 @@ impl Logs {
         }
     }
 
-    async fn answer(&self, query: &[u8], replies: &mpsc::Sender<Reply>) -> io::Result<()> {
-        let place = self.readers.try_acquire();
+    async fn answer(
+        &self,
+        query: &[u8],
+        rank: Rank,
+        replies: &mpsc::Sender<Reply>,
+    ) -> io::Result<()> {
+        let place = self.readers[usize::from(rank == Rank::Reader)].try_acquire();
         let _place =
             place.map_err(|_| io::Error::other(format!("it has {READERS_MAX} readers already")))?;
         let query = self.of_fleet(serde_json::from_slice(query)?).await?;
@@ -129,7 +136,8 @@ impl Logs {
             if let Some(line) = entry.line(&query) {
                 replies.send(Reply::Line(line)).await.ok();
             }
-            if last.as_ref().is_none_or(|last| last.micros() < entry.micros()) {
+            // All lines of one write have the same time.
+            if last.as_ref().is_none_or(|last| last.micros() <= entry.micros()) {
                 last = Some(entry);
             }
         }
@@ -188,7 +196,10 @@ fn earlier_lines(Query { units, lines, since, .. }: &Query) -> Vec<String> {
         units.iter().filter(|unit| unit.contains("@.")).map(|unit| unit.replace("@.", "@*."));
     let units = units.iter().cloned().chain(patterns).map(|unit| format!("--unit={unit}"));
     let since = since.map(|time| format!("--since=@{}.{:06}", time / 1_000_000, time % 1_000_000));
-    units.chain(since).chain(lines.map(|count| format!("--lines={count}"))).collect()
+    units
+        .chain(since)
+        .chain(lines.map(|count| format!("--lines={}", count.min(i32::MAX.cast_unsigned()))))
+        .collect()
 }
 
 /// Returns the entries that journalctl prints. It ends when the stream is dropped.
