@@ -22,7 +22,7 @@ use base::file_error::failed;
 const CACHE: &str = "/var/cache/corebox-backup";
 
 /// Number of parts in which a check reads a repository, one each day.
-const CHECK_PARTS: u64 = 30;
+pub(crate) const CHECK_PARTS: u64 = 30;
 
 /// Repository with its password.
 pub(crate) struct Restic {

@@ -20,6 +20,7 @@ use base::url::Origin;
 use flannel::wire::status::Path as Packets;
 use fleet::daemon::config::UNITS_DIRECTORY;
 use fleet::wire::vitals::DAEMONS;
+use rpc::wire::backups::IMAGE_PROBLEM;
 use rpc::wire::report::{OwnProblem, sentence};
 use trust::agent::LOGIN_MESSAGE;
 use vulcand::cli::vulcand::API_PORT;
@@ -69,7 +70,11 @@ pub fn watch_machine(
             if listed_at.elapsed() > SYSTEMD_TIMEOUT {
                 units.problem("systemd does not answer", "systemctl status");
             }
-            let own = [balancer, areas::config(&errors), units];
+            let mut images = Area::new("units", "");
+            if let Ok(problem) = std::fs::read_to_string(IMAGE_PROBLEM) {
+                images.problem(problem, "journalctl -u corebox-backup");
+            }
+            let own = [balancer, images, areas::config(&errors), units];
 
             // A report has room for only some, and a large cluster can have many peers.
             let all = own.into_iter().flat_map(own_problems).chain(slow.clone()).chain(network);

@@ -67,7 +67,7 @@ impl Chunks {
         Ok(self.shelf.get(&path(name), Some(0..1)).await?.is_some())
     }
 
-    /// A damaged chunk counts as none. A member removes it, so that it is fetched again.
+    /// A damaged chunk counts as none. It is removed, so that it is fetched again.
     pub(super) async fn get(&self, name: &str) -> Result<Option<Chunk>> {
         let Some(stored) = self.shelf.get(&path(name), None).await? else { return Ok(None) };
         let packed = match &self.key {
@@ -78,9 +78,7 @@ impl Chunks {
         let chunk = Chunk::check(name, packed).await;
         if chunk.is_none() {
             tracing::warn!(file = self.shelf.name(&path(name)), "part of an image is damaged");
-            if self.key.is_none() {
-                self.remove(name).await?;
-            }
+            self.remove(name).await?;
         }
         Ok(chunk)
     }
@@ -104,6 +102,14 @@ impl Chunks {
     pub(super) async fn parts_of(&self, image: &str) -> Result<BTreeSet<String>> {
         let Some(chunk) = self.get(image).await? else { return Ok(BTreeSet::new()) };
         Ok(chunk.manifest()?.chunks().chain([image]).map(str::to_owned).collect())
+    }
+
+    /// Reads some chunks, which removes the damaged ones.
+    pub(super) async fn check(&self, names: &BTreeSet<String>) -> Result<()> {
+        for name in names {
+            self.get(name).await?;
+        }
+        Ok(())
     }
 
     /// Fetches what it lacks of an image. Each origin gives as much as it can.

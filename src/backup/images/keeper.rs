@@ -10,14 +10,18 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::future::OptionFuture;
+use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
-use tokio::sync::{Mutex, Notify, Semaphore, mpsc};
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{BackupError, Result, refused};
 use crate::images::chunks::{Chunk, Chunks, Origin};
 use crate::images::members::{self, MemberClient};
-use crate::images::upkeep;
+use crate::images::unneeded::Unneeded;
 use crate::order::{Order, Step};
 use crate::place::server::Server;
 use crate::place::{Kind, has_bucket};
@@ -30,8 +34,10 @@ use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::{GRANTS, Grant};
 
 /// Chunks that are in memory at once for clients, and on their way from an admin.
-const READS_MAX: usize = 4;
+const READS_MAX: usize = 8;
 const UPLOADS_MAX: usize = 6;
+/// Time after which a read goes on without its turn, since the clients that have the turns may be dead.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(5);
 const STORE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time for which a worker waits for its grant. The engine writes that right after the unit's machine.
@@ -41,22 +47,35 @@ const GRANT_INTERVAL: Duration = Duration::from_millis(100);
 /// Images of one member.
 pub(crate) struct Keeper {
     pub(super) places: Arc<Server>,
-    /// Held while chunks are removed, and while an image is declared to be needed.
-    pub(super) removal: Mutex<()>,
-    /// Told when a machine asks for a chunk that this member lacks.
-    pub(super) is_lacking: Notify,
-    reads: Semaphore,
+    /// The disk and the bucket each have one, so that a bucket that hangs stops no deploy. It is locked while chunks are
+    /// removed, and while an image is declared to be needed.
+    pub(super) unneeded: [Mutex<Unneeded>; 2],
+    /// Begins a round of the upkeep, since a chunk is missing or may have come.
+    pub(super) wakeup: Notify,
+    reads: Arc<Semaphore>,
     uploads: Semaphore,
     tasks: Tasks,
 }
 
+/// Chunk that keeps its turn until it is sent.
+struct Outgoing {
+    packed: Bytes,
+    _turn: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for Outgoing {
+    fn as_ref(&self) -> &[u8] {
+        &self.packed
+    }
+}
+
 impl Keeper {
     pub(crate) fn new(places: Arc<Server>, tasks: Tasks) -> Arc<Self> {
-        let (reads, uploads) = (Semaphore::new(READS_MAX), Semaphore::new(UPLOADS_MAX));
+        let (reads, uploads) = (Arc::new(Semaphore::new(READS_MAX)), Semaphore::new(UPLOADS_MAX));
         Arc::new(Self {
             places,
-            removal: Mutex::default(),
-            is_lacking: Notify::new(),
+            unneeded: Default::default(),
+            wakeup: Notify::new(),
             reads,
             uploads,
             tasks,
@@ -80,7 +99,8 @@ impl Keeper {
                 ImageRequest::Has(_)
                 | ImageRequest::Put(_)
                 | ImageRequest::Keep { .. }
-                | ImageRequest::Copy { .. } => false,
+                | ImageRequest::Copy { .. }
+                | ImageRequest::Check { .. } => false,
             };
             if !is_allowed {
                 return Ok((StatusCode::FORBIDDEN, "a worker only reads the images of its units")
@@ -97,6 +117,12 @@ impl Keeper {
             ImageRequest::Keep { image, restored } => self.keep(&disk, image, restored).await?,
             ImageRequest::Copy { image, to_bucket: false } => self.hold(&disk, image, None).await?,
             ImageRequest::Copy { image, to_bucket: true } => self.copy_to_bucket(image).await?,
+            ImageRequest::Check { image, to_bucket } => {
+                let place = if to_bucket { self.chunks(Kind::S3, "").await? } else { disk };
+                place.check(&place.parts_of(image).await?).await?;
+                self.wakeup.notify_one();
+                self.complete(&place, image).await?;
+            }
         }
         Ok(Response::default())
     }
@@ -130,7 +156,10 @@ impl Keeper {
     }
 
     async fn read(&self, disk: &Chunks, image: &str, name: &str) -> Result<Response> {
-        let _turn = self.reads.acquire().await;
+        let turn = timeout(TURN_TIMEOUT, self.reads.clone().acquire_owned())
+            .await
+            .ok()
+            .and_then(std::result::Result::ok);
         let parts = disk.parts_of(image).await?;
         if !parts.is_empty() && !parts.contains(name) {
             return Ok((StatusCode::FORBIDDEN, "that is no part of the image").into_response());
@@ -138,10 +167,10 @@ impl Keeper {
 
         let chunk = if parts.is_empty() { None } else { disk.get(name).await? };
         let Some(Chunk { packed, .. }) = chunk else {
-            self.is_lacking.notify_one();
+            self.wakeup.notify_one();
             return Ok(StatusCode::NOT_FOUND.into_response());
         };
-        Ok(packed.into_response())
+        Ok(Bytes::from_owner(Outgoing { packed, _turn: turn }).into_response())
     }
 
     async fn put(&self, disk: &Chunks, name: &str, body: Body) -> Result<()> {
@@ -188,14 +217,13 @@ impl Keeper {
     async fn hold(&self, place: &Chunks, image: &str, restored: Option<&str>) -> Result<()> {
         match restored {
             Some(stack) => {
-                place
-                    .complete(image, &[Origin::Shelf(self.chunks(Kind::Source, stack).await?)])
-                    .await?
+                let foreign = Origin::Shelf(self.chunks(Kind::Source, stack).await?);
+                place.complete(image, &[foreign]).await?;
             }
             None => self.complete(place, image).await?,
         }
-        let _turn = self.removal.lock().await;
-        upkeep::reprieve(place, &place.parts_of(image).await?).await?;
+        let mut unneeded = self.unneeded[usize::from(place.key.is_some())].lock().await;
+        unneeded.reprieve(place, &place.parts_of(image).await?).await?;
         place.complete(image, &[]).await
     }
 
@@ -203,7 +231,7 @@ impl Keeper {
         self.hold(&self.chunks(Kind::S3, "").await?, image, None).await
     }
 
-    /// Returns once a second member has the image. The others and the bucket get it afterwards.
+    /// Returns once a second member has the image, or else the bucket. The others get it afterwards.
     async fn keep(
         self: &Arc<Self>,
         disk: &Chunks,
@@ -211,39 +239,44 @@ impl Keeper {
         restored: Option<&str>,
     ) -> Result<()> {
         self.hold(disk, image, restored).await?;
-        let others = self.others().await?;
-        let (sender, mut results) = mpsc::channel(others.len() + 1);
-
-        for member in others {
-            let (image, sender) = (image.to_owned(), sender.clone());
-            self.tasks.spawn_until_stopped("image", async move {
-                sender
-                    .send(
-                        member.order(ImageRequest::Copy { image: &image, to_bucket: false }).await,
-                    )
-                    .await
-                    .ok();
-            });
+        self.wakeup.notify_one();
+        let mut copies = FuturesUnordered::new();
+        for member in self.others().await? {
+            let image = image.to_owned();
+            copies.push(self.begin(async move {
+                member.order(ImageRequest::Copy { image: &image, to_bucket: false }).await
+            }));
         }
-        drop(sender);
-        if has_bucket() {
-            let (keeper, image) = (self.clone(), image.to_owned());
-            self.tasks.spawn_until_stopped("image", async move {
-                if let Err(error) = Box::pin(keeper.copy_to_bucket(&image)).await {
-                    tracing::warn!(image, why = error.sentence(), "image not copied to the bucket");
-                }
-            });
-        }
+        let (keeper, own) = (self.clone(), image.to_owned());
+        let in_bucket =
+            has_bucket().then(|| self.begin(async move { keeper.copy_to_bucket(&own).await }));
 
-        let mut failures = Vec::new();
-        while let Some(result) = results.recv().await {
+        let mut causes = Vec::new();
+        while let Some(result) = copies.next().await {
             let Err(error) = result else { return Ok(()) };
-            failures.push(error);
+            causes.push(error.sentence());
         }
-        if failures.is_empty() {
-            return Ok(());
+        let has_copy =
+            causes.is_empty() || OptionFuture::from(in_bucket).await.is_some_and(|it| it.is_ok());
+        if has_copy {
+            Ok(())
+        } else {
+            refused(format!("no second member takes it: {}", causes.join("; ")))
         }
-        let causes: Vec<_> = failures.iter().map(BackupError::sentence).collect();
-        refused(format!("no second member takes the image: {}", causes.join("; ")))
+    }
+
+    /// Begins a copy that goes on if nobody waits for its result.
+    fn begin<F>(&self, copy: F) -> impl Future<Output = Result<()>> + use<F>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let ((sender, result), copy) = (oneshot::channel(), Box::pin(copy));
+        self.tasks.spawn_until_stopped("image", async move {
+            let copied = copy
+                .await
+                .inspect_err(|error| tracing::warn!(why = error.sentence(), "image not copied"));
+            drop(sender.send(copied));
+        });
+        async { result.await.unwrap_or(Err(BackupError::Cancelled)) }
     }
 }

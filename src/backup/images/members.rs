@@ -41,7 +41,8 @@ pub(super) async fn all(store: &Store) -> Result<Vec<MemberClient>> {
 
 impl MemberClient {
     pub(crate) fn at(store: &Store, host: String) -> Self {
-        Self { id: String::new(), host, http: HttpClient::new(store.net.clone()) }
+        // A member has few places for connections, and all machines may pull at once.
+        Self { id: String::new(), host, http: HttpClient::new(store.net.clone()).with_idle_max(0) }
     }
 
     /// Returns `None` if the member lacks it.

@@ -8,7 +8,7 @@
 //! These hold at all times:
 //!
 //! 1. No byte is stored or passed on before its digest is checked.
-//! 2. A deploy goes on only when two members have the whole image, or the only one.
+//! 2. A deploy goes on only when two members have the whole image, one and the bucket, or the only one.
 //! 3. A place keeps each image that a kept version names, or one of its own backups.
 //!
 //! **Not here:** the build (`fleet`).
@@ -17,4 +17,5 @@ mod chunks;
 pub(crate) mod keeper;
 pub(crate) mod members;
 pub(crate) mod registry;
+mod unneeded;
 pub(crate) mod upkeep;

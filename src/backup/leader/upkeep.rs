@@ -5,13 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 
 use crate::error::{Result, refused};
+use crate::images::members::MemberClient;
 use crate::leader::places::{self, Site};
 use crate::leader::retention;
 use crate::leader::schedule::StackState;
 use crate::leader::work::Work;
 use crate::manifest::Manifest;
+use crate::restic::CHECK_PARTS;
 use crate::store::now;
-use fleet::wire::backups::{Catalog, Place, Point};
+use fleet::wire::backups::{Catalog, Place, Point, S3};
+use fleet::wire::built::ImageRequest;
 
 /// Verdicts of restic, and our own, that a place has lost something. Any other failure may be that of the leader.
 const DAMAGE: [&str; 5] = [
@@ -103,6 +106,33 @@ async fn tend(work: &Work<'_>, state: &mut StackState, site: &Site, extent: Exte
         place.failure = error.sentence();
     }
     points.retain(|point| !point.places.is_empty());
+
+    if part.is_none_or(|number| number % CHECK_PARTS == 0)
+        && let Err(error) = check_images(work, site).await
+    {
+        place.failure = error.sentence();
+    }
+}
+
+/// Lets a place read the built images of its backups, and mend them from the others.
+async fn check_images(work: &Work<'_>, site: &Site) -> Result<()> {
+    let mut images = BTreeSet::new();
+    for id in site.remote.points().await? {
+        images.extend(site.remote.manifest(&id).await?.images());
+    }
+
+    let member = MemberClient::at(work.store, site.remote.repository.host.clone());
+    for image in &images {
+        if let Err(error) =
+            member.order(ImageRequest::Check { image, to_bucket: site.id == S3 }).await
+        {
+            return refused(format!(
+                "it lacks a part of the image {image:.12}: {}",
+                error.sentence()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Removes some backups from a place, and then all that none of the others needs.

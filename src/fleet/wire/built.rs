@@ -109,6 +109,8 @@ pub enum ImageRequest<'a> {
     Keep { image: &'a str, restored: Option<&'a str> },
     /// Succeeds once the member's disk has an image, or else the cluster's bucket.
     Copy { image: &'a str, to_bucket: bool },
+    /// The same, after all that the place has of it is read.
+    Check { image: &'a str, to_bucket: bool },
 }
 
 impl<'a> ImageRequest<'a> {
@@ -126,11 +128,15 @@ impl<'a> ImageRequest<'a> {
                 Self::Keep { image, restored: Some(stack) }
             }
             ("POST", [place @ ("disk" | "s3")]) => Self::Copy { image, to_bucket: *place == "s3" },
+            ("POST", [place @ ("disk" | "s3"), "check"]) => {
+                Self::Check { image, to_bucket: *place == "s3" }
+            }
             _ => return None,
         })
     }
 
     pub fn request(self) -> base::http::client::Request {
+        let place = |to_bucket| if to_bucket { "s3" } else { "disk" };
         let (method, path) = match self {
             Self::Read { image, chunk } => (Method::GET, format!("{image}/{chunk}")),
             Self::Has(chunk) => (Method::HEAD, chunk.to_owned()),
@@ -140,7 +146,10 @@ impl<'a> ImageRequest<'a> {
                 (Method::POST, format!("{image}/keep/{stack}"))
             }
             Self::Copy { image, to_bucket } => {
-                (Method::POST, format!("{image}/{}", if to_bucket { "s3" } else { "disk" }))
+                (Method::POST, format!("{image}/{}", place(to_bucket)))
+            }
+            Self::Check { image, to_bucket } => {
+                (Method::POST, format!("{image}/{}/check", place(to_bucket)))
             }
         };
         base::http::client::Request::new(method, format!("/images/{path}"))
@@ -218,6 +227,7 @@ mod tests {
             ImageRequest::Keep { image: &own, restored: None },
             ImageRequest::Keep { image: &own, restored: Some("shop") },
             ImageRequest::Copy { image: &own, to_bucket: true },
+            ImageRequest::Check { image: &own, to_bucket: false },
         ] {
             let sent = request.request();
             assert_eq!(ImageRequest::parse(&sent.method, &sent.target), Some(request));

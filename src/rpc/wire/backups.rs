@@ -7,3 +7,6 @@ pub const PORT: u16 = 2384;
 pub const ORDERS: &str = "/_corebox/backups/orders";
 /// Directory of their answers. A worker may write those to its own orders.
 pub const ANSWERS: &str = "/_corebox/backups/answers";
+
+/// File in which a member says which built image it cannot complete, for its report.
+pub const IMAGE_PROBLEM: &str = "/run/corebox-backup/image-problem";
