@@ -56,6 +56,19 @@ impl Hosting {
         self.cluster.add_machine(Box::new(node.with_docker()?))
     }
 
+    /// Boots a computer outside of the cluster that has Docker and an admin's context, but no login to any machine.
+    pub fn add_laptop(&mut self, number: u8) -> Result<(), LabError> {
+        let node = Node::create(self.cluster.lab(), number, "#cloud-config\n")?;
+        node.put_in_etc("docker/daemon.json", &registry::daemon_json_of_a_node())?;
+        self.cluster.add_machine(Box::new(node.with_docker()?))?;
+
+        let context = self.operator.run("corebox access add laptop --role admin")?;
+        let ssh = self.cluster.machine(number).ssh();
+        ssh.ready(BOOT)?;
+        ssh.run(&format!("echo {} | corebox context import shop", crate::ssh::quoted(&context)))
+            .map(drop)
+    }
+
     pub fn start_docker(&self, number: u8) -> Result<(), LabError> {
         let ssh = self.cluster.machine(number).ssh();
         ssh.ready(BOOT)?;

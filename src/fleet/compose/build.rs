@@ -1,10 +1,13 @@
 //! The keys `image` and `build`.
 
+use std::collections::BTreeMap;
+
 use crate::compose::draft::{Context, Draft};
 use crate::compose::flags::{self, Shape};
 use crate::compose::tree::{Item, Value};
-use crate::compose::{Build, Note, Notes, Request};
-use crate::wire::built::REGISTRY;
+use crate::compose::{Build, Note, Notes, Request, Secret};
+use crate::wire::built::{REGISTRY, is_own};
+use crate::wire::image;
 
 const FLAGS: [(&str, &str, Shape); 9] = [
     ("cache_from", "--cache-from", Shape::Texts),
@@ -46,13 +49,37 @@ pub(super) fn add_image(
     let Request { registry, builds_all, built, .. } = context.request;
     match service.get("build") {
         Some(build) if named.is_none() || registry.is_some() || *builds_all => {
-            let registry = registry.as_deref().unwrap_or(REGISTRY).trim_end_matches('/');
-            let repository = format!("{registry}/{}-{}", context.stack, draft.key.to_lowercase());
+            let name = format!("{}-{}", context.stack, draft.key.to_lowercase());
+            let repository = if let Some(registry) = registry {
+                format!("{}/{name}", registry.trim_end_matches('/'))
+            } else {
+                // Docker refuses a name with two separators in a row, or with one at its end.
+                let words = name.split(['-', '_', '.']).filter(|word| !word.is_empty());
+                format!("{REGISTRY}/{}", words.collect::<Vec<_>>().join("-"))
+            };
             draft.image = built.get(&draft.key).unwrap_or(&repository).clone();
-            draft.build = Some(Build { repository, arguments: arguments(service, build, notes)? });
+
+            let mut all = Build {
+                repository,
+                arguments: arguments(service, build, notes)?,
+                variables: BTreeMap::new(),
+            };
+            for item in build.get("secrets").map(Item::list).unwrap_or_default() {
+                add_secret(&mut all, context, item)?;
+            }
+            draft.build = Some(all);
             return Ok(());
         }
-        Some(build) => notes.warn(build.note("`image` is used as it is; `--build` builds it")),
+        Some(build)
+            if context.deployed(&draft.key).and_then(image::named_in).is_some_and(is_own) =>
+        {
+            return Err(build.note("the deployed image is built; give `--build` again, or remove `build` to run `image`"));
+        }
+        Some(build) => {
+            let note = build.note("`image` is used as it is; `--build` builds it");
+            draft.unbuilt = Some(note.clone());
+            notes.warn(note);
+        }
         None => {}
     }
     let image = named.ok_or_else(|| service.note("it needs `image` or `build`"))?;
@@ -70,6 +97,33 @@ pub(super) fn add_image(
     Ok(())
 }
 
+/// Gives a build a secret for `RUN --mount=type=secret`.
+fn add_secret(build: &mut Build, context: &Context<'_>, item: &Item) -> Result<(), Note> {
+    let key = item.text_of("source")?.map_or_else(|| item.text(), Ok)?;
+    let own = context.root.get("secrets").and_then(|all| all.get(key));
+    let own = own.ok_or_else(|| item.note(format!("`secrets` at the top has no `{key}`")))?;
+
+    let source = match (own.get("file"), own.text_of("environment")?) {
+        (Some(file), _) => format!("src={}", file.path(file.text()?)),
+        (None, Some(name)) => {
+            let value = own
+                .variable(name)
+                .ok_or_else(|| own.note(format!("the variable `{name}` is not set")))?;
+            build.variables.insert(name.to_owned(), Secret(value.into()));
+            format!("env={name}")
+        }
+        (None, None) => return Err(own.note("a secret of a build needs `file` or `environment`")),
+    };
+    let id = item.text_of("target")?.unwrap_or(key);
+    if id.contains([',', '"']) || source.contains([',', '"']) {
+        return Err(
+            own.note("Docker takes no comma and no quote in the name or the path of a secret")
+        );
+    }
+    build.arguments.splice(..0, ["--secret".to_owned(), format!("id={id},{source}")]);
+    Ok(())
+}
+
 fn arguments(service: &Item, build: &Item, notes: &mut Notes) -> Result<Vec<String>, Note> {
     let directory = context_of(service)?.unwrap_or_default();
     // The machine that builds may have another CPU than the cluster.
@@ -79,7 +133,7 @@ fn arguments(service: &Item, build: &Item, notes: &mut Notes) -> Result<Vec<Stri
         if matches!(build.value, Value::Text(_)) { Vec::new() } else { build.entries()? };
     for (key, item) in entries {
         match key {
-            "context" => {}
+            "context" | "secrets" => {}
             "tags" | "platforms" | "cache_to" => notes.warn(item.note("it has no effect here")),
             "dockerfile" => {
                 let file = item.text()?;

@@ -91,6 +91,7 @@ pub(super) struct Draft {
     pub(super) image: String,
     pub(super) pull_policy: String,
     pub(super) build: Option<Build>,
+    pub(super) unbuilt: Option<Note>,
     /// Flags of `docker run`, as words of a unit.
     pub(super) flags: Vec<String>,
     /// Words after the image.
@@ -231,6 +232,7 @@ impl Draft {
             entry_words: self.entry_words,
             mappings: self.mappings,
             build,
+            unbuilt: self.unbuilt,
             secrets,
             has_private_values,
             pull_policy,

@@ -211,6 +211,8 @@ pub struct Service {
     /// Values of `-p`, by those of `Publish=`.
     pub mappings: BTreeMap<String, String>,
     pub build: Option<Build>,
+    /// The warning about a `build` that is ignored in favour of `image`.
+    pub unbuilt: Option<Note>,
     /// Values of its `Secret=`, by name.
     pub secrets: BTreeMap<String, Secret>,
     /// `true` if it has values that a cluster with secrets keeps out of the unit.
@@ -246,6 +248,8 @@ pub struct Build {
     pub repository: String,
     /// Flags, and then the context.
     pub arguments: Vec<String>,
+    /// Variables with the values of its secrets. They may come from `.env`.
+    pub variables: BTreeMap<String, Secret>,
 }
 
 /// Returns `true` for the name of a secret that a translation has made for a stack.

@@ -4,10 +4,9 @@ use std::time::Instant;
 
 use testbed::hosting::{BOOT, Hosting};
 use testbed::net::Net;
-use testbed::nodes::Node;
 use testbed::progress::{Steps, say};
 use testbed::ssh::quoted;
-use testbed::{bucket, registry, wait};
+use testbed::{bucket, wait};
 
 const MEMBERS: [u8; 3] = [1, 2, 3];
 const WORKER: u8 = 4;
@@ -22,21 +21,17 @@ impl Site {
     /// `new` is the command that makes the cluster.
     fn found(mut hosting: Hosting, new: &str) -> Self {
         hosting.found(new, 3, 1).unwrap();
-        let laptop = Node::create(hosting.cluster.lab(), LAPTOP, "#cloud-config\n").unwrap();
-        laptop.put_in_etc("docker/daemon.json", &registry::daemon_json_of_a_node()).unwrap();
-        hosting.cluster.add_machine(Box::new(laptop.with_docker().unwrap())).unwrap();
-        hosting.cluster.machine(LAPTOP).ssh().ready(BOOT).unwrap();
+        hosting.add_laptop(LAPTOP).unwrap();
 
         let site = Self(hosting);
-        let project =
-            concat!("tar -cC '", env!("CARGO_MANIFEST_DIR"), "/inputs' from-source | base64");
-        let (project, context) =
-            (site.run(project), site.run("corebox access add dev --role admin 2> /dev/null"));
+        let project = site.run(concat!(
+            "tar -cC '",
+            env!("CARGO_MANIFEST_DIR"),
+            "/inputs' from-source | base64"
+        ));
         let prepare = format!(
-            "echo {} | base64 -d | tar -x; echo {} | corebox context import shop
-            head -c 24M /dev/urandom > from-source/bulk",
-            quoted(&project),
-            quoted(&context)
+            "echo {} | base64 -d | tar -x; head -c 24M /dev/urandom > from-source/bulk",
+            quoted(&project)
         );
         site.0.cluster.machine(LAPTOP).ssh().run(&prepare).unwrap();
         site
@@ -139,6 +134,13 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
         site.refused("printf 'FROM scratch\\nCOPY missing /' > Bad; sed 's/build: ./build: {dockerfile: Bad}/' compose.yaml > bad.yaml; corebox deploy bad.yaml", "`docker build` has failed");
         site.refused("printf 'FROM scratch\\nCOPY page /' > Bad; sed -i 's/  web:/&\\n    platform: linux\\/arm64/' bad.yaml; corebox deploy bad.yaml", "the image is for linux/arm64");
     });
+    steps.step("a one-off command has the image, and is listed", || {
+        site.run("corebox run --entrypoint /missing web.app < /dev/null || [ $? = 127 ]");
+        site.run(
+            "corebox run --entrypoint sh web.app -c 'echo begun; busybox sleep 600' < /dev/null |
+                { read; corebox destroy $(corebox ps app | awk '/one-off command/ {print $1}' | grep .); }",
+        );
+    });
     steps.step("only those who may read logs do", || readers(&site));
     steps.step("a worker pulls only its own images", || doors(&site));
     steps.step("a machine is lost while the laptop is off", || {
@@ -151,6 +153,7 @@ fn project_runs_from_its_dockerfile_and_its_logs_need_no_ssh() {
         site.0.cluster.remove(1);
         site.until("corebox ps web.app | grep 'node4.*healthy'");
         site.serves(2, "one");
+        site.until("corebox logs app 2>&1 | grep 'no logs from node1, which is lost'");
     });
 }
 
@@ -163,7 +166,7 @@ fn readers(site: &Site) {
     site.run("{ corebox logs --context plain web.app || true; } 2>&1 | grep 'may not read logs'");
 
     site.run(
-        "timeout 300 corebox logs --context reader -f --tail 1 app > followed 2>&1 & echo $! > pid",
+        "(timeout 300 corebox logs --context reader -f --tail 1 app || echo exit $?) > followed 2>&1 &",
     );
     site.until("grep . followed");
     site.log("echo new line");
@@ -195,10 +198,7 @@ fn readers(site: &Site) {
     }
 
     site.run("corebox access revoke reader");
-    site.until("grep 'no logs from' followed");
-    site.log("echo secret");
-    site.until("corebox logs web.app | grep secret");
-    site.run("kill $(cat pid); ! grep secret followed");
+    site.until("grep 'is revoked' followed && grep -x 'exit 1' followed");
 }
 
 fn doors(site: &Site) {
@@ -253,6 +253,7 @@ fn soak_images_outlive_a_cut_upload_a_flood_and_the_whole_cluster() {
     let first = site.image_of("web");
     site.run("corebox exec -T notes.app sh -c 'echo kept > /notes/a' < /dev/null");
     assert!(!site.run("corebox data backup app").contains("WARNING"));
+    steps.step("a check mends a damaged image, and `status` names a lost one", || damage(&site));
     steps.step("only the images of versions and backups stay", || {
         site.develop("echo small > bulk");
         site.deploy("two");
@@ -296,6 +297,29 @@ fn soak_images_outlive_a_cut_upload_a_flood_and_the_whole_cluster() {
         site.serves(HEIR, "one");
         site.run("corebox exec -T notes.app cat /notes/a < /dev/null | grep kept");
     });
+}
+
+/// Only the bucket keeps a sound copy. Then a member cannot write.
+fn damage(site: &Site) {
+    let image = site.image_of("web");
+    let chunk = site.root(1, &format!("cd {CHUNKS}; ls -S | tail -n 1"));
+    let chunk = format!("{CHUNKS}/{}", chunk.trim());
+    for member in MEMBERS {
+        site.root(member, &format!("echo junk > $(echo {chunk})"));
+    }
+    site.run("corebox data check app");
+    assert!(MEMBERS.iter().any(|it| site.0.root(*it, &format!("! grep -q junk {chunk}")).is_ok()));
+
+    site.root(
+        1,
+        &format!(
+            "rm {CHUNKS}/{image}; cd {CHUNKS}/..; mkdir upload; systemctl restart corebox-backup"
+        ),
+    );
+    site.until("{ corebox status || true; } | grep 'node1: it lacks a part of the built image'");
+    site.root(1, &format!("rmdir {CHUNKS}/../upload; systemctl restart corebox-backup"));
+    site.until("corebox status");
+    assert!(site.has(1, &image));
 }
 
 /// One reader takes all lines, and one takes none.

@@ -263,12 +263,17 @@ impl Session {
 
     fn not_pulled(&mut self, Errand { service, words, .. }: &Errand<'_>, why: &Failure) -> Exit {
         let (name, key) = (&words[1], &service.key);
-        let is_recorded = *name != service.image;
+        let way_out = if let Some(note) = &service.unbuilt {
+            &format!("\nhint: {note}")
+        } else if *name == service.image {
+            ""
+        } else {
+            "\nhint: `--pull` takes the present image of its tag"
+        };
         self.refuse(match why {
             Failure::Unplaced(_) => format!("Error deploying {}: {why}", service.unit),
             Failure::Failed(_) => format!(
-                "Error deploying: the image `{name}` of {key} cannot be pulled, so nothing is changed\nhint: {why}{}",
-                if is_recorded { "\nhint: `--pull` takes the present image of its tag" } else { "" }
+                "Error deploying: the image `{name}` of {key} cannot be pulled, so nothing is changed\nhint: {why}{way_out}"
             ),
         })
     }

@@ -158,7 +158,7 @@ impl Session {
         let built = stack.services.iter().filter(|service| service.build.is_some());
         let mut unbuilt: BTreeSet<_> = built.map(|service| &*service.image).collect();
         if *consent != Consent::PlanOnly {
-            Box::pin(self.build(&stack, &present, request)).await?;
+            Box::pin(self.build(&stack, &present, request, pulled_at.is_some())).await?;
             unbuilt.clear();
         }
         let images = {

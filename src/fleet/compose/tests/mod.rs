@@ -225,6 +225,25 @@ fn built_image_is_named_by_its_digest_wherever_it_is_used() {
 }
 
 #[test]
+fn build_needs_no_registry_and_is_not_dropped_by_a_slip() {
+    let text = "services:\n  a_: {image: own, build: {secrets: [pip]}}\nsecrets: {pip: {environment: PIP}}";
+    let of = |request| stack_of(request, &[("c.yaml", text), (".env", "PIP=hidden")]);
+    assert!(of(Request::default()).services[0].unbuilt.is_some());
+
+    let stack = of(Request { builds_all: true, ..Request::default() });
+    let (service, build) = (&stack.services[0], stack.services[0].build.as_ref().unwrap());
+    assert_eq!(
+        (&*service.image, &*build.variables["PIP"].0),
+        ("127.0.0.1:2385/shop-a", &b"hidden"[..])
+    );
+    assert_eq!(build.arguments.join(" "), "--secret id=pip,env=PIP --platform linux/amd64 /shop");
+
+    let deployed = [(service.unit.to_string(), service.file.clone())].into();
+    let refusals = of(Request { deployed, ..Request::default() }).notes.refusals;
+    assert!(refusals.first().unwrap().text.contains("give `--build` again"), "{refusals:?}");
+}
+
+#[test]
 fn labels_of_traefik_become_a_route_with_its_guards() {
     let hash = format!("$$2y$$05$${}", "a".repeat(53));
     let labels = [

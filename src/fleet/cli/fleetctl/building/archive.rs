@@ -152,8 +152,10 @@ mod tests {
 
     fn chunks_of(archive: &[u8]) -> io::Result<(String, BTreeMap<String, Vec<u8>>)> {
         let mut all = BTreeMap::new();
-        let image =
-            cut(archive, "id", |digest, chunk| Ok(drop(all.insert(digest.to_owned(), chunk))))?;
+        let image = cut(archive, "id", |digest, chunk| {
+            all.insert(digest.to_owned(), chunk);
+            Ok(())
+        })?;
         Ok((image, all))
     }
 

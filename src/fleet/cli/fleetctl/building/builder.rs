@@ -1,7 +1,9 @@
 //! The user's `docker` or `podman`.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 use std::process::Stdio;
 
 use tokio::process::{Child, Command};
@@ -23,6 +25,8 @@ pub(super) enum BuildError {
     Failed(&'static str, String),
     #[error("`{0} push` has not named the digest of the image")]
     NoDigest(&'static str),
+    #[error("{0} does not have the image that it has built")]
+    NotLoaded(&'static str),
     #[error("the image is for {0}, and the machines are {PLATFORM}")]
     Platform(String),
 }
@@ -33,6 +37,9 @@ impl Hint for BuildError {
             Self::Failed(program, verb) if verb == "push" => {
                 Some(format!("a private registry needs a login of {program} on this machine"))
             }
+            Self::NotLoaded(_) => Some(
+                "choose a builder that loads its result, as by `BUILDX_BUILDER=default`".to_owned(),
+            ),
             Self::Platform(_) => Some(
                 "remove `platform` from the service, and from each `FROM --platform`".to_owned(),
             ),
@@ -50,37 +57,35 @@ pub(super) struct Built<'a> {
 }
 
 impl<'a> Built<'a> {
+    /// With `pulls`, the registries are asked for newer base images.
     pub(super) async fn make(
-        Build { repository, arguments }: &'a Build,
+        program: &'static str,
+        Build { repository, arguments, variables }: &'a Build,
+        pulls: bool,
     ) -> Result<Self, BuildError> {
-        let build =
-            ["build", "-t", repository].into_iter().chain(arguments.iter().map(String::as_str));
-        let build: Vec<_> = build.collect();
+        // The usual tag may be that of an earlier build, or of one that runs at the same time.
+        let own = format!("{repository}:build-{}", hex::encode(base::random::secret::<4>()));
+        let words =
+            ["build", "-t", repository, "-t", &own].into_iter().chain(pulls.then_some("--pull"));
+        let words: Vec<_> = words.chain(arguments.iter().map(String::as_str)).collect();
+        let mut build = command(program, &words);
+        build.envs(variables.iter().map(|(name, value)| (name, OsStr::from_bytes(&value.0))));
+        finish(program, "build", build.stdout(io::stderr())).await?;
 
-        for program in ["docker", "podman"] {
-            match run(program, &build, io::stderr().into()).await {
-                Err(BuildError::Start(_, error)) if error.kind() == io::ErrorKind::NotFound => {
-                    continue;
-                }
-                result => result?,
-            };
-            let inspect =
-                ["image", "inspect", "--format", "{{.Id}} {{.Os}}/{{.Architecture}}", repository];
-            let said = run(program, &inspect, Stdio::piped()).await?;
-            return match said.trim().split_once(' ').unwrap_or_default() {
-                (id, PLATFORM | "linux/386") => Ok(Self { program, repository, id: id.to_owned() }),
-                (_, other) => Err(BuildError::Platform(other.to_owned())),
-            };
+        let inspect = ["image", "inspect", "--format", "{{.Id}} {{.Os}}/{{.Architecture}}", &own];
+        let said = run(program, &inspect).await.or(Err(BuildError::NotLoaded(program)))?;
+        run(program, &["rmi", &own]).await.ok();
+        match said.trim().split_once(' ').unwrap_or_default() {
+            (id, PLATFORM | "linux/386") => Ok(Self { program, repository, id: id.to_owned() }),
+            (_, other) => Err(BuildError::Platform(other.to_owned())),
         }
-        Err(BuildError::NoProgram)
     }
 
     /// Pushes it to the registry in its name. Returns its digest.
     pub(super) async fn push(&self) -> Result<String, BuildError> {
         let Self { program, repository, .. } = self;
         let flags = if *program == "podman" { &["--digestfile", "/dev/stdout"][..] } else { &[] };
-        let said =
-            run(program, &[&["push"], flags, &[repository]].concat(), Stdio::piped()).await?;
+        let said = run(program, &[&["push"], flags, &[repository]].concat()).await?;
 
         let digits = said.rsplit_once(ALGORITHM).and_then(|(_, rest)| rest.get(..64));
         digits.filter(|it| is_digest(it)).map(str::to_owned).ok_or(BuildError::NoDigest(program))
@@ -103,20 +108,40 @@ fn command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     // With attestations, each build of the same image has another digest.
     command.args(arguments).env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1");
+    // A builder in a container would keep the result to itself.
+    command.env("BUILDX_DEFAULT_LOAD", "1");
     command.stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
-async fn run(
+/// Returns the first program whose engine answers, or else the first that exists, which then tells what is wrong.
+pub(super) async fn choose() -> Result<&'static str, BuildError> {
+    let mut first = None;
+    for program in ["docker", "podman"] {
+        let mut version = command(program, &["version"]);
+        match finish(program, "version", version.stdout(Stdio::null()).stderr(Stdio::null())).await
+        {
+            Ok(_) => return Ok(program),
+            Err(BuildError::Start(_, error)) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(_) => first = first.or(Some(program)),
+        }
+    }
+    first.ok_or(BuildError::NoProgram)
+}
+
+async fn run(program: &'static str, arguments: &[&str]) -> Result<String, BuildError> {
+    finish(program, arguments[0], command(program, arguments).stdout(Stdio::piped())).await
+}
+
+async fn finish(
     program: &'static str,
-    arguments: &[&str],
-    output: Stdio,
+    verb: &str,
+    command: &mut Command,
 ) -> Result<String, BuildError> {
-    let ended =
-        async { command(program, arguments).stdout(output).spawn()?.wait_with_output().await };
+    let ended = async { command.spawn()?.wait_with_output().await };
     let ended = ended.await.map_err(|error| BuildError::Start(program, error))?;
     if !ended.status.success() {
-        return Err(BuildError::Failed(program, arguments[0].to_owned()));
+        return Err(BuildError::Failed(program, verb.to_owned()));
     }
     Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
 }

@@ -36,6 +36,7 @@ impl Session {
         stack: &Stack,
         present: &Present,
         request: &mut Request,
+        pulls: bool,
     ) -> CommandResult {
         let wanted = stack.services.iter().filter_map(|it| Some((it, it.build.as_ref()?)));
         let caller = self.vault.as_ref().map(Vault::caller);
@@ -50,7 +51,7 @@ impl Session {
                 )));
             }
             self.output.line(format_args!("Building {key}"));
-            let image = Built::make(build).await;
+            let image = async { Built::make(builder::choose().await?, build, pulls).await }.await;
             let image =
                 image.map_err(|error| self.failed(&format!("Error building {key}"), &error))?;
             all.push((service, &build.repository, image));
@@ -129,7 +130,8 @@ impl Session {
         }
 
         Err(self.refuse(format_args!(
-            "Error sending the image of {key}, so nothing is changed\nhint: {}",
+            "Error sending the image of {key}, so nothing is changed\nhint: {}\n\
+             hint: `--registry HOST/PREFIX` deploys through a registry instead",
             causes.join("\nhint: ")
         )))
     }
