@@ -178,7 +178,7 @@ function link(url) {
 
 // Returns the work of a service in a few words.
 function extent({ isStopped, isJob, runs, healthy, wanted }) {
-  if (isStopped) return "stopped";
+  if (isStopped) return "no instances";
   if (runs?.next) return `next run ${localTime(runs.next).slice(0, -3)}`;
   return isJob ? "job" : `${healthy} of ${wanted} healthy`;
 }
@@ -192,18 +192,19 @@ function drawService(service) {
   const commands = [service.phase === "waiting" && `promote ${name}`, `logs -f ${name}`, `rollback ${name}`,
     service.name.includes("@") && !service.isJob && `scale ${name} ${wanted + 1}`];
   const figure = (label, text) => element("span", "figure", load ? [quiet(`${label} `), text] : []);
-  return element("li", "",
-    element("div", "service",
-      element("strong", "", service.shortName),
-      element("code", "quiet", service.imageLabel),
-      element("span", "", [stable, next].filter(Boolean).map((number) => `v${number}`).join(" → "), quiet(` · ${extent(service)}`)),
-      figure("CPU", `${Math.round(load?.cpu / 10)} %`),
-      figure("Memory", size(load?.memory * 1024)),
-      atEnd(service.isStopped ? badge("idle", "stopped") : badge(PHASES[service.phase], service.phase)),
-      logsButton(service.shortName)),
+  const row = element("summary", "service",
+    element("strong", "", service.shortName),
+    element("code", "quiet", service.imageLabel),
+    element("span", "", [stable, next].filter(Boolean).map((number) => `v${number}`).join(" → "), quiet(` · ${extent(service)}`)),
+    figure("CPU", `${(load?.cpu / 10).toFixed(load?.cpu < 100 ? 1 : 0)} %`),
+    figure("Memory", size(load?.memory * 1024)),
+    atEnd(service.isStopped ? badge("idle", "stopped") : badge(PHASES[service.phase], service.phase)));
+  row.title = "Versions and commands";
+  return element("li", "with-action",
+    element("details", "", row, history, commands.filter(Boolean).map((words) => command(`corebox ${words}`))),
+    logsButton(service.shortName),
     next && element("div", "", quiet(`${updated} of ${wanted} have version ${next}${author}`), bar(100 * updated / Math.max(wanted, 1))),
-    failure(service.problem || (service.hasReturned && `The last deploy has failed: ${service.versions.at(-1).failure}`)),
-    details("Versions and commands", history, commands.filter(Boolean).map((words) => command(`corebox ${words}`))));
+    failure(service.problem || (service.hasReturned && `The last deploy has failed: ${service.versions.at(-1).failure}`)));
 }
 
 function drawVolume({ name, place, bytes, lastBackup, skipped }) {
@@ -216,7 +217,8 @@ function drawVolume({ name, place, bytes, lastBackup, skipped }) {
 // A stack keeps its node, so that each of its rows keeps the focus and its open details.
 function showServices() {
   const rank = (service) => Object.keys(PHASES).indexOf(service.phase);
-  const stacks = Map.groupBy(overview.services.toSorted((one, other) => rank(one) - rank(other)), (service) => service.stack);
+  const sorted = overview.services.toSorted((one, other) => rank(one) - rank(other) || one.stack.localeCompare(other.stack));
+  const stacks = Map.groupBy(sorted, (service) => service.stack);
   const volumes = Map.groupBy(overview.volumes, (volume) => volume.stack);
   const places = new Map(overview.machines.map(({ id, name }) => [id, name]));
   const summary = stacks.size ? `${overview.services.length} in ${counted(stacks.size, "stack")}` : ifKnown("none yet; corebox deploy starts one");

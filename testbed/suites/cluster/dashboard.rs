@@ -174,7 +174,7 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
     photograph("deploy");
 
     // The keyboard opens the commands of a service. They keep the focus while it changes.
-    browser.value("document.querySelector('[aria-label=\"Logs of shop\"]').closest('li').querySelector('.service button').focus()").unwrap();
+    browser.value("document.querySelector('[aria-label=\"Logs of shop\"]').focus()").unwrap();
     let keys = ['\u{e004}', '\u{e007}']
         .map(|key| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key})));
     browser

@@ -81,20 +81,25 @@ fn samples(root: &Path) -> BTreeMap<String, Sample> {
 
         let name = cgroup.file_name()?.to_str()?;
         let id = name.trim_start_matches("docker-").trim_end_matches(".scope").to_owned();
-        let [all, idle] = [field("memory.current", ""), field("memory.stat", "inactive_file ")]
-            .map(|it| it.unwrap_or(0));
-        Some((
-            id,
-            Sample {
-                cpu_micros: field("cpu.stat", "usage_usec ")?,
-                memory_bytes: all.saturating_sub(idle),
-            },
-        ))
+        let memory_bytes = match field("memory.current", "") {
+            Some(all) => all.saturating_sub(field("memory.stat", "inactive_file ").unwrap_or(0)),
+            // A machine that is a container itself may lack the controller.
+            None => read("cgroup.procs").lines().filter_map(own_memory).sum(),
+        };
+        Some((id, Sample { cpu_micros: field("cpu.stat", "usage_usec ")?, memory_bytes }))
     };
     let cgroups = PATTERNS
         .iter()
         .flat_map(|pattern| base::directory::matching(root, pattern).unwrap_or_default());
     cgroups.filter_map(|cgroup| sample(&cgroup)).collect()
+}
+
+/// Returns the bytes of a process that no file backs.
+fn own_memory(pid: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let kib =
+        status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.split_whitespace().next()?;
+    kib.parse::<u64>().ok().map(|kib| kib << 10)
 }
 
 async fn names() -> Option<BTreeMap<String, String>> {
