@@ -17,7 +17,7 @@ const FILE: &str = "testbed/inputs/applications/guestbook/compose.yaml";
 const REPEATS: usize = 2;
 
 pub(super) fn deploy(operator: &Operator) -> Result<(), LabError> {
-    let deploy = format!("fleetctl deploy {}", shell::word(&file()));
+    let deploy = format!("corebox deploy {}", shell::word(&file()));
     let attempt = || operator.program(&deploy).run(STEP_TIMEOUT).map(drop);
 
     for _ in 0..REPEATS {
@@ -58,10 +58,10 @@ Three things to try, with the dashboard open:
        cargo xtask down node{number}
        cargo xtask up node{number}
   2. Deploy a new version without downtime. Your own Compose file works too.
-       TITLE=Hello fleetctl deploy {file}
+       TITLE=Hello corebox deploy {file}
   3. Look inside.
-       fleetctl exec db.guestbook -- psql -U guestbook -c 'TABLE entries'
-       fleetctl journal guestbook
+       corebox exec db.guestbook psql -U guestbook -c 'TABLE entries'
+       corebox logs guestbook
 
 `cargo xtask status` shows the URLs again, and `cargo xtask down` removes the cluster with its data.
 "

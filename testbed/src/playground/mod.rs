@@ -129,7 +129,7 @@ fn run(
         registry::push_postgres(lab).map(|()| running)
     })?;
     steps.step("the machines form a cluster, with flannel and Docker", || machines.ready(view))?;
-    steps.step("`fleetctl deploy`: a web server and PostgreSQL", || guestbook::deploy(operator))?;
+    steps.step("`corebox deploy`: a web server and PostgreSQL", || guestbook::deploy(operator))?;
 
     let forwarder = Forwarder::start(lab.id(), machines.powered())?;
     let site = forwarder.add(site, Target::Machines(VULCAND_PORT))?;

@@ -21,7 +21,7 @@ const RECORD: &str = "the-record'); <b>é & co</b>";
 /// Variables of a user who also has a real cluster.
 const OWN_VARIABLES: &str = "export COREBOX_CONTEXT=own ETCDCTL_ENDPOINTS=https://198.51.100.1:1 FLEETCTL_TUNNEL=198.51.100.1:1";
 /// Words from the steps of the start.
-const STEPS: [&str; 4] = ["powered on", "registry", "form a cluster", "fleetctl deploy"];
+const STEPS: [&str; 4] = ["powered on", "registry", "form a cluster", "corebox deploy"];
 const CTRL_C: &str = "kill -INT -- -$(cat \"$SCRATCH\"/pid)";
 
 #[test]
@@ -184,14 +184,19 @@ impl Visitor<'_> {
         browser.sees("li", RECORD).unwrap();
 
         browser.open(self.last_word("Dashboard")).unwrap();
-        browser.sees("body", "web.guestbook").unwrap();
+        browser.sees(".service", "MiB").unwrap();
+        browser.sees(".volume", "guestbook_db").unwrap();
+        browser
+            .value("document.querySelector('[aria-label=\"Logs of guestbook\"]').click()")
+            .unwrap();
+        browser.sees("#logs", "ready to accept connections").unwrap();
     }
 
     fn follow_suggestions(&self) {
         self.until("corebox status | grep '3 of 3 members'");
         assert_eq!(self.run("corebox dashboard").trim(), self.last_word("Dashboard"));
-        assert!(self.run(self.line("fleetctl exec")).contains(RECORD));
-        assert!(self.run(self.line("fleetctl journal")).contains("db.guestbook@1 | "));
+        assert!(self.run(self.line("corebox exec")).contains(RECORD));
+        assert!(self.run(self.line("corebox logs")).contains("db.guestbook@1 | "));
 
         self.run(self.line("TITLE=Hello"));
         assert!(self.page().contains("<h1>Hello</h1>"));
