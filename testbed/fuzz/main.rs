@@ -9,6 +9,9 @@ use std::sync::LazyLock;
 
 use base::route::{Route, Target};
 use fleet::compose::variables::{Used, interpolate, parse_file};
+use fleet::wire::built::{self, ImageManifest, ImageRequest};
+use fleet::wire::logs;
+use fleet::wire::schedule::Schedule;
 use libfuzzer_sys::fuzz_target;
 use update::engine::install::fuzz as payload;
 use update::wire::hash_tree::{self, HashTree, SALT, TreeBuilder};
@@ -38,6 +41,8 @@ const PARSERS: &[Parser] = &[
     Parser { name: "proxy", seeds: prefaces, check: vulcand::fuzz_preface },
     Parser { name: "template", seeds: templates, check: confd::fuzz_template },
     Parser { name: "variables", seeds: variables, check: check_variables },
+    Parser { name: "schedule", seeds: schedules, check: check_schedule },
+    Parser { name: "names", seeds: names, check: check_names },
 ];
 
 static INPUTS: LazyLock<PathBuf> =
@@ -146,4 +151,45 @@ fn check_variables(input: &[u8]) {
     let of = |text: &str| interpolate(text, &lookup, &mut Used::default());
     drop((of(&text), parse_file(&text, &lookup, &mut Vec::new())));
     assert_eq!(of(&text.replace('$', "$$")).as_deref(), Ok(&*text));
+}
+
+fn schedules() -> Vec<Vec<u8>> {
+    let all =
+        ["*/15 3,4 1-7 jan mon-fri", "@daily", "Mon..Fri *-*-01 03:30 Europe/Berlin", "hourly"];
+    all.map(Vec::from).into()
+}
+
+/// The next run comes later, also at a change of the clocks.
+fn check_schedule(input: &[u8]) {
+    const SPRING: u64 = 1_806_195_000;
+    let Some(schedule) = str::from_utf8(input).ok().and_then(Schedule::parse) else { return };
+    let Ok(zone) = schedule.zone() else { return };
+    assert!(schedule.after(SPRING, &zone).is_none_or(|next| next > SPRING));
+}
+
+fn names() -> Vec<Vec<u8>> {
+    let digest = built::digest(b"");
+    let config = built::Blob::new(built::CONFIG_TYPE, [0; 32], 0, std::slice::from_ref(&digest));
+    let manifest = serde_json::to_string(&ImageManifest::new(config, Vec::new(), "")).unwrap();
+    let name = format!("{}/a@sha256:{digest}", built::REGISTRY);
+    [format!("/images/{digest}/keep/a"), name, manifest, "\x1b[1;31ma\r\n".into()]
+        .map(Vec::from)
+        .into()
+}
+
+/// No name of a built image leaves its directory, and no line of a log controls a terminal.
+fn check_names(input: &[u8]) {
+    let text = String::from_utf8_lossy(input);
+    for method in [http::Method::GET, http::Method::PUT, http::Method::POST] {
+        assert!(
+            ImageRequest::parse(&method, &text)
+                .is_none_or(|it| it.request().target == text && !text.contains("/../"))
+        );
+    }
+    assert!(
+        ImageManifest::parse(input)
+            .is_none_or(|it| it.chunks().all(|name| !name.contains(['.', '/'])))
+    );
+    assert!(built::label(&text).len() <= text.len());
+    assert!(!logs::plain(&text).contains(|letter: char| letter.is_control() && letter != '\t'));
 }

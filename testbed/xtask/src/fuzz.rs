@@ -25,7 +25,18 @@ pub(crate) fn run(rest: &[&str]) -> Result<(), Failure> {
         [parser, "--minutes", minutes] => (*parser, number(minutes)?),
         _ => return Err(Failure::Usage("name a parser".to_owned())),
     };
-    if !["payload", "omaha", "verity", "route", "proxy", "template", "variables"].contains(&parser)
+    if ![
+        "payload",
+        "omaha",
+        "verity",
+        "route",
+        "proxy",
+        "template",
+        "variables",
+        "schedule",
+        "names",
+    ]
+    .contains(&parser)
     {
         return Err(Failure::Usage(format!("no parser `{parser}`")));
     }
