@@ -3,6 +3,7 @@
 mod boot;
 mod cloudinit;
 mod confd;
+mod daily;
 mod data;
 mod etcd;
 mod faults;
@@ -42,6 +43,8 @@ enum Benchmark {
     Cloudinit,
     /// Time from a key to its file, and templates over many keys, compared with confd
     Confd(confd::Options),
+    /// Bytes and time of a deploy, and the delay of a log line
+    Daily,
     /// Backups, restores and moves, compared with `cp`, restic and an export; failovers of Patroni
     Data(data::Options),
     /// Many files and a large download by Ignition, and a first boot
@@ -88,6 +91,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Boot { times } => boot::run(*times),
         Benchmark::Cloudinit => cloudinit::run(),
         Benchmark::Confd(options) => confd::run(options),
+        Benchmark::Daily => daily::run(),
         Benchmark::Data(options) => data::run(options),
         Benchmark::Ignition => ignition::run(),
         Benchmark::Rkt => rkt::run(),
