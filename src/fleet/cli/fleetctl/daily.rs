@@ -122,7 +122,8 @@ fn run_flags() -> [Arg; 6] {
     };
     let words = Arg::new("words").value_name("COMMAND").num_args(1..).trailing_var_arg(true);
     [
-        words.help("Words in place of its `command`"),
+        // After `--entrypoint sh`, the first one is `-c`.
+        words.allow_hyphen_values(true).help("Words in place of its `command`"),
         value("env")
             .short('e')
             .value_name("NAME=VALUE")
