@@ -41,7 +41,8 @@ impl Hint for BuildError {
                 "choose a builder that loads its result, as by `BUILDX_BUILDER=default`".to_owned(),
             ),
             Self::Platform(_) => Some(
-                "remove `platform` from the service, and from each `FROM --platform`".to_owned(),
+                "remove `platform` from the service, and from each `FROM` of its Dockerfile"
+                    .to_owned(),
             ),
             Self::NoProgram | Self::Start(..) | Self::Failed(..) | Self::NoDigest(_) => None,
         }
