@@ -17,8 +17,9 @@ use base::exit::chain;
 use rpc::wire::services::Entry;
 
 const FORMAT: u32 = 1;
-/// File that flanneld writes once the container network is up.
+/// Files that flanneld writes once it routes the container network, and the range of isolated containers.
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
+const ISOLATED_FILE: &str = "/run/flannel/isolated.env";
 
 /// Values by their paths below their directories.
 #[derive(Serialize, Deserialize)]
@@ -36,6 +37,8 @@ pub(crate) struct Saved {
     /// The container network, as `ADDRESS/BITS`, if this machine had one.
     #[serde(default)]
     network: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    isolated: Option<String>,
 }
 
 impl Saved {
@@ -43,15 +46,21 @@ impl Saved {
         let [keys, services, routes] =
             [Source::Keys, Source::Services, Source::Routes].map(|source| config.values(source));
         let seal_key = config.seal_key().filter(|_| settings.seal_key.is_none()).map(SealKey::text);
-        let (prefix, network) = (settings.prefix.clone(), container_network());
-        Self { format: FORMAT, prefix, keys, services, routes, seal_key, network }
+        let (prefix, [network, isolated]) = (settings.prefix.clone(), container_networks());
+        Self { format: FORMAT, prefix, keys, services, routes, seal_key, network, isolated }
     }
 
     /// Drops the instances in a container network that is not there, as after a boot without the store. Their packets
     /// would go to the default route, and the requests would hang.
-    fn drop_unreachable(&mut self, present: Option<&str>) {
-        let lost = self.network.as_deref().filter(|_| present.is_none());
-        let Some((first, bits)) = lost.and_then(|network| network.split_once('/')) else { return };
+    fn drop_unreachable(&mut self, present: &[Option<String>; 2]) {
+        let saved = [self.network.clone(), self.isolated.clone()].into_iter().zip(present);
+        for lost in saved.filter_map(|(network, present)| network.filter(|_| present.is_none())) {
+            self.drop_within(&lost);
+        }
+    }
+
+    fn drop_within(&mut self, network: &str) {
+        let Some((first, bits)) = network.split_once('/') else { return };
         let (Ok(first), Ok(bits)) = (first.parse::<Ipv4Addr>(), bits.parse::<u32>()) else {
             return;
         };
@@ -73,7 +82,7 @@ impl Saved {
         if saved.format != FORMAT {
             return Err(io::Error::other(format!("its format {} is unknown", saved.format)));
         }
-        saved.drop_unreachable(container_network().as_deref());
+        saved.drop_unreachable(&container_networks());
         Ok(Some(saved).filter(|saved| saved.prefix == prefix))
     }
 
@@ -87,8 +96,9 @@ impl Saved {
     }
 }
 
-fn container_network() -> Option<String> {
-    env_file::parse(&std::fs::read(SUBNET_FILE).ok()?).remove("FLANNEL_NETWORK")
+fn container_networks() -> [Option<String>; 2] {
+    let network = |file| env_file::parse(&std::fs::read(file).ok()?).remove("FLANNEL_NETWORK");
+    [SUBNET_FILE, ISOLATED_FILE].map(network)
 }
 
 #[cfg(test)]
@@ -100,13 +110,13 @@ mod tests {
     #[test]
     fn containers_are_dropped_only_while_their_network_is_down() {
         let entry = |host: &str| json!(Entry { host: host.into(), ..Entry::default() }).to_string();
-        let services = json!({"a/1": entry("10.244.7.2"), "a/2": entry("10.245.0.1")});
-        let saved = json!({"format": 1, "prefix": "", "keys": {}, "services": services, "network": "10.244.0.0/16"});
+        let services = json!({"a/1": entry("10.244.7.2"), "a/2": entry("10.245.0.1"), "a/3": entry("198.19.7.1")});
+        let saved = json!({"format": 1, "prefix": "", "keys": {}, "services": services, "network": "10.244.0.0/16", "isolated": "198.19.0.0/16"});
         let mut saved: Saved = serde_json::from_value(saved).unwrap();
 
-        saved.drop_unreachable(Some("10.244.0.0/16"));
-        assert_eq!(saved.services.len(), 2);
-        saved.drop_unreachable(None);
+        saved.drop_unreachable(&[saved.network.clone(), saved.isolated.clone()]);
+        assert_eq!(saved.services.len(), 3);
+        saved.drop_unreachable(&[None, None]);
         assert_eq!(saved.services.keys().collect::<Vec<_>>(), ["a/2"]);
     }
 }

@@ -108,6 +108,7 @@ impl Daemons {
             firewall: FirewallSettings::default(),
             initial_network: None,
             applies_changes: false,
+            is_remote: false,
             lease_ttl: TTL,
             renew_margin: MARGIN,
         };

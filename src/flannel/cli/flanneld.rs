@@ -237,6 +237,7 @@ impl Settings<'_> {
         let seconds = self.parsed::<u32>("iptables-resync", "a number of seconds")?;
         let keeps_ports = self.switch("ip-masq-fully-random-disable")?;
         Ok(FirewallSettings {
+            isolated: None,
             masquerade: self.switch("ip-masq")?,
             ports: if keeps_ports { Ports::Kept } else { Ports::Random },
             forwards,
@@ -374,6 +375,7 @@ impl Settings<'_> {
             firewall: self.firewall()?,
             initial_network: self.initial_network()?,
             applies_changes: self.switch("apply-changes")?,
+            is_remote: !self.one("remote").is_empty(),
             lease_ttl: LEASE_TTL,
             renew_margin: Duration::from_mins(margin),
         })
@@ -557,8 +559,13 @@ mod tests {
             "--ip-masq-fully-random-disable",
         ];
         let period = Duration::from_secs(9);
-        let expected =
-            FirewallSettings { masquerade: true, ports: Ports::Kept, forwards: false, period };
+        let expected = FirewallSettings {
+            isolated: None,
+            masquerade: true,
+            ports: Ports::Kept,
+            forwards: false,
+            period,
+        };
         assert_eq!(config(&flags).unwrap().firewall, expected);
     }
 

@@ -41,6 +41,8 @@ pub struct Config {
     pub initial_network: Option<String>,
     /// `true` to apply a changed configuration without a command.
     pub applies_changes: bool,
+    /// `true` if another flanneld stands in for the store, and has only the keys of flannel.
+    pub is_remote: bool,
     /// Time to live of the lease.
     pub lease_ttl: Duration,
     /// Time before its expiry at which the lease is renewed.

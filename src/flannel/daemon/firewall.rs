@@ -22,6 +22,8 @@ pub struct FirewallSettings {
     pub masquerade: bool,
     /// Source ports of masqueraded connections.
     pub ports: Ports,
+    /// Range of isolated containers, whose machines must see the true source of a packet.
+    pub isolated: Option<IpNet>,
     /// `true` to accept the network's packets in chains that drop forwarded ones.
     pub forwards: bool,
     /// Time between two checks of the rules.
@@ -34,6 +36,7 @@ impl Default for FirewallSettings {
         Self {
             masquerade: false,
             ports: Ports::Random,
+            isolated: None,
             forwards: true,
             period: Duration::from_secs(5),
         }
@@ -60,7 +63,12 @@ pub(super) async fn maintain(
     let (netlink, host) = (&*context.netlink, &*context.host);
     let mut warnings = Vec::new();
     let table = if settings.masquerade {
-        masquerade::table(network, own, settings.ports)
+        let mut table = masquerade::table(network, own, settings.ports);
+        if let Some(range) = settings.isolated.filter(|_| network.addr().is_ipv4()) {
+            let conditions = vec![Condition::To(range)];
+            table.rules.insert(0, Rule { conditions, verdict: Verdict::Return });
+        }
+        table
     } else {
         masquerade::no_table(network)
     };

@@ -17,6 +17,7 @@ pub mod extension;
 pub mod firewall;
 mod guard;
 pub mod health;
+mod isolated;
 mod joined_networks;
 pub mod masquerade;
 mod networks;

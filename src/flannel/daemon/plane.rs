@@ -171,6 +171,7 @@ pub fn partners(
             key: data.as_ref().and_then(key_of)?,
             node: SocketAddr::new(peer.address_of_family(segment.local)?, port),
             subnet: subnets.of_family(segment.local)?,
+            isolated: None,
             shared: wireguard.shared_key.as_ref().map(|key| Secret(key.0)),
             keepalive: wireguard.keepalive,
         })

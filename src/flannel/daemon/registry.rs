@@ -10,6 +10,7 @@ use crate::wire::{Attributes, ConfigError, Dialect, NetworkConfig, Subnets};
 use base::tasks::Tasks;
 use rpc::keys::{Delete, Expect, Keys, KeysFailure, Read, Write};
 use rpc::mirror;
+use rpc::wire::isolation::RANGE_KEY;
 use rpc::wire::keys_v2::{Code, Event, Node};
 
 /// Time to live of a lease, as in flannel.
@@ -258,6 +259,11 @@ impl Registry {
     /// Follows the configuration.
     pub fn follow_config(&self, tasks: &Tasks) -> mpsc::Receiver<mirror::Change> {
         mirror::follow(self.keys.clone(), &self.config_path(), tasks)
+    }
+
+    /// Follows the range of isolated containers.
+    pub fn follow_range(&self, tasks: &Tasks) -> mpsc::Receiver<mirror::Change> {
+        mirror::follow(self.keys.clone(), RANGE_KEY, tasks)
     }
 
     fn folder(&self) -> String {

@@ -10,8 +10,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::daemon::config::{Config, Context};
-use crate::daemon::firewall::{self, Rules};
+use crate::daemon::firewall::{self, FirewallSettings, Rules};
 use crate::daemon::health::{ApplyResponder, Question};
+use crate::daemon::isolated::{self, IsolatedRange};
 use crate::daemon::node::{Memory, Node, Plan};
 use crate::daemon::own_lease::{OwnLease, Subnet};
 use crate::daemon::peer_leases::PeerLeases;
@@ -24,6 +25,7 @@ use base::durable_file::{self, Attributes};
 use base::exit::chain;
 use base::tasks::Tasks;
 use rpc::mirror;
+use rpc::wire::isolation::parse_range;
 
 /// Interval of a full comparison, in case that a change was not reported.
 const CHECK_PERIOD: Duration = Duration::from_secs(10);
@@ -67,6 +69,8 @@ pub(super) struct Session<'a> {
     peers: Option<PeerLeases>,
     leases: mpsc::Receiver<mirror::Change>,
     network: mpsc::Receiver<mirror::Change>,
+    /// Changes of the isolated range, until the node has one.
+    range: Option<mpsc::Receiver<mirror::Change>>,
     stored: Stored,
     /// Configuration that the node has tried without success, and the reason.
     pub(super) refused: Option<(NetworkConfig, String)>,
@@ -77,8 +81,8 @@ pub(super) struct Session<'a> {
     next_check: Instant,
     next_firewall: Instant,
     firewall_warnings: Vec<String>,
-    /// Last guard of each network.
-    guards: [Option<NatTable>; 2],
+    /// Last guard of each network, and of the isolated range.
+    guards: [Option<NatTable>; 3],
     /// Reason for which the tables or the subnet file could not be written.
     failure: Option<String>,
     /// `true` once the node has its routes and has written its subnet file.
@@ -92,7 +96,7 @@ impl<'a> Session<'a> {
         config: &'a Config,
         context: &'a Context,
         registry: &'a Registry,
-        node: Node,
+        mut node: Node,
         tasks: &Tasks,
         ready: &'a (dyn Fn(&SubnetEnv) + Sync),
     ) -> Self {
@@ -100,8 +104,13 @@ impl<'a> Session<'a> {
             tracing::warn!(%why, "cannot follow changes of the network tables; checking them regularly");
             futures_util::stream::pending().boxed()
         });
+        let is_of_fleet = isolated::is_of_fleet(config);
+        let last_range = isolated::last_range(config).filter(|_| is_of_fleet);
+        node.isolated = last_range.and_then(|range| IsolatedRange::of(range, node.network()));
+
         let now = Instant::now();
         Self {
+            range: (is_of_fleet && node.isolated.is_none()).then(|| registry.follow_range(tasks)),
             config,
             context,
             registry,
@@ -119,7 +128,7 @@ impl<'a> Session<'a> {
             next_check: now + CHECK_PERIOD,
             next_firewall: now,
             firewall_warnings: Vec::new(),
-            guards: [None, None],
+            guards: Default::default(),
             failure: None,
             is_ready: false,
             responder: None,
@@ -163,6 +172,10 @@ impl<'a> Session<'a> {
                     Some(change) => self.compare_config(change, memory).await,
                     None => return End::Rejoin,
                 },
+                Some(change) = async { self.range.as_mut()?.recv().await } => {
+                    self.learn_range(change).await;
+                    None
+                }
                 () = write => self.write_lease(memory).await,
                 () = tokio::time::sleep_until(self.next_firewall) => {
                     self.maintain_firewall(Rules::Missing).await;
@@ -221,14 +234,11 @@ impl<'a> Session<'a> {
 
     /// Notes a change of the configuration. A slip there must not cut off the running containers.
     async fn compare_config(&mut self, change: mirror::Change, memory: &Memory) -> Option<End> {
-        let text = match change {
-            mirror::Change::Listed(snapshot) => {
-                snapshot.entries.into_values().next().map(|entry| entry.value)
-            }
-            mirror::Change::Changed { value, .. } => value,
-            // The leases tell it too.
-            mirror::Change::Lost { .. } => return None,
-        };
+        // The leases tell it too.
+        if matches!(change, mirror::Change::Lost { .. }) {
+            return None;
+        }
+        let text = value_in(change);
         let unusable = |why: &str| Stored::Unusable(stays(why));
         let stored = match text.map(|text| NetworkConfig::parse(&text)) {
             None => unusable("the network's configuration was removed"),
@@ -255,6 +265,20 @@ impl<'a> Session<'a> {
         }
         self.stored = stored;
         None
+    }
+
+    async fn learn_range(&mut self, change: mirror::Change) {
+        let Some(text) = value_in(change) else { return };
+        let range = parse_range(&text);
+        self.node.isolated = range.and_then(|range| IsolatedRange::of(range, self.node.network()));
+        if self.node.isolated.is_none() {
+            return tracing::warn!(range = text, "the network cannot carry isolated containers");
+        }
+
+        self.range = None;
+        self.maintain_firewall(Rules::All).await;
+        self.node.distrust();
+        self.sync().await;
     }
 
     /// Applies a change of the leases, with all others that have arrived.
@@ -316,10 +340,15 @@ impl<'a> Session<'a> {
     }
 
     async fn maintain_firewall(&mut self, rules: Rules) {
-        let (settings, mut warnings) = (&self.config.firewall, Vec::new());
+        let isolated = self.node.isolated.map(|it| it.range.into());
+        let (settings, mut warnings) =
+            (FirewallSettings { isolated, ..self.config.firewall }, Vec::new());
         let is_guarded = settings.forwards && self.node.backend().is_encrypted();
         let underlay = is_guarded.then_some(self.node.underlay().device);
-        for (network, guard) in self.node.network().networks().zip(&mut self.guards) {
+        let networks = self.node.network().networks().map(|network| (network, settings));
+        // fleet masquerades its own range.
+        let range = isolated.map(|it| (it, FirewallSettings { masquerade: false, ..settings }));
+        for ((network, settings), guard) in networks.chain(range).zip(&mut self.guards) {
             let Some(own) = self.node.acquired.subnets.of_family(network.addr()) else { continue };
             // It comes first, since the other rules let all packets for the network pass.
             let guarded =
@@ -328,7 +357,7 @@ impl<'a> Session<'a> {
                 warnings.push(format!("cannot keep other machines out of the network: {why}"));
             }
             warnings
-                .extend(firewall::maintain(self.context, settings, (network, own), rules).await);
+                .extend(firewall::maintain(self.context, &settings, (network, own), rules).await);
         }
         warnings.dedup();
         for new in warnings.iter().filter(|warning| !self.firewall_warnings.contains(warning)) {
@@ -387,7 +416,8 @@ impl<'a> Session<'a> {
         let Some(peers) = &mut self.peers else { return };
         self.node.peers.clone_from(peers.in_use(self.config.lease_ttl, Instant::now()));
         let synced = self.node.sync(&*self.context.netlink).await.map_err(|error| chain(&error));
-        let failure = synced.and_then(|()| self.announce()).err();
+        let failure =
+            synced.and_then(|()| self.announce()).and_then(|()| self.announce_range()).err();
         if let Some(why) = &failure {
             if self.failure != failure {
                 tracing::error!("{why}");
@@ -418,8 +448,31 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
+    fn announce_range(&self) -> Result<(), String> {
+        let Some(isolated) = self.node.isolated else { return Ok(()) };
+        let public = self.node.acquired.lease.attributes.public_ip;
+        let peers = self.node.peers.values().filter_map(|peer| peer.public_ip);
+        let (file, text) =
+            (isolated::file(self.config), isolated.describe(&self.subnet_env(), public, peers));
+        if std::fs::read_to_string(&file).is_ok_and(|written| written == text) {
+            return Ok(());
+        }
+
+        let written = durable_file::replace(&file, text.as_bytes(), Attributes::mode(0o644));
+        written.map_err(|error| chain(&error))
+    }
+
     fn subnet_env(&self) -> SubnetEnv {
         self.node.subnet_env(self.config.firewall.masquerade)
+    }
+}
+
+/// Returns the value of a key that is mirrored alone.
+fn value_in(change: mirror::Change) -> Option<String> {
+    match change {
+        mirror::Change::Listed(all) => all.entries.into_values().next().map(|entry| entry.value),
+        mirror::Change::Changed { value, .. } => value,
+        mirror::Change::Lost { .. } => None,
     }
 }
 

@@ -122,6 +122,7 @@ impl Cluster {
             firewall: FirewallSettings { masquerade: true, ..FirewallSettings::default() },
             initial_network: None,
             applies_changes: false,
+            is_remote: false,
             lease_ttl: LEASE_TTL,
             renew_margin: MARGIN,
         };

@@ -76,6 +76,8 @@ pub struct Partner {
     pub node: SocketAddr,
     /// Addresses behind it.
     pub subnet: IpNet,
+    /// Those of its isolated containers.
+    pub isolated: Option<IpNet>,
     /// Key that all nodes share, if there is one.
     pub shared: Option<Secret>,
     /// Seconds between two packets that keep a path through firewalls open; zero for none.

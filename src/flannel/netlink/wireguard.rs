@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 
+use ipnet::IpNet;
 use netlink_packet_generic::GenlMessage;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
@@ -120,16 +120,36 @@ fn key_of(peer: &WireguardPeer) -> Option<Key> {
     })
 }
 
-fn allowed(partner: &Partner) -> WireguardPeerAttribute {
-    let family = match partner.subnet.addr() {
-        IpAddr::V4(_) => WireguardAddressFamily::Ipv4,
-        IpAddr::V6(_) => WireguardAddressFamily::Ipv6,
+fn allowed(partner: &Partner) -> Vec<WireguardAllowedIp> {
+    let allowed = |subnet: IpNet| {
+        let family = match subnet {
+            IpNet::V4(_) => WireguardAddressFamily::Ipv4,
+            IpNet::V6(_) => WireguardAddressFamily::Ipv6,
+        };
+        WireguardAllowedIp(vec![
+            WireguardAllowedIpAttr::Family(family),
+            WireguardAllowedIpAttr::IpAddr(subnet.addr()),
+            WireguardAllowedIpAttr::Cidr(subnet.prefix_len()),
+        ])
     };
-    WireguardPeerAttribute::AllowedIps(vec![WireguardAllowedIp(vec![
-        WireguardAllowedIpAttr::Family(family),
-        WireguardAllowedIpAttr::IpAddr(partner.subnet.addr()),
-        WireguardAllowedIpAttr::Cidr(partner.subnet.prefix_len()),
-    ])])
+    [partner.subnet].into_iter().chain(partner.isolated).map(allowed).collect()
+}
+
+/// Returns `true` if a peer has just the addresses of a partner, in any order and spelling.
+fn has_addresses(peer: &WireguardPeer, partner: &Partner) -> bool {
+    let subnets = |all: &[WireguardAllowedIp]| -> BTreeSet<_> {
+        let subnet = |one: &WireguardAllowedIp| {
+            one.iter().fold((None, None), |(ip, len), attribute| match attribute {
+                WireguardAllowedIpAttr::IpAddr(ip) => (Some(*ip), len),
+                WireguardAllowedIpAttr::Cidr(len) => (ip, Some(*len)),
+                _ => (ip, len),
+            })
+        };
+        all.iter().map(subnet).collect()
+    };
+    peer.iter().any(|attribute| {
+        matches!(attribute, WireguardPeerAttribute::AllowedIps(all) if subnets(all) == subnets(&allowed(partner)))
+    })
 }
 
 /// Returns `true` if a peer of the kernel needs no change. The endpoint does not count, because the kernel
@@ -140,7 +160,7 @@ fn is_same(peer: &WireguardPeer, partner: &Partner) -> bool {
     has(WireguardPeerAttribute::PublicKey(partner.key))
         && has(WireguardPeerAttribute::PresharedKey(shared))
         && has(WireguardPeerAttribute::PersistentKeepalive(partner.keepalive))
-        && has(allowed(partner))
+        && has_addresses(peer, partner)
 }
 
 fn peer(partner: &Partner) -> WireguardPeer {
@@ -151,7 +171,7 @@ fn peer(partner: &Partner) -> WireguardPeer {
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
         WireguardPeerAttribute::Endpoint(partner.node),
         WireguardPeerAttribute::PersistentKeepalive(partner.keepalive),
-        allowed(partner),
+        WireguardPeerAttribute::AllowedIps(allowed(partner)),
     ])
 }
 
@@ -165,6 +185,7 @@ mod tests {
             key: [7; 32],
             node: "192.0.2.1:51820".parse().unwrap(),
             subnet: "10.42.7.0/24".parse().unwrap(),
+            isolated: None,
             shared: None,
             keepalive: 0,
         };
@@ -173,6 +194,7 @@ mod tests {
         partner.node = "192.0.2.2:51820".parse().unwrap();
         assert!(is_same(&known, &partner));
         for changed in [
+            Partner { isolated: "198.19.7.0/24".parse().ok(), ..partner.clone() },
             Partner { keepalive: 25, ..partner.clone() },
             Partner { subnet: "10.42.8.0/24".parse().unwrap(), ..partner.clone() },
             Partner { shared: Some(Secret([1; 32])), ..partner },

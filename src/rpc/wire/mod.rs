@@ -5,6 +5,7 @@
 pub mod backups;
 pub mod calls;
 pub mod firewall;
+pub mod isolation;
 pub mod keys_v2;
 pub mod machines;
 pub mod peer_urls;

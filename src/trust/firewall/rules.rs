@@ -15,8 +15,8 @@ use rpc::wire::firewall::{Opening, SSH_PORT, WEB_PORTS, system_ports};
 pub(super) const REMOVAL: &str = "table inet corebox\ndelete table inet corebox\n";
 
 /// Devices of containers and of their network.
-const OWN_DEVICES: [&str; 9] =
-    ["lo", "docker*", "br-*", "flannel*", "cni*", "veth*", "rkt*", "cali*", "cilium*"];
+const OWN_DEVICES: [&str; 10] =
+    ["lo", "docker*", "br-*", "fl-*", "flannel*", "cni*", "veth*", "rkt*", "cali*", "cilium*"];
 /// vulcand's own port. With ACME it would serve the sites without TLS.
 pub(super) const PLAIN_HTTP: Opening = Opening::tcp(8181);
 const APISERVER: Opening = Opening::tcp(6443);

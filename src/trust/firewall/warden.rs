@@ -21,6 +21,7 @@ use base::tasks::Tasks;
 use provision::wire::kubernetes;
 use rpc::mirror::{self, Change, Values};
 use rpc::wire::firewall::{Firewall, OPENINGS_MAX, Opening};
+use rpc::wire::isolation::{RANGE_KEY, parse_range};
 use rpc::wire::prefixes::{ISSUERS, NETWORK};
 use rpc::wire::settings::{FIREWALL, Settings};
 
@@ -276,6 +277,8 @@ fn sources_in(network: &Values) -> BTreeSet<String> {
                 ["host-gw", "alloc", "extension"].iter().any(|name| backend["type"] == *name);
             if is_routed || backend["directrouting"] == true {
                 sources.extend(texts(["network", "ipv6network"]));
+                let range = network.by_path.get(RANGE_KEY).and_then(|text| parse_range(text));
+                sources.extend(range.map(|range| range.to_string()));
             }
         }
     }

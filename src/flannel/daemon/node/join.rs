@@ -263,6 +263,7 @@ pub async fn join(
         mtu,
         acquired,
         peers,
+        isolated: None,
         carried,
         extension,
         applied: None,

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use crate::daemon::acquire::Acquired;
 use crate::daemon::config::Config;
 use crate::daemon::extension::Extension;
+use crate::daemon::isolated::IsolatedRange;
 use crate::daemon::plane::{self, Segment};
 use crate::daemon::underlay::{self, Families, Underlay};
 use crate::netlink::{Entry, Netlink, Partner, TunnelState};
@@ -39,6 +40,8 @@ pub struct Node {
     pub acquired: Acquired,
     /// Leases of the other nodes.
     pub peers: BTreeMap<Subnets, Attributes>,
+    /// Range that it routes beside the network.
+    pub isolated: Option<IsolatedRange>,
     /// Tunnel of the backend `udp`.
     carried: Option<Carried>,
     /// Commands of the backend `extension`.
@@ -166,7 +169,12 @@ impl Node {
             let direct = self.direct(netlink, segment).await;
             let backend = &self.network.backend;
             if let (Backend::Wireguard(_), Some(tunnel)) = (backend, &tunnel) {
+                let with_part = |partner: Partner| {
+                    let part = self.isolated.and_then(|it| it.part(partner.subnet));
+                    Partner { isolated: part.map(Into::into), ..partner }
+                };
                 let wanted = plane::partners(backend, segment, &self.peers);
+                let wanted = wanted.into_iter().map(with_part).collect();
                 if self.partners.get(&tunnel.index) != Some(&wanted)
                     && let Err(why) = netlink.set_partners(tunnel.index, &wanted).await
                 {
@@ -175,14 +183,10 @@ impl Node {
                     partners.insert(tunnel.index, wanted);
                 }
             }
-            wanted.extend(plane::entries(
-                backend,
-                segment,
-                tunnel.as_ref(),
-                own,
-                &self.peers,
-                &direct,
-            ));
+            let entries =
+                plane::entries(backend, segment, tunnel.as_ref(), own, &self.peers, &direct);
+            wanted.extend(entries.iter().filter_map(|entry| self.isolated?.route_like(entry)));
+            wanted.extend(entries);
             if self.applied.is_none() {
                 let device = tunnel.map(|tunnel| tunnel.index);
                 let entries = netlink.entries(device).await;
@@ -190,7 +194,10 @@ impl Node {
                     entries.inspect_err(|why| tracing::warn!(%why, "cannot read the tables"));
                 // Another daemon on this machine may serve another network.
                 let is_ours = |entry: &Entry| match entry {
-                    Entry::Route { to, .. } => segment.network.contains(to),
+                    Entry::Route { to, .. } => {
+                        let range = self.isolated.map(|it| it.range.into());
+                        range.iter().chain([&segment.network]).any(|own| own.contains(to))
+                    }
                     Entry::Address { .. } | Entry::Forwarding { .. } | Entry::Neighbour { .. } => {
                         true
                     }
