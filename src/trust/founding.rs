@@ -91,9 +91,10 @@ fn container_network(members: &Members) -> String {
     format!("{}0.0/16", start.unwrap_or_default())
 }
 
-/// Gives a machine one address for all its services, and a firewall. A member also backs up the stacks.
+/// Gives a machine one address for all its services, and a firewall. A member also backs up and isolates the stacks.
 pub(crate) fn of_new_cluster(config: &str) -> String {
-    let config = config.replacen("\n  flannel:\n", "\n    data-backups: true\n  flannel:\n", 1);
+    let of_members = "\n    data-backups: true\n    isolate-stacks: true\n  flannel:\n";
+    let config = config.replacen("\n  flannel:\n", of_members, 1);
     config.replacen(REBOOTS, &format!("{OF_NEW_CLUSTERS}{REBOOTS}"), 1)
 }
 

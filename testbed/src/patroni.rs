@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde_json::json;
+
 use crate::error::{LabError, chain};
 use crate::hosting::{BOOT, Hosting};
 use crate::{registry, wait};
@@ -40,17 +42,27 @@ impl Patroni {
         self.0.install(CLIENT, "shop/worker.yml")?;
         self.0.start_docker(CLIENT)?;
         let password = self.0.run(". patroni/.env; printf %s $PASSWORD")?;
-        self.0.root(CLIENT, &format!(
-            "docker run -d --name writer --dns 169.254.53.53 -e PGHOST=primary.pg.service.cluster -e PGPASSWORD={password} \
-             -e PGCONNECT_TIMEOUT=2 patroni sh -c {}",
-            crate::ssh::quoted(WRITER)
+        let id = self.0.root(CLIENT, "printf %s $(cat /etc/machine-id)")?;
+        let stack = json!({"name": "client", "networks": {"pg-clients": {"external": true}}, "services": {"writer": {
+            "image": "patroni",
+            "command": ["sh", "-c", WRITER.replace('$', "$$")],
+            "environment": {"PGHOST": "primary.pg.service.cluster", "PGPASSWORD": password, "PGCONNECT_TIMEOUT": 2},
+            "networks": ["pg-clients"],
+            "deploy": {"mode": "global", "placement": {"constraints": ["node.labels.client == true"]}},
+            "x-service": {"HealthyAfter": 0},
+        }}});
+        self.0.until(&format!("fleetctl list-machines --full | grep {id}"))?;
+        self.0.run(&format!(
+            "etcdctl set /_coreos.com/fleet/machines/{id}/metadata/client true
+            echo {} > client.yaml; fleetctl deploy client.yaml",
+            crate::ssh::quoted(&stack.to_string())
         ))?;
         self.until_served().map(drop)
     }
 
     /// Returns the numbers and the times of the commits.
     pub fn commits(&self) -> Result<Vec<(u64, u64)>, LabError> {
-        let log = self.0.root(CLIENT, "docker logs writer 2> /dev/null")?;
+        let log = self.0.root(CLIENT, "docker logs writer.client- 2> /dev/null")?;
         let pair = |line: &str| {
             let (number, time) = line.split_once(' ')?;
             number.parse().ok().zip(time.parse().ok())
@@ -70,7 +82,7 @@ impl Patroni {
     /// Waits until all is well, and fails unless the database has some commits.
     pub fn has(&self, commits: &[(u64, u64)]) -> Result<(), LabError> {
         self.0.until("corebox status")?;
-        let select = "docker exec writer psql -Atc 'select number from commits'";
+        let select = "docker exec writer.client- psql -Atc 'select number from commits'";
         let rows = wait::until("the rows", BOOT, || {
             self.0.root(CLIENT, select).map_err(|error| chain(&error))
         })?;

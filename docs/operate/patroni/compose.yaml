@@ -54,10 +54,13 @@ services:
     init: true
     configs: [{source: haproxy, target: /etc/haproxy.cfg}]
     depends_on: [db]
+    networks: [default, clients]
     deploy: {replicas: 2}
     x-service: {HealthCheck: "tcp:5432", HealthyAfter: 3s}
 
 volumes: {election: , db: }
+networks:
+  clients: {name: pg-clients, internal: true}
 
 configs:
   patroni:

@@ -87,6 +87,11 @@ async fn warn_of_side_effects(
     state: &StackState,
     manifest: &Manifest,
 ) -> Result<()> {
+    if services::would_end_isolation(work, &manifest.services).await? {
+        let why = "the backup is from before the stack's isolation, which ends";
+        work.warn(format!("{why}; `corebox deploy --isolate` brings it back"));
+    }
+
     let all = work.fleet.data().await?.unwrap_or_default();
     let is_own = |unit: &str| state.holding.units.keys().any(|own| own.as_str() == unit);
     for Data { name, units, .. } in all.iter().filter(|data| manifest.point.has(&data.name)) {

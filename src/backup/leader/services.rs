@@ -51,6 +51,13 @@ pub(super) async fn is_deploying(work: &Work<'_>) -> Result<bool> {
     Ok(deployed(work).await?.iter().any(|it| it.service.phase == Phase::Deploying))
 }
 
+/// Returns `true` if the stack is isolated, and these services are from before that.
+pub(super) async fn would_end_isolation(work: &Work<'_>, saved: &[SavedService]) -> Result<bool> {
+    let has_networks = |lines: &[UnitOption]| lines.iter().any(|line| line.name == "Networks");
+    let is_isolated = deployed(work).await?.iter().any(|it| has_networks(it.file.options()));
+    Ok(is_isolated && !saved.iter().any(|service| has_networks(&service.options)))
+}
+
 /// Returns the services that have a version that was healthy.
 pub(super) async fn describe(work: &Work<'_>) -> Result<Vec<SavedService>> {
     let all = deployed(work).await?.into_iter().filter(|it| it.service.stable.is_some());

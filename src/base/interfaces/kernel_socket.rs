@@ -17,6 +17,9 @@ use rtnetlink::sys::{Socket, SocketAddr};
 /// buffer, which holds those to about 300 requests.
 const BATCH_MAX: usize = 90;
 
+/// Size of a datagram that fits the default buffer of a socket.
+const USUAL_BUFFER_BYTES: usize = 200_000;
+
 /// Size of the header of a message in bytes.
 const HEADER_BYTES: usize = 16;
 
@@ -99,6 +102,11 @@ impl KernelSocket {
             push(&mut batch, message, flags | NLM_F_ACK, number);
         }
         push(&mut batch, end, 0, count);
+
+        // The whole transaction must be one datagram. Without the right to this, a large one fails.
+        if batch.len() > USUAL_BUFFER_BYTES {
+            rustix::net::sockopt::set_socket_send_buffer_size_force(&self.0, batch.len()).ok();
+        }
         self.exchange::<T>(&batch, count)?.into_iter().collect()
     }
 

@@ -1,16 +1,17 @@
-//! The lease of a worker in flannel's network. Pure.
+//! The lease of a worker in flannel's network, and its claims of isolated addresses. Pure.
 //!
 //! All machines route by these keys, so a false one would take the packets of another machine.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 
 use crate::trust::rights::{Denied, KeyWrite, Rights, Verdict, require};
 use crate::trust::worker_keys::{OTHER_ADDRESS, is_pinned, parsed};
+use rpc::wire::isolation::{self, ADDRESSES_MAX, Claims, RANGE_KEY};
 use rpc::wire::prefixes::NETWORK;
 use store::tree_v2::Depth;
 
@@ -65,11 +66,14 @@ fn subnets(name: &str) -> Option<Vec<IpNet>> {
         .filter(|all| matches!(all[..], [_] | [IpNet::V4(_), IpNet::V6(_)]))
 }
 
+/// Returns a field of the network's configuration. flannel takes its name in any case.
+fn field<'a>(config: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+    config.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
 /// Returns `true` if the configuration of the network gives out such a subnet.
 fn fits(subnet: IpNet, config: &Map<String, Value>) -> bool {
-    let field = |name: &str| {
-        config.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-    };
+    let field = |name| field(config, name);
     let (network, length, usual) = match subnet {
         IpNet::V4(_) => (field("Network"), field("SubnetLen"), 24),
         IpNet::V6(_) => (field("IPv6Network"), field("IPv6SubnetLen"), 64),
@@ -132,15 +136,53 @@ impl Rights<'_> {
         wanted.ok_or(Denied::Value("the network has no such subnet"))
     }
 
-    /// Returns `true` for an address in a subnet of this machine.
+    /// Returns `true` for an address in a subnet of this machine, or in its part of the isolated range.
     pub(super) fn has_container(&self, address: IpAddr) -> bool {
+        let own = self.own_subnets();
+        own.iter().any(|subnet| subnet.contains(&address))
+            || self.parts_of(&own).iter().any(|part| IpNet::V4(*part).contains(&address))
+    }
+
+    fn own_subnets(&self) -> Vec<IpNet> {
         let folder = self.tree.get(&format!("{NETWORK}/subnets"), Depth::Children, self.now);
-        folder.map(|found| found.node.nodes).unwrap_or_default().iter().any(|node| {
-            let taken = node.key.rsplit('/').next().and_then(subnets).unwrap_or_default();
-            let lease = || serde_json::from_str(node.value.as_deref()?).ok();
-            taken.iter().any(|subnet| subnet.contains(&address))
-                && lease().is_some_and(|lease| self.has_lease(&lease))
-        })
+        let own =
+            folder.map(|found| found.node.nodes).unwrap_or_default().into_iter().filter(|node| {
+                let lease = node.value.as_deref().and_then(|text| serde_json::from_str(text).ok());
+                lease.is_some_and(|lease| self.has_lease(&lease))
+            });
+        own.filter_map(|node| subnets(node.key.rsplit('/').next()?)).flatten().collect()
+    }
+
+    /// Returns the parts of the isolated range that go with some subnets.
+    fn parts_of(&self, subnets: &[IpNet]) -> Vec<Ipv4Net> {
+        let config = self.document(&format!("{NETWORK}/config"));
+        let part = |subnet: &IpNet| {
+            let IpNet::V4(subnet) = subnet else { return None };
+            let range = isolation::parse_range(&self.stored(RANGE_KEY)?.value)?;
+            isolation::part_of(range, field(&config, "Network")?.as_str()?.parse().ok()?, *subnet)
+        };
+        subnets.iter().filter_map(part).collect()
+    }
+
+    /// Checks a write of this machine's claims. It keeps a network while the unit stops, without a grant.
+    pub(super) fn write_claims(&self, path: &str, write: KeyWrite<'_>) -> Verdict {
+        let KeyWrite::Put(put) = write else { return Ok(()) };
+        let old = self.stored(path);
+        is_pinned(&put.expect, old.as_ref())?;
+        require(put.ttl.is_some() && !put.refresh, Denied::Value("the key needs a TTL"))?;
+
+        // Its addresses and ports give it nothing that root on a machine lacks.
+        let Claims { part, networks, addresses, ports: _ } = parsed(put)?;
+        require(addresses.len() <= ADDRESSES_MAX, Denied::Value("it has too many addresses"))?;
+        let is_own = |first: Ipv4Addr| {
+            self.parts_of(&self.own_subnets()).iter().any(|part| part.network() == first)
+        };
+        require(part.is_none_or(is_own), Denied::Value("the addresses are another machine's"))?;
+
+        let had = old.and_then(|old| old.parsed::<Claims>()).unwrap_or_default().networks;
+        let granted = self.grant().networks;
+        let is_allowed = |name| granted.contains(name) || had.contains_key(name);
+        require(networks.keys().all(is_allowed), Denied::NotGranted)
     }
 
     /// Compares a lease with all others. `wanted` has its subnets if it is new.

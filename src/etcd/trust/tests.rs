@@ -6,6 +6,7 @@ use crate::trust::rights::{Denied, Rights, Verdict, allows_method, allows_page};
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers::SEAL_KEY;
+use rpc::wire::isolation::RANGE_KEY;
 use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK};
 use rpc::wire::trust::{CLIENTS, MEMBER_BALANCER, PREFIXES};
 use rpc::wire::v3::etcdserverpb as pb;
@@ -108,6 +109,27 @@ fn each_role_reads_only_its_keys() {
         assert_eq!([Role::Worker, Role::Balancer].map(may), reads, "{path}");
         assert!(may(Role::ReadOnly) && !may(Role::Joining), "{path}");
     }
+}
+
+#[test]
+fn worker_claims_only_its_own_addresses_for_its_own_networks() {
+    let (mut site, path) = (Site::new(Role::Worker), format!("{FLEET}/_isolation/me"));
+    site.set(&format!("{FLEET}/_grants/me"), &json!({"networks": ["shop"]}));
+    site.set(&format!("{NETWORK}/subnets/10.42.7.0-24"), &json!({"MachineID": "me"}));
+    site.tree.apply(&put(RANGE_KEY, "198.19.0.0/16", None, Expect::Anything), NOW);
+    let claims = |part, network: &str| json!({"part": part, "networks": {network: [1]}});
+    let expect = site.set(&path, &claims("198.19.7.0", "stopping"));
+    let may = |path: &str, value: Value| {
+        site.rights().write_v2(&put(path, &value.to_string(), Some(30), expect.clone())).is_ok()
+    };
+
+    assert!(
+        may(&path, claims("198.19.7.0", "shop")) && may(&path, claims("198.19.7.0", "stopping"))
+    );
+    assert!(!may(&path, claims("198.19.7.0", "blog")) && !may(&path, claims("198.19.8.0", "shop")));
+    assert!(!may(&format!("{FLEET}/_isolation/other"), claims("198.19.7.0", "shop")));
+    let hosts = ["198.19.7.1", "198.19.8.1"].map(|host| host.parse().unwrap());
+    assert_eq!(hosts.map(|host| site.rights().has_container(host)), [true, false]);
 }
 
 #[test]

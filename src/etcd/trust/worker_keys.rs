@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 
 use crate::trust::rights::{Denied, KeyWrite, Rights, Stored, Verdict, below, require};
 use rpc::wire::backups::{ANSWERS, ORDERS};
+use rpc::wire::isolation::CLAIMS;
 use rpc::wire::machines::{DISABLE_ENGINE, DRAIN, MOVE_FAILED};
 use rpc::wire::prefixes::{FLEET, NETWORK, REBOOT_LOCK, SERVICES};
 use rpc::wire::report::Report;
@@ -148,6 +149,7 @@ impl Rights<'_> {
             (["job", unit, "job-state"], _) => {
                 self.write_of_unit(path, unit, write, |text| text == own)
             }
+            ([CLAIMS, id], _) if *id == own => self.write_claims(path, write),
             (["_fences", unit], _) => self.write_fence(path, unit, write),
             _ => Err(Denied::Role),
         }

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::cli::{fence, keeper};
+use crate::cli::{fence, isolation, keeper};
 use crate::daemon::agent::vitals;
 use crate::daemon::config::{self, Config, ConfigError};
 use crate::daemon::run::{self, Context, ControlMessage, FLEET_VERSION};
@@ -75,6 +75,7 @@ fn command() -> Command {
         .arg(Arg::new("word").hide(true).value_parser(["version"]))
         .args(fence::arguments())
         .args(keeper::arguments())
+        .args(isolation::arguments())
 }
 
 /// Longest configuration file, in bytes. All settings together need a few hundred.
@@ -108,7 +109,9 @@ fn run_applet(matches: &ArgMatches) -> Exit {
         Output::of_process().line(format_args!("{NAME} version {FLEET_VERSION}"));
         return Exit::Ok;
     }
-    if let Some(exit) = fence::run(matches).or_else(|| keeper::run(matches)) {
+    if let Some(exit) =
+        [fence::run, keeper::run, isolation::run].iter().find_map(|run| run(matches))
+    {
         return exit;
     }
     let file = matches.get_one::<String>("config").map(PathBuf::from);

@@ -3,4 +3,5 @@
 mod fence;
 pub mod fleetctl;
 pub mod fleetd;
+mod isolation;
 mod keeper;

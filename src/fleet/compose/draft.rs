@@ -11,7 +11,8 @@ use crate::compose::directories::{Directory, Layout};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
 use crate::compose::words::{line, word};
-use crate::compose::{Build, Note, Request, STACK_KEY, Secret, Service};
+use crate::compose::{Build, EXTERNAL_KEY, Note, Request, STACK_KEY, Secret, Service, networks};
+use crate::wire::isolation::Membership;
 use crate::wire::service::SECTION;
 use crate::wire::unit_file::{FLEET_SECTION, UNIT_FILE_BYTES_MAX, UnitFileError};
 use crate::wire::{ServiceOptions, UnitFile, UnitName, UnitOption, login};
@@ -34,6 +35,7 @@ pub(super) struct Context<'a> {
     pub(super) project: &'a Project<'a>,
     pub(super) root: &'a Item,
     pub(super) stack: &'a str,
+    pub(super) is_isolated: bool,
     pub(super) edition: Edition,
     pub(super) layout: Layout,
 }
@@ -88,6 +90,10 @@ pub(super) struct Draft {
     pub(super) key: String,
     pub(super) kind: Kind,
     pub(super) network: Network,
+    pub(super) membership: Membership,
+    /// Those of its networks that another stack defines, and these stacks.
+    pub(super) external_networks: BTreeSet<String>,
+    pub(super) neighbours: BTreeSet<String>,
     pub(super) image: String,
     pub(super) pull_policy: String,
     pub(super) build: Option<Build>,
@@ -213,6 +219,7 @@ impl Draft {
         let end = if self.kind == Kind::Global { "" } else { "@" };
         let mut lines = head(context, &self.key);
         lines.list("Unit", STAMP_KEY, context.stamp(&self.key).filter(|_| self.may_pull_again()));
+        lines.list("Unit", EXTERNAL_KEY, &self.external_networks);
         self.add_commands(context, &mut lines);
         self.add_placement(context, &mut lines);
         lines.list(FLEET_SECTION, "Secret", self.secrets.keys().chain(&self.outer_secrets));
@@ -335,6 +342,7 @@ impl Draft {
         for (key, value) in defaults.into_iter().filter(|(key, _)| !self.has(key)) {
             lines.add(SECTION, key, value);
         }
+        networks::options(&self.membership).for_each(|(key, name)| lines.add(SECTION, key, name));
         lines.list(SECTION, "Data", &self.data);
         lines.list(SECTION, "Needs", self.needs.keys().map(|key| context.name_of(key)));
         for (key, value) in &self.options {

@@ -1,7 +1,7 @@
 //! Translates Compose files into services. Pure: texts and variables in, units and warnings out.
 //!
 //! ```text
-//!   files ─▶ tree, variables ─▶ stack ─▶ service ─┬─▶ flags, ports, mounts, build
+//!   files ─▶ tree, variables ─▶ stack ─▶ service ─┬─▶ flags, ports, networks, mounts, build
 //!                                 │               └─▶ traefik
 //!                                 └─▶ draft, words ─▶ deployed ─▶ unit files
 //! ```
@@ -23,6 +23,7 @@ mod image_volumes;
 mod imports;
 mod merge;
 mod mounts;
+mod networks;
 mod owners;
 mod peers;
 mod placement;
@@ -47,6 +48,7 @@ use crate::wire::backups::Policy;
 pub use crate::wire::service::STACK_KEY;
 use crate::wire::{UnitFile, UnitName};
 pub use draft::CONTAINER;
+pub use networks::{Deployed as DeployedNetwork, EXTERNAL_KEY};
 pub use stack::translate;
 
 /// Name of the secret from which those of stacks get the ends of their names.
@@ -126,6 +128,10 @@ pub struct Request {
     pub scaled: BTreeSet<String>,
     /// Images as the cluster has found them, by service. Without a cluster there are none.
     pub images: BTreeMap<String, Image>,
+    /// `true` if its containers reach only their networks. Without a choice they do if one has only internal networks.
+    pub isolates: Option<bool>,
+    /// Networks of the cluster's services, by name; `None` if they are not known.
+    pub networks: Option<BTreeMap<String, DeployedNetwork>>,
 }
 
 /// Image of a service.
@@ -193,6 +199,9 @@ pub struct Stack {
     pub keys: BTreeSet<String>,
     /// Names of the units that are not asked for, without their ends.
     pub inactive: BTreeSet<String>,
+    pub is_isolated: bool,
+    /// `true` if it has a network that other stacks may have too.
+    pub has_named_networks: bool,
     /// Settings of `x-backup`.
     pub backup: Option<Policy>,
     pub notes: Notes,

@@ -24,6 +24,10 @@ pub(super) fn publish(draft: &mut Draft, item: &Item, notes: &mut Notes) -> Resu
         notes.warn(item.note("it has no effect with this `network_mode`"));
         return Ok(());
     }
+    if !draft.membership.has_way_out() {
+        notes.warn(item.note("it has no effect, since all networks of the service are `internal`"));
+        return Ok(());
+    }
     let (address, outer, inner, protocol) = if let Value::Text(text) = &item.value {
         let (mapping, protocol) = text.split_once('/').unwrap_or((text, ""));
         let mut parts = mapping.rsplitn(3, ':');

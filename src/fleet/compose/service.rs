@@ -6,8 +6,9 @@ use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
 use crate::compose::{
-    Note, Notes, advice, build, checks, flags, peers, placement, ports, traefik, unused,
+    Note, Notes, advice, build, checks, flags, networks, peers, placement, ports, traefik, unused,
 };
+use crate::wire::isolation::RESOLVER;
 use crate::wire::service::is_dns_name;
 
 /// Keys that other steps read.
@@ -41,8 +42,6 @@ const IGNORED: [&str; 7] = [
     "oom_kill_disable",
     "stdin_open",
 ];
-/// Address of the machine's resolver, which knows the names of services. Docker may have been given others.
-const RESOLVER: &str = "169.254.53.53";
 /// Address of a container's further names, since its own is unknown before the start. A connection to it reaches the
 /// container, and a server that binds to it is reached from outside, unlike with `127.0.0.1`.
 const ITSELF: &str = "0.0.0.0";
@@ -58,7 +57,7 @@ pub(super) fn read(
     let mut draft = Draft { key: key.to_owned(), ..Draft::default() };
     let results = [
         peers::read(&mut draft, service),
-        network(&mut draft, context, service),
+        network(&mut draft, context, service, notes),
         build::add_image(&mut draft, context, service, notes),
         flags::add_command(&mut draft, service, notes),
         flags::add_environment(&mut draft, context, service, notes),
@@ -77,6 +76,9 @@ pub(super) fn read(
     notes.take(own_options(&mut draft, service));
     checks::add_default(&mut draft, context, service, notes);
     unused::warn(service, notes);
+    if context.is_isolated {
+        networks::warn_of_escapes(&draft, service, notes);
+    }
     advice::of_service(&draft, service, context.stack, notes);
 
     let check = service.get("healthcheck").and_then(|check| check.get("test"));
@@ -108,7 +110,12 @@ fn read_key(draft: &mut Draft, key: &str, item: &Item, notes: &mut Notes) -> Res
     Ok(())
 }
 
-fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(), Note> {
+fn network(
+    draft: &mut Draft,
+    context: &Context<'_>,
+    service: &Item,
+    notes: &mut Notes,
+) -> Result<(), Note> {
     if let Some(mode) = service.get("network_mode") {
         draft.network = match mode.text()? {
             "" | "bridge" | "default" => Network::Bridge,
@@ -120,9 +127,17 @@ fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(
             draft.flag("--network", mode.text()?);
         }
     }
+    if draft.network == Network::Bridge {
+        networks::join(draft, context, service, notes)?;
+    }
     if draft.network != Network::None {
+        // Docker may have been given other name servers.
         draft.flag("--dns", RESOLVER);
-        draft.flag("--dns-search", &format!("{}.service.cluster", context.stack));
+        for stack in
+            [context.stack].into_iter().chain(draft.neighbours.clone().iter().map(String::as_str))
+        {
+            draft.flag("--dns-search", &format!("{stack}.service.cluster"));
+        }
         draft.flag("--dns-option", "ndots:1");
     }
     // Under its own name a container finds its own address, to which some programs bind.
@@ -143,23 +158,6 @@ fn network(draft: &mut Draft, context: &Context<'_>, service: &Item) -> Result<(
         }
         joined.only(&["aliases", "priority"])?;
         aliases.extend(joined.get("aliases").map(Item::list).unwrap_or_default());
-    }
-    let names = networks.keys().map(String::as_str).chain(networks.is_empty().then_some("default"));
-    let defined: Vec<_> =
-        names.map(|name| context.root.get("networks").and_then(|all| all.get(name))).collect();
-    let is_closed =
-        defined.iter().all(|network| network.is_some_and(|it| it.is_on("internal") == Ok(true)));
-    for network in defined.into_iter().flatten().filter(|_| draft.network == Network::Bridge) {
-        let is_encrypted =
-            network.get("driver_opts").and_then(|all| all.get("encrypted")).is_some();
-        if is_closed
-            || is_encrypted
-            || matches!(network.text_of("driver")?, Some("macvlan" | "ipvlan"))
-        {
-            return Err(network.note(
-                "all containers share one network, which cannot be internal, encrypted or a LAN",
-            ));
-        }
     }
 
     let aliases = aliases.into_iter().map(Item::text).collect::<Result<Vec<_>, _>>()?;
@@ -287,6 +285,9 @@ fn own_options(draft: &mut Draft, service: &Item) -> Result<(), Note> {
                     draft.kind = Kind::Job;
                     draft.set(key, value.text()?.trim());
                 }
+                "Networks" | "Internal" => return Err(item.note("the key `networks` sets this")),
+                // Without isolation, it reaches all ports.
+                "MachinePorts" if !draft.membership.is_isolated() => {}
                 "Peers" if !draft.has_peers => {}
                 "Data" => draft.data.extend(value.text()?.split_whitespace().map(str::to_owned)),
                 _ => draft.set(key, value.text()?.trim()),

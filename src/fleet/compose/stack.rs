@@ -10,8 +10,8 @@ use crate::compose::mounts::fence_shares;
 use crate::compose::project::{PROJECT_NAME, Project, directory_of};
 use crate::compose::tree::{Item, Scope, Value};
 use crate::compose::{
-    Files, Note, Notes, Request, Service, Stack, backup, image_volumes, imports, peers, restart,
-    service, traefik,
+    Files, Note, Notes, Request, Service, Stack, backup, image_volumes, imports, networks, peers,
+    restart, service, traefik,
 };
 use crate::wire::service::is_dns_name;
 
@@ -52,6 +52,7 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         project: &project,
         root: &root,
         stack: &stack.name,
+        is_isolated: false,
         edition: Edition::Present,
         layout: Layout::Mixed,
     };
@@ -66,10 +67,17 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
         all.retain(|note| !note.key.starts_with("x-") && !is_unused(&note.key));
     }
     stack.inactive = inactive.iter().map(|key| context.name_of(key)).collect();
-    notes.warnings.extend(
-        root.get("networks")
-            .map(|item| item.note("they separate nothing: every container reaches every other")),
-    );
+
+    let is_closed = || active.values().any(|service| networks::is_closed(&root, service));
+    let context = Context { is_isolated: request.isolates.unwrap_or_else(is_closed), ..context };
+    let defined = root.get("networks");
+    let mut all = defined.and_then(|all| all.entries().ok()).into_iter().flatten();
+    stack.has_named_networks =
+        all.any(|(key, it)| it.outer_name(key).is_ok_and(|name| name.is_some()));
+    stack.is_isolated = context.is_isolated;
+    notes.warnings.extend(defined.filter(|_| !stack.is_isolated).map(|item| {
+        item.note("they separate nothing, unless `corebox deploy --isolate` isolates the stack")
+    }));
 
     let first = Context { edition: Edition::First, ..context };
     let first = read_all(&first, &active, &inactive, &mut Notes::default()).unwrap_or_default();

@@ -37,7 +37,7 @@ const FEEDS_ABOVE: usize = 32;
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// Names of all settings.
-const KEYS: [&str; 28] = [
+const KEYS: [&str; 29] = [
     "verbosity",
     "etcd_servers",
     "etcd_username",
@@ -66,6 +66,7 @@ const KEYS: [&str; 28] = [
     "listen_to_anybody",
     "dns_address",
     "feeds_above",
+    "isolate_stacks",
 ];
 
 /// Returns the names of the environment variables.
@@ -111,6 +112,8 @@ pub struct Config {
     pub dns_address: Option<SocketAddr>,
     /// Number of machines above which this engine writes feeds.
     pub feeds_above: usize,
+    /// `true` if new stacks are isolated, unless the cluster has that setting.
+    pub isolates_stacks: bool,
     /// Access to the API over TCP.
     pub port: PortSettings,
 }
@@ -322,8 +325,8 @@ fn build(
     let get = |key: &str| settings.get(key).filter(|setting| !setting.value.trim().is_empty());
     let [request_timeout, interval] = ["etcd_request_timeout", "engine_reconcile_interval"]
         .map(|key| warnings.value(get(key).map(Setting::seconds)));
-    let [disable_engine, grpc, no_watches, verifies] =
-        ["disable_engine", "enable_grpc", "disable_watches", "verify_units"]
+    let [disable_engine, grpc, no_watches, verifies, isolates_stacks] =
+        ["disable_engine", "enable_grpc", "disable_watches", "verify_units", "isolate_stacks"]
             .map(|key| warnings.value(get(key).map(Setting::flag)).unwrap_or(false));
     let text = |key: &str| get(key).map(|setting| setting.value.clone());
     let limit = "a number of items from 1 to 65535";
@@ -355,6 +358,7 @@ fn build(
             .value(get("token_limit").map(|setting| setting.number(limit)))
             .map_or(api::PAGE_ITEMS, NonZeroU16::get),
         disable_engine,
+        isolates_stacks,
         dns_address: match get("dns_address") {
             Some(setting) if setting.flag() == Ok(false) => None,
             setting => {

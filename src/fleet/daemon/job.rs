@@ -57,6 +57,15 @@ impl Unit {
         self.service.iter().flat_map(|options| &options.data).map(String::as_str)
     }
 
+    /// Returns the names of its `Networks=`.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
+        self.service.iter().flat_map(|options| &options.membership.networks).map(String::as_str)
+    }
+
+    pub fn is_isolated(&self) -> bool {
+        self.networks().next().is_some()
+    }
+
     /// Returns a `Data=` that another unit has too.
     pub fn shared_data(&self, other: &Self) -> Option<&str> {
         self.data().find(|name| other.is(|options| options.data.contains(*name)))

@@ -5,6 +5,7 @@
 //!        ▲                                            ├─▶ agent: runs them
 //!        │                                            ├─▶ services: checks and updates them
 //!        │                                            ├─▶ data: finds their newest copies
+//!        │                                            ├─▶ isolation: keeps their networks apart
 //!        │                                            ├─▶ chronicle: writes events
 //!     registry: the writes of all                     └─▶ api: answers fleetctl
 //! ```
@@ -21,6 +22,7 @@ pub mod config;
 pub mod data;
 pub mod engine;
 pub mod index;
+pub mod isolation;
 pub mod job;
 pub mod metrics;
 pub mod placements;

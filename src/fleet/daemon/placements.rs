@@ -11,6 +11,7 @@ use crate::daemon::cluster::Cluster;
 use crate::daemon::data::rules::Standing;
 use crate::daemon::index::MachineUnits;
 use crate::daemon::job::Unit;
+use crate::wire::isolation::CONTAINERS_MAX;
 use crate::wire::registry::{MachineObject, Resources};
 use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::service::ServiceOptions;
@@ -52,6 +53,10 @@ pub enum RejectReason {
     NoFences,
     /// Machine cannot pull the images that the members keep.
     NoImages,
+    /// Machine cannot isolate containers.
+    NoNetworks,
+    /// Isolated containers have all addresses of the machine.
+    NoAddress,
     /// Data of the unit is on another machine.
     Data {
         name: String,
@@ -113,6 +118,10 @@ impl fmt::Display for RejectReason {
             }
             Self::NoStacks => f.write_str("its fleetd is too old for a key of [X-Service]"),
             Self::NoFences => f.write_str("its fleetd is too old for Fence="),
+            Self::NoNetworks => f.write_str("its system is too old for isolated networks"),
+            Self::NoAddress => {
+                write!(f, "it has no free address: {CONTAINERS_MAX} isolated containers are here")
+            }
             Self::NoImages => {
                 f.write_str("its system is too old for images that the cluster keeps")
             }
@@ -215,6 +224,7 @@ impl<'a> Candidate<'a> {
             if unit.requirements.unmet_metadata(&machine.metadata).is_none()
                 && may_have_secrets(unit, machine).is_ok()
                 && knows_keys(unit, machine)
+                && (machine.features.networks || !unit.is_isolated())
                 && candidate.conflict(unit).is_none()
                 && candidate.has_room(&[unit]).is_ok()
             {
@@ -224,22 +234,28 @@ impl<'a> Candidate<'a> {
         candidate
     }
 
-    /// Checks the ports, memory and CPUs for units that come together.
+    /// Checks the ports, addresses, memory and CPUs for units that come together.
     fn has_room(&self, group: &[&Unit]) -> Result<(), RejectReason> {
         let wanted = || group.iter().filter_map(|unit| unit.service.as_deref());
         let Some(mut free) = self.machine.room.filter(|_| wanted().next().is_some()) else {
             return Ok(());
         };
         let ports: BTreeSet<_> = wanted().flat_map(ServiceOptions::machine_ports).collect();
+        let (joining, mut isolated) = (group.iter().filter(|unit| unit.is_isolated()).count(), 0);
         let others = self.scheduled.constrained.values().chain(self.global.iter().copied());
         for other in others.filter(|other| group.iter().all(|unit| unit.name != other.name)) {
             let Some(theirs) = &other.service else { continue };
+            isolated += usize::from(other.is_isolated());
             if let Some(port) = theirs.machine_ports().find(|port| ports.contains(port)) {
                 return Err(RejectReason::Port { port: port.number, unit: other.name.to_string() });
             }
             free.memory = free.memory.saturating_sub(theirs.needs.memory);
             free.milli_cpus = free.milli_cpus.saturating_sub(theirs.needs.milli_cpus);
         }
+        if joining > 0 && isolated + joining > CONTAINERS_MAX {
+            return Err(RejectReason::NoAddress);
+        }
+
         let sum = |part: fn(Resources) -> u64| {
             wanted().map(|options| part(options.needs)).fold(0, u64::saturating_add)
         };
@@ -415,6 +431,9 @@ impl<'a> Placements<'a> {
         }
         if !knows_keys(unit, candidate.machine) {
             return Err(RejectReason::NoStacks);
+        }
+        if unit.is_isolated() && !candidate.machine.features.networks {
+            return Err(RejectReason::NoNetworks);
         }
         if requirements.fence && !candidate.machine.features.fences {
             return Err(RejectReason::NoFences);

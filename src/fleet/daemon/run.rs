@@ -34,6 +34,8 @@ use crate::daemon::engine::Engine;
 use crate::daemon::engine::collector;
 use crate::daemon::engine::drain;
 use crate::daemon::engine::vanished;
+use crate::daemon::isolation::networks::{Networks, NetworksContext};
+use crate::daemon::isolation::{keeper, range};
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::checks::{Checker, LocalChecker};
 use crate::daemon::services::directory::Directory;
@@ -49,6 +51,7 @@ use base::host::conditions::Conditions;
 use base::http::client::HttpClient;
 use base::http::guard::Guard;
 use base::http::listen;
+use base::interfaces::KernelInterfaces;
 use base::limits::STOP_GRACE;
 use base::net::tls::{Holder, Role, Trust};
 use base::net::{Address, Incoming, Net, TokioNet};
@@ -402,13 +405,13 @@ fn machine(config: &Config, context: &Context) -> MachineObject {
         version: FLEET_VERSION.to_owned(),
         room: Some(context.room),
         conditions: Conditions::default(),
-        features: features(config),
+        features: features(config, context),
         assigned: BTreeSet::new(),
     }
 }
 
 /// Returns the features. Secrets need a store with certificates.
-fn features(config: &Config) -> Features {
+fn features(config: &Config, context: &Context) -> Features {
     let own = config.etcd_tls.certificate.as_ref().map(|path| Holder::read(path.as_ref()));
     let role = own.as_ref().and_then(|own| own.as_ref().ok()?.role);
     Features {
@@ -420,6 +423,8 @@ fn features(config: &Config) -> Features {
         peers: true,
         runs: true,
         calls: own.is_some(),
+        networks: keeper::socket(&context.run_folder).exists(),
+        isolates_stacks: config.isolates_stacks,
     }
 }
 
@@ -433,17 +438,44 @@ fn start_leader(config: &Config, context: &Context, registry: &RegistryClient, t
         .spawn_until_stopped("vanished", vanished::run(view.clone(), registry.clone(), id.clone()));
     let collecting = collector::run(view, registry.clone(), context.directory.clone(), id.clone());
     tasks.spawn_until_stopped("collector", collecting);
-    let members = context.store_net.as_ref().map(|net| {
-        let (http, endpoints) = way_to_store(net, config);
-        (MembersClient::new(http, config.request_timeout), endpoints)
-    });
+    tasks.spawn_until_stopped(
+        "range",
+        range::announce(registry.view(), registry.keys(), id.clone()),
+    );
     let chronicler = Chronicler {
         machine: id.clone(),
         registry: registry.clone(),
         clock: context.clock.clone(),
-        members,
+        members: members_client(config, context),
     };
     tasks.spawn_until_stopped("chronicle", chronicler.run(decisions, tasks.clone()));
+}
+
+fn members_client(config: &Config, context: &Context) -> Option<(MembersClient, Vec<Url>)> {
+    let (http, endpoints) = way_to_store(context.store_net.as_ref()?, config);
+    Some((MembersClient::new(http, config.request_timeout), endpoints))
+}
+
+/// Starts the task that claims the addresses of isolated containers, if this machine can have any.
+fn start_networks(
+    config: &Config,
+    context: &Context,
+    registry: &RegistryClient,
+    tasks: &Tasks,
+) -> Arc<Networks> {
+    let networks = Networks::new(&context.machine_id, context.run_folder.clone());
+    if features(config, context).networks {
+        let own = NetworksContext {
+            keys: registry.keys(),
+            folder: registry.paths().claims(),
+            directory: context.directory.clone(),
+            interfaces: Arc::new(KernelInterfaces),
+            net: Arc::new(TokioNet::default()),
+            members: members_client(config, context),
+        };
+        tasks.spawn_until_stopped("networks", networks.clone().run(own, tasks.clone()));
+    }
+    networks
 }
 
 fn start_agent(
@@ -487,6 +519,7 @@ fn start_agent(
     };
     let agent_context = AgentContext {
         fences: Fences::new(fences, registration),
+        networks: start_networks(config, context, registry, registration),
         registry: registry.clone(),
         monitor: Monitor::new(monitor, tasks),
         me: me.clone(),

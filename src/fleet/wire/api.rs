@@ -95,6 +95,7 @@ pub const REPORTS: &str = "reports";
 /// A machine of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the format")]
 pub struct Machine {
     /// Id of the machine.
     pub id: String,
@@ -112,6 +113,9 @@ pub struct Machine {
     /// `true` if it answers calls, and pulls the cluster's own images.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub takes_calls: bool,
+    /// `true` for a member whose config asks for the isolation of new stacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolates_stacks: bool,
     /// Empty if it has none, or the client has not asked for [`REPORTS`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hostname: String,

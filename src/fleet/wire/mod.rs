@@ -6,8 +6,8 @@
 //!      ├─▶ registry: keys and values under `/_coreos.com/fleet/` in the store
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
-//! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `image`, `lock`, `login`, `logs`,
-//! `vitals` and the three about services are CoreBox's own.
+//! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `image`, `isolation`, `lock`,
+//! `login`, `logs`, `vitals` and the three about services are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; `daemon` has them.
 
@@ -18,6 +18,7 @@ pub mod copies;
 pub mod data;
 pub mod events;
 pub mod image;
+pub mod isolation;
 pub mod lock;
 pub mod login;
 pub mod logs;

@@ -90,6 +90,9 @@ impl OneOff {
                         (FLEET_SECTION, "MachineMetadata"),
                         (FLEET_SECTION, "Secret"),
                         (SECTION, "Data"),
+                        (SECTION, "Networks"),
+                        (SECTION, "Internal"),
+                        (SECTION, "MachinePorts"),
                     ]
                     .contains(&(section, key))
             }

@@ -21,6 +21,7 @@
 //!  _feeds/<id>                units of one machine, in a large cluster
 //!  _grants/<id>               units of a worker, by which the store knows its rights
 //!  _routes/<service>          route of a deployed service, for load balancers
+//!  _isolation/<id>            addresses of a machine's isolated containers, by network
 //!  _names/<name>              service that has this among its `Names=`
 //!  _events/<slot>, _facts/…   the last events, and what they have told
 //! ```
@@ -223,6 +224,11 @@ impl RegistryPaths {
         format!("{}/_fences", self.prefix)
     }
 
+    /// Returns the directory with the machines' claims of isolated addresses.
+    pub fn claims(&self) -> String {
+        format!("{}/{}", self.prefix, rpc::wire::isolation::CLAIMS)
+    }
+
     /// Returns the path of a machine's [`Feed`].
     pub fn feed(&self, machine: &str) -> String {
         format!("{}/{machine}", self.feeds())
@@ -371,6 +377,12 @@ pub struct Features {
     /// `true` if its machine answers calls and pulls the cluster's own images, and as the leader it grants those.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub calls: bool,
+    /// `true` if its machine can isolate containers, and as the leader it grants their networks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub networks: bool,
+    /// `true` if its config asks for the isolation of new stacks.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolates_stacks: bool,
 }
 
 /// Value of `rooms/<id>`.

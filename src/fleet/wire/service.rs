@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::wire::data;
+use crate::wire::isolation::{self, DOCKER_NETWORK, Membership, NETWORKS_MAX, PORTS_MAX};
 use crate::wire::names::UnitName;
 use crate::wire::registry::Resources;
 use crate::wire::requirements::Requirements;
@@ -27,7 +30,7 @@ pub const INSTANCES_MAX: u32 = 10_000;
 const KEYS: &str = "Instances, Port, Route, RoutePriority, Protocol, StripPrefix, RequestHeader, ResponseHeader, \
                     Allow, Login, Sticky, HealthCheck, HealthInterval, HealthTimeout, HealthyAfter, HealthyWithin, \
                     StopAfter, Memory, CPUs, Data, Container, Publish, Job, Needs, Names, HealthFailures, \
-                    StartGrace, Peers and Schedule";
+                    StartGrace, Peers, Schedule, Networks, Internal and MachinePorts";
 
 /// Keys that only daemons with [`Features::stacks`](crate::wire::registry::Features::stacks) know.
 const STACK_KEYS: [&str; 8] =
@@ -60,10 +63,16 @@ pub enum Check {
 }
 
 /// Port of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MachinePort {
     pub number: u16,
     pub is_udp: bool,
+}
+
+impl std::fmt::Display for MachinePort {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}{}", self.number, if self.is_udp { "/udp" } else { "" })
+    }
 }
 
 /// Meaning of a service's exit with 0.
@@ -132,6 +141,7 @@ pub struct ServiceOptions {
     pub start_grace: Duration,
     /// `true` if the instances replicate among themselves. They are listed while they run, and stop one at a time.
     pub has_peers: bool,
+    pub membership: Membership,
     /// `true` if the section has a key that older daemons refuse.
     pub needs_stacks: bool,
 }
@@ -161,6 +171,7 @@ impl Default for ServiceOptions {
             failures: 1,
             start_grace: Duration::ZERO,
             has_peers: false,
+            membership: Membership::default(),
             needs_stacks: false,
         }
     }
@@ -184,6 +195,8 @@ pub enum BadOption {
     Route(String, String),
     #[error("`Instances` needs a template, such as `{0}@.service`")]
     NoTemplate(String),
+    #[error("`{0}` in [{SECTION}] {1}")]
+    Isolation(&'static str, &'static str),
     #[error("{0} cannot have `{1}`")]
     Exclusive(&'static str, &'static str),
 }
@@ -211,6 +224,7 @@ impl ServiceOptions {
             options.set(&line.name, name.expand(&line.value.replace("\\\n", " ")).trim())?;
         }
         options.check_kind(Requirements::read(&name, file).global)?;
+        check_isolation(&options.membership, file)?;
         let incomplete = |why: &str| Err(BadOption::Route("Route".to_owned(), why.to_owned()));
         if options.is_routed() && options.port.is_none() {
             return incomplete("it needs a `Port`");
@@ -251,6 +265,15 @@ impl ServiceOptions {
                 |word: &str| is_valid(word).then(|| word.to_owned()).ok_or_else(|| bad(wanted));
             value.split_whitespace().map(word).collect::<Result<Vec<_>, _>>()
         };
+        let networks = || {
+            let all = words(isolation::is_network, "a list of networks")?;
+            if all.is_empty() { Err(bad("a list of networks")) } else { Ok(all) }
+        };
+        let ports = || {
+            let all: Option<Vec<_>> = value.split_whitespace().map(machine_ports).collect();
+            let all = all.ok_or_else(|| bad("a list such as `80 53/udp 8000-8009`"))?;
+            Ok(all.into_iter().flatten())
+        };
         match key {
             "Data" => {
                 self.data.extend(words(data::is_name, "a list of volumes and absolute paths")?);
@@ -260,11 +283,10 @@ impl ServiceOptions {
                 let name = Some(value.to_owned()).filter(|name| data::is_volume(name));
                 self.container = Some(name.ok_or_else(|| bad("the name of a container"))?);
             }
-            "Publish" => {
-                let all: Option<Vec<_>> = value.split_whitespace().map(machine_ports).collect();
-                let all = all.ok_or_else(|| bad("a list such as `80 53/udp 8000-8009`"))?;
-                self.published.extend(all.into_iter().flatten());
-            }
+            "Publish" => self.published.extend(ports()?),
+            "MachinePorts" => self.membership.machine_ports.extend(ports()?),
+            "Networks" => self.membership.networks.extend(networks()?),
+            "Internal" => self.membership.internal.extend(networks()?),
             "Job" => self.is_job = flag(value).ok_or_else(|| bad("`true` or `false`"))?,
             "Peers" => self.has_peers = flag(value).ok_or_else(|| bad("`true` or `false`"))?,
             "Needs" => self.after.extend(words(data::is_volume, "a list of services")?),
@@ -348,6 +370,25 @@ impl ServiceOptions {
         let stop = self.stop_after + requests + Duration::from_secs(100);
         self.healthy_within.max(self.start_grace) + self.healthy_after + stop
     }
+}
+
+/// Refuses keys of isolation that would have no effect.
+fn check_isolation(own: &Membership, file: &UnitFile) -> Result<(), BadOption> {
+    let joins = || file.values("Service", "ExecStart").any(|line| line.contains(DOCKER_NETWORK));
+    let mistakes = [
+        (!own.internal.is_subset(&own.networks), "Internal", "has a name that `Networks` lacks"),
+        (!own.is_isolated() && !own.machine_ports.is_empty(), "MachinePorts", "needs `Networks`"),
+        (own.machine_ports.len() > PORTS_MAX, "MachinePorts", "has more than 512 ports"),
+        (own.networks.len() > NETWORKS_MAX, "Networks", "has more than 32 names"),
+        (
+            own.is_isolated() && !joins(),
+            "Networks",
+            "needs `docker run --network fl-${FLEET_BRIDGE}` in `ExecStart=`",
+        ),
+    ];
+
+    let found = mistakes.into_iter().find(|mistake| mistake.0);
+    found.map_or(Ok(()), |(_, key, why)| Err(BadOption::Isolation(key, why)))
 }
 
 /// Returns the data of a unit, or of all instances that the file of a template asks for.
@@ -555,6 +596,10 @@ mod tests {
             ("Memory=1X", "`Memory=1X` in [X-Service] is not a size"),
             ("Data=a ../b", "`Data=a ../b` in [X-Service] is not a list of volumes"),
             ("Publish=9-8", "`Publish=9-8` in [X-Service] is not a list such as"),
+            ("Networks=", "`Networks=` in [X-Service] is not a list of networks"),
+            ("Networks=a", "`Networks` in [X-Service] needs `docker run --network"),
+            ("Networks=a\nInternal=b", "`Internal` in [X-Service] has a name that"),
+            ("MachinePorts=22", "`MachinePorts` in [X-Service] needs `Networks`"),
             ("Names=a..b", "`Names=a..b` in [X-Service] is not a list of DNS names"),
             ("Job=yes\nHealthCheck=tcp:1", "a job cannot have `HealthCheck`"),
             ("Data=a\n[X-Fleet]\nGlobal=true", "a global unit cannot have `Data`"),
@@ -569,7 +614,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_value_is_read_or_refused(
-            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs|Publish|Data|Names",
+            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs|Publish|Data|Names|Networks",
             value in "(tcp:|exec:|http://)?[-+0-9. ]{0,24}[a-zA-Zµ%]{0,3}",
         ) {
             if let Err(error) = read("a@1.service", &format!("{key}={value}")) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// Units of the system's daemons, without `.service`.
-pub const DAEMONS: [&str; 11] = [
+pub const DAEMONS: [&str; 12] = [
     "containerd",
     "corebox-backup",
     "corebox-trust",
@@ -14,6 +14,7 @@ pub const DAEMONS: [&str; 11] = [
     "etcd2",
     "flanneld",
     "fleet-data",
+    "fleet-isolation",
     "locksmithd",
     "update-engine",
     "vulcand",

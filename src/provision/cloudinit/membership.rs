@@ -42,6 +42,9 @@ pub(super) fn expand(config: &mut CloudConfig, hostname: &str, addresses: &Addre
             if config.coreos.data_backups {
                 config.coreos.units.push(with_drop_in(BACKUP_AGENT, DATA_BACKUPS));
             }
+            if config.coreos.isolates_stacks {
+                set(&mut config.coreos.fleet, "FLEET_ISOLATE_STACKS", "true");
+            }
         }
         Membership::Worker(token, members) => {
             let hosts = cluster_tls::hosts(&config.coreos, hostname, addresses);

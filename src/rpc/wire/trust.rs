@@ -334,6 +334,9 @@ pub struct Grant {
     /// Digests of their images, of those that the members keep.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub images: BTreeSet<String>,
+    /// Names in their `Networks=`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub networks: BTreeSet<String>,
 }
 
 /// The parts of an [`Entry`](super::services::Entry) that come from the unit file.

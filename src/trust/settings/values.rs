@@ -16,20 +16,21 @@ use base::url::Url;
 use provision::wire::kept::SettingsCopy;
 use rpc::wire::firewall::{self, Firewall, FirewallSetting, OPENINGS_MAX, Opening};
 use rpc::wire::settings::{
-    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, Backup, DATA_BACKUPS, FIREWALL, HEARTBEAT, MEMBERS,
-    NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR, RebootWindow, SSH_KEYS, SealedUrl, Settings,
-    UPDATE_SERVER,
+    ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, Backup, DATA_BACKUPS, FIREWALL, HEARTBEAT,
+    ISOLATE_STACKS, Key, MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR, RebootWindow, SSH_KEYS,
+    SealedUrl, Settings, UPDATE_SERVER,
 };
 
 /// Name of the setting that replaces all ssh keys.
 pub(crate) const SSH: &str = "ssh-keys";
 /// Names of the settings, each with the form of its value.
-pub(crate) const FORMS: [(&str, &str); 13] = [
+pub(crate) const FORMS: [(&str, &str); 14] = [
     (SSH, "FILE[,FILE]…"),
     (MEMBERS.name, "NUMBER"),
     (BACKUP.name, "s3://BUCKET/PREFIX, with the keys in AWS_*; DIRECTORY; off"),
     (BACKUP_KEEP.name, "NUMBER"),
     (DATA_BACKUPS.name, "on; off"),
+    (ISOLATE_STACKS.name, "on; off"),
     (UPDATE_SERVER.name, "URL; off"),
     (REBOOT_WINDOW.name, "START/LENGTH[/ZONE], as in 'Thu 04:00/1h/Europe/Berlin'; off"),
     (ACME.name, "on or EMAIL, which accept the CA's terms; off"),
@@ -39,6 +40,7 @@ pub(crate) const FORMS: [(&str, &str); 13] = [
     (NOTIFY.name, "URL of a webhook for problems; slack+URL or ntfy+URL for their formats; off"),
     (HEARTBEAT.name, "URL that is called each minute while all is well; off"),
 ];
+const SWITCHES: [&Key<bool>; 2] = [&DATA_BACKUPS, &ISOLATE_STACKS];
 const ON: &str = "on";
 const OFF: &str = "off";
 /// Most members. Each further one slows all writes.
@@ -92,11 +94,11 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
             );
         }
         settings.set(key, &sealed, now);
-    } else if name == DATA_BACKUPS.name {
+    } else if let Some(key) = SWITCHES.iter().find(|key| key.name == name) {
         if given.is_some_and(|text| text != ON) {
             return invalid(format!("`{name}` takes `on` or `off`"));
         }
-        settings.set(&DATA_BACKUPS, &given.is_some(), now);
+        settings.set(key, &given.is_some(), now);
     } else if name == REBOOT_WINDOW.name {
         settings.set(&REBOOT_WINDOW, &given.map(window).transpose()?.unwrap_or_default(), now);
     } else if name == ACME.name {
@@ -275,8 +277,8 @@ fn shown(settings: &Settings, key: &str) -> String {
         settings.get(&BACKUP).unwrap_or_default().place
     } else if let Some((own, _)) = webhook::SETTINGS.iter().find(|(own, _)| own.name == key) {
         settings.get(own).unwrap_or_default().host
-    } else if key == DATA_BACKUPS.name {
-        if settings.get(&DATA_BACKUPS) == Some(true) { ON } else { OFF }.to_owned()
+    } else if let Some(own) = SWITCHES.iter().find(|own| own.name == key) {
+        if settings.get(own) == Some(true) { ON } else { OFF }.to_owned()
     } else if key == REBOOT_WINDOW.name {
         let RebootWindow { start, length, zone } = settings.get(&REBOOT_WINDOW).unwrap_or_default();
         [start, length, zone].join("/").trim_end_matches('/').to_owned()

@@ -25,8 +25,8 @@ const SOON: Duration = Duration::from_secs(20);
 const CONFIG: &str = "/coreos.com/network/config";
 
 /// Two nodes with their daemons.
-struct Nodes {
-    lab: Lab,
+pub(super) struct Nodes {
+    pub(super) lab: Lab,
     store: RunningProgram,
     /// Flags of the daemons.
     flags: &'static [&'static str],
@@ -35,7 +35,7 @@ struct Nodes {
 
 impl Nodes {
     /// Starts a store and two nodes on a network with this backend, with a container on each.
-    fn start(backend: &str) -> Self {
+    pub(super) fn start(backend: &str) -> Self {
         let nodes = Self::joined(backend, &[]);
         for number in [1, 2] {
             nodes.add_container(number);
@@ -75,7 +75,7 @@ impl Nodes {
         etcdctl.run(SOON).map_err(|error| error.to_string())
     }
 
-    fn etcdctl(&self, words: &[&str]) -> Result<String, String> {
+    pub(super) fn etcdctl(&self, words: &[&str]) -> Result<String, String> {
         let endpoint = store();
         let etcdctl = Program::new(testbed::binary()).args(["etcdctl", "--endpoint", &endpoint]);
         let etcdctl = etcdctl.args(words).env("ETCDCTL_API", "2").inside(self.lab.id());
@@ -93,12 +93,17 @@ impl Nodes {
         self.daemons.insert(number, daemon);
     }
 
-    fn namespace(&self, number: u8) -> String {
+    pub(super) fn namespace(&self, number: u8) -> String {
         format!("{}-n{number}", self.lab.id())
     }
 
     fn subnet_file(&self, number: u8) -> PathBuf {
-        self.lab.dir().join(format!("subnet{number}.env"))
+        self.run_folder(number).join("flannel/subnet.env")
+    }
+
+    /// Returns the directory that stands for `/run` of a node.
+    pub(super) fn run_folder(&self, number: u8) -> PathBuf {
+        self.lab.dir().join(format!("run{number}"))
     }
 
     /// Runs `ip` on a node.
@@ -135,11 +140,11 @@ impl Nodes {
     }
 
     /// Namespace of a container. It belongs to the lab by its name.
-    fn container(&self, number: u8) -> String {
+    pub(super) fn container(&self, number: u8) -> String {
         format!("{}-n{number}pod", self.lab.id())
     }
 
-    fn address(&self, number: u8) -> String {
+    pub(super) fn address(&self, number: u8) -> String {
         self.variable(number, "FLANNEL_SUBNET").replace(".1/24", ".2")
     }
 

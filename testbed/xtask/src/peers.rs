@@ -8,6 +8,7 @@
 //!   target/peers/registry      docker-registry of Debian
 //!   target/peers/prom*         prometheus and promtool of Debian
 //!   target/peers/kubernetes-*  Kubernetes and CoreDNS of conda-forge
+//!   target/peers/compose       Docker Compose of conda-forge
 //!   target/peers/applications  images of Gitea, WordPress and their databases
 //!   target/peers/postgres      that of PostgreSQL alone, for `try`
 //!   target/peers/patroni       that of the manual's Patroni
@@ -126,6 +127,11 @@ pub(crate) fn kubernetes(version: &str) -> Result<PathBuf, Failure> {
 /// Installs a server for S3 if it is missing.
 pub(crate) fn s3() -> Result<(), Failure> {
     from_conda_forge("seaweedfs", "seaweedfs=4").map(drop)
+}
+
+/// Installs Docker Compose if it is missing.
+pub(crate) fn compose() -> Result<(), Failure> {
+    from_conda_forge("compose", "docker-compose").map(drop)
 }
 
 /// Makes the images of `testbed/inputs/applications` if they are missing.

@@ -319,6 +319,7 @@ impl Arguments<'_> {
                 ("registry", ""),
                 ("pull", ""),
                 ("prune", ""),
+                ("isolate", ""),
                 ("no-backup", ""),
             ];
             return match flags.into_iter().find(|(id, _)| is_given(id)) {
@@ -349,6 +350,7 @@ impl Arguments<'_> {
             profiles: self.words("profile"),
             variables: base::cli::environment::with_prefix(""),
             registry: self.text("registry"),
+            isolates: self.matches.try_get_one("isolate").ok().flatten().copied(),
             builds_all: self.is_set("build"),
             stamp: self.is_set("pull").then(|| SystemClock.now().rfc3339()),
             ..Request::default()

@@ -172,7 +172,7 @@ fn env_file() -> Arg {
         .help("Read the variables of the Compose files from this file [default: .env]")
 }
 
-fn stack_flags() -> [Arg; 11] {
+fn stack_flags() -> [Arg; 12] {
     [
         switch("dry-run").help("Only print the units of the Compose files; this needs no cluster"),
         switch("plan")
@@ -191,6 +191,13 @@ fn stack_flags() -> [Arg; 11] {
             .help("Like `--build`, but push the images there instead of to the cluster"),
         switch("pull").help("Ask the registries for newer images of the same tags"),
         switch("no-backup").help("Make no backup before a job runs or a service with data changes"),
+        value("isolate")
+            .value_name("BOOL")
+            .value_parser(clap::builder::BoolishValueParser::new())
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .help("Let containers reach only their networks, from now on; a change stops the stack once"),
         switch("prune").help("Destroy the services that have left the Compose files"),
     ]
 }

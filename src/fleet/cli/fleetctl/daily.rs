@@ -86,7 +86,11 @@ pub fn commands() -> Vec<Command> {
             .about("Complete a canary or blue-green deploy")
             .args([service(), no_block()]),
         verb("history", "List the last versions").arg(format_argument()),
-        verb("why", "Explain why an instance has no machine, or does not run"),
+        verb("why", "Explain why an instance has no machine, does not run, or cannot connect").arg(
+            value("to")
+                .value_name("TARGET")
+                .help("Say whether it reaches a service, MACHINE:PORT, `internet` or `lan`"),
+        ),
         verb("destroy", "Remove services; their data stays").arg(switch("yes").help("Do not ask")),
         of_fleetctl("drain"),
         of_fleetctl("undrain"),
@@ -253,6 +257,7 @@ impl Arguments<'_> {
         let verb = match verb {
             "ps" => Verb::List(format()),
             "logs" => Verb::Logs(self.journal(LOG_LINES)?),
+            "why" if let Some(target) = self.words("to").pop() => Verb::WhyBlocked(target),
             "why" => {
                 Verb::Why(JournalOptions { prefers_calls: true, ..self.journal(JOURNAL_LINES)? })
             }

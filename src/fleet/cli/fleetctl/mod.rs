@@ -46,6 +46,7 @@ mod errands;
 #[cfg(test)]
 mod fake;
 mod instances;
+mod isolating;
 mod jobs;
 mod listings;
 mod locks;
@@ -70,6 +71,7 @@ pub(crate) mod tests;
 mod transfer;
 pub(crate) mod waiting;
 mod why;
+mod why_blocked;
 
 /// Exit code of `verify`, which no longer exists: a script must not take it for a valid signature.
 const REMOVED: Exit = Exit::Code(2);

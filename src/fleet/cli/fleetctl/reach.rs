@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::cli::fleetctl::session::Session;
 use crate::wire::UnitFile;
+use crate::wire::isolation::is_on_loopback;
 use crate::wire::service::SECTION;
 use rpc::wire::firewall::{Opening, WEB_PORTS, listed};
 
@@ -37,17 +38,6 @@ impl Session {
     }
 }
 
-/// Returns `true` if the text of a unit maps this port on loopback, and on no other address.
-fn is_on_loopback(port: Opening, unit: &str) -> bool {
-    let number = port.to_string().replace("/udp", "");
-    let words = unit.split(|letter: char| letter.is_whitespace() || "='\"".contains(letter));
-    let mappings = words.filter(|word| word.ends_with("/udp") == port.is_udp);
-    let outer = mappings.filter_map(|word| word.rsplit_once(':')?.0.strip_suffix(&number));
-
-    let addresses: Vec<_> = outer.filter(|it| it.is_empty() || it.ends_with(':')).collect();
-    !addresses.is_empty() && addresses.iter().all(|it| ["127.0.0.1:", "[::1]:"].contains(it))
-}
-
 /// Describes a port behind a firewall with these openings, or without one.
 fn reach(port: Opening, open: Option<&[Opening]>) -> String {
     let Some(open) = open else {
@@ -72,15 +62,6 @@ fn reach(port: Opening, open: Option<&[Opening]>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_port_without_another_mapping_is_on_loopback() {
-        let unit = "docker run -p 127.0.0.1:81:80 -p 81:53/udp --publish=[::1]:82:80 -p 182:80 \
-                    -p 127.0.0.1:83:80 -p 10.0.0.1:83:80";
-        let ports = ["81", "81/udp", "82", "83", "84"];
-        let found = ports.map(|port| is_on_loopback(port.parse().unwrap(), unit));
-        assert_eq!(found, [true, false, true, false, false]);
-    }
 
     #[test]
     fn command_that_opens_a_port_keeps_the_others() {

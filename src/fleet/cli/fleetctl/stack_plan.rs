@@ -134,6 +134,16 @@ impl Present {
         })
     }
 
+    /// Returns the files of all services that a stack has after a deploy, with the new ones last.
+    pub(super) fn files_after<'a>(&'a self, stack: &'a Stack, prunes: bool) -> Vec<&'a UnitFile> {
+        let stays = |name: &str| {
+            stack.services.iter().all(|new| new.unit.as_str() != name)
+                && (!prunes || stack.inactive.contains(short_name(name)))
+        };
+        let kept = self.members.iter().filter(|member| stays(&member.service.name));
+        kept.map(|member| &member.file).chain(stack.services.iter().map(|new| &new.file)).collect()
+    }
+
     /// Returns the names of those whose place a new service takes, as after a change of its name.
     pub(super) fn rivals(&self, stack: &Stack) -> Vec<String> {
         let is_rival = |old: &UnitFile, new: &compose::Service| {
@@ -152,6 +162,11 @@ impl Present {
 
     /// Returns the request that checks a deploy. It leaves out the copied files, which no refusal depends on.
     pub(super) fn trial(&self, stack: &Stack) -> Trial {
+        if self.switches(stack) {
+            let destroyed = self.members.iter().map(|member| member.service.name.clone()).collect();
+            return Trial { destroyed, ..Self::default().trial(stack) };
+        }
+
         let submitted = stack.services.iter().filter(|service| !self.is_off(service));
         let (changed, kept): (Vec<_>, Vec<_>) = submitted.partition(|it| self.is_changed(it));
         let lines = |service: &compose::Service| {

@@ -20,7 +20,7 @@ use crate::compose::{self, Request, STACK_KEY, Stack};
 use crate::wire::events::printable;
 use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
-use crate::wire::service_api::{Deploy, Service};
+use crate::wire::service_api::{Deploy, Service, ServiceChange};
 use crate::wire::{JobState, ServiceOptions, UnitName, lock};
 use base::clock::{Clock as _, SystemClock};
 use base::tasks::blocking;
@@ -112,6 +112,9 @@ impl Session {
 
         self.check_secrets(stack, &deploy.request)?;
         self.check(stack, present).await?;
+        let before: Vec<_> = present.members.iter().map(|member| &member.file).collect();
+        self.warn_of_neighbours(&stack.name, &before, &present.files_after(stack, deploy.prunes))
+            .await?;
         if deploy.consent == Consent::PlanOnly {
             self.show_plan(stack, present, deploy.prunes);
             return Ok(());
@@ -126,16 +129,52 @@ impl Session {
         self.set_secrets(stack, &deploy.request).await?;
         self.record_images(stack, images, present).await?;
         self.settle_data(stack, present).await?;
-        for name in present.rivals(stack) {
-            self.destroy_member(&name).await?;
+        if present.switches(stack) {
+            self.switch_isolation(&prepared, deploy.wait_limit).await?;
+        } else {
+            for name in present.rivals(stack) {
+                self.destroy_member(&name).await?;
+            }
+            self.submit_all(stack, present, deploy.wait_limit).await?;
         }
-        self.submit_all(stack, present, deploy.wait_limit).await?;
 
         self.show_ports(stack).await;
         if deploy.wait_limit != WaitLimit::None {
             self.supply_spares(stack, images).await?;
         }
         self.tidy_up(stack, deploy.prunes).await
+    }
+
+    /// Removes all services, and deploys them as new ones. So no rollback returns to a version that reaches nothing.
+    async fn switch_isolation(
+        &mut self,
+        prepared: &Prepared,
+        wait_limit: WaitLimit,
+    ) -> CommandResult {
+        let Prepared { stack, present, images } = prepared;
+        let is_isolated = stack.is_isolated;
+        self.output.line(format_args!(
+            "{}; if this is interrupted, run it again with `--isolate={is_isolated}`",
+            switch_line(stack)
+        ));
+        for Member { service, .. } in &present.members {
+            self.remove_service(&service.name).await?;
+        }
+
+        let emptied = self.present(stack).await?;
+        self.record_images(stack, images, &emptied).await?;
+
+        // A service can be scaled only after its deploy.
+        let scales = present.scales(stack);
+        let limit = if scales.is_empty() { wait_limit } else { WaitLimit::Endless };
+        for (name, count) in &scales {
+            self.output.line(format_args!("{name} is scaled to {count} again afterwards"));
+        }
+        self.submit_all(stack, &emptied, limit).await?;
+        for (name, count) in scales {
+            self.change_service(name, ServiceChange::Scale(count), wait_limit).await?;
+        }
+        Ok(())
     }
 
     /// Translates a stack with all that the cluster knows: its secrets, its deployed units and its images.
@@ -146,8 +185,12 @@ impl Session {
         self.read_secrets(&stack, request).await?;
         request.deployed = present.files();
         request.scaled = present.scaled();
+        self.choose_isolation(&stack, &present, request).await?;
         let stack = self.translate(request)?;
 
+        if present.switches(&stack) {
+            self.check_switch(&stack, &present, *prunes).await?;
+        }
         if let Some(name) = present.rivals(&stack).first().filter(|_| !*prunes) {
             return Err(self.refuse(format_args!(
                 "Error deploying: {name} has left the file, and another service takes its data, name, route or port\n\
@@ -197,6 +240,9 @@ impl Session {
     }
 
     fn show_plan(&mut self, stack: &Stack, present: &Present, prunes: bool) {
+        if present.switches(stack) {
+            self.output.line(switch_line(stack));
+        }
         let data = present.data_lines(stack).into_iter().map(|(line, _)| line);
         for line in present.service_lines(stack, prunes).into_iter().chain(data) {
             self.output.line(line);
@@ -514,10 +560,12 @@ impl Session {
 
     async fn destroy_alone(&mut self, stack: &str) -> CommandResult {
         self.remove_errands(stack).await?;
-        let members = self.members_of(stack).await?;
+        let (members, files): (Vec<_>, Vec<_>) =
+            self.members(stack).await?.into_iter().map(|it| (it.service, it.file)).unzip();
         if members.is_empty() {
             return Err(self.refuse(format_args!("The stack {stack} has no services")));
         }
+        self.warn_of_neighbours(stack, &Vec::from_iter(&files), &[]).await?;
 
         for (unit, _) in self.commands_of(&members).await? {
             let removed = self.client.destroy(&unit.name).await;
@@ -530,6 +578,13 @@ impl Session {
         }
         self.remove_unused_secrets(stack).await
     }
+}
+
+fn switch_line(Stack { name, is_isolated, .. }: &Stack) -> String {
+    let state = if *is_isolated { "begins" } else { "ends" };
+    format!(
+        "The isolation of {name} {state}: all its services stop, and start without their earlier versions"
+    )
 }
 
 /// Returns the ports in a value of `Publish=`.

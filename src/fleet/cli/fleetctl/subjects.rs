@@ -42,6 +42,8 @@ pub(super) enum Verb {
     List(Format),
     Logs(JournalOptions),
     Why(JournalOptions),
+    /// Explains a connection to this target.
+    WhyBlocked(String),
     History(Format),
     Exec(Vec<String>, Tty),
     Run(Box<OneOff>),
@@ -49,7 +51,9 @@ pub(super) enum Verb {
     Start(WaitLimit),
     Restart,
     Change(ServiceChange, WaitLimit),
-    Destroy { is_agreed: bool },
+    Destroy {
+        is_agreed: bool,
+    },
 }
 
 /// Meaning of a [`Subject`] in the cluster.
@@ -150,6 +154,9 @@ impl Session {
             }
             (Verb::Why(options), Meant::Unit(_)) => self.why(names, &options).await,
             (Verb::Why(options), meant) => self.why_of_services(&meant.services(), &options).await,
+            (Verb::WhyBlocked(target), Meant::Service(service)) => {
+                self.why_blocked(&service.name, &target).await
+            }
             (Verb::Stop(limit), Meant::Unit(_)) => self.lower(names, JobState::Loaded, limit).await,
             (Verb::Stop(limit), meant) => {
                 self.switch(meant.services(), ServiceChange::Stop, limit).await
@@ -311,7 +318,11 @@ impl Session {
     /// Rolls back the services that the last deploy of a stack has changed.
     async fn undo(&mut self, services: Vec<Service>, limit: WaitLimit) -> CommandResult {
         let mut has_undone = false;
-        for service in of_last_deploy(&services) {
+        // One that has returned by itself may be healthy only once the others have followed.
+        let mut changed: Vec<_> = of_last_deploy(&services).collect();
+        changed.sort_by_key(|service| service.has_returned);
+
+        for service in changed {
             let is_earlier = |number| service.stable.is_some_and(|stable| number < stable);
             let has_earlier =
                 service.versions.iter().any(|it| is_earlier(it.number) && it.failure.is_empty());

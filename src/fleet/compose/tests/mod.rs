@@ -4,6 +4,7 @@ mod editions;
 mod files;
 mod image_volumes;
 mod keys;
+mod networks;
 mod owners;
 mod paths;
 mod traefik;

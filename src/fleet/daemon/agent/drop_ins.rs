@@ -1,7 +1,9 @@
-//! Gives a unit the image of its version, and the check of its data. Neither changes its file, so neither restarts it.
+//! Gives a unit the image of its version, its network and the check of its data. None changes its file or restarts it.
 //!
 //! ```text
 //!  /run/systemd/system/UNIT.d/10-fleet-image.conf   ExecStart= with a digest in place of the tag
+//!  /run/systemd/system/UNIT.d/15-fleet-network.conf the wait for its isolated network
+//!  /run/fleet/bridges/UNIT                          the variable with that network
 //!  /run/systemd/system/UNIT.d/20-fleet-data.conf    the keeper, as the last ExecStartPre=
 //!  /run/fleet/output/UNIT                           answer of a job that prepares a deploy
 //! ```
@@ -17,7 +19,10 @@ use crate::wire::image;
 use base::durable_file::{self, Attributes, WriteError};
 
 const IMAGE: &str = "10-fleet-image.conf";
+const NETWORK: &str = "15-fleet-network.conf";
 const DATA: &str = "20-fleet-data.conf";
+/// Unit that holds the rules of isolated containers.
+const KEEPER: &str = "fleet-isolation.service";
 /// Longest answer of a job, in bytes.
 const OUTPUT_BYTES_MAX: u64 = 4 << 10;
 
@@ -40,7 +45,9 @@ impl DropIns {
         let image = reference.and_then(|reference| image::drop_in(&unit.file, reference));
         let mut has_changed = false;
 
-        for (name, text) in [(IMAGE, image), (DATA, self.data_check(unit))] {
+        for (name, text) in
+            [(IMAGE, image), (NETWORK, self.network(unit)), (DATA, self.data_check(unit))]
+        {
             let path = self.folder(unit.name.as_str()).join(name);
             if std::fs::read_to_string(&path).ok() == text {
                 continue;
@@ -54,6 +61,23 @@ impl DropIns {
         Ok(has_changed)
     }
 
+    /// Returns the start of a command that runs this program. `+` lifts the unit's user and sandbox.
+    fn as_root(&self) -> String {
+        format!("{} fleetd", word(&format!("+@{}", self.program.display())))
+    }
+
+    /// Without their keeper, anybody could remove the rules. So its stop is that of the unit.
+    fn network(&self, unit: &Unit) -> Option<String> {
+        let (fleetd, file) = (self.as_root(), bridge_file(&self.run, "%n"));
+        unit.is_isolated().then(|| {
+            format!(
+                "[Unit]\nPartOf={KEEPER}\nAfter={KEEPER}\n\n\
+                 [Service]\nEnvironmentFile=-{}\nExecStartPre={fleetd} --join-network %n\n",
+                file.display()
+            )
+        })
+    }
+
     fn data_check(&self, unit: &Unit) -> Option<String> {
         let names: Vec<_> = unit.data().collect();
         let is_service = unit.name.as_str().strip_suffix(".service").is_some();
@@ -65,17 +89,19 @@ impl DropIns {
             return None;
         }
 
-        // `+` lifts the unit's user and sandbox.
-        let program = word(&format!("+@{}", self.program.display()));
-        Some(format!("[Service]\nExecStartPre={program} fleetd --check-data {}\n", names.join(" ")))
+        Some(format!(
+            "[Service]\nExecStartPre={} --check-data {}\n",
+            self.as_root(),
+            names.join(" ")
+        ))
     }
 
     /// Removes the files of a unit.
     pub fn remove(&self, unit: &str) -> io::Result<()> {
         let folder = self.folder(unit);
-        [folder.join(IMAGE), folder.join(DATA), self.output_file(unit)]
-            .iter()
-            .try_for_each(|file| remove(file))?;
+        let others = [self.output_file(unit), bridge_file(&self.run, unit)];
+        let own = [IMAGE, NETWORK, DATA].map(|name| folder.join(name));
+        own.iter().chain(&others).try_for_each(|file| remove(file))?;
         // The directory stays if it has drop-ins of others.
         std::fs::remove_dir(folder).ok();
         Ok(())
@@ -93,6 +119,11 @@ impl DropIns {
         }
         String::from_utf8_lossy(&bytes).into_owned()
     }
+}
+
+/// Returns the file below `/run` that tells an isolated unit its bridge.
+pub fn bridge_file(run: &Path, unit: &str) -> PathBuf {
+    run.join("fleet/bridges").join(unit)
 }
 
 fn remove(file: &Path) -> io::Result<()> {

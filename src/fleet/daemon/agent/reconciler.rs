@@ -489,6 +489,12 @@ impl Agent {
                 return;
             }
         };
+        let units =
+            found.iter().map(|(name, file)| Unit::new(name.clone(), Arc::new(file.clone())));
+        if let Err(error) = self.context.networks.adopt(units) {
+            tracing::warn!(why = %chain(&error), "cannot adopt isolated containers; retrying");
+            return;
+        }
         for (name, file) in found {
             let state = to_systemd_name(&name).ok().and_then(|name| states.get(&name));
             let runs = state.is_some_and(|state| {

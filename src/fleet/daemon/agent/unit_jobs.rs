@@ -8,6 +8,7 @@ use crate::daemon::agent::drop_ins::DropIns;
 use crate::daemon::agent::fence::Fences;
 use crate::daemon::agent::secrets::{SecretError, SecretFolder};
 use crate::daemon::agent::unit_folder::UnitFolder;
+use crate::daemon::isolation::networks::Networks;
 use crate::daemon::job::Unit;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::monitor::Monitor;
@@ -31,6 +32,7 @@ pub struct AgentContext {
     pub secrets: SecretFolder,
     pub drop_ins: DropIns,
     pub fences: Arc<Fences>,
+    pub networks: Arc<Networks>,
     pub registry: RegistryClient,
     /// Watches the health of units.
     pub monitor: Arc<Monitor>,
@@ -102,6 +104,7 @@ pub async fn load(
             return Err(failed("enable", &name)(source));
         }
     }
+    context.networks.declare(unit).map_err(unwritten)?;
     context.fences.hold(&name);
     Ok(if in_memory || installs || has_secrets || has_fence || has_drop_ins {
         Reload::Needed
@@ -157,6 +160,8 @@ pub async fn unload(context: &AgentContext, unit: &str) -> Result<(), UnitError>
     context.systemd.reset_failed(&systemd_name).await.map_err(failed("reset", unit))?;
     let Ok(name) = UnitName::parse(unit) else { return Ok(()) };
     context.secrets.remove(unit)?;
+    let released = context.networks.remove(unit);
+    released.map_err(|source| UnitError::Write { unit: unit.to_owned(), source })?;
     // The drop-ins go last: a unit file without them could run unfenced, or unchecked.
     let removed = context.folder.remove(&name).and_then(|()| context.fences.remove(unit));
     let removed = removed.and_then(|()| context.drop_ins.remove(unit));

@@ -205,6 +205,7 @@ impl ApiHandler {
                 api::Machine {
                     reports_data: false,
                     takes_calls: false,
+                    isolates_stacks: false,
                     hostname: String::new(),
                     ..whole
                 }
@@ -330,13 +331,22 @@ impl ApiHandler {
             return Err(bad_request(&why.to_string()));
         }
 
-        let (subject, knows): (_, fn(Features) -> bool) = if options.needs_runs() {
-            ("schedules, one-off commands and a `HealthyWithin=` above an hour", |it| it.runs)
+        if options.needs_runs() {
+            let subject = "schedules, one-off commands and a `HealthyWithin=` above an hour";
+            self.check_machines(subject, |it| it.runs)
         } else if options.has_peers {
-            ("`Peers=`", |it| it.peers)
+            self.check_machines("`Peers=`", |it| it.peers)
         } else {
-            return Ok(());
-        };
+            Ok(())
+        }
+    }
+
+    /// Refuses a `subject` that some machine lacks the feature for.
+    pub(super) fn check_machines(
+        &self,
+        subject: &str,
+        knows: fn(Features) -> bool,
+    ) -> Result<(), ApiResponse> {
         let older = self.view.read(|cluster| {
             cluster.machines().values().find(|it| !knows(it.features)).map(|it| it.id.clone())
         });
@@ -565,6 +575,7 @@ pub(super) fn machine_entity(cluster: &Cluster, machine: &MachineObject) -> api:
         is_worker: machine.features.worker,
         reports_data: cluster.catalog().report(&machine.id).is_some(),
         takes_calls: machine.features.calls,
+        isolates_stacks: machine.features.isolates_stacks && !machine.features.worker,
         hostname: hostname.filter(|name| base::host::is_named(name)).unwrap_or_default(),
     }
 }

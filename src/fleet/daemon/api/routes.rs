@@ -51,7 +51,7 @@ impl Default for Routes {
             .delete(async |call: Call| call.api.unlock(&call.name, &call.request).await);
         let image = any(not_allowed)
             .put(async |call: Call| call.api.pin_image(&call.name, &call.request).await);
-        let check = any(not_allowed).post(async |call: Call| call.api.check(&call.request));
+        let check = any(not_allowed).post(async |call: Call| call.api.check(&call.request).await);
         let only_get = async || bad_request("only GET is supported here");
         let document = async || ApiResponse::json(&discovery::document());
         let resources = Router::new()

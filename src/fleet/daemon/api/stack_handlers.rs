@@ -1,5 +1,6 @@
 //! Handlers of the routes that the deploy of a stack needs: locks, images, and the check of all its services.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::daemon::api::handlers::{
@@ -8,6 +9,7 @@ use crate::daemon::api::handlers::{
 use crate::daemon::api::service_handlers::decode;
 use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
+use crate::daemon::isolation::range;
 use crate::daemon::job::Unit;
 use crate::daemon::services::runs;
 use crate::daemon::services::trial;
@@ -69,7 +71,7 @@ impl ApiHandler {
         Ok(ApiResponse::empty(204))
     }
 
-    pub(super) fn check(&self, request: &ApiRequest) -> HandlerResult {
+    pub(super) async fn check(&self, request: &ApiRequest) -> HandlerResult {
         let Trial { destroyed, kept, deployed, homes } = decode(request)?;
         let mut units = Vec::new();
         for (name, options) in deployed {
@@ -78,6 +80,23 @@ impl ApiHandler {
             let unit = Unit::new(name, Arc::new(file));
             self.check_promises(&unit)?;
             units.push(Arc::new(unit));
+        }
+
+        if let Some(unit) = units.iter().find(|unit| unit.is_isolated()) {
+            // One machine that was rolled back must not hold up the fix of a stack that is isolated already.
+            let is_known = self.view().read(|cluster| {
+                let deployed = cluster.services().all().filter_map(|service| service.latest());
+                let known: BTreeSet<_> = deployed.flat_map(|it| it.networks()).collect();
+                units.iter().flat_map(|it| it.networks()).any(|name| known.contains(name))
+            });
+            if !is_known {
+                self.check_machines("isolated networks", |it| it.networks)?;
+            }
+
+            let keys = self.registry().keys();
+            if let Some(why) = with_retries(|| range::obstacle(&*keys)).await? {
+                return Err(ApiResponse::error(409, &format!("{}: {why}", unit.name)));
+            }
         }
 
         let tried = trial::run(self.view().read(Cluster::clone), &destroyed, &homes, &kept, &units);

@@ -80,6 +80,7 @@ fn grant(cluster: &Cluster, machine: &MachineObject) -> Grant {
             grant.listings.insert(directory::path(&directory::place(&unit, &machine.id)), listing);
         }
         grant.images.extend(unit.images.iter().cloned());
+        grant.networks.extend(unit.networks().map(str::to_owned));
         grant.units.insert(name);
     }
     grant

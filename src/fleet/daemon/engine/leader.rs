@@ -288,7 +288,11 @@ impl Engine {
         let lacks_images = self.grants.is_some()
             && !holder.features.calls
             && has_unit(|unit| !unit.images.is_empty());
+        let lacks_networks = machines.get(&self.machine).is_some_and(|own| own.features.networks)
+            && !holder.features.networks
+            && has_unit(Unit::is_isolated);
         [
+            lacks_networks,
             lacks_services,
             lacks_secrets,
             lacks_stacks,

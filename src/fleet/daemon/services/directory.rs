@@ -119,6 +119,13 @@ impl Directory {
         self.read(|entries| self.names.read().targets(entries))
     }
 
+    /// Returns `true` if an instance is listed at an address.
+    pub fn has_host(&self, host: &str) -> bool {
+        let found =
+            self.read(|all| all.values().flat_map(BTreeMap::values).any(|it| it.host == host));
+        found.unwrap_or(false)
+    }
+
     pub fn get(&self, (service, instance): &Place) -> Option<Entry> {
         self.read(|all| all.get(service)?.get(instance).cloned()).flatten()
     }

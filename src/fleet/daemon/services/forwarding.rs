@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
 /// First half of the addresses. RFC 2544 keeps them off the internet.
-pub(super) const NETWORK: [u8; 2] = [198, 18];
+pub const NETWORK: [u8; 2] = [198, 18];
 
 /// Match for a SYN that is repeated after 6 to 20 s without an answer, as by the listed instance of a lost machine.
 /// The kernel tracks such a connection for 120 s from its first packet, and counts no repetitions.
@@ -15,8 +15,8 @@ const IS_UNANSWERED: &str =
 /// Script that lets a container reach itself by its steady address. With `br_netfilter`, the bridge itself would
 /// return the packet to the container's port, which it does only in hairpin mode.
 pub const HAIRPIN: &str = r#"grep -qsx 1 /proc/sys/net/bridge/bridge-nf-call-iptables || exit 0
-ip -brief link show master docker0 2> /dev/null |
-    while IFS='@ ' read -r port _; do echo "link set dev $port type bridge_slave hairpin on"; done |
+ip -oneline link show type bridge_slave | grep -E ' master (docker0|fl-[0-9]+) ' |
+    while IFS=':@ ' read -r _ port _; do echo "link set dev $port type bridge_slave hairpin on"; done |
     ip -force -batch -
 "#;
 

@@ -22,6 +22,10 @@ pub enum Refusal {
     Suspended,
     #[error("a service cannot become a job, nor a job a service; destroy it first")]
     OtherKind,
+    #[error(
+        "its stack is isolated, and this version is not; update your `corebox`, or use `corebox deploy --isolate=false`"
+    )]
+    EndsIsolation,
     #[error("two versions would write to the data `{0}`, so it cannot be deployed blue-green")]
     DataBlueGreen(String),
     #[error(

@@ -10,7 +10,9 @@ use crate::daemon::services::Service;
 pub use crate::daemon::services::refusal::Refusal;
 use crate::daemon::services::rollout::group;
 use crate::daemon::services::survey::{self, Member};
+use crate::wire::isolation::docker_network;
 use crate::wire::service::INSTANCES_MAX;
+use crate::wire::service::STACK_KEY;
 use crate::wire::service_api::{Condition, ServiceChange};
 use crate::wire::service_record::{Hold, ServiceRecord};
 use crate::wire::{JobState, ServiceOptions};
@@ -66,6 +68,13 @@ pub fn deploy(
     let is_job = unit.is(|options| options.is_job);
     if record.stable.is_some() && is_job != service.is_some_and(Service::is_job) {
         return Err(Refusal::OtherKind);
+    }
+    let joins_all = !unit.is_isolated() && docker_network(&unit.file).is_none();
+    if joins_all
+        && stable
+            .is_some_and(|it| it.is_isolated() && it.file.values("Unit", STACK_KEY).count() > 0)
+    {
+        return Err(Refusal::EndsIsolation);
     }
     check_hold(unit, stable, hold, &record)?;
     let is_same = stable.is_some_and(|stable| stable.essence == unit.essence);

@@ -41,6 +41,7 @@ mod fences;
 mod histories;
 mod mixed;
 mod moves;
+mod networks;
 mod runs;
 mod secrets;
 mod services;

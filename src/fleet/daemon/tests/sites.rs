@@ -8,6 +8,7 @@ use super::*;
 use crate::daemon::data::disks::MemoryDisks;
 use crate::daemon::data::folder::DataFolder;
 use crate::daemon::data::keeper;
+use crate::daemon::isolation;
 use crate::wire::copies::Mark;
 use crate::wire::lock::{self, Lock};
 use crate::wire::{ServiceOptions, image};
@@ -28,6 +29,8 @@ pub(super) struct Disk {
 pub(super) struct Site {
     pub(super) id: String,
     pub(super) node: Option<Node>,
+    /// `false` for a system that is too old for isolated networks.
+    pub(super) can_isolate: bool,
     disks: MemoryDisks,
     files: Mutex<BTreeMap<String, Files>>,
     /// Units that have passed the check of their data, by the number of starts that they had then.
@@ -92,6 +95,7 @@ impl Sites {
         let site = |number| Site {
             id: format!("m{number}"),
             node: None,
+            can_isolate: true,
             disks: MemoryDisks::default(),
             files: Mutex::default(),
             admitted: Mutex::default(),
@@ -116,6 +120,9 @@ impl Sites {
             let folder = DataFolder::below(run);
             folder.create().unwrap();
             site.survey(&folder);
+            if site.can_isolate {
+                std::fs::write(isolation::keeper::socket(run), "").unwrap();
+            }
         });
         site.node = Some(node);
     }

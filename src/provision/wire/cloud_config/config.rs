@@ -42,6 +42,8 @@ pub struct CoreOs {
     pub firewall: Option<Vec<Opening>>,
     /// `cluster.data-backups`.
     pub data_backups: bool,
+    /// `cluster.isolate-stacks`.
+    pub isolates_stacks: bool,
     /// `false` turns off the Docker of the image.
     pub docker: Option<bool>,
     /// System extensions to fetch and merge.
@@ -287,6 +289,7 @@ impl CloudConfig {
         }
         coreos.firewall = other.firewall.or(coreos.firewall.take());
         coreos.data_backups |= other.data_backups;
+        coreos.isolates_stacks |= other.isolates_stacks;
         coreos.docker = other.docker.or(coreos.docker);
         for (settings, others) in [
             (&mut coreos.etcd, other.etcd),
@@ -358,6 +361,7 @@ fn coreos(node: &Node, findings: &mut Vec<Finding>) -> CoreOs {
         own_address: None,
         firewall: None,
         data_backups: node.get("cluster").is_some_and(|cluster| is_set(cluster, "data_backups")),
+        isolates_stacks: node.get("cluster").is_some_and(|it| is_set(it, "isolate_stacks")),
         docker: scalar::as_bool(&docker).filter(|_| !docker.is_empty()),
         extensions: extensions(elements(node, "extensions"), findings),
         etcd: of("etcd", schema::ETCD, "ETCD_"),

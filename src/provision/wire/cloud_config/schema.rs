@@ -127,6 +127,7 @@ pub const CLUSTER: &[Field] = &[
     Field::new("members", Type::Texts),
     Field::new("discovery", Type::Text),
     Field::new("data_backups", Type::Flag),
+    Field::new("isolate_stacks", Type::Flag),
 ];
 
 /// `coreos.firewall`. [`crate::wire::trust`] checks the values.

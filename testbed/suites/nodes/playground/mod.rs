@@ -266,8 +266,7 @@ impl Visitor<'_> {
         };
         let node = nodes("web.").find(|node| nodes("db.").all(|other| other != *node)).unwrap();
         let id = self.on_node(node, "touch mark; sync; cat /etc/machine-id");
-        // Only a container on flannel reaches the database on another machine.
-        let database = "docker run --rm 10.99.0.1:5000/postgres pg_isready -t 20 -h db.guestbook.service.cluster";
+        let on_flannel = "docker run --rm coreos/example cat /etc/hosts | grep ^10.244";
 
         self.computer.root(&format!("cargo xtask down {node}"));
         self.computer.refuses(&format!("cargo xtask down {node}"), "is off already");
@@ -276,12 +275,12 @@ impl Visitor<'_> {
         self.until("fleetctl list-machines --no-legend | wc -l | grep -x 2; fleetctl list-services | grep 2/2");
 
         self.computer.root(&format!("cargo xtask up {node}"));
-        self.until(&format!("fleetctl ssh --machine {} 'ls mark && {database}'", id.trim()));
+        self.until(&format!("fleetctl ssh --machine {} 'ls mark && {on_flannel}'", id.trim()));
 
         self.computer.root(&format!("cargo xtask up {node} --reinstall"));
         let new_id = self.on_node(node, "[ ! -e mark ] && cat /etc/machine-id");
         assert_ne!(new_id, id);
-        self.until(&format!("fleetctl ssh --machine {} {database}", new_id.trim()));
+        self.until(&format!("fleetctl ssh --machine {} {on_flannel}", new_id.trim()));
         self.until("corebox status | grep '3 of 3 members'");
         assert!(self.page().contains("the-record"));
     }

@@ -46,6 +46,10 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::CondaForge])?;
         peers::s3()?;
     }
+    if selected.contains("docker_compose") {
+        packages::ensure(&[Need::CondaForge])?;
+        peers::compose()?;
+    }
     if selected.contains("page_fits") || selected.contains("soak_browser") {
         packages::ensure(&[Need::Browser])?;
     }

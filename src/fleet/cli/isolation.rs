@@ -1,0 +1,106 @@
+//! The two commands of root for isolated containers ([`crate::daemon::isolation`]): `fleetd --keep-rules` and
+//! `fleetd --join-network`.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Arg, ArgAction, ArgMatches};
+use tokio::time::{Instant, sleep};
+
+use crate::daemon::agent::drop_ins::bridge_file;
+use crate::daemon::isolation::bridge::{self, BridgeError};
+use crate::daemon::isolation::keeper::{self, Keeper};
+use crate::daemon::isolation::policy::{Claim, Policy};
+use crate::wire::isolation::VARIABLE;
+use base::cli::output::Output;
+use base::cli::{daemon, runtime};
+use base::durable_file::{self, Attributes, WriteError};
+use base::exit::{Exit, chain};
+use base::host::Linux;
+use base::http::client::HttpClient;
+use base::net::{Net as _, TokioNet};
+
+const RUN: &str = "/run";
+/// Time in which a claim is usually written. A longer wait is explained, and looks less often.
+const USUAL_WAIT: Duration = Duration::from_secs(2);
+const SHORT_INTERVAL: Duration = Duration::from_millis(5);
+const LONG_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, thiserror::Error)]
+enum JoinError {
+    #[error("cannot read the addresses of isolated containers")]
+    Policy(#[source] io::Error),
+    #[error("cannot load the rules of isolated containers")]
+    Rules(#[source] io::Error),
+    #[error(transparent)]
+    Bridge(#[from] BridgeError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+pub(super) fn arguments() -> [Arg; 2] {
+    let hidden = |name| Arg::new(name).long(name).hide(true);
+    [hidden("keep-rules").action(ArgAction::SetTrue), hidden("join-network")]
+}
+
+/// Runs one of the commands. Returns `None` if there is none.
+pub(super) fn run(matches: &ArgMatches) -> Option<Exit> {
+    if matches.get_flag("keep-rules") {
+        daemon::start_logging("info");
+        let error = runtime::on_this_thread(keep());
+        tracing::error!(%error, "no requests for the rules of isolated containers");
+        return Some(Exit::Failure);
+    }
+
+    let unit = matches.get_one::<String>("join-network")?;
+    let Err(error) = runtime::on_this_thread(join(unit)) else { return Some(Exit::Ok) };
+    Output::of_process().complain(format_args!("Not starting: {}", chain(&error)));
+    Some(Exit::Failure)
+}
+
+async fn keep() -> io::Error {
+    let net = TokioNet::with_inherited(daemon::inherited_sockets());
+    match net.inherited().map(|mut all| all.pop()) {
+        Ok(Some(incoming)) => Keeper::new(&Linux::default(), Path::new(RUN)).serve(incoming).await,
+        Ok(None) => io::Error::other("only `fleet-isolation.socket` can start this"),
+        Err(error) => error,
+    }
+}
+
+/// Prepares the start of a unit's container, and tells the unit its bridge.
+async fn join(unit: &str) -> Result<(), JoinError> {
+    let (run, net) = (Path::new(RUN), Arc::new(TokioNet::default()));
+    let (claim, mtu) = wait_for_claim(run, unit).await.map_err(JoinError::Policy)?;
+
+    let http = HttpClient::new(net.clone());
+    let (bridge, rules) = tokio::join!(
+        biased;
+        bridge::provide(&http, &claim, mtu),
+        keeper::ask(&*net, run, Some(claim.address)),
+    );
+    rules.map_err(JoinError::Rules)?;
+    bridge?;
+
+    let text = format!("{VARIABLE}={}\n", claim.bridge());
+    Ok(durable_file::replace(&bridge_file(run, unit), text.as_bytes(), Attributes::default())?)
+}
+
+/// Returns the claim and the MTU. The unit's timeout or its stop ends the wait.
+async fn wait_for_claim(run: &Path, unit: &str) -> io::Result<(Claim, u32)> {
+    let (began, mut told) = (Instant::now(), String::new());
+    loop {
+        let Policy { mut claims, ranges, obstacle, .. } = Policy::read(run)?;
+        if let Some((claim, ranges)) = claims.remove(unit).zip(ranges) {
+            return Ok((claim, ranges.mtu));
+        }
+
+        let is_late = began.elapsed() > USUAL_WAIT;
+        if is_late && obstacle != told && !obstacle.is_empty() {
+            Output::of_process().complain(format_args!("Waiting: {obstacle}"));
+            told = obstacle;
+        }
+        sleep(if is_late { LONG_INTERVAL } else { SHORT_INTERVAL }).await;
+    }
+}
