@@ -4,6 +4,7 @@
 
 mod clients;
 mod faults;
+mod intruder;
 mod membership;
 mod transfers;
 mod usage;
@@ -86,7 +87,7 @@ fn live(
 }
 
 fn check(world: &World, clients: &Clients) -> Result<(), LabError> {
-    clients.check().and_then(|()| membership::check(world))
+    clients.check().and_then(|()| membership::check(world)).and_then(|()| intruder::check(world))
 }
 
 /// Does planned work alone. It must succeed, and so must each request.

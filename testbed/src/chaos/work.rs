@@ -18,6 +18,8 @@ const INSTANCES_MAX: u64 = 5;
 pub(super) enum Work {
     /// A new version of this service.
     Deploy(&'static str),
+    /// New containers for the isolated stacks, which get each other's addresses.
+    Shuffle,
     /// A canary, and the way back.
     RollBack,
     Scale(u64),
@@ -101,11 +103,12 @@ impl Mishap {
 impl Work {
     /// Work with which each run begins. It gives the cluster the most machines and instances that can be drawn, and has
     /// the work on the store, which is seldom drawn. The first member is reinstalled before and after a rotation.
-    pub(super) const OPENING: [Self; 8] = [
+    pub(super) const OPENING: [Self; 9] = [
         Self::Guest,
         Self::Scale(INSTANCES_MAX),
         Self::FiveMembers,
         Self::Reinstall(0),
+        Self::Shuffle,
         Self::Recover,
         Self::Restore,
         Self::Rotate,
@@ -124,7 +127,10 @@ impl Work {
         let reinstall = Self::Reinstall(pick(random, &MEMBERS.collect::<Vec<_>>()));
         let of_store = pick(random, &[Self::FiveMembers, Self::Recover, Self::Restore, reinstall]);
         let command = Self::command(random);
-        pick(random, &[command, drain, Self::Guest, Self::Rotate, of_store, of_store])
+        pick(
+            random,
+            &[command, drain, Self::Shuffle, Self::Guest, Self::Rotate, of_store, of_store],
+        )
     }
 
     pub(super) fn mishap(random: &Random) -> Self {
@@ -145,6 +151,11 @@ impl Work {
         };
         match self {
             Self::Deploy(name) => deploy(name),
+            Self::Shuffle => {
+                "for stack in private intruder; do fleetctl destroy $stack.yaml || true; done
+                for stack in $(shuf -e private intruder); do fleetctl deploy $stack.yaml; done"
+                    .to_owned()
+            }
             // The operator does not leave a canary behind, whatever has become of the first command.
             Self::RollBack => format!(
                 "{} --canary 1 || status=$?; until fleetctl rollback shop || ! fleetctl history shop | grep -q waits; \
@@ -190,6 +201,7 @@ impl Work {
                 world.install(place).and_then(|()| world.configure_outdated())
             }
             Self::Deploy(_)
+            | Self::Shuffle
             | Self::RollBack
             | Self::Scale(_)
             | Self::Drain(_)

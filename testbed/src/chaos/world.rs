@@ -102,7 +102,8 @@ impl World {
         self.operator().run(&format!(
             "cp '{units}'/* .; sed -i s/MARK/{}/ fenced@.service
             mkdir postgres; tar -C postgres -xf '{}'; touch postgres/dev/null
-            for unit in db shop fenced; do fleetctl deploy $unit@.service; done",
+            for unit in db shop fenced; do fleetctl deploy $unit@.service; done
+            fleetctl deploy private.yaml; fleetctl deploy intruder.yaml",
             std::process::id(),
             postgres.display()
         ))?;
