@@ -11,6 +11,7 @@ mod figures;
 mod flannel;
 mod fleet;
 mod ignition;
+mod isolation;
 mod kubernetes;
 mod leaders;
 mod omahad;
@@ -49,6 +50,8 @@ enum Benchmark {
     Data(data::Options),
     /// Many files and a large download by Ignition, and a first boot
     Ignition,
+    /// Speed of the network and time of a start, with and without the isolation of a stack
+    Isolation,
     /// Starts, pulls and memory of rkt, compared with podman
     Rkt,
     /// Speed and memory of the store, compared with etcd
@@ -94,6 +97,7 @@ fn run(benchmark: &Benchmark) -> Result<(), LabError> {
         Benchmark::Daily => daily::run(),
         Benchmark::Data(options) => data::run(options),
         Benchmark::Ignition => ignition::run(),
+        Benchmark::Isolation => isolation::run(),
         Benchmark::Rkt => rkt::run(),
         Benchmark::Etcd(options) => etcd::run(options),
         Benchmark::Faults(options) => faults::run(options),

@@ -179,6 +179,7 @@ failure says with which words here it is told again.",
   cargo xtask bench boot [--times N]   the image's build and size, from power to a cluster, memory
   cargo xtask bench cloudinit          time and memory that a cloud-config takes of a boot
   cargo xtask bench confd [OPTIONS]    time from a key to its file; templates over 10,000 keys
+  cargo xtask bench isolation          packets and starts of a stack, with and without isolation
   cargo xtask bench daily              bytes and time of a deploy; the delay of a log line
   cargo xtask bench data [OPTIONS]     backups, restores and moves, beside cp and restic; Patroni
   cargo xtask bench etcd [OPTIONS]     speed and size of the store, beside those of two etcds
