@@ -133,7 +133,12 @@ impl World {
         let number = self.numbers.lock().get(place).copied().unwrap_or(7);
         let config = match self.first_configs.get(place) {
             Some(first) => first.clone(),
-            None => self.operator().config("worker")? + "  fleet: {metadata: docker=true}\n",
+            // The database's clients do not know the guest, which is retired again.
+            None => format!(
+                "{}  fleet: {{metadata: 'docker=true,stays={}'}}\n",
+                self.operator().config("worker")?,
+                place != GUEST
+            ),
         };
         let host = self.boot(number, &config, !is_member)?;
         match self.hosts.get_mut(place) {
