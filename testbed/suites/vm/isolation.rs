@@ -1,6 +1,8 @@
-//! Isolated stacks with the image's own kernel, which has WireGuard.
+//! Isolated stacks with the image's own kernel, which has WireGuard and runs pods.
 
 use testbed::cluster::{Cluster, Kind};
+use testbed::kubernetes::{self, Extension};
+use testbed::net::Net;
 use testbed::operator::Operator;
 use testbed::process::Lifetime;
 use testbed::progress::Steps;
@@ -50,5 +52,49 @@ fn soak_isolation_holds_on_machines_over_wireguard() {
     steps.step("also after a flush of all rules, and a restart of flanneld and Docker", || {
         pair.root(2, "nft flush ruleset; nft list table inet fleet-isolation; systemctl restart flanneld docker fleet-names");
         pair.check();
+    });
+}
+
+#[test]
+fn soak_kubernetes_is_closed_to_an_isolated_stack() {
+    let (steps, mut cluster) =
+        (Steps::default(), Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap());
+    kubernetes::prepare(&mut cluster).unwrap();
+    let extension = Extension::built(kubernetes::VERSION).unwrap();
+    extension.publish(&cluster).unwrap();
+    let _server = kubernetes::serve(&cluster).unwrap();
+
+    let pod = steps.step("a machine runs a pod", || {
+        let config = extension.config(&cluster.discovery_url(1).unwrap(), kubernetes::PATIENT);
+        let docker = format!(
+            "  - {{path: /etc/docker/daemon.json, content: '{}'}}\n",
+            registry::daemon_json()
+        );
+        kubernetes::add_machine(&mut cluster, 1, &(inputs::with_long_timeouts(&config) + &docker))
+            .unwrap();
+        let ssh = cluster.machine(1).ssh();
+        ssh.ready(SLOW).unwrap();
+        let pods =
+            kubernetes::are_ready(ssh, "/api/v1/namespaces/kube-system/pods", 1, SLOW).unwrap();
+        pods[0]["status"]["podIP"].as_str().unwrap().to_owned()
+    });
+
+    let operator = Operator::of(&cluster).unwrap();
+    let pair =
+        Pair { machines: [cluster.machine(1).ssh(); 2], operator: &operator, silence_seconds: 20 };
+    steps.step("a stack is deployed beside it", || {
+        let file = "{name: s, services: {a: {image: coreos/example, x-service: {HealthyAfter: 0, HealthTimeout: 1m}}}}";
+        pair.root(1, &format!("echo '{file}' > c.yaml; fleetctl deploy --isolate c.yaml"));
+    });
+    steps.step("it reaches itself and the LAN, but no pod and no Service", || {
+        let open = ["a.s.service.cluster:80".to_owned(), registry::public()];
+        let closed = [
+            format!("{pod}:53"),
+            "10.96.0.10:53".into(),
+            "10.96.0.1:443".into(),
+            format!("{}:6443", Net::address(1)),
+        ];
+        pair.reaches_only((1, "machine"), &closed, &closed.clone().into());
+        pair.reaches_only((1, "a.s-1"), &[&open[..], &closed].concat(), &open.into());
     });
 }
