@@ -14,7 +14,6 @@ const DEFAULT: &str = "default";
 /// Options of Docker's bridge that restrict its containers when they are off.
 const RESTRICTIONS: [&str; 2] =
     ["com.docker.network.bridge.enable_icc", "com.docker.network.bridge.enable_ip_masquerade"];
-
 /// Its option for the default address of published ports.
 const BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
 
@@ -79,19 +78,7 @@ pub(super) fn join(
         }
     }
     if !context.is_isolated {
-        for (key, network) in
-            keys.keys().filter_map(|key| Some((key, definition(context.root, key)?)))
-        {
-            let known =
-                context.request.networks.as_ref().zip(network.outer_name(key).ok().flatten());
-            if known.and_then(|(all, name)| all.get(name)).is_some() {
-                notes.warn(
-                    network.note(
-                        "its other containers are isolated, so this stack does not reach them",
-                    ),
-                );
-            }
-        }
+        notes.warnings.extend(keys.keys().filter_map(|key| unreached(context, key)));
         return Ok(());
     }
 
@@ -101,6 +88,13 @@ pub(super) fn join(
         return Ok(());
     }
     keys.iter().try_for_each(|(key, place)| add(draft, context, (key, place), notes))
+}
+
+/// Returns the warning for a stack that is not isolated, and names a network of those that are.
+fn unreached(context: &Context<'_>, key: &str) -> Option<Note> {
+    let network = definition(context.root, key)?;
+    context.request.networks.as_ref()?.get(network.outer_name(key).ok()??)?;
+    Some(network.note("its other containers are isolated, so this stack does not reach them"))
 }
 
 fn add(

@@ -24,13 +24,8 @@ fn networks_in(file: &UnitFile) -> impl Iterator<Item = (&str, Joined)> {
     let names = |section, key| file.values(section, key).flat_map(str::split_whitespace);
     names(SECTION, "Networks").map(move |name| {
         let has = |section, key| names(section, key).any(|own| own == name);
-        (
-            name,
-            Joined {
-                is_internal: has(SECTION, "Internal"),
-                is_external: has("Unit", EXTERNAL_KEY),
-            },
-        )
+        let (is_internal, is_external) = (has(SECTION, "Internal"), has("Unit", EXTERNAL_KEY));
+        (name, Joined { is_internal, is_external })
     })
 }
 
@@ -49,6 +44,26 @@ impl Present {
     /// other, so no instance can replace another one.
     pub(super) fn switches(&self, stack: &Stack) -> bool {
         self.modes().any(|(_, is_isolated)| is_isolated != stack.is_isolated)
+    }
+
+    /// Returns the reason why a switch would not bring a service back as it is, with a hint.
+    fn obstacle(
+        &self,
+        service: &Service,
+        stack: &Stack,
+        prunes: bool,
+    ) -> Option<(String, &'static str)> {
+        let Service { name, wanted, is_stopped, is_job, .. } = service;
+        let Some(new) = stack.services.iter().find(|it| it.unit.as_str() == name) else {
+            let hint =
+                "deploy the whole file with all its profiles; `--prune` destroys what has left it";
+            let stays = !prunes || stack.inactive.contains(short_name(name));
+            return stays.then(|| (format!("{name} is not deployed with it"), hint));
+        };
+
+        let is_scaled_down = *wanted == 0 && !is_stopped && !is_job && new.unit.is_template();
+        (is_scaled_down && !self.is_off(new))
+            .then(|| (format!("{name} is scaled to 0"), "scale it up, or give it `replicas: 0`"))
     }
 
     /// Returns the services that `scale` has changed, with their numbers, unless the file changes those too.
@@ -121,31 +136,8 @@ impl Session {
             (format!("{} still runs", unit.name), "wait for its end, or destroy it")
         });
 
-        let obstacle = |Member {
-                            service: Service { name, wanted, is_stopped, is_job, .. },
-                            ..
-                        }: &Member| {
-            match stack.services.iter().find(|it| it.unit.as_str() == name) {
-                None if !prunes || stack.inactive.contains(short_name(name)) => Some((
-                    format!("{name} is not deployed with it"),
-                    "deploy the whole file with all its profiles; `--prune` destroys what has left it",
-                )),
-                Some(new)
-                    if *wanted == 0
-                        && !is_stopped
-                        && !is_job
-                        && new.unit.is_template()
-                        && !present.is_off(new) =>
-                {
-                    Some((
-                        format!("{name} is scaled to 0"),
-                        "scale it up, or give it `replicas: 0`",
-                    ))
-                }
-                Some(_) | None => None,
-            }
-        };
-        match present.members.iter().find_map(obstacle).or(command) {
+        let obstacle = |service| present.obstacle(service, stack, prunes);
+        match services.iter().find_map(obstacle).or(command) {
             Some((why, hint)) => Err(self.refuse(format_args!(
                 "Error deploying: a change of the isolation concerns all services, and {why}\nhint: {hint}"
             ))),
