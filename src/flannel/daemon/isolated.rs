@@ -59,7 +59,7 @@ impl IsolatedRange {
         Some(Entry::Route { to: self.part(to)?.into(), device, via, onlink })
     }
 
-    /// Returns the text of the [`file`]. A node without a part has the whole range as its subnet.
+    /// Returns the text of the [`file()`]. A node without a part has the whole range as its subnet.
     pub(super) fn describe(
         self,
         own: &SubnetEnv,

@@ -59,7 +59,9 @@ impl Site {
         assert_eq!(leased_addresses(&runs[0]), Some([Net::address(2)].into()));
 
         let mut site = Self { nodes, runs, policies, host: Linux::default() };
-        CONTAINERS.into_iter().for_each(|(name, node, networks)| site.add(name, node, networks));
+        for (name, node, networks) in CONTAINERS {
+            site.add(name, node, networks);
+        }
         for node in [1, 2] {
             let tunnel = address_in(site.nodes.address(node).parse().unwrap(), 0);
             let ports = BTreeSet::from_iter((node == 2).then_some(PUBLISHED));
@@ -166,11 +168,8 @@ impl Site {
                     {
                         let limit = if wanted { SOON } else { SILENCE };
                         threads.spawn(move || {
-                            assert_eq!(
-                                self.connects(from, address(to), limit),
-                                wanted,
-                                "{from} to {to}"
-                            )
+                            let connects = self.connects(from, address(to), limit);
+                            assert_eq!(connects, wanted, "{from} to {to}");
                         });
                     }
                 }

@@ -91,7 +91,7 @@ fn containers_reach_only_their_networks_whatever_fails() {
         assert!(said.as_ref().unwrap().contains("timed out"), "{said:?}");
     });
     steps.step("the next container at an address has no right of the last one", || {
-        address_is_used_again(&hosting)
+        address_is_used_again(&hosting);
     });
     steps.step("the rules outlast their keeper, a flush and a restart of Docker", || {
         let before = pair.root(2, "docker ps -q");
@@ -179,7 +179,7 @@ fn connections(pair: Pair<'_>, all: &[Placed]) -> BTreeSet<String> {
         let found = pair.reached(
             *number,
             container,
-            &Vec::from_iter(targets.iter().map(|it| it.0.clone())),
+            &targets.iter().map(|it| it.0.clone()).collect::<Vec<_>>(),
         );
         let reached = targets.into_iter().filter(|(target, _)| found.contains(target));
         reached.map(|(_, other)| format!("{key}.{stack} reaches {other}")).collect::<Vec<_>>()
@@ -218,12 +218,12 @@ fn soak_isolation_connects_the_pairs_that_docker_compose_does() {
             let first = services()
                 .take(3)
                 .map(|((stack, _), key)| (stack, key, 1, format!("{stack}-{key}-1")));
-            let names = connections(pair, &Vec::from_iter(first));
+            let names = connections(pair, &first.collect::<Vec<_>>());
 
             ssh.run_within("sudo ./compose -f two.yaml up -d", BOOT).unwrap();
             let all =
                 services().map(|((stack, _), key)| (stack, key, 1, format!("{stack}-{key}-1")));
-            let mut found = connections(pair, &Vec::from_iter(all));
+            let mut found = connections(pair, &all.collect::<Vec<_>>());
             ssh.run_within(
                 "sudo ./compose -f two.yaml down; sudo ./compose -f one.yaml down",
                 BOOT,
@@ -234,12 +234,14 @@ fn soak_isolation_connects_the_pairs_that_docker_compose_does() {
         });
 
         steps.step("the cluster, on two", || {
-            files.iter().for_each(|file| deploy(&hosting, file));
+            for file in &files {
+                deploy(&hosting, file);
+            }
             let placed = services().map(|((stack, file), key)| {
                 let is_first = file["services"][key]["deploy"] == service_on(1)["deploy"];
                 (stack, key, if is_first { 1 } else { 2 }, format!("{key}.{stack}-1"))
             });
-            assert_eq!(connections(pair, &Vec::from_iter(placed)), expected, "{files:?}");
+            assert_eq!(connections(pair, &placed.collect::<Vec<_>>()), expected, "{files:?}");
             say(&format!("  {} of 51 connect", expected.len()));
             hosting.run("corebox destroy two; corebox destroy one").unwrap();
         });

@@ -1,4 +1,4 @@
-//! Isolated stacks with the image's own kernel, which has WireGuard and runs pods.
+//! Isolated stacks with the image's own kernel, which has `wireguard` and runs pods.
 
 use testbed::cluster::{Cluster, Kind};
 use testbed::kubernetes::{self, Extension};
