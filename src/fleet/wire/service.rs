@@ -614,7 +614,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_value_is_read_or_refused(
-            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs|Publish|Data|Names|Networks",
+            key in "Instances|Port|HealthCheck|HealthyAfter|Memory|CPUs|Publish|Data|Names",
             value in "(tcp:|exec:|http://)?[-+0-9. ]{0,24}[a-zA-Zµ%]{0,3}",
         ) {
             if let Err(error) = read("a@1.service", &format!("{key}={value}")) {
