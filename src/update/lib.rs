@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   omahad ─Omaha, payload─▶ engine ─D-Bus─▶ locksmith ─▶ the lock, fleet's drain, a reboot
-//!                              └─▶ the other slot
+//!     └─▶ a feed on any server ─┘ └─▶ the other slot
 //!   installer: writes the image to a new disk
-//!   wire: payloads, Omaha, the lock, rollouts, reboot windows
+//!   wire: payloads, Omaha, feeds, the lock, rollouts, reboot windows
 //! ```
 //!
 //! **Not here:** building images (`os-image`), and booting a slot (`init`).

@@ -12,6 +12,8 @@ use crate::wire::trust::Rotation;
 /// Most problems, failures and keys in a report. A worker's report has at most 16 KiB.
 pub const PROBLEMS_MAX: usize = 10;
 pub const KEYS_MAX: usize = 40;
+/// Most changed packages in the report of a machine with the secret.
+pub const CHANGES_MAX: usize = 100;
 /// Longest sentence, in characters.
 const TEXT_CHARS_MAX: usize = 300;
 
@@ -57,6 +59,71 @@ pub struct MachineState {
     /// Ports on which its programs listen, beyond loopback and the system's own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listening: Vec<Opening>,
+    /// `None` if its update engine does not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub update: Option<UpdateState>,
+}
+
+/// Facts that only the machine itself can see.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Observed {
+    pub problems: Vec<OwnProblem>,
+    pub update: Option<UpdateState>,
+}
+
+/// Version of a machine, and its way to the next one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateState {
+    pub version: String,
+    /// Last day on which Debian had no newer packages for it.
+    pub packages_date: String,
+    /// URL of its feed or update server, without secrets; empty for none.
+    pub server: String,
+    pub phase: UpdatePhase,
+    /// Reason for its phase: the failure, or what the reboot waits for.
+    pub reason: String,
+    /// Number of the last start that it has followed.
+    pub start: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offer: Option<UpdateOffer>,
+}
+
+/// Step of a machine's update.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UpdatePhase {
+    NoServer,
+    Checking,
+    UpToDate,
+    Paused,
+    Installing,
+    AwaitsReboot,
+    Failed,
+    /// It has not asked since its boot.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// Version that a machine is offered.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateOffer {
+    pub version: String,
+    /// Version to which `changes` refer; empty if they are unknown. Only a feed has them, and no worker reports them.
+    pub since: String,
+    pub changes: Vec<PackageChange>,
+    /// Number of further changes that the report has no room for.
+    pub changes_left_out: usize,
+}
+
+/// Versions of a package before and after an update. One is empty if the package is added or removed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackageChange {
+    pub package: String,
+    pub from: String,
+    pub to: String,
 }
 
 /// Ssh key of a user who can become root.

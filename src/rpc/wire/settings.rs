@@ -36,6 +36,12 @@ pub const DATA_BACKUPS: Key<bool> = Key::new("data-backups");
 pub const ISOLATE_STACKS: Key<bool> = Key::new("isolate-stacks");
 /// URL of the update server; empty for none.
 pub const UPDATE_SERVER: Key<String> = Key::new("update-server");
+/// `true` while no machine installs an update by itself.
+pub const UPDATES_PAUSED: Key<bool> = Key::new("updates-paused");
+/// Number that grows whenever all machines are to ask for an update at once.
+pub const UPDATE_START: Key<u64> = Key::new("update-start");
+/// Version for which machines reboot outside of their window too.
+pub const URGENT_VERSION: Key<String> = Key::new("urgent-version");
 pub const REBOOT_WINDOW: Key<RebootWindow> = Key::new("reboot-window");
 /// Address of the account for ACME; empty to turn it off.
 pub const ACME: Key<String> = Key::new("acme");
@@ -59,8 +65,16 @@ pub const ENDED: Key<bool> = Key::new("ended/");
 pub const RETIRED: Key<bool> = Key::new("retired/");
 
 /// Entries that have an effect on each machine, and on those with the secret.
-const OF_ALL: [&str; 5] =
-    [SSH_KEYS.name, UPDATE_SERVER.name, REBOOT_WINDOW.name, REGISTRY_MIRROR.name, FIREWALL.name];
+const OF_ALL: [&str; 8] = [
+    SSH_KEYS.name,
+    UPDATE_SERVER.name,
+    UPDATES_PAUSED.name,
+    UPDATE_START.name,
+    URGENT_VERSION.name,
+    REBOOT_WINDOW.name,
+    REGISTRY_MIRROR.name,
+    FIREWALL.name,
+];
 const OF_HOLDERS: [&str; 6] =
     [MEMBERS.name, BACKUP.name, BACKUP_KEEP.name, ACME.name, NOTIFY.name, HEARTBEAT.name];
 

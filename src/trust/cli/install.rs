@@ -21,7 +21,7 @@ pub(super) fn commands() -> [Command; 2] {
         Arg::new("servers").value_name("[USER@]HOST").required(true).action(ArgAction::Append);
     let install = verb(NAMES[0], "Erase servers that run Debian, Ubuntu or a rescue system, and make them machines of the cluster").args([
         servers.help("Server, as `ssh` takes it; another user than root needs `sudo` without a password"),
-        option("release", "DIR|URL", "Files of `cargo xtask dist`").required(true),
+        option("release", "DIR|URL", "Files of `cargo xtask dist`, or the URL of a feed").required(true),
         option("key", "FILE", "Public key that has signed them; a URL needs it"),
         option("disk", "DEVICE", "Disk for the system [default: that of the old one]"),
         option("wipe", "DEVICE", "Further disk to erase, such as the other half of a mirror").action(ArgAction::Append),

@@ -12,12 +12,14 @@ use crate::cli::update_engine;
 use crate::engine::config::{NoKeys, trusted_keys};
 use crate::engine::daemon::Seams;
 use crate::engine::download::Download;
+use crate::engine::feed::FeedClient;
 use crate::installer::{
     ConfigError, Image, ImageError, OpenError, Target, TargetError, VARIABLES, add_boot_entry,
     add_cloud_config, add_ignition, add_kernel_options, add_oem_files, give_own_uuids,
     partition_table, read_partitions, verify, write,
 };
 use crate::wire::boot_files::KernelOptions;
+use crate::wire::feed::is_feed;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::cli::applet::Applet;
 use base::cli::output::Output;
@@ -63,11 +65,11 @@ struct Cli {
     #[arg(short = 'f', value_name = "IMAGE", group = "source")]
     file: Option<PathBuf>,
 
-    /// URL of a directory with `corebox.img.zst` and `corebox.img.zst.sig`
+    /// URL of a feed, or of a directory with `corebox.img.zst` and `corebox.img.zst.sig`
     #[arg(short, value_name = "URL", group = "source")]
     base_url: Option<String>,
 
-    /// Directory of this version below the URL
+    /// Version of the feed, or directory below the URL
     #[arg(short = 'V', value_name = "VERSION", requires = "base_url")]
     version: Option<String>,
 
@@ -223,7 +225,7 @@ async fn install(
     {
         return Err(Failure::Ignition { path, why });
     }
-    let image = open(&cli, seams, stop).await?;
+    let image = open(&cli, seams, output, stop).await?;
     let keys = match (&image.signature, &cli.key) {
         (None, None) => TrustedKeys::default(),
         (None, Some(_)) => {
@@ -232,9 +234,7 @@ async fn install(
             );
             TrustedKeys::default()
         }
-        (Some(_), None) => trusted_keys(host)?,
-        (Some(_), Some(path)) => TrustedKeys::from_pem(&read(path)?)
-            .map_err(|source| Failure::Key { path: path.clone(), source })?,
+        (Some(_), _) => keys(&cli, host)?,
     };
 
     let claims = targets.iter().map(Target::claim).collect::<Result<Vec<_>, _>>()?;
@@ -354,13 +354,35 @@ async fn findings(host: &dyn Host, words: &[&str], config: &[u8]) -> Option<Stri
     }
 }
 
-async fn open(cli: &Cli, seams: &Seams, stop: CancellationToken) -> Result<Image, OpenError> {
+fn keys(cli: &Cli, host: &dyn Host) -> Result<TrustedKeys, Failure> {
+    let Some(path) = &cli.key else { return Ok(trusted_keys(host)?) };
+    TrustedKeys::from_pem(&read(path)?)
+        .map_err(|source| Failure::Key { path: path.clone(), source })
+}
+
+async fn open(
+    cli: &Cli,
+    seams: &Seams,
+    output: &mut Output,
+    stop: CancellationToken,
+) -> Result<Image, Failure> {
     let Some(base) = cli.base_url.as_deref().map(|base| base.trim_end_matches('/')) else {
         let own = Path::new(LIVE).join("corebox.img");
-        return Image::in_file(&*seams.disk, cli.file.as_ref().unwrap_or(&own));
+        return Ok(Image::in_file(&*seams.disk, cli.file.as_ref().unwrap_or(&own))?);
     };
+    if is_feed(base) {
+        let (keys, now) = (&keys(cli, &*seams.host)?, seams.clock.now());
+        let client = FeedClient { web: &seams.web, url: base, keys, now };
+        // CoreOS has this name for the latest version.
+        let wanted = cli.version.as_deref().filter(|version| *version != "current");
+        let (image, version) = Image::in_feed(&seams.web, &client, (wanted, IMAGE), stop).await?;
+        output.complain(format_args!("the image has version {version}"));
+        return Ok(image);
+    }
+
     let version = cli.version.as_ref().map(|version| format!("/{version}")).unwrap_or_default();
-    Image::at_url(&seams.web, format!("{base}{version}/{IMAGE}"), &Download::default(), stop).await
+    let url = format!("{base}{version}/{IMAGE}");
+    Ok(Image::at_url(&seams.web, url, &Download::default(), stop).await?)
 }
 
 fn show(target: &Target, output: &mut Output) {

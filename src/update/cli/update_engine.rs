@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use crate::engine::bus;
 use crate::engine::daemon::{Engine, Paths, Seams};
+use crate::engine::{bus, state};
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::cli::applet::Applet;
 use base::cli::daemon;
@@ -37,7 +37,7 @@ const USER_AGENT: &str = concat!("update_engine/", env!("CARGO_PKG_VERSION"));
 
 /// Update the operating system of this machine
 ///
-/// Asks the update server of `/etc/coreos/update.conf` from time to time, and writes a new system into
+/// Asks the feed or the update server of `/etc/coreos/update.conf` from time to time, and writes a new system into
 /// the slot that does not run. The next boot starts it. `update_engine_client` controls this program
 /// over the system bus.
 #[derive(Debug, Parser)]
@@ -115,6 +115,7 @@ fn run(cli: Cli) -> Exit {
         let (engine, handle) = Engine::new(seams(), Paths::default());
         let tasks = Tasks::default();
         tasks.spawn("update-engine", |stop| engine.run(stop));
+        tasks.spawn_until_stopped("update-state", state::keep(handle.clone(), "/".into()));
         daemon::notify_ready();
         let served = bus::serve(bus::system_bus(), handle, stop).await;
         if let Err(late) = tasks.drain(STOP_GRACE).await {

@@ -11,13 +11,14 @@ use crate::engine::config::{Config, NoKeys, trusted_keys};
 use crate::engine::daemon::{EngineError, Order, Seams, slots};
 use crate::engine::download::{Download, WebSource};
 use crate::engine::extensions::{ExtensionError, Extensions, Origin};
+use crate::engine::feed::{FeedClient, FeedError};
 use crate::engine::install::{InstallError, install, verify};
 use crate::engine::omaha::{CheckError, UpdateServer, event};
 use crate::engine::policy::{self, Facts, Ignored};
 use crate::engine::preferences::{Preference, Preferences};
 use crate::engine::slots::SlotError;
 use crate::engine::source::{FileSource, Source, TransferError};
-use crate::engine::status::{NO_SERVER, Operation, Status};
+use crate::engine::status::{NO_SERVER, Operation, PAUSED, Status};
 use crate::wire::omaha::offer::{NoOffer, Offer};
 use crate::wire::omaha::request::{EventResult, EventType, InstallSource};
 use crate::wire::payload::key::TrustedKeys;
@@ -25,6 +26,7 @@ use base::clock::Timestamp;
 use base::durable_file::WriteError;
 use base::http::web::WebClient;
 use base::tasks::blocking;
+use rpc::wire::report::{UpdateOffer, sentence};
 
 /// Version before the first update.
 const NO_VERSION: &str = "0.0.0.0";
@@ -56,12 +58,26 @@ pub(super) struct Attempted {
     pub(super) version: Option<String>,
 }
 
+/// Answer of a server or a feed.
+#[derive(Debug, Default)]
+struct Answer {
+    offer: Option<(Offer, UpdateOffer)>,
+    interval_seconds: u32,
+    /// `true` if a person at the server has ordered the version.
+    is_ordered: bool,
+}
+
 /// Reason for which there is no update.
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
     /// There is nobody to ask.
     #[error("{NO_SERVER}")]
     NoServer,
+    #[error("{PAUSED}")]
+    Paused,
+    /// The feed is refused, or has no version for this machine.
+    #[error(transparent)]
+    Feed(#[from] FeedError),
     /// The update check failed.
     #[error(transparent)]
     Check(#[from] CheckError),
@@ -91,7 +107,8 @@ impl AttemptError {
     /// Returns the number that `update_engine` reports in the `errorcode` of an event.
     pub(super) fn code(&self) -> u32 {
         match self {
-            Self::NoServer => 2,
+            Self::NoServer | Self::Feed(_) => 2,
+            Self::Paused => 35,
             Self::Check(error) => error.code(),
             Self::Ignored(error) => error.code(),
             Self::NoKeys(_) => 18,
@@ -105,7 +122,9 @@ impl AttemptError {
     pub(super) const fn is_reported(&self) -> bool {
         !matches!(
             self,
-            Self::NoServer | Self::Install(InstallError::Transfer(TransferError::Stopped))
+            Self::NoServer
+                | Self::Paused
+                | Self::Install(InstallError::Transfer(TransferError::Stopped))
         )
     }
 
@@ -142,28 +161,19 @@ impl Attempt<'_> {
                 .await?;
             return Ok(Attempted { interval_seconds: 0, version: Some(version) });
         }
-        let server = self.server.ok_or(AttemptError::NoServer)?;
-        self.set(Operation::CheckingForUpdate);
-        let previous = self.preferences.get(Preference::PreviousVersion);
-        let previous = previous.unwrap_or_else(|| NO_VERSION.to_owned());
-        let wanted = self.order.version.clone().or_else(|| self.pinned());
-        let is_news = !previous.is_empty();
-        let answer = server.check(self.source, previous, &wanted.unwrap_or_default()).await?;
-        if is_news {
-            self.preferences.set(Preference::PreviousVersion, "")?;
-        }
+
+        let Answer { offer, interval_seconds, is_ordered } = self.ask().await?;
+        let (offer, shown) = offer.unzip();
         let now = self.seams.clock.now();
-        let seconds = i64::try_from(now.as_nanos() / 1_000_000_000).unwrap_or(i64::MAX);
-        self.status.send_modify(|status| status.last_checked = seconds);
-        let app = answer.apps.iter().find(|app| app.id.eq_ignore_ascii_case(&self.config.app_id));
-        let check = app.and_then(|app| app.update_check.as_ref());
-        let interval_seconds = check.map_or(0, |check| check.poll_interval_seconds);
-        let offer = match answer.offer(&self.config.app_id) {
-            Ok(offer) => offer,
-            Err(NoOffer::UpToDate) => return Ok(Attempted { interval_seconds, version: None }),
-            Err(error) => return Err(CheckError::from(error).into()),
-        };
-        let is_ordered = check.is_some_and(|check| check.is_ordered);
+        self.status.send_modify(|status| {
+            status.last_checked = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+            status.offer = shown.map(Arc::new);
+        });
+        let Some(offer) = offer else { return Ok(Attempted { interval_seconds, version: None }) };
+        if self.is_paused() {
+            return Err(AttemptError::Paused);
+        }
+
         let is_credible = is_ordered && self.believes(&offer.version).await?;
         policy::judge(
             &offer.version,
@@ -191,6 +201,57 @@ impl Attempt<'_> {
             Err(_) => {}
         }
         Ok(Attempted { interval_seconds, version: Some(installed?) })
+    }
+
+    /// Returns `true` if the cluster's pause holds for this attempt.
+    fn is_paused(&self) -> bool {
+        self.config.orders.is_paused && self.order.version.is_none()
+    }
+
+    /// Asks the feed or the server for an update.
+    async fn ask(&self) -> Result<Answer, AttemptError> {
+        let wanted = self.order.version.clone().or_else(|| self.pinned());
+        if let Some(url) = self.config.feed() {
+            let (keys, now) = (&self.trusted_keys()?, self.seams.clock.now());
+            let client = FeedClient { web: self.web, url, keys, now };
+            let offer = client.offer(self.config, self.preferences, wanted.as_deref()).await?;
+            // No server waits for the result of the last update.
+            self.forget_previous_version()?;
+            return Ok(Answer { offer, ..Answer::default() });
+        }
+
+        let server = self.server.ok_or(AttemptError::NoServer)?;
+        if self.is_paused() {
+            // After a check, the server would count on this machine for its rollout.
+            server.ping().await?;
+            return Err(AttemptError::Paused);
+        }
+        let previous = self.preferences.get(Preference::PreviousVersion);
+        let previous = previous.unwrap_or_else(|| NO_VERSION.to_owned());
+        let answer = server.check(self.source, previous, &wanted.unwrap_or_default()).await?;
+        self.forget_previous_version()?;
+
+        let app = answer.apps.iter().find(|app| app.id.eq_ignore_ascii_case(&self.config.app_id));
+        let check = app.and_then(|app| app.update_check.as_ref());
+        let offer = match answer.offer(&self.config.app_id) {
+            Ok(offer) => Some(offer),
+            Err(NoOffer::UpToDate) => None,
+            Err(error) => return Err(CheckError::from(error).into()),
+        };
+        let shown = offer.as_ref().map(|it| sentence(&it.version));
+        Ok(Answer {
+            offer: offer
+                .zip(shown.map(|version| UpdateOffer { version, ..UpdateOffer::default() })),
+            interval_seconds: check.map_or(0, |check| check.poll_interval_seconds),
+            is_ordered: check.is_some_and(|check| check.is_ordered),
+        })
+    }
+
+    fn forget_previous_version(&self) -> Result<(), WriteError> {
+        if self.preferences.get(Preference::PreviousVersion).is_some_and(|old| old.is_empty()) {
+            return Ok(());
+        }
+        self.preferences.set(Preference::PreviousVersion, "")
     }
 
     /// Returns `true` if the server may order this older version. Without TLS anybody on the way could, so then it

@@ -32,7 +32,7 @@ fn failed(error: &EngineError) -> zbus::fdo::Error {
 }
 
 fn row(status: &Status) -> StatusRow {
-    let Status { last_checked, progress, operation, version, size_bytes, failure: _ } = status;
+    let Status { last_checked, progress, operation, version, size_bytes, .. } = status;
     (*last_checked, *progress, operation.name().to_owned(), version.clone(), *size_bytes)
 }
 
@@ -82,6 +82,11 @@ impl Slots {
 
     async fn roll_back(&self) -> zbus::fdo::Result<String> {
         self.0.roll_back().await.map_err(|error| failed(&error))
+    }
+
+    /// Follows changed settings at once, with a check like a scheduled one.
+    fn reload(&self) {
+        self.0.reload();
     }
 
     async fn unpin(&self) -> zbus::fdo::Result<()> {

@@ -5,6 +5,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use crate::engine::orders::Orders;
+use crate::wire::age::PACKAGES_DATE;
+use crate::wire::feed::{self, BOARD};
 use crate::wire::omaha::APP_ID;
 use crate::wire::payload::key::{BadKey, TrustedKeys};
 use base::env_file;
@@ -47,7 +50,7 @@ const DISABLED: &str = "disabled";
 /// Settings of this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Config {
-    /// URL of the update server. `None` if there are no update checks.
+    /// URL of the update server or the feed. `None` if there are no update checks.
     pub server: Option<String>,
     /// Group of machines that receive the same version.
     pub group: String,
@@ -59,10 +62,13 @@ pub struct Config {
     pub tls: TlsFiles,
     /// Version of the running system.
     pub version: String,
+    /// Day of Debian's index from which it has its packages; empty if that is unknown.
+    pub packages_date: String,
     pub board: String,
     pub app_id: String,
     /// Name and version of the platform.
     pub oem: (String, String),
+    pub orders: Orders,
 }
 
 impl Config {
@@ -77,7 +83,7 @@ impl Config {
         let or = |text: String, default: &str| {
             if text.is_empty() { default.to_owned() } else { text }
         };
-        let user = setting("DOWNLOAD_USER");
+        let (user, system) = (setting("DOWNLOAD_USER"), merged(host, &[OS_RELEASE]));
         Self {
             server: Some(setting("SERVER")).filter(|url| !url.is_empty() && url != DISABLED),
             group: or(setting("GROUP"), "stable"),
@@ -95,14 +101,18 @@ impl Config {
                 key: path("KEY_FILE"),
             },
             login: (!user.is_empty()).then(|| (user, setting("DOWNLOAD_PASSWORD"))),
-            version: or(
-                setting("COREOS_RELEASE_VERSION"),
-                &value(&merged(host, &[OS_RELEASE]), "VERSION"),
-            ),
-            board: or(setting("COREOS_RELEASE_BOARD"), "amd64-usr"),
+            version: or(setting("COREOS_RELEASE_VERSION"), &value(&system, "VERSION")),
+            packages_date: value(&system, PACKAGES_DATE),
+            board: or(setting("COREOS_RELEASE_BOARD"), BOARD),
             app_id: or(setting("COREOS_RELEASE_APPID"), APP_ID),
             oem: (value(&oem, "ID"), value(&oem, "VERSION_ID")),
+            orders: Orders::read(host),
         }
+    }
+
+    /// Returns the URL of the feed, if the server is one.
+    pub fn feed(&self) -> Option<&str> {
+        self.server.as_deref().filter(|url| feed::is_feed(url))
     }
 }
 

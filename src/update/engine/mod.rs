@@ -1,8 +1,8 @@
 //! Updates of the operating system on this machine.
 //!
 //! ```text
-//!  bus ─▶ daemon ─▶ attempt:  omaha ─▶ policy ─▶ install ─▶ slots
-//!          schedule             check    decide   download   verify, arm: the next boot tries it
+//!  bus ─▶ daemon ─▶ attempt:  omaha, feed ─▶ policy ─▶ install ─▶ slots
+//!          schedule             check          decide    download   verify, arm: the next boot tries it
 //! ```
 //!
 //! A machine always has a bootable slot: the running one is never written, and the other one gets a
@@ -19,13 +19,16 @@ pub mod daemon;
 pub mod devices;
 pub mod download;
 mod extensions;
+pub mod feed;
 pub mod install;
 pub mod omaha;
+pub mod orders;
 pub mod partition_table;
 pub mod policy;
 pub mod preferences;
 pub mod schedule;
 pub mod slots;
 pub mod source;
+pub mod state;
 pub mod status;
 mod stored_tree;

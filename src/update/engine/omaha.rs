@@ -77,8 +77,9 @@ pub struct UpdateServer {
 }
 
 impl UpdateServer {
-    /// Returns the configured server, if there is one.
+    /// Returns the configured server, if there is one. A feed is none, and hears nothing.
     pub fn of(config: &Config, identity: Identity, web: &Arc<WebClient>) -> Option<Self> {
+        let url = config.server.clone().filter(|_| config.feed().is_none())?;
         let os = Os {
             version: "CoreBox".to_owned(),
             platform: "CoreBox".to_owned(),
@@ -98,7 +99,7 @@ impl UpdateServer {
             board: config.board.clone(),
             ..App::default()
         };
-        Some(Self { web: web.clone(), url: config.server.clone()?, os, app })
+        Some(Self { web: web.clone(), url, os, app })
     }
 
     /// Asks for an update. `previous_version` is the version before the last update.

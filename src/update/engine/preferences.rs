@@ -33,6 +33,10 @@ pub enum Preference {
     PayloadAttempts,
     /// Time before which this payload is not installed again, in seconds since 1970.
     BackoffExpiry,
+    /// Highest serial of a feed, for the digest of its URL. Only our engine has it.
+    FeedSerial,
+    /// Day on which a feed has last found the packages of a version current, for that version. Only our engine has it.
+    PackagesDate,
 }
 
 impl Preference {
@@ -49,6 +53,8 @@ impl Preference {
             Self::ResponseHash => "update-check-response-hash",
             Self::PayloadAttempts => "payload-attempt-number",
             Self::BackoffExpiry => "backoff-expiry-time",
+            Self::FeedSerial => "feed-serial",
+            Self::PackagesDate => "packages-date",
         }
     }
 }
@@ -81,6 +87,19 @@ impl Preferences {
         let path = self.0.join(name.file());
         let text = format!("{value}\n");
         durable_file::replace(&path, text.as_bytes(), Attributes::default())
+    }
+
+    /// Returns a value that was set for this subject.
+    pub fn get_for(&self, name: Preference, subject: &str) -> Option<String> {
+        Some(self.get(name)?.strip_prefix(subject)?.strip_prefix(':')?.trim_start().to_owned())
+    }
+
+    /// Sets a value for a subject of one word, unless it has that value.
+    pub fn set_for(&self, name: Preference, subject: &str, value: &str) -> Result<(), WriteError> {
+        if self.get_for(name, subject).as_deref() == Some(value) {
+            return Ok(());
+        }
+        self.set(name, format_args!("{subject}: {value}"))
     }
 
     /// Removes a value.

@@ -1,9 +1,15 @@
 //! Status of the engine, with the names of `update_engine`.
 
+use std::sync::Arc;
+
+use rpc::wire::report::UpdateOffer;
+
 /// Reason for no update that is not a failure: updates are not set up.
 pub const NO_SERVER: &str = "no update server is configured";
 /// Reason for no update that is not a failure: there is none.
 pub const UP_TO_DATE: &str = "the server has no update";
+/// Reason for no update that is not a failure: `corebox update pause`.
+pub const PAUSED: &str = "the cluster's updates are paused";
 
 /// Operation of the engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,6 +63,12 @@ pub struct Status {
     pub size_bytes: i64,
     /// Reason for which the last attempt installed nothing. Empty during and after an update.
     pub failure: String,
+    /// Version that the last answer has offered.
+    pub offer: Option<Arc<UpdateOffer>>,
+    /// Reason why the reboot for an installed update waits.
+    pub waits_for: String,
+    /// Number of the last start of the cluster that the engine has followed.
+    pub start: u64,
 }
 
 impl Default for Status {
@@ -68,6 +80,9 @@ impl Default for Status {
             version: "0.0.0".to_owned(),
             size_bytes: 0,
             failure: String::new(),
+            offer: None,
+            waits_for: String::new(),
+            start: 0,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
 use crate::locksmith::config::{Config, Strategy};
@@ -25,6 +25,8 @@ const NOTICE: Duration = Duration::from_mins(5);
 const NOTICE_TEXT: &str = "System reboot in 5 minutes!";
 /// Longest sleep before a window, because the clock may change meanwhile.
 const WINDOW_SLEEP_MAX: Duration = Duration::from_mins(10);
+/// Interval at which a machine that waits for its window looks for an order not to.
+const URGENCY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for a boot with its health checks. A system on trial reboots the machine earlier.
 const BOOT_TIMEOUT: Duration = Duration::from_mins(15);
 /// Time within which a reboot ends this process.
@@ -285,8 +287,8 @@ impl Daemon {
     async fn wait_for_window(&self, update: &Update) -> Result<bool, MachineError> {
         loop {
             let now = self.clock.now();
-            let Some(next) = self.config.windows.next(now).filter(|next| !next.contains(now))
-            else {
+            let next = self.config.windows.next(now).filter(|next| !next.contains(now));
+            let Some(next) = next.filter(|_| !self.machine.is_urgent(update)) else {
                 return Ok(true);
             };
             let waits_for =
@@ -296,7 +298,12 @@ impl Daemon {
             }
             let wait = next.start.since(now);
             info!("Waiting for {wait:?} to reboot.");
-            sleep(wait.min(WINDOW_SLEEP_MAX)).await;
+            let ordered = async {
+                while !self.machine.is_urgent(update) {
+                    sleep(URGENCY_INTERVAL).await;
+                }
+            };
+            timeout(wait.min(WINDOW_SLEEP_MAX), ordered).await.ok();
         }
     }
 

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::engine::client::{UpdateClient, UpdateClientError};
 use crate::engine::config::Config;
+use crate::engine::orders::Orders;
 use crate::locksmith::hooks;
 use crate::locksmith::logind::{Inhibitor, LoginClient};
 use crate::locksmith::members::Members;
@@ -116,6 +117,9 @@ pub trait Machine: fmt::Debug + Send + Sync {
     /// Returns `true` while this update still needs a reboot. The update server hears why the reboot waits, and
     /// may take the version back. It is always asked if `waits_for` is empty.
     fn needs_restart<'a>(&'a self, update: &'a Update, waits_for: &'a str) -> Call<'a, bool>;
+
+    /// Returns `true` if the cluster's owner wants this update without a wait for the window.
+    fn is_urgent(&self, update: &Update) -> bool;
 
     /// Returns the reason for which the last new system was left again. Empty if nobody knows it.
     fn failure(&self) -> Call<'_, String>;
@@ -344,6 +348,10 @@ impl Machine for LocalMachine {
                 self.active(["etcd.service", "etcd2.service", "etcd-member.service"]).await?;
             Ok(states.iter().any(|state| !["inactive", "not-found", ""].contains(&state.as_str())))
         })
+    }
+
+    fn is_urgent(&self, update: &Update) -> bool {
+        Orders::read(&*self.host).urgent_version.as_ref() == Some(&update.version)
     }
 
     fn has_network_time(&self) -> bool {

@@ -14,6 +14,8 @@ pub struct MachineState {
     pub is_booted: bool,
     /// Version that waits for a reboot.
     pub update: Option<String>,
+    /// Version that does not wait for the window.
+    pub urgent_version: Option<String>,
     /// Reason for which the last new system was left again.
     pub failure: String,
     /// `true` if etcd runs here.
@@ -98,6 +100,10 @@ impl Machine for MemoryMachine {
 
     fn has_store(&self) -> Call<'_, bool> {
         Box::pin(std::future::ready(Ok(self.state().has_store)))
+    }
+
+    fn is_urgent(&self, update: &Update) -> bool {
+        self.state().urgent_version.as_ref() == Some(&update.version)
     }
 
     fn has_network_time(&self) -> bool {

@@ -225,6 +225,25 @@ async fn restart_waits_for_everybody() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_the_urgent_version_does_not_wait_for_the_window() {
+    let (cluster, here) = (Cluster::new(), machine(Some("2.0.0")));
+    let mut daemon = cluster.daemon("a", 1, "1.0.0", &here);
+    daemon.config.windows = Windows::parse("Wed 03:00", "2h", TimeZone::UTC).unwrap();
+    let restarts_for = async |version: &str| {
+        here.change(|state| state.urgent_version = Some(version.to_owned()));
+        sleep(Duration::from_secs(30)).await;
+        here.state().restarts
+    };
+
+    let restarts = tokio::select! {
+        biased;
+        ended = cluster.run(daemon) => panic!("{ended:?}"),
+        restarts = async { [restarts_for("1.5.0").await, restarts_for("2.0.0").await] } => restarts,
+    };
+    assert_eq!(restarts, [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancelled_update_needs_no_restart() {
     let cluster = Cluster::new();
     cluster.lock_by_hand("b").await;

@@ -12,6 +12,7 @@
 mod answer;
 mod catalog;
 pub mod documents;
+pub mod feed;
 pub mod known;
 pub mod machines;
 mod metrics;

@@ -1,5 +1,6 @@
 //! Publishes the images of a build: packs and signs them, with patches from the latest versions.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,7 @@ use base::image::RootHash;
 use base::sha256::Sha256;
 
 /// Number of older versions with a patch. Machines with others fetch whole chunks.
-const PATCHES_MAX: usize = 2;
+pub const PATCHES_MAX: usize = 2;
 
 /// Error while a version is published.
 #[derive(Debug, thiserror::Error)]
@@ -56,11 +57,34 @@ impl Hint for PublishError {
     }
 }
 
-/// The parts of `manifest.json` beside an image that a payload needs.
-#[derive(Debug, Deserialize)]
-struct Build {
-    version: String,
+/// File with the [`About`] of a build.
+pub(super) const ABOUT: &str = "manifest.json";
+
+/// The parts of [`ABOUT`] that a publication needs. Builds of 0.2.0 have only the first three.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct About {
+    pub(super) version: String,
     root_hash: String,
+    pub(super) packages: BTreeMap<String, String>,
+    pub(super) packages_date: String,
+    pub(super) commit: String,
+    /// Public keys that the image trusts, in PEM.
+    pub(super) keys: String,
+}
+
+/// Older version that a payload gets a patch from, with the path of its own payload.
+pub(super) type Base = (String, PathBuf);
+
+/// Versions that get no patch, each with the reason why its payload cannot be read.
+pub type Unpatched = Vec<(String, PublishError)>;
+
+/// Build that is to be published.
+pub(super) struct Build<'a> {
+    disk: &'a dyn Disk,
+    pub(super) folder: &'a Path,
+    pub(super) about: About,
+    images: Images,
 }
 
 /// Images in memory.
@@ -86,8 +110,61 @@ impl Images {
 pub struct Published {
     /// The new version.
     pub package: Package,
-    /// Older versions that get no patch, each with the reason why its payload cannot be read.
-    pub without_patch: Vec<(String, PublishError)>,
+    pub without_patch: Unpatched,
+}
+
+pub(super) fn map(disk: &dyn Disk, path: PathBuf) -> Result<Map, PublishError> {
+    disk.map(&path).map_err(|source| PublishError::Read { path, source })
+}
+
+impl<'a> Build<'a> {
+    /// Reads the build in a directory, and checks its hash tree.
+    pub(super) fn open(disk: &'a dyn Disk, folder: &'a Path) -> Result<Self, PublishError> {
+        let map = |name: &str| map(disk, folder.join(name));
+        let malformed = |source: io::Error| PublishError::Read { path: folder.join(ABOUT), source };
+        let about: About =
+            serde_json::from_slice(&map(ABOUT)?).map_err(|error| malformed(error.into()))?;
+        let root_hash = RootHash::parse(&about.root_hash);
+        let root_hash = root_hash.ok_or_else(|| malformed(io::ErrorKind::InvalidData.into()))?;
+
+        let usr_tree = HashTree::verify(&map("usr.verity")?, &root_hash)?;
+        let images = Images { usr: map("usr.erofs")?, usr_tree, kernel: map("corebox.efi")? };
+        if !is_version(&about.version) {
+            return Err(PublishError::Version(about.version));
+        }
+        Ok(Self { disk, folder, about, images })
+    }
+
+    /// Refuses a published payload of its version with another system. Machines that run that would never get this one.
+    pub(super) fn check_same(&self, published: &Base) -> Result<(), PublishError> {
+        let (_, manifest) = open_payload(self.disk, published)?;
+        let own = (self.images.usr_tree.root(), Sha256::digest(&*self.images.kernel));
+        if (manifest.usr.root_hash, manifest.kernel_sha256) == own {
+            return Ok(());
+        }
+        Err(PublishError::Taken(self.about.version.clone()))
+    }
+
+    /// Packs it with patches from the first of `older`, and lets `finish` write it. Blocks for minutes at a high `level`.
+    pub(super) fn pack<T>(
+        &self,
+        older: impl Iterator<Item = Base>,
+        level: i32,
+        finish: impl FnOnce(Packer<'_>) -> T,
+    ) -> Result<(T, Unpatched), PublishError> {
+        let new = self.images.system();
+        let failed = |source| PublishError::Read { path: self.folder.to_owned(), source };
+        let mut packer = Packer::new(&self.about.version, &new, level).map_err(failed)?;
+
+        let mut without_patch = Vec::new();
+        for base in older.take(PATCHES_MAX) {
+            match unpack_payload(self.disk, &base) {
+                Ok(old) => packer.add_patch(&old.system()).map_err(failed)?,
+                Err(error) => without_patch.push((base.0, error)),
+            }
+        }
+        Ok((finish(packer), without_patch))
+    }
 }
 
 /// Publishes the build in `folder`, and does not offer it yet. Blocks for minutes at a high `level`.
@@ -99,64 +176,31 @@ pub fn publish(
     key: &SigningKey,
     level: i32,
 ) -> Result<Published, PublishError> {
-    let map = |name: &str| {
-        let path = folder.join(name);
-        disk.map(&path).map_err(|source| PublishError::Read { path, source })
-    };
-    let about = map("manifest.json")?;
-    let malformed = |source: io::Error| {
-        let path = folder.join("manifest.json");
-        PublishError::Read { path, source }
-    };
-    let build: Build = serde_json::from_slice(&about).map_err(|error| malformed(error.into()))?;
-    let root_hash = RootHash::parse(&build.root_hash);
-    let root_hash = root_hash.ok_or_else(|| malformed(io::ErrorKind::InvalidData.into()))?;
-    let usr_tree = HashTree::verify(&map("usr.verity")?, &root_hash)?;
-    let new = Images { usr: map("usr.erofs")?, usr_tree, kernel: map("corebox.efi")? };
-    if !is_version(&build.version) {
-        return Err(PublishError::Version(build.version));
-    }
-    let (same, older): (Vec<_>, Vec<_>) =
-        store.packages()?.into_iter().partition(|package| package.version == build.version);
-    if let Some(package) = same.first() {
-        // Machines that run the first one would never get the second.
-        let (_, manifest) = open_package(store, disk, package)?;
-        if (manifest.usr.root_hash, manifest.kernel_sha256)
-            != (root_hash, Sha256::digest(&*new.kernel))
-        {
-            return Err(PublishError::Taken(build.version));
+    let build = Build::open(disk, folder)?;
+    let version = &build.about.version;
+    let bases = store.packages()?.into_iter().map(|package| {
+        let path = store.packages_folder().join(package.file_name());
+        (package.version, path)
+    });
+    let (same, older): (Vec<_>, Vec<_>) = bases.partition(|(other, _)| other == version);
+    same.iter().try_for_each(|published| build.check_same(published))?;
+
+    let (package, without_patch) = build.pack(older.into_iter(), level, |packer| {
+        for file in EXTENSIONS.iter().map(|name| format!("{name}-{version}.raw")) {
+            if folder.join(&file).exists() {
+                let image = map(disk, folder.join(&file))?;
+                store.add_signed(&file, &image, &key.sign(&Sha256::digest(&*image)))?;
+            }
         }
-    }
-    let new = new.system();
-    let failed = |source| PublishError::Read { path: folder.to_owned(), source };
-    let mut packer = Packer::new(&build.version, &new, level).map_err(failed)?;
-    let mut without_patch = Vec::new();
-    for package in older.iter().take(PATCHES_MAX) {
-        match unpack_package(store, disk, package) {
-            Ok(old) => packer.add_patch(&old.system()).map_err(failed)?,
-            Err(error) => without_patch.push((package.version.clone(), error)),
-        }
-    }
-    for name in EXTENSIONS {
-        let file = format!("{name}-{}.raw", build.version);
-        if folder.join(&file).exists() {
-            let image = map(&file)?;
-            store.add_signed(&file, &image, &key.sign(&Sha256::digest(&*image)))?;
-        }
-    }
-    let published = clock.now().as_secs();
-    let package = store.add(&build.version, published, |out| packer.finish(key, out))?;
-    Ok(Published { package, without_patch })
+        let published = clock.now().as_secs();
+        Ok::<_, PublishError>(store.add(version, published, |out| packer.finish(key, out))?)
+    })?;
+    Ok(Published { package: package?, without_patch })
 }
 
 /// Returns the payload of a published version and its manifest. Another key may have signed it.
-fn open_package(
-    store: &Store,
-    disk: &dyn Disk,
-    package: &Package,
-) -> Result<(Map, Manifest), PublishError> {
-    let path = store.packages_folder().join(package.file_name());
-    let payload = disk.map(&path).map_err(|source| PublishError::Read { path, source })?;
+fn open_payload(disk: &dyn Disk, (version, path): &Base) -> Result<(Map, Manifest), PublishError> {
+    let payload = map(disk, path.clone())?;
     let read = || {
         let head = Head::parse(payload.first_chunk().ok_or(BadPayload::Magic)?)?;
         Manifest::unverified(
@@ -164,23 +208,18 @@ fn open_package(
         )
     };
     let manifest =
-        read().map_err(|source| PublishError::Old { version: package.version.clone(), source })?;
+        read().map_err(|source| PublishError::Old { version: version.clone(), source })?;
     Ok((payload, manifest))
 }
 
 /// Unpacks the images of a published version. A patch names its base by a hash of these, so it cannot do harm.
-fn unpack_package(
-    store: &Store,
-    disk: &dyn Disk,
-    package: &Package,
-) -> Result<Images, PublishError> {
-    let version = &package.version;
-    let (payload, manifest) = open_package(store, disk, package)?;
+fn unpack_payload(disk: &dyn Disk, base: &Base) -> Result<Images, PublishError> {
+    let (payload, manifest) = open_payload(disk, base)?;
     let data =
         usize::try_from(manifest.data_at).ok().and_then(|at| payload.get(at..)).unwrap_or_default();
     let image = |image: &Image| {
         unpack_image(image, data)
-            .map_err(|source| PublishError::Unpack { version: version.clone(), source })
+            .map_err(|source| PublishError::Unpack { version: base.0.clone(), source })
     };
     let (usr, kernel) = (image(&manifest.usr)?, image(&manifest.kernel)?);
     let mut tree = TreeBuilder::new(SALT);
@@ -206,33 +245,39 @@ fn unpack_image(image: &Image, data: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::fs;
+
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::wire::payload::key::tests::pair;
     use base::clock::SystemClock;
     use base::disk::Files;
 
+    /// Writes a small build, whose system depends on `about`.
+    pub(in crate::omahad) fn write_build(folder: &Path, mut about: Value) {
+        let (usr, mut builder) = (about.to_string().repeat(4096), TreeBuilder::new(SALT));
+        builder.add(usr.as_bytes());
+        let tree = builder.finish();
+        about["root_hash"] = tree.root().to_string().into();
+
+        for (name, bytes) in [
+            ("usr.erofs", usr.as_bytes()),
+            ("usr.verity", tree.bytes()),
+            ("corebox.efi", b"kernel"),
+            (ABOUT, about.to_string().as_bytes()),
+        ] {
+            fs::write(folder.join(name), bytes).unwrap();
+        }
+    }
+
     #[test]
     fn missing_older_payload_costs_only_its_patch() {
         let folder = tempfile::tempdir().unwrap();
         let (store, build) = (Store::new(folder.path().join("data")), folder.path());
         let published = |version: &str| {
-            let (usr, mut builder) = (version.repeat(4096), TreeBuilder::new(SALT));
-            builder.add(usr.as_bytes());
-            let tree = builder.finish();
-            let about =
-                serde_json::json!({"version": version, "root_hash": tree.root().to_string()})
-                    .to_string();
-            for (name, bytes) in [
-                ("usr.erofs", usr.as_bytes()),
-                ("usr.verity", tree.bytes()),
-                ("corebox.efi", b"kernel"),
-                ("manifest.json", about.as_bytes()),
-            ] {
-                fs::write(build.join(name), bytes).unwrap();
-            }
+            write_build(build, json!({"version": version}));
             publish(&store, &Files, &SystemClock, build, &pair(1).0, 1).unwrap()
         };
         fs::remove_file(store.packages_folder().join(published("1.0.0").package.file_name()))

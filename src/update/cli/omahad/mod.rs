@@ -1,5 +1,6 @@
 //! `omahad`: an update server.
 
+mod feed;
 mod place;
 mod progress;
 pub(crate) mod rules;
@@ -16,8 +17,9 @@ use crate::cli::connection::{PortFlags, StoreFlags};
 use crate::cli::omahad::place::{ENDPOINTS, Place, PlaceError};
 use crate::cli::omahad::rules::{Commands, RuleError, RuleVerb};
 use crate::omahad::documents::Documents;
+use crate::omahad::feed::FeedDirectoryError;
 use crate::omahad::known::Known;
-use crate::omahad::publish::{self, PublishError};
+use crate::omahad::publish::{self, PublishError, Unpatched};
 use crate::omahad::serve::{self, Config, Context};
 use crate::omahad::{Store, StoreError};
 use crate::wire::payload::key::{BadKey, SigningKey};
@@ -111,10 +113,15 @@ enum Verb {
         /// Do not offer the version yet
         #[arg(long)]
         no_offer: bool,
-        /// Then remove all but the latest N versions, unless a rule names them or a machine runs them
+        /// Then remove all but the latest N versions, unless a rule names them or a machine runs them [default: all;
+        /// 10 in a feed]
         #[arg(long, value_name = "N")]
         keep: Option<NonZeroUsize>,
+        #[command(flatten)]
+        feed: feed::PublishFlags,
     },
+    /// Sign a feed for another 30 days, or withdraw one of its versions
+    Feed(feed::Renew),
     #[command(flatten)]
     Rule(RuleVerb),
     /// Offer a published version to all machines, as long as there is no channel
@@ -146,6 +153,10 @@ enum Failure {
     Publish(#[from] PublishError),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error(transparent)]
+    Feed(#[from] FeedDirectoryError),
+    #[error("cannot use the public key `{}`", path.display())]
+    FormerKey { path: PathBuf, source: BadKey },
     #[error("cannot use the private key `{}`", path.display())]
     Key { path: PathBuf, source: BadKey },
     #[error("cannot read `{}`", path.display())]
@@ -170,12 +181,14 @@ impl Hint for Failure {
             Self::Publish(error) => error.hint(),
             Self::Store(error) => error.hint(),
             Self::Rule(error) => error.hint(),
+            Self::Feed(error) => error.hint(),
             Self::Read { .. } => Some("`omahad key` creates a private key".to_owned()),
             Self::Channels => Some("use `omahad promote`".to_owned()),
             Self::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse => Some(
                 "stop the other program, or choose another address with `omahad --addr`".to_owned(),
             ),
             Self::Key { .. }
+            | Self::FormerKey { .. }
             | Self::Write(_)
             | Self::Place(_)
             | Self::Usage(_)
@@ -191,6 +204,7 @@ fn variable(name: &str) -> Option<String> {
 fn run(mut cli: Cli) -> Exit {
     let is_service = !Path::new(OWN_FOLDER).exists() && Path::new(SERVICE_FOLDER).exists();
     let folder = cli.data_dir.or_else(|| variable("DATA_DIR").map(Into::into));
+    let has_data_dir = folder.is_some();
     let store = Store::new(
         folder.unwrap_or_else(|| if is_service { SERVICE_FOLDER } else { OWN_FOLDER }.into()),
     );
@@ -203,6 +217,13 @@ fn run(mut cli: Cli) -> Exit {
             .serve
             .config()
             .and_then(|config| Ok(serve(&store, &place, place.for_server()?, config))),
+        Some(Verb::Publish { image, key, level, keep, feed, .. })
+            if feed.feed.is_some() && !has_data_dir =>
+        {
+            read_key(&key)
+                .and_then(|key| feed.publish((&image, level), &key, keep, &mut output))
+                .map(|()| Exit::Ok)
+        }
         Some(verb) => act(&store, &place, verb, &mut output).map(|()| Exit::Ok),
     };
     outcome.unwrap_or_else(|failure| {
@@ -292,23 +313,20 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
                 Commands { documents, store, host, clock: &SystemClock }.act(verb, output),
             )?;
         }
-        Verb::Publish { image, key, level, no_offer, keep } => {
+        Verb::Feed(renew) => renew.run(output)?,
+        Verb::Publish { image, key, level, no_offer, keep, feed } => {
             if keep.is_some() && !place.is_known() {
                 let why = "`--keep` has to read the rules: give `--endpoints`, or start the server \
                     in this directory first";
                 return Err(Failure::Usage(why.to_owned()));
             }
             let key = read_key(&key)?;
+            feed.publish((&image, level), &key, keep, output)?;
             let offers = !no_offer && !has_channels(place, output)?;
             output.complain(format_args!("packing `{}`; this takes a while", image.display()));
             let publish::Published { package, without_patch } =
                 publish::publish(store, &Files, &SystemClock, &image, &key, level)?;
-            for (version, error) in without_patch {
-                output.complain(format_args!(
-                    "warning: there is no patch from {version}: {}",
-                    chain(&error)
-                ));
-            }
+            warn_of_patches(without_patch, output);
             if offers {
                 store.offer(&package.version)?;
             }
@@ -353,6 +371,13 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
         }
     }
     Ok(())
+}
+
+fn warn_of_patches(without_patch: Unpatched, output: &mut Output) {
+    for (version, error) in without_patch {
+        output
+            .complain(format_args!("warning: there is no patch from {version}: {}", chain(&error)));
+    }
 }
 
 /// Removes the unused versions before the latest `keep`. If the rules cannot be read, all stay.

@@ -1,26 +1,34 @@
 //! The time from an installation to its reboot. The machine keeps asking, since the server may take the version back.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::{Engine, EngineError, slots};
-use crate::engine::config::Config;
+use crate::engine::config::{Config, trusted_keys};
 use crate::engine::extensions::Extensions;
+use crate::engine::feed::{FeedClient, FeedError};
+use crate::engine::omaha::UpdateServer;
 use crate::engine::preferences::{self, Preference};
-use crate::engine::status::Operation;
+use crate::engine::status::{Operation, PAUSED};
 use crate::wire::kernel_name::KernelName;
 use crate::wire::omaha::offer::NoOffer;
 use base::durable_file::{self, Attributes, WriteError};
 use base::exit::chain;
+use base::http::web::WebClient;
 use base::tasks::blocking;
+use rpc::wire::report::UpdateOffer;
 
 /// Timeout for the server. Clients of the bus wait for 25 s.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reason for the wait, if nobody has told another one.
 const REBOOT: &str = "it has to reboot";
+
+/// Version that is offered now, or the reason why that is unknown.
+type Answer = Result<Option<UpdateOffer>, String>;
 
 /// Cause of a system that the next boot tries. It is the text of the file `completed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,12 +66,11 @@ impl Engine {
 
     /// Remembers the version that the next boot has to start.
     pub(super) fn expect(
-        &mut self,
+        &self,
         version: &str,
         running: &str,
         cause: &Cause,
     ) -> Result<(), WriteError> {
-        self.waits_for.clear();
         self.preferences.set(Preference::PreviousVersion, running)?;
         self.preferences.set(Preference::ExpectedVersion, version)?;
         self.preferences.remove(Preference::Fallback)?;
@@ -75,6 +82,7 @@ impl Engine {
         self.status.send_modify(|status| {
             status.operation = Operation::UpdatedNeedReboot;
             status.progress = 0.0;
+            status.waits_for.clear();
             version.clone_into(&mut status.version);
         });
         Ok(())
@@ -84,32 +92,66 @@ impl Engine {
     pub(super) async fn confirm(&self) -> Result<(), EngineError> {
         let Some(cause) = self.armed() else { return Ok(()) };
         let config = Config::read(&*self.seams.host);
-        let Some(server) = self.server(&config)?.1 else { return Ok(()) };
+        let (web, server) = self.server(&config)?;
         if cause != Cause::Offer {
-            timeout(CONFIRM_TIMEOUT, server.ping()).await.ok();
+            if let Some(server) = server {
+                timeout(CONFIRM_TIMEOUT, server.ping()).await.ok();
+            }
             return Ok(());
         }
-        let waits_for = if self.waits_for.is_empty() { REBOOT } else { &self.waits_for };
-        let pinned = self.preferences.get(Preference::PinnedVersion).unwrap_or_default();
-        let answer = timeout(CONFIRM_TIMEOUT, server.confirm(waits_for, pinned)).await;
-        let answer = answer
-            .map_err(|late| late.to_string())
-            .and_then(|answer| answer.map_err(|why| chain(&why)));
         let version = self.status.borrow().version.clone();
-        let why = match answer.map(|answer| answer.offer(&config.app_id)) {
-            Ok(Ok(offer)) if offer.version == version || offer.version.is_empty() => return Ok(()),
-            Ok(Ok(_) | Err(NoOffer::UpToDate)) => {
+        if config.orders.is_paused {
+            info!(version, "{PAUSED}; the installed update is cancelled");
+            return self.reset(PAUSED.to_owned()).await;
+        }
+
+        let answer = match (&server, config.feed()) {
+            (Some(server), _) => timeout(CONFIRM_TIMEOUT, self.ask_server(server, &config)).await,
+            (None, Some(url)) => timeout(CONFIRM_TIMEOUT, self.ask_feed(&web, url, &config)).await,
+            (None, None) => return Ok(()),
+        };
+        match answer.unwrap_or_else(|late| Err(late.to_string())) {
+            Ok(Some(offer)) if offer.version == version || offer.version.is_empty() => {
+                self.status.send_modify(|status| status.offer = Some(Arc::new(offer)));
+                Ok(())
+            }
+            Ok(_) => {
                 info!(
                     version,
                     "the server does not offer the installed update any more; it is cancelled"
                 );
-                return self.reset(format!("the server does not offer {version} any more")).await;
+                self.reset(format!("the server does not offer {version} any more")).await
             }
-            Ok(Err(why)) => chain(&why),
-            Err(why) => why,
-        };
-        warn!(version, why, "the server does not confirm the installed update; it stays");
-        Ok(())
+            Err(why) => {
+                warn!(version, why, "the server does not confirm the installed update; it stays");
+                Ok(())
+            }
+        }
+    }
+
+    async fn ask_server(&self, server: &UpdateServer, config: &Config) -> Answer {
+        let waits_for = self.status.borrow().waits_for.clone();
+        let waits_for = if waits_for.is_empty() { REBOOT } else { &waits_for };
+        let pinned = self.preferences.get(Preference::PinnedVersion).unwrap_or_default();
+
+        let response = server.confirm(waits_for, pinned).await.map_err(|why| chain(&why))?;
+        match response.offer(&config.app_id) {
+            Ok(offer) => Ok(Some(UpdateOffer { version: offer.version, ..UpdateOffer::default() })),
+            Err(NoOffer::UpToDate) => Ok(None),
+            Err(why) => Err(chain(&why)),
+        }
+    }
+
+    async fn ask_feed(&self, web: &WebClient, url: &str, config: &Config) -> Answer {
+        let keys = &trusted_keys(&*self.seams.host).map_err(|why| chain(&why))?;
+        let client = FeedClient { web, url, keys, now: self.seams.clock.now() };
+        let pinned = self.preferences.get(Preference::PinnedVersion);
+
+        match client.offer(config, &self.preferences, pinned.as_deref()).await {
+            Ok(offer) => Ok(offer.map(|(_, shown)| shown)),
+            Err(FeedError::NoVersion(_)) => Ok(None),
+            Err(why) => Err(chain(&why)),
+        }
     }
 
     /// Lets the next boot start the running system again. `why` is for the status.
@@ -136,7 +178,7 @@ impl Engine {
     }
 
     /// Lets the next boot start the system of the other slot. Returns its version.
-    pub(super) async fn roll_back(&mut self) -> Result<String, EngineError> {
+    pub(super) async fn roll_back(&self) -> Result<String, EngineError> {
         match self.armed() {
             Some(Cause::Rollback(name)) => return Ok(name.version),
             Some(Cause::Offer | Cause::Person) => return Err(EngineError::NeedReboot),

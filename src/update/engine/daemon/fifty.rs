@@ -248,6 +248,10 @@ impl Machine for Booted {
         })
     }
 
+    fn is_urgent(&self, _: &Update) -> bool {
+        false
+    }
+
     fn booted(&self) -> Call<'_, ()> {
         answer(())
     }

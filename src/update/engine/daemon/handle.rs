@@ -1,17 +1,22 @@
 //! Access to the engine from other tasks.
 
-use tokio::sync::{mpsc, oneshot, watch};
+use std::sync::Arc;
+
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::{Command, EngineError, Order, Seams, slots};
+use crate::engine::config::Config;
 use crate::engine::preferences::{Preference, Preferences};
 use crate::engine::slots::SlotStatus;
 use crate::engine::status::{Operation, Status};
+use base::clock::Timestamp;
 use base::tasks::blocking;
 
 /// Access to the engine. Clones reach the same engine.
 #[derive(Debug, Clone)]
 pub struct EngineHandle {
     pub(super) commands: mpsc::Sender<Command>,
+    pub(super) reloaded: Arc<Notify>,
     pub(super) status: watch::Sender<Status>,
     pub(super) seams: Seams,
     pub(super) preferences: Preferences,
@@ -21,6 +26,19 @@ impl EngineHandle {
     /// Returns the status and its changes.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.subscribe()
+    }
+
+    /// Returns the machine's settings, with the last day on which its packages were current, and its time.
+    pub fn config_and_time(&self) -> (Config, Timestamp) {
+        let mut config = Config::read(&*self.seams.host);
+        let of_feed = self.preferences.get_for(Preference::PackagesDate, &config.version);
+        config.packages_date = config.packages_date.max(of_feed.unwrap_or_default());
+        (config, self.seams.clock.now())
+    }
+
+    /// Lets the engine follow changed settings, as soon as it has ended its present work.
+    pub fn reload(&self) {
+        self.reloaded.notify_one();
     }
 
     /// Starts an update, and does not wait for it. The status changes before this returns.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -47,6 +47,9 @@ const BOOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time until the next attempt to report a failed version. Other machines may be about to install it.
 const REPORT_INTERVAL: Duration = Duration::from_mins(2);
+
+/// Time until a feed is fetched again that could not be used, in seconds. Its upload may have been under way.
+const FEED_RETRY_SECONDS: u32 = 300;
 
 /// Number of requests that may wait for the engine.
 const COMMANDS_MAX: usize = 4;
@@ -148,8 +151,8 @@ pub struct Engine {
     preferences: Preferences,
     status: watch::Sender<Status>,
     commands: mpsc::Receiver<Command>,
-    /// Reason why the reboot for an installed update waits.
-    waits_for: String,
+    /// Tells that the settings have changed.
+    reloaded: Arc<Notify>,
     /// Time between two checks that the server has asked for, in seconds. Zero for none.
     interval_seconds: u32,
 }
@@ -168,8 +171,10 @@ impl Engine {
         let preferences = Preferences::new(&paths.preferences);
         let status = watch::Sender::new(Status::default());
         let (commands, received) = mpsc::channel(COMMANDS_MAX);
+        let reloaded = Arc::new(Notify::new());
         let handle = EngineHandle {
             commands,
+            reloaded: reloaded.clone(),
             status: status.clone(),
             seams: seams.clone(),
             preferences: preferences.clone(),
@@ -180,7 +185,7 @@ impl Engine {
             preferences,
             status,
             commands: received,
-            waits_for: String::new(),
+            reloaded,
             interval_seconds: 0,
         };
         (engine, handle)
@@ -212,8 +217,8 @@ impl Engine {
                 command = self.commands.recv() => match command {
                     Some(Command::Update(order)) => Some(order),
                     Some(Command::Confirm(why, reply)) => {
-                        let is_new = why.is_empty() || why != self.waits_for;
-                        self.waits_for = why;
+                        let is_new = why.is_empty() || why != self.status.borrow().waits_for;
+                        self.status.send_modify(|status| status.waits_for = why);
                         reply.send(if is_new { self.confirm().await } else { Ok(()) }).ok();
                         if self.armed().is_none() {
                             // The server may offer another version.
@@ -232,6 +237,11 @@ impl Engine {
                     }
                     None => return,
                 },
+                () = self.reloaded.notified() => {
+                    // Whoever starts an update may have mended its payload.
+                    self.preferences.remove(Preference::BackoffExpiry).ok();
+                    None
+                }
                 () = sleep_until(next) => None,
             };
             let checked = self.update(order, &stop).await;
@@ -247,7 +257,7 @@ impl Engine {
 
     /// Installs the payload in a file, on a machine that runs no engine. Returns its version.
     pub async fn install_file(
-        mut self,
+        self,
         file: PathBuf,
         keys: Option<TrustedKeys>,
         stop: &CancellationToken,
@@ -338,7 +348,14 @@ impl Engine {
         if let Err(error) = self.confirm().await {
             error!("{}", chain(&error));
         }
-        if self.status.borrow().operation == Operation::UpdatedNeedReboot {
+        let is_armed = self.status.borrow().operation == Operation::UpdatedNeedReboot;
+        self.status.send_modify(|status| {
+            status.start = config.orders.start;
+            if !is_armed && config.server.is_some() {
+                status.operation = Operation::CheckingForUpdate;
+            }
+        });
+        if is_armed {
             return answered;
         }
         let (web, server) = match self.server(&config) {
@@ -395,6 +412,9 @@ impl Engine {
             Err(error) => {
                 self.report_failure(&error, server.as_ref(), source).await;
                 self.idle(chain(&error));
+                if matches!(error, AttemptError::Feed(_)) {
+                    return Checked::Answered { interval_seconds: FEED_RETRY_SECONDS };
+                }
                 if error.is_overload() { Checked::Overloaded } else { answered }
             }
         }
@@ -433,7 +453,8 @@ impl Engine {
 
     fn idle(&self, failure: String) {
         self.status.send_modify(|status| {
-            *status = Status { last_checked: status.last_checked, failure, ..Status::default() };
+            let Status { last_checked, offer, start, .. } = std::mem::take(status);
+            *status = Status { last_checked, failure, offer, start, ..Status::default() };
         });
     }
 
@@ -455,6 +476,8 @@ impl Engine {
     }
 }
 
+#[cfg(test)]
+mod feed_tests;
 #[cfg(test)]
 mod fifty;
 #[cfg(test)]

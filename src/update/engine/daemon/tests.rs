@@ -31,11 +31,11 @@ use base::tasks::Tasks;
 
 /// Update server that offers one payload, or none.
 #[derive(Debug, Clone, Default)]
-struct Server {
+pub(super) struct Server {
     version: String,
-    payload: Vec<u8>,
+    pub(super) payload: Vec<u8>,
     /// Files beside the payload, by their paths.
-    files: BTreeMap<String, Vec<u8>>,
+    pub(super) files: BTreeMap<String, Vec<u8>>,
     heard: Arc<Mutex<Vec<String>>>,
     is_broken: bool,
 }
@@ -79,12 +79,17 @@ async fn handle(State(server): State<Server>, request: HttpRequest) -> HttpRespo
     if server.is_broken {
         return HttpResponse::builder().status(502).body("".into()).unwrap();
     }
-    if path.contains(".raw") {
+    if let Some(moved) = path.strip_prefix("/moved") {
+        let response = HttpResponse::builder().status(302).header("Location", moved);
+        return response.body("".into()).unwrap();
+    }
+    let is_missing = path.contains(".update") && server.payload.is_empty();
+    if path.contains(".raw") || path.contains(".json") || is_missing {
         let file = server.files.get(path).cloned();
         let status = if file.is_some() { 200 } else { 404 };
         let file = file.unwrap_or_default();
         let response = HttpResponse::builder().status(status).header("Content-Length", file.len());
-        return response.body(file.into()).unwrap();
+        return response.header("Date", "Thu, 01 Jan 1970 00:16:40 GMT").body(file.into()).unwrap();
     }
     let range = request.headers().get(http::header::RANGE).cloned();
     let Some(range) = range else {
@@ -106,7 +111,9 @@ pub(super) struct Machine {
     pub(super) disk: MemoryDisk,
     pub(super) host: MemoryHost,
     pub(super) folder: tempfile::TempDir,
-    server: Server,
+    pub(super) server: Server,
+    /// Unix time of its clock. That of the server shows 1000.
+    pub(super) now: u64,
 }
 
 impl Machine {
@@ -115,7 +122,7 @@ impl Machine {
         let host = MemoryHost::named("one");
         // The preferences are synced at each change.
         let folder = tempfile::tempdir_in("/dev/shm").unwrap();
-        let machine = Self { disk, host, folder, server: Server::default() };
+        let machine = Self { disk, host, folder, server: Server::default(), now: 1000 };
         let put = |path: &str, text: &str| {
             let path = format!("/sys/block/{path}");
             machine.disk.create_folder(path.rsplit_once('/').unwrap().0.as_ref()).unwrap();
@@ -147,7 +154,7 @@ impl Machine {
         std::fs::remove_file(self.folder.path().join("completed")).ok();
     }
 
-    fn offer(&mut self, version: &str, payload: Vec<u8>) {
+    pub(super) fn offer(&mut self, version: &str, payload: Vec<u8>) {
         (self.server.version, self.server.payload) = (version.to_owned(), payload);
     }
 
@@ -156,7 +163,7 @@ impl Machine {
             disk: Arc::new(self.disk.clone()),
             host: Arc::new(self.host.clone()),
             web: Arc::new(WebClient::new(Arc::new(net.clone()), "test")),
-            clock: Arc::new(ManualClock::at(Timestamp::from_secs(1000))),
+            clock: Arc::new(ManualClock::at(Timestamp::from_secs(self.now))),
             random: Arc::new(Random::seeded(seed)),
         }
     }
@@ -172,7 +179,10 @@ impl Machine {
     }
 
     /// Starts the engine for some requests. Returns the last status and what the server heard.
-    async fn session(&self, requests: impl AsyncFnOnce(&EngineHandle)) -> (Status, Vec<String>) {
+    pub(super) async fn session(
+        &self,
+        requests: impl AsyncFnOnce(&EngineHandle),
+    ) -> (Status, Vec<String>) {
         let (net, tasks) = (MemoryNet::default(), Tasks::default());
         let address = Address::Tcp(([127, 0, 0, 1], 80).into());
         let router = Router::new().fallback(handle).with_state(self.server.clone());
@@ -192,12 +202,12 @@ impl Machine {
         (status, heard)
     }
 
-    async fn update(&self, order: Order) -> (Status, Vec<String>) {
+    pub(super) async fn update(&self, order: Order) -> (Status, Vec<String>) {
         self.session(async |engine| engine.update(order).unwrap()).await
     }
 
     /// Returns the name of the other slot's kernel image.
-    fn other(&self) -> Option<String> {
+    pub(super) fn other(&self) -> Option<String> {
         slots(&self.seams(&MemoryNet::default(), 1))
             .unwrap()
             .other()

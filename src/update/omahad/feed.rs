@@ -1,0 +1,385 @@
+//! Directory with a feed and its files. All names are flat, and only the feed and the key ever change.
+//!
+//! ```text
+//! stable.json                 the feed, which is written last
+//! update-key.pub.pem          public key, for installations
+//! corebox-VERSION.update      payload
+//! corebox-VERSION.img.zst …   files of a build, each with the version in its name
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Read as _};
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::omahad::publish::{ABOUT, About, Build, PublishError, Unpatched, map};
+use crate::wire::feed::{self, BOARD, BadFeed, Entry, Feed, File};
+use crate::wire::payload::key::{SigningKey, TrustedKeys};
+use crate::wire::rollout::is_older;
+use base::clock::Timestamp;
+use base::disk::Files;
+use base::durable_file::{self, Attributes, PendingFile, WriteError};
+use base::exit::Hint;
+use base::file_lock::FileLock;
+use base::sha256::Sha256;
+
+/// File with the public key.
+const KEY: &str = "update-key.pub.pem";
+/// Ending of a payload.
+const PAYLOAD: &str = ".update";
+/// Value of a floor that removes it.
+const NO_FLOOR: &str = "none";
+/// Name under which a change of the commit is listed among the packages, and the digits that are shown of one.
+const OWN_PACKAGE: &str = "corebox";
+const COMMIT_DIGITS: usize = 8;
+
+/// Files of a build that get a signature beside them, if it has them. `*` stands for the version.
+const SIGNED: [&str; 10] = [
+    "corebox",
+    "corebox_*_amd64.deb",
+    "corebox.img.zst",
+    "corebox.iso",
+    "corebox.qcow2",
+    "corebox.vhd",
+    "corebox.vmdk",
+    "corebox-gce.tar.gz",
+    "corebox-pxe.initrd",
+    "vmlinuz",
+];
+/// Its other files that are published.
+const UNSIGNED: [&str; 5] = ["cmdline", "components.tsv", "copyright.txt", ABOUT, "packages.lock"];
+
+/// Error for the directory of a feed.
+#[derive(Debug, thiserror::Error)]
+pub enum FeedDirectoryError {
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    #[error("cannot use `{}`", path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error("cannot continue `{}`", path.display())]
+    Bad { path: PathBuf, source: BadFeed },
+    #[error("`{}` has no feed", .0.display())]
+    Missing(PathBuf),
+    #[error("the directory has `{0}`, but no feed; restore that, or remove the payloads")]
+    Lost(String),
+    #[error("another command is writing the feed")]
+    Busy,
+    #[error("the feed does not offer version {0}")]
+    Unknown(String),
+    #[error("version {version} is not newer than {latest}, so no machine would install it")]
+    NotNewer { version: String, latest: String },
+    #[error("the image does not trust this key, so its machines could never read the feed")]
+    Untrusted,
+}
+
+impl Hint for FeedDirectoryError {
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Publish(error) => error.hint(),
+            Self::Bad { source: BadFeed::Signature, .. } => Some(
+                "after a change of the key, name the old public one, as in `omahad feed --former-key FILE`"
+                    .to_owned(),
+            ),
+            Self::Missing(_) => Some("`omahad publish --feed DIR` begins one".to_owned()),
+            Self::Io { .. } | Self::Write(_) | Self::Bad { .. } | Self::Lost(_) | Self::Busy | Self::Unknown(_) | Self::NotNewer { .. } | Self::Untrusted => None,
+        }
+    }
+}
+
+type Result<T> = std::result::Result<T, FeedDirectoryError>;
+
+fn failed(path: &Path) -> impl Fn(io::Error) -> FeedDirectoryError {
+    move |source| FeedDirectoryError::Io { path: path.to_owned(), source }
+}
+
+/// Reads the feed in a directory, even an expired one. Returns `None` if there is none.
+///
+/// It is verified, since its next signature would vouch for all that somebody has added to it.
+pub fn read(folder: &Path, keys: &TrustedKeys) -> Result<Option<Feed>> {
+    let (path, mut bytes) = (folder.join(feed::NAME), Vec::new());
+    match fs::File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file.and_then(|it| it.take(feed::BYTES_MAX as u64).read_to_end(&mut bytes)),
+    }
+    .map_err(failed(&path))?;
+    Feed::verify(&bytes, keys).map(Some).map_err(|source| FeedDirectoryError::Bad { path, source })
+}
+
+/// Feed that is being changed. Nobody sees a change before [`Self::sign`].
+#[derive(Debug)]
+pub struct FeedDirectory<'a> {
+    folder: &'a Path,
+    key: &'a SigningKey,
+    pub feed: Feed,
+    /// Names of the files that the feed had.
+    before: BTreeSet<String>,
+    _lock: FileLock,
+}
+
+impl<'a> FeedDirectory<'a> {
+    /// Opens a directory, whose feed one of `keys` has signed. Without a feed it has no versions.
+    pub fn open(folder: &'a Path, key: &'a SigningKey, keys: &TrustedKeys) -> Result<Self> {
+        let lock = fs::File::open(folder).and_then(FileLock::try_exclusive);
+        let lock = lock.map_err(failed(folder))?.ok_or(FeedDirectoryError::Busy)?;
+        let feed = read(folder, keys)?;
+        let feed = feed.unwrap_or_else(|| Feed { board: BOARD.to_owned(), ..Feed::default() });
+        let before = feed.files().map(|file| file.url.clone()).collect();
+        Ok(Self { folder, key, feed, before, _lock: lock })
+    }
+
+    /// Adds the build in a directory. Returns the older versions that get no patch.
+    pub fn add(&mut self, build: &Path, level: i32, floor: Option<&str>) -> Result<Unpatched> {
+        let build = Build::open(&Files, build)?;
+        let About { version, packages_date, commit, keys, packages, .. } = &build.about;
+        let name = format!("corebox-{version}{PAYLOAD}");
+        let floor = self.floor(floor)?;
+        if !keys.is_empty() && !keys.contains(self.key.public_pem().trim()) {
+            return Err(FeedDirectoryError::Untrusted);
+        }
+
+        let latest = self.feed.versions.first().cloned();
+        match &latest {
+            None => self.check_unused(&name)?,
+            Some(latest) if latest.version == *version && !latest.withdrawn => {
+                build.check_same(&(version.clone(), self.folder.join(&name)))?;
+                if is_older(&floor, version) || floor.is_empty() {
+                    self.feed.versions[0].floor = floor;
+                }
+                return Ok(Unpatched::new());
+            }
+            Some(latest) if !is_older(&latest.version, version) => {
+                let (version, latest) = (version.clone(), latest.version.clone());
+                return Err(FeedDirectoryError::NotNewer { version, latest });
+            }
+            Some(_) => {}
+        }
+
+        let older = self.feed.versions.iter();
+        let older = older.map(|old| (old.version.clone(), self.folder.join(&old.payload.url)));
+        let (payload, without_patch) = build
+            .pack(older, level, |packer| self.write(&name, |out| packer.finish(self.key, out)))?;
+
+        let earlier = latest.and_then(|latest| self.about(&latest));
+        let entry = Entry {
+            version: version.clone(),
+            floor,
+            withdrawn: false,
+            commit: commit.clone(),
+            inputs: feed::inputs(commit, packages, keys),
+            packages_date: packages_date.clone(),
+            previous: earlier.as_ref().map(|it| it.version.clone()).unwrap_or_default(),
+            changes: earlier
+                .map(|it| feed::changes_between(&components(&it), &components(&build.about)))
+                .unwrap_or_default(),
+            payload: payload?,
+            files: self.copy_files(&build)?,
+        };
+        self.feed.versions.insert(0, entry);
+        Ok(without_patch)
+    }
+
+    /// Returns a version that is offered, for a change.
+    pub fn offered(&mut self, version: &str) -> Result<&mut Entry> {
+        let mut all = self.feed.versions.iter_mut();
+        all.find(|entry| entry.version == version && !entry.withdrawn)
+            .ok_or_else(|| FeedDirectoryError::Unknown(version.to_owned()))
+    }
+
+    /// Renews and writes the feed, with the latest `keep` versions. Then it removes the files that the feed no longer
+    /// has, and returns their names.
+    pub fn sign(&mut self, keep: Option<NonZeroUsize>, now: Timestamp) -> Result<Vec<String>> {
+        if self.feed.versions.is_empty() {
+            return Err(FeedDirectoryError::Missing(self.folder.to_owned()));
+        }
+        self.feed.prune(keep.map_or(usize::MAX, NonZeroUsize::get));
+        self.feed.renew(now);
+        for (name, text) in [(KEY, self.key.public_pem()), (feed::NAME, self.feed.sign(self.key))] {
+            durable_file::replace(&self.folder.join(name), text.as_bytes(), Attributes::default())?;
+        }
+
+        let after: BTreeSet<_> = self.feed.files().map(|file| file.url.clone()).collect();
+        let obsolete: Vec<_> = self.before.difference(&after).cloned().collect();
+        for path in obsolete.iter().map(|name| self.folder.join(name)) {
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(failed(&path))?,
+            }
+        }
+        Ok(obsolete)
+    }
+
+    /// Returns the floor of a new version: the given one, or else that of the latest.
+    fn floor(&mut self, given: Option<&str>) -> Result<String> {
+        match given {
+            None => Ok(self.feed.offered().next().map(|it| it.floor.clone()).unwrap_or_default()),
+            Some(NO_FLOOR) => Ok(String::new()),
+            Some(version) => Ok(self.offered(version)?.version.clone()),
+        }
+    }
+
+    /// Refuses to begin a feed among the payloads of a lost one, whose versions machines may run.
+    fn check_unused(&self, own: &str) -> Result<()> {
+        let files = fs::read_dir(self.folder).map_err(failed(self.folder))?.flatten();
+        let mut names = files.map(|file| file.file_name().to_string_lossy().into_owned());
+        let other = names.find(|name| name.ends_with(PAYLOAD) && name != own);
+        other.map_or(Ok(()), |name| Err(FeedDirectoryError::Lost(name)))
+    }
+
+    /// Returns the description of a published build, unless its file is missing or altered.
+    fn about(&self, entry: &Entry) -> Option<About> {
+        let file = entry.files.get(ABOUT)?;
+        let bytes = map(&Files, self.folder.join(&file.url)).ok()?;
+        (file.digest()?.0 == Sha256::digest(&*bytes))
+            .then(|| serde_json::from_slice(&bytes).ok())?
+    }
+
+    fn copy_files(&self, build: &Build<'_>) -> Result<BTreeMap<String, File>> {
+        let (version, mut files) = (&build.about.version, BTreeMap::new());
+        for pattern in SIGNED.into_iter().chain(UNSIGNED) {
+            // Debian writes the `-` of a version as `~`.
+            let own = pattern.replace('*', &version.replace('-', "~"));
+            let path = build.folder.join(&own);
+            let mut source = match fs::File::open(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened.map_err(failed(&path))?,
+            };
+
+            let name = with_version(pattern, version);
+            let file = self.write(&name, |out| io::copy(&mut source, out).map(drop))?;
+            if let Some(digest) = file.digest().filter(|_| SIGNED.contains(&pattern)) {
+                let line = format!("{}\n", STANDARD.encode(self.key.sign(&digest.0)));
+                let signature =
+                    self.write(&format!("{name}.sig"), |out| out.write_all(line.as_bytes()))?;
+                files.insert(format!("{own}.sig"), signature);
+            }
+            files.insert(own, file);
+        }
+        Ok(files)
+    }
+
+    /// Writes a file, and describes what the disk then has.
+    fn write(
+        &self,
+        name: &str,
+        write: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    ) -> Result<File> {
+        let (path, mut sum) = (self.folder.join(name), Sha256::default());
+        let written = || {
+            let pending = PendingFile::create(&self.folder.join(format!(".{name}.new")))?;
+            write(&mut pending.file())?;
+            pending.commit(&path)?;
+            io::copy(&mut fs::File::open(&path)?, &mut sum)
+        };
+        let bytes = written().map_err(failed(&path))?;
+        if bytes == 0 {
+            return Err(failed(&path)(io::Error::other("it is empty")));
+        }
+        Ok(File { url: name.to_owned(), bytes, sha256: hex::encode(sum.finalize()) })
+    }
+}
+
+/// Returns the packages of a build, and its commit as one more.
+fn components(about: &About) -> BTreeMap<String, String> {
+    let mut all = about.packages.clone();
+    all.insert(OWN_PACKAGE.to_owned(), about.commit.chars().take(COMMIT_DIGITS).collect());
+    all
+}
+
+/// Returns the published name of a file: the version stands for its `*`, or before its ending.
+fn with_version(pattern: &str, version: &str) -> String {
+    if pattern.contains('*') {
+        return pattern.replace('*', version);
+    }
+    let (stem, ending) = pattern.split_at(pattern.find('.').unwrap_or(pattern.len()));
+    format!("{stem}-{version}{ending}")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::omahad::publish::tests::write_build;
+    use crate::wire::payload::key::tests::pair;
+
+    struct Publisher {
+        build: tempfile::TempDir,
+        folder: tempfile::TempDir,
+    }
+
+    impl Publisher {
+        fn new() -> Self {
+            let [build, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            fs::write(build.path().join("corebox.img.zst"), "image").unwrap();
+            Self { build, folder }
+        }
+
+        fn publish(&self, about: Value, floor: Option<&str>) -> Result<Feed> {
+            write_build(self.build.path(), about);
+            let (key, keys) = pair(1);
+            let mut directory = FeedDirectory::open(self.folder.path(), &key, &keys)?;
+            assert!(directory.add(self.build.path(), 1, floor)?.is_empty());
+            directory.sign(NonZeroUsize::new(3), Timestamp::from_secs(1000))?;
+            Ok(read(self.folder.path(), &keys)?.unwrap())
+        }
+
+        fn names(&self) -> BTreeSet<String> {
+            let files = fs::read_dir(self.folder.path()).unwrap();
+            files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
+        }
+    }
+
+    #[test]
+    fn directory_has_the_files_of_its_feed_and_no_others() {
+        let publisher = Publisher::new();
+        let mut feed = Feed::default();
+        for patch in 0..6 {
+            let about = json!({"version": format!("1.0.{patch}"), "packages": {"a": patch.to_string(), "b": "1"}});
+            feed = publisher.publish(about, (patch == 2).then_some("1.0.1")).unwrap();
+            let named = feed.files().map(|file| &*file.url).chain([KEY, feed::NAME]);
+            assert_eq!(publisher.names(), named.map(str::to_owned).collect());
+        }
+
+        let kept: Vec<_> = feed.versions.iter().map(|it| (&*it.version, it.files.len())).collect();
+        assert_eq!(kept, [("1.0.5", 3), ("1.0.4", 3), ("1.0.3", 0), ("1.0.1", 0)]);
+        assert_eq!(feed.versions[0].files["corebox.img.zst"].url, "corebox-1.0.5.img.zst");
+        assert_eq!(
+            json!(feed.versions[0].changes),
+            json!([{"package": "a", "from": "4", "to": "5"}])
+        );
+    }
+
+    #[test]
+    fn slips_of_a_publisher_change_nothing() {
+        let publisher = Publisher::new();
+        let first = publisher.publish(json!({"version": "2.0.0"}), None).unwrap();
+        let again = publisher.publish(json!({"version": "2.0.0"}), None).unwrap();
+        assert_eq!((again.serial, again.versions), (first.serial + 1, first.versions));
+        let (names, path) = (publisher.names(), publisher.folder.path().join(feed::NAME));
+        let refused = |about, floor, words: &str| {
+            let why = base::exit::chain(&publisher.publish(about, floor).unwrap_err());
+            assert!(why.contains(words), "{words}: {why}");
+        };
+
+        refused(json!({"version": "2.0.0", "commit": "other"}), None, "with another system");
+        refused(json!({"version": "1.0.0"}), None, "is not newer");
+        refused(json!({"version": "3.0.0"}), Some("2.0"), "does not offer version 2.0");
+        refused(
+            json!({"version": "3.0.0", "keys": pair(2).0.public_pem()}),
+            None,
+            "does not trust",
+        );
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace(".update", ".other")).unwrap();
+        refused(json!({"version": "3.0.0"}), None, "is altered");
+        assert_eq!(publisher.names(), names);
+
+        fs::remove_file(&path).unwrap();
+        refused(json!({"version": "3.0.0"}), None, "but no feed");
+    }
+}
