@@ -11,7 +11,7 @@ const GROUPS: [(&str, &str); 8] = [
     ),
     ("Keep its data and secrets", "data secret login backups"),
     ("Watch a cluster", "status events dashboard exporter"),
-    ("Set up a cluster", "cluster machine drain undrain token"),
+    ("Set up a cluster", "cluster machine update drain undrain token"),
     ("Give and get access", "context access kubeconfig certs"),
     ("Change this machine", "boot reset kubernetes"),
     ("Called by the system's units", "extensions memory-guard notifier prune-images trust-agent"),

@@ -15,8 +15,6 @@ use fleet::wire::api;
 use fleet::wire::data::Data;
 use fleet::wire::registry::{DRAIN, MOVE_FAILED};
 use fleet::wire::service_api::{Phase, Service};
-use update::engine::status::{NO_SERVER, UP_TO_DATE};
-use update::wire::locksmith::Holder;
 
 /// Age of the last backup that is a problem. The timer makes one each hour.
 const BACKUP_AGE_MAX: Duration = Duration::from_hours(25);
@@ -205,29 +203,6 @@ pub(crate) fn lost_packets(peer: &str) -> String {
     format!("packets to the containers of {peer} are lost")
 }
 
-/// Adds the reasons for which a machine is not updated. Some are not failures.
-pub(crate) fn add_update_results(area: &mut Area, reasons: [String; 2]) {
-    for why in reasons.into_iter().filter(|why| !why.is_empty()) {
-        if [NO_SERVER, UP_TO_DATE].contains(&&*why) {
-            area.summary = format!("{}; {why}", area.summary);
-        } else {
-            area.problem(why, "journalctl -u update-engine");
-        }
-    }
-}
-
-pub(crate) fn add_reboots(updates: &mut Area, holders: &BTreeMap<String, Holder>, now: Timestamp) {
-    updates.summary.extend(
-        (!holders.is_empty()).then(|| format!("; {} machines are rebooting", holders.len())),
-    );
-    for (id, _) in holders.iter().filter(|(_, holder)| holder.trouble(now).is_some()) {
-        updates.problem(
-            format!("machine {id} keeps the reboot lock"),
-            "locksmithctl status --verbose",
-        );
-    }
-}
-
 /// Reads the records of certificates from ACME. Returns `None` if there are none.
 pub(crate) fn https(records: &[&str], now: Timestamp) -> Option<Area> {
     let (summary, problems) = vulcand::report::certificate_status(records, now);
@@ -352,15 +327,6 @@ mod tests {
         let used = Data { units: vec!["db@1.service".into()], ..orphan.clone() };
         assert_eq!(problems(&services(&[], &[], &[], &[orphan])), [""; 0]);
         assert_eq!(problems(&services(&[], &[], &[], &[used])), ["it is missing"]);
-    }
-
-    #[test]
-    fn machine_without_a_server_or_an_update_has_no_problem() {
-        let mut area = Area::new("updates", "idle");
-        add_update_results(&mut area, [NO_SERVER.to_owned(), String::new()]);
-        assert_eq!(area.summary, "idle; no update server is configured");
-        add_update_results(&mut area, [UP_TO_DATE.to_owned(), "2.0.0: no boot".to_owned()]);
-        assert_eq!(problems(&area), ["2.0.0: no boot"]);
     }
 
     #[test]

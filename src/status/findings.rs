@@ -8,6 +8,7 @@ use crate::data_backups::Catalogs;
 use crate::notifier;
 use crate::reports::{self, Present};
 use crate::standing::Standing;
+use crate::updates;
 use base::clock::Timestamp;
 use fleet::daemon::api::inventory::Inventory;
 use fleet::daemon::cluster::Cluster;
@@ -16,7 +17,7 @@ use fleet::wire::registry::MachineObject;
 use fleet::wire::vitals::Vitals;
 use rpc::members_http::Member;
 use rpc::mirror::{Change, Values};
-use rpc::wire::settings::Settings;
+use rpc::wire::settings::{Settings, UPDATES_PAUSED};
 use rpc::wire::trust::REPORTS;
 use update::wire::locksmith::Holder;
 
@@ -140,8 +141,13 @@ impl Findings {
         let is_current = self.registry.is_some() && self.outage().is_none();
         let reported = is_current.then(|| inventory.conditions.clone());
         let [resources, clocks] = conditions::areas(None, reported);
-        let mut updates = Area::new("updates", "each machine has its own state");
-        areas::add_reboots(&mut updates, &upkeep.reboots, now);
+        let settings = Settings::parse(self.settings.all().next().unwrap_or_default());
+        let present = if is_current && !self.reports.is_lost { Some(self.present()) } else { None };
+        let states = present.iter().flatten().filter_map(|it| it.state()?.update.as_ref());
+        let is_paused = settings.get(&UPDATES_PAUSED) == Some(true);
+        let summary = updates::summary(&states.collect::<Vec<_>>(), is_paused, now);
+        let mut updates = Area::new("updates", summary);
+        updates::add_reboots(&mut updates, &upkeep.reboots, now);
         let https = areas::https(&self.certificates.all().collect::<Vec<_>>(), now);
         let all = [resources, clocks, store].into_iter().chain(self.fleet_areas(inventory));
         let (mut backup, catalogs) =
@@ -152,9 +158,8 @@ impl Findings {
         }
         let mut all: Vec<_> = all.chain(https).chain([updates, backup]).collect();
 
-        let settings = Settings::parse(self.settings.all().next().unwrap_or_default());
-        if is_current && !self.reports.is_lost {
-            reports::add(&mut all, &self.present(), &settings);
+        if let Some(present) = &present {
+            reports::add(&mut all, present, &settings);
             all.extend(notifier::area(&settings, &self.notifications));
         } else {
             all.push(Area::new("network", "unknown"));

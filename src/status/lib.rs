@@ -24,6 +24,7 @@ mod overview;
 mod reports;
 mod stacks;
 mod standing;
+mod updates;
 mod watcher;
 mod web;
 

@@ -11,6 +11,7 @@ use crate::data_backups::Catalogs;
 use crate::observer::{FIRST_TIMEOUT, TIMEOUT, last_backup};
 use crate::reports::SETTINGS_COMMAND;
 use crate::standing::Standing;
+use crate::updates::{add_age, add_reboots, add_results};
 use crate::watcher;
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
@@ -29,12 +30,13 @@ use fleet::wire::backups::CATALOGS;
 use kubernetes::health::Health;
 use rpc::document;
 use rpc::wire::prefixes::CERTIFICATES;
-use rpc::wire::report::Report;
+use rpc::wire::report::{Report, UpdateState};
 use rpc::wire::settings::{self, Settings};
 use rpc::wire::trust::REPORTS;
 use update::cli::locksmith::ClusterAccess;
 use update::engine::client::{UpdateClient, UpdateClientError};
 use update::engine::config::Config;
+use update::engine::state;
 use update::wire::update_bus::{IDLE, SlotState};
 
 const SETTINGS: &str = "20-cloudinit.conf";
@@ -141,8 +143,8 @@ pub(crate) fn http() -> HttpClient {
 }
 
 pub(crate) async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> [Area; 2] {
-    let mut system =
-        Area::new("system", format!("version {}", Config::read(&Linux::default()).version));
+    let Config { version, packages_date, server, .. } = Config::read(&Linux::default());
+    let mut system = Area::new("system", format!("version {version}"));
     let mut updates = Area::new("updates", OFF);
     let asked = async {
         let engine = UpdateClient::connect().await?;
@@ -166,16 +168,24 @@ pub(crate) async fn system(has_engine: bool, access: Option<&ClusterAccess>) -> 
                     operation.trim_start_matches("UPDATE_STATUS_").replace('_', " ").to_lowercase();
                 updates.summary =
                     if operation == IDLE { words } else { format!("{words}: version {version}") };
-                areas::add_update_results(&mut updates, [failure, fallback]);
+                add_results(&mut updates, [failure, fallback]);
             }
             Err(why) => updates = Area::unknown("updates", why, "systemctl status update-engine"),
         }
     }
+    // The engine may know from a feed that the packages were still current later.
+    let own = state::read().filter(|_| has_engine).unwrap_or_else(|| UpdateState {
+        packages_date,
+        server: server.unwrap_or_default(),
+        ..UpdateState::default()
+    });
+    add_age(&mut updates, &own, SystemClock.now());
+
     // The area of the store says so if it does not answer.
     if let Some(access) = access
         && let Ok(Ok(holders)) = timeout(TIMEOUT, access.lock.holders()).await
     {
-        areas::add_reboots(&mut updates, &holders, SystemClock.now());
+        add_reboots(&mut updates, &holders, SystemClock.now());
     }
     [system, updates]
 }

@@ -26,7 +26,7 @@ pub(crate) struct Present<'a> {
 
 impl Present<'_> {
     /// Returns its state, unless that is from an earlier boot.
-    fn state(&self) -> Option<&MachineState> {
+    pub(crate) fn state(&self) -> Option<&MachineState> {
         let state = self.report.as_ref()?.state.as_ref()?;
         (self.boot_id.is_empty() || state.boot_id == self.boot_id).then_some(state)
     }

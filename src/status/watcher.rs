@@ -21,7 +21,7 @@ use flannel::wire::status::Path as Packets;
 use fleet::daemon::config::UNITS_DIRECTORY;
 use fleet::wire::vitals::DAEMONS;
 use rpc::wire::backups::IMAGE_PROBLEM;
-use rpc::wire::report::{OwnProblem, sentence};
+use rpc::wire::report::{Observed, OwnProblem, sentence};
 use trust::agent::LOGIN_MESSAGE;
 use vulcand::cli::vulcand::API_PORT;
 
@@ -33,10 +33,8 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(30);
 /// problem.
 const LOOKS_PER_SLOW_ONE: usize = 8;
 
-/// Sends the problems of this machine whenever they change.
-pub fn watch_machine(
-    found: watch::Sender<Vec<OwnProblem>>,
-) -> Pin<Box<dyn Future<Output = Infallible>>> {
+/// Sends the problems and the update of this machine whenever they change.
+pub fn watch_machine(found: watch::Sender<Observed>) -> Pin<Box<dyn Future<Output = Infallible>>> {
     Box::pin(async move {
         let tasks = Tasks::default();
         let _stops = tasks.stopping().drop_guard();
@@ -50,8 +48,12 @@ pub fn watch_machine(
             }
             let mut units = listed.clone();
             let is_active = |unit: &str| units.get(unit).is_some_and(|it| it.active == "active");
+            // A reload makes it `reloading` for a moment.
+            let has_engine = units
+                .get("update-engine.service")
+                .is_some_and(|it| ["active", "reloading"].contains(&&*it.active));
             if looks % LOOKS_PER_SLOW_ONE == 0 || !slow.is_empty() {
-                slow = slow_problems(is_active("update-engine.service")).await;
+                slow = slow_problems(has_engine).await;
             }
             let (network, balancer) = tokio::join!(
                 biased;
@@ -78,7 +80,8 @@ pub fn watch_machine(
 
             // A report has room for only some, and a large cluster can have many peers.
             let all = own.into_iter().flat_map(own_problems).chain(slow.clone()).chain(network);
-            let all: Vec<_> = all.collect();
+            let update = update::engine::state::read().filter(|_| has_engine);
+            let all = Observed { problems: all.collect(), update };
             found.send_if_modified(|known| std::mem::replace(known, all.clone()) != all);
             looks += 1;
             sleep(INTERVAL).await;

@@ -19,6 +19,7 @@ use provision::wire::cloud_config::tls_secret::TlsSecret;
 use provision::wire::cloud_config::validate;
 use provision::wire::kubernetes::Kubernetes;
 use provision::wire::trust::Membership;
+use rpc::wire::settings::RebootWindow;
 use rpc::wire::trust::{OWNER, Token};
 
 const MEMBER: &str = "member.yml";
@@ -127,9 +128,20 @@ pub(crate) fn with_backups(
 /// Adds the server from which a machine updates.
 pub(crate) fn with_update_server(config: &str, url: &str) -> Result<String> {
     if !url.starts_with("http") || url.parse::<base::url::Url>().is_err() {
-        return invalid(format!("`{url}` is not a URL such as `http://HOST:8000/v1/update/`"));
+        return invalid(format!("`{url}` is not a URL such as `https://HOST/PATH/stable.json`"));
     }
     Ok(config.replacen(REBOOTS, &format!("{REBOOTS}    server: {}\n", json!(url)), 1))
+}
+
+/// Adds the times at which a machine may reboot.
+pub(crate) fn with_reboot_window(config: &str, window: &RebootWindow) -> String {
+    let mut section = "  locksmith:\n".to_owned();
+    let values =
+        [("start", &window.start), ("length", &window.length), ("time-zone", &window.zone)];
+    for (key, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
+        _ = writeln!(section, "    window-{key}: {}", json!(value));
+    }
+    config.replacen(REBOOTS, &format!("{section}{REBOOTS}"), 1)
 }
 
 /// Adds an element of `write_files`, which is the section before `coreos`.

@@ -29,4 +29,5 @@ pub mod rotation;
 pub mod securing;
 mod settings;
 pub mod store;
+mod updates;
 pub mod webhook;

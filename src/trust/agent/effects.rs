@@ -24,6 +24,7 @@ use rpc::wire::settings::{
     ACME, BACKUP, BACKUP_KEEP, REBOOT_WINDOW, REGISTRY_MIRROR, RebootWindow, UPDATE_SERVER,
 };
 use update::engine::config::OF_CLUSTER as UPDATE_CONF;
+use update::engine::orders::{Orders, PATH as UPDATE_ORDERS};
 
 /// File that holds over [`BACKUP_SETTINGS`].
 pub(crate) const BACKUP_OF_CLUSTER: &str = "/etc/corebox/settings/backup.env";
@@ -39,13 +40,14 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) enum Reader {
     Sshd,
     Locksmith,
+    UpdateEngine,
     BackupTimer,
     Notifier,
     Docker,
 }
 
 /// Returns the files with variables. One without any is removed.
-fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, String, u32); 4] {
+fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, String, u32); 5] {
     let settings = &copy.settings;
     let (mut update, mut backup, mut vulcand) = (Vec::new(), Vec::new(), Vec::new());
 
@@ -81,6 +83,7 @@ fn variable_files(copy: &SettingsCopy, has_backups: bool) -> [(&'static str, Str
     [
         (NOTIFIER_ENV, notifier, 0o600),
         (UPDATE_CONF, update, 0o644),
+        (UPDATE_ORDERS, Orders::variables(settings), 0o644),
         (BACKUP_OF_CLUSTER, backup, 0o600),
         (VULCAND_ENV, vulcand, 0o644),
     ]
@@ -151,6 +154,8 @@ impl Agent {
             let content = Some(text.as_bytes()).filter(|text| !text.is_empty());
             if self.put(path, content, mode)? {
                 pending.extend((path == UPDATE_CONF).then_some(Reader::Locksmith));
+                let is_of_updates = [UPDATE_CONF, UPDATE_ORDERS].contains(&path);
+                pending.extend(is_of_updates.then_some(Reader::UpdateEngine));
                 pending.extend((path == NOTIFIER_ENV).then_some(Reader::Notifier));
                 pending.extend((path == BACKUP_OF_CLUSTER).then_some(Reader::BackupTimer));
             }
@@ -196,6 +201,7 @@ impl Agent {
         let (verb, unit) = match reader {
             Reader::Sshd => ("try-reload-or-restart", "ssh.service"),
             Reader::Locksmith => ("try-restart", "locksmithd.service"),
+            Reader::UpdateEngine => ("try-reload-or-restart", "update-engine.service"),
             Reader::BackupTimer => ("start", "etcd-backup.timer"),
             Reader::Notifier => ("restart", "corebox-notifier.service"),
             Reader::Docker => ("try-reload-or-restart", "docker.service"),

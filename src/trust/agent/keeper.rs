@@ -191,6 +191,7 @@ impl<'a> Keeper<'a> {
             admin_keys,
             has_local_backups: backups.get("BACKUP_PLACE").is_some_and(|it| it.starts_with('/')),
             problems: Vec::new(),
+            update: None,
             open_ports: self.firewall.open.clone(),
             listening: self.firewall.listening(),
         };

@@ -38,7 +38,7 @@ use base::url::{Origin, Url};
 use provision::cloudinit::Root;
 use provision::wire::trust::{AgentSettings, SETTINGS};
 use rpc::document;
-use rpc::wire::report::{OwnProblem, PROBLEMS_MAX, Report};
+use rpc::wire::report::{Observed, PROBLEMS_MAX, Report, UpdateOffer};
 use rpc::wire::trust::{REPORTS, Rotation};
 
 /// Agent of one machine.
@@ -49,8 +49,7 @@ pub struct Agent {
     pub root: Root,
     /// Address of the store on this machine. On a worker the agent serves it.
     pub store: SocketAddr,
-    /// Problems that only this machine can see.
-    pub problems: watch::Receiver<Vec<OwnProblem>>,
+    pub observed: watch::Receiver<Observed>,
 }
 
 /// Name of the agent's login message. The cluster learns of its reasons in other ways.
@@ -60,7 +59,7 @@ pub const LOGIN_MESSAGE: &str = "44-trust";
 struct News<'a> {
     id: &'a str,
     outcome: watch::Receiver<Outcome>,
-    problems: watch::Receiver<Vec<OwnProblem>>,
+    observed: watch::Receiver<Observed>,
     /// `true` if the store may lack some.
     is_fresh: bool,
 }
@@ -71,7 +70,7 @@ impl News<'_> {
         tokio::select! {
             biased;
             Ok(()) = self.outcome.changed() => {}
-            Ok(()) = self.problems.changed() => {}
+            Ok(()) = self.observed.changed() => {}
             () = std::future::pending() => {}
         }
         self.is_fresh = true;
@@ -89,8 +88,8 @@ impl Agent {
 
         let id = self.host.machine_id()?;
         let keeper = Box::pin(Keeper::open(self, &id, &settings)).await;
-        let (outcome, problems) = (keeper.outcome.subscribe(), self.problems.clone());
-        let news = News { id: &id, outcome, problems, is_fresh: true };
+        let (outcome, observed) = (keeper.outcome.subscribe(), self.observed.clone());
+        let news = News { id: &id, outcome, observed, is_fresh: true };
         let role = async {
             let Some(token) = token else {
                 ready();
@@ -184,7 +183,16 @@ impl Agent {
         if is_retired {
             return Ok(());
         }
-        state.problems = news.problems.borrow().iter().take(PROBLEMS_MAX).cloned().collect();
+        Observed { problems: state.problems, update: state.update } =
+            news.observed.borrow().clone();
+        state.problems.truncate(PROBLEMS_MAX);
+        // A worker's report has no room for the changed packages.
+        if let Some(offer) = state.update.as_mut().and_then(|it| it.offer.as_mut())
+            && !has_secret
+        {
+            *offer = UpdateOffer { version: offer.version.clone(), ..UpdateOffer::default() };
+        }
+
         let own = Report {
             hostname: self.host.hostname().unwrap_or_default(),
             addresses: addresses(settings),

@@ -36,13 +36,13 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches, watcher: Watcher, output: &mut Output) -> Exit {
-    let (found, problems) = watch::channel(Vec::new());
+    let found = watch::Sender::default();
     let agent = Agent {
         host: Arc::new(Linux::default()),
         interfaces: Arc::new(KernelInterfaces),
         root: Root::new("/"),
         store: (Ipv4Addr::LOCALHOST, CLIENT_PORT).into(),
-        problems,
+        observed: found.subscribe(),
     };
     if matches.get_flag("describe") || matches.get_flag("take") {
         let Err(error) = answer(&agent, matches.get_flag("take"), output) else { return Exit::Ok };

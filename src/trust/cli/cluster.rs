@@ -48,7 +48,12 @@ pub(super) fn command() -> Command {
                 option(
                     "update-server",
                     "URL",
-                    "Update all machines from this `omahad`, as in `http://HOST:8000/v1/update/`",
+                    "Update all machines from this feed, `https://HOST/PATH/stable.json`, or from an `omahad`",
+                ),
+                option(
+                    "reboot-window",
+                    "START/LENGTH[/ZONE]",
+                    "Reboot for an update only then, as in 'Thu 04:00/1h/Europe/Berlin' [default: at once]",
                 ),
                 option(
                     "ssh-key",
@@ -176,6 +181,11 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
         member = founding::with_update_server(&member, url)?;
         worker = founding::with_update_server(&worker, url)?;
     }
+    if let Some(text) = matches.get_one::<String>("reboot-window") {
+        let window = values::window(text)?;
+        member = founding::with_reboot_window(&member, &window);
+        worker = founding::with_reboot_window(&worker, &window);
+    }
     founding::check(&member)?;
     if !owner.folder.0.exists() && owner.contexts.names().iter().any(|name| name == owner.name) {
         return Err(CommandError::ContextExists(owner.name.to_owned()));
@@ -187,6 +197,11 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
     if count == 2 {
         owner.output.complain(
             "warning: a cluster of two stops when either fails; three survive the loss of one",
+        );
+    }
+    if !matches.contains_id("update-server") {
+        owner.output.complain(
+            "warning: the machines get no security updates; `corebox cluster set update-server=URL` names a feed later",
         );
     }
     let (member, worker) = (owner.folder.member(), owner.folder.worker());

@@ -1,4 +1,4 @@
-//! Command lines: `corebox cluster`, `context`, `access`, `token`, `machine` and `trust-agent`.
+//! Command lines: `corebox cluster`, `context`, `access`, `token`, `machine`, `update` and `trust-agent`.
 
 mod access;
 mod agent;
@@ -8,6 +8,7 @@ mod install;
 mod machine;
 mod settings;
 mod token;
+mod update;
 
 use std::convert::Infallible;
 use std::io::{self, IsTerminal as _};
@@ -22,19 +23,20 @@ use crate::founding::Folder;
 use base::cli::context::{Contexts, NAME_RULE, is_name};
 use base::cli::output::{Format, Output};
 use base::exit::{Exit, report};
-use rpc::wire::report::OwnProblem;
+use rpc::wire::report::Observed;
 
 /// Function that keeps finding the problems of this machine. `corebox status` has it, which stands above this crate.
-pub type Watcher = fn(watch::Sender<Vec<OwnProblem>>) -> Pin<Box<dyn Future<Output = Infallible>>>;
+pub type Watcher = fn(watch::Sender<Observed>) -> Pin<Box<dyn Future<Output = Infallible>>>;
 
 /// Describes the commands.
-pub fn commands() -> [Command; 6] {
+pub fn commands() -> [Command; 7] {
     [
         cluster::command(),
         context::command(),
         access::command(),
         token::command(),
         machine::command(),
+        update::command(),
         agent::command(),
     ]
 }
@@ -52,12 +54,13 @@ pub fn run(
         "access" => access::run,
         "token" => token::run,
         "machine" => machine::run,
+        update::NAME => update::run,
         agent::NAME => return Some(agent::run(matches, watcher, output)),
         _ => return None,
     };
-    let (word, matches) = matches.subcommand()?;
+    let (word, matches) = matches.subcommand().unwrap_or(("", matches));
     let Err(error) = verb(word, matches, output) else { return Some(Exit::Ok) };
-    output.complain(report(&format!("corebox {name} {word}"), &error));
+    output.complain(report(format!("corebox {name} {word}").trim_end(), &error));
     Some(Exit::Failure)
 }
 

@@ -313,7 +313,7 @@ mod tests {
             interfaces: Arc::new(MemoryInterfaces::default()),
             root: Root::new(folder.path()),
             store: ([127, 0, 0, 1], 1).into(),
-            problems: watch::channel(Vec::new()).1,
+            observed: watch::Sender::default().subscribe(),
         };
         let mut settings = Settings::default();
         let mut warden = Warden::new(&agent, None, &settings);

@@ -31,7 +31,7 @@ pub(crate) const FORMS: [(&str, &str); 14] = [
     (BACKUP_KEEP.name, "NUMBER"),
     (DATA_BACKUPS.name, "on; off"),
     (ISOLATE_STACKS.name, "on; off"),
-    (UPDATE_SERVER.name, "URL; off"),
+    (UPDATE_SERVER.name, "URL of a feed or an update server; off"),
     (REBOOT_WINDOW.name, "START/LENGTH[/ZONE], as in 'Thu 04:00/1h/Europe/Berlin'; off"),
     (ACME.name, "on or EMAIL, which accept the CA's terms; off"),
     (ACME_DIRECTORY.name, "URL; off for Let's Encrypt"),
@@ -168,7 +168,7 @@ fn mirror(text: &str) -> Result<String> {
     url(text)
 }
 
-fn window(text: &str) -> Result<RebootWindow> {
+pub(crate) fn window(text: &str) -> Result<RebootWindow> {
     let mut parts = text.splitn(3, '/').map(|part| part.trim().to_owned());
     let [start, length, zone] = [(); 3].map(|()| parts.next().unwrap_or_default());
     if start.is_empty() || length.is_empty() {

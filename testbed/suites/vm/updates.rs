@@ -328,11 +328,22 @@ fn secured_machine_updates_under_the_lock_and_keeps_its_data() {
         start(&cluster, &["example@1.service"]);
         pages_are_served(&cluster, &[1]);
     });
-    steps.step("it installs the offered version while another holds the lock", || {
-        ssh.run("locksmithctl lock lab").unwrap();
-        server.offer();
-        install(ssh, &server.versions[1]);
-    });
+    steps.step(
+        "after a pause, it installs the offered version while another holds the lock",
+        || {
+            let shows =
+                |state: &str| operator.until(&format!("corebox update | grep '{state}'"), UPDATE);
+            ssh.run("locksmithctl lock lab").unwrap();
+            operator.until("corebox update pause", CHANGE).unwrap();
+            server.offer();
+            shows("[0-9] *paused$").unwrap();
+            assert!(operator.refused("corebox update start").unwrap().contains("are paused"));
+
+            operator.run("corebox update resume").unwrap();
+            operator.program("corebox update start").run(UPDATE).unwrap();
+            shows(&format!("{} awaits its reboot; lock", server.versions[1])).unwrap();
+        },
+    );
     steps.step("it restarts once the lock is free, and accepts the version", || {
         restart_by(ssh, "locksmithctl unlock lab");
         is_updated(ssh, &server.versions);

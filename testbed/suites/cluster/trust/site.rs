@@ -68,7 +68,7 @@ impl Machine {
             interfaces: Arc::new(base::interfaces::MemoryInterfaces::default()),
             root: Root::new(&self.folder),
             store: self.store.into(),
-            problems: watch::channel(Vec::new()).1,
+            observed: watch::Sender::default().subscribe(),
         };
         let (stop, stopped) = oneshot::channel();
         let run = async move {
