@@ -180,7 +180,7 @@ mod tests {
             ],
         );
         let cells = cells(&samples.peer_table(&[row]));
-        assert_eq!(cells[0][4..10], ["34000", "10000", "12500", "2.72", "2.6", "3"]);
+        assert_eq!(cells[0][4..10], ["34000", "10000", "12500", "2.72", "3", "4"]);
         assert_eq!(cells[0][10], "bar");
         assert_eq!(cells[1][4..10], ["20.0", "40.0", "80.0", "0.50", "0.28", "0.2"]);
         assert_eq!(cells[1][10], "no");

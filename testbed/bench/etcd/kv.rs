@@ -2,6 +2,7 @@
 
 use std::net::SocketAddrV4;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use http::Uri;
@@ -11,6 +12,7 @@ use rpc::wire::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetU
 use rpc::wire::v3::etcdserverpb::request_op;
 use testbed::error::LabError;
 use testbed::etcd_v3;
+use testbed::latencies::Latencies;
 
 use crate::etcd::load::{self, Client};
 use crate::etcd::rows::{LISTED, Op, READ, VALUE_BYTES};
@@ -21,6 +23,9 @@ use crate::etcd::unary::{Access, Connection, method};
 const CONNECTIONS: usize = 10;
 /// Number of clients that fill a store.
 const FILLERS: usize = 500;
+/// Size of a large value in bytes, and the number of keys in a page.
+const LARGE_BYTES: usize = 4096;
+const PAGE: u64 = 500;
 /// Multiplier that spreads numbers over keys: the wrapped digits of the golden ratio.
 const SPREAD: u64 = 0x9E37_79B9_7F4A_7C15;
 
@@ -77,6 +82,12 @@ pub(crate) fn clients_as(
     connections.iter().cycle().take(count).map(of).collect()
 }
 
+/// Creates clients that put large values over `keys` keys.
+pub(super) fn large_clients(address: SocketAddrV4, keys: u64, count: usize) -> Vec<KeysClient> {
+    let large = |client| KeysClient { value: vec![b'x'; LARGE_BYTES], ..client };
+    clients(address, Op::Put { keys }, count).into_iter().map(large).collect()
+}
+
 /// Puts `count` keys, numbered from 0, and returns the revision after them.
 pub(crate) async fn fill(address: SocketAddrV4, op: Op, count: u64) -> Result<i64, LabError> {
     let fillers = FILLERS.min(usize::try_from(count).unwrap_or(FILLERS));
@@ -86,6 +97,25 @@ pub(crate) async fn fill(address: SocketAddrV4, op: Op, count: u64) -> Result<i6
 }
 
 impl KeysClient {
+    /// Reads the first `keys` keys at a revision, one page after the other.
+    pub(super) async fn pages(&self, keys: u64, revision: i64) -> Result<Latencies, String> {
+        let mut took = Vec::new();
+        for first in (0..keys / PAGE).map(|page| page * PAGE) {
+            let (key, range_end, limit) = (key(first), key(keys), PAGE.cast_signed());
+            let request =
+                pb::RangeRequest { key, range_end, limit, revision, ..Default::default() };
+            let start = Instant::now();
+            let answer: Listing = self.call(&self.methods.range, &request).await?;
+            took.push(u32::try_from(start.elapsed().as_micros()).unwrap_or(u32::MAX));
+
+            let whole = answer.kvs.iter().filter(|kv| kv.len() > self.value.len()).count() as u64;
+            if [whole, answer.count.cast_unsigned()] != [PAGE, keys - first] {
+                return Err(format!("the page from key {first}: not what was put"));
+            }
+        }
+        Ok(Latencies::new(took))
+    }
+
     async fn get(&self, number: u64) -> Result<bool, String> {
         let key = key((number.wrapping_mul(SPREAD) >> 20) % READ);
         let request = pb::RangeRequest { key, ..pb::RangeRequest::default() };

@@ -24,6 +24,8 @@ pub(super) enum Metric {
     P99,
     /// 99th percentile of latency during a defragmentation. The program under test never needs one.
     Defragmenting,
+    /// Median time for a page of a listing.
+    Page,
     /// Anonymous and shared memory.
     Memory,
     /// Resident memory, with mapped files.
@@ -44,6 +46,7 @@ impl Metric {
             Self::Median => "p50, ms",
             Self::P99 => "p99, ms",
             Self::Defragmenting => "p99 at defragmentation, ms",
+            Self::Page => "page of 500, ms",
             Self::Memory => "memory, MiB",
             Self::Resident => "all resident, MiB",
             Self::Healthy => "to healthy, ms",
@@ -96,6 +99,8 @@ pub(super) enum Work {
     Watch,
     /// Puts of a million keys: measures memory, then a restart.
     Fill,
+    /// Puts of values as large as the objects of Kubernetes, and then pages of an earlier revision.
+    Large,
     /// Start without data.
     Start,
     /// No requests.
@@ -158,7 +163,7 @@ pub(super) const ROWS: &[Row] = &[
             "put-64",
             "put, 64 clients",
             load(NEW, 64),
-            &[bar(Metric::Rate, 2.6, 3.0), bar(Metric::Cpu, 0.28, 0.2)],
+            &[bar(Metric::Rate, 3.0, 4.0), bar(Metric::Cpu, 0.28, 0.2)],
         )
     },
     Row {
@@ -236,6 +241,15 @@ pub(super) const ROWS: &[Row] = &[
             "txn of compare and put, 64 clients",
             load(Op::Txn, 64),
             &[bar(Metric::Rate, 2.6, 3.0)],
+        )
+    },
+    Row {
+        shown: &[Metric::Cpu, Metric::Client],
+        ..row(
+            "large",
+            "put of 4 KiB, 100 clients; then pages of the third of five rounds",
+            Work::Large,
+            &[bar(Metric::Rate, 2.2, 3.0), bar(Metric::Page, 0.6, 0.4)],
         )
     },
     Row {

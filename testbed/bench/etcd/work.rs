@@ -31,6 +31,12 @@ const WRITERS: usize = 64;
 /// about ten seconds to compact a million revisions.
 const MEASURED: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(10);
 
+/// Load of [`Work::Large`]: each round puts all keys. The pages are of the revision after one of them.
+const LARGE_CLIENTS: usize = 100;
+const LARGE_KEYS: u64 = 10_000;
+const LARGE_ROUNDS: u64 = 5;
+const PAGED_ROUND: u64 = 3;
+
 /// Measurements of one workload.
 pub(super) type Sample = Vec<(Metric, f64)>;
 
@@ -39,7 +45,7 @@ pub(super) fn measure(row: &Row, system: &System, scale: &Scale) -> Result<Sampl
     let members = match row.work {
         Work::Load { members, .. } => members,
         Work::Forwarded(_) => 3,
-        Work::Watch | Work::Fill | Work::Start | Work::Idle | Work::Compact => 1,
+        Work::Watch | Work::Fill | Work::Large | Work::Start | Work::Idle | Work::Compact => 1,
     };
     let mut servers = Servers::start(system, members)?;
     match row.work {
@@ -50,6 +56,7 @@ pub(super) fn measure(row: &Row, system: &System, scale: &Scale) -> Result<Sampl
         }
         Work::Watch => run(watch(&servers, scale.time))?,
         Work::Fill => fill(&mut servers, scale.million),
+        Work::Large => run(large(&servers))?,
         Work::Start => Ok(vec![(Metric::Healthy, milliseconds(servers.first_start))]),
         Work::Idle => Ok(idle(&[servers], scale.idle)?.concat()),
         Work::Compact => run(compact(&servers, system, scale))?,
@@ -167,6 +174,24 @@ async fn watch(servers: &Servers, time: Duration) -> Result<Sample, LabError> {
     let window = Window::begin(servers)?;
     let events = watchers.receive_all(WATCHED_PUTS * time.as_secs()).await?;
     Ok(window.end(servers)?.per_operation(float(events)))
+}
+
+async fn large(servers: &Servers) -> Result<Sample, LabError> {
+    let address = servers.address;
+    let clients = kv::large_clients(address, LARGE_KEYS, LARGE_CLIENTS);
+    let window = Window::begin(servers)?;
+    for _ in 0..LARGE_ROUNDS {
+        load::times(clients.clone(), LARGE_KEYS).await?;
+    }
+    let mut sample = window.end(servers)?.per_operation(float(LARGE_ROUNDS * LARGE_KEYS));
+
+    // An empty store has revision 1.
+    let revision = (1 + PAGED_ROUND * LARGE_KEYS).cast_signed();
+    let pages = clients[0].pages(LARGE_KEYS, revision).await;
+    let pages =
+        pages.map_err(|response| LabError::Response { target: address.to_string(), response })?;
+    sample.push((Metric::Page, pages.per_mille(500)?));
+    Ok(sample)
 }
 
 /// Puts a million keys. Measures the memory, and the time until a restarted member is healthy.
