@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use base::image::RootHash;
 use clap::ValueEnum;
+use update::wire::age::PACKAGES_DATE;
+use update::wire::feed::BOARD;
 use update::wire::omaha::APP_ID;
 
 use crate::files::{self, FileError};
@@ -18,7 +19,7 @@ use crate::manifest::{self, Hashed, Manifest};
 use crate::progress::Progress;
 use crate::tree::{self, Tree};
 use crate::{
-    SOURCES, esp, extension, filesystems, grub, initrd, live, program, table, tools, uki,
+    SOURCES, esp, extension, filesystems, grub, history, initrd, live, program, table, tools, uki,
     update_key, usr, verity,
 };
 
@@ -95,7 +96,7 @@ pub struct Request {
     pub version: String,
     /// Source of the packages.
     pub packages: Packages,
-    /// Private key that signs updates. It is created if it is missing.
+    /// Key that signs updates, private or public. A private one is created if it is missing.
     pub update_key: PathBuf,
     /// Further public keys whose updates the image accepts.
     pub trust: Vec<PathBuf>,
@@ -179,6 +180,8 @@ struct Build<'a> {
     progress: &'a Progress,
     layout: Layout,
     scratch: PathBuf,
+    /// Public keys that the image trusts, in PEM.
+    keys: String,
 }
 
 /// Returns the version of the OS: that of the program. A development build adds the number of
@@ -188,11 +191,7 @@ pub fn os_version() -> String {
     if !version.ends_with("-dev") {
         return version.to_owned();
     }
-    let counted = Command::new("git").args(["-C", SOURCES, "rev-list", "--count", "HEAD"]).output();
-    let count = counted.ok().filter(|ended| ended.status.success());
-    let count = count.and_then(|ended| String::from_utf8(ended.stdout).ok()).unwrap_or_default();
-    let count = if count.trim().is_empty() { "0" } else { count.trim() };
-    format!("{version}.{count}")
+    format!("{version}.{}", history::count())
 }
 
 /// Writes the packages that the archive serves into `packages.lock`.
@@ -220,7 +219,8 @@ pub fn build(request: &Request, progress: &Progress) -> Result<(), BuildError> {
     let scratch = request.out.join("scratch");
     files::remove(&scratch)?;
     files::private_folder(&scratch)?;
-    let build = Build { request, progress, layout: layout::plan()?, scratch };
+    let keys = update_key::public(&request.update_key, &request.trust)?;
+    let build = Build { request, progress, layout: layout::plan()?, scratch, keys };
     let tree = build.packages()?;
     let hash = build.usr(&tree)?;
     let (modules, init) = (build.kernel(&tree)?, build.init()?);
@@ -261,11 +261,11 @@ impl Build<'_> {
     fn packages(&self) -> Result<Tree, BuildError> {
         let (cache, progress) = (&self.request.tree_cache, self.progress);
         let tracked = lock::tracked()?;
-        let tree = match self.request.packages {
+        let mut tree = match self.request.packages {
             Packages::Kept => tree::get(cache, progress)?,
             Packages::Served => tree::fetch(cache, progress)?,
             Packages::Locked => match tree::cached(cache, progress)? {
-                Some(cached) if cached.lock == tracked => cached,
+                Some(cached) if cached.lock.changes_since(&tracked).is_empty() => cached,
                 _ => tree::fetch(cache, progress)?,
             },
         };
@@ -275,6 +275,10 @@ impl Build<'_> {
                 return Err(BuildError::NotLocked(changes));
             }
             progress.say(&format!("{changes} packages differ from the tracked packages.lock"));
+        }
+        // The same lock gives the same bytes, on any day.
+        if self.request.packages == Packages::Locked && !tracked.date.is_empty() {
+            tree.lock.date = tracked.date;
         }
         files::write(&self.out(lock::NAME), tree.lock.to_string())?;
         crate::licenses::write(&tree.lock, &tree.licenses, &self.out(""))?;
@@ -289,12 +293,9 @@ impl Build<'_> {
         let mut overlays = vec![sources.join("rootfs")];
         overlays.extend(Some(flavour).filter(|folder| folder.is_dir()));
         let files = [
-            ("usr/lib/os-release", os_release(&self.request.version)),
+            ("usr/lib/os-release", os_release(&self.request.version, &tree.lock.date)),
             ("usr/share/coreos/release", release(&self.request.version)),
-            (
-                "usr/share/update_engine/update-payload-key.pub.pem",
-                update_key::public(&self.request.update_key, &self.request.trust)?,
-            ),
+            ("usr/share/update_engine/update-payload-key.pub.pem", self.keys.clone()),
         ];
         let parts = usr::Parts {
             tree: &tree.root,
@@ -429,6 +430,9 @@ impl Build<'_> {
             cmdline,
             files: products,
             packages: lock.versions(),
+            packages_date: lock.date.clone(),
+            commit: history::commit(),
+            keys: self.keys.clone(),
         };
         let path = self.out("manifest.json");
         let file = File::create(&path).map_err(files::failed("write", &path))?;
@@ -446,17 +450,18 @@ impl Build<'_> {
 const UKI_OS_RELEASE: &str = "ID=corebox\nNAME=\"CoreBox OS\"\nPRETTY_NAME=\"CoreBox OS\"\n";
 
 /// Returns the os-release of the running system.
-fn os_release(version: &str) -> String {
+fn os_release(version: &str, packages_date: &str) -> String {
     format!(
         "ID=corebox\nNAME=\"CoreBox OS\"\nPRETTY_NAME=\"CoreBox OS {version}\"\n\
-         VERSION=\"{version}\"\nVERSION_ID=\"{version}\"\nANSI_COLOR=\"1;36\"\n"
+         VERSION=\"{version}\"\nVERSION_ID=\"{version}\"\nANSI_COLOR=\"1;36\"\n\
+         {PACKAGES_DATE}={packages_date}\n"
     )
 }
 
 /// Returns the file that describes the system to the update engine.
 fn release(version: &str) -> String {
     format!(
-        "COREOS_RELEASE_VERSION={version}\nCOREOS_RELEASE_BOARD=amd64-usr\n\
+        "COREOS_RELEASE_VERSION={version}\nCOREOS_RELEASE_BOARD={BOARD}\n\
          COREOS_RELEASE_APPID={APP_ID}\n"
     )
 }

@@ -25,6 +25,7 @@ pub mod files;
 pub mod filesystems;
 mod firmware;
 pub mod grub;
+pub mod history;
 mod ids;
 pub mod image;
 pub mod initrd;
@@ -35,6 +36,7 @@ pub mod live;
 pub mod lock;
 pub mod manifest;
 pub mod modules;
+pub mod plan;
 pub mod program;
 pub mod progress;
 #[cfg(test)]

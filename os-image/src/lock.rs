@@ -9,6 +9,8 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
+use update::wire::age;
+
 use crate::SOURCES;
 use crate::files::{self, FileError};
 
@@ -22,7 +24,14 @@ pub struct Locked {
 
 /// All packages of an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Lock(BTreeMap<String, Locked>);
+pub struct Lock {
+    packages: BTreeMap<String, Locked>,
+    /// Day of the index with Debian's security updates; empty if it is unknown.
+    pub date: String,
+}
+
+/// Beginning of the line with [`Lock::date`].
+const DATE: &str = "# index of ";
 
 /// Error of a lock file.
 #[derive(Debug, thiserror::Error)]
@@ -32,6 +41,8 @@ pub enum LockError {
     /// A line does not have three words.
     #[error("`{0}` is not a name, a version and a hash")]
     Line(String),
+    #[error("the archive has no dated index of security updates")]
+    Date,
 }
 
 impl Lock {
@@ -46,26 +57,30 @@ impl Lock {
             let locked = Locked { version: version.to_owned(), sha256: sha256.to_owned() };
             packages.insert(name.to_owned(), locked);
         }
-        Ok(Self(packages))
+        let date = text.lines().find_map(|line| line.strip_prefix(DATE)).unwrap_or_default();
+        Ok(Self { packages, date: date.trim().to_owned() })
     }
 
     /// Adds packages.
     pub fn extend(&mut self, packages: Vec<(String, Locked)>) {
-        self.0.extend(packages);
+        self.packages.extend(packages);
     }
 
     /// Returns the version of each package.
     pub fn versions(&self) -> BTreeMap<String, String> {
-        self.0.iter().map(|(name, locked)| (name.clone(), locked.version.clone())).collect()
+        self.packages.iter().map(|(name, locked)| (name.clone(), locked.version.clone())).collect()
     }
 
     /// Describes the differences to an older lock, with one line per package.
     pub fn changes_since(&self, old: &Self) -> Vec<String> {
         let version = |lock: &Self, name: &str| {
-            lock.0.get(name).map_or("none", |locked| locked.version.as_str()).to_owned()
+            lock.packages.get(name).map_or("none", |locked| locked.version.as_str()).to_owned()
         };
-        let names = self.0.keys().chain(old.0.keys().filter(|name| !self.0.contains_key(*name)));
-        let changed = names.filter(|name| self.0.get(*name) != old.0.get(*name));
+        let names = self
+            .packages
+            .keys()
+            .chain(old.packages.keys().filter(|name| !self.packages.contains_key(*name)));
+        let changed = names.filter(|name| self.packages.get(*name) != old.packages.get(*name));
         changed
             .map(|name| format!("{name}: {} → {}", version(old, name), version(self, name)))
             .collect()
@@ -75,7 +90,10 @@ impl Lock {
 impl fmt::Display for Lock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "# name version SHA-256; written by os-image")?;
-        self.0.iter().try_for_each(|(name, locked)| {
+        if !self.date.is_empty() {
+            writeln!(f, "{DATE}{}", self.date)?;
+        }
+        self.packages.iter().try_for_each(|(name, locked)| {
             writeln!(f, "{name} {} {}", locked.version, locked.sha256)
         })
     }
@@ -111,7 +129,16 @@ pub fn read(status: &Path, indexes: &Path) -> Result<Lock, LockError> {
             }
         })?;
     }
-    Ok(Lock(packages))
+    Ok(Lock { packages, date: index_date(indexes)? })
+}
+
+/// Returns the day of the index of security updates. The main index changes only with a point release.
+fn index_date(indexes: &Path) -> Result<String, LockError> {
+    let names = files::names(indexes)?;
+    let name = names.iter().find(|name| name.ends_with("-security_InRelease"));
+    let text = files::read_text(&indexes.join(name.ok_or(LockError::Date)?))?;
+    let time = text.lines().find_map(|line| age::parse_header(line.strip_prefix("Date:")?));
+    time.map(age::date_of).ok_or(LockError::Date)
 }
 
 #[derive(Debug, Default)]
@@ -156,9 +183,16 @@ mod tests {
         let archive =
             "Package: a\nVersion: 0\nSHA256: old\n\nPackage: a\nVersion: 1\nSHA256: new\n\n";
         files::write(&indexes.join("x_Packages"), archive).unwrap();
-        files::write(&indexes.join("x_InRelease"), "SHA256: no\n").unwrap();
+        files::write(&indexes.join("x_InRelease"), "Date: Sat, 21 Nov 2026 09:15:44 UTC\n")
+            .unwrap();
+        assert!(matches!(read(&status, &indexes), Err(LockError::Date)));
+        let release = "Date: Sat, 02 Jan 2027 22:59:44 UTC\nSHA256: no\n";
+        files::write(&indexes.join("x-security_InRelease"), release).unwrap();
         let lock = read(&status, &indexes).unwrap();
-        assert_eq!(lock.to_string().lines().skip(1).collect::<Vec<_>>(), ["a 1 new", "b 2 -"]);
+        assert_eq!(
+            lock.to_string().lines().skip(1).collect::<Vec<_>>(),
+            ["# index of 2027-01-02", "a 1 new", "b 2 -"]
+        );
         assert_eq!(Lock::parse(&lock.to_string()).unwrap(), lock);
     }
 

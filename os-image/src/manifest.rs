@@ -26,6 +26,12 @@ pub struct Manifest {
     pub files: BTreeMap<String, Product>,
     /// Debian packages in the image, with their versions.
     pub packages: BTreeMap<String, String>,
+    /// Day of Debian's index from which they are.
+    pub packages_date: String,
+    /// Commit of the sources.
+    pub commit: String,
+    /// Public keys whose updates the image accepts, in PEM.
+    pub keys: String,
 }
 
 /// Result file of the build.

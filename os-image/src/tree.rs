@@ -121,7 +121,9 @@ pub fn cached(cache: &Path, progress: &Progress) -> Result<Option<Tree>, TreeErr
         return Ok(None);
     }
     files::private_folder(&folder)?;
-    progress.step("packages: unpacked before", || open(&folder)).map(Some)
+    let tree = progress.step("packages: unpacked before", || open(&folder))?;
+    // An image must know the age of its packages.
+    Ok(Some(tree).filter(|tree| !tree.lock.date.is_empty()))
 }
 
 /// Creates a tree of the packages that the archive serves now, and stores it in `cache`.

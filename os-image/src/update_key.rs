@@ -25,15 +25,19 @@ pub enum UpdateKeyError {
     Bad(#[from] BadKey),
 }
 
-/// Returns the keys that an image trusts, in PEM: the public half of `path`, and the public keys in `further`.
-/// Creates the private key if it is missing.
+/// Returns the keys that an image trusts, in PEM: the public key in `path` or the public half of a private one, and
+/// the public keys in `further`. Creates a private key if `path` is missing.
 pub fn public(path: &Path, further: &[PathBuf]) -> Result<String, UpdateKeyError> {
     durable_file::create_key_file(path, 0o600, || SigningKey::new_pem(&secret()))?;
-    let mut all = SigningKey::from_pem(&files::read(path)?)?.public_pem();
-    for path in further {
+    let (mut all, own) = match SigningKey::from_pem(&files::read(path)?) {
+        Err(BadKey::Missing(_)) => (String::new(), Some(path)),
+        private => (private?.public_pem(), None),
+    };
+
+    for path in own.into_iter().chain(further.iter().map(PathBuf::as_path)) {
         let pem = String::from_utf8_lossy(&files::read(path)?).into_owned();
         if pem.contains("PRIVATE KEY") {
-            return Err(UpdateKeyError::Private(path.clone()));
+            return Err(UpdateKeyError::Private(path.to_owned()));
         }
         TrustedKeys::from_pem(pem.as_bytes())?;
         all.extend([pem.trim(), "\n"]);
@@ -53,6 +57,7 @@ mod tests {
         assert_eq!(public(&path, &[]).unwrap(), public_key);
         let next = folder.path().join("next.pub");
         files::write(&next, &public_key).unwrap();
+        assert_eq!(public(&next, &[]).unwrap(), public_key);
         assert_eq!(public(&path, &[next]).unwrap(), public_key.repeat(2));
         assert!(matches!(
             public(&path, std::slice::from_ref(&path)),

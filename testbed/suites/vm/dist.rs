@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use testbed::cluster::{Cluster, Kind};
+use testbed::operator::Operator;
 use testbed::process::{Lifetime, Program};
 use testbed::progress::Steps;
 use testbed::vm::{Firmware, Spec, Vm, update_key};
-use testbed::{fleet, inputs};
+use testbed::{fleet, inputs, ssh};
 
 use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit};
 
@@ -60,6 +61,34 @@ dpkg-deb --extract corebox_*.deb "$1/package"
 [ "$("$1/package/usr/bin/corebox" --version)" = "$(./corebox --version)" ]
 "#;
 
+/// Script that publishes the files in `$DIST` as a feed, and installs from it in a network of its own.
+const FEED: &str = r#"
+PATH=$PATH:/usr/sbin; ip link set lo up
+omahad publish "$DIST" --feed feed --key "$KEY" --level 1; omahad key other.pem > other.pub
+busybox httpd -f -p 127.0.0.1:80 -h feed & server=$!
+truncate -s 5G disk; disk=$(losetup --partscan --find --show disk); trap 'kill $server; losetup --detach $disk' EXIT
+until curl -sfo /dev/null 127.0.0.1/stable.json; do kill -0 $server; done
+
+says() { "${@:2}" 2>&1 | tee /dev/stderr | grep "$1"; }
+feed='http://127.0.0.1/stable.json --key' key=feed/update-key.pub.pem
+install="coreos-install --yes --for-another-machine -d $disk -b $feed"
+over_ssh="corebox machine install root@127.0.0.1 --plan --release $feed"
+ssh-keygen -qt ed25519 -N '' -f id; corebox cluster new shop --members 192.0.2.1 --ssh-key id.pub
+for command in "$install" "$over_ssh"; do says 'not signed with a trusted key' $command other.pub; done
+says 'has no image of 9.9.9' $install $key -V 9.9.9
+says 'looking at it' $over_ssh $key
+
+# Other files that the same key has signed.
+mkdir good; cp -l feed/{vmlinuz-*,*.img.zst*} good
+for end in '' .sig; do ln -f feed/corebox-[0-9]*.iso$end feed/*.img.zst$end; done
+ln -f feed/cmdline-* "$(ls feed/vmlinuz-* | head -n 1)"
+says "not that of the feed's image" $install $key
+says 'does not have its sum' $over_ssh $key
+cmp -n 1M disk /dev/zero
+
+ln -f good/* feed; says 'boots CoreBox now' $install $key
+"#;
+
 /// Returns a path below `target`.
 fn target(path: impl AsRef<Path>) -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")).join(path).canonicalize().unwrap()
@@ -72,6 +101,15 @@ fn files_hold_the_same_system_and_are_signed() {
         Program::line("env -C").arg(target("image/dist")).args(["bash", "-euxo", "pipefail"]);
     let script = shell.args(["-c", CHECK, "bash"]).arg(scratch.path());
     script.arg(update_key()).arg(target("../docs/machines.md")).run(BOOT * 2).unwrap();
+}
+
+#[test]
+fn files_are_installed_from_a_feed() {
+    let home = tempfile::tempdir().unwrap();
+    let (dist, key) = (target("image/dist"), update_key());
+    let script = format!("DIST='{}' KEY='{}'{FEED}", dist.display(), key.display());
+    let script = format!("unshare --net bash -euxc {}", ssh::quoted(&script));
+    Operator::at(home.path()).unwrap().program(&script).run(BOOT).unwrap();
 }
 
 #[test]

@@ -11,9 +11,9 @@ use crate::run::{Failure, Invocation, root, say};
 /// Flags of `cargo xtask dist`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Dist {
-    /// `true` for the Debian packages of `packages.lock`, instead of those that the archive serves now.
-    locked: bool,
-    /// Version and private key. Without them the result is for development.
+    /// Value of `--packages` for the image builder, instead of those that the archive serves now.
+    packages: Option<&'static str>,
+    /// Version and key. Without them the result is for development.
     release: Option<(String, PathBuf)>,
     /// Further public keys for the image.
     trust: Vec<PathBuf>,
@@ -31,7 +31,7 @@ impl Dist {
             let mut value =
                 || words.next().ok_or_else(|| Failure::Usage(format!("`{flag}` needs a value")));
             match flag {
-                "--locked" => dist.locked = true,
+                "--locked" => dist.packages = Some("locked"),
                 "--version" => version = Some(value()?.to_owned()),
                 "--key" => key = Some(lasting(value()?)?),
                 "--trust" => dist.trust.push(existing(value()?)?),
@@ -48,6 +48,17 @@ impl Dist {
     /// Returns the flags for a development version in every format.
     pub(crate) fn in_all_formats() -> Self {
         Self { formats: Format::all(), ..Self::default() }
+    }
+
+    /// Returns the flags for a version of a feed, with the packages that were just fetched for its plan.
+    pub(crate) fn of_plan(
+        version: &str,
+        key: &Path,
+        trust: &[PathBuf],
+        formats: &[Format],
+    ) -> Self {
+        let release = Some((version.to_owned(), key.to_owned()));
+        Self { packages: Some("kept"), release, trust: trust.to_vec(), formats: formats.to_vec() }
     }
 
     /// Writes the files to [`Build::dist_folder`]. With [`Build::Dev`] the steps are the same, but take the programs
@@ -67,8 +78,7 @@ impl Dist {
         std::fs::remove_dir_all(&out).ok();
         let packages = match build {
             Build::Dev => "kept",
-            Build::Release if self.locked => "locked",
-            Build::Release => "served",
+            Build::Release => self.packages.unwrap_or("served"),
         };
         let image = build::image_of(build, "production", &out, &key);
         image.args(["--live", "--packages", packages]).args(version()).args(trust).run()?;
@@ -78,7 +88,12 @@ impl Dist {
             .map_err(|error| Failure::Start(format!("copy to {}", program.display()), error))?;
         list_crates(&out.join("components.tsv"))?;
         formats::write(&self.formats, &out, build)?;
-        formats::sign(&out, &program, &key)?;
+        formats::list_sums(&out)?;
+        if is_private(&key) {
+            formats::sign(&out, &program, &key)?;
+        } else {
+            say("the key is a public one, so no file is signed");
+        }
         say("the suite `cli` runs on the program");
         nextest::command("run", "--test cli").env("COREBOX_BIN", &program).run()?;
         let bytes = std::fs::metadata(&program).map_or(0, |file| file.len());
@@ -107,7 +122,11 @@ fn list_crates(list: &Path) -> Result<(), Failure> {
     written.map_err(|error| Failure::Start(format!("write {}", list.display()), error))
 }
 
-fn existing(path: &str) -> Result<PathBuf, Failure> {
+pub(crate) fn is_private(key: &Path) -> bool {
+    std::fs::read_to_string(key).is_ok_and(|text| text.contains("PRIVATE KEY"))
+}
+
+pub(crate) fn existing(path: &str) -> Result<PathBuf, Failure> {
     let missing = |error| {
         Failure::Usage(format!("cannot use the key `{path}`: {error}; `omahad key` makes one"))
     };
@@ -115,7 +134,7 @@ fn existing(path: &str) -> Result<PathBuf, Failure> {
 }
 
 /// Returns the path of a key that `cargo clean` does not delete.
-fn lasting(path: &str) -> Result<PathBuf, Failure> {
+pub(crate) fn lasting(path: &str) -> Result<PathBuf, Failure> {
     let key = existing(path)?;
     if std::fs::canonicalize(root().join("target")).is_ok_and(|target| key.starts_with(target)) {
         return Err(Failure::Usage(format!(

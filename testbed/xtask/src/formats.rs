@@ -53,7 +53,7 @@ impl Format {
     }
 }
 
-fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
+pub(crate) fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
     move |error| Failure::Start(format!("write {}", path.display()), error)
 }
 
@@ -103,12 +103,16 @@ pub(crate) fn write(formats: &[Format], out: &Path, build: Build) -> Result<(), 
     Ok(())
 }
 
-/// Lists all files of `out` with their SHA-256, and signs this list and each image.
-pub(crate) fn sign(out: &Path, corebox: &Path, key: &Path) -> Result<(), Failure> {
+/// Lists all files of `out` with their SHA-256.
+pub(crate) fn list_sums(out: &Path) -> Result<(), Failure> {
     // OpenSSL is twice as fast as `sha256sum`, but marks each name with a star.
     let list =
         format!("cd \"$0\"; sums=$(openssl sha256 -r *); echo \"${{sums// \\*/  }}\" > {SUMS}");
-    Invocation::line("bash -ec").args([list.as_ref(), out]).run()?;
+    Invocation::line("bash -ec").args([list.as_ref(), out]).run()
+}
+
+/// Signs that list and each image.
+pub(crate) fn sign(out: &Path, corebox: &Path, key: &Path) -> Result<(), Failure> {
     let files: Vec<_> =
         fs::read_dir(out).map_err(failed(out))?.flatten().map(|file| file.path()).collect();
     for file in

@@ -306,7 +306,7 @@ serves them or target/os-tree keeps them.",
         about: "Build what is given to others: the released program, its Debian package, the production image",
         more: "\
   --version V    version of the release; without it the result is for development only
-  --key FILE     private key that signs it, outside target/; `omahad key` makes one
+  --key FILE     private key that signs it, outside target/; `omahad key` makes one. With a public key, nothing is signed
   --trust FILE   further public key whose updates the image accepts
   --format NAMES formats of the disk, with commas: raw, qcow2, vhd, vmdk, gce, or all [default: qcow2]
   --locked       refuse Debian packages that os-image/packages.lock does not name
@@ -324,6 +324,34 @@ All of it is in target/dist:
   manifest.json                the image's files, with sizes and SHA-256
 
 The build fails if the system does not fit the slots and the EFI system partition of released disks.",
+    },
+    Verb {
+        name: "release",
+        usage: "--to PLACE --key FILE [--feed URL] [OPTIONS]",
+        about: "Give a feed of updates its next version, if the commit or a Debian package has changed",
+        more: "\
+  --to PLACE          where the feed is kept: a directory, REMOTE:PATH of rclone, or github:OWNER/NAME
+  --key FILE          private key that signs it, outside target/ [default: the text of COREBOX_RELEASE_KEY]
+  --feed URL          its URL for machines, which is checked after the upload
+  --trust FILE        spare public key for the image [and the text of COREBOX_SPARE_KEY]
+  --former-key FILE   public key that has signed the feed so far [default: the text of COREBOX_FORMER_KEY]
+  --format NAMES      formats of the disk, as for `dist`
+  --version V         build this version, even without a change [default: raise the last number]
+  --floor V           machines with an older version than V install V first; `none` ends that
+  --withdraw V        build nothing, and offer V no longer
+  --only STEP         run only `key`, `build` or `publish`; `build` needs no private key
+  --no-trial          do not let a virtual machine update from the last version first
+  --dev               take the build of the tests, with uncommitted changes; for trying this command
+
+Without a change it only signs the feed for another 30 days. Run it each day: see docs/operate/release.md.",
+    },
+    Verb {
+        name: "audit",
+        usage: "[ARGUMENTS]",
+        about: "Check Cargo.lock for security advisories",
+        more: "\
+Runs cargo-audit with these arguments, and builds it into target/tools if you lack it. The advisories in the table of
+SECURITY.md are accepted.",
     },
 ];
 

@@ -34,6 +34,14 @@ pub(crate) enum Need {
     Image,
     /// Compressed images, and a check of their signatures.
     Dist,
+    /// Plain web server for a feed.
+    FileServer,
+    /// Signatures for a mirror of Debian in the lab.
+    Mirror,
+    /// Uploads to a bucket or another computer.
+    Rclone,
+    /// Uploads to a release page.
+    GitHub,
     /// TPM for virtual machines.
     Tpm,
     /// Browser for pages.
@@ -135,6 +143,10 @@ impl Need {
                 ("qemu-utils", "/usr/bin/qemu-img"),
                 ("openssl", "/usr/bin/openssl"),
             ],
+            Self::FileServer => &[("busybox", "/bin/busybox")],
+            Self::Mirror => &[("gpg", "/usr/bin/gpg"), ("gpg-agent", "/usr/bin/gpg-agent")],
+            Self::Rclone => &[("rclone", "/usr/bin/rclone")],
+            Self::GitHub => &[("gh", "/usr/bin/gh")],
             Self::Tpm => &[("swtpm", "/usr/bin/swtpm")],
             Self::Browser => &[
                 ("chromium", "/usr/bin/chromium"),

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
-use crate::{mirror, sudo};
+use crate::{mirror, release, sudo};
 
 /// Failure of a verb.
 #[derive(Debug)]
@@ -159,6 +159,16 @@ impl Invocation {
         Ok(CommandOutput { status, text })
     }
 
+    /// Runs the command, shows its standard error, and returns its standard output.
+    pub(crate) fn answer(self) -> Result<String, Failure> {
+        let output = self.command().stderr(Stdio::inherit()).output();
+        let output = output.map_err(|error| Failure::Start(self.shown(), error))?;
+        if !output.status.success() {
+            return Err(Failure::Invocation(self.shown()));
+        }
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    }
+
     /// Runs the command, and returns its standard output. A failure has its standard error.
     pub(crate) fn text(self) -> Result<String, Failure> {
         let shown = self.shown();
@@ -184,6 +194,7 @@ impl Invocation {
                 command.env_remove(&name);
             }
         }
+        command.env_remove(release::KEY_VARIABLE);
         // On Debian, a user's path lacks the administrator's tools, also after `su` or `sudo env PATH=…`.
         command.env("PATH", std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin");
         command.envs(mirror::GIVEN.get().map(|given| (mirror::VARIABLE, given)));

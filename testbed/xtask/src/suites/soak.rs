@@ -28,6 +28,9 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     {
         packages::ensure(&[Need::Nodes])?;
     }
+    if selected.contains("soak_feed") {
+        packages::ensure(&[Need::Dist, Need::FileServer, Need::Mirror])?;
+    }
     if selected.contains("soak_guide") {
         peers::prometheus()?;
     }

@@ -90,7 +90,7 @@ pub(super) const SUITES: &[Suite] = &[
         file("cluster", CLUSTER_LONG, cases)
     }),
     suite("netns", Rest, Foreground, NETNS, |cases| file("netns", "all()", cases)),
-    suite("dist", Rest, Late, &[Need::Image, Need::Dist], dist),
+    suite("dist", Rest, Late, &[Need::Image, Need::Dist, Need::Network, Need::FileServer], dist),
     suite("kubernetes", Rest, Foreground, KUBERNETES, kubernetes),
     suite("sim/seeds", Rest, Background, &[], |cases| file("sim", &not(SIM_QUICK), cases)),
     suite("vm", Rest, Alone, MACHINES, machines),

@@ -1,0 +1,67 @@
+# Makes a fork a channel of updates: docs/operate/feed.md. This file is checked by actionlint, and has not run on GitHub.
+name: release
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+    inputs:
+      version:
+        description: Build this version, even without a change
+      withdraw:
+        description: Build nothing, and offer this version no longer
+
+permissions:
+  contents: read
+
+concurrency: release
+
+env:
+  CARGO_INCREMENTAL: "0"
+  # The checkout belongs to another user than the container's.
+  GIT_CONFIG_COUNT: "1"
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  release:
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1.95-bookworm
+      # For the image, and for the machine that tries the update.
+      options: --privileged --volume /dev:/dev
+    timeout-minutes: 240
+    permissions:
+      contents: write
+    env:
+      PLACE: github:${{ github.repository }}
+      FEED: ${{ github.server_url }}/${{ github.repository }}/releases/download/stable/stable.json
+      VERSION: ${{ inputs.version }}
+      WITHDRAW: ${{ inputs.withdraw }}
+      GH_TOKEN: ${{ github.token }}
+      COREBOX_SPARE_KEY: ${{ vars.COREBOX_SPARE_KEY }}
+      COREBOX_FORMER_KEY: ${{ vars.COREBOX_FORMER_KEY }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: cargo xtask release --only key --to "$PLACE"
+        env:
+          COREBOX_RELEASE_KEY: ${{ secrets.COREBOX_RELEASE_KEY }}
+      - run: cargo xtask release --only build --to "$PLACE" --version "$VERSION" --withdraw "$WITHDRAW"
+      - run: cargo xtask release --only publish --to "$PLACE" --feed "$FEED" --withdraw "$WITHDRAW"
+        env:
+          COREBOX_RELEASE_KEY: ${{ secrets.COREBOX_RELEASE_KEY }}
+
+  # An advisory for a crate must not hold Debian's fixes back.
+  audit:
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1.95-bookworm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: cargo xtask audit

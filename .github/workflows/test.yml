@@ -1,0 +1,36 @@
+# The test suites, except `kubernetes` and `soak`. This file is checked by actionlint, and has not run on GitHub.
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+env:
+  CARGO_INCREMENTAL: "0"
+  # The checkout belongs to another user than the container's.
+  GIT_CONFIG_COUNT: "1"
+  GIT_CONFIG_KEY_0: safe.directory
+  GIT_CONFIG_VALUE_0: "*"
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        suites: [--quick, check unit cli sim cluster, netns nodes dist vm]
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1.95-bookworm
+      # For network namespaces, loop devices and container nodes.
+      options: --privileged --volume /dev:/dev
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: cargo xtask test ${{ matrix.suites }}

@@ -1,0 +1,139 @@
+//! Decides whether a feed gets a new version, and which of its files that needs. Pure.
+
+use std::fmt::Write as _;
+
+use semver::Version;
+use update::omahad::publish::PATCHES_MAX;
+use update::wire::feed::{Entry, Feed, File};
+use update::wire::rollout::is_older;
+
+/// Sources and packages from which a version could be built now.
+#[derive(Debug, Clone, Default)]
+pub struct Sources {
+    /// Digest of them and of the trusted keys, as a feed has it.
+    pub inputs: String,
+    pub packages_date: String,
+    /// `true` if they descend from the commit of the latest version.
+    pub has_latest_commit: bool,
+    /// Version of the program.
+    pub own_version: String,
+    /// Version that a person has asked for.
+    pub version: Option<String>,
+}
+
+/// Reason for which no version may be built.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("the feed has {0} already, so the next version must be higher")]
+    Version(String),
+    #[error(
+        "this checkout lacks the commit of {0}, so machines might get older code\n\
+         hint: fetch the whole history, or give `--version` to release it anyway"
+    )]
+    Commit(String),
+    #[error(
+        "the mirror's packages are of {found}, older than those of {version}\n\
+         hint: name another with `--debian-mirror`, or give `--version` to release them anyway"
+    )]
+    Packages { found: String, version: String },
+}
+
+/// Returns the next version, or `None` if nothing has changed since the latest.
+fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<String>, Refusal> {
+    let own = sources.own_version.split('-').next().unwrap_or_default().to_owned();
+    let Some(latest) = latest else { return Ok(Some(sources.version.clone().unwrap_or(own))) };
+    let version = latest.version.clone();
+
+    match &sources.version {
+        Some(wanted) if is_older(&version, wanted) => Ok(Some(wanted.clone())),
+        Some(_) => Err(Refusal::Version(version)),
+        None if latest.inputs == sources.inputs => Ok(None),
+        None if !sources.has_latest_commit => Err(Refusal::Commit(version)),
+        None if sources.packages_date < latest.packages_date => {
+            Err(Refusal::Packages { found: sources.packages_date.clone(), version })
+        }
+        None => {
+            let last = Version::parse(&version).map_err(|_| Refusal::Version(version))?;
+            let raised = Version::new(last.major, last.minor, last.patch + 1).to_string();
+            Ok(Some(if is_older(&raised, &own) { own } else { raised }))
+        }
+    }
+}
+
+/// Returns the plan for `cargo xtask release`, with one fact on each line:
+///
+/// - `build VERSION`, or else `current VERSION=DATE` unless that version is withdrawn
+/// - `base NAME SHA256` for each file that the patches and the list of changes need
+/// - `image NAME SHA256` for the disk that has to update to it
+pub fn plan(feed: &Feed, sources: &Sources) -> Result<String, Refusal> {
+    let (latest, mut text) = (feed.versions.first(), String::new());
+    let Some(version) = next_version(latest, sources)? else {
+        let offered = latest.filter(|entry| !entry.withdrawn);
+        let line = |it: &Entry| format!("current {}={}\n", it.version, sources.packages_date);
+        return Ok(offered.map(line).unwrap_or_default());
+    };
+
+    _ = writeln!(text, "build {version}");
+    let payloads = feed.versions.iter().take(PATCHES_MAX).map(|entry| &entry.payload);
+    let bases = payloads.chain(latest.and_then(|entry| entry.files.get("manifest.json")));
+    let image = feed.offered().next().and_then(|entry| entry.files.get("corebox.img.zst"));
+    for (kind, File { url, sha256, .. }) in
+        bases.map(|file| ("base", file)).chain(image.map(|file| ("image", file)))
+    {
+        _ = writeln!(text, "{kind} {url} {sha256}");
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sources() -> Sources {
+        Sources {
+            inputs: "new".to_owned(),
+            packages_date: "2027-01-02".to_owned(),
+            has_latest_commit: true,
+            own_version: "0.3.0-dev".to_owned(),
+            version: None,
+        }
+    }
+
+    fn first_line(latest: Option<(&str, bool)>, sources: &Sources) -> String {
+        let entry = latest.map(|(version, withdrawn)| Entry {
+            version: version.to_owned(),
+            withdrawn,
+            inputs: "old".to_owned(),
+            packages_date: "2027-01-01".to_owned(),
+            ..Entry::default()
+        });
+        let feed = Feed { versions: entry.into_iter().collect(), ..Feed::default() };
+        let text = plan(&feed, sources).unwrap_or_else(|why| why.to_string());
+        text.lines().next().unwrap_or_default().to_owned()
+    }
+
+    #[test]
+    fn only_a_change_makes_a_version() {
+        let same = Sources { inputs: "old".to_owned(), ..sources() };
+        assert_eq!(first_line(Some(("1.0.9", false)), &same), "current 1.0.9=2027-01-02");
+        assert_eq!(first_line(Some(("1.0.9", true)), &same), "");
+
+        assert_eq!(first_line(None, &sources()), "build 0.3.0");
+        assert_eq!(first_line(Some(("0.2.7", false)), &sources()), "build 0.3.0");
+        assert_eq!(first_line(Some(("1.0.9", true)), &sources()), "build 1.0.10");
+    }
+
+    #[test]
+    fn older_sources_need_a_version_by_hand() {
+        let latest = Some(("1.0.0", false));
+        let by_hand = |version: &str, sources| Sources { version: Some(version.into()), ..sources };
+        for (sources, words) in [
+            (Sources { has_latest_commit: false, ..sources() }, "lacks the commit"),
+            (Sources { packages_date: "2026-12-31".into(), ..sources() }, "older than"),
+        ] {
+            assert!(first_line(latest, &sources).contains(words), "{words}");
+            assert_eq!(first_line(latest, &by_hand("2.0.0", sources)), "build 2.0.0");
+        }
+        assert!(first_line(latest, &by_hand("1.0.0", sources())).contains("must be higher"));
+    }
+}

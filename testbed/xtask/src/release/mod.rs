@@ -1,0 +1,306 @@
+//! `cargo xtask release`: gives a feed its next version if the commit or a package has changed, and else renews it.
+//!
+//! ```text
+//!   key ─▶ build:   the last feed ─▶ plan ─▶ dist ─▶ trial: a machine of the last version updates
+//!          publish: pack and sign ─▶ upload the files, then the feed ─▶ fetch it as a machine ─▶ remove old files
+//! ```
+//! The steps meet in `target/channel`. A run that fails or is killed leaves the feed as it was.
+
+mod flags;
+mod keys;
+mod place;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use self::flags::{Flags, Step};
+pub(crate) use self::keys::KEY_VARIABLE;
+use self::keys::{FORMER_VARIABLE, PrivateKey, SPARE_VARIABLE};
+use crate::build::{self, Build};
+use crate::dist::Dist;
+use crate::formats::failed;
+use crate::nextest;
+use crate::packages::{self, Need};
+use crate::run::{Failure, Invocation, root, say};
+
+const FEED: &str = "stable.json";
+/// Second copy of the feed. A release page replaces a file by deleting it first.
+const COPY: &str = "stable.json.copy";
+
+/// Files and directories in `target/channel`.
+const PUBLIC_KEY: &str = "key.pub.pem";
+const PLAN: &str = "plan";
+/// Files that were fetched from the feed's place.
+const LAST: &str = "last";
+const TRIAL: &str = "trial";
+const NEXT: &str = "next";
+
+/// Script that waits up to ten minutes until the URL `$0` serves the feed in the file `$1`, since a cache may lie
+/// between. Then it asks for a part of another file, as machines do.
+const IS_SERVED: &str = r#"
+get() { curl --fail --silent --show-error --location --max-time 60 -H 'Cache-Control: no-cache' "$@"; }
+for try in $(seq 20) last; do
+    if [ "$try" = last ]; then echo 'the URL does not serve the new feed' >&2; exit 1; fi
+    get "$0" | cmp --quiet - "$1" && break
+    sleep 30
+done
+[ "$(get --range 1-2 "${0%/*}/update-key.pub.pem" | wc -c)" = 2 ] && exit
+echo 'the server does not answer Range requests, which machines need' >&2; exit 1
+"#;
+
+#[derive(Debug)]
+struct Release {
+    flags: Flags,
+    work: PathBuf,
+}
+
+/// Lines of `os-image plan`.
+#[derive(Debug)]
+struct Plan(String);
+
+impl Plan {
+    fn all<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = &'a str> {
+        self.0.lines().filter_map(move |line| line.strip_prefix(kind)?.strip_prefix(' '))
+    }
+
+    fn one<'a>(&'a self, kind: &'a str) -> Option<&'a str> {
+        self.all(kind).next()
+    }
+}
+
+pub(crate) fn run(words: &[&str]) -> Result<(), Failure> {
+    let (mut flags, work) = (Flags::parse(words)?, root().join("target/channel"));
+    fs::create_dir_all(&work).map_err(failed(&work))?;
+    let lock = fs::File::open(&work).map_err(failed(&work))?;
+    lock.try_lock().map_err(|_| Failure::First("another release runs in this clone".to_owned()))?;
+
+    flags.trust.extend(keys::of_variable(SPARE_VARIABLE, &work)?);
+    flags.former_key = flags.former_key.or(keys::of_variable(FORMER_VARIABLE, &work)?);
+    packages::ensure(&[flags.place.needs(), &[Need::Dist]].concat())?;
+    let release = Release { flags, work };
+    let private = || PrivateKey::open(release.flags.key.as_deref());
+
+    if release.flags.includes(Step::Key) {
+        private()?.write_public(&release.work.join(PUBLIC_KEY))?;
+    }
+    if release.flags.includes(Step::Build) {
+        release.build()?;
+    }
+    if release.flags.includes(Step::Publish) {
+        release.publish(&private()?)?;
+    }
+    Ok(())
+}
+
+fn omahad(verb: &str) -> Invocation {
+    // With a directory of its own, omahad would publish there too.
+    Invocation::line("env -u OMAHAD_DATA_DIR")
+        .args([Build::Dev.program("corebox")])
+        .args(["omahad", verb])
+}
+
+/// Returns the words for a flag with an optional value.
+fn flag(name: &str, value: Option<impl AsRef<Path>>) -> Vec<PathBuf> {
+    value.map(|value| vec![name.into(), value.as_ref().to_owned()]).unwrap_or_default()
+}
+
+fn names_in(folder: &Path) -> Result<Vec<String>, Failure> {
+    Ok(place::Place::Directory(folder.to_owned()).list()?.unwrap_or_default())
+}
+
+impl Release {
+    /// Returns a directory that has the fetched files, as links, or else nothing.
+    fn fresh(&self, name: &str) -> Result<PathBuf, Failure> {
+        let (path, last) = (self.work.join(name), self.work.join(LAST));
+        fs::remove_dir_all(&path).ok();
+        fs::create_dir(&path).map_err(failed(&path))?;
+        for name in names_in(&last)? {
+            fs::hard_link(last.join(&name), path.join(name)).map_err(failed(&path))?;
+        }
+        Ok(path)
+    }
+
+    /// Fetches the present feed. Returns the names of the place's files, or `None` if that does not exist yet.
+    fn fetch_feed(&self) -> Result<Option<Vec<String>>, Failure> {
+        let (names, last) = (self.flags.place.list()?, self.work.join(LAST));
+        let has = |name: &&str| names.iter().flatten().any(|own| own == name);
+        fs::remove_file(last.join(FEED)).ok();
+
+        if let Some(name) = [FEED, COPY].into_iter().find(has) {
+            self.flags.place.get(name, &last)?;
+            fs::rename(last.join(name), last.join(FEED)).map_err(failed(&last))?;
+        }
+        Ok(names)
+    }
+
+    /// Fetches a file, which a line of the plan names with its SHA-256. Returns its path.
+    fn fetch(&self, line: &str) -> Result<PathBuf, Failure> {
+        let (name, sum) = line.split_once(' ').unwrap_or_default();
+        let path = self.work.join(LAST).join(name);
+        self.flags.place.get(name, &self.work.join(LAST))?;
+
+        if !Invocation::line("openssl sha256 -r").args([&path]).text()?.starts_with(sum) {
+            fs::remove_file(&path).ok();
+            return Err(Failure::First(format!(
+                "`{name}` does not have the hash that the feed names"
+            )));
+        }
+        Ok(path)
+    }
+
+    /// Builds and tries the next version, if one is due. The plan is written last, since it allows the publication.
+    fn build(&self) -> Result<(), Failure> {
+        let (Flags { trust, formats, build, .. }, key) = (&self.flags, self.work.join(PUBLIC_KEY));
+        fs::remove_file(self.work.join(PLAN)).ok();
+        if !key.exists() {
+            return Err(Failure::Usage("run it with `--only key` first".to_owned()));
+        }
+        self.check_sources()?;
+        self.fresh(LAST)?;
+        let names = self.fetch_feed()?.unwrap_or_default();
+        build::programs(&["corebox", "os-image", "testbed"])?;
+
+        let plan =
+            if self.flags.withdraw.is_some() { Plan(String::new()) } else { self.plan(&key)? };
+        if let Some(version) = plan.one("build") {
+            let is_foreign = |name: &&String| {
+                name.ends_with(".update") && **name != format!("corebox-{version}.update")
+            };
+            let has_feed = self.work.join(LAST).join(FEED).exists();
+            if let Some(name) = names.iter().find(is_foreign).filter(|_| !has_feed) {
+                let text = format!(
+                    "the place has `{name}`, but no feed; restore that, or remove the payloads"
+                );
+                return Err(Failure::First(text));
+            }
+
+            say(&format!("building version {version}"));
+            if trust.is_empty() {
+                say(
+                    "warning: the image trusts no spare key, so a lost key ends all updates; see `--trust`",
+                );
+            }
+            for why in plan.all("base").filter_map(|line| self.fetch(line).err()) {
+                say(&format!("warning: the update may lack a patch or its list of changes: {why}"));
+            }
+            nextest::ensure()?;
+            Dist::of_plan(version, &key, trust, formats).build(*build)?;
+            if self.flags.has_trial {
+                self.try_update(version, plan.one("image"))?;
+            }
+        } else if self.flags.floor.is_some() {
+            return Err(Failure::First(
+                "`--floor` needs a new version; add `--version`".to_owned(),
+            ));
+        }
+
+        let path = self.work.join(PLAN);
+        fs::write(&path, plan.0).map_err(failed(&path))
+    }
+
+    /// Refuses changes that no commit has, since all machines would get them.
+    fn check_sources(&self) -> Result<(), Failure> {
+        if self.flags.build == Build::Dev || self.flags.withdraw.is_some() {
+            return Ok(());
+        }
+        match Invocation::line("git status --short").text()?.trim_end() {
+            "" => Ok(()),
+            files => Err(Failure::First(format!("these changes are not committed:\n{files}"))),
+        }
+    }
+
+    fn plan(&self, key: &Path) -> Result<Plan, Failure> {
+        let trial: &[_] = &[Need::Network, Need::Machines, Need::Drives, Need::FileServer];
+        let trial = if self.flags.has_trial { trial } else { &[] };
+        packages::ensure(&[&[Need::Image, Need::Sandbox], trial].concat())?;
+
+        let command = Invocation::program(Build::Dev.program("os-image"))
+            .args(["plan".as_ref(), "--update-key".as_ref(), key])
+            .args(["--feed".into(), self.work.join(LAST), "--tree-cache".into(), build::trees()])
+            .args(self.flags.trust.iter().flat_map(|path| flag("--trust", Some(path))))
+            .args(flag("--former-key", self.flags.former_key.as_ref()))
+            .args(flag("--os-version", self.flags.version.as_ref()));
+        command.answer().map(Plan)
+    }
+
+    /// Lets a machine update from the last image, through a feed with a key that is made for this trial.
+    fn try_update(&self, version: &str, last_image: Option<&str>) -> Result<(), Failure> {
+        let (feed, dist) = (self.fresh(TRIAL)?, self.flags.build.dist_folder());
+        let [key, public, image, build] =
+            ["key.pem", "key.pub.pem", "disk.img", "build"].map(|name| feed.join(name));
+        fs::write(&public, omahad("key").args([&key]).text()?).map_err(failed(&public))?;
+
+        // The image does not trust that key, and `publish` must not learn this from its manifest.
+        let without_keys = r#"mkdir "$1"; ln -s "$0"/usr.* "$0/corebox.efi" "$1"; sed 's/"keys":/"_":/' "$0/manifest.json" > "$1/manifest.json""#;
+        Invocation::line("sh -euc").args([without_keys.as_ref(), dist.as_path(), &build]).run()?;
+        let former = self.flags.former_key.iter().cloned().chain([self.work.join(PUBLIC_KEY)]);
+        let former: String =
+            former.filter_map(|path| fs::read_to_string(path).ok()).map(|pem| pem + "\n").collect();
+        let former_path = feed.join("former.pub.pem");
+        fs::write(&former_path, former).map_err(failed(&former_path))?;
+        omahad("publish")
+            .args([&*build, "--feed".as_ref(), &feed, "--key".as_ref(), &key, "--level=1".as_ref()])
+            .args(flag("--former-key", Some(former_path)))
+            .text()?;
+
+        let hint = |why| {
+            Failure::First(format!("{why}\nhint: `--no-trial` releases without the last image"))
+        };
+        let compressed = last_image.map(|line| self.fetch(line)).transpose().map_err(hint)?;
+        let compressed = compressed.unwrap_or_else(|| dist.join("corebox.img.zst"));
+        Invocation::line("zstd -q -d -o").args([&image, &compressed]).run()?;
+        let trial = build::testbed_command(Build::Dev, "try-update", &[version]);
+        trial.args([image, feed.clone(), public]).run()?;
+        fs::remove_dir_all(&feed).map_err(failed(&feed))
+    }
+
+    fn publish(&self, key: &PrivateKey) -> Result<(), Failure> {
+        let (Flags { place, floor, withdraw, build, .. }, path) =
+            (&self.flags, self.work.join(PLAN));
+        let unbuilt =
+            |_| Failure::Usage("no build has passed; run it with `--only build` first".to_owned());
+        let plan = Plan(fs::read_to_string(&path).map_err(unbuilt)?);
+        let present = self.fetch_feed()?;
+        let next = self.fresh(NEXT)?;
+
+        let sign = if plan.one("build").is_some() {
+            omahad("publish")
+                .args([build.dist_folder(), "--feed".into(), next.clone()])
+                .args(["--level", if *build == Build::Dev { "1" } else { "19" }])
+                .args(flag("--floor", floor.as_ref()))
+        } else {
+            let renew = omahad("feed").args([&next]).args(flag("--current", plan.one("current")));
+            renew.args(flag("--withdraw", withdraw.as_ref()))
+        };
+        let sign = sign.args(flag("--key", Some(&key.path)));
+        let report = sign.args(flag("--former-key", self.flags.former_key.as_ref())).answer()?;
+
+        if present.is_none() {
+            place.create()?;
+        }
+        let (fetched, mut new) = (names_in(&self.work.join(LAST))?, names_in(&next)?);
+        new.retain(|name| !fetched.contains(name) && name != FEED);
+        fs::copy(next.join(FEED), next.join(COPY)).map_err(failed(&next))?;
+        for name in new.iter().map(String::as_str).chain([COPY, FEED]) {
+            say(&format!("uploading {name}"));
+            place.put(name, &next)?;
+        }
+        fs::remove_file(&path).map_err(failed(&path))?;
+
+        let obsolete = report.lines().filter_map(|line| line.strip_suffix(" removed"));
+        for name in obsolete.filter(|name| present.iter().flatten().any(|own| own == name)) {
+            place.remove(name)?;
+        }
+        if let Some(url) = &self.flags.url {
+            say("fetching the feed from its URL");
+            let check = Invocation::line("sh -c").args([IS_SERVED, url]).args([next.join(FEED)]);
+            check.run().map_err(|_| Failure::First("machines cannot use the feed".to_owned()))?;
+        }
+
+        let change = plan
+            .one("build")
+            .map_or("no version is built".to_owned(), |it| format!("{it} is published"));
+        say(&format!("{change}; {}", report.lines().last().unwrap_or_default()));
+        fs::remove_dir_all(&next).map_err(failed(&next))
+    }
+}
