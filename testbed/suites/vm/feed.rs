@@ -10,7 +10,7 @@ use testbed::inputs;
 use testbed::operator::Operator;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::{Steps, say};
-use testbed::vm::{Spec, Vm, emulator_options};
+use testbed::vm::{Spec, Vm};
 
 use super::load::{start_service, under_load};
 use super::rolling::{lock_is, runs};
@@ -104,10 +104,10 @@ impl Publisher {
 fn installed_disk(cluster: &Cluster, feed: &Path) -> PathBuf {
     let disk = cluster.lab().dir().join("installed.raw");
     let script = r#"truncate -s 5G "$0"; device=$(losetup --find --show --partscan "$0"); trap 'losetup -d $device' EXIT
-        "$1" coreos-install -d $device -y --for-another-machine -b "$2" --key "$3" --kernel-options "$4""#;
+        "$1" coreos-install -d $device -y --for-another-machine -b "$2" --key "$3""#;
     let install = Program::line("bash -euc").arg(script).arg(&disk).arg(testbed::binary());
     let install = install.arg(FileServer::feed_url()).arg(feed.join("update-key.pub.pem"));
-    install.arg(emulator_options().unwrap()).inside(cluster.lab().id()).run(UPDATE).unwrap();
+    install.inside(cluster.lab().id()).run(UPDATE).unwrap();
     disk
 }
 
