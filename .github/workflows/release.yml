@@ -14,7 +14,10 @@ on:
 permissions:
   contents: read
 
-concurrency: release
+# A withdrawal must not wait for a build.
+concurrency:
+  group: release
+  cancel-in-progress: ${{ inputs.withdraw != '' }}
 
 env:
   CARGO_INCREMENTAL: "0"

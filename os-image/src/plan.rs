@@ -15,6 +15,10 @@ pub struct Sources {
     pub packages_date: String,
     /// `true` if they descend from the commit of the latest version.
     pub has_latest_commit: bool,
+    /// `true` if they are of that commit.
+    pub is_latest_commit: bool,
+    /// Versions whose payloads are beside the feed. One that the feed lacks may still run, if the feed is from a backup.
+    pub used: Vec<String>,
     /// Version of the program.
     pub own_version: String,
     /// Version that a person has asked for.
@@ -32,6 +36,16 @@ pub enum Refusal {
     )]
     Commit(String),
     #[error(
+        "version {0} is withdrawn, and this is its commit\n\
+         hint: commit the fix, or give `--version` if the fault was in a package"
+    )]
+    Withdrawn(String),
+    #[error(
+        "there are payloads but no feed\n\
+         hint: restore the feed, or give `--version` to begin anew, without its floors"
+    )]
+    Lost,
+    #[error(
         "the mirror's packages are of {found}, older than those of {version}\n\
          hint: name another with `--debian-mirror`, or give `--version` to release them anyway"
     )]
@@ -40,23 +54,28 @@ pub enum Refusal {
 
 /// Returns the next version, or `None` if nothing has changed since the latest.
 fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<String>, Refusal> {
-    let own = sources.own_version.split('-').next().unwrap_or_default().to_owned();
-    let Some(latest) = latest else { return Ok(Some(sources.version.clone().unwrap_or(own))) };
-    let version = latest.version.clone();
+    let all = sources.used.iter().chain(latest.map(|entry| &entry.version));
+    let highest = all.filter_map(|version| Version::parse(version).ok()).max();
+    if let Some(wanted) = &sources.version {
+        let taken = highest.map(|it| it.to_string()).filter(|highest| !is_older(highest, wanted));
+        return taken.map_or(Ok(Some(wanted.clone())), |taken| Err(Refusal::Version(taken)));
+    }
 
-    match &sources.version {
-        Some(wanted) if is_older(&version, wanted) => Ok(Some(wanted.clone())),
-        Some(_) => Err(Refusal::Version(version)),
-        None if latest.inputs == sources.inputs => Ok(None),
-        None if !sources.has_latest_commit => Err(Refusal::Commit(version)),
-        None if sources.packages_date < latest.packages_date => {
-            Err(Refusal::Packages { found: sources.packages_date.clone(), version })
-        }
-        None => {
-            let last = Version::parse(&version).map_err(|_| Refusal::Version(version))?;
-            let raised = Version::new(last.major, last.minor, last.patch + 1).to_string();
-            Ok(Some(if is_older(&raised, &own) { own } else { raised }))
-        }
+    let own = sources.own_version.split('-').next().unwrap_or_default().to_owned();
+    let Some(highest) = highest else { return Ok(Some(own)) };
+    let latest = latest.ok_or(Refusal::Lost)?;
+    let version = latest.version.clone();
+    if latest.inputs == sources.inputs {
+        Ok(None)
+    } else if !sources.has_latest_commit {
+        Err(Refusal::Commit(version))
+    } else if latest.withdrawn && sources.is_latest_commit {
+        Err(Refusal::Withdrawn(version))
+    } else if sources.packages_date < latest.packages_date {
+        Err(Refusal::Packages { found: sources.packages_date.clone(), version })
+    } else {
+        let raised = Version::new(highest.major, highest.minor, highest.patch + 1).to_string();
+        Ok(Some(if is_older(&raised, &own) { own } else { raised }))
     }
 }
 
@@ -95,7 +114,7 @@ mod tests {
             packages_date: "2027-01-02".to_owned(),
             has_latest_commit: true,
             own_version: "0.3.0-dev".to_owned(),
-            version: None,
+            ..Sources::default()
         }
     }
 
@@ -121,14 +140,19 @@ mod tests {
         assert_eq!(first_line(None, &sources()), "build 0.3.0");
         assert_eq!(first_line(Some(("0.2.7", false)), &sources()), "build 0.3.0");
         assert_eq!(first_line(Some(("1.0.9", true)), &sources()), "build 1.0.10");
+
+        let used = Sources { used: vec!["1.0.12".to_owned()], ..sources() };
+        assert_eq!(first_line(Some(("1.0.9", false)), &used), "build 1.0.13");
+        assert_eq!(first_line(None, &used), "there are payloads but no feed");
     }
 
     #[test]
     fn older_sources_need_a_version_by_hand() {
-        let latest = Some(("1.0.0", false));
+        let latest = Some(("1.0.0", true));
         let by_hand = |version: &str, sources| Sources { version: Some(version.into()), ..sources };
         for (sources, words) in [
             (Sources { has_latest_commit: false, ..sources() }, "lacks the commit"),
+            (Sources { is_latest_commit: true, ..sources() }, "is withdrawn"),
             (Sources { packages_date: "2026-12-31".into(), ..sources() }, "older than"),
         ] {
             assert!(first_line(latest, &sources).contains(words), "{words}");

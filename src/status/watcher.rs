@@ -52,7 +52,9 @@ pub fn watch_machine(found: watch::Sender<Observed>) -> Pin<Box<dyn Future<Outpu
             let has_engine = units
                 .get("update-engine.service")
                 .is_some_and(|it| ["active", "reloading"].contains(&&*it.active));
-            if looks % LOOKS_PER_SLOW_ONE == 0 || !slow.is_empty() {
+            let update = update::engine::state::read().filter(|_| has_engine);
+            let has_changed = update != found.borrow().update;
+            if looks % LOOKS_PER_SLOW_ONE == 0 || !slow.is_empty() || has_changed {
                 slow = slow_problems(has_engine).await;
             }
             let (network, balancer) = tokio::join!(
@@ -80,7 +82,6 @@ pub fn watch_machine(found: watch::Sender<Observed>) -> Pin<Box<dyn Future<Outpu
 
             // A report has room for only some, and a large cluster can have many peers.
             let all = own.into_iter().flat_map(own_problems).chain(slow.clone()).chain(network);
-            let update = update::engine::state::read().filter(|_| has_engine);
             let all = Observed { problems: all.collect(), update };
             found.send_if_modified(|known| std::mem::replace(known, all.clone()) != all);
             looks += 1;

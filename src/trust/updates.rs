@@ -15,12 +15,15 @@ use crate::machines::{self, Machine, Standing, printable};
 use crate::settings::{self, Draft, some_of};
 use crate::store::Store;
 use base::cli::output::Output;
+use base::clock::{Clock as _, SystemClock, Timestamp};
 use rpc::wire::report::{UpdateOffer, UpdatePhase, UpdateState, sentence};
-use rpc::wire::settings::{Settings, UPDATE_START, UPDATES_PAUSED, URGENT_VERSION};
+use rpc::wire::settings::{Settings, UPDATE_START, UPDATES_PAUSED, URGENT_UPDATE, Urgency};
 use update::wire::rollout::is_older;
 
 /// Time for the machines to ask their server, with its retries.
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(2);
+/// Time for which `--now` holds, in seconds.
+const URGENT_SECONDS: u64 = 6 * 3_600;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Machine with its update.
@@ -46,6 +49,7 @@ pub(crate) struct Row {
 pub(crate) struct Overview {
     pub(crate) rows: Vec<Row>,
     is_paused: bool,
+    urgency: Urgency,
 }
 
 /// Returns a reported state without the characters that could control a terminal.
@@ -55,14 +59,13 @@ fn cleaned(mut state: UpdateState) -> UpdateState {
         let changes = changes.flat_map(|it| [&mut it.package, &mut it.from, &mut it.to]);
         changes.chain([&mut offer.version, &mut offer.since])
     });
-    for word in offer.chain([&mut state.version, &mut state.packages_date]) {
+    for word in offer.chain([&mut state.version, &mut state.target, &mut state.packages_date]) {
         *word = printable(word);
     }
     UpdateState { server: sentence(&state.server), reason: sentence(&state.reason), ..state }
 }
 
-fn described(UpdateState { phase, reason, offer, .. }: &UpdateState) -> String {
-    let version = offer.as_ref().map_or("an update", |offer| &offer.version);
+fn described(UpdateState { phase, reason, target: version, .. }: &UpdateState) -> String {
     match phase {
         UpdatePhase::NoServer => "has no source of updates".to_owned(),
         UpdatePhase::Checking => "checking".to_owned(),
@@ -103,7 +106,17 @@ impl Overview {
         };
         let mut rows: Vec<_> = machines.into_iter().map(row).collect();
         rows.sort_by(|one, other| one.name.cmp(&other.name));
-        Self { rows, is_paused: settings.get(&UPDATES_PAUSED) == Some(true) }
+        let urgency = settings.get(&URGENT_UPDATE).unwrap_or_default();
+        Self { rows, is_paused: settings.get(&UPDATES_PAUSED) == Some(true), urgency }
+    }
+
+    /// Returns the version that machines are on their way to. After a rollback it is not the offered one.
+    fn target(&self) -> Option<&str> {
+        let mut rows: Vec<_> = self.rows.iter().collect();
+        rows.sort_by_key(|row| !row.has_secret);
+        rows.into_iter()
+            .filter_map(|row| Some(&*row.update.as_ref()?.target))
+            .find(|it| !it.is_empty())
     }
 
     /// Returns the latest offer, with its longest list of changes. A worker's counts only if no other machine has one.
@@ -119,12 +132,12 @@ impl Overview {
         latest(true).or_else(|| latest(false))
     }
 
-    pub(crate) fn headline(&self) -> String {
+    pub(crate) fn headline(&self, now: Timestamp) -> String {
         let running = || self.rows.iter().filter(|row| row.runs);
         let all_are = |phases: &[UpdatePhase]| {
             running().all(|row| row.update.as_ref().is_some_and(|it| phases.contains(&it.phase)))
         };
-        let text = match self.offer() {
+        let mut text = match self.offer() {
             Some(offer) => format!("Version {} is offered.", offer.version),
             None if running().next().is_none() => "No machine reports.".to_owned(),
             None if all_are(&[UpdatePhase::UpToDate]) => "No update is offered.".to_owned(),
@@ -134,8 +147,14 @@ impl Overview {
             }
             None => "No machine knows of an update.".to_owned(),
         };
-        let pause = " Updates are paused until `corebox update resume`.";
-        if self.is_paused { text + pause } else { text }
+        text.extend(self.is_paused.then_some(" Updates are paused until `corebox update resume`."));
+        text.extend(self.urgency.version_at(now).filter(|_| self.target().is_some()).map(
+            |version| {
+                let until = Timestamp::from_secs(self.urgency.until).rfc3339();
+                format!(" Until {until}, reboots for {version} do not wait for the window.")
+            },
+        ));
+        text
     }
 
     /// Returns the names of the running machines for which `lacks` holds.
@@ -154,10 +173,10 @@ impl Row {
     }
 }
 
-/// Ends an earlier `--now`, so that it does not hold on another day.
+/// Ends an earlier `--now`.
 fn end_urgency(settings: &mut Settings, now: u64) {
-    if settings.get(&URGENT_VERSION).is_some_and(|version| !version.is_empty()) {
-        settings.set(&URGENT_VERSION, &String::new(), now);
+    if settings.get(&URGENT_UPDATE).is_some_and(|urgency| urgency.until > now) {
+        settings.set(&URGENT_UPDATE, &Urgency::default(), now);
     }
 }
 
@@ -178,7 +197,9 @@ pub(crate) async fn set_paused(store: &Store, is_paused: bool, output: &mut Outp
     if !others.is_empty() {
         return invalid(format!("updates are not {done} on {}", some_of(&others)));
     }
-    output.line(format_args!("Updates are {done}."));
+    let rest =
+        if is_paused { " A download that is under way is discarded when it ends." } else { "" };
+    output.line(format_args!("Updates are {done}.{rest}"));
     Ok(())
 }
 
@@ -201,7 +222,7 @@ pub(crate) async fn start(
     output.complain("waiting for the machines to ask for an update");
 
     let until = Instant::now() + ANSWER_TIMEOUT;
-    let overview = loop {
+    let mut overview = loop {
         let overview = Overview::read(store).await?;
         let awaited = overview.lacking(|row| row.update.is_some() && row.answer(number).is_none());
         if awaited.is_empty() || Instant::now() > until {
@@ -210,13 +231,13 @@ pub(crate) async fn start(
         sleep(POLL_INTERVAL).await;
     };
 
-    if let Some(UpdateOffer { version, .. }) = overview.offer() {
-        let text = format!("to {version} is started");
-        store.notify("setting", "update", &text).await;
+    if let Some(version) = overview.target().map(str::to_owned) {
+        store.notify("setting", "update", &format!("to {version} is started")).await;
         if is_urgent {
-            let urgent = settings::change(store, |all, now| all.set(&URGENT_VERSION, version, now));
+            let urgency = Urgency { version, until: SystemClock.now().as_secs() + URGENT_SECONDS };
+            let urgent = settings::change(store, |all, now| all.set(&URGENT_UPDATE, &urgency, now));
             settings::await_machines(store, &urgent.await?, output).await?;
-            output.complain(format_args!("The reboots for {version} do not wait for the window."));
+            overview.urgency = urgency;
         }
     }
 
@@ -259,7 +280,7 @@ mod tests {
 
         let offer = overview(&[&worker, &old, &short, &long, &short]).offer().cloned().unwrap();
         assert_eq!([offer.since, offer.version], ["1.0.0", "3.0.0"]);
-        assert_eq!(overview(&[&worker]).headline(), "Version 9.0.0 is offered.");
+        assert_eq!(overview(&[&worker]).headline(Timestamp::EPOCH), "Version 9.0.0 is offered.");
     }
 
     #[test]
@@ -267,10 +288,10 @@ mod tests {
         let current = machine("a", UpdatePhase::UpToDate, None);
         let off = Machine { is_present: false, ..machine("b", UpdatePhase::Failed, None) };
         let old = Machine { has_rolled_back: true, ..current.clone() };
-        assert_eq!(overview(&[&current, &off]).headline(), "No update is offered.");
+        assert_eq!(overview(&[&current, &off]).headline(Timestamp::EPOCH), "No update is offered.");
 
         let mixed = overview(&[&current, &old]);
-        assert_eq!(mixed.headline(), "No machine knows of an update.");
+        assert_eq!(mixed.headline(Timestamp::EPOCH), "No machine knows of an update.");
         assert_eq!(mixed.lacking(|row| !row.follows).len(), 1);
         assert_eq!(
             [7, 8].map(|start| mixed.rows[0].answer(start)),

@@ -83,6 +83,8 @@ pub struct UpdateState {
     pub phase: UpdatePhase,
     /// Reason for its phase: the failure, or what the reboot waits for.
     pub reason: String,
+    /// Version that it installs, or that its next boot starts.
+    pub target: String,
     /// Number of the last start that it has followed.
     pub start: u64,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -40,8 +40,7 @@ pub const UPDATE_SERVER: Key<String> = Key::new("update-server");
 pub const UPDATES_PAUSED: Key<bool> = Key::new("updates-paused");
 /// Number that grows whenever all machines are to ask for an update at once.
 pub const UPDATE_START: Key<u64> = Key::new("update-start");
-/// Version for which machines reboot outside of their window too.
-pub const URGENT_VERSION: Key<String> = Key::new("urgent-version");
+pub const URGENT_UPDATE: Key<Urgency> = Key::new("urgent-update");
 pub const REBOOT_WINDOW: Key<RebootWindow> = Key::new("reboot-window");
 /// Address of the account for ACME; empty to turn it off.
 pub const ACME: Key<String> = Key::new("acme");
@@ -70,7 +69,7 @@ const OF_ALL: [&str; 8] = [
     UPDATE_SERVER.name,
     UPDATES_PAUSED.name,
     UPDATE_START.name,
-    URGENT_VERSION.name,
+    URGENT_UPDATE.name,
     REBOOT_WINDOW.name,
     REGISTRY_MIRROR.name,
     FIREWALL.name,
@@ -114,6 +113,21 @@ pub struct RebootWindow {
     pub start: String,
     pub length: String,
     pub zone: String,
+}
+
+/// Version for which machines reboot outside of their window too.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Urgency {
+    pub version: String,
+    /// Unix time of its end, so that it holds on no other day.
+    pub until: u64,
+}
+
+impl Urgency {
+    /// Returns the version, unless its time is over.
+    pub fn version_at(&self, now: Timestamp) -> Option<&str> {
+        (now.as_secs() < self.until).then_some(&*self.version)
+    }
 }
 
 /// Key with which the user `core` logs in.

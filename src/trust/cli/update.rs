@@ -9,6 +9,7 @@ use crate::store::Store;
 use crate::updates::{self, Overview, Row};
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
+use base::clock::{Clock as _, SystemClock};
 use rpc::wire::report::PackageChange;
 
 pub(super) const NAME: &str = "update";
@@ -19,7 +20,7 @@ pub(super) fn command() -> Command {
         .about("Show the offered version of the system; start, pause or resume updates")
         .arg(format_argument())
         .subcommands([
-            start.arg(switch("now", "Do not wait for the reboot window")),
+            start.arg(switch("now", "Do not wait for the reboot window, in the next six hours")),
             verb(
                 "pause",
                 "Install no update until `resume`, and discard one that awaits its reboot",
@@ -49,7 +50,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
 
 fn show(overview: &Overview, format: Format, output: &mut Output) {
     if format == Format::Table {
-        output.line(format_args!("{}\n", overview.headline()));
+        output.line(format_args!("{}\n", overview.headline(SystemClock.now())));
         if let Some(offer) = overview.offer().filter(|offer| !offer.changes.is_empty()) {
             let cells = |PackageChange { package, from, to }: &PackageChange| {
                 [package, from, to].map(|it| if it.is_empty() { "-" } else { it }.to_owned()).into()

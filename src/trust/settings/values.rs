@@ -171,7 +171,8 @@ fn mirror(text: &str) -> Result<String> {
 pub(crate) fn window(text: &str) -> Result<RebootWindow> {
     let mut parts = text.splitn(3, '/').map(|part| part.trim().to_owned());
     let [start, length, zone] = [(); 3].map(|()| parts.next().unwrap_or_default());
-    if start.is_empty() || length.is_empty() {
+    let is_zero = |one: &str| base::go_duration::parse(one.trim()).is_some_and(|it| it.is_zero());
+    if start.is_empty() || length.is_empty() || length.split(',').any(is_zero) {
         return invalid(format!("`{text}` is not a window such as `Thu 04:00/1h`"));
     }
 
@@ -345,6 +346,7 @@ mod tests {
             ("update-server=https://ada:word@a/", "password"),
             ("update-server=http://a/'\nX=1", "takes URL"),
             ("reboot-window=04:00", "not a window"),
+            ("reboot-window=04:00/0s", "not a window"),
             ("reboot-window=04:00/25h", "exceed"),
             ("reboot-window=04:00/1h/Europe/Nowhere", "Nowhere"),
             ("acme=ops", "address"),

@@ -13,10 +13,11 @@ use crate::engine::config::{NoKeys, trusted_keys};
 use crate::engine::daemon::Seams;
 use crate::engine::download::Download;
 use crate::engine::feed::FeedClient;
+use crate::engine::source::Source;
 use crate::installer::{
-    ConfigError, Image, ImageError, OpenError, Target, TargetError, VARIABLES, add_boot_entry,
-    add_cloud_config, add_ignition, add_kernel_options, add_oem_files, give_own_uuids,
-    partition_table, read_partitions, verify, write,
+    ConfigError, Image, ImageError, OpenError, Proof, Target, TargetError, VARIABLES,
+    add_boot_entry, add_cloud_config, add_ignition, add_kernel_options, add_oem_files,
+    give_own_uuids, open_in_feed, partition_table, read_partitions, verify, write,
 };
 use crate::wire::boot_files::KernelOptions;
 use crate::wire::feed::is_feed;
@@ -225,17 +226,7 @@ async fn install(
     {
         return Err(Failure::Ignition { path, why });
     }
-    let image = open(&cli, seams, output, stop).await?;
-    let keys = match (&image.signature, &cli.key) {
-        (None, None) => TrustedKeys::default(),
-        (None, Some(_)) => {
-            output.complain(
-                "warning: `--key` has no effect, since the image has no `.sig` beside it",
-            );
-            TrustedKeys::default()
-        }
-        (Some(_), _) => keys(&cli, host)?,
-    };
+    let (image, proof) = open(&cli, seams, output, stop).await?;
 
     let claims = targets.iter().map(Target::claim).collect::<Result<Vec<_>, _>>()?;
     for target in &targets {
@@ -260,7 +251,7 @@ async fn install(
     let opened = targets.iter().map(open).collect::<Result<Vec<_>, Failure>>()?;
     let old: Vec<_> =
         opened.iter().flat_map(|(_, file)| partition_table(&**file)).map(|it| it.uuid).collect();
-    let esp = blocking(move || replace(image, &keys, &opened)).await?;
+    let esp = blocking(move || replace(image, proof.as_ref(), &opened)).await?;
     drop(claims);
 
     for target in &targets {
@@ -310,15 +301,14 @@ fn targets(cli: &Cli, seams: &Seams) -> Result<Vec<Target>, Failure> {
 
 /// Checks the image, erases the disks, and writes it to the first one. Returns the new EFI system partition.
 fn replace(
-    Image { mut source, signature }: Image,
-    keys: &TrustedKeys,
+    mut source: Box<dyn Source>,
+    proof: Option<&Proof>,
     disks: &[(Target, Arc<dyn DiskFile>)],
 ) -> Result<Option<Partition>, ImageError> {
-    let signature = signature.as_ref().map(|signature| (keys, signature));
     let ((target, disk), mut output) = (&disks[0], Output::of_process());
 
     let mut show = |percent| output.progress(format_args!("checking the image: {percent} %"));
-    let verified = verify(&mut *source, signature, target.bytes, &mut show);
+    let verified = verify(&mut *source, proof, target.bytes, &mut show);
     output.progress("");
     verified?;
 
@@ -326,7 +316,7 @@ fn replace(
     for (target, disk) in disks {
         target.erase_signatures(&**disk).map_err(ImageError::Write)?;
     }
-    let written = write(&mut *source, signature, &**disk, &mut |percent| match percent {
+    let written = write(&mut *source, proof, &**disk, &mut |percent| match percent {
         100 => output.progress("reading it back"),
         _ => output.progress(format_args!("{percent} %")),
     });
@@ -360,29 +350,45 @@ fn keys(cli: &Cli, host: &dyn Host) -> Result<TrustedKeys, Failure> {
         .map_err(|source| Failure::Key { path: path.clone(), source })
 }
 
+/// Returns the image, with its proof if it has one.
 async fn open(
     cli: &Cli,
     seams: &Seams,
     output: &mut Output,
     stop: CancellationToken,
-) -> Result<Image, Failure> {
-    let Some(base) = cli.base_url.as_deref().map(|base| base.trim_end_matches('/')) else {
-        let own = Path::new(LIVE).join("corebox.img");
-        return Ok(Image::in_file(&*seams.disk, cli.file.as_ref().unwrap_or(&own))?);
-    };
-    if is_feed(base) {
-        let (keys, now) = (&keys(cli, &*seams.host)?, seams.clock.now());
-        let client = FeedClient { web: &seams.web, url: base, keys, now };
-        // CoreOS has this name for the latest version.
-        let wanted = cli.version.as_deref().filter(|version| *version != "current");
-        let (image, version) = Image::in_feed(&seams.web, &client, (wanted, IMAGE), stop).await?;
-        output.complain(format_args!("the image has version {version}"));
-        return Ok(image);
-    }
+) -> Result<(Box<dyn Source>, Option<Proof>), Failure> {
+    let Image { source, signature } =
+        match cli.base_url.as_deref().map(|url| url.trim_end_matches('/')) {
+            Some(url) if is_feed(url) => {
+                let (keys, now) = (&keys(cli, &*seams.host)?, seams.clock.now());
+                let client = FeedClient { web: &seams.web, url, keys, now };
+                // CoreOS has this name for the latest version.
+                let wanted = cli.version.as_deref().filter(|version| *version != "current");
+                let (source, proof, version) =
+                    open_in_feed(&seams.web, &client, (wanted, IMAGE), stop).await?;
+                output.complain(format_args!("the image has version {version}"));
+                return Ok((source, Some(proof)));
+            }
+            Some(base) => {
+                let version = cli.version.as_ref().map(|it| format!("/{it}")).unwrap_or_default();
+                let url = format!("{base}{version}/{IMAGE}");
+                Image::at_url(&seams.web, url, &Download::default(), stop).await?
+            }
+            None => {
+                let own = Path::new(LIVE).join("corebox.img");
+                Image::in_file(&*seams.disk, cli.file.as_ref().unwrap_or(&own))?
+            }
+        };
 
-    let version = cli.version.as_ref().map(|version| format!("/{version}")).unwrap_or_default();
-    let url = format!("{base}{version}/{IMAGE}");
-    Ok(Image::at_url(&seams.web, url, &Download::default(), stop).await?)
+    let Some(signature) = signature else {
+        if cli.key.is_some() {
+            output.complain(
+                "warning: `--key` has no effect, since the image has no `.sig` beside it",
+            );
+        }
+        return Ok((source, None));
+    };
+    Ok((source, Some(Proof::Signature(keys(cli, &*seams.host)?, signature))))
 }
 
 fn show(target: &Target, output: &mut Output) {

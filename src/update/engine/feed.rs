@@ -14,7 +14,6 @@ use crate::wire::omaha::offer::Offer;
 use crate::wire::payload::key::TrustedKeys;
 use base::clock::Timestamp;
 use base::durable_file::WriteError;
-use base::exit::Hint;
 use base::http::download::{Retries, RetryPolicy, Transient, is_transient_status};
 use base::http::web::{WebClient, WebError, WebRequest, redacted};
 use base::sha256::Sha256;
@@ -55,13 +54,6 @@ impl Transient for FeedError {
     }
 }
 
-impl Hint for FeedError {
-    fn hint(&self) -> Option<String> {
-        matches!(self, Self::Bad(BadFeed::Expired(_)))
-            .then(|| "its publisher renews it with `omahad feed`".to_owned())
-    }
-}
-
 /// Reader of one feed.
 #[derive(Debug)]
 pub struct FeedClient<'a> {
@@ -91,7 +83,11 @@ impl FeedClient<'_> {
         let request = login(WebRequest::get(self.url), config.login.as_ref());
         let feed = self.fetch(request, &config.board, seen).await?;
 
-        preferences.set_for(Preference::FeedSerial, &place, &feed.serial.to_string())?;
+        preferences.set_for(
+            Preference::FeedSerial,
+            &place,
+            &seen.max(feed.serial_to_keep(self.now)).to_string(),
+        )?;
         if let Some(own) = feed.versions.iter().find(|entry| entry.version == config.version) {
             preferences.set_for(Preference::PackagesDate, &own.version, &own.packages_date)?;
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use base::env_file;
 use base::host::Host;
-use rpc::wire::settings::{Settings, UPDATE_START, UPDATES_PAUSED, URGENT_VERSION};
+use rpc::wire::settings::{Settings, UPDATE_START, UPDATES_PAUSED, URGENT_UPDATE, Urgency};
 
 /// File with the orders.
 pub const PATH: &str = "/etc/corebox/settings/update-orders.conf";
@@ -14,6 +14,7 @@ pub const PATH: &str = "/etc/corebox/settings/update-orders.conf";
 const PAUSED: &str = "PAUSED";
 const START: &str = "START";
 const URGENT: &str = "URGENT_VERSION";
+const URGENT_UNTIL: &str = "URGENT_UNTIL";
 
 /// Orders for all machines of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,18 +23,19 @@ pub struct Orders {
     pub is_paused: bool,
     /// Number of the last order to ask at once.
     pub start: u64,
-    /// Version whose reboot does not wait for the window.
-    pub urgent_version: Option<String>,
+    pub urgency: Urgency,
 }
 
 impl Orders {
     /// Reads the file of a machine. Without one there are no orders.
     pub fn read(host: &dyn Host) -> Self {
         let all = env_file::parse(&host.read(Path::new(PATH)).unwrap_or_default());
+        let number = |name| all.get(name).and_then(|text| text.parse().ok()).unwrap_or(0);
+        let version = all.get(URGENT).cloned().unwrap_or_default();
         Self {
             is_paused: all.get(PAUSED).is_some_and(|text| text == "true"),
-            start: all.get(START).and_then(|text| text.parse().ok()).unwrap_or(0),
-            urgent_version: all.get(URGENT).filter(|version| !version.is_empty()).cloned(),
+            start: number(START),
+            urgency: Urgency { version, until: number(URGENT_UNTIL) },
         }
     }
 
@@ -42,7 +44,8 @@ impl Orders {
         let values = [
             (PAUSED, settings.get(&UPDATES_PAUSED).map(|it| it.to_string())),
             (START, settings.get(&UPDATE_START).map(|it| it.to_string())),
-            (URGENT, settings.get(&URGENT_VERSION)),
+            (URGENT, settings.get(&URGENT_UPDATE).map(|it| it.version)),
+            (URGENT_UNTIL, settings.get(&URGENT_UPDATE).map(|it| it.until.to_string())),
         ];
         values.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
     }

@@ -78,12 +78,14 @@ pub(super) fn of(config: &Config, status: &Status) -> UpdateState {
         (Operation::Idle, failure) => (UpdatePhase::Failed, failure),
     };
 
+    let has_target = matches!(phase, UpdatePhase::Installing | UpdatePhase::AwaitsReboot);
     UpdateState {
         version: config.version.clone(),
         packages_date: config.packages_date.clone(),
         server: config.server.as_deref().map(|url| sentence(&redacted(url))).unwrap_or_default(),
         phase,
         reason: sentence(reason),
+        target: if has_target { sentence(&status.version) } else { String::new() },
         start: status.start,
         offer: status.offer.as_deref().cloned(),
     }

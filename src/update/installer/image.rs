@@ -14,10 +14,11 @@ use tokio_util::sync::CancellationToken;
 use crate::engine::download::{Download, WebSource, login};
 use crate::engine::feed::{FeedClient, FeedError};
 use crate::engine::source::{FileSource, Source};
+use crate::installer::Proof;
 use crate::wire::feed;
 use crate::wire::payload::key::SIGNATURE_BYTES;
 use base::disk::Disk;
-use base::http::web::{WebClient, WebError, WebRequest, WebResponse, redacted};
+use base::http::web::{WebClient, WebError, WebRequest, redacted};
 
 /// Ending of the file with the signature of an image.
 const SIGNATURE: &str = ".sig";
@@ -49,8 +50,6 @@ pub enum OpenError {
     Feed(#[from] FeedError),
     #[error("the feed has no image of {0}")]
     NotInFeed(String),
-    #[error("the signature beside the image is not that of the feed's image")]
-    Foreign,
 }
 
 impl OpenError {
@@ -90,59 +89,39 @@ impl Image {
         like: &Download,
         stop: CancellationToken,
     ) -> Result<Self, OpenError> {
-        let signature = Some(signature_beside(web, &url, like).await?);
-        let headers = call(web, Method::HEAD, &url, like).await?.headers;
+        let call = async |method, url: &str| {
+            let request = login(WebRequest { method, ..WebRequest::get(url) }, like.login.as_ref());
+            let response = web.fetch(&request, TIMEOUT, SIGNATURE_BYTES_MAX).await?;
+            let status = response.status;
+            let refused = || OpenError::Status { url: redacted(url), status: status.as_u16() };
+            status.is_success().then_some(response).ok_or_else(refused)
+        };
+        let signature =
+            Some(signature(&call(Method::GET, &format!("{url}{SIGNATURE}")).await?.body)?);
+        let headers = call(Method::HEAD, &url).await?.headers;
         let size = headers.get(CONTENT_LENGTH).and_then(|size| size.to_str().ok()?.parse().ok());
         let size_bytes = size.ok_or_else(|| OpenError::Size(redacted(&url)))?;
         let download = Download { urls: vec![url], size_bytes, ..like.clone() };
         Ok(Self { source: Box::new(WebSource::new(web.clone(), download, stop)), signature })
     }
-
-    /// Opens the file `name` of a version in a feed, by default of the latest. Returns that version too.
-    pub async fn in_feed(
-        web: &Arc<WebClient>,
-        client: &FeedClient<'_>,
-        (version, name): (Option<&str>, &str),
-        stop: CancellationToken,
-    ) -> Result<(Self, String), OpenError> {
-        let feed = client.read().await?;
-        let entry = feed.offered().find(|entry| version.is_none_or(|it| it == entry.version));
-        let missing = || OpenError::NotInFeed(version.unwrap_or("its latest version").to_owned());
-        let (entry, file) =
-            entry.and_then(|it| Some((it, it.files.get(name)?))).ok_or_else(missing)?;
-
-        // The writer accepts only the image that this signature fits, so it must fit the feed's hash too.
-        let url = format!("{}{}", feed::base_of(client.url), file.url);
-        let download = Download { urls: vec![url], size_bytes: file.bytes, ..Download::default() };
-        let signature = signature_beside(web, &download.urls[0], &download).await?;
-        if !file.digest().is_some_and(|digest| client.keys.verify(&digest.0, &signature)) {
-            return Err(OpenError::Foreign);
-        }
-
-        let source = Box::new(WebSource::new(web.clone(), download, stop));
-        Ok((Self { source, signature: Some(signature) }, entry.version.clone()))
-    }
 }
 
-async fn call(
-    web: &WebClient,
-    method: Method,
-    url: &str,
-    like: &Download,
-) -> Result<WebResponse, OpenError> {
-    let request = login(WebRequest { method, ..WebRequest::get(url) }, like.login.as_ref());
-    let response = web.fetch(&request, TIMEOUT, SIGNATURE_BYTES_MAX).await?;
-    let status = response.status;
-    let refused = || OpenError::Status { url: redacted(url), status: status.as_u16() };
-    status.is_success().then_some(response).ok_or_else(refused)
-}
+/// Opens the file `name` of a version in a feed, by default of the latest. Returns that version too.
+pub async fn open_in_feed(
+    web: &Arc<WebClient>,
+    client: &FeedClient<'_>,
+    (version, name): (Option<&str>, &str),
+    stop: CancellationToken,
+) -> Result<(Box<dyn Source>, Proof, String), OpenError> {
+    let feed = client.read().await?;
+    let entry = feed.offered().find(|entry| version.is_none_or(|it| it == entry.version));
+    let missing = || OpenError::NotInFeed(version.unwrap_or("its latest version").to_owned());
+    let (entry, file) = entry.and_then(|it| Some((it, it.files.get(name)?))).ok_or_else(missing)?;
+    let proof = Proof::Digest(file.digest().ok_or_else(missing)?.0);
 
-async fn signature_beside(
-    web: &WebClient,
-    url: &str,
-    like: &Download,
-) -> Result<[u8; SIGNATURE_BYTES], OpenError> {
-    signature(&call(web, Method::GET, &format!("{url}{SIGNATURE}"), like).await?.body)
+    let url = format!("{}{}", feed::base_of(client.url), file.url);
+    let download = Download { urls: vec![url], size_bytes: file.bytes, ..Download::default() };
+    Ok((Box::new(WebSource::new(web.clone(), download, stop)), proof, entry.version.clone()))
 }
 
 fn signature(text: &[u8]) -> Result<[u8; SIGNATURE_BYTES], OpenError> {

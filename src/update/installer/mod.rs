@@ -14,10 +14,10 @@ mod target;
 mod writer;
 
 pub use boot_entry::{VARIABLES, add_boot_entry};
-pub use image::{Image, OpenError};
+pub use image::{Image, OpenError, open_in_feed};
 pub use settings::{
     CLOUD_CONFIG, ConfigError, add_cloud_config, add_ignition, add_kernel_options, add_oem_files,
     read_partitions,
 };
 pub use target::{Target, TargetError, partition_table};
-pub use writer::{ImageError, give_own_uuids, verify, write};
+pub use writer::{ImageError, Proof, give_own_uuids, verify, write};

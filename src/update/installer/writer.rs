@@ -30,6 +30,8 @@ pub enum ImageError {
     },
     #[error("the image is not signed with a trusted key")]
     Signature,
+    #[error("the image does not have the hash that the feed names")]
+    Digest,
     #[error("the image does not fit on the disk, which has {0} bytes")]
     TooLarge(u64),
     #[error("cannot write the image")]
@@ -39,31 +41,37 @@ pub enum ImageError {
     Damaged(u64),
 }
 
-/// Trusted keys, and the signature of an image.
-type Signature<'a> = Option<(&'a TrustedKeys, &'a [u8; SIGNATURE_BYTES])>;
+/// Proof that an image is the right one.
+#[derive(Debug, Clone)]
+pub enum Proof {
+    /// Trusted keys, and the signature of its SHA-256.
+    Signature(TrustedKeys, [u8; SIGNATURE_BYTES]),
+    /// Its SHA-256, from a signed feed.
+    Digest([u8; 32]),
+}
 
 /// Reads an image, and refuses all that [`write()`] would refuse for a disk of this size.
 pub fn verify(
     source: &mut dyn Source,
-    signature: Signature<'_>,
+    proof: Option<&Proof>,
     room_bytes: u64,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
-    if signature.is_none() {
+    if proof.is_none() {
         // Only the table and the size of a plain file can be wrong.
         let first = piece(&mut SourceReader::new(source, false))?;
         if !first.starts_with(&ZSTD) {
             return check_size(size_of(source)?, whole_bytes(&first)?, room_bytes);
         }
     }
-    unpack(source, signature, room_bytes, &mut |_, _| Ok(()), progress)
+    unpack(source, proof, room_bytes, &mut |_, _| Ok(()), progress)
 }
 
-/// Writes an image. A signature is verified again before the disk can boot. `progress` receives the written part
+/// Writes an image. A proof is checked again before the disk can boot. `progress` receives the written part
 /// in percent.
 pub fn write(
     source: &mut dyn Source,
-    signature: Signature<'_>,
+    proof: Option<&Proof>,
     disk: &dyn DiskFile,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), ImageError> {
@@ -85,7 +93,7 @@ pub fn write(
             disk.write_at(at, &piece)
         }
     };
-    unpack(source, signature, room_bytes, &mut put, progress)?;
+    unpack(source, proof, room_bytes, &mut put, progress)?;
 
     disk.sync().and_then(|()| disk.write_at(0, &first)).map_err(ImageError::Write)?;
     disk.sync().and_then(|()| disk.drop_cache()).map_err(ImageError::Write)?;
@@ -116,7 +124,7 @@ pub fn give_own_uuids(disk: &dyn DiskFile) -> io::Result<()> {
 /// Passes each piece of an image to `put`, with its offset.
 fn unpack(
     source: &mut dyn Source,
-    signature: Signature<'_>,
+    proof: Option<&Proof>,
     room_bytes: u64,
     put: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>,
     progress: &mut dyn FnMut(u64),
@@ -124,7 +132,7 @@ fn unpack(
     source.read_in_order();
     let file_bytes = size_of(source)?;
     let mut reader =
-        BufReader::with_capacity(PIECE_BYTES, SourceReader::new(source, signature.is_some()));
+        BufReader::with_capacity(PIECE_BYTES, SourceReader::new(source, proof.is_some()));
     let is_compressed = reader.fill_buf().map_err(ImageError::Read)?.starts_with(&ZSTD);
     let mut copy = |image: &mut dyn Read| {
         let mut next = piece(image)?;
@@ -148,8 +156,13 @@ fn unpack(
         copy(&mut reader)?;
     }
     let digest = reader.into_inner().finish().map_err(ImageError::Read)?;
-    let is_refused = signature.is_some_and(|(keys, signature)| !keys.verify(&digest, signature));
-    if is_refused { Err(ImageError::Signature) } else { Ok(()) }
+    match proof {
+        Some(Proof::Signature(keys, signature)) if !keys.verify(&digest, signature) => {
+            Err(ImageError::Signature)
+        }
+        Some(Proof::Digest(named)) if named[..] != digest => Err(ImageError::Digest),
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn size_of(source: &dyn Source) -> Result<u64, ImageError> {
@@ -176,7 +189,7 @@ fn piece(image: &mut dyn Read) -> Result<Vec<u8>, ImageError> {
     Ok(piece)
 }
 
-/// Reads a source from its beginning to its end, and computes its SHA-256 if there is a signature.
+/// Reads a source from its beginning to its end, and computes its SHA-256 if there is a proof.
 struct SourceReader<'a> {
     source: &'a mut dyn Source,
     at: u64,
@@ -247,8 +260,18 @@ mod tests {
         let mut source = FileSource::new(file(&disk, "image", image));
         let signature = pair(secret).0.sign(&Sha256::digest(image));
         let (_, keys) = pair(1);
-        let verdict = verify(&mut source, Some((&keys, &signature)), 4 << 20, &mut |_| {});
-        let result = write(&mut source, Some((&keys, &signature)), &*target, &mut |_| {});
+        let verdict = verify(
+            &mut source,
+            Some(&Proof::Signature(keys.clone(), signature)),
+            4 << 20,
+            &mut |_| {},
+        );
+        let result = write(
+            &mut source,
+            Some(&Proof::Signature(keys, signature)),
+            &*target,
+            &mut |_| {},
+        );
         assert_eq!(format!("{verdict:?}"), format!("{result:?}"), "it fails only after erasing");
         let mut bytes = vec![0; 3 << 20];
         target.read_at(0, &mut bytes).unwrap();

@@ -285,10 +285,12 @@ impl Daemon {
 
     /// Waits until the machine may reboot. Returns `false` if the update was cancelled.
     async fn wait_for_window(&self, update: &Update) -> Result<bool, MachineError> {
+        let is_urgent =
+            || self.machine.urgency().version_at(self.clock.now()) == Some(&*update.version);
         loop {
             let now = self.clock.now();
             let next = self.config.windows.next(now).filter(|next| !next.contains(now));
-            let Some(next) = next.filter(|_| !self.machine.is_urgent(update)) else {
+            let Some(next) = next.filter(|_| !is_urgent()) else {
                 return Ok(true);
             };
             let waits_for =
@@ -299,7 +301,7 @@ impl Daemon {
             let wait = next.start.since(now);
             info!("Waiting for {wait:?} to reboot.");
             let ordered = async {
-                while !self.machine.is_urgent(update) {
+                while !is_urgent() {
                     sleep(URGENCY_INTERVAL).await;
                 }
             };

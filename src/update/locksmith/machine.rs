@@ -29,6 +29,7 @@ use base::systemd::{Systemd, SystemdError, UnitName};
 use fleet::client::drain::{self, Drained};
 use fleet::client::{FleetClient, turns};
 use fleet::wire::registry::DRAIN_FOR_RESTART;
+use rpc::wire::settings::Urgency;
 
 /// Timeout for the message to the people on the machine.
 const WALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,8 +119,8 @@ pub trait Machine: fmt::Debug + Send + Sync {
     /// may take the version back. It is always asked if `waits_for` is empty.
     fn needs_restart<'a>(&'a self, update: &'a Update, waits_for: &'a str) -> Call<'a, bool>;
 
-    /// Returns `true` if the cluster's owner wants this update without a wait for the window.
-    fn is_urgent(&self, update: &Update) -> bool;
+    /// Returns the update that the cluster's owner wants without a wait for the window.
+    fn urgency(&self) -> Urgency;
 
     /// Returns the reason for which the last new system was left again. Empty if nobody knows it.
     fn failure(&self) -> Call<'_, String>;
@@ -350,8 +351,8 @@ impl Machine for LocalMachine {
         })
     }
 
-    fn is_urgent(&self, update: &Update) -> bool {
-        Orders::read(&*self.host).urgent_version.as_ref() == Some(&update.version)
+    fn urgency(&self) -> Urgency {
+        Orders::read(&*self.host).urgency
     }
 
     fn has_network_time(&self) -> bool {

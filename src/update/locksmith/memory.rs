@@ -6,6 +6,7 @@ use tokio::sync::watch;
 
 use crate::locksmith::machine::{Call, Machine, MachineError, Source, Update};
 use crate::wire::update_bus::{IDLE, NEED_REBOOT};
+use rpc::wire::settings::Urgency;
 
 /// State of the machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -14,8 +15,7 @@ pub struct MachineState {
     pub is_booted: bool,
     /// Version that waits for a reboot.
     pub update: Option<String>,
-    /// Version that does not wait for the window.
-    pub urgent_version: Option<String>,
+    pub urgency: Urgency,
     /// Reason for which the last new system was left again.
     pub failure: String,
     /// `true` if etcd runs here.
@@ -102,8 +102,8 @@ impl Machine for MemoryMachine {
         Box::pin(std::future::ready(Ok(self.state().has_store)))
     }
 
-    fn is_urgent(&self, update: &Update) -> bool {
-        self.state().urgent_version.as_ref() == Some(&update.version)
+    fn urgency(&self) -> Urgency {
+        self.state().urgency
     }
 
     fn has_network_time(&self) -> bool {

@@ -21,6 +21,7 @@ use crate::wire::reboot_windows::Windows;
 use base::clock::{Clock as _, Timestamp, TokioClock};
 use base::random::Random;
 use base::tasks::Tasks;
+use rpc::wire::settings::Urgency;
 use store::memory_keys::MemoryKeys;
 
 const RECORDED: &str = include_str!("../../../testbed/golden/locksmith.txt");
@@ -229,8 +230,9 @@ async fn only_the_urgent_version_does_not_wait_for_the_window() {
     let (cluster, here) = (Cluster::new(), machine(Some("2.0.0")));
     let mut daemon = cluster.daemon("a", 1, "1.0.0", &here);
     daemon.config.windows = Windows::parse("Wed 03:00", "2h", TimeZone::UTC).unwrap();
-    let restarts_for = async |version: &str| {
-        here.change(|state| state.urgent_version = Some(version.to_owned()));
+    let restarts_for = async |version: &str, seconds: u64| {
+        let until = START.as_secs() + seconds;
+        here.change(|state| state.urgency = Urgency { version: version.to_owned(), until });
         sleep(Duration::from_secs(30)).await;
         here.state().restarts
     };
@@ -238,9 +240,9 @@ async fn only_the_urgent_version_does_not_wait_for_the_window() {
     let restarts = tokio::select! {
         biased;
         ended = cluster.run(daemon) => panic!("{ended:?}"),
-        restarts = async { [restarts_for("1.5.0").await, restarts_for("2.0.0").await] } => restarts,
+        restarts = async { [restarts_for("1.5.0", 999).await, restarts_for("2.0.0", 10).await, restarts_for("2.0.0", 999).await] } => restarts,
     };
-    assert_eq!(restarts, [0, 1]);
+    assert_eq!(restarts, [0, 0, 1]);
 }
 
 #[tokio::test(start_paused = true)]

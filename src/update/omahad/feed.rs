@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read as _};
 use std::num::NonZeroUsize;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -74,8 +75,14 @@ pub enum FeedDirectoryError {
     Unknown(String),
     #[error("version {version} is not newer than {latest}, so no machine would install it")]
     NotNewer { version: String, latest: String },
-    #[error("the image does not trust this key, so its machines could never read the feed")]
-    Untrusted,
+    #[error("the image of {0} does not trust this key, so its machines could not read the feed")]
+    Untrusted(String),
+    #[error(
+        "version {floor} is the floor of {version}, which older machines could then never reach"
+    )]
+    Floor { floor: String, version: String },
+    #[error("the last floor, {0}, is withdrawn")]
+    WithdrawnFloor(String),
 }
 
 impl Hint for FeedDirectoryError {
@@ -86,8 +93,15 @@ impl Hint for FeedDirectoryError {
                 "after a change of the key, name the old public one, as in `omahad feed --former-key FILE`"
                     .to_owned(),
             ),
+            Self::Untrusted(_) => Some(
+                "if each machine has got the key by hand, use `omahad feed --any-key`".to_owned(),
+            ),
+            Self::Floor { version, .. } => Some(format!("withdraw {version} first")),
+            Self::WithdrawnFloor(_) => {
+                Some("name another, or give `omahad publish --floor none`".to_owned())
+            }
             Self::Missing(_) => Some("`omahad publish --feed DIR` begins one".to_owned()),
-            Self::Io { .. } | Self::Write(_) | Self::Bad { .. } | Self::Lost(_) | Self::Busy | Self::Unknown(_) | Self::NotNewer { .. } | Self::Untrusted => None,
+            Self::Io { .. } | Self::Write(_) | Self::Bad { .. } | Self::Lost(_) | Self::Busy | Self::Unknown(_) | Self::NotNewer { .. } => None,
         }
     }
 }
@@ -116,6 +130,8 @@ pub fn read(folder: &Path, keys: &TrustedKeys) -> Result<Option<Feed>> {
 pub struct FeedDirectory<'a> {
     folder: &'a Path,
     key: &'a SigningKey,
+    /// `true` if the images need not trust the key.
+    takes_any_key: bool,
     pub feed: Feed,
     /// Names of the files that the feed had.
     before: BTreeSet<String>,
@@ -124,13 +140,43 @@ pub struct FeedDirectory<'a> {
 
 impl<'a> FeedDirectory<'a> {
     /// Opens a directory, whose feed one of `keys` has signed. Without a feed it has no versions.
-    pub fn open(folder: &'a Path, key: &'a SigningKey, keys: &TrustedKeys) -> Result<Self> {
+    pub fn open(
+        folder: &'a Path,
+        key: &'a SigningKey,
+        keys: &TrustedKeys,
+        takes_any_key: bool,
+    ) -> Result<Self> {
         let lock = fs::File::open(folder).and_then(FileLock::try_exclusive);
         let lock = lock.map_err(failed(folder))?.ok_or(FeedDirectoryError::Busy)?;
         let feed = read(folder, keys)?;
         let feed = feed.unwrap_or_else(|| Feed { board: BOARD.to_owned(), ..Feed::default() });
         let before = feed.files().map(|file| file.url.clone()).collect();
-        Ok(Self { folder, key, feed, before, _lock: lock })
+
+        let directory = Self { folder, key, takes_any_key, feed, before, _lock: lock };
+        let latest = directory.feed.offered().next();
+        latest.map_or(Ok(()), |entry| directory.check_trust(&entry.version, &entry.keys))?;
+        Ok(directory)
+    }
+
+    /// Refuses a key that is not among the `keys` of a version's image.
+    fn check_trust(&self, version: &str, keys: &str) -> Result<()> {
+        let own = self.key.public_pem();
+        let has_line = |line: &str| keys.lines().any(|other| other.trim() == line);
+        if self.takes_any_key || keys.is_empty() || own.lines().all(has_line) {
+            return Ok(());
+        }
+        Err(FeedDirectoryError::Untrusted(version.to_owned()))
+    }
+
+    /// Offers a version no longer. A repetition changes nothing.
+    pub fn withdraw(&mut self, version: &str) -> Result<()> {
+        if let Some(later) = self.feed.offered().find(|entry| entry.floor == version) {
+            let (floor, version) = (version.to_owned(), later.version.clone());
+            return Err(FeedDirectoryError::Floor { floor, version });
+        }
+        let entry = self.feed.versions.iter_mut().find(|entry| entry.version == version);
+        entry.ok_or_else(|| FeedDirectoryError::Unknown(version.to_owned()))?.withdrawn = true;
+        Ok(())
     }
 
     /// Adds the build in a directory. Returns the older versions that get no patch.
@@ -139,18 +185,18 @@ impl<'a> FeedDirectory<'a> {
         let About { version, packages_date, commit, keys, packages, .. } = &build.about;
         let name = format!("corebox-{version}{PAYLOAD}");
         let floor = self.floor(floor)?;
-        if !keys.is_empty() && !keys.contains(self.key.public_pem().trim()) {
-            return Err(FeedDirectoryError::Untrusted);
+        self.check_trust(version, keys)?;
+        if !floor.is_empty() && !is_older(&floor, version) {
+            return Err(FeedDirectoryError::NotNewer { version: version.clone(), latest: floor });
         }
 
-        let latest = self.feed.versions.first().cloned();
+        let (latest, own) =
+            (self.feed.versions.first().cloned(), (version.clone(), self.folder.join(&name)));
         match &latest {
             None => self.check_unused(&name)?,
             Some(latest) if latest.version == *version && !latest.withdrawn => {
-                build.check_same(&(version.clone(), self.folder.join(&name)))?;
-                if is_older(&floor, version) || floor.is_empty() {
-                    self.feed.versions[0].floor = floor;
-                }
+                build.check_same(&own)?;
+                self.feed.versions[0].floor = floor;
                 return Ok(Unpatched::new());
             }
             Some(latest) if !is_older(&latest.version, version) => {
@@ -158,6 +204,11 @@ impl<'a> FeedDirectory<'a> {
                 return Err(FeedDirectoryError::NotNewer { version, latest });
             }
             Some(_) => {}
+        }
+
+        // The feed may be from a backup, and machines may run this version.
+        if own.1.exists() {
+            build.check_same(&own)?;
         }
 
         let older = self.feed.versions.iter();
@@ -172,6 +223,7 @@ impl<'a> FeedDirectory<'a> {
             withdrawn: false,
             commit: commit.clone(),
             inputs: feed::inputs(commit, packages, keys),
+            keys: keys.clone(),
             packages_date: packages_date.clone(),
             previous: earlier.as_ref().map(|it| it.version.clone()).unwrap_or_default(),
             changes: earlier
@@ -216,8 +268,10 @@ impl<'a> FeedDirectory<'a> {
 
     /// Returns the floor of a new version: the given one, or else that of the latest.
     fn floor(&mut self, given: Option<&str>) -> Result<String> {
+        let last = self.feed.versions.first().map(|entry| entry.floor.clone()).unwrap_or_default();
         match given {
-            None => Ok(self.feed.offered().next().map(|it| it.floor.clone()).unwrap_or_default()),
+            None if last.is_empty() || self.offered(&last).is_ok() => Ok(last),
+            None => Err(FeedDirectoryError::WithdrawnFloor(last)),
             Some(NO_FLOOR) => Ok(String::new()),
             Some(version) => Ok(self.offered(version)?.version.clone()),
         }
@@ -272,6 +326,8 @@ impl<'a> FeedDirectory<'a> {
         let (path, mut sum) = (self.folder.join(name), Sha256::default());
         let written = || {
             let pending = PendingFile::create(&self.folder.join(format!(".{name}.new")))?;
+            // A web server must be able to read it, whatever the umask is.
+            pending.file().set_permissions(fs::Permissions::from_mode(0o644))?;
             write(&mut pending.file())?;
             pending.commit(&path)?;
             io::copy(&mut fs::File::open(&path)?, &mut sum)
@@ -323,7 +379,7 @@ mod tests {
         fn publish(&self, about: Value, floor: Option<&str>) -> Result<Feed> {
             write_build(self.build.path(), about);
             let (key, keys) = pair(1);
-            let mut directory = FeedDirectory::open(self.folder.path(), &key, &keys)?;
+            let mut directory = FeedDirectory::open(self.folder.path(), &key, &keys, false)?;
             assert!(directory.add(self.build.path(), 1, floor)?.is_empty());
             directory.sign(NonZeroUsize::new(3), Timestamp::from_secs(1000))?;
             Ok(read(self.folder.path(), &keys)?.unwrap())
@@ -381,5 +437,37 @@ mod tests {
 
         fs::remove_file(&path).unwrap();
         refused(json!({"version": "3.0.0"}), None, "but no feed");
+    }
+
+    #[test]
+    fn no_change_of_a_feed_strands_its_machines() {
+        let publisher = Publisher::new();
+        let (folder, (key, keys)) = (publisher.folder.path(), pair(1));
+        let publish = |version: &str, floor| {
+            let about = json!({"version": version, "keys": key.public_pem()});
+            publisher.publish(about, floor).map(|feed| feed.versions[0].floor.clone())
+        };
+        let withdraw = |version| {
+            let mut directory = FeedDirectory::open(folder, &key, &keys, false)?;
+            directory.withdraw(version)?;
+            directory.sign(None, Timestamp::from_secs(1000))
+        };
+        publish("1.0.0", None).unwrap();
+        let backup = fs::read(folder.join(feed::NAME)).unwrap();
+        let other = pair(2).0;
+        let [refused, forced] =
+            [false, true].map(|any| FeedDirectory::open(folder, &other, &keys, any).map(drop));
+        assert!(matches!((refused, forced), (Err(FeedDirectoryError::Untrusted(_)), Ok(()))));
+
+        publish("2.0.0", Some("1.0.0")).unwrap();
+        assert!(matches!(withdraw("1.0.0"), Err(FeedDirectoryError::Floor { .. })));
+        withdraw("2.0.0").unwrap();
+        assert_eq!(publish("3.0.0", None).unwrap(), "1.0.0");
+        withdraw("3.0.0").and(withdraw("1.0.0")).unwrap();
+        assert!(matches!(publish("4.0.0", None), Err(FeedDirectoryError::WithdrawnFloor(_))));
+
+        fs::write(folder.join(feed::NAME), backup).unwrap();
+        let second = publisher.publish(json!({"version": "2.0.0"}), None);
+        assert!(matches!(second, Err(FeedDirectoryError::Publish(PublishError::Taken(_)))));
     }
 }

@@ -78,11 +78,11 @@ for command in "$install" "$over_ssh"; do says 'not signed with a trusted key' $
 says 'has no image of 9.9.9' $install $key -V 9.9.9
 says 'looking at it' $over_ssh $key
 
-# Other files that the same key has signed.
-mkdir good; cp -l feed/{vmlinuz-*,*.img.zst*} good
-for end in '' .sig; do ln -f feed/corebox-[0-9]*.iso$end feed/*.img.zst$end; done
-ln -f feed/cmdline-* "$(ls feed/vmlinuz-* | head -n 1)"
-says "not that of the feed's image" $install $key
+# Other files than the feed names. With a larger window in its header, the image still unpacks.
+mkdir good; cp feed/{vmlinuz-*,*.img.zst} good
+printf '\x88' | dd of="$(echo feed/*.img.zst)" bs=1 seek=5 conv=notrunc
+cp feed/cmdline-* "$(ls feed/vmlinuz-* | head -n 1)"
+says 'does not have the hash' $install $key
 says 'does not have its sum' $over_ssh $key
 cmp -n 1M disk /dev/zero
 

@@ -335,6 +335,7 @@ The build fails if the system does not fit the slots and the EFI system partitio
   --feed URL          its URL for machines, which is checked after the upload
   --trust FILE        spare public key for the image [and the text of COREBOX_SPARE_KEY]
   --former-key FILE   public key that has signed the feed so far [default: the text of COREBOX_FORMER_KEY]
+  --any-key           sign although the last image does not trust the key; each machine needs it by hand
   --format NAMES      formats of the disk, as for `dist`
   --version V         build this version, even without a change [default: raise the last number]
   --floor V           machines with an older version than V install V first; `none` ends that

@@ -1,6 +1,8 @@
 //! `omahad publish --feed` and `omahad feed`.
 
+use std::fs::Permissions;
 use std::num::NonZeroUsize;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -8,9 +10,11 @@ use clap::Args;
 use super::{Failure, read_key, warn_of_patches};
 use crate::omahad::feed::FeedDirectory;
 use crate::wire::age;
+use crate::wire::feed::is_feed;
 use crate::wire::payload::key::{SigningKey, TrustedKeys};
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
+use base::durable_file::WriteError;
 
 /// Number of versions that a feed keeps.
 const KEPT: NonZeroUsize = NonZeroUsize::new(10).expect("it is not zero");
@@ -18,7 +22,7 @@ const KEPT: NonZeroUsize = NonZeroUsize::new(10).expect("it is not zero");
 #[derive(Debug, Args)]
 pub(super) struct PublishFlags {
     /// Write a feed for any web server to this directory; with `--data-dir`, publish there too
-    #[arg(long, value_name = "DIR", conflicts_with = "no_offer")]
+    #[arg(long, value_name = "DIR", conflicts_with = "no_offer", value_parser = directory)]
     pub(super) feed: Option<PathBuf>,
     /// Version of the feed that older machines must run first, or `none` [default: as for the last version]
     #[arg(long, value_name = "VERSION", requires = "feed")]
@@ -26,12 +30,15 @@ pub(super) struct PublishFlags {
     /// Public key that has signed the feed so far, after a change of the key
     #[arg(long, value_name = "FILE", requires = "feed")]
     former_key: Option<PathBuf>,
+    /// Sign the feed although the images do not trust the key
+    #[arg(long, requires = "feed")]
+    any_key: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Renew {
     /// Directory of the feed
-    #[arg(value_name = "DIR")]
+    #[arg(value_name = "DIR", value_parser = directory)]
     folder: PathBuf,
     /// Private key that signs it
     #[arg(long, value_name = "FILE")]
@@ -39,12 +46,20 @@ pub(super) struct Renew {
     /// Public key that has signed it so far, after a change of the key
     #[arg(long, value_name = "FILE")]
     former_key: Option<PathBuf>,
+    /// Sign it although the images do not trust the key
+    #[arg(long)]
+    any_key: bool,
     /// Offer this version no longer; machines that await its reboot discard it
     #[arg(long, value_name = "VERSION")]
     withdraw: Option<String>,
     /// Note a day on which Debian had no newer packages for a version, which then counts as that young
     #[arg(long, value_name = "VERSION=DATE", value_parser = version_and_date)]
     current: Option<(String, String)>,
+}
+
+fn directory(text: &str) -> Result<PathBuf, &'static str> {
+    let is_directory = !text.contains("://") && !is_feed(text);
+    is_directory.then(|| text.into()).ok_or("name the feed's directory on this computer")
 }
 
 fn version_and_date(text: &str) -> Result<(String, String), &'static str> {
@@ -81,9 +96,12 @@ impl PublishFlags {
     ) -> Result<(), Failure> {
         let Some(folder) = &self.feed else { return Ok(()) };
         let signers = signers(key, self.former_key.as_deref())?;
-        std::fs::create_dir_all(folder)
-            .map_err(|source| base::durable_file::WriteError { path: folder.clone(), source })?;
-        let mut directory = FeedDirectory::open(folder, key, &signers)?;
+        if !folder.exists() {
+            let created = std::fs::create_dir_all(folder)
+                .and_then(|()| std::fs::set_permissions(folder, Permissions::from_mode(0o755)));
+            created.map_err(|source| WriteError { path: folder.clone(), source })?;
+        }
+        let mut directory = FeedDirectory::open(folder, key, &signers, self.any_key)?;
 
         output.complain(format_args!("packing `{}`; this takes a while", build.display()));
         warn_of_patches(directory.add(build, level, self.floor.as_deref())?, output);
@@ -95,17 +113,14 @@ impl Renew {
     pub(super) fn run(&self, output: &mut Output) -> Result<(), Failure> {
         let key = read_key(&self.key)?;
         let signers = signers(&key, self.former_key.as_deref())?;
-        let mut directory = FeedDirectory::open(&self.folder, &key, &signers)?;
+        let mut directory = FeedDirectory::open(&self.folder, &key, &signers, self.any_key)?;
 
         if let Some((version, date)) = &self.current {
             let known = &mut directory.offered(version)?.packages_date;
             *known = date.max(known).clone();
         }
-        let is_withdrawn = |version: &&String| {
-            directory.feed.versions.iter().any(|it| it.version == **version && it.withdrawn)
-        };
-        if let Some(version) = self.withdraw.as_ref().filter(|version| !is_withdrawn(version)) {
-            directory.offered(version)?.withdrawn = true;
+        if let Some(version) = &self.withdraw {
+            directory.withdraw(version)?;
         }
         sign(&mut directory, None, output)
     }

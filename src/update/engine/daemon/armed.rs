@@ -12,7 +12,7 @@ use crate::engine::extensions::Extensions;
 use crate::engine::feed::{FeedClient, FeedError};
 use crate::engine::omaha::UpdateServer;
 use crate::engine::preferences::{self, Preference};
-use crate::engine::status::{Operation, PAUSED};
+use crate::engine::status::{NO_SERVER, Operation, PAUSED};
 use crate::wire::kernel_name::KernelName;
 use crate::wire::omaha::offer::NoOffer;
 use base::durable_file::{self, Attributes, WriteError};
@@ -100,15 +100,11 @@ impl Engine {
             return Ok(());
         }
         let version = self.status.borrow().version.clone();
-        if config.orders.is_paused {
-            info!(version, "{PAUSED}; the installed update is cancelled");
-            return self.reset(PAUSED.to_owned()).await;
-        }
-
         let answer = match (&server, config.feed()) {
+            (None, None) => return self.cancel(&version, NO_SERVER).await,
+            _ if config.orders.is_paused => return self.cancel(&version, PAUSED).await,
             (Some(server), _) => timeout(CONFIRM_TIMEOUT, self.ask_server(server, &config)).await,
             (None, Some(url)) => timeout(CONFIRM_TIMEOUT, self.ask_feed(&web, url, &config)).await,
-            (None, None) => return Ok(()),
         };
         match answer.unwrap_or_else(|late| Err(late.to_string())) {
             Ok(Some(offer)) if offer.version == version || offer.version.is_empty() => {
@@ -116,17 +112,19 @@ impl Engine {
                 Ok(())
             }
             Ok(_) => {
-                info!(
-                    version,
-                    "the server does not offer the installed update any more; it is cancelled"
-                );
-                self.reset(format!("the server does not offer {version} any more")).await
+                self.cancel(&version, &format!("the server does not offer {version} any more"))
+                    .await
             }
             Err(why) => {
                 warn!(version, why, "the server does not confirm the installed update; it stays");
                 Ok(())
             }
         }
+    }
+
+    async fn cancel(&self, version: &str, why: &str) -> Result<(), EngineError> {
+        info!(version, why, "the installed update is cancelled");
+        self.reset(why.to_owned()).await
     }
 
     async fn ask_server(&self, server: &UpdateServer, config: &Config) -> Answer {

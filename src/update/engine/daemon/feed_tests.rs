@@ -122,6 +122,16 @@ async fn pause_cancels_an_update_unless_a_person_has_named_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn machine_without_a_feed_discards_its_update() {
+    let (mut machine, feed) = begin();
+    serve(&mut machine, feed.sign(&keys().0));
+    start(&machine, 1, false).await;
+
+    machine.host.write(OF_CLUSTER, b"SERVER=");
+    assert_eq!((start(&machine, 2, false).await.offer, machine.other()), (None, None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn paused_machine_asks_no_server_for_an_update() {
     let (old, new) = systems();
     let mut machine = Machine::new(&old);

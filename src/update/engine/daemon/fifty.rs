@@ -29,6 +29,7 @@ use base::disk::Files;
 use base::host::MemoryHost;
 use base::http::guard::PortSettings;
 use base::net::{Address, MemoryNet};
+use rpc::wire::settings::Urgency;
 use store::memory_keys::MemoryKeys;
 
 const MACHINES: u64 = 50;
@@ -248,8 +249,8 @@ impl Machine for Booted {
         })
     }
 
-    fn is_urgent(&self, _: &Update) -> bool {
-        false
+    fn urgency(&self) -> Urgency {
+        Urgency::default()
     }
 
     fn booted(&self) -> Call<'_, ()> {

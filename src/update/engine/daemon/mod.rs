@@ -351,6 +351,7 @@ impl Engine {
         let is_armed = self.status.borrow().operation == Operation::UpdatedNeedReboot;
         self.status.send_modify(|status| {
             status.start = config.orders.start;
+            status.offer.take_if(|_| !is_armed);
             if !is_armed && config.server.is_some() {
                 status.operation = Operation::CheckingForUpdate;
             }

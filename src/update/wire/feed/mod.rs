@@ -91,6 +91,8 @@ pub struct Entry {
     /// Commit of its sources, and the digest of all its [`inputs`].
     pub commit: String,
     pub inputs: String,
+    /// Public keys that its image trusts, in PEM; empty if they are unknown.
+    pub keys: String,
     /// Last day on which Debian had no newer packages for it.
     pub packages_date: String,
     /// Version before it, and the packages that have changed since.
@@ -191,10 +193,15 @@ impl Feed {
         Ok(())
     }
 
+    /// Returns the serial that later feeds must reach. One from a clock that ran ahead must not lock them out.
+    pub fn serial_to_keep(&self, now: Timestamp) -> u64 {
+        self.serial.min(now.plus(CLOCK_DIFFERENCE_MAX).as_secs())
+    }
+
     /// Makes it valid from now on.
     pub fn renew(&mut self, now: Timestamp) {
         // With the time as its serial, a feed that starts anew is no replay.
-        self.serial = now.as_secs().max(self.serial.saturating_add(1));
+        self.serial = now.as_secs().max(self.serial_to_keep(now) + 1);
         (self.issued, self.expires) = (now.as_secs(), now.plus(VALIDITY).as_secs());
     }
 

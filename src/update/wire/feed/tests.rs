@@ -86,6 +86,11 @@ fn feed_is_current_for_thirty_days() {
 
     feed.renew(Timestamp::from_secs(NOW - DAY));
     assert_eq!(feed.serial, NOW + 1, "it grows although the clock has gone back");
+
+    feed.renew(Timestamp::from_secs(NOW + 365 * DAY));
+    let kept = feed.serial_to_keep(Timestamp::from_secs(NOW));
+    feed.renew(Timestamp::from_secs(NOW));
+    assert_eq!([kept, feed.serial], [NOW + DAY, NOW + DAY + 1], "a wrong year holds for a day");
 }
 
 #[test]
@@ -93,7 +98,19 @@ fn machine_gets_the_latest_version_that_it_can_reach() {
     for (versions, running, wanted, expected) in [
         ("3 2 1", "1.0.0", None, "3.0.0"),
         ("3 2 1", "3.0.0", None, "none"),
-        ("3 2 1", "4.0.0", None, "none"),
+        ("3! 2", "2.0.0", None, "none"),
+        (
+            "3 2",
+            "4.0.0",
+            None,
+            "the feed ends at 3.0.0, before the running version, so it brings no updates",
+        ),
+        (
+            "3! 2",
+            "3.0.0",
+            None,
+            "the running version 3.0.0 is withdrawn, and the feed has no later one yet",
+        ),
         ("3! 2 1", "1.0.0", None, "2.0.0"),
         ("4>2 3>2 2", "1.0.0", None, "2.0.0"),
         ("4>2 3>2 2", "2.0.0", None, "4.0.0"),

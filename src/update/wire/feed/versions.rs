@@ -17,6 +17,10 @@ pub enum NoVersion {
     Unknown(String),
     #[error("version {version} needs {floor} first")]
     Floor { version: String, floor: String },
+    #[error("the running version {0} is withdrawn, and the feed has no later one yet")]
+    Withdrawn(String),
+    #[error("the feed ends at {0}, before the running version, so it brings no updates")]
+    Behind(String),
 }
 
 impl Feed {
@@ -42,8 +46,17 @@ impl Feed {
                 Err(NoVersion::Floor { version: version.clone(), floor: floor.clone() })
             }
             (None, None, Some(wanted)) => Err(NoVersion::Unknown(wanted.to_owned())),
-            (None, None, None) => Ok(None),
+            (None, None, None) => self.check_latest(running).map(|()| None),
         }
+    }
+
+    /// Refuses to call a version up to date only because no later one is offered.
+    fn check_latest(&self, running: &str) -> Result<(), NoVersion> {
+        if self.versions.iter().any(|entry| entry.version == running && entry.withdrawn) {
+            return Err(NoVersion::Withdrawn(running.to_owned()));
+        }
+        let behind = self.versions.first().filter(|latest| is_older(&latest.version, running));
+        behind.map_or(Ok(()), |latest| Err(NoVersion::Behind(latest.version.clone())))
     }
 
     /// Returns the oldest version on the way from `running` to `entry` that it knows, and the changes since that.

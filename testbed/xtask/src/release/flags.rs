@@ -32,6 +32,7 @@ pub(super) struct Flags {
     pub(super) only: Option<Step>,
     pub(super) build: Build,
     pub(super) has_trial: bool,
+    pub(super) takes_any_key: bool,
 }
 
 impl Flags {
@@ -65,6 +66,7 @@ impl Flags {
                         _ => return Err(usage("`--only` takes `key`, `build` or `publish`")),
                     });
                 }
+                "--any-key" => flags.takes_any_key = true,
                 "--dev" => flags.build = Build::Dev,
                 "--no-trial" => flags.has_trial = false,
                 _ => return Err(usage(&format!("unexpected `{flag}`"))),
@@ -97,6 +99,7 @@ impl Flags {
             only: None,
             build: Build::Release,
             has_trial: true,
+            takes_any_key: false,
         }
     }
 

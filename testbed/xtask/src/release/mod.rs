@@ -158,22 +158,15 @@ impl Release {
         self.check_sources()?;
         self.fresh(LAST)?;
         let names = self.fetch_feed()?.unwrap_or_default();
-        build::programs(&["corebox", "os-image", "testbed"])?;
+        let plan = if self.flags.withdraw.is_some() {
+            build::programs(&["corebox"])?;
+            Plan(String::new())
+        } else {
+            build::programs(&["corebox", "os-image", "testbed"])?;
+            self.plan(&key, &names)?
+        };
 
-        let plan =
-            if self.flags.withdraw.is_some() { Plan(String::new()) } else { self.plan(&key)? };
         if let Some(version) = plan.one("build") {
-            let is_foreign = |name: &&String| {
-                name.ends_with(".update") && **name != format!("corebox-{version}.update")
-            };
-            let has_feed = self.work.join(LAST).join(FEED).exists();
-            if let Some(name) = names.iter().find(is_foreign).filter(|_| !has_feed) {
-                let text = format!(
-                    "the place has `{name}`, but no feed; restore that, or remove the payloads"
-                );
-                return Err(Failure::First(text));
-            }
-
             say(&format!("building version {version}"));
             if trust.is_empty() {
                 say(
@@ -209,16 +202,19 @@ impl Release {
         }
     }
 
-    fn plan(&self, key: &Path) -> Result<Plan, Failure> {
+    fn plan(&self, key: &Path, names: &[String]) -> Result<Plan, Failure> {
         let trial: &[_] = &[Need::Network, Need::Machines, Need::Drives, Need::FileServer];
         let trial = if self.flags.has_trial { trial } else { &[] };
         packages::ensure(&[&[Need::Image, Need::Sandbox], trial].concat())?;
 
+        let used =
+            names.iter().filter_map(|it| it.strip_prefix("corebox-")?.strip_suffix(".update"));
         let command = Invocation::program(Build::Dev.program("os-image"))
             .args(["plan".as_ref(), "--update-key".as_ref(), key])
             .args(["--feed".into(), self.work.join(LAST), "--tree-cache".into(), build::trees()])
             .args(self.flags.trust.iter().flat_map(|path| flag("--trust", Some(path))))
             .args(flag("--former-key", self.flags.former_key.as_ref()))
+            .args(used.map(|version| format!("--used={version}")))
             .args(flag("--os-version", self.flags.version.as_ref()));
         command.answer().map(Plan)
     }
@@ -226,20 +222,18 @@ impl Release {
     /// Lets a machine update from the last image, through a feed with a key that is made for this trial.
     fn try_update(&self, version: &str, last_image: Option<&str>) -> Result<(), Failure> {
         let (feed, dist) = (self.fresh(TRIAL)?, self.flags.build.dist_folder());
-        let [key, public, image, build] =
-            ["key.pem", "key.pub.pem", "disk.img", "build"].map(|name| feed.join(name));
+        let [key, public, image] =
+            ["key.pem", "key.pub.pem", "disk.img"].map(|name| feed.join(name));
         fs::write(&public, omahad("key").args([&key]).text()?).map_err(failed(&public))?;
 
-        // The image does not trust that key, and `publish` must not learn this from its manifest.
-        let without_keys = r#"mkdir "$1"; ln -s "$0"/usr.* "$0/corebox.efi" "$1"; sed 's/"keys":/"_":/' "$0/manifest.json" > "$1/manifest.json""#;
-        Invocation::line("sh -euc").args([without_keys.as_ref(), dist.as_path(), &build]).run()?;
         let former = self.flags.former_key.iter().cloned().chain([self.work.join(PUBLIC_KEY)]);
         let former: String =
             former.filter_map(|path| fs::read_to_string(path).ok()).map(|pem| pem + "\n").collect();
         let former_path = feed.join("former.pub.pem");
         fs::write(&former_path, former).map_err(failed(&former_path))?;
         omahad("publish")
-            .args([&*build, "--feed".as_ref(), &feed, "--key".as_ref(), &key, "--level=1".as_ref()])
+            .args([&*dist, "--feed".as_ref(), &feed, "--key".as_ref(), &key])
+            .args(["--level=1", "--any-key"])
             .args(flag("--former-key", Some(former_path)))
             .text()?;
 
@@ -272,7 +266,9 @@ impl Release {
             let renew = omahad("feed").args([&next]).args(flag("--current", plan.one("current")));
             renew.args(flag("--withdraw", withdraw.as_ref()))
         };
-        let sign = sign.args(flag("--key", Some(&key.path)));
+        let sign = sign
+            .args(flag("--key", Some(&key.path)))
+            .args(self.flags.takes_any_key.then_some("--any-key"));
         let report = sign.args(flag("--former-key", self.flags.former_key.as_ref())).answer()?;
 
         if present.is_none() {

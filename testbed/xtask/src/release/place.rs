@@ -83,7 +83,7 @@ impl Place {
 
     pub(super) fn create(&self) -> Result<(), Failure> {
         match self {
-            Self::Directory(path) => fs::create_dir_all(path).map_err(failed(path)),
+            Self::Directory(path) => Invocation::line("install -d").args([path]).run(),
             Self::Remote(remote) => Invocation::line("rclone mkdir").args([remote]).run(),
             Self::GitHub(repository) => {
                 let notes =
