@@ -170,7 +170,7 @@ mod tests {
             &row,
             &[
                 rate("ours", 30_000.0),
-                rate("ours", 34_000.0),
+                rate("ours", 40_000.0),
                 rate("ours", 50_000.0),
                 rate("etcd 3.4", 10_000.0),
                 rate("etcd 3.5", 12_500.0),
@@ -180,7 +180,7 @@ mod tests {
             ],
         );
         let cells = cells(&samples.peer_table(&[row]));
-        assert_eq!(cells[0][4..10], ["34000", "10000", "12500", "2.72", "3", "4"]);
+        assert_eq!(cells[0][4..10], ["40000", "10000", "12500", "3.20", "3", "4"]);
         assert_eq!(cells[0][10], "bar");
         assert_eq!(cells[1][4..10], ["20.0", "40.0", "80.0", "0.50", "0.28", "0.2"]);
         assert_eq!(cells[1][10], "no");
