@@ -266,12 +266,8 @@ mod tests {
             4 << 20,
             &mut |_| {},
         );
-        let result = write(
-            &mut source,
-            Some(&Proof::Signature(keys, signature)),
-            &*target,
-            &mut |_| {},
-        );
+        let result =
+            write(&mut source, Some(&Proof::Signature(keys, signature)), &*target, &mut |_| {});
         assert_eq!(format!("{verdict:?}"), format!("{result:?}"), "it fails only after erasing");
         let mut bytes = vec![0; 3 << 20];
         target.read_at(0, &mut bytes).unwrap();

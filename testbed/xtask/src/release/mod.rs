@@ -257,7 +257,13 @@ impl Release {
         let present = self.fetch_feed()?;
         let next = self.fresh(NEXT)?;
 
-        let sign = if plan.one("build").is_some() {
+        let sign = if let Some(version) = plan.one("build") {
+            let manifest = fs::read_to_string(build.dist_folder().join("manifest.json"));
+            if !manifest.is_ok_and(|text| text.contains(&format!("\"version\": \"{version}\""))) {
+                return Err(Failure::First(format!(
+                    "the build of {version} is gone; build it again"
+                )));
+            }
             omahad("publish")
                 .args([build.dist_folder(), "--feed".into(), next.clone()])
                 .args(["--level", if *build == Build::Dev { "1" } else { "19" }])
