@@ -14,15 +14,12 @@ use std::num::NonZeroUsize;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-
 use crate::omahad::publish::{ABOUT, About, Build, PublishError, Unpatched, map};
 use crate::wire::feed::{self, BOARD, BadFeed, Entry, Feed, File};
 use crate::wire::payload::key::{SigningKey, TrustedKeys};
 use crate::wire::rollout::is_older;
 use base::clock::Timestamp;
-use base::disk::Files;
+use base::disk::{Files, remove_if_present};
 use base::durable_file::{self, Attributes, PendingFile, WriteError};
 use base::exit::Hint;
 use base::file_lock::FileLock;
@@ -258,10 +255,7 @@ impl<'a> FeedDirectory<'a> {
         let after: BTreeSet<_> = self.feed.files().map(|file| file.url.clone()).collect();
         let obsolete: Vec<_> = self.before.difference(&after).cloned().collect();
         for path in obsolete.iter().map(|name| self.folder.join(name)) {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed.map_err(failed(&path))?,
-            }
+            remove_if_present(&Files, &path).map_err(failed(&path))?;
         }
         Ok(obsolete)
     }
@@ -307,7 +301,7 @@ impl<'a> FeedDirectory<'a> {
             let name = with_version(pattern, version);
             let file = self.write(&name, |out| io::copy(&mut source, out).map(drop))?;
             if let Some(digest) = file.digest().filter(|_| SIGNED.contains(&pattern)) {
-                let line = format!("{}\n", STANDARD.encode(self.key.sign(&digest.0)));
+                let line = self.key.signature_file(&digest.0);
                 let signature =
                     self.write(&format!("{name}.sig"), |out| out.write_all(line.as_bytes()))?;
                 files.insert(format!("{own}.sig"), signature);

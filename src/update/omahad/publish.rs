@@ -189,7 +189,7 @@ pub fn publish(
         for file in EXTENSIONS.iter().map(|name| format!("{name}-{version}.raw")) {
             if folder.join(&file).exists() {
                 let image = map(disk, folder.join(&file))?;
-                store.add_signed(&file, &image, &key.sign(&Sha256::digest(&*image)))?;
+                store.add_signed(&file, &image, &key.signature_file(&Sha256::digest(&*image)))?;
             }
         }
         let published = clock.now().as_secs();

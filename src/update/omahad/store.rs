@@ -12,8 +12,6 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha1::Digest as _;
 
@@ -183,13 +181,16 @@ impl Store {
             })
     }
 
-    /// Adds a file with its signature, which machines verify.
-    pub fn add_signed(&self, name: &str, data: &[u8], signature: &[u8]) -> Result<(), StoreError> {
+    /// Adds a file with the text of its signature, which machines verify.
+    pub fn add_signed(&self, name: &str, data: &[u8], signature: &str) -> Result<(), StoreError> {
         let path = self.packages_folder().join(name);
-        let line = format!("{}\n", STANDARD.encode(signature));
         let attributes = Attributes::default();
         durable_file::replace(&path, data, attributes)?;
-        Ok(durable_file::replace(&path.with_extension("raw.sig"), line.as_bytes(), attributes)?)
+        Ok(durable_file::replace(
+            &path.with_extension("raw.sig"),
+            signature.as_bytes(),
+            attributes,
+        )?)
     }
 
     /// Adds a version, whose payload `write` writes. A version that exists is replaced.
@@ -286,7 +287,7 @@ mod tests {
         for major in 1..=5 {
             store.add(&format!("{major}.0.0"), major, |out| out.write_all(b"payload")).unwrap();
         }
-        store.add_signed("docker-1.0.0.raw", b"extension", b"signature").unwrap();
+        store.add_signed("docker-1.0.0.raw", b"extension", "signature").unwrap();
         store.offer("2.0.0").unwrap();
         assert_eq!(store.remove_old(1, &["3.0.0"].into()).unwrap(), ["4.0.0", "1.0.0"]);
         assert_eq!(fs::read_dir(store.packages_folder()).unwrap().count(), 3 * 2);

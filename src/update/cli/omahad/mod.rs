@@ -9,8 +9,6 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::cli::connection::{PortFlags, StoreFlags};
@@ -360,9 +358,8 @@ fn act(store: &Store, place: &Place<'_>, verb: Verb, output: &mut Output) -> Res
             let mut sum = Sha256::default();
             let mut image = std::fs::File::open(&file).map_err(failed)?;
             std::io::copy(&mut image, &mut sum).map_err(failed)?;
-            let signature = STANDARD.encode(key.sign(&sum.finalize()));
             let path = PathBuf::from(format!("{}.sig", file.display()));
-            let line = format!("{signature}\n");
+            let line = key.signature_file(&sum.finalize());
             durable_file::replace(&path, line.as_bytes(), Attributes::default())?;
         }
         Verb::Key { file } => {

@@ -103,6 +103,11 @@ impl SigningKey {
         let signature = self.0.sign(message);
         std::array::from_fn(|at| signature.as_ref()[at])
     }
+
+    /// Returns the text of `FILE.sig` for a file with this SHA-256.
+    pub fn signature_file(&self, sha256: &[u8; 32]) -> String {
+        format!("{}\n", STANDARD.encode(self.sign(sha256)))
+    }
 }
 
 /// Formats DER of less than 48 bytes, which fits on one line.
