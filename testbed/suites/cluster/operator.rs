@@ -116,7 +116,6 @@ fn metrics_have_the_names_that_dashboards_expect() {
         ("etcd_disk_wal_write_bytes_total", 500.0),
         ("etcd_debugging_snap_save_total_duration_seconds_count", 0.0),
         ("process_resident_memory_bytes", 1_000_000.0),
-        ("process_cpu_seconds_total", 0.001),
         ("process_open_fds", 5.0),
         ("process_start_time_seconds", 1.7e9),
     ] {
@@ -124,6 +123,13 @@ fn metrics_have_the_names_that_dashboards_expect() {
     }
     let all = samples["etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"}"];
     assert!(all >= samples["etcd_disk_wal_fsync_duration_seconds_bucket{le=\"0.001\"}"]);
+
+    // The kernel counts in ticks of 10 ms, and a fast computer needs less for all of the above.
+    wait::until("the first tick of CPU time", wait::GENEROUS, || {
+        let seconds = metrics(&member)["process_cpu_seconds_total"];
+        if seconds > 0.0 { Ok(()) } else { Err(seconds.to_string()) }
+    })
+    .unwrap();
 }
 
 #[test]
