@@ -18,12 +18,12 @@ use crate::machine::live::{self, Live, SYSTEMCTL_TIMEOUT};
 use crate::program::Program;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::file_error::failed;
+use base::host::DOCKER_SOCKET;
 use base::http::client::{HttpClient, Request};
 use base::net::TokioNet;
 use base::url::Origin;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
-const DOCKER_SOCKET: &str = "/run/docker.sock";
 /// File that exists while Docker runs. A question would start it.
 const DOCKER_PID: &str = "/run/docker.pid";
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -54,6 +54,9 @@ pub struct User {
     pub home: PathBuf,
 }
 
+/// Socket of Docker's daemon.
+pub const DOCKER_SOCKET: &str = "/run/docker.sock";
+
 /// Program to run to its end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Program {
@@ -64,6 +67,18 @@ pub struct Program {
     pub input: Vec<u8>,
     /// Timeout. A late program is killed, and the call returns an error of kind `TimedOut`.
     pub deadline: Duration,
+}
+
+impl Program {
+    /// Runs it, and returns its output. Any exit code but 0 is an error, with its name and its error output.
+    pub async fn output(&self, host: &dyn Host) -> io::Result<String> {
+        let ended = host.run(self).await?;
+        if ended.code != Some(0) {
+            let why = String::from_utf8_lossy(&ended.errors);
+            return Err(io::Error::other(format!("{}: {}", self.path.display(), why.trim())));
+        }
+        Ok(String::from_utf8_lossy(&ended.output).into_owned())
+    }
 }
 
 /// Result of a program.

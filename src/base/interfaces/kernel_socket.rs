@@ -7,6 +7,8 @@
 use std::convert::Infallible;
 use std::io;
 
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable,
     NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable, NlasIterator,
@@ -16,6 +18,9 @@ use rtnetlink::sys::{Socket, SocketAddr};
 /// Number of requests in a datagram. The kernel drops the answers that do not fit into the receive
 /// buffer, which holds those to about 300 requests.
 const BATCH_MAX: usize = 90;
+
+/// Number of nftables among the parts of netfilter. A transaction begins with it.
+const NFTABLES: u16 = 10;
 
 /// Size of a datagram that fits the default buffer of a socket.
 const USUAL_BUFFER_BYTES: usize = 200_000;
@@ -90,11 +95,13 @@ impl KernelSocket {
         Ok(results)
     }
 
-    /// Sends messages that take effect together or not at all. `begin` and `end` enclose them.
-    pub fn transact<T>(&self, begin: T, requests: Vec<(T, u16)>, end: T) -> io::Result<()>
-    where
-        T: NetlinkSerializable + NetlinkDeserializable,
-    {
+    /// Sends messages to nftables, with these flags. They take effect together or not at all.
+    pub fn transact(&self, requests: Vec<(NetfilterMessage, u16)>) -> io::Result<()> {
+        let [begin, end] = [ControlMessage::BatchBegin, ControlMessage::BatchEnd].map(|message| {
+            let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
+            NetfilterMessage::new(header, message)
+        });
+
         let mut batch = Vec::new();
         let count = requests.len();
         push(&mut batch, begin, 0, count);
@@ -107,7 +114,7 @@ impl KernelSocket {
         if batch.len() > USUAL_BUFFER_BYTES {
             rustix::net::sockopt::set_socket_send_buffer_size_force(&self.0, batch.len()).ok();
         }
-        self.exchange::<T>(&batch, count)?.into_iter().collect()
+        self.exchange::<NetfilterMessage>(&batch, count)?.into_iter().collect()
     }
 
     /// Sends a datagram with `count` requests, and returns the result of each.

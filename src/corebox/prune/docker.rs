@@ -14,13 +14,13 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use base::clock::Timestamp;
+use base::host::DOCKER_SOCKET;
 use base::http::client::{HttpClient, HttpError, Request};
 use base::net::TokioNet;
 use base::systemd::{DbusSystemd, Systemd as _};
 use base::tasks::Tasks;
 use base::url::Origin;
 
-const SOCKET: &str = "/run/docker.sock";
 /// Timeout for a request. Docker may have to ask a registry, or to delete a large image.
 const TIMEOUT: Duration = Duration::from_mins(3);
 /// Files of `docker login` for the users that run units.
@@ -94,7 +94,7 @@ impl Docker {
         tasks.stop();
         let is_off = matches!(&units, Ok(Ok(units))
             if units.get("docker.service").is_none_or(|unit| unit.active != "active"));
-        (!is_off && Path::new(SOCKET).exists())
+        (!is_off && Path::new(DOCKER_SOCKET).exists())
             .then(|| Self(HttpClient::new(Arc::new(TokioNet::default()))))
     }
 
@@ -151,7 +151,7 @@ impl Docker {
     }
 
     async fn call(&self, request: Request) -> Result<Vec<u8>, DockerError> {
-        let response = self.0.call(&Origin::unix(SOCKET), request.within(TIMEOUT)).await?;
+        let response = self.0.call(&Origin::unix(DOCKER_SOCKET), request.within(TIMEOUT)).await?;
         if response.status.is_success() {
             return Ok(response.body.into());
         }

@@ -196,10 +196,5 @@ async fn iptables(host: &dyn Host, program: &str, words: &[&str]) -> io::Result<
     let arguments = ["-w"].iter().chain(words).map(Into::into).collect();
     let call =
         Program { path: program.into(), arguments, input: Vec::new(), deadline: LEGACY_TIMEOUT };
-    let ended = host.run(&call).await?;
-    if ended.code != Some(0) {
-        let why = String::from_utf8_lossy(&ended.errors);
-        return Err(io::Error::other(format!("{program}: {}", why.trim())));
-    }
-    Ok(String::from_utf8_lossy(&ended.output).into_owned())
+    call.output(host).await
 }

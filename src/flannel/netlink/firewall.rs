@@ -10,15 +10,12 @@ use netlink_packet_netfilter::nftables::{
     Operator, Payload, Register, RuleAttribute, RuleMessage, TableAttribute, TableMessage,
     Verdict as KernelVerdict, VerdictAttribute,
 };
-use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use rtnetlink::packet_core::{DefaultNla, NLM_F_APPEND, NLM_F_CREATE};
 use rustix::io::Errno;
 
 use base::interfaces::kernel_socket::KernelSocket;
 
-/// Number of nftables among the parts of netfilter. A transaction begins with it.
-const NFTABLES: u16 = 10;
 /// Priority of source translation among the chains of a hook.
 const SOURCE_NAT: u32 = 100;
 /// Attributes of the expression `ct`, and its keys.
@@ -153,23 +150,7 @@ pub(super) fn replace(socket: &KernelSocket, table: &NatTable) -> io::Result<()>
         };
         messages.push((message(NfTablesMessage::NewRule(rule)), NLM_F_CREATE | NLM_F_APPEND));
     }
-    transact(socket, messages)
-}
-
-/// Sends messages with these flags, which take effect together or not at all.
-pub(super) fn transact(
-    socket: &KernelSocket,
-    messages: Vec<(NetfilterMessage, u16)>,
-) -> io::Result<()> {
-    let control = |message| {
-        let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
-        NetfilterMessage::new(header, message)
-    };
-    socket.transact(
-        control(ControlMessage::BatchBegin),
-        messages,
-        control(ControlMessage::BatchEnd),
-    )
+    socket.transact(messages)
 }
 
 /// Returns the number of rules in a table.

@@ -113,7 +113,7 @@ pub(super) fn replace(
         let place = if chain.last_rule.is_some() { 0 } else { NLM_F_APPEND };
         (chain.message(NfTablesMessage::NewRule, parts), NLM_F_CREATE | place)
     });
-    firewall::transact(socket, removals.chain(additions).collect())
+    socket.transact(removals.chain(additions).collect())
 }
 
 fn chain_of(RawMessage(message): &RawMessage, family: Option<Family>) -> Option<ForwardChain> {

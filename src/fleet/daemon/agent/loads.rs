@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::daemon::services::checks::DOCKER_SOCKET;
 use crate::wire::vitals::Load;
+use base::host::DOCKER_SOCKET;
 use base::http::client::{HttpClient, Request};
 use base::net::TokioNet;
 use base::tasks::blocking;

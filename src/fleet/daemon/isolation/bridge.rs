@@ -7,8 +7,8 @@ use http::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::daemon::isolation::policy::Claim;
-use crate::daemon::services::checks::DOCKER_SOCKET;
 use crate::wire::isolation::BRIDGE;
+use base::host::DOCKER_SOCKET;
 use base::http::client::{HttpClient, HttpError, Request, Response};
 use base::url::Origin;
 

@@ -12,7 +12,6 @@ use netlink_packet_netfilter::nftables::{
     DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList,
     SetElementMessage, TableAttribute, TableFlags, TableMessage,
 };
-use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
 use rtnetlink::packet_core::{DefaultNla, Emitable as _, NLA_F_NESTED, NLM_F_CREATE};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
@@ -26,8 +25,6 @@ use base::interfaces::kernel_socket::KernelSocket;
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Elements in a message, whose list has at most 64 KiB.
 const ELEMENTS_MAX: usize = 3_000;
-/// Number of nftables among the parts of netfilter. A transaction begins with it.
-const NFTABLES: u16 = 10;
 /// Numbers of `linux/netfilter/nfnetlink_conntrack.h`. The two sides of a connection have the same ones as tuples, and
 /// in a filter.
 const DELETE_CONNECTION: u8 = 2;
@@ -50,14 +47,14 @@ impl Table {
     /// Creates or adopts the table. An adopted one keeps its effect throughout.
     pub async fn load(host: &dyn Host, ranges: &Ranges, policy: Policy) -> io::Result<Self> {
         let socket = KernelSocket::open(NETLINK_NETFILTER)?;
-        transact(&socket, vec![table(TableFlags::Persisent)])?;
+        socket.transact(vec![table(TableFlags::Persisent)])?;
         run(host, "nft", &["--file", "-"], rules::script(ranges)).await?;
-        transact(&socket, vec![table(TableFlags::Persisent | TableFlags::Owner)])?;
+        socket.transact(vec![table(TableFlags::Persisent | TableFlags::Owner)])?;
 
         // Without a list, a removal takes all elements.
         let emptied = Set::ALL.map(|set| change(NfTablesMessage::DeleteSetElement, set, None));
         let added = changes(NfTablesMessage::NewSetElement, rules::elements(&policy));
-        transact(&socket, emptied.into_iter().chain(added).collect())?;
+        socket.transact(emptied.into_iter().chain(added).collect())?;
         Ok(Self { socket, policy })
     }
 
@@ -67,7 +64,7 @@ impl Table {
         let mut all = changes(NfTablesMessage::DeleteSetElement, removed);
         all.extend(changes(NfTablesMessage::NewSetElement, added));
         if !all.is_empty() {
-            transact(&self.socket, all)?;
+            self.socket.transact(all)?;
         }
 
         self.policy = wanted;
@@ -101,33 +98,13 @@ pub(super) async fn run(
     let arguments = words.iter().map(Into::into).collect();
     let program =
         Program { path: name.into(), arguments, input: input.into(), deadline: PROGRAM_TIMEOUT };
-    let ended = host.run(&program).await?;
-
-    if ended.code != Some(0) {
-        let why = String::from_utf8_lossy(&ended.errors);
-        return Err(io::Error::other(format!("{name}: {}", why.trim())));
-    }
-    Ok(String::from_utf8_lossy(&ended.output).into_owned())
+    program.output(host).await
 }
 
 fn nested(kind: u16, inner: &DefaultNla) -> DefaultNla {
     let mut bytes = vec![0; inner.buffer_len()];
     inner.emit(&mut bytes);
     DefaultNla::new(kind | NLA_F_NESTED, bytes)
-}
-
-fn transact(socket: &KernelSocket, requests: Vec<Request>) -> io::Result<()> {
-    let control = |message| {
-        NetfilterMessage::new(
-            NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES),
-            message,
-        )
-    };
-    socket.transact(
-        control(ControlMessage::BatchBegin),
-        requests,
-        control(ControlMessage::BatchEnd),
-    )
 }
 
 fn request(message: NfTablesMessage) -> Request {

@@ -12,7 +12,7 @@ use crate::daemon::job::Unit;
 use crate::wire::service::Check;
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
-use base::host::{Host, Program};
+use base::host::{DOCKER_SOCKET, Host, Program};
 use base::http::client::{HttpClient, Request};
 use base::net::{Address, Net};
 use base::url::Origin;
@@ -46,8 +46,6 @@ pub struct Container {
     /// `false` if its image has a check, and that does not pass.
     pub passes: bool,
 }
-
-pub(crate) const DOCKER_SOCKET: &str = "/run/docker.sock";
 
 impl Container {
     /// Reads Docker's answer.
