@@ -79,6 +79,12 @@ pub(crate) async fn list(store: &Store) -> Result<Vec<Machine>> {
     Ok(all)
 }
 
+/// Returns the test for a running machine among these. Without fleet nobody knows which run, so all count.
+pub(crate) fn is_running(all: &[Machine]) -> impl Fn(&Machine) -> bool + use<> {
+    let has_fleet = all.iter().any(|machine| machine.is_present);
+    move |machine| machine.is_present || !has_fleet
+}
+
 pub(crate) async fn list_with_retired(store: &Store) -> Result<Vec<Machine>> {
     let mut all = BTreeMap::<String, Machine>::new();
     let first = |addresses: &std::collections::BTreeSet<std::net::IpAddr>| {

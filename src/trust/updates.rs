@@ -86,11 +86,10 @@ impl Overview {
 
     fn of(mut machines: Vec<Machine>, settings: &Settings) -> Self {
         machines.retain(|machine| machine.standing != Standing::Revoked);
-        // Without fleet, nobody knows which machines run.
-        let has_fleet = machines.iter().any(|machine| machine.is_present);
+        let is_running = machines::is_running(&machines);
 
         let row = |machine: Machine| {
-            let (name, runs) = (machine.name(), machine.is_present || !has_fleet);
+            let (name, runs) = (machine.name(), is_running(&machine));
             let has_secret = machine.standing == Standing::Secret;
             let reported = machine.state.filter(|_| runs && !machine.has_rolled_back);
             let digest = settings.for_machine(has_secret).digest();
@@ -209,7 +208,7 @@ pub(crate) async fn start(
     is_urgent: bool,
     output: &mut Output,
 ) -> Result<(Overview, Result<()>)> {
-    if Overview::read(store).await?.is_paused {
+    if Draft::read(store).await?.before.get(&UPDATES_PAUSED) == Some(true) {
         return invalid("updates are paused; `corebox update resume` ends that");
     }
     let edit = |all: &mut Settings, now: u64| {

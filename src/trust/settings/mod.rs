@@ -203,9 +203,7 @@ pub(crate) async fn await_machines(
 ) -> Result<usize> {
     let mut all = machines::list(store).await?;
     all.retain(|machine| machine.standing != Standing::Revoked);
-    // Without fleet, nobody knows which machines run.
-    let has_fleet = all.iter().any(|machine| machine.is_present);
-    let runs = |machine: &Machine| machine.is_present || !has_fleet;
+    let runs = machines::is_running(&all);
 
     let until = Instant::now() + SPREAD_TIMEOUT;
     let mut settings = settings.clone();
