@@ -115,7 +115,7 @@ fn run(cli: Cli) -> Exit {
         let (engine, handle) = Engine::new(seams(), Paths::default());
         let tasks = Tasks::default();
         tasks.spawn("update-engine", |stop| engine.run(stop));
-        tasks.spawn_until_stopped("update-state", state::keep(handle.clone(), "/".into()));
+        tasks.spawn_until_stopped("update-state", state::keep(handle.clone()));
         daemon::notify_ready();
         let served = bus::serve(bus::system_bus(), handle, stop).await;
         if let Err(late) = tasks.drain(STOP_GRACE).await {

@@ -1,6 +1,6 @@
 //! Keeps the state of this machine's updates in a file for `corebox status` and the cluster, and in a login message.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -16,8 +16,8 @@ use base::http::web::redacted;
 use base::motd::LoginMessage;
 use rpc::wire::report::{UpdatePhase, UpdateState, sentence};
 
-/// File with an [`UpdateState`], below the root directory.
-const PATH: &str = "run/corebox-update.json";
+/// File with an [`UpdateState`].
+const PATH: &str = "/run/corebox-update.json";
 const LOGIN_MESSAGE: &str = "45-updates";
 
 /// Longest time between two looks. A system grows old without any change.
@@ -25,11 +25,11 @@ const INTERVAL: Duration = Duration::from_hours(1);
 
 /// Returns the state that the engine of this machine has written last.
 pub fn read() -> Option<UpdateState> {
-    serde_json::from_slice(&std::fs::read(Path::new("/").join(PATH)).ok()?).ok()
+    serde_json::from_slice(&std::fs::read(PATH).ok()?).ok()
 }
 
-/// Follows an engine until that ends. `root` is the root directory of its machine.
-pub async fn keep(engine: EngineHandle, root: PathBuf) {
+/// Follows an engine until that ends.
+pub async fn keep(engine: EngineHandle) {
     let (mut changes, mut written) = (engine.status(), None);
     loop {
         let status = changes.borrow_and_update().clone();
@@ -38,7 +38,7 @@ pub async fn keep(engine: EngineHandle, root: PathBuf) {
         let current = (login_lines(&state, now), state);
 
         if written.as_ref() != Some(&current) {
-            match write(&root, &current.1, &current.0) {
+            match write(&current.1, &current.0) {
                 Ok(()) => written = Some(current),
                 Err(why) => tracing::warn!(why, "cannot write the state of updates"),
             }
@@ -49,11 +49,11 @@ pub async fn keep(engine: EngineHandle, root: PathBuf) {
     }
 }
 
-fn write(root: &Path, state: &UpdateState, lines: &[String]) -> Result<(), String> {
+fn write(state: &UpdateState, lines: &[String]) -> Result<(), String> {
     let text = serde_json::json!(state).to_string();
-    durable_file::replace(&root.join(PATH), text.as_bytes(), Attributes::default())
+    durable_file::replace(Path::new(PATH), text.as_bytes(), Attributes::default())
         .map_err(|why| chain(&why))?;
-    LoginMessage::new(root, LOGIN_MESSAGE).set(lines).map_err(|why| chain(&why))
+    LoginMessage::new(Path::new("/"), LOGIN_MESSAGE).set(lines).map_err(|why| chain(&why))
 }
 
 pub(super) fn of(config: &Config, status: &Status) -> UpdateState {
