@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::build::{self, Build, UPDATE_KEY};
 use crate::formats::{self, Format};
 use crate::nextest;
-use crate::run::{Failure, Invocation, root, say};
+use crate::run::{Failure, Invocation, root, say, split_flags};
 
 /// Flags of `cargo xtask dist`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,9 +24,7 @@ pub(crate) struct Dist {
 impl Dist {
     pub(crate) fn parse(words: &[&str]) -> Result<Self, Failure> {
         let (mut dist, mut version, mut key) = (Self::default(), None, None);
-        let mut words = words
-            .iter()
-            .flat_map(|word| word.splitn(if word.starts_with("--") { 2 } else { 1 }, '='));
+        let mut words = split_flags(words);
         while let Some(flag) = words.next() {
             let mut value =
                 || words.next().ok_or_else(|| Failure::Usage(format!("`{flag}` needs a value")));

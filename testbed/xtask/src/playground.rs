@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 
 use crate::build::{self, Build};
 use crate::packages::{self, Need};
-use crate::run::{Failure, say};
+use crate::run::{Failure, say, split_flags};
 use crate::{labs, peers, probes, sudo};
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(crate) fn start(words: &[&str]) -> Result<(), Failure> {
 impl Options {
     fn parse(words: &[&str]) -> Result<Self, Failure> {
         let mut options = Self::default();
-        let mut words = words.iter().flat_map(|word| word.splitn(2, '='));
+        let mut words = split_flags(words);
         while let Some(word) = words.next() {
             match word {
                 "--vms" if !options.vms => options.vms = true,

@@ -41,6 +41,11 @@ pub(crate) fn root() -> PathBuf {
     root.canonicalize().unwrap_or(root)
 }
 
+/// Returns the words of a command line, with each `--flag=value` as two.
+pub(crate) fn split_flags<'a>(words: &[&'a str]) -> impl Iterator<Item = &'a str> {
+    words.iter().flat_map(|word| word.splitn(if word.starts_with("--") { 2 } else { 1 }, '='))
+}
+
 /// Writes a line to standard error.
 pub(crate) fn say(text: &str) {
     // A closed output must not stop the program.

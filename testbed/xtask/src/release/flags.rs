@@ -6,7 +6,7 @@ use super::place::Place;
 use crate::build::Build;
 use crate::dist::{existing, lasting};
 use crate::formats::Format;
-use crate::run::Failure;
+use crate::run::{Failure, split_flags};
 
 /// Part of a release that can run alone, so that the build never sees the private key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,9 +39,7 @@ impl Flags {
     pub(super) fn parse(words: &[&str]) -> Result<Self, Failure> {
         let usage = |text: &str| Failure::Usage(text.to_owned());
         let (mut place, mut flags) = (None, Self::to(Place::Directory(PathBuf::new())));
-        let mut words = words
-            .iter()
-            .flat_map(|word| word.splitn(if word.starts_with("--") { 2 } else { 1 }, '='));
+        let mut words = split_flags(words);
 
         while let Some(flag) = words.next() {
             let mut value =
