@@ -52,7 +52,7 @@ pub enum Refusal {
     Packages { found: String, version: String },
 }
 
-/// Returns the next version, or `None` if nothing has changed since the latest.
+/// Returns the next version, or `None` if nothing has changed since the latest. One whose payload is lost is built anew.
 fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<String>, Refusal> {
     let all = sources.used.iter().chain(latest.map(|entry| &entry.version));
     let highest = all.filter_map(|version| Version::parse(version).ok()).max();
@@ -65,7 +65,8 @@ fn next_version(latest: Option<&Entry>, sources: &Sources) -> Result<Option<Stri
     let Some(highest) = highest else { return Ok(Some(own)) };
     let latest = latest.ok_or(Refusal::Lost)?;
     let version = latest.version.clone();
-    if latest.inputs == sources.inputs {
+    let is_lost = !latest.withdrawn && !sources.used.contains(&version);
+    if latest.inputs == sources.inputs && !is_lost {
         Ok(None)
     } else if !sources.has_latest_commit {
         Err(Refusal::Commit(version))
@@ -133,9 +134,12 @@ mod tests {
 
     #[test]
     fn only_a_change_makes_a_version() {
-        let same = Sources { inputs: "old".to_owned(), ..sources() };
+        let lost = Sources { inputs: "old".to_owned(), ..sources() };
+        assert_eq!(first_line(Some(("1.0.9", false)), &lost), "build 1.0.10");
+        assert_eq!(first_line(Some(("1.0.9", true)), &lost), "");
+
+        let same = Sources { used: vec!["1.0.9".to_owned()], ..lost };
         assert_eq!(first_line(Some(("1.0.9", false)), &same), "current 1.0.9=2027-01-02");
-        assert_eq!(first_line(Some(("1.0.9", true)), &same), "");
 
         assert_eq!(first_line(None, &sources()), "build 0.3.0");
         assert_eq!(first_line(Some(("0.2.7", false)), &sources()), "build 0.3.0");
