@@ -70,22 +70,17 @@ fn soak_released_disk_of_149ad78_updates_and_rolls_back() {
 }
 
 #[test]
-fn soak_released_disk_of_0af66495_updates_and_rolls_back() {
-    update_and_roll_back("0af66495", Docker::BuiltIn, None);
-}
-
-#[test]
 fn soak_released_disk_of_0af66495_with_tls_secret_updates_and_rolls_back() {
     update_and_roll_back("0af66495", Docker::BuiltIn, Some(inputs::TLS_SECRET));
 }
 
 #[test]
-fn soak_released_disk_of_2a8c068a_with_tls_secret_updates_and_rolls_back() {
-    update_and_roll_back("2a8c068a", Docker::BuiltIn, Some(inputs::TLS_SECRET));
+fn soak_released_disk_of_db96b76d_with_tls_secret_updates_and_rolls_back() {
+    update_and_roll_back("db96b76d", Docker::BuiltIn, Some(inputs::TLS_SECRET));
 }
 
 /// Returns the directory with the image of a release.
-fn image_of(commit: &str) -> PathBuf {
+pub(super) fn image_of(commit: &str) -> PathBuf {
     testbed::from_xtask("COREBOX_RELEASED").unwrap().join(commit).join("image")
 }
 
@@ -210,7 +205,7 @@ impl Stored {
     }
 }
 
-fn no_unit_has_failed(ssh: &Ssh) {
+pub(super) fn no_unit_has_failed(ssh: &Ssh) {
     assert_eq!(ssh.run("systemctl --failed --no-legend").unwrap(), "");
 }
 
