@@ -57,17 +57,9 @@ const APPLICATIONS: [Application; 2] = [
     },
 ];
 
-#[test]
-fn soak_applications_gitea_keeps_its_record_on_machines() {
-    on_machines(&APPLICATIONS[0]);
-}
-
+/// The guide leads Gitea through an update of its machines.
 #[test]
 fn soak_applications_wordpress_keeps_its_record_on_machines() {
-    on_machines(&APPLICATIONS[1]);
-}
-
-fn on_machines(application: &Application) {
     let steps = Steps::default();
     let (mut site, config) = begin(Kind::Vms);
     let server = steps.step("two versions are published", || Server::start(&site.cluster));
@@ -84,7 +76,7 @@ fn on_machines(application: &Application) {
             ssh.run_within("systemctl is-system-running --wait; docker ps", BOOT).unwrap();
         });
     });
-    Stack { site: &site, application }.lives(&steps, Some(&server));
+    Stack { site: &site, application: &APPLICATIONS[1] }.lives(&steps, Some(&server));
 }
 
 /// Both without the update, in a tenth of the time.

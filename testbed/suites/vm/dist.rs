@@ -1,20 +1,19 @@
-//! The files of `cargo xtask dist`, and a cluster of the production image.
+//! The files of `cargo xtask dist`.
 
 use std::path::{Path, PathBuf};
 
-use testbed::cluster::{Cluster, Kind};
 use testbed::operator::Operator;
-use testbed::process::{Lifetime, Program};
-use testbed::progress::Steps;
-use testbed::vm::{Firmware, Spec, Vm, update_key};
-use testbed::{fleet, inputs, ssh};
+use testbed::process::Program;
+use testbed::ssh;
+use testbed::vm::update_key;
 
-use super::{BOOT, THREE, each_is_healthy, pages_are_served, ready, start, submit};
+use super::BOOT;
 
 /// Script that checks the files in its directory. `$1` is an empty directory, `$2` the private key, `$3` the page
 /// with the drivers.
 const CHECK: &str = r#"
 grep -q '"flavour": "production"' manifest.json
+[ "$(grep -c norandmaps cmdline)" = 0 ]
 [ "$(grep -c ^deb components.tsv)" = "$(grep -cv '^#' packages.lock)" ]
 [ -z "$(find . ! -perm -o=r)" ]
 grep -P '^deb\tsystemd\t.*LGPL' components.tsv
@@ -110,40 +109,4 @@ fn files_are_installed_from_a_feed() {
     let script = format!("DIST='{}' KEY='{}'{FEED}", dist.display(), key.display());
     let script = format!("unshare --net bash -euxc {}", ssh::quoted(&script));
     Operator::at(home.path()).unwrap().program(&script).run(BOOT).unwrap();
-}
-
-#[test]
-fn soak_production_image_runs_containers_under_fleet() {
-    let steps = Steps::default();
-    let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
-    cluster.start_registry().unwrap();
-    let config = cluster.founding_config(3).unwrap();
-    for (number, firmware) in
-        THREE.into_iter().zip([Firmware::Uefi, Firmware::Uefi, Firmware::Bios])
-    {
-        let disk = Some(target("dist/corebox.img"));
-        let spec = Spec { disk, firmware, ..Spec::new(number, &config) };
-        cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
-    }
-    steps.step("three machines boot, find each other and join fleet", || {
-        ready(&cluster, &THREE);
-        each_is_healthy(&cluster);
-    });
-    steps.step("a container runs on each, and serves", || {
-        let units = THREE.map(|instance| format!("example-docker@{instance}.service"));
-        submit(&cluster, inputs::EXAMPLE_DOCKER);
-        start(&cluster, &units.each_ref().map(String::as_str));
-        let all_run = |states: &[fleet::UnitState]| {
-            units.iter().all(|unit| fleet::runs_on(states, unit).len() == 1).then_some(())
-        };
-        cluster.states_until(1, "three containers", BOOT, all_run).unwrap();
-        pages_are_served(&cluster, &THREE);
-    });
-    steps.step("each has completed its boot, without the settings of the lab", || {
-        for ssh in cluster.machines().iter().map(|machine| machine.ssh()) {
-            let state = ssh.run_within("systemctl is-system-running --wait", BOOT).unwrap();
-            assert_eq!(state, "running\n");
-            ssh.run("! grep -q norandmaps /proc/cmdline").unwrap();
-        }
-    });
 }

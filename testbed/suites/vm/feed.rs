@@ -1,8 +1,9 @@
 //! From a changed package in Debian's mirror to updated machines, by `cargo xtask release` and a plain web server.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use testbed::cluster::{Cluster, Kind};
 use testbed::file_server::FileServer;
@@ -13,7 +14,7 @@ use testbed::progress::{Steps, say};
 use testbed::vm::{Spec, Vm};
 
 use super::load::{start_service, under_load};
-use super::rolling::{lock_is, runs};
+use super::rolling::{HOOK, dead_holder, lock_is, restarts, restarts_by_hand, runs};
 use super::updates::{HEALTH_CHECK, UPDATE, allow_one_attempt, version};
 use super::{BOOT, THREE, ready};
 
@@ -139,7 +140,7 @@ fn soak_feed_brings_a_changed_package_to_three_machines() {
         let config =
             operator.run("cat shop/member.yml").unwrap() + "  docker: false\n  etcd2:\n  fleet:\n";
         let check = HEALTH_CHECK.replace("CHECK_TIMEOUT=5", "CHECK_TIMEOUT=60");
-        let config = inputs::with_long_timeouts(&config) + &check;
+        let config = inputs::with_long_timeouts(&config) + &check + HOOK;
         for number in THREE {
             let spec = Spec { disk: disk.clone(), ..Spec::new(number, &config) };
             cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
@@ -148,6 +149,7 @@ fn soak_feed_brings_a_changed_package_to_three_machines() {
         start_service(&cluster);
         ids
     });
+    steps.step("restarts by hand take turns", || restarts_by_hand(&cluster));
 
     let until = |script: &str| operator.until(script, BOOT).unwrap();
     let all_are = |state: &str| {
@@ -175,6 +177,7 @@ fn soak_feed_brings_a_changed_package_to_three_machines() {
         );
     });
     steps.step("in the window they reboot in turn, and the site loses no request", || {
+        let begun = Instant::now();
         let seen = under_load(&cluster, &[80], || {
             until(&format!("corebox cluster set {}", window("1 minute")));
             for number in THREE {
@@ -182,7 +185,15 @@ fn soak_feed_brings_a_changed_package_to_three_machines() {
             }
             lock_is(&cluster, 1, "a free lock", |status| status.starts_with("Available: 1"));
         });
+        say(&format!(
+            "  {} s from the setting to the last complete boot",
+            begun.elapsed().as_secs()
+        ));
         seen.check();
+
+        let holders: BTreeSet<_> = seen.holders.iter().collect();
+        assert_eq!((seen.holders.len(), holders), (3, ids.values().collect()));
+        assert_eq!(restarts(&cluster), [1, 2, 2]);
         assert_eq!(ready(&cluster, &THREE), ids);
         all_are("1.0.1 .* up to date");
     });
@@ -209,7 +220,10 @@ fn soak_feed_brings_a_changed_package_to_three_machines() {
             assert_eq!(version(cluster.machine(number).ssh()), "1.0.1");
         }
     });
-    steps.step("a pause discards it", || {
+    steps.step("a machine that dies with the lock can be released", || {
+        dead_holder(&mut cluster, &ids);
+    });
+    steps.step("a pause discards the version", || {
         until("corebox update pause");
         until(
             "corebox update | tee seen; grep -q 'are paused' seen; ! grep 'awaits its reboot' seen",

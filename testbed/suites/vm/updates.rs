@@ -20,7 +20,7 @@ use super::rolling::lock_is;
 use super::{BOOT, CHANGE, ETCDCTL, THREE, pages_are_served, ready, start, submit};
 
 /// Port of the update server.
-pub(super) const PORT: u16 = 8000;
+const PORT: u16 = 8000;
 /// Timeout for an update on an emulated machine.
 pub(super) const UPDATE: Duration = Duration::from_mins(10);
 

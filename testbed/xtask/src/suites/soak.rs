@@ -2,7 +2,6 @@
 
 use super::table::{NODES, images, prepare_nodes};
 use crate::build::{self, Build};
-use crate::dist::Dist;
 use crate::packages::{self, Need};
 use crate::run::Failure;
 use crate::{nextest, peers, released};
@@ -30,6 +29,9 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     }
     if selected.contains("soak_feed") {
         packages::ensure(&[Need::Dist, Need::FileServer, Need::Mirror])?;
+    }
+    if selected.contains("follows_a_feed") {
+        packages::ensure(&[Need::Nodes, Need::FileServer])?;
     }
     if selected.contains("soak_guide") {
         peers::prometheus()?;
@@ -72,7 +74,7 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
         build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
     }
     if selected.contains("production_image") || selected.contains("releases_are_made") {
-        packages::ensure(&[Need::Dist])?;
+        packages::ensure(&[Need::Dist, Need::FileServer])?;
         build::released()?;
     }
     if selected.contains("soak_install") || selected.contains("soak_guide_leads_the_production") {
@@ -82,9 +84,6 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
     if selected.contains("releases_are_made") {
         // It downloads the packages now, since the test does not get the user's proxy.
         build::image(Build::Dev)?;
-    }
-    if selected.contains("soak_production_image") {
-        Dist::default().build(Build::Release)?;
     }
     if selected.contains("soak_live") || selected.contains("soak_install") {
         build::live_image(build)?;
