@@ -7,6 +7,7 @@ use std::time::Duration;
 use testbed::acme::Site;
 use testbed::cluster::Kind;
 use testbed::error::chain;
+use testbed::file_server::FileServer;
 use testbed::machine::Machine;
 use testbed::nodes::{Node, START_DOCKER};
 use testbed::operator::with_agent;
@@ -15,18 +16,20 @@ use testbed::progress::{Steps, say};
 use testbed::vm::{Vm, emulator_options, stock};
 use testbed::{hoster, inputs, registry, ssh, wait};
 
-use super::{THREE, manual, rolling};
+use super::{THREE, manual, released, rolling};
 
 /// Timeout for a step on container nodes.
 const LIMIT: Duration = Duration::from_mins(5);
-/// Timeout for a build, and for a step on emulated machines.
+/// Timeout for a step on emulated machines.
 const LONG_LIMIT: Duration = Duration::from_mins(30);
-/// Timeout for the installation of three servers that share two cores.
+/// Timeout for a release, and for the installation of three servers that share two cores.
 const INSTALL_LIMIT: Duration = Duration::from_hours(1);
 const CLONE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+/// The page's feed, and its directory.
+const FEED_URL: &str = "https://updates.example/corebox/stable.json";
+const FEED_DIRECTORY: &str = "/var/www/corebox";
 /// Texts of the page, and those of the lab. Its registry has one tag of each image, so a variable makes the new version.
-const CHANGES: [(&str, &str); 4] = [
-    ("updates.example", "198.51.100.2"),
+const CHANGES: [(&str, &str); 3] = [
     (":${GITEA:-1.24}", "\n    hostname: v${GITEA:-1.24}"),
     ("postgres:17", "postgres"),
     // The stand-in for Gitea does not start as root.
@@ -42,15 +45,14 @@ const PATIENCE: [(&str, &str); 6] = [
     ("interval: 5s", "interval: 30s, timeout: 30s, start_period: 15m"),
 ];
 const ACCOUNT: &str = "curl -sSf https://git.example/api/v1/users/owner";
-/// Check for three machines, and for no problem but the update server, which the reader starts later.
-const IS_WHOLE: &str = "corebox status | tee status | grep '3 in fleet' && \
-    ! grep -v 'update server does not answer' status | grep '^[a-z]*: '";
+/// Check for three machines without a problem.
+const IS_WHOLE: &str = "corebox status > status; grep '3 in fleet' status";
 
 struct Reader {
     site: Site,
     blocks: Vec<manual::pages::Block>,
-    /// Release for servers with Debian. Without one, the machines are container nodes.
-    release: Option<PathBuf>,
+    /// `true` for servers with Debian, and `false` for container nodes.
+    has_servers: bool,
     /// Timeout for a step.
     limit: Duration,
 }
@@ -68,14 +70,25 @@ impl Reader {
         Self {
             site,
             blocks: manual::blocks("../getting-started.md", "guide"),
-            release: None,
+            has_servers: kind == Kind::Vms,
             limit,
         }
     }
 
+    fn feed(&self) -> PathBuf {
+        self.site.operator.home.join("feed")
+    }
+
+    /// Returns the commands of a block, as the lab needs them.
+    fn script(&self, block: &manual::pages::Block) -> String {
+        let script = block.script.replace(FEED_URL, &FileServer::feed_url());
+        let script = script.replace(FEED_DIRECTORY, &self.feed().to_string_lossy());
+        let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.has_servers));
+        changes.fold(script, |text, (old, new)| text.replace(old, new))
+    }
+
     fn try_block(&self, block: &manual::pages::Block) -> Result<(), String> {
-        let changes = CHANGES.iter().chain(PATIENCE.iter().filter(|_| self.release.is_some()));
-        let script = changes.fold(block.script.clone(), |text, (old, new)| text.replace(old, new));
+        let script = self.script(block);
         let script = if block.script.contains("corebox exec") {
             with_unknown_hosts(&script)
         } else {
@@ -85,13 +98,15 @@ impl Reader {
         block.check("getting-started.md", &printed.map_err(|error| chain(&error))?)
     }
 
-    /// Runs a block in the clone, with the keys and the update server's data of the operator.
-    fn builds(&self, block: &manual::pages::Block) {
+    /// Runs a block in the clone, with further flags and the operator's keys. Returns the feed.
+    fn releases(&self, block: &manual::pages::Block, flags: &str) -> Vec<u8> {
         let home = self.site.operator.home.display();
-        let script = block.script.replace("~/", &format!("{home}/"));
-        let script = format!("cd '{CLONE}'; PATH={home}/bin:$PATH\n{script}");
-        let printed = Program::line("bash -euo pipefail -c").arg(script).run(LONG_LIMIT);
-        block.check("a page", &printed.unwrap()).unwrap();
+        let script = self.script(block).replace("~/", &format!("{home}/"));
+        let script = format!("exec 2>&1; cd '{CLONE}'; PATH={home}/bin:$PATH\n{script} {flags}");
+        let outcome = Program::line("bash -euo pipefail -c").arg(script).finish(INSTALL_LIMIT);
+
+        block.check("getting-started.md", &outcome.unwrap().stdout).unwrap();
+        fs::read(self.feed().join("stable.json")).unwrap()
     }
 
     /// Runs the next block once.
@@ -136,7 +151,7 @@ impl Reader {
         for number in numbers.iter().copied() {
             self.site.cluster.wipe(number);
             let lab = self.site.cluster.lab();
-            let machine: Box<dyn Machine> = if self.release.is_some() {
+            let machine: Box<dyn Machine> = if self.has_servers {
                 Box::new(
                     Vm::create(lab, stock::plain(lab, number, "console=ttyS0").unwrap()).unwrap(),
                 )
@@ -146,17 +161,15 @@ impl Reader {
             self.site.cluster.add_machine(machine).unwrap();
         }
 
-        let Some(release) = &self.release else { return };
+        if !self.has_servers {
+            return;
+        }
         self.site.operator.run("rm -f .ssh/known_hosts").unwrap();
         for number in numbers {
             self.until(&format!("ssh root@{} true", hoster::public(*number)));
         }
-        let flags = format!(
-            "--yes --kernel-options '{}' --release {}",
-            emulator_options().unwrap(),
-            release.display()
-        );
-        let mut script = block.script.replace("--release target/dist", &flags);
+        let options = emulator_options().unwrap();
+        let mut script = format!("{} --yes --kernel-options '{options}'", self.script(block));
         for other in THREE.iter().filter(|number| !numbers.contains(number)) {
             script = script.replace(&format!("root@{} ", hoster::public(*other)), "");
         }
@@ -210,35 +223,36 @@ fn soak_guide_leads_container_nodes_to_a_restore() {
 #[test]
 fn soak_guide_leads_the_production_image_to_an_update() {
     let (steps, mut reader) = (Steps::default(), Reader::new(Kind::Vms, LONG_LIMIT, 20));
-    let [publish, serve] = &manual::blocks("../getting-started.md", "update")[..] else { panic!() };
-    // `dist` refuses a key below `target`, where the lab is.
+    let [first, second] = &manual::blocks("../getting-started.md", "release")[..] else { panic!() };
+    // `release` refuses a key below `target`, where the lab is.
     let keys = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(keys.path(), reader.site.operator.home.join("corebox-keys"))
         .unwrap();
-    // Builds would starve the emulated machines, so the second one comes early.
-    steps.step("two releases are built", || {
-        reader.builds(&manual::blocks("release.md", "release")[0]);
-        let release = reader.site.operator.home.join("release");
-        fs::rename(format!("{CLONE}/target/dist"), &release).unwrap();
-        reader.release = Some(release);
-        reader.builds(publish);
+
+    // Builds would starve the emulated machines, so the second one comes early. The case `feed` has its trial.
+    let [first, second] = steps.step("two releases are published", || {
+        [reader.releases(first, ""), reader.releases(second, "--no-trial")]
     });
+    let feed = reader.feed().join("stable.json");
+    fs::write(&feed, first).unwrap();
+    let _server = FileServer::start(reader.site.cluster.lab(), &reader.feed()).unwrap();
     follow(&mut reader, &steps);
+
+    let cluster = &reader.site.cluster;
     steps.step("the machines update", || {
-        let Site { operator, cluster, .. } = &reader.site;
-        let server = operator.program(&serve.script);
-        let _server = server.start(Lifetime::Owned, &operator.home.join("omahad.log")).unwrap();
-        for machine in cluster.machines() {
-            machine.ssh().root("update_engine_client -check_for_update").unwrap();
-        }
-        reader.until("corebox events | grep 'is back with version 1[.]0[.]1'");
+        fs::write(&feed, second).unwrap();
+        reader.try_block(&manual::blocks("../getting-started.md", "update")[0]).unwrap();
+        reader.until("corebox events | grep 'is back with version 1[.]0[.]0'");
         for number in THREE {
-            rolling::runs(cluster, number, "1.0.1");
+            rolling::runs(cluster, number, "1.0.0");
         }
         reader.until(ACCOUNT);
-        reader.until("corebox status");
-        reader.until("[ $(corebox events | grep -c '1[.]0[.]1') -ge 3 ]");
+        reader.until(IS_WHOLE);
+        reader.until("[ $(corebox events | grep -c 'is back with version 1[.]0[.]0') -ge 3 ]");
     });
+    for machine in cluster.machines() {
+        released::no_unit_has_failed(machine.ssh());
+    }
 }
 
 /// Follows the guide up to the update.
@@ -246,13 +260,13 @@ fn follow(reader: &mut Reader, steps: &Steps) {
     let installation = reader.blocks.remove(1);
     steps.step("the cluster", || {
         reader.types();
-        if reader.release.is_some() {
+        if reader.has_servers {
             reader.prepare_for_servers();
         }
         reader.site.cluster.credentials = Some(reader.site.operator.credentials().unwrap());
         reader.install(&THREE, &installation);
         reader.waits();
-        for number in THREE.into_iter().filter(|_| reader.release.is_none()) {
+        for number in THREE.into_iter().filter(|_| !reader.has_servers) {
             reader.start_docker(number);
         }
     });
