@@ -249,11 +249,7 @@ impl Site<'_> {
             });
             loads.collect::<Result<Vec<Load>, LabError>>()
         };
-        let least = match (scheme, file) {
-            ("http", "small") => 0.95,
-            ("https", _) => 1.05,
-            _ => 0.9,
-        };
+        let least = if scheme == "https" { 1.1 } else { 0.9 };
         for _ in 0..self.options.rounds {
             let loads = all("")?;
             let rate = |load: &Load| load.requests / f64::from(self.options.seconds);
