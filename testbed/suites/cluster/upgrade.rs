@@ -13,6 +13,7 @@ const SECOND: &str = "149ad78";
 const THIRD: &str = "0af66495";
 const FOURTH: &str = "2a8c068a";
 const FIFTH: &str = "db96b76d";
+const SIXTH: &str = "00fe681e";
 
 /// Returns the path of a released program.
 fn released(commit: &str) -> PathBuf {
@@ -22,7 +23,7 @@ fn released(commit: &str) -> PathBuf {
 /// Updates clusters of each release, and mixed ones.
 fn update_in_order(name: &str, order: [usize; 3]) {
     let mixed = [[FIRST, FIRST, SECOND], [FIRST, SECOND, SECOND], [FIRST, SECOND, THIRD]];
-    let uniform = [FIRST, SECOND, THIRD, FOURTH, FIFTH].map(|commit| [commit; 3]);
+    let uniform = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH].map(|commit| [commit; 3]);
     for (number, commits) in uniform.into_iter().chain(mixed).enumerate() {
         testbed::progress::say(&format!("members of {commits:?}"));
         update(&format!("{name}{number}"), commits, order);

@@ -79,6 +79,11 @@ fn soak_released_disk_of_db96b76d_with_tls_secret_updates_and_rolls_back() {
     update_and_roll_back("db96b76d", Docker::BuiltIn, Some(inputs::TLS_SECRET));
 }
 
+#[test]
+fn soak_released_disk_of_00fe681e_with_tls_secret_updates_and_rolls_back() {
+    update_and_roll_back("00fe681e", Docker::BuiltIn, Some(inputs::TLS_SECRET));
+}
+
 /// Returns the directory with the image of a release.
 pub(super) fn image_of(commit: &str) -> PathBuf {
     testbed::from_xtask("COREBOX_RELEASED").unwrap().join(commit).join("image")

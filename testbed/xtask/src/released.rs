@@ -7,7 +7,7 @@ use crate::build::{UPDATE_KEY, trees};
 use crate::run::{Failure, Invocation, root, say};
 
 /// Released commits, the oldest first. The changelog has their versions.
-const COMMITS: [&str; 5] = ["c0911ce", "149ad78", "0af66495", "2a8c068a", "db96b76d"];
+const COMMITS: [&str; 6] = ["c0911ce", "149ad78", "0af66495", "2a8c068a", "db96b76d", "00fe681e"];
 
 /// Script that unpacks a commit and prepares its build. Its dependencies have other versions and features than
 /// today's, so they are compiled for it alone. Its tree has the crates that it patches.
