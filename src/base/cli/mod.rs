@@ -6,6 +6,7 @@
 //! ```
 
 pub mod applet;
+pub mod consent;
 pub mod context;
 pub mod daemon;
 pub mod endpoints;

@@ -32,6 +32,8 @@ pub const BACKUP: Key<Backup> = Key::new("backup");
 pub const BACKUP_KEEP: Key<u32> = Key::new("backup-keep");
 /// `true` if the data of each stack is backed up daily.
 pub const DATA_BACKUPS: Key<bool> = Key::new("data-backups");
+/// `true` if the owner accepts backups that are only on the machine of their data.
+pub const LOCAL_BACKUPS: Key<bool> = Key::new("local-backups");
 /// `true` if new stacks are isolated.
 pub const ISOLATE_STACKS: Key<bool> = Key::new("isolate-stacks");
 /// URL of the update server; empty for none.
