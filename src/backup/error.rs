@@ -19,6 +19,9 @@ pub(crate) enum BackupError {
     /// A sentence, of this machine or another one.
     #[error("{0}")]
     Refused(String),
+    /// A destination has lost a file, or has given wrong bytes.
+    #[error("{0}")]
+    Damaged(String),
     #[error("it is cancelled")]
     Cancelled,
     #[error("cannot run {program}")]

@@ -18,6 +18,7 @@
 //! **Not here:** the commands and their keys (`fleet`), and the backups of the store (`etcdctl`).
 
 pub mod cli;
+mod destinations;
 mod error;
 mod images;
 mod leader;

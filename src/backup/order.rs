@@ -22,6 +22,8 @@ pub(crate) struct Order {
 
 /// Names of data.
 pub(crate) type Names = BTreeSet<String>;
+/// For each name of data, the id of a snapshot and its place in that.
+pub(crate) type Parts = BTreeMap<String, (String, Saved)>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
@@ -34,17 +36,25 @@ pub(crate) enum Step {
     Capture,
     /// Make a snapshot of the captured copies.
     Save(Repository),
+    /// For data without room for staging copies: read the live files into a repository, while the units run.
+    Prime(Repository),
+    /// After that and [`Step::Freeze`]: make a snapshot of the live files, and thaw.
+    SaveFrozen(Repository),
 
     /// Tell the sizes.
     Measure(Names),
     /// Tell which of this data is a mount point.
     FindMounts(Names),
+    /// Tell which data of these sizes has no room beside the live files. Fails if it has none in their place either.
+    FindRoom(BTreeMap<String, u64>),
     /// Wait until these units have stopped, and no container has the data.
     Stop { names: Names, units: BTreeSet<String> },
     /// Make empty directories for new copies of these sizes, and pull the images.
     Prepare { sizes: BTreeMap<String, u64>, images: BTreeSet<String> },
-    /// Fill them from snapshots: each name has the snapshot's id and its place in it.
-    Fetch { from: Repository, parts: BTreeMap<String, (String, Saved)> },
+    /// Fill them from snapshots.
+    Fetch { from: Repository, parts: Parts },
+    /// Read and verify all files of snapshots, and write nothing.
+    Verify { from: Repository, parts: Parts },
     /// Fill them from another machine, until the next order.
     Receive(Repository),
     /// Send the data to that machine. The last pass has the units, which must have stopped.
@@ -55,6 +65,13 @@ pub(crate) enum Step {
     Confirm(Names),
     /// Put the new copies in the place of the live data. It can be repeated.
     Exchange { names: Names, stopped: BTreeSet<String> },
+    /// Replace the live files by those of snapshots. No unit starts on them until it has ended. It can be repeated.
+    Overwrite { from: Repository, parts: Parts, stopped: BTreeSet<String> },
+
+    /// Tell what earlier exchanges have left beside this data.
+    FindLeftovers(Names),
+    /// Remove one of those.
+    Discard { name: String, path: String },
 }
 
 /// Value of `answers/MACHINE/STACK`. A worker may write anything.
@@ -83,6 +100,10 @@ pub(crate) struct Outcome {
     pub(crate) mounts: Vec<String>,
     /// Images that their registries do not have any more.
     pub(crate) lost_images: Vec<String>,
+    /// Data that has no room for a second copy, with the reasons.
+    pub(crate) cramped: BTreeMap<String, String>,
+    /// Earlier files, by the names of their data.
+    pub(crate) leftovers: BTreeMap<String, Vec<Saved>>,
     pub(crate) pause_ms: u64,
     pub(crate) snapshot: String,
 }

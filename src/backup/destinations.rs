@@ -1,0 +1,174 @@
+//! The seam between the leader and all that keeps backups: the members' ports, and restic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Result;
+use crate::images::members::MemberClient;
+use crate::manifest::Manifest;
+use crate::place::Kind;
+use crate::place::remote::{Remote, Repository};
+use crate::restic::Restic;
+use crate::store::Store;
+use fleet::wire::built::ImageRequest;
+
+pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T>>;
+
+/// Answer of a destination to a roll call.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Inventory {
+    /// Id of the member that answers.
+    pub(crate) machine: String,
+    /// Ids of the backups by their stacks. A bucket gives only the names of the stacks, since each list is billed.
+    pub(crate) stacks: BTreeMap<String, Option<BTreeSet<String>>>,
+}
+
+/// An error has the words of the disk or the bucket that has failed. Only a file that is absent, or whose bytes were
+/// read and are wrong, is [`Damaged`](crate::error::BackupError::Damaged).
+pub(crate) trait Destinations: fmt::Debug + Send + Sync {
+    /// Returns `true` if the cluster has a bucket.
+    fn has_bucket(&self) -> bool;
+
+    /// Asks a member what its disk, or the bucket, holds.
+    fn inventory<'a>(&'a self, host: &'a str, kind: Kind) -> Call<'a, Inventory>;
+
+    /// Returns the ids of the backups.
+    fn points<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeSet<String>>;
+
+    fn manifest<'a>(&'a self, at: &'a Repository, id: &'a str) -> Call<'a, Manifest>;
+
+    /// Lists a backup, whose snapshots must be there.
+    fn add<'a>(&'a self, at: &'a Repository, manifest: &'a Manifest) -> Call<'a, ()>;
+
+    /// Removes the manifest of a backup.
+    fn remove<'a>(&'a self, at: &'a Repository, id: &'a str) -> Call<'a, ()>;
+
+    /// Removes the whole repository, its manifests first.
+    fn purge<'a>(&'a self, at: &'a Repository) -> Call<'a, ()>;
+
+    /// Fails if the destination takes no more data: it is full, or refuses writes.
+    fn check_room<'a>(&'a self, at: &'a Repository) -> Call<'a, ()>;
+
+    fn has_repository<'a>(&'a self, at: &'a Repository) -> Call<'a, bool>;
+
+    /// Removes the locks of killed commands.
+    fn unlock<'a>(&'a self, at: &'a Repository) -> Call<'a, ()>;
+
+    /// Creates the repository, with the chunks of another one.
+    fn init<'a>(&'a self, at: &'a Repository, like: Option<&'a Repository>) -> Call<'a, ()>;
+
+    /// Returns the hashes of the snapshots' contents, by their ids.
+    fn trees<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeMap<String, String>>;
+
+    /// Copies snapshots. They get other ids.
+    fn copy<'a>(
+        &'a self,
+        to: &'a Repository,
+        from: &'a Repository,
+        snapshots: &'a [&'a str],
+    ) -> Call<'a, ()>;
+
+    /// Removes snapshots, and the data that only they have.
+    fn prune<'a>(&'a self, at: &'a Repository, snapshots: &'a [&'a str]) -> Call<'a, ()>;
+
+    /// Checks the structure, and reads the part of the data with this number, or else all of it.
+    fn check<'a>(&'a self, at: &'a Repository, part: Option<u64>) -> Call<'a, ()>;
+
+    /// Lets a member copy or check a built image.
+    fn order_image<'a>(&'a self, host: &'a str, request: ImageRequest<'a>) -> Call<'a, ()>;
+}
+
+/// The destinations of this cluster, reached with this member's certificate.
+#[derive(Debug)]
+pub(crate) struct Members(pub(crate) Store);
+
+impl Members {
+    fn remote(&self, at: &Repository) -> Remote {
+        Remote::new(&self.0, at.clone())
+    }
+
+    async fn restic(&self, at: &Repository) -> Result<Restic> {
+        Restic::open(&self.remote(at)).await
+    }
+}
+
+impl Destinations for Members {
+    fn has_bucket(&self) -> bool {
+        crate::place::has_bucket()
+    }
+
+    fn inventory<'a>(&'a self, _host: &'a str, _kind: Kind) -> Call<'a, Inventory> {
+        Box::pin(async { crate::error::refused("it has no inventory") })
+    }
+
+    fn points<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeSet<String>> {
+        Box::pin(async { self.remote(at).points().await })
+    }
+
+    fn manifest<'a>(&'a self, at: &'a Repository, id: &'a str) -> Call<'a, Manifest> {
+        Box::pin(async { self.remote(at).manifest(id).await })
+    }
+
+    fn add<'a>(&'a self, at: &'a Repository, manifest: &'a Manifest) -> Call<'a, ()> {
+        Box::pin(async { self.remote(at).add(manifest).await })
+    }
+
+    fn remove<'a>(&'a self, at: &'a Repository, id: &'a str) -> Call<'a, ()> {
+        Box::pin(async { self.remote(at).remove(id).await })
+    }
+
+    fn purge<'a>(&'a self, at: &'a Repository) -> Call<'a, ()> {
+        Box::pin(async { self.remote(at).purge().await })
+    }
+
+    fn check_room<'a>(&'a self, at: &'a Repository) -> Call<'a, ()> {
+        Box::pin(async { self.remote(at).check_room().await })
+    }
+
+    fn has_repository<'a>(&'a self, at: &'a Repository) -> Call<'a, bool> {
+        Box::pin(async { self.remote(at).has_repository().await })
+    }
+
+    fn unlock<'a>(&'a self, at: &'a Repository) -> Call<'a, ()> {
+        Box::pin(async { self.remote(at).unlock().await })
+    }
+
+    fn init<'a>(&'a self, at: &'a Repository, like: Option<&'a Repository>) -> Call<'a, ()> {
+        Box::pin(async move {
+            let like = match like {
+                Some(other) => Some(self.restic(other).await?),
+                None => None,
+            };
+            self.restic(at).await?.init(like.as_ref()).await
+        })
+    }
+
+    fn trees<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeMap<String, String>> {
+        Box::pin(async { self.restic(at).await?.trees().await })
+    }
+
+    fn copy<'a>(
+        &'a self,
+        to: &'a Repository,
+        from: &'a Repository,
+        snapshots: &'a [&'a str],
+    ) -> Call<'a, ()> {
+        Box::pin(async { self.restic(to).await?.copy(&self.restic(from).await?, snapshots).await })
+    }
+
+    fn prune<'a>(&'a self, at: &'a Repository, snapshots: &'a [&'a str]) -> Call<'a, ()> {
+        Box::pin(async { self.restic(at).await?.remove(snapshots).await })
+    }
+
+    fn check<'a>(&'a self, at: &'a Repository, part: Option<u64>) -> Call<'a, ()> {
+        Box::pin(async move { self.restic(at).await?.check(part).await })
+    }
+
+    fn order_image<'a>(&'a self, host: &'a str, request: ImageRequest<'a>) -> Call<'a, ()> {
+        Box::pin(async move { MemberClient::at(&self.0, host.to_owned()).order(request).await })
+    }
+}
