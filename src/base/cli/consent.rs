@@ -3,8 +3,7 @@
 //! Such a command names the loss before it changes anything. On a terminal it asks. Without one it refuses, and names
 //! the flag that agrees.
 
-use std::fmt;
-use std::io::{self, IsTerminal as _};
+use std::{fmt, io};
 
 use crate::cli::output::Output;
 use crate::exit::Hint;
@@ -45,7 +44,8 @@ impl Consent {
         output: &mut Output,
     ) -> Result<(), NotAgreed> {
         let answer = || blocking(|| io::stdin().lines().next().and_then(Result::ok));
-        self.decide(losses, question, output, io::stdin().is_terminal().then_some(answer)).await
+        let terminal = output.can_ask.then_some(answer);
+        self.decide(losses, question, output, terminal).await
     }
 
     /// `terminal` reads a line, if there is one to ask at.

@@ -73,6 +73,8 @@ pub struct Output {
     colours: Colours,
     /// `true` if standard error is a terminal.
     shows_progress: bool,
+    /// `true` if standard input is a terminal, at which somebody can answer a question.
+    pub(super) can_ask: bool,
 }
 
 /// Use of colours.
@@ -100,6 +102,7 @@ impl Output {
             columns: if terminal { columns_of(&out) } else { None },
             colours: if terminal && !plain { Colours::On } else { Colours::Off },
             shows_progress: io::stderr().is_terminal(),
+            can_ask: io::stdin().is_terminal(),
             out: Box::new(out),
             err: Box::new(io::stderr()),
         }
@@ -109,7 +112,8 @@ impl Output {
     pub fn kept() -> (Self, Kept) {
         let kept = Kept::default();
         let (out, err) = (Box::new(kept.out.clone()), Box::new(kept.err.clone()));
-        (Self { out, err, columns: None, colours: Colours::Off, shows_progress: false }, kept)
+        let colours = Colours::Off;
+        (Self { out, err, columns: None, colours, shows_progress: false, can_ask: false }, kept)
     }
 
     /// Returns the use of colours.

@@ -202,6 +202,14 @@ impl Bucket {
         self.upload("store an object", put, bytes).await.map(drop)
     }
 
+    /// Stores an object like [`Self::put_whole`]. Returns `true` if the bucket keeps versions, so that a removal
+    /// frees no room.
+    pub async fn probe_versioning(&self, object: &str, bytes: Bytes) -> Result<bool, S3Error> {
+        let put = self.requests.put_object(Some(&self.credentials), object);
+        let response = self.upload("store an object", put, bytes).await?;
+        Ok(response.headers.get("x-amz-version-id").is_some_and(|id| id.as_bytes() != b"null"))
+    }
+
     /// Stores an object in parts, unless `stop` ends before.
     pub async fn put(&self, object: &str, bytes: &[u8], stop: impl Future) -> Result<(), S3Error> {
         let mut stop = pin!(stop);

@@ -55,6 +55,8 @@ pub const FIREWALL: Key<FirewallSetting> = Key::new("firewall");
 pub const NOTIFY: Key<SealedUrl> = Key::new("notify");
 /// URL that is called while there are none.
 pub const HEARTBEAT: Key<SealedUrl> = Key::new("heartbeat");
+/// The last copy of the cluster's directory that the owner has confirmed.
+pub const DIRECTORY_COPY: Key<DirectoryCopy> = Key::new("directory-copy");
 
 /// Ssh keys by their fingerprints. `None` is one that no machine accepts, whatever its source.
 pub const SSH_KEYS: Key<Option<SshKey>> = Key::new("ssh-key/");
@@ -107,6 +109,15 @@ pub struct SealedUrl {
     pub host: String,
     /// Name of the secret with its variables, as an object of JSON.
     pub secret: String,
+}
+
+/// Secret in a copy of the cluster's directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryCopy {
+    /// Its fingerprint, as in [`ENDED`].
+    pub fingerprint: String,
+    /// Result of [`seal_key_id`](crate::wire::trust::seal_key_id) for its seal key.
+    pub seal_key_id: String,
 }
 
 /// Times at which machines may reboot, in locksmith's words. All are empty for any time.

@@ -32,6 +32,11 @@ pub const IDENTITY: &str = "/_corebox/trust/identity";
 pub const PREFIXES: &str = "/_corebox/trust/prefixes";
 /// Directory of the sealed secrets of units.
 pub const SECRETS: &str = "/_corebox/secrets";
+/// Name of the secret with which the names of the stacks' secrets are derived.
+pub const COMPOSE_SALT: &str = "compose-salt";
+/// Name of the secret with the [`seal_key`]s of ended secrets, as a list of JSON. It exists from the end of a
+/// rotation until the owner confirms a new copy of the cluster's directory.
+pub const FORMER_SEAL_KEYS: &str = "corebox-former-keys";
 
 /// Directory of the [`Grant`]s below that of fleet, by machine id.
 pub const GRANTS: &str = "_grants";
@@ -134,6 +139,16 @@ pub fn fingerprints(authorities: &str) -> BTreeSet<String> {
 /// Returns the key that seals the secrets of units.
 pub fn seal_key(secret: &Secret) -> [u8; 32] {
     secret.bytes("unit secrets")
+}
+
+/// Returns a text that identifies a [`seal_key`], and tells nothing about it.
+pub fn seal_key_id(key: &[u8; 32]) -> String {
+    hex::encode(Secret::new(&hex::encode(key)).bytes("id of a seal key"))
+}
+
+/// Returns `true` for the name of a secret that the cluster keeps for itself.
+pub fn is_cluster_secret(name: &str) -> bool {
+    [balancers::SEAL_KEY, COMPOSE_SALT].contains(&name) || name.starts_with("corebox-")
 }
 
 /// Token by which a machine joins: `corebox1.AUTHORITY.ID.SECRET`.
