@@ -16,8 +16,9 @@ use crate::wire::requirements::{ignored_metadata, unknown_keys};
 use crate::wire::service::{self, BadOption};
 use crate::wire::unit_file::FLEET_SECTION;
 use crate::wire::{JobState, ServiceOptions, UnitFile, UnitName};
+use base::cli::consent::Consent;
 use base::cli::output::Output;
-use base::exit::{Exit, Hint, report};
+use base::exit::{Exit, Hint, report, with_hint};
 
 /// Result of a step. An error ends the process with this code.
 pub(super) type CommandResult<T = ()> = Result<T, Exit>;
@@ -504,6 +505,19 @@ impl Session {
             self.machines = by_id(self.client.machines().await.unwrap_or_default());
         }
         self.machines.get(id).map(|machine| machine_label(id, &machine.primary_ip, Ids::Short))
+    }
+
+    /// Names the `losses`, and ends the command unless the owner agrees to them.
+    pub(super) async fn get_consent_to(
+        &mut self,
+        consent: Consent,
+        losses: &[String],
+        question: &str,
+    ) -> CommandResult {
+        let answer = consent.get(losses, question, &mut self.output).await;
+        answer.map_err(|refusal| {
+            self.refuse(with_hint("Nothing is changed".to_owned(), refusal.hint().as_deref()))
+        })
     }
 
     pub(super) fn failed(&mut self, what: &str, why: &impl Hint) -> Exit {

@@ -17,6 +17,7 @@ use crate::wire::events::printable;
 use crate::wire::one_off::OneOff;
 use crate::wire::service_api::{Condition, Instance, Service, ServiceChange};
 use crate::wire::{JobState, built};
+use base::cli::consent::Consent;
 use base::cli::output::{Format, Listing};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -185,11 +186,10 @@ impl Session {
             (Verb::Restart, _) => self.restart(names, endless).await,
             (Verb::Destroy { is_agreed }, Meant::Stack(_, all)) => {
                 let services: Vec<_> = all.iter().map(|it| short_name(&it.name)).collect();
-                self.agree(
-                    &format!("Destroy {}? Their data stays.", services.join(", ")),
-                    is_agreed || is_plain,
-                )
-                .await?;
+                let loss = format!("this removes {}; their data stays", services.join(", "));
+                let losses = if is_plain { Vec::new() } else { vec![loss] };
+                let consent = Consent::yes(is_agreed || is_plain);
+                self.get_consent_to(consent, &losses, "Destroy them?").await?;
                 self.destroy_named_stack(&name).await
             }
             (Verb::Destroy { .. }, Meant::Service(service)) => {
