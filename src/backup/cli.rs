@@ -1,74 +1,139 @@
-//! `corebox backups`: the program of `corebox-backup.service`, and the way to a bucket for stock restic.
+//! `corebox backups`: the program of `corebox-backup.service`, and the way to a bucket without a cluster.
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
+use serde::Serialize;
 
 use crate::error::{Result, refused};
 use crate::images::{registry, upkeep};
 use crate::leader;
 use crate::leader::Leader;
 use crate::machine;
-use crate::place::{self, keys};
+use crate::place::{self, foreign, keys};
 use crate::store::{Store, local_fleet, tls_file};
-use base::cli::output::Output;
+use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::{BINARY, daemon, environment, runtime};
+use base::clock::Timestamp;
 use base::exit::{Exit, report};
 use base::host::{Host as _, Linux};
 use base::tasks::Tasks;
 use fleet::ssh::command::quoted;
-use fleet::wire::backups::Source;
+use fleet::wire::backups::{Point, Source, size};
+use rpc::wire::report::sentence;
 
 pub const NAME: &str = "backups";
 
 /// Interval between two looks for the certificates, which a worker gets only when it has joined.
 const START_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Backup in a listing of a bucket.
+#[derive(Serialize)]
+struct Found {
+    /// Directory of its cluster.
+    cluster: String,
+    stack: String,
+    #[serde(flatten)]
+    point: Point,
+}
+
 pub fn command() -> Command {
     let option =
         |name, value, help| Arg::new(name).long(name).value_name(value).required(true).help(help);
+    let bucket = [
+        option("from", "s3://BUCKET/PREFIX", "The cluster's bucket, with the keys in AWS_*"),
+        option("directory", "DIR", "Directory of the cluster"),
+    ];
+    let stack = Arg::new("stack").value_name("STACK");
+
     Command::new(NAME)
         .about("Open backups without a cluster; `corebox data` makes and restores them")
         .subcommand_required(true)
         .subcommands([
+            Command::new("list")
+                .about("List the backups in a bucket, of one stack or of all")
+                .args([stack.clone(), format_argument()])
+                .args(bucket.clone()),
             Command::new("locate")
                 .about("Print the variables with which restic reads the backups of a stack in a bucket")
-                .args([
-                    Arg::new("stack").value_name("STACK").required(true),
-                    option("from", "s3://BUCKET/PREFIX", "The cluster's bucket, with the keys in AWS_*"),
-                    option("directory", "DIR", "Directory of the cluster"),
-                ]),
+                .arg(stack.required(true))
+                .args(bucket),
             Command::new("agent").about("Back up and move this machine's data; its unit runs this"),
         ])
 }
 
 pub fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
-    let Some(("locate", matches)) = matches.subcommand() else { return serve() };
-    let text = |id| matches.get_one::<String>(id).map_or("", String::as_str);
+    let Some((verb @ ("list" | "locate"), matches)) = matches.subcommand() else { return serve() };
+    let text = |id| matches.get_one::<String>(id).map(String::as_str);
 
-    let directory = PathBuf::from(text("directory"));
-    match runtime::on_this_thread(locate(text("stack"), text("from"), &directory)) {
-        Ok(variables) => {
-            for (name, value) in variables {
-                output.line(format_args!("export {name}={}", quoted(&value)));
-            }
-            Exit::Ok
+    let ended = runtime::on_this_thread(async {
+        let [from, directory] = ["from", "directory"].map(|id| text(id).unwrap_or_default());
+        let source = Source::read(from, Path::new(directory), environment::variable)?;
+        if verb == "locate" {
+            return locate(&source, text("stack").unwrap_or_default(), output).await;
         }
-        Err(error) => {
-            output.complain(report(BINARY, &error));
-            Exit::Failure
-        }
-    }
+        let format = matches.get_one::<Format>("output").copied().unwrap_or_default();
+        list(&source, text("stack"), format, output).await
+    });
+
+    let Err(error) = ended else { return Exit::Ok };
+    output.complain(report(BINARY, &error));
+    Exit::Failure
 }
 
-async fn locate(stack: &str, from: &str, directory: &Path) -> Result<[(&'static str, String); 2]> {
-    let source = Source::read(from, directory, environment::variable)?;
-    let (shelf, key) = keys::find(&source, stack, None).await?;
+async fn locate(source: &Source, stack: &str, output: &mut Output) -> Result<()> {
+    let (shelf, key) = keys::find(source, stack, None).await?;
     let repository = shelf.for_restic(&place::repository(stack));
-    Ok([("RESTIC_REPOSITORY", repository), ("RESTIC_PASSWORD", key.password(stack))])
+
+    for (name, value) in
+        [("RESTIC_REPOSITORY", repository), ("RESTIC_PASSWORD", key.password(stack))]
+    {
+        output.line(format_args!("export {name}={}", quoted(&value)));
+    }
+    Ok(())
+}
+
+async fn list(
+    source: &Source,
+    stack: Option<&str>,
+    format: Format,
+    output: &mut Output,
+) -> Result<()> {
+    let all = foreign::list(source, stack).await?;
+    if all.is_empty() {
+        let whose = stack.map(|stack| format!(" of {stack}")).unwrap_or_default();
+        return refused(format!("there are no backups{whose} in {}", source.address));
+    }
+
+    let mut rows = Vec::new();
+    for (cluster, stack, points) in all {
+        let (cluster, stack) = (sentence(&cluster), sentence(&stack));
+        let (opened, others): (Vec<_>, Vec<_>) = points.into_iter().partition(|it| it.time > 0);
+        if !others.is_empty() {
+            output.complain(format_args!(
+                "WARNING: that directory does not open {} of the backups of {stack} in the cluster {cluster}",
+                others.len()
+            ));
+        }
+        let found = |point| Found { cluster: cluster.clone(), stack: stack.clone(), point };
+        rows.extend(opened.into_iter().map(found));
+    }
+
+    let headers = &["CLUSTER", "STACK", "TIME", "SIZE", "MISSING"];
+    output.listing(format, &Listing { headers, rows: &rows, cells: Found::cells });
+    Ok(())
+}
+
+impl Found {
+    fn cells(&self) -> Vec<String> {
+        let Self { cluster, stack, point } = self;
+        let missing = point.missing.iter().cloned().collect::<Vec<_>>().join(", ");
+        let time = Timestamp::from_secs(point.time).rfc3339();
+        vec![cluster.clone(), stack.clone(), time, size(point.bytes()), missing]
+    }
 }
 
 fn serve() -> Exit {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use futures_util::future::BoxFuture;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
@@ -13,6 +14,7 @@ use crate::place::Kind;
 use crate::place::remote::{Remote, Repository};
 use crate::restic::Restic;
 use crate::store::Store;
+use fleet::wire::backups::CATALOGS;
 use fleet::wire::built::ImageRequest;
 
 pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T>>;
@@ -21,7 +23,7 @@ pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Inventory {
-    /// Id of the member that answers.
+    /// Id of the member that answers; empty for one of 0.3.0.
     pub(crate) machine: String,
     /// Ids of the backups by their stacks. A bucket gives only the names of the stacks, since each list is billed.
     pub(crate) stacks: BTreeMap<String, Option<BTreeSet<String>>>,
@@ -94,6 +96,19 @@ impl Members {
     async fn restic(&self, at: &Repository) -> Result<Restic> {
         Restic::open(&self.remote(at)).await
     }
+
+    /// Asks a member of 0.3.0 for each stack that has a catalog, since it lists no stacks.
+    async fn inventory_by_stacks(&self, at: &Repository) -> Result<Inventory> {
+        let mut inventory = Inventory::default();
+        for stack in self.0.list::<IgnoredAny>(CATALOGS).await?.into_keys() {
+            let ids =
+                self.remote(&Repository { stack: stack.clone(), ..at.clone() }).points().await?;
+            if !ids.is_empty() {
+                inventory.stacks.insert(stack, Some(ids));
+            }
+        }
+        Ok(inventory)
+    }
 }
 
 impl Destinations for Members {
@@ -101,8 +116,14 @@ impl Destinations for Members {
         crate::place::has_bucket()
     }
 
-    fn inventory<'a>(&'a self, _host: &'a str, _kind: Kind) -> Call<'a, Inventory> {
-        Box::pin(async { crate::error::refused("it has no inventory") })
+    fn inventory<'a>(&'a self, host: &'a str, kind: Kind) -> Call<'a, Inventory> {
+        Box::pin(async move {
+            let at = Repository { host: host.to_owned(), kind, stack: String::new() };
+            match self.remote(&at).inventory().await? {
+                Some(inventory) => Ok(inventory),
+                None => self.inventory_by_stacks(&at).await,
+            }
+        })
     }
 
     fn points<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeSet<String>> {

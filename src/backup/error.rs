@@ -1,6 +1,7 @@
 //! The error of a step. Its text goes into the store, and from there to a person.
 
 use std::io;
+use std::time::Duration;
 
 use base::durable_file::WriteError;
 use base::exit::{Hint, chain};
@@ -22,6 +23,11 @@ pub(crate) enum BackupError {
     /// A destination has lost a file, or has given wrong bytes.
     #[error("{0}")]
     Damaged(String),
+    /// A disk has no room for a copy of some data.
+    #[error("{0}")]
+    NoRoom(String),
+    #[error("{what} does not answer within {} s", limit.as_secs())]
+    Hung { what: String, limit: Duration },
     #[error("it is cancelled")]
     Cancelled,
     #[error("cannot run {program}")]

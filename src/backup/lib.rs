@@ -20,6 +20,7 @@
 pub mod cli;
 mod destinations;
 mod error;
+mod identity;
 mod images;
 mod leader;
 mod machine;

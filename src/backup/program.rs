@@ -86,6 +86,15 @@ impl Program {
 
     /// Passes on each line of its output. Fails unless it exits with 0.
     pub(crate) async fn run(self, on_line: impl FnMut(&str) + Send) -> Result<()> {
+        self.run_watched(on_line, |_| {}).await
+    }
+
+    /// Also passes on each line of its error output.
+    pub(crate) async fn run_watched(
+        self,
+        on_line: impl FnMut(&str) + Send,
+        mut on_complaint: impl FnMut(&str) + Send,
+    ) -> Result<()> {
         let Self { name: program, mut command, input, timeout } = self;
         let failed = |source| BackupError::Start { program, source };
         let mut group = Group(command.spawn().map_err(failed)?);
@@ -101,7 +110,10 @@ impl Program {
             let (_, out, err) = tokio::join!(
                 feed,
                 lines(stdout, on_line),
-                lines(stderr, |line| complaint.add(line))
+                lines(stderr, |line| {
+                    on_complaint(line);
+                    complaint.add(line);
+                })
             );
             out.and(err)?;
             group.0.wait().await
@@ -143,6 +155,14 @@ async fn lines(
     }
 }
 
+/// Returns the text in a line of error output, which may be JSON.
+pub(crate) fn message(line: &str) -> String {
+    let json: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+    let text = json["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or(line);
+    let first = text.lines().map(str::trim).find(|line| !line.is_empty());
+    first.unwrap_or_default().trim_start_matches("Fatal: ").to_owned()
+}
+
 /// The error output of a program. Its first line usually has the cause, and its last one the verdict.
 #[derive(Debug, Default)]
 struct Complaint {
@@ -152,12 +172,10 @@ struct Complaint {
 
 impl Complaint {
     fn add(&mut self, line: &str) {
-        let json: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
-        let text = json["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or(line);
-        let Some(text) = text.lines().find(|line| !line.trim().is_empty()) else { return };
-
-        let text = Some(text.trim().trim_start_matches("Fatal: ").to_owned());
-        *(if self.first.is_none() { &mut self.first } else { &mut self.last }) = text;
+        let text = message(line);
+        if !text.is_empty() {
+            *(if self.first.is_none() { &mut self.first } else { &mut self.last }) = Some(text);
+        }
     }
 
     fn text(self) -> Option<String> {

@@ -163,6 +163,11 @@ pub(super) async fn open(shelf: &Shelf, spare: &Spare<'_>, seal_keys: &[[u8; 32]
     Ok(key)
 }
 
+/// Returns the key of another cluster's place, if the source opens it.
+pub(super) async fn opened_by(source: &Source, shelf: &Shelf) -> Result<Option<Key>> {
+    Ok(KeyFile::read(shelf).await?.and_then(|file| file.open(&source.seal_keys)))
+}
+
 /// Finds the youngest cluster in a bucket that has backups of a stack, and that the source opens. It only reads.
 pub(crate) async fn find(source: &Source, stack: &str, own: Option<&str>) -> Result<(Shelf, Key)> {
     let location = source.location()?;
@@ -179,7 +184,7 @@ pub(crate) async fn find(source: &Source, stack: &str, own: Option<&str>) -> Res
         if shelf.list(&format!("{}/{POINTS}", repository(stack))).await?.is_empty() {
             continue;
         }
-        match KeyFile::read(&shelf).await?.and_then(|file| file.open(&source.seal_keys)) {
+        match opened_by(source, &shelf).await? {
             Some(key) => return Ok((shelf, key)),
             None => is_locked = true,
         }

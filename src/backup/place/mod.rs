@@ -1,18 +1,26 @@
 //! Places of backups. A member serves its own disk, and passes requests on to buckets.
 //!
 //! ```text
-//!   restic, remote ─ mTLS ─▶ server ─▶ rights ─┬─▶ shelf: a directory or a bucket, with `keys`
+//!   restic, remote ─ mTLS ─▶ server ─▶ rights ─┬─▶ failures ─▶ files ─▶ shelf: a directory or a bucket, with `keys`
 //!                                              └─▶ relay: joins the two machines of a move
+//!   foreign: lists a bucket without its cluster
 //! ```
 //! **Not here:** the choice of places, and all that needs restic.
 
+pub(crate) mod failures;
+mod files;
+pub(crate) mod foreign;
 pub(crate) mod keys;
 pub(crate) mod relay;
 pub(crate) mod remote;
 mod rights;
 pub(crate) mod server;
 pub(crate) mod shelf;
+#[cfg(test)]
+mod tests;
 
+use axum::response::{IntoResponse as _, Response};
+use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use rpc::wire::trust::ClusterIdentity;
@@ -54,6 +62,10 @@ impl Kind {
 /// Returns the directory of a stack's repository on a shelf.
 pub(crate) fn repository(stack: &str) -> String {
     format!("{STACKS}/{stack}")
+}
+
+fn plain(status: StatusCode, text: impl Into<String>) -> Response {
+    (status, text.into()).into_response()
 }
 
 /// Returns the directory of a cluster. One that is founded again with the same secret has another.

@@ -7,16 +7,19 @@ use bytes::Bytes;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Result, refused};
+use crate::destinations::Inventory;
+use crate::error::{BackupError, Result, refused};
 use crate::manifest::Manifest;
+use crate::place::failures::DAMAGED;
 use crate::place::{Kind, POINTS};
 use crate::store::Store;
-use base::http::client::{HttpClient, Request};
+use base::http::client::{HttpClient, Request, Response};
 use base::url::Origin;
 use rpc::wire::backups::PORT;
 
 /// Timeout for a request. A place that takes longer is passed over.
 const TIMEOUT: Duration = Duration::from_secs(20);
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 const PURGE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Address of a stack's repository in one place.
@@ -36,15 +39,12 @@ impl Repository {
     pub(super) fn path(&self) -> String {
         format!("/{}/{}/", self.kind.word(), self.stack)
     }
-
-    pub(crate) fn url(&self) -> String {
-        format!("{}{}", self.origin(), self.path())
-    }
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Remote {
     pub(crate) repository: Repository,
+    origin: Origin,
     http: HttpClient,
 }
 
@@ -55,7 +55,15 @@ struct Listed {
 
 impl Remote {
     pub(crate) fn new(store: &Store, repository: Repository) -> Self {
-        Self { repository, http: HttpClient::new(store.net.clone()) }
+        Self::at(repository.origin(), HttpClient::new(store.net.clone()), repository)
+    }
+
+    pub(super) const fn at(origin: Origin, http: HttpClient, repository: Repository) -> Self {
+        Self { repository, origin, http }
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("{}{}", self.origin, self.repository.path())
     }
 
     fn request(&self, method: Method, file: &str) -> Request {
@@ -64,18 +72,33 @@ impl Remote {
 
     /// Returns `None` if there is no such file.
     async fn try_call(&self, request: Request) -> Result<Option<Bytes>> {
-        let response = self.http.call(&self.repository.origin(), request).await?;
-        match response.status {
-            StatusCode::OK => Ok(Some(response.body)),
-            StatusCode::NOT_FOUND => Ok(None),
-            status if response.body.is_empty() => refused(status.to_string()),
-            _ => refused(String::from_utf8_lossy(&response.body)),
-        }
+        content(self.http.call(&self.origin, request).await?)
+    }
+
+    /// Makes a request that a member of 0.3.0 does not know. Returns `None` for such a member.
+    async fn call_if_known(&self, request: Request) -> Result<Option<Bytes>> {
+        let response = self.http.call(&self.origin, request).await?;
+        if response.status == StatusCode::BAD_REQUEST { Ok(None) } else { content(response) }
     }
 
     async fn call(&self, request: Request) -> Result<Bytes> {
         let missing = format!("`{}` is missing", request.target);
-        self.try_call(request).await?.map_or_else(|| refused(missing), Ok)
+        self.try_call(request).await?.ok_or(BackupError::Damaged(missing))
+    }
+
+    /// Returns all that the place holds, whatever the stack of this repository is; `None` for a member of 0.3.0.
+    pub(crate) async fn inventory(&self) -> Result<Option<Inventory>> {
+        let request = Request::get(format!("/{}/", self.repository.kind.word()));
+        let text = self.call_if_known(request.within(INVENTORY_TIMEOUT)).await?;
+        let parsed = text.map(|text| serde_json::from_slice(&text)).transpose();
+        parsed.or_else(|error| refused(format!("its inventory cannot be read: {error}")))
+    }
+
+    /// Returns the reason why the member has failed a request of a run of restic, if it knows one.
+    pub(crate) async fn failure(&self, run: &str) -> Result<Option<String>> {
+        let text = self.call_if_known(self.request(Method::GET, &format!("failure?{run}"))).await?;
+        let text = text.filter(|text| !text.is_empty());
+        Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
     }
 
     /// Returns the password. This also makes the key of a new place, and seals it again after a rotation.
@@ -84,7 +107,7 @@ impl Remote {
             .into_owned())
     }
 
-    /// Fails if the place takes no more data.
+    /// Fails if the place is full, or refuses a small write.
     pub(crate) async fn check_room(&self) -> Result<()> {
         self.call(self.request(Method::GET, "room")).await.map(drop)
     }
@@ -134,5 +157,23 @@ impl Remote {
     /// Removes the whole repository, its manifests first.
     pub(crate) async fn purge(&self) -> Result<()> {
         self.call(self.request(Method::DELETE, "").within(PURGE_TIMEOUT)).await.map(drop)
+    }
+}
+
+/// Returns `None` if there is no such file.
+fn content(Response { status, body, .. }: Response) -> Result<Option<Bytes>> {
+    let why = || String::from_utf8_lossy(&body).into_owned();
+    match status {
+        StatusCode::OK => Ok(Some(body)),
+        StatusCode::NOT_FOUND => Ok(None),
+        DAMAGED => Err(BackupError::Damaged(why())),
+        // A member of 0.3.0 has no status for a damaged manifest.
+        StatusCode::INTERNAL_SERVER_ERROR
+            if body.starts_with(b"`stacks/") && body.ends_with(b"` is damaged") =>
+        {
+            Err(BackupError::Damaged(why()))
+        }
+        _ if body.is_empty() => refused(status.to_string()),
+        _ => refused(why()),
     }
 }

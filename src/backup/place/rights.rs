@@ -2,8 +2,8 @@
 //!
 //! | the worker's order | it may |
 //! |---|---|
-//! | save | get the password; read and add packs, indexes, snapshots and locks; remove locks |
-//! | fetch | get the password; read |
+//! | save, prime | get the password; read and add packs, indexes, snapshots and locks; remove locks |
+//! | fetch, verify, overwrite | get the password; read |
 //! | send, receive | use its end of the relay |
 //!
 //! All of that holds only for the stack and the kind of place in its order.
@@ -18,7 +18,7 @@ use base::cli::context::is_name;
 const DIRECTORIES: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const HASH_DIGITS: usize = 64;
 
-/// Path of a request: `/KIND/STACK/…`.
+/// Path of a request: `/KIND/STACK/…`, or `/KIND/` for the inventory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Route<'a> {
     pub(super) kind: Kind,
@@ -33,6 +33,10 @@ pub(super) enum Target<'a> {
     Password,
     /// Refuses if the place takes no more data.
     Room,
+    /// Reason why a request of a run of restic has failed.
+    Failure,
+    /// Stacks and backups of the whole place. Its route has no stack.
+    Inventory,
     /// A directory of restic, or that of the manifests.
     Listing(&'a str),
     /// A directory of restic, and a name in it.
@@ -48,6 +52,10 @@ impl<'a> Route<'a> {
             return None;
         };
         let kind = Kind::ALL.into_iter().find(|own| own.word() == *kind)?;
+        if kind != Kind::Relay && stack.is_empty() && rest.is_empty() {
+            return Some(Self { kind, stack, target: Target::Inventory });
+        }
+
         let is_hash = |name: &str| {
             name.len() == HASH_DIGITS
                 && name.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
@@ -61,6 +69,7 @@ impl<'a> Route<'a> {
             (_, ["config"]) => Target::Config,
             (_, ["password"]) => Target::Password,
             (_, ["room"]) => Target::Room,
+            (_, ["failure"]) => Target::Failure,
             (_, [directory, ""]) if *directory == POINTS || DIRECTORIES.contains(directory) => {
                 Target::Listing(directory)
             }
@@ -76,8 +85,12 @@ impl<'a> Route<'a> {
     /// Returns `true` if a worker may make this request while it has an order for the stack.
     pub(super) fn is_granted(&self, method: &Method, order: &Step) -> bool {
         let (repository, adds) = match order {
-            Step::Save(repository) => (repository, true),
-            Step::Fetch { from, .. } => (from, false),
+            Step::Save(repository) | Step::Prime(repository) | Step::SaveFrozen(repository) => {
+                (repository, true)
+            }
+            Step::Fetch { from, .. } | Step::Verify { from, .. } | Step::Overwrite { from, .. } => {
+                (from, false)
+            }
             Step::Send { .. } => return self.target == Target::Send,
             Step::Receive(_) => return self.target == Target::Receive,
             Step::Stage(_)
@@ -85,11 +98,14 @@ impl<'a> Route<'a> {
             | Step::Capture
             | Step::Measure(_)
             | Step::FindMounts(_)
+            | Step::FindRoom(_)
             | Step::Stop { .. }
             | Step::Prepare { .. }
             | Step::Settle
             | Step::Confirm(_)
-            | Step::Exchange { .. } => return false,
+            | Step::Exchange { .. }
+            | Step::FindLeftovers(_)
+            | Step::Discard { .. } => return false,
         };
 
         let is_allowed = match self.target {
@@ -97,13 +113,16 @@ impl<'a> Route<'a> {
             | Target::Manifest(_)
             | Target::Repository
             | Target::Room
+            | Target::Inventory
             | Target::Send
             | Target::Receive => false,
             Target::File(directory, _) if method == Method::POST => adds && directory != "keys",
             Target::File(directory, _) if method == Method::DELETE => adds && directory == "locks",
-            Target::Config | Target::Password | Target::Listing(_) | Target::File(..) => {
-                [Method::GET, Method::HEAD].contains(method)
-            }
+            Target::Config
+            | Target::Password
+            | Target::Failure
+            | Target::Listing(_)
+            | Target::File(..) => [Method::GET, Method::HEAD].contains(method),
         };
         is_allowed && repository.kind == self.kind
     }
@@ -111,7 +130,7 @@ impl<'a> Route<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
 
@@ -121,8 +140,10 @@ mod tests {
     fn granted(order: &Step) -> Vec<String> {
         let hash = "a".repeat(HASH_DIGITS);
         let files = DIRECTORIES.map(|directory| format!("{directory}/{hash}"));
-        let others =
-            ["", "config", "password", "room", "data/", "points/", "points/1", "send", "receive"];
+        let others = [
+            "", "config", "password", "room", "failure", "data/", "points/", "points/1", "send",
+            "receive",
+        ];
 
         let mut all = Vec::new();
         for (kind, rest) in Kind::ALL.iter().flat_map(|kind| {
@@ -153,7 +174,17 @@ mod tests {
             "POST /disk/data/#, POST /disk/index/#, POST /disk/locks/#, DELETE /disk/locks/#, POST /disk/snapshots/#"
         );
         let fetch = Step::Fetch { from: from.clone(), parts: BTreeMap::new() };
-        assert_eq!((&*writes(&fetch), granted(&fetch).len()), ("", 8));
+        assert_eq!((&*writes(&fetch), granted(&fetch).len()), ("", 9));
+
+        for order in [Step::Prime(from.clone()), Step::SaveFrozen(from.clone())] {
+            assert_eq!(granted(&order), granted(&Step::Save(from.clone())));
+        }
+        let (parts, stopped) = (BTreeMap::new(), BTreeSet::new());
+        let verify = Step::Verify { from: from.clone(), parts: parts.clone() };
+        for order in [verify, Step::Overwrite { from: from.clone(), parts, stopped }] {
+            assert_eq!(granted(&order), granted(&fetch));
+        }
+        assert!(!Route::parse("/disk/").unwrap().is_granted(&Method::GET, &fetch));
         assert!(granted(&Step::Receive(from)).iter().all(|it| it.ends_with("/relay/receive")));
         assert_eq!(granted(&Step::Capture), [""; 0]);
     }

@@ -1,36 +1,34 @@
-//! A member's port for backups: restic's REST protocol 2, the passwords, the manifests, the relay, and images.
+//! A member's port for backups: it checks who asks, and passes on to the files, the relay or the images.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
+use axum::response::Response;
 use http::request::Parts;
-use http::{Method, StatusCode, header};
+use http::{Method, StatusCode};
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::error::{BackupError, Result, refused};
 use crate::images::keeper::Keeper;
 use crate::order::Order;
+use crate::place::failures::Failures;
+use crate::place::files::Files;
 use crate::place::keys::{self, Key, Spare};
 use crate::place::relay::Relay;
 use crate::place::rights::{Route, Target};
 use crate::place::shelf::Shelf;
-use crate::place::{Kind, POINTS, cluster_directory, repository};
+use crate::place::{Kind, cluster_directory, plain};
 use crate::store::{Store, now, tls_file};
 use base::http::listen::{self, ConnectionLimit};
 use base::net::tls::{
     ClientRules, KeyPair, Protocols, Role, RoleRules, ServerTls, ServerTlsOptions,
 };
 use base::net::{Address, CertificateSlot, Net as _, TokioNet};
-use base::sha256::Sha256;
 use base::tasks::Tasks;
 use fleet::wire::backups::{JOBS, Job, Source};
 use fleet::wire::built::ImageRequest;
@@ -43,14 +41,9 @@ use rpc::wire::trust::{CLIENTS, Client, ClusterIdentity, IDENTITY, ROLE_AUTHORIT
 const SPARE_FILE: &str = "/var/lib/corebox/backup-agent/key";
 const SPARE_SECRET: &str = "corebox-data-key";
 
-/// Largest file, in bytes. restic's packs have about 16 MiB, or the size of a directory's listing.
-const FILE_BYTES_MAX: usize = 128 << 20;
 /// Number of files that are in memory at once, on their way to the disk or to the bucket.
 const UPLOADS_MAX: usize = 3;
-const UPLOAD_TIMEOUT: Duration = Duration::from_mins(10);
 const CONNECTIONS_MAX: usize = 256;
-
-const LISTING_TYPE: &str = "application/vnd.x.restic.rest.v2";
 
 /// Shelf of another cluster, with its key.
 type Foreign = (Arc<Shelf>, Key);
@@ -66,7 +59,10 @@ enum Standing<'a> {
 
 pub(crate) struct Server {
     pub(crate) store: Store,
+    /// Id of this member.
+    machine: String,
     relay: Arc<Relay>,
+    failures: Failures,
     /// Those for the disk and for the bucket, so that one that hangs stops no other.
     uploads: [Semaphore; 2],
     /// Held while the key of the disk or of the bucket is made.
@@ -102,7 +98,9 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
 
     let server = Arc::new(Server {
         store,
+        machine: machine.clone(),
         relay: Arc::default(),
+        failures: Failures::default(),
         uploads: [(); 2].map(|()| Semaphore::new(UPLOADS_MAX)),
         opening: Default::default(),
         sources: parking_lot::Mutex::default(),
@@ -125,10 +123,6 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
         tasks,
     );
     Ok(keeper)
-}
-
-fn plain(status: StatusCode, text: impl Into<String>) -> Response {
-    (status, text.into()).into_response()
 }
 
 impl Server {
@@ -156,13 +150,16 @@ impl Server {
             };
 
             if let Some(id) = worker {
+                if route.target == Target::Inventory {
+                    return Ok(forbidden());
+                }
                 let order =
                     self.store.read::<Order>(&format!("{ORDERS}/{id}/{}", route.stack)).await?;
                 if !order.is_some_and(|order| route.is_granted(&head.method, &order.step)) {
                     return Ok(forbidden());
                 }
             }
-            Box::pin(self.serve(&head, route, body)).await
+            Ok(Box::pin(self.serve(&head, route, body)).await)
         };
         answer.await.unwrap_or_else(|error: BackupError| {
             tracing::warn!(path = head.uri.path(), why = error.sentence(), "request failed");
@@ -185,128 +182,35 @@ impl Server {
         Ok(Standing::Worker(&holder.name))
     }
 
-    async fn serve(&self, head: &Parts, route: Route<'_>, body: Body) -> Result<Response> {
+    async fn serve(&self, head: &Parts, route: Route<'_>, body: Body) -> Response {
         let Route { kind, stack, target } = route;
         if kind == Kind::Relay {
-            return Ok(self.relay.accept(head, stack, target == Target::Send));
+            return self.relay.accept(head, stack, target == Target::Send);
         }
-        let reads = [Method::GET, Method::HEAD].contains(&head.method);
+        if target == Target::Failure {
+            let why = self.failures.reason(route, head.uri.query().unwrap_or_default());
+            return plain(StatusCode::OK, why.unwrap_or_default());
+        }
+        let reads = [Method::GET, Method::HEAD].contains(&head.method) && target != Target::Room;
         if kind == Kind::Source && !reads {
-            return Ok(plain(StatusCode::FORBIDDEN, "the bucket of another cluster is only read"));
+            return plain(StatusCode::FORBIDDEN, "the bucket of another cluster is only read");
         }
 
-        let (storage, root) = (self.shelf(kind, stack).await?, repository(stack));
-        let file = match target {
-            Target::Config => format!("{root}/config"),
-            Target::Manifest(id) => format!("{root}/{POINTS}/{id}"),
-            Target::File("data", name) => format!("{root}/data/{}/{name}", &name[..2]),
-            Target::File(directory, name) => format!("{root}/{directory}/{name}"),
-            Target::Listing(directory) if reads => {
-                return list(&storage, &format!("{root}/{directory}")).await;
-            }
-            Target::Password if reads => {
-                return Ok(plain(
-                    StatusCode::OK,
-                    self.key(kind, stack, &storage).await?.password(stack),
-                ));
-            }
-            Target::Room if reads => return Ok(lack_of_room(&storage).unwrap_or_default()),
-            Target::Repository if head.method == Method::POST => return Ok(Response::default()),
-            Target::Repository if head.method == Method::DELETE => {
-                storage.remove_all(&format!("{root}/{POINTS}")).await?;
-                return storage.remove_all(&root).await.map(|()| Response::default());
-            }
-            Target::Listing(_)
-            | Target::Password
-            | Target::Room
-            | Target::Repository
-            | Target::Send
-            | Target::Receive => return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
+        let work = async {
+            let storage = match (kind, target) {
+                (Kind::Source, Target::Inventory) => self.any_source().await?,
+                _ => self.shelf(kind, stack).await?,
+            };
+            let files = Files {
+                shelf: &storage,
+                key: Box::pin(self.key(kind, stack, &storage)),
+                uploads: &self.uploads[usize::from(kind == Kind::S3)],
+                machine: &self.machine,
+                is_for_worker: is_worker(head),
+            };
+            files.answer(head, route, body).await
         };
-
-        match head.method {
-            Method::POST
-                if is_worker(head)
-                    && let Some(refusal) = lack_of_room(&storage) =>
-            {
-                Ok(refusal)
-            }
-            Method::POST => self.put(route, &storage, &file, body).await,
-            Method::DELETE => storage.remove(&file).await.map(|()| Response::default()),
-            _ if reads => self.get(head, route, &storage, &file).await,
-            _ => Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
-        }
-    }
-
-    async fn get(
-        &self,
-        head: &Parts,
-        route: Route<'_>,
-        storage: &Shelf,
-        file: &str,
-    ) -> Result<Response> {
-        let range = head.headers.get(header::RANGE).and_then(|it| range(it.to_str().ok()?));
-        let Some(bytes) = storage.get(file, range.clone()).await? else {
-            return Ok(plain(StatusCode::NOT_FOUND, "there is no such file"));
-        };
-
-        if matches!(route.target, Target::Manifest(_)) {
-            let opened = self.key(route.kind, route.stack, storage).await?.open(file, &bytes);
-            return opened.map_or_else(
-                || refused(format!("`{file}` is damaged")),
-                |it| Ok(it.into_response()),
-            );
-        }
-        let status = match range {
-            Some(Range { start: 1.., .. }) if bytes.is_empty() => StatusCode::RANGE_NOT_SATISFIABLE,
-            Some(_) => StatusCode::PARTIAL_CONTENT,
-            None => StatusCode::OK,
-        };
-        Ok((status, [(header::CONTENT_LENGTH, bytes.len())], bytes).into_response())
-    }
-
-    async fn put(
-        &self,
-        route: Route<'_>,
-        storage: &Shelf,
-        file: &str,
-        body: Body,
-    ) -> Result<Response> {
-        let _turn = self.uploads[usize::from(route.kind == Kind::S3)].acquire().await;
-        let bytes = match base::http::body::read_within(body, FILE_BYTES_MAX, UPLOAD_TIMEOUT).await
-        {
-            Ok(bytes) => bytes,
-            Err(error) => return Ok(plain(StatusCode::BAD_REQUEST, error.to_string())),
-        };
-
-        let bytes = match route.target {
-            // So an existing file can only be replaced by itself.
-            Target::File(_, name) if hex::encode(Sha256::digest(&bytes)) != name => {
-                return Ok(plain(
-                    StatusCode::BAD_REQUEST,
-                    "the name is not the hash of the content",
-                ));
-            }
-            // Locks and indexes are needed to make room.
-            Target::File("data", _) if let Some(refusal) = lack_of_room(storage) => {
-                return Ok(refusal);
-            }
-            Target::Config if storage.get(file, None).await?.is_some() => {
-                return Ok(plain(StatusCode::FORBIDDEN, "the repository exists"));
-            }
-            Target::Manifest(_) => {
-                Bytes::from(self.key(route.kind, route.stack, storage).await?.seal(file, &bytes))
-            }
-            Target::File(..)
-            | Target::Config
-            | Target::Repository
-            | Target::Password
-            | Target::Room
-            | Target::Listing(_)
-            | Target::Send
-            | Target::Receive => bytes,
-        };
-        storage.put(file, bytes).await.map(|()| Response::default())
+        self.failures.guard(head, route, Box::pin(work)).await
     }
 
     /// Returns the directory of this cluster. A restore of the store may change it.
@@ -337,6 +241,19 @@ impl Server {
         keys::open(storage, &spare, &keys::seal_keys()?).await
     }
 
+    /// Returns the bucket of the first running restore that has one.
+    async fn any_source(&self) -> Result<Arc<Shelf>> {
+        let mut found = refused("no restore runs");
+        let jobs = self.store.list::<Job>(JOBS).await?;
+        for (stack, _) in jobs.iter().filter(|(_, job)| !job.has_ended()) {
+            found = self.shelf(Kind::Source, stack).await;
+            if found.is_ok() {
+                break;
+            }
+        }
+        found
+    }
+
     async fn source(&self, stack: &str) -> Result<Foreign> {
         let job =
             self.store.read::<Job>(&format!("{JOBS}/{stack}")).await?.filter(|it| !it.has_ended());
@@ -360,25 +277,4 @@ impl Server {
 fn is_worker(head: &Parts) -> bool {
     let certificate = head.extensions.get::<CertificateSlot>().and_then(CertificateSlot::get);
     certificate.is_none_or(|certificate| certificate.holder.is_some())
-}
-
-fn lack_of_room(storage: &Shelf) -> Option<Response> {
-    Some(plain(StatusCode::INSUFFICIENT_STORAGE, storage.lack_of_room()?))
-}
-
-async fn list(storage: &Shelf, directory: &str) -> Result<Response> {
-    let entry = |(path, size): (String, u64)| serde_json::json!({"name": path.rsplit('/').next(), "size": size});
-    let all: serde_json::Value = storage.list(directory).await?.into_iter().map(entry).collect();
-    Ok(([(header::CONTENT_TYPE, LISTING_TYPE)], all.to_string()).into_response())
-}
-
-/// Parses `bytes=FIRST-LAST` or `bytes=FIRST-`. Returns `None` for the whole file.
-fn range(text: &str) -> Option<Range<u64>> {
-    let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
-    let end = if last.is_empty() {
-        FILE_BYTES_MAX as u64
-    } else {
-        last.parse::<u64>().ok()?.checked_add(1)?
-    };
-    Some(first.parse().ok()?..end).filter(|range| !range.is_empty() && text != "bytes=0-")
 }

@@ -1,21 +1,24 @@
 //! Files of one cluster's backups, in a directory or in a bucket. Both have the layout of restic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
-use crate::error::{Result, refused};
+use crate::error::{BackupError, Result, refused};
+use crate::place::{Kind, POINTS, repository};
 use base::durable_file::PendingFile;
 use base::file_error::failed;
 use base::host::conditions::DiskUse;
-use base::s3::{Depth, Location, SCHEME};
+use base::http::web::redacted;
+use base::s3::{Depth, Location, S3Error, SCHEME};
 use base::tasks::blocking;
 
 /// Directory of a member's own place. It may be a mount point.
@@ -24,11 +27,13 @@ const DISK: &str = "/var/lib/corebox/backups";
 const BUCKET_FILES: [&str; 2] = ["/etc/corebox/backup.env", "/etc/corebox/settings/backup.env"];
 
 /// Use of a member's disk from which it takes no more data, in percent.
-const FULL_PERCENT: u8 = 80;
+pub(crate) const FULL_PERCENT: u8 = 80;
 /// Bytes between two syncs. A sync of the store's log may have to wait for one.
 const SYNC_BYTES: usize = 4 << 20;
 /// Removals that a bucket gets at once.
 const REMOVALS_AT_ONCE: usize = 8;
+/// Timeout for a call to a bucket. After two minutes restic would repeat its request, and never learn the reason.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// Held while a file is written, so that only one sync at a time competes with the store.
 static WRITING: Mutex<()> = Mutex::new(());
@@ -49,6 +54,29 @@ fn bucket_variables() -> BTreeMap<String, String> {
 /// Returns `true` if the cluster's store is backed up to a bucket.
 pub(crate) fn has_bucket() -> bool {
     bucket_variables().get("BACKUP_PLACE").is_some_and(|place| place.starts_with(SCHEME))
+}
+
+/// Returns the name of a shelf in a sentence.
+pub(super) fn description(kind: Kind) -> String {
+    match kind {
+        Kind::S3 => bucket_variables()
+            .get("BACKUP_PLACE")
+            .map_or_else(|| "the bucket".to_owned(), |address| format!("the bucket {address}")),
+        Kind::Source => "the bucket of the other cluster".to_owned(),
+        Kind::Disk | Kind::Relay => format!("the disk with `{DISK}`"),
+    }
+}
+
+/// Waits for a call to a bucket.
+async fn answered<T>(
+    location: &Location,
+    call: impl Future<Output = std::result::Result<T, S3Error>>,
+) -> Result<T> {
+    let Ok(answer) = tokio::time::timeout(BUCKET_TIMEOUT, Box::pin(call)).await else {
+        let what = format!("the bucket {}", redacted(location.bucket.url()));
+        return Err(BackupError::Hung { what, limit: BUCKET_TIMEOUT });
+    };
+    Ok(answer?)
 }
 
 impl Shelf {
@@ -105,7 +133,9 @@ impl Shelf {
     pub(crate) async fn put(&self, file: &str, bytes: Bytes) -> Result<()> {
         let name = self.name(file);
         match self {
-            Self::Bucket(location) => Ok(location.bucket.put_whole(&name, bytes).await?),
+            Self::Bucket(location) => {
+                answered(location, location.bucket.put_whole(&name, bytes)).await
+            }
             Self::Directory(root) => {
                 let (root, path) = (root.clone(), PathBuf::from(name));
                 Ok(blocking(move || write(&root, &path, &bytes).map_err(failed("write", &path)))
@@ -118,7 +148,7 @@ impl Shelf {
     pub(crate) async fn get(&self, file: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let name = self.name(file);
         if let Self::Bucket(location) = self {
-            return Ok(location.bucket.read(&name, range).await?);
+            return answered(location, location.bucket.read(&name, range)).await;
         }
         let path = PathBuf::from(name);
         Ok(blocking(move || absent(read(&path, range)).map_err(failed("read", &path))).await?)
@@ -128,7 +158,8 @@ impl Shelf {
     pub(crate) async fn list(&self, directory: &str) -> Result<Vec<(String, u64)>> {
         let name = self.name(directory) + "/";
         if let Self::Bucket(location) = self {
-            let mut all = location.bucket.listing(&name, Depth::All).await?.objects;
+            let mut all =
+                answered(location, location.bucket.listing(&name, Depth::All)).await?.objects;
             // Some stores list their directories as objects.
             all.retain(|(name, _)| !name.is_empty() && !name.ends_with('/'));
             return Ok(all);
@@ -137,12 +168,22 @@ impl Shelf {
         Ok(blocking(move || files(&path).map_err(failed("list", &path))).await?)
     }
 
+    /// Returns the ids of a stack's backups.
+    pub(super) async fn points(&self, stack: &str) -> Result<BTreeSet<String>> {
+        let files = self.list(&format!("{}/{POINTS}", repository(stack))).await?;
+        Ok(files.into_iter().map(|(id, _)| id).collect())
+    }
+
     /// Returns the names in a directory that has only directories.
     pub(crate) async fn directories(&self, directory: &str) -> Result<Vec<String>> {
         let name = self.name(directory) + "/";
         if let Self::Bucket(location) = self {
-            let all = location.bucket.listing(&name, Depth::Children).await?.directories;
-            return Ok(all.iter().map(|name| name.trim_end_matches('/').to_owned()).collect());
+            let all = answered(location, location.bucket.listing(&name, Depth::Children)).await?;
+            return Ok(all
+                .directories
+                .iter()
+                .map(|name| name.trim_end_matches('/').to_owned())
+                .collect());
         }
         let all = blocking(move || base::directory::list(name.as_ref())).await?;
         Ok(all.iter().filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect())
@@ -152,7 +193,7 @@ impl Shelf {
     pub(crate) async fn remove(&self, file: &str) -> Result<()> {
         let name = self.name(file);
         if let Self::Bucket(location) = self {
-            return Ok(location.bucket.remove(&name).await?);
+            return answered(location, location.bucket.remove(&name)).await;
         }
 
         // A manifest must be gone before its snapshots are, and an index before its packs.

@@ -1,0 +1,70 @@
+//! Lists the backups in a bucket without their cluster. It only reads.
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::error::{Result, refused};
+use crate::manifest::Manifest;
+use crate::place::keys::{self, Key};
+use crate::place::shelf::Shelf;
+use crate::place::{IN_BUCKET, POINTS, STACKS, repository};
+use fleet::wire::backups::{Point, Source};
+
+/// Manifests that are read at once.
+const READS_AT_ONCE: usize = 8;
+
+/// Returns the directory of each cluster with each of its stacks and their backups, the oldest first.
+///
+/// A backup that the source does not open has only its id, and the time 0. Fails if it opens no cluster with backups.
+pub(crate) async fn list(
+    source: &Source,
+    stack: Option<&str>,
+) -> Result<Vec<(String, String, Vec<Point>)>> {
+    let top = Shelf::below(source.location()?, "");
+    let mut clusters = top.directories(IN_BUCKET).await?;
+    clusters.sort_by_key(|name| name.rsplit('-').next()?.parse::<u64>().ok());
+
+    let mut shelves = Vec::new();
+    for cluster in clusters {
+        let shelf = Shelf::below(source.location()?, &format!("{IN_BUCKET}/{cluster}/"));
+        shelves.push((cluster, shelf));
+    }
+    // The address may be that of one cluster's directory.
+    let last_step = source.address.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    shelves.push((last_step.to_owned(), top));
+
+    let (mut all, mut is_any_open) = (Vec::new(), false);
+    for (cluster, shelf) in shelves {
+        let mut stacks = shelf.directories(STACKS).await?;
+        stacks.retain(|name| stack.is_none_or(|wanted| wanted == name));
+        if stacks.is_empty() {
+            continue;
+        }
+
+        let key = keys::opened_by(source, &shelf).await?;
+        for stack in stacks {
+            let points = points(&shelf, key.as_ref(), &stack).await?;
+            if !points.is_empty() {
+                is_any_open |= key.is_some();
+                all.push((cluster.clone(), stack, points));
+            }
+        }
+    }
+
+    if is_any_open || all.is_empty() {
+        return Ok(all);
+    }
+    refused(format!("no secret in that directory opens the backups in {}", source.address))
+}
+
+async fn points(shelf: &Shelf, key: Option<&Key>, stack: &str) -> Result<Vec<Point>> {
+    let read = |id: String| async move {
+        let path = format!("{}/{POINTS}/{id}", repository(stack));
+        let text = match key {
+            Some(key) => shelf.get(&path, None).await?.and_then(|sealed| key.open(&path, &sealed)),
+            None => None,
+        };
+        let manifest = text.and_then(|text| Manifest::parse(&text));
+        Result::Ok(manifest.map_or_else(|| Point { id, ..Point::default() }, |own| own.point))
+    };
+    stream::iter(shelf.points(stack).await?).map(read).buffered(READS_AT_ONCE).try_collect().await
+}
