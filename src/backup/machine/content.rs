@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
+use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
@@ -49,16 +49,9 @@ impl Content<'_> {
 
     /// Leaves no file after a failure.
     fn fill(&self, how: impl FnOnce(&File, &File) -> io::Result<()>) -> io::Result<()> {
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let (name, within) =
-            (tree::path(self.name), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
-        let from =
-            match rustix::fs::openat2(File::open(self.from)?, name, flags, Mode::empty(), within) {
-                Err(Errno::NOENT) => return Ok(()),
-                opened => File::from(opened?),
-            };
+        let Some(from) = tree::open(self.from, self.name)? else { return Ok(()) };
 
-        let path = self.to.join(name);
+        let path = self.to.join(tree::path(self.name));
         fs::create_dir_all(path.parent().unwrap_or(self.to))?;
         let (modified, to) = (from.metadata()?.modified()?, File::create_new(&path)?);
         how(&from, &to)

@@ -2,6 +2,8 @@
 //!
 //! Its directory has the copy as its only entry. After the exchange it is empty, and stays until the job has ended. So a
 //! repeated exchange can tell "done" from "gone".
+//!
+//! Without room for both, the live files are erased first, and the data is marked as unusable until the exchange.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -13,17 +15,16 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, XattrFlags};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, refused};
+use crate::machine::leftovers::BEFORE;
 use crate::machine::tree::{self, OWN_PREFIX};
 use crate::machine::{MARKS, STATE, record, records};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
-use base::free_space::FreeSpace;
-use fleet::wire::backups::size;
 use fleet::wire::data;
 
 /// Directory of the records, below [`STATE`].
 const RECORDS: &str = "incoming";
-/// Entry of a mount point with which no unit starts on it.
+/// Entry of a directory with which no unit starts on it.
 const SWAP: &str = ".corebox-swap";
 /// Entry of that, once the earlier files are all aside.
 const CLEARED: &str = "cleared";
@@ -75,14 +76,24 @@ fn make_own(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// Returns the entries that belong to the data.
+fn data_entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut all = entries(directory)?;
+    all.retain(|it| {
+        !it.file_name().unwrap_or_default().as_bytes().starts_with(OWN_PREFIX.as_bytes())
+    });
+    Ok(all)
+}
+
 fn move_entries(from: &Path, to: &Path) -> io::Result<()> {
-    for entry in entries(from)? {
-        let name = entry.file_name().unwrap_or_default();
-        if !name.as_bytes().starts_with(OWN_PREFIX.as_bytes()) {
-            fs::rename(&entry, to.join(name))?;
-        }
+    for entry in data_entries(from)? {
+        fs::rename(&entry, to.join(entry.file_name().unwrap_or_default()))?;
     }
     Ok(())
+}
+
+fn remove_all(paths: &[PathBuf]) -> io::Result<()> {
+    paths.iter().try_for_each(|path| base::file_tree::remove(path))
 }
 
 /// Returns the names of the extended attributes that belong to the data, ACLs included.
@@ -123,13 +134,14 @@ impl Incoming {
         let time = base::clock::Timestamp::from_secs(crate::store::now())
             .rfc3339()
             .replace(['-', ':', 'Z'], "");
-        let [directory, aside] = [format!("incoming-{job}"), format!("before-{time}")].map(|end| {
-            if is_mount_point {
-                live.join(format!("{OWN_PREFIX}{end}"))
-            } else {
-                live.with_added_extension(end)
-            }
-        });
+        let [directory, aside] =
+            [format!("incoming-{job}"), format!("{BEFORE}{time}")].map(|end| {
+                if is_mount_point {
+                    live.join(format!("{OWN_PREFIX}{end}"))
+                } else {
+                    live.with_added_extension(end)
+                }
+            });
         Self { stack: stack.into(), job: job.into(), name: name.into(), live, directory, aside }
     }
 
@@ -153,24 +165,6 @@ impl Incoming {
         Ok(own)
     }
 
-    /// Fails unless all of some copies fit, each with its size.
-    pub(super) fn check_room(all: &[(Self, u64)]) -> Result<()> {
-        let device = |it: &Self| it.directory.metadata().ok().map(|about| about.dev());
-        for (own, _) in all {
-            let together = all.iter().filter(|(other, _)| device(other) == device(own));
-            let needed = together.fold(0_u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
-            let space = File::open(&own.directory).and_then(FreeSpace::of);
-            let room = space.map_err(failed("read", &own.directory))?.usable_bytes();
-            if needed > room {
-                let (name, needed, room) = (&own.name, size(needed), size(room));
-                return refused(format!(
-                    "there is no room for `{name}`: it needs {needed}, and {room} are free"
-                ));
-            }
-        }
-        Ok(())
-    }
-
     /// Returns `None` if the job has no copy of this data here.
     pub(super) fn find(job: &str, name: &str) -> Option<Self> {
         record::<Self>(&record_file(job, name)).filter(|own| own.directory.is_dir())
@@ -191,6 +185,41 @@ impl Incoming {
 
     fn is_in_mount_point(&self) -> bool {
         self.directory.starts_with(&self.live)
+    }
+
+    /// Empties the directory, which an earlier attempt may have filled half-way.
+    pub(super) fn clear(&self) -> Result<()> {
+        let cleared = entries(&self.directory).and_then(|all| remove_all(&all));
+        Ok(cleared.map_err(failed("empty", &self.directory))?)
+    }
+
+    /// Removes the live files. No unit starts on a directory with [`SWAP`], nor on a file that is missing.
+    pub(super) fn erase_live(&self) -> Result<()> {
+        let erase = || {
+            if !self.live.is_dir() {
+                return base::file_tree::remove(&self.live);
+            }
+            let swap = self.live.join(SWAP);
+            make_own(&swap)?;
+            remove_all(&entries(&swap)?)?;
+            rustix::fs::syncfs(File::open(&self.live)?)?;
+            remove_all(&data_entries(&self.live)?)
+        };
+        erase().map_err(failed("erase", &self.live))?;
+
+        // Some file systems free the blocks only then.
+        tree::sync(&self.directory)
+    }
+
+    /// Puts the copy in the place of the erased files, and leaves nothing aside.
+    pub(super) fn replace_erased(&self) -> Result<()> {
+        self.settle()?;
+        self.exchange()?;
+
+        let swap = self.aside.join(SWAP);
+        base::file_tree::remove(&swap).map_err(failed("remove", &swap))?;
+        fs::remove_dir(&self.aside).ok();
+        Ok(())
     }
 
     /// Checks that there is a copy, and syncs it.
@@ -310,6 +339,43 @@ mod tests {
                 assert!(!own.live.join(SWAP).exists());
             }
         }
+    }
+
+    #[test]
+    fn erased_data_is_unusable_until_it_is_replaced() {
+        for is_mount_point in [false, true] {
+            let (root, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let own = arrived(root.path(), is_mount_point);
+            fs::write(elsewhere.path().join("file"), "kept").unwrap();
+            for link in ["link", SWAP] {
+                std::os::unix::fs::symlink(elsewhere.path(), own.live.join(link)).unwrap();
+            }
+
+            for _ in 0..2 {
+                own.erase_live().unwrap();
+                assert_eq!(data_entries(&own.live).unwrap().len(), 0);
+                assert!(own.live.join(SWAP).symlink_metadata().unwrap().is_dir());
+            }
+            own.replace_erased().unwrap();
+            assert_eq!([words(&own.live), words(elsewhere.path())], ["newnewnew", "kept"]);
+            assert!(!own.live.join(SWAP).exists() && !own.aside.exists());
+        }
+    }
+
+    #[test]
+    fn erased_file_is_missing_until_it_is_replaced() {
+        let root = tempfile::tempdir().unwrap();
+        let own = Incoming::beside(root.path().join("db"), ("shop", "1"), "db", false);
+        fs::create_dir(&own.directory).unwrap();
+        fs::write(&own.live, "old").unwrap();
+
+        own.erase_live().unwrap();
+        own.replace_erased().unwrap_err();
+        assert!(!own.live.exists());
+
+        fs::write(own.directory.join("any"), "new").unwrap();
+        own.replace_erased().unwrap();
+        assert_eq!(words(root.path()), "new");
     }
 
     #[test]

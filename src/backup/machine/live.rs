@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{Result, refused};
-use crate::machine::tree::Tree;
+use crate::machine::tree::{self, Name, Tree};
 use crate::program::Program;
 use base::file_error::failed;
 use fleet::daemon::data::disks::{Disks as _, LocalDisks};
@@ -49,6 +49,19 @@ pub(super) fn path_of(name: &str) -> Option<PathBuf> {
     let path = LocalDisks::default().path(name);
     let has_options = data::is_volume(name) && !path.ends_with("_data");
     (!has_options).then(|| path.canonicalize().unwrap_or(path))
+}
+
+/// Returns the paths of all data that this machine knows.
+pub(super) fn all_paths() -> Vec<PathBuf> {
+    LocalDisks::default().names().iter().filter_map(|name| path_of(name)).collect()
+}
+
+/// Returns the path of data that an order wants to replace, or to tidy.
+pub(super) fn replaceable(name: &str) -> Result<PathBuf> {
+    if !data::is_name(name) {
+        return refused(format!("`{name}` is not the name of data"));
+    }
+    path_of(name).map_or_else(|| refused(format!("the volume `{name}` has driver options")), Ok)
 }
 
 impl Live {
@@ -100,6 +113,14 @@ impl Live {
 
     pub(super) fn root(&self) -> &OsStr {
         self.path.file_name().unwrap_or_default()
+    }
+
+    /// Returns the paths of some of its entries, for a message.
+    pub(super) fn paths(&self, names: &[Name]) -> Vec<String> {
+        names
+            .iter()
+            .map(|name| self.parent().join(tree::path(name)).display().to_string())
+            .collect()
     }
 
     pub(super) fn tree(&self) -> Result<Tree> {

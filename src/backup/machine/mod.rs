@@ -1,9 +1,10 @@
 //! Carries out the leader's orders on one machine.
 //!
 //! ```text
-//!   orders ─▶ session ─┬─▶ staging ─▶ tree, rsync; freeze; restic      a backup
-//!                      ├─▶ incoming ─▶ restic, or rsync's daemon       the new machine of a restore or a move
-//!                      └─▶ tree, rsync ─▶ relay                        the old machine of a move
+//!   orders ─▶ session ─┬─▶ saving ─▶ staging, rsync, or direct; freeze; restic      a backup
+//!                      ├─▶ receiving ─▶ room; incoming; restic, or rsync's daemon   the new machine of a restore or a move
+//!                      ├─▶ tree, rsync ─▶ relay                                     the old machine of a move
+//!                      └─▶ leftovers                                                the earlier files
 //!   janitor: removes the copies that no job needs
 //! ```
 //! No order is carried out twice. After a restart of the daemon, one that it had begun fails.
@@ -11,10 +12,15 @@
 //! **Not here:** any decision about the order of steps (`leader`).
 
 mod content;
+mod direct;
 mod freeze;
 mod incoming;
+mod leftovers;
 mod live;
+mod receiving;
+mod room;
 mod rsync;
+mod saving;
 mod session;
 mod staging;
 mod tree;
@@ -29,14 +35,18 @@ use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::sleep;
 
 use crate::error::{BackupError, Result, refused};
+use crate::machine::live::Live;
 use crate::machine::session::Session;
-use crate::order::{Answer, BEAT, Order, Outcome};
+use crate::order::{Answer, BEAT, Names, Order, Outcome};
+use crate::place::remote::{Remote, Repository};
+use crate::restic::Restic;
 use crate::store::Store;
 use base::tasks::{Tasks, blocking};
 use fleet::wire::backups::{JOBS, Job};
 use rpc::keys::KeysFailure;
 use rpc::mirror::{self, Values};
 use rpc::wire::backups::{ANSWERS, ORDERS};
+pub(crate) use tree::OWN_PREFIX;
 
 /// Directory of the daemon's sockets and of the lists of frozen cgroups.
 pub(crate) const RUN: &str = "/run/corebox-backup";
@@ -47,6 +57,8 @@ pub(crate) const MARKS: &str = "trusted.corebox.*";
 
 /// Time without an order after which the store is checked.
 const SILENCE: Duration = Duration::from_secs(30);
+/// Most mount points in an answer.
+const MOUNTS_MAX: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const JANITOR_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -66,6 +78,43 @@ impl Turn {
         let held = self.0.clone();
         blocking(move || (work(), drop(held)).0).await
     }
+}
+
+/// All that the steps of one job have in common.
+#[derive(Debug)]
+struct Context {
+    machine: Arc<Machine>,
+    stack: String,
+    job: String,
+    turn: Turn,
+}
+
+impl Context {
+    async fn restic(&self, repository: &Repository) -> Result<Restic> {
+        Restic::open(&Remote::new(&self.machine.store, repository.clone())).await
+    }
+
+    /// Finds some data. That which is never saved, or is a part of the other, goes into the outcome.
+    async fn find(&self, names: &Names, outcome: &mut Outcome) -> Result<Vec<Live>> {
+        let mut found = Vec::<Live>::new();
+        for name in names {
+            let own = name.clone();
+            match self.turn.blocking(move || Live::find(&own)).await? {
+                // A directory sorts before those in it.
+                Ok(live) => match found.iter().find(|outer| outer.contains(&live)) {
+                    Some(outer) => drop(outcome.nested.insert(live.name, outer.name.clone())),
+                    None => found.push(live),
+                },
+                Err(why) => drop(outcome.skipped.insert(name.clone(), why.to_owned())),
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Fails a step that lacks the state of an earlier one.
+fn interrupted<T>() -> Result<T> {
+    refused("its daemon has restarted")
 }
 
 pub(crate) async fn obey(id: String, store: Store, tasks: &Tasks) -> Infallible {
@@ -104,6 +153,11 @@ impl Machine {
         self.turns.lock().entry(stack.to_owned()).or_default().clone()
     }
 
+    /// Returns `None` while a job works on the stack.
+    fn free_turn(&self, stack: &str) -> Option<Turn> {
+        self.turn(stack).try_lock_owned().ok().map(Arc::new).map(Turn)
+    }
+
     /// Carries out the orders of one job, until there is none.
     async fn serve(self: Arc<Self>, stack: String, mut orders: watch::Receiver<Order>) {
         let mut session = None;
@@ -121,7 +175,7 @@ impl Machine {
         }
     }
 
-    async fn answer(&self, stack: &str, order: &Order, session: &mut Option<Session>) {
+    async fn answer(self: &Arc<Self>, stack: &str, order: &Order, session: &mut Option<Session>) {
         let path = format!("{ANSWERS}/{}/{stack}", self.id);
         let mut answer = Answer { id: order.id.clone(), ..Answer::default() };
 
@@ -129,7 +183,7 @@ impl Machine {
         let earlier = if session.is_some() { None } else { self.begin(&path, &answer).await };
         let result = match earlier {
             Some(Answer { result: Some(_), .. }) => return,
-            Some(_) => refused("its daemon has restarted"),
+            Some(_) => interrupted(),
             None => self.work(stack, order, session, &path).await,
         };
 
@@ -160,7 +214,7 @@ impl Machine {
     }
 
     async fn work(
-        &self,
+        self: &Arc<Self>,
         stack: &str,
         order: &Order,
         session: &mut Option<Session>,
@@ -172,7 +226,8 @@ impl Machine {
                 session
             } else {
                 let turn = Turn(Arc::new(self.turn(stack).lock_owned().await));
-                session.insert(Session::new(self, stack, &order.job, turn))
+                let (machine, stack, job) = (self.clone(), stack.to_owned(), order.job.clone());
+                session.insert(Session::new(Context { machine, stack, job, turn }))
             };
             session.run(&order.step, &|done| *percent.lock() = Some(done)).await
         };
@@ -211,15 +266,13 @@ impl Machine {
     }
 
     async fn tidy_once(&self) -> Result<()> {
-        let turn = |stack: &str| self.turn(stack).try_lock_owned().ok().map(Arc::new).map(Turn);
-
         for record in blocking(staging::dispensable).await? {
-            if let Some(turn) = turn(&record.stack) {
+            if let Some(turn) = self.free_turn(&record.stack) {
                 turn.blocking(move || record.remove()).await?;
             }
         }
         for record in blocking(incoming::all).await? {
-            let Some(turn) = turn(&record.stack) else { continue };
+            let Some(turn) = self.free_turn(&record.stack) else { continue };
             let job = self.store.read::<Job>(&format!("{JOBS}/{}", record.stack)).await?;
             if job.is_none_or(|job| job.id != record.job || job.has_ended()) {
                 turn.blocking(move || record.remove()).await?;

@@ -12,13 +12,14 @@ use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::error::{Result, refused};
+use crate::error::{BackupError, Result, refused};
 use crate::machine::content::Content;
 use crate::machine::live::Live;
 use crate::machine::rsync::{self, Pass};
 use crate::machine::tree::{self, Baseline, Name, Tree};
-use crate::machine::{STATE, Turn, record, records};
+use crate::machine::{STATE, Turn, leftovers, record, records};
 use crate::manifest::Saved;
+use crate::place::shelf::FULL_PERCENT;
 use crate::restic::OnProgress;
 use crate::store::now;
 use base::durable_file::{self, Attributes};
@@ -33,9 +34,12 @@ const COPIES: &str = "copies";
 /// Directory of the copies at the top of another file system.
 const ON_OTHER_DISK: &str = ".corebox-staging";
 
-/// Use of a disk that a copy may cause, and from which it is removed, in percent. fleet avoids a machine at 90.
+/// Use of a disk that a copy may cause during a backup, in percent. fleet avoids a machine at 90.
 const USE_MAX_PERCENT: u64 = 85;
-const REMOVAL_PERCENT: u8 = 88;
+/// Use from which no copy is kept for the next backup. The data needs room to grow, and a member's place is full then.
+const REMOVAL_PERCENT: u8 = FULL_PERCENT;
+/// Types of `statfs(2)` on which a copy shares the blocks of its data: XFS and btrfs.
+const SHARING_TYPES: [i64; 2] = [0x5846_5342, 0x9123_683e];
 /// Seconds without a backup after which a copy is removed.
 const UNUSED_MAX: u64 = 8 * 24 * 3_600;
 
@@ -90,6 +94,22 @@ pub(super) fn remove_all(stack: &str) -> Result<()> {
     records::<Record>(RECORDS)?.iter().filter(|it| it.stack == stack).try_for_each(Record::remove)
 }
 
+/// Returns the copies on a device, of all stacks.
+pub(super) fn on(device: u64) -> Result<Vec<Record>> {
+    let mut all = records::<Record>(RECORDS)?;
+    all.retain(|it| it.directory.metadata().is_ok_and(|about| about.dev() == device));
+    Ok(all)
+}
+
+/// Returns the bytes that the removal of the copies on a device surely frees.
+pub(super) fn bytes_on(device: u64) -> Result<u64> {
+    let may_share = |it: &Record| {
+        rustix::fs::statfs(&it.directory).is_ok_and(|system| SHARING_TYPES.contains(&system.f_type))
+    };
+    let own = on(device)?.into_iter().filter(|it| !may_share(it));
+    Ok(own.filter_map(|it| Tree::bytes_at(&it.directory, tree::ENTRIES_MAX)).sum())
+}
+
 impl Record {
     fn write(&self) -> Result<()> {
         let text =
@@ -135,7 +155,7 @@ impl Record {
 }
 
 impl Staging {
-    /// Copies data that is in use.
+    /// Copies data that is in use. Fails with [`BackupError::NoRoom`] if the copy does not fit.
     pub(super) async fn begin(
         stack: &str,
         live: Live,
@@ -146,7 +166,7 @@ impl Staging {
         let open = move || {
             let record = Record::open(&stack, &live)?;
             let copy = Tree::read(&record.directory, live.root())?;
-            Ok::<_, crate::error::BackupError>(Self {
+            Ok::<_, BackupError>(Self {
                 live,
                 record,
                 copy,
@@ -250,9 +270,12 @@ fn check_room(name: &str, directory: &Path, needed: u64) -> Result<()> {
     if needed <= room {
         return Ok(());
     }
-    refused(format!(
-        "there is no room for a copy of `{name}`: it needs {}, and {} are left below {USE_MAX_PERCENT} % of the disk",
+
+    let advice =
+        directory.metadata().map(|about| leftovers::advice(about.dev())).unwrap_or_default();
+    Err(BackupError::NoRoom(format!(
+        "there is no room for a copy of `{name}`: it needs {}, and {} are left below {USE_MAX_PERCENT} % of the disk{advice}",
         size(needed),
         size(room)
-    ))
+    )))
 }

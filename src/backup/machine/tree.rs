@@ -11,7 +11,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use rustix::fs::FileType;
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, refused};
@@ -19,13 +20,13 @@ use base::file_error::failed;
 use base::sha256::Sha256;
 
 /// Most entries of one tree. Each takes about 200 bytes of memory, twice.
-const ENTRIES_MAX: usize = 2_000_000;
+pub(super) const ENTRIES_MAX: usize = 2_000_000;
 /// Seconds by which the clock of a file system may lag.
-const SLACK: i64 = 2;
+pub(super) const SLACK: i64 = 2;
 /// Size from which the content of a file costs more than its attributes.
 const LARGE_BYTES: u64 = 1 << 20;
 /// Start of the names that imports and restores leave in a mount point.
-pub(super) const OWN_PREFIX: &str = ".corebox-";
+pub(crate) const OWN_PREFIX: &str = ".corebox-";
 
 /// Path that begins with the name of the tree's root.
 pub(super) type Name = Box<[u8]>;
@@ -68,6 +69,16 @@ pub(super) struct Plan<'a> {
 
 pub(super) fn path(name: &[u8]) -> &Path {
     OsStr::from_bytes(name).as_ref()
+}
+
+/// Opens an entry below a directory, and follows no link that a container has made. Returns `None` if it is gone.
+pub(super) fn open(parent: &Path, name: &[u8]) -> io::Result<Option<File>> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    match rustix::fs::openat2(File::open(parent)?, path(name), flags, Mode::empty(), within) {
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
+        opened => Ok(Some(opened?.into())),
+    }
 }
 
 /// Returns the time for the next [`Baseline`], and syncs the file system of a path.
@@ -127,6 +138,15 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 impl Tree {
     /// Lists `root` in the directory `parent`. It may be a file, or missing.
     pub(super) fn read(parent: &Path, root: &OsStr) -> Result<Self> {
+        Self::read_at_most(parent, root, ENTRIES_MAX)
+    }
+
+    /// Returns the bytes that a tree has on the disk; `None` if it has more entries, or cannot be read.
+    pub(super) fn bytes_at(top: &Path, entries_max: usize) -> Option<u64> {
+        Some(Self::read_at_most(top.parent()?, top.file_name()?, entries_max).ok()?.bytes())
+    }
+
+    fn read_at_most(parent: &Path, root: &OsStr, entries_max: usize) -> Result<Self> {
         let mut tree = Self::default();
         let top = parent.join(root);
         let Some(about) = unless_gone(top.symlink_metadata()).map_err(failed("read", &top))? else {
@@ -138,10 +158,10 @@ impl Tree {
             Vec::from_iter(about.is_dir().then(|| root.as_bytes().into()));
         while let Some(name) = directories.pop() {
             let directory = parent.join(path(&name));
-            let listed = tree.add(&directory, &name, about.dev(), &mut directories);
+            let listed = tree.add(&directory, &name, about.dev(), &mut directories, entries_max);
             listed.map_err(failed("list", &directory))?;
-            if tree.entries.len() > ENTRIES_MAX {
-                return refused(format!("`{}` has more than {ENTRIES_MAX} files", top.display()));
+            if tree.entries.len() > entries_max {
+                return refused(format!("`{}` has more than {entries_max} files", top.display()));
             }
         }
         Ok(tree)
@@ -153,6 +173,7 @@ impl Tree {
         name: &[u8],
         device: u64,
         todo: &mut Vec<Name>,
+        entries_max: usize,
     ) -> io::Result<()> {
         let is_root = !name.contains(&b'/');
         for entry in unless_gone(fs::read_dir(directory))?.into_iter().flatten() {
@@ -171,7 +192,7 @@ impl Tree {
                     .push(name.clone());
             }
             self.entries.insert(name, Entry::of(&about));
-            if self.entries.len() > ENTRIES_MAX {
+            if self.entries.len() > entries_max {
                 break;
             }
         }
