@@ -229,6 +229,38 @@ fn soak_backups_of_four_kinds_of_writers_are_whole_twenty_times() {
     }
 }
 
+#[test]
+fn soak_data_that_fills_three_quarters_of_its_disk_is_saved_and_restored() {
+    const COMPOSE: &str = "{name: large, x-backup: {every: 30d}, services: {app: {image: coreos/example, \
+        volumes: [/srv/small/files:/files, /srv/small/notes:/notes], x-service: {HealthyAfter: 0}}}}";
+    const SUMS: &str = "cd /srv/small; sha256sum files/* notes/*";
+    let (steps, mut site) = (Steps::default(), Site::new());
+
+    steps.step("a member deploys two directories on a small disk", || {
+        site.0.found("corebox cluster new shop", 1, 0).unwrap();
+        site.root(1, "mkdir -p /srv/small; mount -t tmpfs -o size=64M none /srv/small");
+        site.run(&format!("echo '{COMPOSE}' > large.yaml; fleetctl deploy large.yaml"));
+        site.root(1, "cd /srv/small; head -c 48M /dev/urandom > files/large; echo a > notes/note");
+    });
+    let saved = steps.step("the backup needs no copy", || {
+        site.show("fleetctl data backup large");
+        site.root(1, "[ $(df --output=pcent /srv/small | tr -dc 0-9) -lt 80 ]");
+        site.root(1, SUMS)
+    });
+    steps.step("the restore replaces the large one in place", || {
+        site.root(
+            1,
+            "cd /srv/small; echo b >> files/large; echo b > files/new; echo b > notes/note",
+        );
+        site.refused("fleetctl data restore large < /dev/null", "Nothing is changed");
+        site.show("fleetctl data restore large --yes");
+
+        assert_eq!(site.root(1, SUMS), saved);
+        site.root(1, "cd /srv/small; ! ls -d files.before-* && [ $(ls -A files) = large ]");
+        site.show("fleetctl data check large");
+    });
+}
+
 /// The worker has had orders for this stack, and then gets one to save it.
 fn doors(site: &Site) {
     let status = |number, name: &str, method: &str, path: &str| {
@@ -243,6 +275,7 @@ fn doors(site: &Site) {
             ("GET", "disk/shop/password"),
             ("GET", "s3/shop/snapshots/"),
             ("GET", "disk/blog/config"),
+            ("GET", "disk/"),
             ("POST", "disk/shop/points/planted"),
             ("DELETE", "disk/shop/"),
             ("GET", "relay/shop/receive"),
@@ -323,6 +356,9 @@ fn bad_places(site: &Site) {
     );
     let said = site.show("fleetctl data backup shop");
     assert!(said.contains(&format!("not on {label}: its disk is")), "{said}");
+    site.root(number, &format!("rm {PLACE}/full; mount -o remount,ro {PLACE}"));
+    let said = site.show("fleetctl data backup shop");
+    assert!(said.contains(&label) && said.contains("Read-only file system"), "{said}");
     site.root(number, &format!("umount {PLACE}"));
 
     let row = site.back_up();
