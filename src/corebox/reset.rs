@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use base::cli::BINARY;
+use base::cli::consent::Consent;
 use base::cli::output::Output;
+use base::cli::runtime;
 use base::durable_file::{self, Attributes};
-use base::exit::{Exit, chain};
+use base::exit::{Exit, Hint as _, chain, with_hint};
 use update::installer::CLOUD_CONFIG;
 
 /// Name of the command.
@@ -34,18 +36,15 @@ pub(super) fn command() -> Command {
         .about("Factory reset: delete all data, users and settings at the next boot")
         .arg(keep)
         .arg(cancel.action(ArgAction::SetTrue))
+        .arg(Arg::new("yes").long("yes").help("Do not ask").action(ArgAction::SetTrue))
 }
 
 pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     let kept: Vec<PathBuf> = matches.get_many("keep").unwrap_or_default().cloned().collect();
     let cancel = matches.get_flag("cancel");
-    match act(&kept, cancel) {
+    match act(&kept, cancel, Consent::yes(matches.get_flag("yes")), output) {
         Ok(text) => {
             output.line(text);
-            let config = Path::new("/").join(CLOUD_CONFIG);
-            if let Some(warning) = lost_config(&config, &kept).filter(|_| !cancel) {
-                output.complain(format_args!("{BINARY}: warning: {warning}"));
-            }
             Exit::Ok
         }
         Err(text) => {
@@ -55,7 +54,12 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     }
 }
 
-fn act(kept: &[PathBuf], cancel: bool) -> Result<&'static str, String> {
+fn act(
+    kept: &[PathBuf],
+    cancel: bool,
+    consent: Consent,
+    output: &mut Output,
+) -> Result<&'static str, String> {
     if !Path::new(MACHINE).exists() {
         return Err("this is not a CoreBox machine, so nothing is deleted".to_owned());
     }
@@ -66,6 +70,14 @@ fn act(kept: &[PathBuf], cancel: bool) -> Result<&'static str, String> {
     let text = request(kept)?;
     all_exist(kept)?;
     spares_keys(Path::new(VOLUME_KEYS), kept)?;
+
+    let mut losses = vec![
+        "the next boot deletes all data, users and settings that no `--keep` names".to_owned(),
+    ];
+    losses.extend(lost_config(&Path::new("/").join(CLOUD_CONFIG), kept));
+    runtime::on_this_thread(consent.get(&losses, "Reset this machine?", output))
+        .map_err(|refusal| with_hint(refusal.to_string(), refusal.hint().as_deref()))?;
+
     durable_file::replace(Path::new(REQUEST), text.as_bytes(), Attributes::mode(0o600))
         .map_err(|error| chain(&error))?;
     Ok("the next boot deletes everything else; `corebox reset --cancel` prevents it")

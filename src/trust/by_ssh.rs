@@ -17,6 +17,7 @@ use crate::machines::{self, Machine, Standing};
 use crate::rotation::Owner;
 use crate::settings::{Draft, configs};
 use crate::store::Store;
+use base::cli::consent::Consent;
 use base::cli::context::{jump_hosts, member_url};
 use base::cli::output::Output;
 use base::host::{Host as _, Linux, Program, ProgramOutput};
@@ -266,7 +267,7 @@ impl Owner<'_> {
     pub(crate) async fn configure(
         &mut self,
         (address, is_worker): (&str, bool),
-        confirm: impl FnOnce(&mut Output) -> bool,
+        consent: Consent,
     ) -> Result<()> {
         let (folder, file) = (&self.folder, MemberFile::read(&self.folder.member())?);
         let store = self.store().await?;
@@ -286,9 +287,7 @@ impl Owner<'_> {
         };
         let gift = if is_worker { "a token" } else { "the cluster's secret" };
         self.output.line(format_args!("This machine gets {gift}, and reboots:\n{}", target.line()));
-        if !confirm(self.output) {
-            return Err(CommandError::NotAgreed("corebox machine configure --yes"));
-        }
+        consent.get(&[], "Does its console show this host key?", self.output).await?;
 
         let id = target.check(is_worker, &seed.authorities).await?;
         let mut successor = Successor { members, ..successor(folder, &file)? };

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::install::InstallError;
+use base::cli::consent::NotAgreed;
 use base::durable_file::WriteError;
 use base::exit::Hint;
 use rpc::keys::KeysFailure;
@@ -37,11 +38,8 @@ pub enum CommandError {
     Unknown { kind: &'static str, name: String },
     #[error("{0} has the cluster's secret, so no revocation keeps it out")]
     HasSecret(String),
-    #[error("nothing was changed, because the list was not confirmed")]
-    NotConfirmed,
-    /// The user has not said yes. This command does not ask.
-    #[error("nothing was changed, because it was not confirmed")]
-    NotAgreed(&'static str),
+    #[error(transparent)]
+    NotAgreed(#[from] NotAgreed),
     #[error("there is no setting `{0}`")]
     UnknownSetting(String),
     #[error("nothing was changed, because somebody else has just changed the settings")]
@@ -56,8 +54,6 @@ pub enum CommandError {
     Ssh { machine: String, why: String },
     #[error("cannot read the store's data directory `{}`", .0.display())]
     NoStore(PathBuf, #[source] io::Error),
-    #[error("nothing was changed, because the other members may still run")]
-    OthersMayRun,
     #[error("nothing was changed, because the store has not taken the request")]
     NotTaken,
     /// These machines have not taken a step of a rotation.
@@ -102,9 +98,7 @@ impl Hint for CommandError {
             Self::HasSecret(_) => {
                 "take it out with `corebox machine retire`, or change the secret with `corebox cluster rotate`"
             }
-            Self::NotAgreed(command) => {
-                return Some(format!("confirm on a terminal, or give `{command}`"));
-            }
+            Self::NotAgreed(refusal) => return refusal.hint(),
             Self::UnknownSetting(_) => "`corebox cluster settings` lists them",
             Self::Overtaken => "look at `corebox cluster settings`, and repeat the command",
             Self::FoundedAgain => {
@@ -117,13 +111,7 @@ impl Hint for CommandError {
             Self::Ssh { .. } => {
                 "`ssh core@ADDRESS` must work without a question; `corebox machine retire` removes a machine that is gone"
             }
-            Self::NotConfirmed => {
-                "revoke what you do not know, then confirm, or give `corebox cluster rotate --yes`"
-            }
             Self::NoStore(..) => "run the command as root, on a machine with the members' config",
-            Self::OthersMayRun => {
-                "turn them off, then confirm, or give `corebox cluster recover --yes`"
-            }
             Self::NotTaken => {
                 "the store must run, with `etcd --self-healing`; see `journalctl -u etcd2`"
             }

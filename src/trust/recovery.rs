@@ -20,6 +20,7 @@ use crate::restore_plan::{self, Values};
 use crate::store::Store;
 use ::store::snapshot::{HashCheck, checked_meanwhile, saved_keys_v2};
 use ::store::tree_v2::Depth;
+use base::cli::consent::Consent;
 use base::cli::environment;
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock, Timestamp};
@@ -62,10 +63,10 @@ impl Recovery {
         &self,
         from: Option<&str>,
         output: &mut Output,
-        is_confirmed: impl FnOnce(&mut Output) -> bool,
+        consent: Consent,
     ) -> Result<()> {
         let _only = self.lock()?;
-        let done = self.confirm_and_ask(from, output, is_confirmed).await;
+        let done = self.confirm_and_ask(from, output, consent).await;
         // A store that has begun needs the snapshot, also after its restart.
         if !self.data_dir.join(TAKEN).exists() {
             self.remove(SNAPSHOT)?;
@@ -125,7 +126,7 @@ impl Recovery {
         &self,
         from: Option<&str>,
         output: &mut Output,
-        is_confirmed: impl FnOnce(&mut Output) -> bool,
+        consent: Consent,
     ) -> Result<()> {
         let (source, is_foreign) = if let Some(from) = from {
             let Fetched { name, is_foreign } = self.fetch(from, output).await?;
@@ -141,9 +142,9 @@ impl Recovery {
             );
             (Source::OwnData, false)
         };
-        if !is_confirmed(output) {
-            return Err(CommandError::OthersMayRun);
-        }
+
+        let loss = "the other members must be off; their data is replaced when they join again";
+        consent.get(&[loss.to_owned()], "Are they off?", output).await?;
         self.ask(source, is_foreign).await?.map_err(CommandError::Invalid)
     }
 

@@ -21,6 +21,7 @@ use crate::securing;
 use crate::settings::logins::{self, Login};
 use crate::settings::{self, Draft};
 use crate::store::Store;
+use base::cli::consent::Consent;
 use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock, Timestamp};
@@ -85,12 +86,8 @@ impl Behind {
 }
 
 impl Owner<'_> {
-    /// Begins a rotation, or adds the clients that have joined since. `confirm` asks the owner.
-    pub(crate) async fn begin(
-        &mut self,
-        delivery: Delivery,
-        confirm: impl FnOnce(&mut Output) -> bool,
-    ) -> Result<()> {
+    /// Begins a rotation, or adds the clients that have joined since.
+    pub(crate) async fn begin(&mut self, delivery: Delivery, consent: Consent) -> Result<()> {
         let mut file = MemberFile::read(&self.folder.member())?;
         if matches!(&file.config.coreos.kubernetes, Kubernetes::Given(section) if section.former_secret.is_some())
         {
@@ -133,9 +130,8 @@ impl Owner<'_> {
         }
 
         self.show_access(&clients, &all, &Draft::read(&store).await?.before, &targets);
-        let has_question = !clients.is_empty() || !targets.is_empty();
-        if has_question && !confirm(self.output) {
-            return Err(CommandError::NotConfirmed);
+        if !clients.is_empty() || !targets.is_empty() {
+            consent.get(&[], "Do you know all of them?", self.output).await?;
         }
         by_ssh::check_all(&targets, &self.folder).await?;
 

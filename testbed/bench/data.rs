@@ -213,7 +213,7 @@ impl Bench<'_> {
         let by_hand = timed(|| {
             self.hosting.run(
                 "fleetctl scale db.shop 0; fleetctl data export shop_db > db.tar
-                fleetctl data import shop_db --machine node2 < db.tar; fleetctl scale db.shop 1",
+                fleetctl data import --yes shop_db --machine node2 < db.tar; fleetctl scale db.shop 1",
             )
         })?;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command};
 
 use crate::cli::{
-    cluster_folder, group, is_confirmed, list, name_argument, option, settings, switch, text,
-    texts, verb,
+    cluster_folder, consent, group, list, name_argument, option, settings, switch, text, texts,
+    verb,
 };
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::{self, MemberFile};
@@ -123,10 +123,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         if let Some(from) = from.filter(|_| matches.get_flag("plan")) {
             return runtime::on_this_thread(Box::pin(recovery.plan(from, output)));
         }
-        let confirm = |output: &mut Output| {
-            matches.get_flag("yes") || is_confirmed("Are the other members off?", output)
-        };
-        return runtime::on_this_thread(Box::pin(recovery.run(from, output, confirm)));
+        return runtime::on_this_thread(Box::pin(recovery.run(from, output, consent(matches))));
     }
     let contexts = Contexts::of_user()?;
     let (name, folder) = cluster_folder(text(matches, "name"), &contexts)?;
@@ -143,9 +140,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         _ => {
             let delivery =
                 if matches.get_flag("by-ssh") { Delivery::Ssh } else { Delivery::Config };
-            runtime::on_this_thread(Box::pin(owner.begin(delivery, |output| {
-                matches.get_flag("yes") || is_confirmed("Do you know all of them?", output)
-            })))
+            runtime::on_this_thread(Box::pin(owner.begin(delivery, consent(matches))))
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::{Arg, ArgMatches, Command};
 use serde::Serialize;
 
-use crate::cli::{format, group, list, name_argument, switch, text, texts, verb};
+use crate::cli::{consent, format, group, list, name_argument, switch, text, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::founding;
 use crate::rotation::short_key;
@@ -55,7 +55,8 @@ pub(super) fn command() -> Command {
                     .help("Output of `export` or `corebox access add` [default: standard input]"),
                 switch("replace", "Replace a context of this name"),
             ]),
-            verb("rm", "Remove a context").arg(name_argument("NAME")),
+            verb("rm", "Remove a context")
+                .args([name_argument("NAME"), switch("yes", "Do not ask")]),
             verb("refresh", "Fetch the current member list and rotated certificates")
                 .arg(optional()),
         ])
@@ -110,6 +111,9 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         }
         "rm" => {
             let files = open()?.tls().key.unwrap_or_default();
+            let loss = format!("the private key of the context {name} is deleted for good");
+            runtime::on_this_thread(consent(matches).get(&[loss], "Remove it?", output))?;
+
             if contexts.current().as_deref() == Some(name) {
                 contexts.select(None)?;
             }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::cli::{cluster_folder, is_confirmed, option, switch, text, texts, verb};
+use crate::cli::{cluster_folder, consent, option, switch, text, texts, verb};
 use crate::error::Result;
 use crate::install::Request;
 use crate::rotation::Owner;
@@ -59,9 +59,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     let contexts = Contexts::of_user()?;
     let (name, folder) = cluster_folder(text(matches, "directory"), &contexts)?;
 
-    let question = format!("Erase these disks, and install the cluster {name}?");
-    let confirm = |output: &mut Output| matches.get_flag("yes") || is_confirmed(&question, output);
     runtime::on_this_thread(Box::pin(
-        Owner { name: &name, folder, contexts, output }.install(&request, confirm),
+        Owner { name: &name, folder, contexts, output }.install(&request, consent(matches)),
     ))
 }

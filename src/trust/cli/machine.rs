@@ -1,11 +1,9 @@
 //! `corebox machine`: installs machines, lists the machines with their standing, and takes one out or brings it back.
 
-use std::io::{self, IsTerminal as _};
-
 use clap::{ArgMatches, Command};
 
 use crate::cli::{
-    cluster, cluster_folder, format, group, install, is_confirmed, name_argument, option, settings,
+    cluster, cluster_folder, consent, format, group, install, name_argument, option, settings,
     switch, text, token, verb,
 };
 use crate::error::{CommandError, Result};
@@ -13,6 +11,7 @@ use crate::machines::{self, Machine, Standing};
 use crate::retirement::{Data, Retirement};
 use crate::rotation::Owner;
 use crate::store::Store;
+use base::cli::consent::Consent;
 use base::cli::context::Contexts;
 use base::cli::output::{Listing, Output, format_argument};
 use base::cli::runtime;
@@ -60,17 +59,15 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
     if install::NAMES.contains(&verb) {
         return install::run(verb, matches, output);
     }
-    let (name, asks) =
-        (text(matches, "name"), || io::stdin().is_terminal() && !matches.get_flag("yes"));
+    let name = text(matches, "name");
     if verb == "configure" {
         let contexts = Contexts::of_user()?;
         let (cluster, folder) = cluster_folder(text(matches, "directory"), &contexts)?;
         let mut owner = Owner { name: &cluster, folder, contexts, output };
-        let confirm = |output: &mut Output| {
-            matches.get_flag("yes") || is_confirmed("Does its console show this host key?", output)
-        };
         let is_worker = text(matches, "role") == "worker";
-        return runtime::on_this_thread(Box::pin(owner.configure((name, is_worker), confirm)));
+        return runtime::on_this_thread(Box::pin(
+            owner.configure((name, is_worker), consent(matches)),
+        ));
     }
 
     let store = Store::of_user()?;
@@ -80,12 +77,17 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
             (false, true) => Data::Abandon,
             (false, false) => Data::Refuse,
         };
-        return runtime::on_this_thread(Box::pin(retire(&store, (name, data), asks(), output)));
+        return runtime::on_this_thread(Box::pin(retire(
+            &store,
+            (name, data),
+            consent(matches),
+            output,
+        )));
     }
     runtime::on_this_thread(async {
         let all = machines::list(&store).await?;
         if verb == "revoke" {
-            return revoke(&store, &machines::find(&all, name)?, asks(), output).await;
+            return revoke(&store, &machines::find(&all, name)?, consent(matches), output).await;
         }
         let cells = |machine: &Machine| {
             let standing = match machine.standing {
@@ -111,15 +113,14 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
 async fn retire(
     store: &Store,
     (name, data): (&str, Data),
-    asks: bool,
+    consent: Consent,
     output: &mut Output,
 ) -> Result<()> {
     store.check_context(settings::store_context().as_ref()).await?;
     let retirement = Retirement::plan(store, name, data).await?;
     let machine = &retirement.machine;
-    if asks && !is_confirmed(&format!("Retire {} for good?", machine.label()), output) {
-        return Err(CommandError::NotAgreed("corebox machine retire --yes"));
-    }
+    let losses = [format!("{} leaves the cluster for good", machine.label())];
+    consent.get(&losses, "Retire it?", output).await?;
 
     let store = retirement.run(store, output).await?;
     if machine.standing != Standing::Secret {
@@ -140,22 +141,25 @@ async fn retire(
     Ok(())
 }
 
-async fn revoke(store: &Store, machine: &Machine, asks: bool, output: &mut Output) -> Result<()> {
+async fn revoke(
+    store: &Store,
+    machine: &Machine,
+    consent: Consent,
+    output: &mut Output,
+) -> Result<()> {
     if machine.standing == Standing::Secret {
         return Err(CommandError::HasSecret(machine.label()));
     }
 
     let data = machines::data(store, &machine.id).await?;
     if !data.is_empty() {
-        output.complain(format_args!(
-            "warning: {} has the data {}. The units of that wait until `corebox data import` brings it to another \
-             machine; `corebox data export` works as long as this one is on.",
+        let loss = format!(
+            "{} has the data {}. The units of that wait until `corebox data import` brings it to another machine; \
+             `corebox data export` works as long as this one is on.",
             machine.label(),
             data.join(", ")
-        ));
-        if asks && !is_confirmed("Revoke it now?", output) {
-            return Err(CommandError::NotAgreed("corebox machine revoke --yes"));
-        }
+        );
+        consent.get(&[loss], "Revoke it now?", output).await?;
     }
 
     let secrets: Vec<_> = machines::grant(store, &machine.id).await?.secrets.into_iter().collect();

@@ -11,7 +11,6 @@ mod token;
 mod update;
 
 use std::convert::Infallible;
-use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::pin::Pin;
 
@@ -20,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::Folder;
+use base::cli::consent::Consent;
 use base::cli::context::{Contexts, NAME_RULE, is_name};
 use base::cli::output::{Format, Output};
 use base::exit::{Exit, report};
@@ -105,15 +105,9 @@ fn cluster_folder(typed: &str, contexts: &Contexts) -> Result<(String, Folder)> 
     Ok((name, Folder(path.components().collect())))
 }
 
-/// Asks a user at a terminal. Elsewhere the answer is no.
-fn is_confirmed(question: &str, output: &mut Output) -> bool {
-    if !io::stdin().is_terminal() {
-        return false;
-    }
-    output.prompt(format_args!("{question} [y/N] "));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer).is_ok()
-        && ["y", "yes"].contains(&&*answer.trim().to_lowercase())
+/// Returns the consent of a command that has the flag `--yes`.
+fn consent(matches: &ArgMatches) -> Consent {
+    Consent::yes(matches.get_flag("yes"))
 }
 
 /// Returns the value of an argument. It is empty if none is given.

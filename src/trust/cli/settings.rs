@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use tokio::time::sleep;
 
-use crate::cli::{format, is_confirmed, switch, texts, verb};
+use crate::cli::{consent, format, switch, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::firewall::trial;
 use crate::founding::{self, Folder};
@@ -26,7 +25,7 @@ use base::cli::runtime;
 use rpc::document;
 use rpc::keys::{Keys as _, Write};
 use rpc::wire::report::sentence;
-use rpc::wire::settings::{BACKUP, FIREWALL, MEMBERS, SSH_KEYS, Settings, SshKey};
+use rpc::wire::settings::{BACKUP, FIREWALL, LAST_BACKUP, MEMBERS, SSH_KEYS, Settings, SshKey};
 use rpc::wire::trust::SECRETS;
 
 /// Time for a member to send a test. It covers the choice of another one, and a URL that hangs.
@@ -47,7 +46,7 @@ pub(super) fn commands() -> [Command; 3] {
             .args([
                 pairs,
                 switch("no-check", "Do not try the bucket for backups from this computer"),
-                switch("yes", "Do not ask before a firewall closes ports"),
+                switch("yes", "Do not ask before ports are closed or backups are given up"),
             ])
             .after_help(forms),
         verb("notify", "Let the cluster send a test to the URLs of `notify` and `heartbeat`"),
@@ -151,9 +150,17 @@ async fn set(
         .get(&FIREWALL)
         .and_then(|it| it.trial)
         .filter(|_| names.contains(FIREWALL.name));
+    let has_backups = document::read(&store.keys, LAST_BACKUP).await?.is_some();
+    let mut losses = values::losses(&draft.before, &after.settings, has_backups);
+    if let Some(open) = &tried {
+        losses.extend(show_closing(&trial::closing(store, open).await?, output));
+    }
+    if !losses.is_empty() {
+        consent(matches).get(&losses, "Change the settings?", output).await?;
+    }
+
     let mut answering = None;
-    if let Some(open) = tried {
-        agree_to_close(&trial::closing(store, &open).await?, matches.get_flag("yes"), output)?;
+    if tried.is_some() {
         answering = Some(store.statuses().await.len());
         // The question may have taken long, and the machines ignore an old trial.
         let setting = draft.after.settings.get(&FIREWALL).unwrap_or_default();
@@ -189,20 +196,17 @@ async fn set(
     spread
 }
 
-/// Names the ports that a firewall closes, and asks a user at a terminal.
-fn agree_to_close(ports: &[String], is_agreed: bool, output: &mut Output) -> Result<()> {
+/// Lists the ports that a firewall closes. Returns that as a loss, if there are any.
+fn show_closing(ports: &[String], output: &mut Output) -> Option<String> {
     if ports.is_empty() {
-        return Ok(());
+        return None;
     }
 
     let ports = ports.join("\n");
     output.line(format_args!(
         "The firewall closes these ports, but for the cluster and its private network:\n{ports}"
     ));
-    if is_agreed || !std::io::stdin().is_terminal() || is_confirmed("Close them?", output) {
-        return Ok(());
-    }
-    Err(CommandError::NotAgreed("corebox cluster set --yes"))
+    Some("all other clients lose their access to these ports".to_owned())
 }
 
 /// Makes the keys in some files the only ones. Returns remarks on the others.

@@ -34,6 +34,7 @@ use crate::install::server::Server;
 use crate::install::steps::Steps;
 use crate::rotation::Owner;
 use crate::store::Store;
+use base::cli::consent::Consent;
 use base::cli::output::Output;
 use base::exit::{Hint, chain};
 use rpc::wire::trust::{ClusterIdentity, IDENTITY};
@@ -121,12 +122,8 @@ impl Hint for InstallError {
 }
 
 impl Owner<'_> {
-    /// Installs the servers of a request, if `confirm` agrees with the printed plan.
-    pub(crate) async fn install(
-        &mut self,
-        request: &Request,
-        confirm: impl FnOnce(&mut Output) -> bool,
-    ) -> Result<()> {
+    /// Installs the servers of a request, if the owner agrees with the printed plan.
+    pub(crate) async fn install(&mut self, request: &Request, consent: Consent) -> Result<()> {
         if request.member.is_some() && request.servers.len() > 1 {
             return invalid("`--member` is for one server at a time");
         }
@@ -154,8 +151,9 @@ impl Owner<'_> {
         if request.only_plans {
             return Ok(());
         }
-        if servers.iter().any(Server::is_to_be_erased) && !confirm(self.output) {
-            return Err(CommandError::NotAgreed("corebox machine install --yes"));
+        if servers.iter().any(Server::is_to_be_erased) {
+            let question = format!("Erase these disks, and install the cluster {}?", self.name);
+            consent.get(&[], &question, self.output).await?;
         }
 
         let output = RefCell::new(&mut *self.output);

@@ -6,7 +6,7 @@ use std::path::{Component, Path};
 use serde::Serialize;
 
 use crate::error::{CommandError, Result, invalid};
-use crate::founding::S3_VARIABLES;
+use crate::founding::{BACKUPS_KEPT, S3_VARIABLES};
 use crate::webhook::{self, Webhook};
 use base::cli::environment;
 use base::cli::local_store::LocalStore;
@@ -118,6 +118,26 @@ pub(crate) fn set(copy: &mut SettingsCopy, (name, text): (&str, &str), now: u64)
         settings.set(&UPDATE_SERVER, &given.map(url).transpose()?.unwrap_or_default(), now);
     }
     Ok(())
+}
+
+/// Returns a sentence for each kind of backups that a change gives up. `has_backups` is `true` if the store has been
+/// backed up, since the settings do not show what the configs say.
+pub(crate) fn losses(before: &Settings, after: &Settings, has_backups: bool) -> Vec<String> {
+    let mut losses = Vec::new();
+    let [was_on, is_on] =
+        [before, after].map(|all| all.get(&BACKUP).map(|backup| !backup.place.is_empty()));
+    if was_on.unwrap_or(has_backups) && is_on == Some(false) {
+        losses.push(
+            "the store is no longer backed up, and the cluster loses its access to any backups in a bucket"
+                .to_owned(),
+        );
+    }
+
+    let [kept, keeps] = [before, after].map(|all| all.get(&BACKUP_KEEP).unwrap_or(BACKUPS_KEPT));
+    if keeps < kept {
+        losses.push(format!("all but the newest {keeps} backups of the store are deleted"));
+    }
+    losses
 }
 
 fn number<T: std::str::FromStr + PartialOrd + From<u8> + std::fmt::Display + Copy>(
@@ -329,6 +349,31 @@ mod tests {
             let set: Vec<_> =
                 set.filter_map(|it| Some(format!("{}={}", it.key, it.value?))).collect();
             assert_eq!(set, [text]);
+        }
+    }
+
+    #[test]
+    fn only_an_end_of_backups_or_fewer_of_them_is_a_loss() {
+        for (old, new, has_backups, loss) in [
+            ("backup=/var/a", "backup=off", false, "no longer backed up"),
+            ("members=3", "backup=off", true, "no longer backed up"),
+            ("members=3", "backup=off", false, ""),
+            ("backup=off", "members=3", true, ""),
+            ("backup=/var/a", "backup=/var/b", true, ""),
+            ("members=3", "backup-keep=9", true, "the newest 9"),
+            ("backup-keep=9", "backup-keep=8", true, "the newest 8"),
+            ("backup-keep=9", "backup-keep=10", true, ""),
+            ("backup-keep=9", "members=3", true, ""),
+        ] {
+            let before = after(old).unwrap();
+            let mut copy = SettingsCopy { settings: before.clone(), ..SettingsCopy::default() };
+            set(&mut copy, split(new).unwrap(), 2).unwrap();
+
+            let said = losses(&before, &copy.settings, has_backups).concat();
+            assert!(
+                said.contains(loss) && said.is_empty() == loss.is_empty(),
+                "{old}, {new}: {said}"
+            );
         }
     }
 

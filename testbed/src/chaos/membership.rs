@@ -18,14 +18,14 @@ pub(super) fn grow_and_shrink(world: &mut World) -> Result<(), LabError> {
     world.operator().run("corebox cluster set members=3; corebox cluster config")?;
 
     let [first, second] = FURTHER_MEMBERS.map(Net::address);
-    world.operator().program(&format!("corebox machine retire {second}")).run(LIMIT)?;
+    world.operator().program(&format!("corebox machine retire --yes {second}")).run(LIMIT)?;
     world.remove_member();
 
     // Its units must leave first, so that no request fails.
     world.operator().program(&format!("fleetctl drain {first}")).run(LIMIT)?;
     world.remove_member();
     world.operator().until(&format!("! fleetctl list-machines | grep -w {first}"), BOOT)?;
-    world.operator().program(&format!("corebox machine retire {first}")).run(LIMIT).map(drop)
+    world.operator().program(&format!("corebox machine retire --yes {first}")).run(LIMIT).map(drop)
 }
 
 /// Changes the secret. No machine gets another config, and none reboots.

@@ -91,7 +91,7 @@ impl Mishap {
                 until_listed("^db.*1/1")
             ),
             Self::Forgotten => {
-                format!("{save}; fleetctl destroy db@.service; fleetctl data forget db")
+                format!("{save}; fleetctl destroy db@.service; fleetctl data forget --yes db")
             }
         };
         format!(
@@ -166,11 +166,11 @@ impl Work {
             Self::Drain(place) => {
                 format!("fleetctl drain {0}; fleetctl undrain {0}", world.hosts[place].id)
             }
-            Self::Guest => format!("corebox machine retire {}", world.hosts[GUEST].id),
+            Self::Guest => format!("corebox machine retire --yes {}", world.hosts[GUEST].id),
             Self::Set(hour) => format!("corebox cluster set reboot-window={hour:02}:00/1h"),
             // The earlier files would fill the disks.
             Self::Mishap(mishap, place) => with_agent(&format!(
-                "{}; fleetctl data import db --machine {id} < db.tar
+                "{}; fleetctl data import --yes db --machine {id} < db.tar
                 fleetctl ssh {id} sudo sh -c \"'rm -rf /var/lib/docker/volumes/db/_data.before-*'\"
                 fleetctl deploy db@.service; fleetctl scale db 1",
                 mishap.script(),

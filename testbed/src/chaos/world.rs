@@ -88,7 +88,7 @@ impl World {
         self.is_well(BOOT)?;
 
         self.operator().run(&format!(
-            "corebox cluster set members=3 firewall='5432 from {}'",
+            "corebox cluster set --yes members=3 firewall='5432 from {}'",
             hoster::OPERATOR
         ))?;
         (MEMBERS.start + 1..WORKERS.end).try_for_each(|place| self.install(place))?;

@@ -149,7 +149,7 @@ fn wiped_majority_waits_for_the_survivor_and_its_recovery() {
     logs(&members[1], &format!("waiting for http://{}: a new cluster needs all", members[0].peer));
     members[0].start().unwrap();
     logs(&members[1], "has no quorum; if its members are lost for good");
-    for (at, flag, why) in [(0, "", "may still run"), (1, "--yes", "has no data")] {
+    for (at, flag, why) in [(0, "", "must be off"), (1, "--yes", "has no data")] {
         let said = operator.refused(&recover(&members[at], flag)).unwrap();
         assert!(said.contains(why), "{said}");
     }

@@ -102,7 +102,7 @@ fn soak_firewall_shows_a_stranger_only_the_documented_ports() {
         for block in manual::blocks("firewall.md", "operator") {
             block.check("firewall.md", &run(&block.script)).unwrap();
         }
-        run("corebox cluster set firewall=on");
+        run("corebox cluster set --yes firewall=on");
     });
     steps.step("and after a boot without a quorum", || {
         cluster.remove(2);

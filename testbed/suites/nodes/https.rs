@@ -35,7 +35,7 @@ fn deploy_gives_https_by_one_order() {
         // With ACME, the firewall closes the port that serves the site without TLS.
         let plain = format!("curl -sf --connect-timeout 2 -H 'Host: shop.example' {}:8181", Net::address(WORKER));
         operator.until(&format!("{plain} && exit 1 || [ $? = 28 ]"), BOOT).unwrap();
-        operator.until("corebox cluster set firewall=8181,8500", BOOT).unwrap();
+        operator.until("corebox cluster set --yes firewall=8181,8500", BOOT).unwrap();
         operator.until(&plain, BOOT).unwrap();
         let ssh = cluster.machine(WORKER).ssh();
         ssh.root("vctl status && ! ss -ltn | grep :443 && ! grep 'seal_key\":\"' /var/lib/vulcand/keys.json").unwrap();

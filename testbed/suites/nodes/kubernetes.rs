@@ -237,7 +237,7 @@ fn joins(cluster: &mut Cluster, extension: &Extension) {
     );
     ssh.root("corebox kubernetes resume --timeout 60").unwrap();
     kubectl(admin, "delete pod there --force").unwrap();
-    admin.run("corebox machine revoke node6").unwrap();
+    admin.run("corebox machine revoke --yes node6").unwrap();
     kubectl(admin, "wait node node6 --for delete --timeout 1m").unwrap();
     cluster.remove(JOINED);
 }

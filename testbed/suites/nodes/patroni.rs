@@ -54,7 +54,7 @@ fn lose_disk(set: &mut Patroni) -> Result<(), LabError> {
     set.0.until("{ corebox status || true; } | grep 'pg_db-'")?;
     let (number, election) = (number.trim(), election.trim());
     set.0.show(&format!(
-        "fleetctl data forget pg_db-{number}; fleetctl data forget pg_election-{election}"
+        "fleetctl data forget --yes pg_db-{number}; fleetctl data forget --yes pg_election-{election}"
     ))?;
     set.until_whole()
 }

@@ -147,7 +147,7 @@ fn settings(site: &Site) {
 
     // The first command waits for its file, while the second one changes something.
     let both = "mkfifo slow; corebox cluster set ssh-keys=slow & exec 3> slow
-        corebox cluster set backup-keep=9; cat bob.pub >&3; exec 3>&-; wait $!";
+        corebox cluster set --yes backup-keep=9; cat bob.pub >&3; exec 3>&-; wait $!";
     let why = site.operator.refused(both).unwrap();
     assert!(why.contains("somebody else"), "{why}");
 
@@ -183,7 +183,7 @@ fn firewall(site: &Site) {
     site.run("corebox cluster set firewall=off");
     reaches(&stranger, &[22, 7000]);
 
-    let set = format!("corebox cluster set firewall='7000 from {}'", hoster::OPERATOR);
+    let set = format!("corebox cluster set --yes firewall='7000 from {}'", hoster::OPERATOR);
     assert!(site.run(&set).contains("7000 on node4"));
     reaches(&stranger, &[22]);
     reaches(&outside, &[22, 7000]);
@@ -239,7 +239,7 @@ fn restore(site: &mut Site) {
     assert!(plan.contains("later.service would stop"), "{plan}");
     site.ssh(1).run_within("sudo corebox cluster recover --from --yes", BOOT).unwrap();
     site.is_well(5);
-    site.run("corebox machine revoke node5; corebox cluster config ./shop/");
+    site.run("corebox machine revoke node5 --yes; corebox cluster config ./shop/");
     site.cluster.remove(LATE_WORKER);
 
     site.run("corebox cluster settings | grep 05:00/2h; corebox access list | grep 'bob *revoked'");
@@ -276,17 +276,20 @@ fn rotation(site: &mut Site) {
 
 fn retirement(site: &mut Site) {
     site.ssh(WORKER).run("locksmithctl lock").unwrap();
-    site.run("locksmithctl unlock node4; corebox machine retire node4");
+    site.run("locksmithctl unlock node4; corebox machine retire node4 --yes");
     site.cluster.remove(WORKER);
     site.cluster.remove(3);
     site.operator.until("! fleetctl list-machines | grep 10.99.0.13", BOOT).unwrap();
-    site.run("corebox machine retire node3");
+    assert!(site.operator.refused("corebox machine retire node3").unwrap().contains("for good"));
+    site.run("corebox machine retire node3 --yes");
 
     site.notices("it has 2 of the 3 members");
     site.run(
         "corebox cluster config 2>&1 | grep 'only 2 of 3 members'; grep 10.99.0.13 shop/member.yml",
     );
-    site.run("corebox cluster set members=2 backup=off; corebox status | grep '^backup *none'");
+    site.run(
+        "corebox cluster set --yes members=2 backup=off; corebox status | grep '^backup *none'",
+    );
     site.is_well(2);
     let left = site
         .run("corebox machine list; etcdctl ls /coreos.com/network/subnets; etcdctl member list");

@@ -106,7 +106,7 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
         for block in manual::blocks("daily-work.md", "daily") {
             block.check("daily-work.md", &desk.run(&block.script)).unwrap();
         }
-        desk.run("fleetctl data forget notes_data; FLEETCTL_ENDPOINT=x:1 corebox --context shop ps app | grep db.app");
+        desk.run("fleetctl data forget --yes notes_data; FLEETCTL_ENDPOINT=x:1 corebox --context shop ps app | grep db.app");
     });
     steps.step("a webhook gets a test", || {
         notifications::set_up(&desk.operator, cluster.machine(1).ssh());
@@ -131,8 +131,8 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     steps.step("a machine imports data for itself, into a mount point that must have room", || {
         let script = "set -e; mkdir seed; seq 200000 > seed/file; id=$(cat /etc/machine-id)
             sudo mkdir -p /srv/disk; sudo mount -t tmpfs -o size=2M none /srv/disk
-            tar -C seed -cz . | fleetctl data import /srv/disk --machine $id
-            if tar -C seed -c . | fleetctl data import /srv/disk; then exit 1; fi
+            tar -C seed -cz . | fleetctl data import --yes /srv/disk --machine $id
+            if tar -C seed -c . | fleetctl data import --yes /srv/disk; then exit 1; fi
             fleetctl data export /srv/disk | tar -xO ./file | cmp - seed/file";
         cluster.machine(1).ssh().run(script).unwrap();
     });
@@ -204,7 +204,9 @@ fn image_with_a_volume(cluster: &Cluster, desk: &Desk) {
     let waits = "fleetctl journal db.keeps@1 | grep 'Waiting: the data .* is missing' \
                  && { corebox status || true; } | grep 'is missing; .*`corebox data restore'";
     desk.operator.until(&with_agent(waits), SOON).unwrap();
-    desk.run("fleetctl data import $(fleetctl data list | grep -o '^keeps[^ ]*') < keeps.tar");
+    desk.run(
+        "fleetctl data import --yes $(fleetctl data list | grep -o '^keeps[^ ]*') < keeps.tar",
+    );
     has("one");
     desk.run("fleetctl destroy keeps.yaml");
 }
@@ -215,7 +217,7 @@ fn restore_before_a_move(cluster: &Cluster, desk: &Desk) {
     let [old, new] = [&member, &worker].map(|ssh| ssh.run("head -c 8 /etc/machine-id").unwrap());
     desk.run(&format!("fleetctl undrain {old}; fleetctl undrain {new}"));
     let import = |id: &str| {
-        desk.run(&format!("fleetctl data import app_data --machine {id} < app_data.tar"));
+        desk.run(&format!("fleetctl data import --yes app_data --machine {id} < app_data.tar"));
         desk.has_record();
     };
 
@@ -229,7 +231,7 @@ fn restore_before_a_move(cluster: &Cluster, desk: &Desk) {
         "fleetctl list-units | grep '^db.app@1.*{old}.*inactive' && fleetctl why --lines 0 db.app@1 | grep '{choice}'"
     );
     desk.operator.until(&with_agent(&waits), SOON).unwrap();
-    desk.run(&choice);
+    desk.run(&format!("{choice} --yes"));
     desk.has_record();
 }
 

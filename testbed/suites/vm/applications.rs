@@ -207,7 +207,7 @@ impl Stack<'_> {
         let (data, old) = (format!("{}_db", self.application.name), self.home());
         let new = old % 3 + 1;
         let id = &ready(&self.site.cluster, &THREE)[&new];
-        self.run(&format!("fleetctl data export {data} > db.tar && fleetctl data import {data} --machine {id} < db.tar"));
+        self.run(&format!("fleetctl data export {data} > db.tar && fleetctl data import --yes {data} --machine {id} < db.tar"));
         // Only the copy is left. The import may have stopped the unit while Docker was creating its container.
         let never_run = format!("docker ps -aq -f volume={data} -f status=created");
         let remove = format!("{never_run} | xargs -r docker rm && docker volume rm {data}");

@@ -54,7 +54,7 @@ fn soak_system_is_installed_on_a_second_disk() {
     steps.step("`corebox reset` empties it, except for what it keeps", || {
         ssh.root("touch /home/core/lost /opt/kept").unwrap();
         let keep = "--keep /var/lib/coreos-install --keep /opt/kept";
-        ssh.root(&format!("corebox reset {keep}")).unwrap();
+        ssh.root(&format!("corebox reset --yes {keep}")).unwrap();
         let machine_id = ssh.run("cat /etc/machine-id").unwrap();
         restart(ssh);
         assert_eq!(

@@ -18,7 +18,7 @@ use crate::cli::fleetctl::data;
 use crate::cli::fleetctl::remote::{JournalOptions, Target};
 use crate::cli::fleetctl::secret;
 use crate::cli::fleetctl::settings::Settings;
-use crate::cli::fleetctl::stacks::{Consent, StackDeploy};
+use crate::cli::fleetctl::stacks::{Extent, StackDeploy};
 use crate::cli::fleetctl::subjects::{self, Subject};
 use crate::cli::fleetctl::terminal::Tty;
 use crate::compose::{Note, Request};
@@ -26,6 +26,7 @@ use crate::wire::JobState;
 use crate::wire::api::{Machine, Unit, UnitState};
 use crate::wire::service_api::ServiceChange;
 use crate::wire::service_record::Hold;
+use base::cli::consent::Consent;
 use base::cli::output::Format;
 use base::clock::{Clock as _, SystemClock};
 use base::exit::Hint;
@@ -129,6 +130,7 @@ pub(super) enum Operation {
     Deploy {
         file: String,
         hold: Option<Hold>,
+        consent: Consent,
         wait_limit: WaitLimit,
     },
     /// Deploy Compose files.
@@ -228,6 +230,11 @@ pub(super) fn switch(name: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue)
 }
 
+/// Describes the flag that agrees to a loss.
+pub(super) fn yes() -> Arg {
+    switch("yes").help("Do not ask")
+}
+
 /// Parses the command line. `environment` returns a variable.
 pub(super) fn invocation(
     matches: &ArgMatches,
@@ -277,11 +284,8 @@ impl Arguments<'_> {
             }
             (_, Some(request)) => Operation::DeployStack(Box::new(StackDeploy {
                 request,
-                consent: match (self.is_set("plan"), self.is_set("yes")) {
-                    (true, _) => Consent::PlanOnly,
-                    (false, true) => Consent::Given,
-                    (false, false) => Consent::Ask,
-                },
+                extent: if self.is_set("plan") { Extent::PlanOnly } else { Extent::Whole },
+                consent: self.consent(),
                 prunes: self.is_set("prune"),
                 backs_up: !self.is_set("no-backup"),
                 wait_limit: self.wait_limit()?,
@@ -312,7 +316,6 @@ impl Arguments<'_> {
                 ("stack", "name"),
                 ("dry-run", ""),
                 ("plan", ""),
-                ("yes", ""),
                 ("env-file", ""),
                 ("profile", ""),
                 ("build", ""),
@@ -429,13 +432,17 @@ impl Arguments<'_> {
                 let hold = number("canary")
                     .map(Hold::Canary)
                     .or(self.is_set("blue-green").then_some(Hold::BlueGreen));
-                return Operation::Deploy { file: name, hold, wait_limit };
+                return Operation::Deploy { file: name, hold, consent: self.consent(), wait_limit };
             }
             "scale" => ServiceChange::Scale(number("number").unwrap_or_default()),
             "promote" => ServiceChange::Promote,
             _ => ServiceChange::Rollback(number("number")),
         };
         Operation::ChangeService { name, change, wait_limit }
+    }
+
+    fn consent(&self) -> Consent {
+        Consent::yes(self.is_set("yes"))
     }
 
     pub(super) fn tty(&self) -> Tty {

@@ -7,12 +7,14 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::cli::fleetctl::backups;
 use crate::cli::fleetctl::columns::{Ids, machine_label};
+use crate::cli::fleetctl::command_line::yes;
 use crate::cli::fleetctl::remote::label;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::transfer::{Action, Destination, Transfer};
 use crate::client::StateFilter;
 use crate::wire::api::Machine;
 use crate::wire::data::{self, CopyState, Data};
+use base::cli::consent::Consent;
 use base::cli::output::{Format, Listing, format_argument};
 
 /// Least likeness, from 0 to 1, of a name that a mistyped one may mean.
@@ -25,11 +27,11 @@ pub(super) enum Verb {
     List(Format),
     /// List each copy.
     ListAll(Format),
-    Forget(String),
+    Forget(String, Consent),
     /// Each has the name, and the start of a machine's id.
-    Use(String, String),
+    Use(String, String, Consent),
     Export(String, Option<String>),
-    Import(String, Option<String>),
+    Import(String, Option<String>, Consent),
 }
 
 pub(super) fn command() -> Command {
@@ -51,10 +53,12 @@ pub(super) fn command() -> Command {
             named("export", "Write the files as a tar archive; their units stop meanwhile")
                 .arg(machine("Export the copy on this machine, even if it is old")),
             named("import", "Replace the files by a tar archive from standard input")
-                .arg(machine("Put them on this machine, to which their units then move")),
+                .arg(machine("Put them on this machine, to which their units then move"))
+                .arg(yes()),
             named("use", "Declare the files on one machine to be the newest copy")
-                .arg(machine("The machine, to which the units then move").required(true)),
-            named("forget", "Let its units start empty; the files are not deleted"),
+                .arg(machine("The machine, to which the units then move").required(true))
+                .arg(yes()),
+            named("forget", "Let its units start empty; the files are not deleted").arg(yes()),
         ])
         .subcommands(backups::commands())
 }
@@ -64,12 +68,13 @@ impl Verb {
         let text = |id| matches.get_one::<String>(id).cloned();
         let name = || text("name").unwrap_or_default().trim_end_matches('/').to_owned();
         let format = || matches.get_one("output").copied().unwrap_or_default();
+        let consent = || Consent::yes(matches.get_flag("yes"));
 
         match verb {
-            "forget" => Self::Forget(name()),
-            "use" => Self::Use(name(), text("machine").unwrap_or_default()),
+            "forget" => Self::Forget(name(), consent()),
+            "use" => Self::Use(name(), text("machine").unwrap_or_default(), consent()),
             "export" => Self::Export(name(), text("machine")),
-            "import" => Self::Import(name(), text("machine")),
+            "import" => Self::Import(name(), text("machine"), consent()),
             _ if matches.get_flag("all") => Self::ListAll(format()),
             _ => Self::List(format()),
         }
@@ -90,6 +95,25 @@ fn hint(name: &str, all: &[Data]) -> String {
         [meant] => format!("hint: did you mean `{meant}`?"),
         _ => "hint: `corebox data list --all` lists the names".to_owned(),
     }
+}
+
+/// Returns the id of the data's machine, if that reports no copies.
+fn unseen_home<'a>(data: &'a Data, machines: &Machines) -> Option<&'a String> {
+    let is_unseen = machines.get(&data.machine).is_none_or(|machine| !machine.reports_data);
+    (is_unseen && !data.machine.is_empty()).then_some(&data.machine)
+}
+
+/// Returns a sentence for each copy that may be the newest, but for that of the `chosen` machine.
+fn displaced(data: &Data, chosen: Option<&str>, machines: &Machines) -> Vec<String> {
+    let copies = data.copies.iter();
+    let live = copies.filter(|copy| !matches!(copy.state, CopyState::Old | CopyState::Empty));
+    let holders = live.map(|copy| &copy.machine).chain(unseen_home(data, machines));
+
+    let sentence = |id: &String| {
+        let (name, place) = (&data.name, place(id, machines));
+        format!("the units of `{name}` no longer get the files that it has on {place}")
+    };
+    holders.filter(|id| chosen != Some(id.as_str())).map(sentence).collect()
 }
 
 /// Returns the rows of `data list --all` for one name.
@@ -147,22 +171,24 @@ impl Session {
                 self.list_data(format, &all, headers, &rows);
                 Ok(())
             }
-            Verb::Forget(name) => {
+            Verb::Forget(name, consent) => {
                 let data = self.known(&name, &all)?;
+                let loss = format!("the units of `{name}` start empty, without any of its files");
+                self.get_consent_to(consent, &[loss], "Forget it?").await?;
                 self.forget(data, &machines).await
             }
             Verb::Export(name, typed) => {
                 let data = self.known(&name, &all)?;
                 self.export(data, typed.as_deref(), &machines).await
             }
-            Verb::Use(name, typed) => {
+            Verb::Use(name, typed, consent) => {
                 let (data, machine) = self.target(&name, Some(&typed), &all, &machines).await?;
-                self.use_copy(&data, machine, &machines).await?;
+                self.use_copy(&data, machine, &machines, consent).await?;
                 self.conclude_move(&data, machine, &all).await
             }
-            Verb::Import(name, typed) => {
+            Verb::Import(name, typed, consent) => {
                 let (data, machine) = self.target(&name, typed.as_deref(), &all, &machines).await?;
-                self.import(&data, machine).await?;
+                self.import(&data, machine, &machines, consent).await?;
                 self.conclude_move(&data, machine, &all).await
             }
         }
@@ -243,8 +269,7 @@ impl Session {
 
         let full = data.copies.iter().filter(|copy| copy.state != CopyState::Empty);
         let mut holders: Vec<_> = full.map(|copy| &copy.machine).collect();
-        let is_unseen = machines.get(&data.machine).is_none_or(|machine| !machine.reports_data);
-        holders.extend((is_unseen && !data.machine.is_empty()).then_some(&data.machine));
+        holders.extend(unseen_home(data, machines));
 
         let holders: Vec<_> = holders.iter().map(|id| machine_label(id, "", Ids::Short)).collect();
         let files =
@@ -304,9 +329,20 @@ impl Session {
         self.on_files(Action::Salvage, data, &site).await
     }
 
-    async fn import(&mut self, data: &Data, machine: &Machine) -> CommandResult {
+    async fn import(
+        &mut self,
+        data: &Data,
+        machine: &Machine,
+        all: &Machines,
+        consent: Consent,
+    ) -> CommandResult {
         if std::io::stdin().is_terminal() {
             return Err(self.refuse("The archive needs a file or a pipe, and no terminal"));
+        }
+
+        let losses = displaced(data, None, all);
+        if !losses.is_empty() {
+            self.get_consent_to(consent, &losses, "Import the archive?").await?;
         }
 
         let site = self.site(machine).await?;
@@ -315,10 +351,17 @@ impl Session {
             .await
     }
 
-    async fn use_copy(&mut self, data: &Data, machine: &Machine, all: &Machines) -> CommandResult {
+    async fn use_copy(
+        &mut self,
+        data: &Data,
+        machine: &Machine,
+        all: &Machines,
+        consent: Consent,
+    ) -> CommandResult {
+        let mut losses = displaced(data, Some(&machine.id), all);
         match data.copies.iter().find(|copy| copy.machine == machine.id) {
             Some(copy) if copy.state == CopyState::Empty => {
-                self.output.complain("WARNING: this copy has no files");
+                losses.push("this copy has no files".to_owned());
             }
             Some(_) => {}
             // A machine reports only the paths that it has had.
@@ -326,6 +369,9 @@ impl Session {
                 let site = self.site(machine).await?;
                 self.on_files(Action::Look, data, &site).await?;
             }
+        }
+        if !losses.is_empty() {
+            self.get_consent_to(consent, &losses, "Use this copy?").await?;
         }
 
         if machine.id == data.machine {

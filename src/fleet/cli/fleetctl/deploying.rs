@@ -11,7 +11,9 @@ use tokio::time::{Instant, sleep};
 use crate::cli::fleetctl::columns;
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::content;
-use crate::cli::fleetctl::session::{CommandResult, Session};
+use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::cli::fleetctl::stack_plan::{data_of, describe_left};
+use crate::cli::fleetctl::stacks::LEAVE_DATA;
 use crate::cli::fleetctl::targets::{base_name, short_name};
 use crate::client::FleetError;
 use crate::wire::names::mangle;
@@ -19,6 +21,7 @@ use crate::wire::requirements::Requirements;
 use crate::wire::service_api::{Condition, Deploy, Instance, Phase, Service, ServiceChange};
 use crate::wire::service_record::{Hold, Version};
 use crate::wire::{UnitFile, UnitName};
+use base::cli::consent::Consent;
 use base::cli::output::{Format, Listing};
 use base::clock::Timestamp;
 
@@ -39,6 +42,7 @@ impl Session {
         &mut self,
         typed: &str,
         hold: Option<Hold>,
+        consent: Consent,
         wait_limit: WaitLimit,
     ) -> CommandResult {
         let name = mangle(typed);
@@ -53,14 +57,22 @@ impl Session {
             .file;
         self.warn_of_requirements(&name, &file);
         self.warn_of_secrets(&name, &file).await;
-        let stored = self.named_unit(&name).await?.map(|unit| columns::file(&unit).canonical());
+        let stored = self.named_unit(&name).await?.map(|unit| columns::file(&unit));
+        if let Some(stored) = &stored {
+            self.ask_about_dropped_data(&name, (stored, &file), consent).await?;
+        }
+
         let answer = self.client.deploy(&name, &Deploy { hold, ..Deploy::of(&file) }).await;
         let service = answer.map_err(|error| self.failed("Error deploying", &error))?;
-        let service = service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))?;
+        let mut service =
+            service.ok_or_else(|| self.refuse("This version of fleetd cannot deploy"))?;
+        // The user has been told.
+        service.left_behind.clear();
+
         match service.next {
             None => self.output.line(format_args!("{name} has this file already")),
             Some(version) => {
-                let old = stored.filter(|_| service.stable.is_some());
+                let old = stored.filter(|_| service.stable.is_some()).map(|old| old.canonical());
                 let new = file.canonical();
                 self.output.line(format_args!("Deploying version {version} of {name}"));
                 if let Some(old) = old {
@@ -72,6 +84,27 @@ impl Session {
         self.follow(service, wait_limit).await?;
         self.show_reach(&name, &file).await;
         Ok(())
+    }
+
+    /// Asks before the new file of a service leaves data behind that a machine has.
+    async fn ask_about_dropped_data(
+        &mut self,
+        name: &str,
+        (old, new): (&UnitFile, &UnitFile),
+        consent: Consent,
+    ) -> CommandResult {
+        let dropped = &data_of(name, old) - &data_of(name, new);
+        if dropped.is_empty() {
+            return Ok(());
+        }
+
+        let (all, machines) = (self.data().await?, by_id(self.machines().await?));
+        let left = all.iter().filter(|data| dropped.contains(&data.name));
+        let losses: Vec<_> = left.filter_map(|data| describe_left(data, name, &machines)).collect();
+        if losses.is_empty() {
+            return Ok(());
+        }
+        self.get_consent_to(consent, &losses, LEAVE_DATA).await
     }
 
     /// Warns if any worker may get the secrets of a unit.

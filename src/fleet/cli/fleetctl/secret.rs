@@ -11,6 +11,7 @@ use clap::{Arg, ArgMatches, Command};
 use serde::Serialize;
 
 use crate::cli::fleetctl::columns;
+use crate::cli::fleetctl::command_line::yes;
 use crate::cli::fleetctl::connect::{self, ConnectError};
 use crate::cli::fleetctl::settings::{Driver, Settings};
 use crate::client::FleetError;
@@ -21,6 +22,7 @@ use crate::wire::api::Unit;
 use crate::wire::login;
 use crate::wire::names::mangle;
 use crate::wire::requirements::Requirements;
+use base::cli::consent::{Consent, NotAgreed};
 use base::cli::context::{NAME_RULE, is_name};
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::exit::Hint;
@@ -40,7 +42,7 @@ use rpc::wire::trust::{REPORTS, SECRET_BYTES_MAX, SECRETS};
 pub(super) enum Verb {
     Set(String),
     List(Format),
-    Remove(String),
+    Remove(String, Consent),
     Fetch(String),
     /// A registry and a user.
     Login(String, String),
@@ -111,6 +113,8 @@ pub(super) enum SecretError {
     #[error("this machine has no unit `{0}` with secrets")]
     NotHere(String),
     #[error(transparent)]
+    NotAgreed(#[from] NotAgreed),
+    #[error(transparent)]
     Files(#[from] secrets::SecretError),
     #[error(transparent)]
     Connect(#[from] ConnectError),
@@ -124,6 +128,10 @@ pub(super) enum SecretError {
 
 impl Hint for SecretError {
     fn hint(&self) -> Option<String> {
+        if let Self::NotAgreed(refusal) = self {
+            return refusal.hint();
+        }
+
         let hint = if matches!(self, Self::NoStore) {
             "use a context, run this on a member, or give `fleetctl --driver=etcd` and its endpoint"
         } else if matches!(self, Self::InUse { .. }) {
@@ -153,7 +161,7 @@ pub(super) fn command() -> Command {
                 .alias("ls")
                 .about("List the names, and the units that use them")
                 .arg(format_argument()),
-            Command::new("rm").about("Remove a secret that no unit uses").arg(name()),
+            Command::new("rm").about("Remove a secret that no unit uses").args([name(), yes()]),
             Command::new("fetch")
                 .about("On the machine of a unit, get the present values for its next start")
                 .arg(name().value_name("UNIT")),
@@ -176,7 +184,7 @@ impl Verb {
         let name = || matches.get_one::<String>("name").cloned().unwrap_or_default();
         match verb {
             "set" => Self::Set(name()),
-            "rm" => Self::Remove(name()),
+            "rm" => Self::Remove(name(), Consent::yes(matches.get_flag("yes"))),
             "login" => Self::Login(name(), matches.get_one("user").cloned().unwrap_or_default()),
             "fetch" => Self::Fetch(mangle(&name())),
             _ => Self::List(matches.get_one("output").copied().unwrap_or_default()),
@@ -190,7 +198,7 @@ pub(super) async fn run(
     net: Arc<dyn Net>,
     output: &mut Output,
 ) -> Result<(), SecretError> {
-    if let Verb::Set(name) | Verb::Remove(name) = &verb
+    if let Verb::Set(name) | Verb::Remove(name, _) = &verb
         && !is_name(name)
     {
         return Err(SecretError::Name(name.clone()));
@@ -244,14 +252,18 @@ async fn execute(
             let cells = |row: &Row| vec![row.name.clone(), row.units.join(",")];
             output.listing(format, &Listing { headers: &["SECRET", "UNITS"], rows: &rows, cells });
         }
-        Verb::Remove(name) => {
+        Verb::Remove(name, consent) => {
             let users = users(&units.await?, &name);
             if !users.is_empty() {
                 return Err(SecretError::InUse { units: users.join(", "), name });
             }
-            if !vault.remove(&name).await? {
+            if !vault.names().await?.contains(&name) {
                 return Err(SecretError::Missing(name));
             }
+
+            let loss = format!("the value of the secret `{name}` is deleted for good");
+            consent.get(&[loss], "Remove it?", output).await?;
+            vault.remove(&name).await?;
             output.line(format_args!("Secret {name} removed"));
         }
         Verb::Fetch(unit) => {

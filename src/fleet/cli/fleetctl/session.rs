@@ -140,8 +140,8 @@ impl Session {
                 Box::pin(self.drain_with_data(machine.as_deref(), keeps_mark)).await
             }
             Operation::Backups(verb) => Box::pin(self.on_backups(verb)).await,
-            Operation::Deploy { file, hold, wait_limit } => {
-                self.deploy(&file, hold, wait_limit).await
+            Operation::Deploy { file, hold, consent, wait_limit } => {
+                self.deploy(&file, hold, consent, wait_limit).await
             }
             Operation::ChangeService { name, change, wait_limit } => {
                 self.change_service(&name, change, wait_limit).await

@@ -33,12 +33,23 @@ pub(super) struct Present {
     pub(super) machines: BTreeMap<String, Machine>,
 }
 
-fn data_of(unit: &str, file: &UnitFile) -> BTreeSet<String> {
+pub(super) fn data_of(unit: &str, file: &UnitFile) -> BTreeSet<String> {
     UnitName::parse(unit).map(|name| all_data(&name, file)).unwrap_or_default()
 }
 
 fn data_of_new(service: &compose::Service) -> BTreeSet<String> {
     data_of(service.unit.as_str(), &service.file)
+}
+
+/// Returns the sentence for data that its `users` leave behind; `None` if no machine has it.
+pub(super) fn describe_left(
+    Data { name, machine, .. }: &Data,
+    users: &str,
+    machines: &BTreeMap<String, Machine>,
+) -> Option<String> {
+    (!machine.is_empty()).then(|| {
+        format!("the data `{name}` is left behind on {}, by {users}", place(machine, machines))
+    })
 }
 
 impl Present {
@@ -225,9 +236,7 @@ impl Present {
         }
 
         let sentence = |(name, users): (&String, &Vec<&str>)| {
-            let data = self.data.get(name).filter(|data| !data.machine.is_empty())?;
-            let place = place(&data.machine, &self.machines);
-            Some(format!("the data `{name}` is left behind on {place}, by {}", users.join(", ")))
+            describe_left(self.data.get(name)?, &users.join(", "), &self.machines)
         };
         users.iter().filter_map(sentence).collect()
     }

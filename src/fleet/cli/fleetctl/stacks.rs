@@ -7,7 +7,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal as _};
 
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::compose_files::{Disk, tell};
@@ -22,23 +21,25 @@ use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use crate::wire::service_api::{Deploy, Service, ServiceChange};
 use crate::wire::{JobState, ServiceOptions, UnitName, lock};
+use base::cli::consent::Consent;
 use base::clock::{Clock as _, SystemClock};
-use base::tasks::blocking;
 
-/// Permission to change the cluster.
+/// Question before a deploy that leaves data behind.
+pub(super) const LEAVE_DATA: &str = "Its files stay on the machine. Go on without it?";
+
+/// Extent of a `deploy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Consent {
-    /// None: the command only shows its plan.
+pub(super) enum Extent {
+    /// The command only shows its plan.
     PlanOnly,
-    /// A user at a terminal is asked before data is left behind.
-    Ask,
-    Given,
+    Whole,
 }
 
 /// Options of `deploy` for a stack.
 #[derive(Debug)]
 pub(super) struct StackDeploy {
     pub(super) request: Request,
+    pub(super) extent: Extent,
     pub(super) consent: Consent,
     /// `true` if services that have left the file are destroyed.
     pub(super) prunes: bool,
@@ -115,7 +116,7 @@ impl Session {
         let before: Vec<_> = present.members.iter().map(|member| &member.file).collect();
         self.warn_of_neighbours(&stack.name, &before, &present.files_after(stack, deploy.prunes))
             .await?;
-        if deploy.consent == Consent::PlanOnly {
+        if deploy.extent == Extent::PlanOnly {
             self.show_plan(stack, present, deploy.prunes);
             return Ok(());
         }
@@ -179,7 +180,7 @@ impl Session {
 
     /// Translates a stack with all that the cluster knows: its secrets, its deployed units and its images.
     async fn prepare(&mut self, stack: Stack, deploy: &mut StackDeploy) -> CommandResult<Prepared> {
-        let StackDeploy { request, consent, prunes, .. } = deploy;
+        let StackDeploy { request, extent, prunes, .. } = deploy;
         let pulled_at = request.stamp.take();
         let present = self.present(&stack).await?;
         self.read_secrets(&stack, request).await?;
@@ -200,7 +201,7 @@ impl Session {
 
         let built = stack.services.iter().filter(|service| service.build.is_some());
         let mut unbuilt: BTreeSet<_> = built.map(|service| &*service.image).collect();
-        if *consent != Consent::PlanOnly {
+        if *extent == Extent::Whole {
             Box::pin(self.build(&stack, &present, request, pulled_at.is_some())).await?;
             unbuilt.clear();
         }
@@ -258,7 +259,7 @@ impl Session {
         }
     }
 
-    /// Names the data that is new or left behind, and asks a user at a terminal about the latter.
+    /// Names the data that is new or left behind, and asks about the latter.
     async fn get_consent(
         &mut self,
         stack: &Stack,
@@ -269,19 +270,13 @@ impl Session {
             self.output.line(line);
         }
         let left = present.left_behind(stack, deploy.prunes);
-        for sentence in &left {
-            self.output.complain(format_args!("WARNING: {sentence}"));
-        }
-        if left.is_empty() || deploy.consent == Consent::Given || !io::stdin().is_terminal() {
+        if left.is_empty() {
             return Ok(());
         }
 
-        self.output.prompt("Its files stay on the machine. Go on without it? [y/N] ");
-        let answer = blocking(|| io::stdin().lines().next().and_then(Result::ok)).await;
-        if ["y", "yes"].contains(&&*answer.unwrap_or_default().trim().to_lowercase()) {
-            return Ok(());
-        }
-        Err(self.refuse("Nothing is changed\nhint: `name:` of a volume gives it its earlier name"))
+        self.get_consent_to(deploy.consent, &left, LEAVE_DATA).await.inspect_err(|_| {
+            self.output.complain("hint: `name:` of a volume gives it its earlier name");
+        })
     }
 
     /// Lets Docker open the ports that the stack does not have yet. Programs outside of fleet reserve none.

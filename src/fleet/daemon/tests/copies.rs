@@ -48,7 +48,7 @@ async fn removed_volume_stops_the_start_until_it_is_forgotten() {
     expect(sites.fleetctl("data export shop_one").await, 1, missing);
     expect(sites.deploy("", &DB.replace("1s", "2s")).await, 1, missing);
 
-    expect(sites.fleetctl("data forget shop_one").await, 0, "Forgot shop_one\n");
+    expect(sites.fleetctl("data forget --yes shop_one").await, 0, "Forgot shop_one\n");
     sites.pass(5).await;
     assert_eq!((sites.start_count(), last_found(&sites)), (2, None));
 }
@@ -66,7 +66,7 @@ async fn restored_store_waits_for_the_choice_between_two_copies() {
     expect(sites.fleetctl("why --lines 0 db.shop@1").await, 0, choice);
     expect(sites.fleetctl("data list --all").await, 0, "doubtful");
 
-    expect(sites.fleetctl("data use shop_one --machine m3").await, 0, "shop_one is on m3");
+    expect(sites.fleetctl("data use --yes shop_one --machine m3").await, 0, "shop_one is on m3");
     sites.pass(5).await;
     assert_eq!((sites.writers(ONE), last_found(&sites)), (vec![2], Some(2)));
 }
@@ -89,8 +89,8 @@ async fn forgotten_data_starts_empty_and_not_on_an_old_copy() {
     let sites = with_database().await;
     move_to(&sites, 1).await;
     expect(sites.fleetctl("destroy db.shop").await, 0, "Destroyed");
-    expect(sites.fleetctl("data forget shop_one").await, 0, "its files stay on m1..., m2...");
-    expect(sites.fleetctl("data forget shop_on").await, 1, "did you mean `shop_one`?");
+    expect(sites.fleetctl("data forget --yes shop_one").await, 0, "its files stay on m1..., m2...");
+    expect(sites.fleetctl("data forget --yes shop_on").await, 1, "did you mean `shop_one`?");
 
     expect(sites.deploy("", DB).await, 0, "is new");
     assert_eq!((sites.writers(ONE), last_found(&sites)), (vec![2], None));
@@ -102,7 +102,7 @@ async fn forgotten_files_without_a_mark_are_avoided_too() {
     expect(sites.fleetctl("destroy db.shop").await, 0, "Destroyed");
     sites.all[0].put(ONE, Some(1));
     sites.pass(3).await;
-    expect(sites.fleetctl("data forget shop_one").await, 0, "Forgot");
+    expect(sites.fleetctl("data forget --yes shop_one").await, 0, "Forgot");
 
     expect(sites.deploy("", DB).await, 0, "is new");
     assert_eq!((sites.writers(ONE), last_found(&sites)), (vec![1], None));
@@ -175,8 +175,12 @@ async fn transfer_keeps_others_out_and_ends_with_its_client() {
     sites.pass(2).await;
 
     let taken = "another transfer of `shop_one` runs";
-    expect(sites.fleetctl("data use shop_one --machine m2").await, 1, &format!("{taken}, by ada"));
-    expect(sites.fleetctl("data forget shop_one").await, 1, taken);
+    expect(
+        sites.fleetctl("data use --yes shop_one --machine m2").await,
+        1,
+        &format!("{taken}, by ada"),
+    );
+    expect(sites.fleetctl("data forget --yes shop_one").await, 1, taken);
     expect(sites.deploy("", &DB.replace("1s", "2s")).await, 1, "a transfer of `shop_one` runs");
 
     sites.pass(30).await;
@@ -204,6 +208,33 @@ async fn plan_names_restarts_and_the_data_that_is_left_behind() {
     );
     expect(sites.deploy("--yes", &renamed).await, 0, left);
     expect(sites.fleetctl("rollback db.shop").await, 0, "`shop_two` is left behind");
+}
+
+#[tokio::test(start_paused = true)]
+async fn verbs_that_give_up_data_name_it_and_refuse_without_the_flag() {
+    let sites = with_database().await;
+    sites.all[1].put(ONE, Some(7));
+    sites.pass(3).await;
+    let unit = |name: &str| {
+        let text =
+            format!("[Service]\nExecStart=/bin/db\n[X-Service]\nHealthyAfter=1s\nData={name}");
+        format!("deploy {}", sites.node().file("plain@.service", &text))
+    };
+    expect(sites.fleetctl(&unit("first")).await, 0, "1 of 1");
+    let starts = sites.start_count();
+
+    for (ran, loss) in [
+        (sites.deploy("", &DB.replace("one", "two")).await, "`shop_one` is left behind on m1"),
+        (sites.fleetctl(&unit("second")).await, "`first` is left behind"),
+        (sites.fleetctl("data forget shop_one").await, "`shop_one` start empty"),
+        (sites.fleetctl("data use shop_one --machine m2").await, "the files that it has on m1"),
+    ] {
+        assert!(ran.1.contains("Nothing is changed\nhint: `--yes` agrees"), "{}", ran.1);
+        expect(ran, 1, loss);
+    }
+    sites.pass(5).await;
+    assert_eq!((sites.start_count(), sites.writers(ONE)), (starts, vec![0]));
+    expect(sites.fleetctl(&format!("{} --yes", unit("second"))).await, 0, "`first` is left behind");
 }
 
 #[tokio::test(start_paused = true)]

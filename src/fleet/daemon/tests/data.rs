@@ -36,7 +36,7 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     )
     .await;
     refuses(other, "scale db 2", "all instances would write to the data `/srv/db`").await;
-    refuses(other, "data forget /srv/db", "db@1.service runs with this data").await;
+    refuses(other, "data forget --yes /srv/db", "db@1.service runs with this data").await;
     succeeds(other, "stop db@1").await;
     refuses(
         other,
@@ -65,8 +65,8 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     refuses(other, &format!("deploy {}", db(other, "two", "Data=/srv/db")), away).await;
     assert!(succeeds(other, "why db@1").await.contains(away));
     assert!(nodes.iter().all(|node| node.calls("start").is_empty()));
-    succeeds(other, "data forget /srv").await;
-    succeeds(other, "data forget /srv/db").await;
+    succeeds(other, "data forget --yes /srv").await;
+    succeeds(other, "data forget --yes /srv/db").await;
     cluster.wait("a new home", || home(&nodes, DB).is_some()).await;
 }
 

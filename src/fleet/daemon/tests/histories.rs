@@ -183,7 +183,7 @@ impl History {
     }
 
     async fn forget(&mut self, name: &'static str) -> String {
-        let (exit, said) = self.command(&format!("data forget {name}")).await;
+        let (exit, said) = self.command(&format!("data forget --yes {name}")).await;
         if exit != Some(1) {
             self.promise(name).chosen.insert(None);
         }
@@ -198,7 +198,8 @@ impl History {
         };
 
         let is_in_use = self.sites.writers(name) == [at];
-        let (exit, said) = self.command(&format!("data use {name} --machine {}", site.id)).await;
+        let (exit, said) =
+            self.command(&format!("data use --yes {name} --machine {}", site.id)).await;
         match exit {
             Some(0) if !is_in_use => self.take(name, Some(files)),
             None => drop(self.promise(name).chosen.insert(Some(files))),
@@ -269,8 +270,8 @@ impl History {
         let copy =
             all.iter().find(|data| data.name == NAMES[0]).and_then(|data| data.copies.first());
         let choice = copy.map_or_else(
-            || format!("data forget {}", NAMES[0]),
-            |copy| format!("data use {} --machine {}", NAMES[0], copy.machine),
+            || format!("data forget --yes {}", NAMES[0]),
+            |copy| format!("data use --yes {} --machine {}", NAMES[0], copy.machine),
         );
         self.sites.fleetctl(&choice).await;
 

@@ -13,10 +13,11 @@ use testbed::wait;
 use crate::SOON;
 use site::Site;
 
-/// Checks that a script fails with one sentence, and perhaps a hint.
+/// Checks that a script fails with one sentence, and perhaps a hint. It may name losses first.
 fn is_refused(operator: &Operator, script: &str, words: &str) {
     let text = operator.refused(script).unwrap();
-    assert!(text.contains(words) && text.lines().count() <= 2, "{script}: {text}");
+    let lines = text.lines().skip_while(|line| line.starts_with("WARNING: "));
+    assert!(text.contains(words) && lines.count() <= 2, "{script}: {text}");
 }
 
 /// Starts a watch of `/services` by curl, which never reconnects. Returns once it is served.
@@ -95,7 +96,8 @@ fn clients_follow_the_context_and_its_role() {
     site.owner.run("corebox access revoke ci; corebox access add ci --role admin").unwrap();
     admin.refused("etcdctl get /a").unwrap();
     // With the secret, the owner always returns.
-    site.owner.run("etcdctl set /_corebox/trust/clients/root {}; corebox context rm shop; [ ! -e .config/corebox/contexts/shop ]").unwrap();
+    is_refused(&site.owner, "corebox context rm shop", "private key of the context shop");
+    site.owner.run("etcdctl set /_corebox/trust/clients/root {}; corebox context rm shop --yes; [ ! -e .config/corebox/contexts/shop ]").unwrap();
     site.adopt();
     site.owner.run(reads).unwrap();
 }
@@ -213,8 +215,9 @@ fn worker_gets_only_what_it_is_given_until_it_is_revoked() {
     let home = r#"id=$(corebox machine list | awk '$2 == "w1" {print $1}')
         etcdctl set /_coreos.com/fleet/data/:srv:db "{\"machineID\":\"$id\"}""#;
     owner.run(home).unwrap();
-    let said = owner.run("corebox machine revoke w1 2>&1").unwrap();
-    assert!(said.starts_with("warning: w1") && said.contains("has the data /srv/db"), "{said}");
+    is_refused(&owner, "corebox machine revoke w1", "`--yes` agrees");
+    let said = owner.run("corebox machine revoke w1 --yes 2>&1").unwrap();
+    assert!(said.starts_with("WARNING: w1") && said.contains("has the data /srv/db"), "{said}");
     owner.run("etcdctl set /services/a after-the-revocation").unwrap();
     wait::until("its watch to end", SOON, || watch.ended().ok_or("it goes on")).unwrap();
     let events = owner.run("cat ../watch-*.log").unwrap();

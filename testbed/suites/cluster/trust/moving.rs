@@ -59,7 +59,7 @@ fn rotation_ends_all_of_the_old_secret_after_any_interruption() {
         site.members[2].client
     );
     is_refused(&owner, "corebox cluster rotate --finish", "no rotation is under way");
-    is_refused(&owner, "corebox cluster rotate", "not confirmed");
+    is_refused(&owner, "corebox cluster rotate", "`--yes` agrees");
     assert_eq!(owner.secret("tls-secret").unwrap(), SECRET);
     owner.run("corebox cluster rotate --yes; cp shop/member.yml begun; corebox cluster rotate --yes; cmp begun shop/member.yml").unwrap();
     // The owner has not confirmed this one.
