@@ -36,7 +36,7 @@ use rpc::keys::{Expect, Keys as _, Write};
 use rpc::wire::settings::{ENDED, Settings};
 use rpc::wire::trust::{
     CLIENTS, Call, Certified, Client, REPORTS, ROTATION, Rotation, SECRETS, Step, TOKENS, Token,
-    fingerprint, seal_key,
+    fingerprint, is_cluster_secret, seal_key,
 };
 
 /// Timeout for all machines to take a step. A worker looks every five seconds.
@@ -303,10 +303,18 @@ impl Owner<'_> {
                 .is_none()
         });
         if !all.is_empty() {
-            let names: Vec<_> = all.keys().map(|name| printable(name)).collect();
+            let (own, others): (Vec<_>, Vec<_>) =
+                all.keys().map(|name| printable(name)).partition(|name| is_cluster_secret(name));
+            let remedies = [
+                (others, "set them again".to_owned()),
+                (own, format!("give up those of the cluster by `etcdctl rm {SECRETS}/NAME`")),
+            ];
+            let remedies = remedies.iter().filter(|(names, _)| !names.is_empty());
+            let remedies: Vec<_> =
+                remedies.map(|(names, remedy)| format!("{remedy}: {}", names.join(", "))).collect();
             return invalid(format!(
-                "no secret in `former-secrets` opens these; set them again: {}",
-                names.join(", ")
+                "no secret in `former-secrets` opens these; {}",
+                remedies.join("; ")
             ));
         }
         self.output.line("All secrets of units are sealed with the present key.");

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::trust::rights::{Denied, Rights, Verdict, allows_method, allows_page};
+use crate::trust::secrets::sealed_for_balancers;
 use base::clock::Timestamp;
 use base::net::tls::{Role, RoleHolder};
 use rpc::balancers::SEAL_KEY;
@@ -444,5 +445,21 @@ fn worker_asks_only_for_its_own_key_and_address_as_a_node() {
     ] {
         let verdict = site.write(&format!("/_corebox/kubernetes/{path}"), &value);
         assert_eq!(verdict.is_ok(), is_allowed, "{path} {value}");
+    }
+}
+
+#[test]
+fn only_sealed_values_forbid_a_new_seal_key() {
+    for (path, value, is_sealed) in [
+        ("/vulcand/issuers/default", json!({"Email": "on"}), false),
+        ("/vulcand/certificates/a", json!({"Failure": "no answer", "KeyPair": null}), false),
+        ("/vulcand/hosts/a/host", json!({"Settings": {"AutoCert": {}}}), false),
+        ("/vulcand/certificates/a", json!({"KeyPair": "c2VhbGVk"}), true),
+        ("/vulcand/hosts/a/host", json!({"Settings": {"KeyPair": "c2VhbGVk"}}), true),
+        ("/vulcand/acme/accounts/1", json!({}), true),
+    ] {
+        let mut site = Site::new(Role::Balancer);
+        site.set(path, &value);
+        assert_eq!(sealed_for_balancers(&site.tree, NOW).as_deref(), is_sealed.then_some(path));
     }
 }

@@ -52,7 +52,7 @@ pub use networks::{Deployed as DeployedNetwork, EXTERNAL_KEY};
 pub use stack::translate;
 
 /// Name of the secret from which those of stacks get the ends of their names.
-pub const SALT: &str = "compose-salt";
+pub const SALT: &str = rpc::wire::trust::COMPOSE_SALT;
 
 /// Start of the name of a job that prepares a deploy. The service and the stack follow.
 pub const HELPER_PREFIX: &str = "pull.";

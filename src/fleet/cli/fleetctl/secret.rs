@@ -36,7 +36,7 @@ use rpc::keys_http::KeysClient;
 use rpc::trust_http::{TrustClient, TrustError};
 use rpc::wire::firewall::Opening;
 use rpc::wire::report::Report;
-use rpc::wire::trust::{REPORTS, SECRET_BYTES_MAX, SECRETS};
+use rpc::wire::trust::{REPORTS, SECRET_BYTES_MAX, SECRETS, is_cluster_secret};
 
 #[derive(Debug)]
 pub(super) enum Verb {
@@ -87,8 +87,11 @@ impl Vault {
 
     /// Returns the salt of stacks. It is made if it is not among the `names`.
     pub(super) async fn salt(&self, names: &BTreeSet<String>) -> Result<Vec<u8>, SecretError> {
-        if !names.contains(SALT) {
-            self.trust.set_secret(SALT, &base::random::secret::<32>()).await?;
+        if !names.contains(SALT)
+            && let Err(refusal) = self.trust.set_secret(SALT, &base::random::secret::<32>()).await
+        {
+            // Another deploy may have been faster.
+            return Ok(self.trust.secret(SALT).await.or(Err(refusal))?);
         }
         Ok(self.trust.secret(SALT).await?)
     }
@@ -110,6 +113,8 @@ pub(super) enum SecretError {
     Missing(String),
     #[error("the secret `{name}` is in use by {units}")]
     InUse { name: String, units: String },
+    #[error("the secret `{0}` belongs to the cluster, so it cannot be set or removed")]
+    OfCluster(String),
     #[error("this machine has no unit `{0}` with secrets")]
     NotHere(String),
     #[error(transparent)]
@@ -148,6 +153,21 @@ struct Row {
     name: String,
     /// Stored units that name it.
     units: Vec<String>,
+    /// `true` if the cluster itself uses it.
+    is_of_cluster: bool,
+}
+
+impl Row {
+    fn new(name: String, units: &[Unit]) -> Self {
+        Self { units: users(units, &name), is_of_cluster: is_cluster_secret(&name), name }
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let cluster = self.is_of_cluster.then_some("(the cluster)");
+        let users: Vec<_> =
+            cluster.into_iter().chain(self.units.iter().map(String::as_str)).collect();
+        vec![self.name.clone(), users.join(",")]
+    }
 }
 
 pub(super) fn command() -> Command {
@@ -198,10 +218,8 @@ pub(super) async fn run(
     net: Arc<dyn Net>,
     output: &mut Output,
 ) -> Result<(), SecretError> {
-    if let Verb::Set(name) | Verb::Remove(name, _) = &verb
-        && !is_name(name)
-    {
-        return Err(SecretError::Name(name.clone()));
+    if let Verb::Set(name) | Verb::Remove(name, _) = &verb {
+        check_name(name)?;
     }
     if settings.driver == Driver::Api {
         return Err(SecretError::NoStore);
@@ -210,6 +228,17 @@ pub(super) async fn run(
     let done = execute(settings, verb, net, &tasks, output).await;
     tasks.stop();
     done
+}
+
+/// Refuses a name that a user cannot set or remove.
+fn check_name(name: &str) -> Result<(), SecretError> {
+    if !is_name(name) {
+        return Err(SecretError::Name(name.to_owned()));
+    }
+    if is_cluster_secret(name) {
+        return Err(SecretError::OfCluster(name.to_owned()));
+    }
+    Ok(())
 }
 
 async fn execute(
@@ -247,10 +276,9 @@ async fn execute(
         Verb::List(format) => {
             let units = units.await?;
             let names = vault.names().await?.into_iter();
-            let rows: Vec<_> =
-                names.map(|name| Row { units: users(&units, &name), name }).collect();
-            let cells = |row: &Row| vec![row.name.clone(), row.units.join(",")];
-            output.listing(format, &Listing { headers: &["SECRET", "UNITS"], rows: &rows, cells });
+            let rows: Vec<_> = names.map(|name| Row::new(name, &units)).collect();
+            let headers = &["SECRET", "UNITS"];
+            output.listing(format, &Listing { headers, rows: &rows, cells: Row::cells });
         }
         Verb::Remove(name, consent) => {
             let users = users(&units.await?, &name);
@@ -303,5 +331,27 @@ fn input(output: &mut Output) -> Result<Vec<u8>, SecretError> {
         0 => Err(SecretError::Empty),
         1..=SECRET_BYTES_MAX => Ok(value),
         _ => Err(SecretError::TooLong),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::fleetctl::tests::run_on;
+    use crate::wire::backups::Source;
+    use base::net::MemoryNet;
+
+    #[tokio::test]
+    async fn secrets_of_the_cluster_are_listed_as_such_and_stay() {
+        let of_restore = Source::secret_name("shop");
+        for name in ["vulcand-seal-key", SALT, "corebox-data-key", &of_restore] {
+            assert_eq!(Row::new(name.to_owned(), &[]).cells(), [name, "(the cluster)"]);
+
+            for verb in ["set", "rm --yes"] {
+                let ran = run_on(&MemoryNet::default(), &format!("secret {verb} {name}")).await;
+                assert!(ran.exit == 1 && ran.err.contains("belongs to the cluster"), "{}", ran.err);
+            }
+        }
+        assert_eq!(Row::new("db".to_owned(), &[]).cells(), ["db", ""]);
     }
 }
