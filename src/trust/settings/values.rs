@@ -17,19 +17,23 @@ use provision::wire::kept::SettingsCopy;
 use rpc::wire::firewall::{self, Firewall, FirewallSetting, OPENINGS_MAX, Opening};
 use rpc::wire::settings::{
     ACME, ACME_DIRECTORY, BACKUP, BACKUP_KEEP, Backup, DATA_BACKUPS, FIREWALL, HEARTBEAT,
-    ISOLATE_STACKS, Key, MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR, RebootWindow, SSH_KEYS,
-    SealedUrl, Settings, UPDATE_SERVER,
+    ISOLATE_STACKS, Key, LOCAL_BACKUPS, MEMBERS, NOTIFY, REBOOT_WINDOW, REGISTRY_MIRROR,
+    RebootWindow, SSH_KEYS, SealedUrl, Settings, UPDATE_SERVER,
 };
 
 /// Name of the setting that replaces all ssh keys.
 pub(crate) const SSH: &str = "ssh-keys";
 /// Names of the settings, each with the form of its value.
-pub(crate) const FORMS: [(&str, &str); 14] = [
+pub(crate) const FORMS: [(&str, &str); 15] = [
     (SSH, "FILE[,FILE]…"),
     (MEMBERS.name, "NUMBER"),
     (BACKUP.name, "s3://BUCKET/PREFIX, with the keys in AWS_*; DIRECTORY; off"),
     (BACKUP_KEEP.name, "NUMBER"),
     (DATA_BACKUPS.name, "on; off"),
+    (
+        LOCAL_BACKUPS.name,
+        "on: accept backups that are only on the machine of their data, as in a cluster of one machine without a bucket; off",
+    ),
     (ISOLATE_STACKS.name, "on; off"),
     (UPDATE_SERVER.name, "URL of a feed or an update server; off"),
     (REBOOT_WINDOW.name, "START/LENGTH[/ZONE], as in 'Thu 04:00/1h/Europe/Berlin'; off"),
@@ -40,7 +44,7 @@ pub(crate) const FORMS: [(&str, &str); 14] = [
     (NOTIFY.name, "URL of a webhook for problems; slack+URL or ntfy+URL for their formats; off"),
     (HEARTBEAT.name, "URL that is called each minute while all is well; off"),
 ];
-const SWITCHES: [&Key<bool>; 2] = [&DATA_BACKUPS, &ISOLATE_STACKS];
+const SWITCHES: [&Key<bool>; 3] = [&DATA_BACKUPS, &LOCAL_BACKUPS, &ISOLATE_STACKS];
 const ON: &str = "on";
 const OFF: &str = "off";
 /// Most members. Each further one slows all writes.
@@ -336,6 +340,7 @@ mod tests {
             "backup=/var/backups",
             "backup=off",
             "backup-keep=24",
+            "local-backups=on",
             "update-server=http://a:8000/v1/update/",
             "reboot-window=Thu 04:00, Sun 22:00/1h",
             "reboot-window=04:00/30m/UTC",
@@ -430,7 +435,7 @@ mod tests {
         })]
 
         #[test]
-        fn accepted_value_stays_on_its_line(at in 1..9_usize, start in "(http://|/|04:00/|a@)?", rest in "\\PC{0,12}|[ -~\n]{0,9}") {
+        fn accepted_value_stays_on_its_line(at in 1..10_usize, start in "(http://|/|04:00/|a@)?", rest in "\\PC{0,12}|[ -~\n]{0,9}") {
             if let Ok(settings) = after(&format!("{}={start}{rest}", FORMS[at].0)) {
                 prop_assert!(!shown(&settings, FORMS[at].0).contains('\''));
                 prop_assert!(!serde_json::json!(settings).to_string().replace("\\\\", "").contains("\\n"));
