@@ -63,6 +63,8 @@ pub enum CommandError {
     TooFewMembers(Vec<String>),
     #[error("the store is still open: {0}")]
     Open(String),
+    #[error("cannot read the key `{path}` of the store, which is damaged or of a later version")]
+    Unreadable { path: String, source: serde_json::Error },
     #[error("cannot list the members")]
     Members(#[from] NoAnswer),
     #[error(transparent)]
@@ -123,6 +125,9 @@ impl Hint for CommandError {
             }
             Self::Open(_) => {
                 "give each machine `tls-secret`; `corebox cluster secure --now` does not wait for clients"
+            }
+            Self::Unreadable { .. } => {
+                "use the `corebox` of the cluster's version; if the key is damaged, correct it or remove it with `etcdctl`"
             }
             Self::NoSecret(_)
             | Self::Invalid(_)

@@ -126,7 +126,7 @@ pub(crate) async fn list_with_retired(store: &Store) -> Result<Vec<Machine>> {
             machine.address = printable(value["PublicIP"].as_str().unwrap_or_default());
         }
     }
-    for (id, room) in store.list::<Value>(&format!("{FLEET}/rooms")).await? {
+    for (id, room) in document::all_parsed::<Value>(&store.keys, &format!("{FLEET}/rooms")).await? {
         if let Some((machine, boot)) = all.get_mut(&id).zip(room["Vitals"]["bootId"].as_str()) {
             machine.has_rolled_back = machine.state.as_ref().is_some_and(|it| it.boot_id != boot);
         }

@@ -21,10 +21,11 @@ use base::net::TokioNet;
 use base::net::tls::{TlsFiles, Trust};
 use base::url::Url;
 use rpc::document::{self, ABSENT};
-use rpc::keys::{Keys as _, Write};
+use rpc::keys::{Keys, Write};
 use rpc::keys_http::KeysClient;
 use rpc::members_http::{Member, MembersClient};
 use rpc::trust_http::{TrustClient, TrustError};
+use rpc::wire::keys_v2::Node;
 use rpc::wire::settings::{NOTICE_SECONDS, Notice};
 use rpc::wire::trust::{Call, ClusterIdentity, IDENTITY, MemberStatus, fingerprints};
 
@@ -233,46 +234,90 @@ impl Store {
         self.keys.put(&path, write.with_ttl(Duration::from_secs(NOTICE_SECONDS))).await.ok();
     }
 
-    /// Reads a document, with the index of its last change. One that cannot be parsed is the default.
+    /// Reads a document, with the index of its last change. One that is absent is the default.
     pub(crate) async fn read<T: DeserializeOwned + Default>(&self, path: &str) -> Result<(T, u64)> {
-        let (text, index) =
-            document::read(&self.keys, path).await?.unwrap_or((String::new(), ABSENT));
-        Ok((serde_json::from_str(&text).unwrap_or_default(), index))
+        read(&self.keys, path).await
     }
 
     /// Reads the documents of a directory, by name.
-    pub(crate) async fn list<T: DeserializeOwned + Default>(
+    pub(crate) async fn list<T: DeserializeOwned>(
         &self,
         folder: &str,
     ) -> Result<BTreeMap<String, T>> {
         let nodes = document::list(&self.keys, folder).await?.into_iter();
-        Ok(nodes
-            .map(|(name, node)| {
-                (name, serde_json::from_str(&node.value.unwrap_or_default()).unwrap_or_default())
-            })
-            .collect())
+        nodes.map(|(name, node)| Ok((name, parse_node(&node)?))).collect()
     }
 
-    /// Changes a document as it is at that moment. Nothing is written if `change` leaves it as it is.
-    pub(crate) async fn change<T>(&self, path: &str, change: impl Fn(&mut T)) -> Result<()>
+    /// Changes a document as it is at that moment. Nothing is written if `edit` leaves it as it is.
+    pub(crate) async fn change<T>(&self, path: &str, edit: impl Fn(&mut T)) -> Result<()>
     where
         T: Serialize + DeserializeOwned + Default + Clone + PartialEq + Sync,
     {
-        /// Attempts while others change it too.
-        const ATTEMPTS_MAX: u32 = 20;
-        let mut attempts = 0;
-        loop {
-            let (before, index) = self.read::<T>(path).await?;
-            let mut after = before.clone();
-            change(&mut after);
-            if after == before {
-                return Ok(());
-            }
-            attempts += 1;
-            match document::swap(&self.keys, path, &after, index).await {
-                Err(failure) if failure.is_conflict() && attempts < ATTEMPTS_MAX => {}
-                swapped => return Ok(swapped.map(drop)?),
-            }
+        change(&self.keys, path, edit).await
+    }
+}
+
+/// Returns the document in a listed key.
+pub(crate) fn parse_node<T: DeserializeOwned>(node: &Node) -> Result<T> {
+    parse(&node.key, node.value.as_deref().unwrap_or_default())
+}
+
+fn parse<T: DeserializeOwned>(path: &str, text: &str) -> Result<T> {
+    serde_json::from_str(text).map_err(|source| CommandError::Unreadable {
+        path: path.escape_debug().to_string(),
+        source,
+    })
+}
+
+async fn read<T: DeserializeOwned + Default>(keys: &dyn Keys, path: &str) -> Result<(T, u64)> {
+    match document::read(keys, path).await? {
+        Some((text, index)) => Ok((parse(path, &text)?, index)),
+        None => Ok((T::default(), ABSENT)),
+    }
+}
+
+async fn change<T>(keys: &dyn Keys, path: &str, edit: impl Fn(&mut T)) -> Result<()>
+where
+    T: Serialize + DeserializeOwned + Default + Clone + PartialEq + Sync,
+{
+    /// Attempts while others change it too.
+    const ATTEMPTS_MAX: u32 = 20;
+    let mut attempts = 0;
+    loop {
+        let (before, index) = read::<T>(keys, path).await?;
+        let mut after = before.clone();
+        edit(&mut after);
+        if after == before {
+            return Ok(());
         }
+
+        attempts += 1;
+        match document::swap(keys, path, &after, index).await {
+            Err(failure) if failure.is_conflict() && attempts < ATTEMPTS_MAX => {}
+            swapped => return Ok(swapped.map(drop)?),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ::store::memory_keys::MemoryKeys;
+    use rpc::wire::trust::{PREFIXES, Prefixes};
+
+    #[tokio::test]
+    async fn unreadable_document_is_named_and_stays() {
+        let keys = MemoryKeys::new(Arc::new(SystemClock));
+        let allow = |all: &mut Prefixes| {
+            all.insert("/app".to_owned(), true);
+        };
+        change(&keys, PREFIXES, allow).await.unwrap();
+
+        let later = r#"{"/other": "append"}"#;
+        keys.put(PREFIXES, Write::set(later)).await.unwrap();
+        let error = change(&keys, PREFIXES, allow).await.unwrap_err();
+
+        assert!(matches!(&error, CommandError::Unreadable { path, .. } if path == PREFIXES));
+        assert_eq!(document::read(&keys, PREFIXES).await.unwrap().unwrap().0, later);
     }
 }

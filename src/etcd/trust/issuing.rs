@@ -86,6 +86,10 @@ impl Trust {
         let path = format!("{CLIENTS}/{name}");
         let old = self.stored(&path);
         let known = old.as_ref().and_then(Stored::parsed::<Client>);
+        if old.is_some() && known.is_none() {
+            return refused(format!("`{path}` is damaged, or of a later version"));
+        }
+
         let known = known.filter(|known| !known.has_expired(self.now())).unwrap_or_default().keys;
         let expect = old.map_or(Expect::Absent, |old| at_index(old.index));
         if known == client.keys

@@ -38,6 +38,7 @@ use base::url::{Origin, Url};
 use provision::cloudinit::Root;
 use provision::wire::trust::{AgentSettings, SETTINGS};
 use rpc::document;
+use rpc::keys::{Keys as _, Write};
 use rpc::wire::report::{Observed, PROBLEMS_MAX, Report, UpdateOffer};
 use rpc::wire::trust::{REPORTS, Rotation};
 
@@ -203,16 +204,17 @@ impl Agent {
         };
 
         let path = format!("{REPORTS}/{id}");
-        let (known, _) = store.read::<Option<Report>>(&path).await?;
+        // Only this machine writes it, so an unreadable one is its own from before a rollback, and has nothing to keep.
+        let known = document::parsed::<Report>(&store.keys, &path).await?;
         if known.is_none() && own.has_secret {
-            for (former, report) in store.list::<Report>(REPORTS).await? {
+            for (former, report) in document::all_parsed::<Report>(&store.keys, REPORTS).await? {
                 if former != id && is_reinstalled(&report, &own) {
                     document::remove(&store.keys, &format!("{REPORTS}/{former}")).await?;
                 }
             }
         }
         if known.as_ref() != Some(&own) {
-            store.change(&path, |report: &mut Report| report.clone_from(&own)).await?;
+            store.keys.put(&path, Write::set(serde_json::json!(own).to_string())).await?;
         }
         news.is_fresh = false;
         Ok(())

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cli::{format, group, list, name_argument, option, text, texts, verb};
 use crate::error::{CommandError, Result, invalid};
 use crate::machines::printable;
-use crate::store::Store;
+use crate::store::{Store, parse_node};
 use base::cli::output::{Listing, Output, format_argument};
 use base::cli::runtime;
 use rpc::document;
@@ -137,8 +137,7 @@ pub(super) async fn valid(store: &Store) -> Result<Vec<Row>> {
         });
     }
     for (id, node) in records {
-        let TokenRecord { hash, uses, used_by, metadata } =
-            serde_json::from_str(&node.value.unwrap_or_default()).unwrap_or_default();
+        let TokenRecord { hash, uses, used_by, metadata } = parse_node(&node)?;
         if !hash.is_empty() {
             let uses_left = uses.map(|uses| uses.saturating_sub(used_by.len()));
             let expires = node.expiration.map(|time| format!("{time:.19}Z"));

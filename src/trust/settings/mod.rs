@@ -18,11 +18,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{CommandError, Result, invalid};
 use crate::machines::{self, Machine, Standing};
-use crate::store::Store;
+use crate::store::{Store, parse_node};
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
 use provision::wire::kept::SettingsCopy;
-use rpc::document::{self, ABSENT};
+use rpc::document;
 use rpc::keys::{Keys as _, Write};
 use rpc::wire::prefixes::ISSUERS;
 use rpc::wire::report::{Difference, Report};
@@ -50,9 +50,7 @@ pub(crate) struct Draft {
 
 impl Draft {
     pub(crate) async fn read(store: &Store) -> Result<Self> {
-        let (text, index) =
-            document::read(&store.keys, SETTINGS).await?.unwrap_or((String::new(), ABSENT));
-        let before = Settings::parse(&text);
+        let (before, index) = store.read::<Settings>(SETTINGS).await?;
         let after = SettingsCopy { settings: before.clone(), ..SettingsCopy::default() };
         Ok(Self { before, index, after })
     }
@@ -135,7 +133,7 @@ pub(crate) async fn fetch_secrets(store: &Store, copy: &mut SettingsCopy) -> Res
 async fn write_issuer(store: &Store, settings: &Settings) -> Result<()> {
     let stored = document::list(&store.keys, ISSUERS).await?.into_values().next();
     let path = stored.as_ref().map_or_else(|| format!("{ISSUERS}/default"), |it| it.key.clone());
-    let stored = stored.and_then(|node| serde_json::from_str::<Value>(&node.value?).ok());
+    let stored = stored.as_ref().map(parse_node::<Value>).transpose()?;
     let known = |field: &str| Some(stored.as_ref()?.get(field)?.as_str()?.to_owned());
 
     let email = settings.get(&ACME).or_else(|| known("Email")).unwrap_or_default();
@@ -162,7 +160,9 @@ pub(crate) async fn restore_people(store: &Store, settings: &Settings) -> Result
         return Ok(());
     }
 
-    let records = store.list::<Client>(CLIENTS).await?;
+    // A record that cannot be read must not keep the others from being mended.
+    let records = document::all_parsed::<Client>(&store.keys, CLIENTS).await?;
+    let mut result = Ok(());
     for (name, all) in by_name {
         let mend = |record: &mut Option<Client>| {
             let Some(last) = all.last() else { return };
@@ -188,10 +188,10 @@ pub(crate) async fn restore_people(store: &Store, settings: &Settings) -> Result
         let mut mended = records.get(&name).cloned();
         mend(&mut mended);
         if mended.as_ref() != records.get(&name) {
-            store.change(&format!("{CLIENTS}/{name}"), mend).await?;
+            result = result.and(store.change(&format!("{CLIENTS}/{name}"), mend).await);
         }
     }
-    Ok(())
+    result
 }
 
 /// Waits until the machines that run have the settings, and names the others. Fails if one cannot apply them.
