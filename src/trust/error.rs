@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use crate::directory_copy::CopyFault;
 use crate::install::InstallError;
 use base::cli::consent::NotAgreed;
 use base::durable_file::WriteError;
@@ -61,6 +62,8 @@ pub enum CommandError {
     Absent(Vec<String>),
     #[error("the store would lose its quorum without {}", .0.join(", "))]
     TooFewMembers(Vec<String>),
+    #[error("cannot confirm `{}`", .0.display())]
+    BadCopy(PathBuf, #[source] CopyFault),
     #[error("the store is still open: {0}")]
     Open(String),
     #[error("cannot read the key `{path}` of the store, which is damaged or of a later version")]
@@ -122,6 +125,9 @@ impl Hint for CommandError {
                  `corebox cluster rotate` adds workers that have joined since it began, \
                  `corebox cluster rotate --by-ssh` reaches members, and \
                  `corebox cluster rotate --finish --force` leaves a minority behind"
+            }
+            Self::BadCopy(..) => {
+                "copy the cluster's directory after `corebox cluster rotate --finish`, and name that copy"
             }
             Self::Open(_) => {
                 "give each machine `tls-secret`; `corebox cluster secure --now` does not wait for clients"

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  cli ─┬─▶ founding: configs and the owner's context
-//!       ├─▶ settings, machines, retirement, rotation, securing ─▶ store ─▶ the members
+//!       ├─▶ settings, machines, retirement, rotation, directory_copy, securing ─▶ store ─▶ the members
 //!       ├─▶ by_ssh ─▶ the handover of another machine
 //!       ├─▶ install ─▶ a rented server, by ssh
 //!       ├─▶ recovery, restore_plan ─▶ the data directory of this machine's store
@@ -16,6 +16,7 @@
 pub mod agent;
 mod by_ssh;
 pub mod cli;
+mod directory_copy;
 mod error;
 mod firewall;
 mod founding;

@@ -14,6 +14,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
 use crate::by_ssh::{self, Target};
+use crate::directory_copy;
 use crate::error::{CommandError, Result, invalid};
 use crate::founding::{self, Folder, MemberFile};
 use crate::machines::{self, Machine, Standing, printable};
@@ -38,6 +39,8 @@ use rpc::wire::trust::{
     CLIENTS, Call, Certified, Client, REPORTS, ROTATION, Rotation, SECRETS, Step, TOKENS, Token,
     fingerprint, is_cluster_secret, seal_key,
 };
+
+pub use crate::directory_copy::awaits_copy;
 
 /// Timeout for all machines to take a step. A worker looks every five seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -237,6 +240,7 @@ impl Owner<'_> {
         announce(&store, &to, Step::Switched).await?;
         left = await_step(&store, &to, Step::Switched, absent, &left).await?;
         self.output.line("The machines show their new certificates.");
+        directory_copy::share_former_keys(&store, &self.folder, old).await?;
         reseal(&store, &Secret::new(old), &Secret::new(new)).await?;
         announce(&store, &to, Step::Finished).await?;
         self.save_context(&file, &[new])?;
@@ -263,7 +267,9 @@ impl Owner<'_> {
 
         self.output.line(format_args!(
             "The old secret and all old tokens have ended. {} keeps it for old backups.\n\
-             Use the present {} and {} for new machines, and for those that run 0.2.0.",
+             Use the present {} and {} for new machines, and for those that run 0.2.0.\n\
+             Each earlier copy of the directory is out of date. Make a new one, and run `corebox cluster confirm-copy PATH`;\n\
+             until then, the earlier ones still open the backups of data.",
             kept.display(),
             self.folder.member().display(),
             self.folder.worker().display(),

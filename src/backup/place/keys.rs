@@ -1,17 +1,23 @@
 //! The random key of a place, from which the passwords of its repositories and the key of its manifests follow.
 //!
 //! The place has it sealed by the cluster's secret, so the cluster's directory opens it. A spare copy lets a member seal
-//! it again after a rotation.
+//! it again after a rotation. A bucket also keeps the seals of earlier secrets, until the owner confirms a copy of the
+//! directory with the present one.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 use crate::error::{Result, refused};
-use crate::place::shelf::Shelf;
-use crate::place::{IN_BUCKET, POINTS, repository};
+use crate::place::server::{SPARE_SECRET, Server};
+use crate::place::shelf::{Shelf, has_bucket};
+use crate::place::{IN_BUCKET, Kind, POINTS, repository};
 use crate::store::{Store, tls_file};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
@@ -19,7 +25,9 @@ use base::net::tls::Secret;
 use base::s3::Depth;
 use base::seal;
 use fleet::wire::backups::Source;
-use rpc::wire::trust::{MemberKeys, SECRETS};
+use rpc::document;
+use rpc::wire::settings::{DIRECTORY_COPY, SETTINGS, Settings};
+use rpc::wire::trust::{FORMER_SEAL_KEYS, MemberKeys, SECRETS, seal_key_id};
 
 /// File among the certificates that only a machine with the secret has.
 pub(crate) const MEMBER_KEYS: &str = "trust.json";
@@ -28,16 +36,33 @@ const FILE: &str = "key";
 const FORMAT: u32 = 1;
 /// Name under which the key is sealed.
 const SEALED_AS: &str = "key of a place of backups";
+/// Interval between two looks for a rotation or a confirmed copy. Only a change leads to a request to the bucket.
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+/// Further delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Key(String);
 
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
 struct KeyFile {
     format: u32,
     /// Identifies the key, and tells nothing about it.
     check: String,
+    /// The key, sealed with the secret in use.
     sealed: String,
+    /// The same, sealed with other secrets of the cluster. 0.3.0 ignores them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    others: Vec<String>,
+}
+
+/// Seals that a key is to have.
+#[derive(Clone, PartialEq, Eq)]
+struct Sealing {
+    current: [u8; 32],
+    others: BTreeSet<[u8; 32]>,
+    /// `true` if seals stay whose keys this member does not have.
+    keeps_unknown: bool,
 }
 
 /// Place of the spare copy.
@@ -83,10 +108,81 @@ impl KeyFile {
         }
     }
 
-    fn open(&self, seal_keys: &[[u8; 32]]) -> Option<Key> {
-        let opened = seal_keys.iter().find_map(|key| seal::open(key, SEALED_AS, &self.sealed))?;
-        String::from_utf8(opened).ok().map(Key)
+    fn seals(&self) -> impl Iterator<Item = &String> {
+        [&self.sealed].into_iter().chain(&self.others)
     }
+
+    fn open(&self, seal_keys: &[[u8; 32]]) -> Option<Key> {
+        let open =
+            |sealed: &String| seal_keys.iter().find_map(|key| seal::open(key, SEALED_AS, sealed));
+        String::from_utf8(self.seals().find_map(open)?).ok().map(Key)
+    }
+
+    /// Returns the file for a key. It equals the `known` one if that has the right seals.
+    fn of(key: &Key, known: Option<&Self>, sealing: &Sealing) -> Self {
+        let mut unused: Vec<_> = known.into_iter().flat_map(Self::seals).cloned().collect();
+        let mut seal_with = |seal_key: &[u8; 32]| match unused
+            .iter()
+            .position(|sealed| seal::open(seal_key, SEALED_AS, sealed).is_some())
+        {
+            Some(at) => unused.remove(at),
+            None => seal::seal(seal_key, SEALED_AS, key.0.as_bytes()),
+        };
+
+        let sealed = seal_with(&sealing.current);
+        let mut others: Vec<_> = sealing.others.iter().map(seal_with).collect();
+        if sealing.keeps_unknown {
+            others.extend(unused);
+        }
+        others.sort();
+        Self { format: FORMAT, check: key.check(), sealed, others }
+    }
+
+    async fn update(
+        shelf: &Shelf,
+        key: &Key,
+        known: Option<&Self>,
+        sealing: &Sealing,
+    ) -> Result<()> {
+        let file = Self::of(key, known, sealing);
+        if known == Some(&file) {
+            return Ok(());
+        }
+        shelf.put(FILE, serde_json::json!(file).to_string().into()).await
+    }
+}
+
+impl Sealing {
+    /// Returns the seals of a member's own keys, and no others.
+    fn of_member(seal_keys: &[[u8; 32]]) -> Result<Self> {
+        let [current, others @ ..] = seal_keys else {
+            return refused("this member has no key for secrets");
+        };
+        Ok(Self {
+            current: *current,
+            others: others.iter().copied().collect(),
+            keeps_unknown: false,
+        })
+    }
+
+    /// Adds the seals for earlier copies of the directory, unless the confirmed one has the member's only secret.
+    fn for_bucket(mut self, settings: &Settings, former: &[[u8; 32]]) -> Self {
+        let confirmed = settings.get(&DIRECTORY_COPY).unwrap_or_default().seal_key_id;
+        if confirmed == seal_key_id(&self.current) && self.others.is_empty() {
+            return self;
+        }
+
+        self.others.extend(former.iter().filter(|key| **key != self.current));
+        Self { keeps_unknown: true, ..self }
+    }
+}
+
+/// Returns the value of a secret; `None` if there is none.
+async fn secret(store: &Store, name: &str) -> Result<Option<Vec<u8>>> {
+    if document::read(&*store.keys, &format!("{SECRETS}/{name}")).await?.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(store.trust.secret(name).await?))
 }
 
 impl Spare<'_> {
@@ -96,15 +192,24 @@ impl Spare<'_> {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 read => read.map_err(failed("read", path))?,
             },
-            Self::Secret(store, name) => {
-                if rpc::document::read(&*store.keys, &format!("{SECRETS}/{name}")).await?.is_none()
-                {
-                    return Ok(None);
-                }
-                store.trust.secret(name).await?
-            }
+            Self::Secret(store, name) => match secret(store, name).await? {
+                Some(bytes) => bytes,
+                None => return Ok(None),
+            },
         };
         Ok(String::from_utf8(bytes).ok().map(Key))
+    }
+
+    /// Returns the seals for the place of this copy. No directory opens a member's disk, so that keeps no earlier ones.
+    async fn sealing(&self, seal_keys: &[[u8; 32]]) -> Result<Sealing> {
+        let own = Sealing::of_member(seal_keys)?;
+        let Self::Secret(store, _) = self else { return Ok(own) };
+
+        // Unreadable settings confirm nothing, and unreadable keys add nothing. Neither takes a seal away.
+        let settings = document::parsed(&*store.keys, SETTINGS).await?.unwrap_or_default();
+        let former = secret(store, FORMER_SEAL_KEYS).await.ok().flatten();
+        let former: Option<Vec<_>> = former.and_then(|text| serde_json::from_slice(&text).ok());
+        Ok(own.for_bucket(&settings, &former.unwrap_or_default()))
     }
 
     async fn write(&self, Key(text): &Key) -> Result<()> {
@@ -129,10 +234,60 @@ pub(super) fn seal_keys() -> Result<Vec<[u8; 32]>> {
 
 /// Returns the key of one of this cluster's places. It is made for a new place, and sealed again after a rotation.
 pub(super) async fn open(shelf: &Shelf, spare: &Spare<'_>, seal_keys: &[[u8; 32]]) -> Result<Key> {
-    let [current, ..] = seal_keys else { return refused("this member has no key for secrets") };
-    let (file, kept) = (KeyFile::read(shelf).await?, spare.read().await);
+    let (sealing, file) = (spare.sealing(seal_keys).await?, KeyFile::read(shelf).await?);
+    let key = key_of(shelf, file.as_ref(), spare, seal_keys).await?;
 
-    let key = match (&file, file.as_ref().and_then(|file| file.open(seal_keys))) {
+    match KeyFile::update(shelf, &key, file.as_ref(), &sealing).await {
+        // A place that takes no writes can still be restored from.
+        Err(error) if file.is_some() => {
+            tracing::warn!(why = error.sentence(), "key not sealed again")
+        }
+        updated => updated?,
+    }
+    Ok(key)
+}
+
+/// Keeps the seals of the bucket's key up to date while no backup runs. It makes no key.
+pub(super) async fn keep_sealed(server: Arc<Server>) {
+    let mut done = None;
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        if has_bucket()
+            && let Err(error) = seal_if_changed(&server, &mut done).await
+        {
+            tracing::warn!(why = error.sentence(), "seals of the bucket's key not checked");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// `done` has the name of the file and its seals at the last success.
+async fn seal_if_changed(server: &Server, done: &mut Option<(String, Sealing)>) -> Result<()> {
+    let (shelf, seal_keys) = (server.shelf(Kind::S3, "").await?, seal_keys()?);
+    let spare = Spare::Secret(&server.store, SPARE_SECRET);
+    let wanted = (shelf.name(FILE), spare.sealing(&seal_keys).await?);
+    if done.as_ref() == Some(&wanted) {
+        return Ok(());
+    }
+
+    if let Some(file) = KeyFile::read(&shelf).await? {
+        let key = key_of(&shelf, Some(&file), &spare, &seal_keys).await?;
+        KeyFile::update(&shelf, &key, Some(&file), &wanted.1).await?;
+    }
+    *done = Some(wanted);
+    Ok(())
+}
+
+/// Returns the key in a file, or else its spare copy. It is made if there is neither.
+async fn key_of(
+    shelf: &Shelf,
+    file: Option<&KeyFile>,
+    spare: &Spare<'_>,
+    seal_keys: &[[u8; 32]],
+) -> Result<Key> {
+    let kept = spare.read().await;
+
+    let key = match (file, file.and_then(|file| file.open(seal_keys))) {
         (_, Some(key)) => {
             if !kept.is_ok_and(|kept| kept.as_ref() == Some(&key)) {
                 spare.write(&key).await?;
@@ -154,12 +309,6 @@ pub(super) async fn open(shelf: &Shelf, spare: &Spare<'_>, seal_keys: &[[u8; 32]
             key
         }
     };
-
-    if file.is_none_or(|file| file.open(&[*current]).is_none()) {
-        let sealed = seal::seal(current, SEALED_AS, key.0.as_bytes());
-        let file = KeyFile { format: FORMAT, check: key.check(), sealed };
-        shelf.put(FILE, serde_json::json!(file).to_string().into()).await?;
-    }
     Ok(key)
 }
 
@@ -204,6 +353,7 @@ pub(crate) async fn find(source: &Source, stack: &str, own: Option<&str>) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rpc::wire::settings::DirectoryCopy;
 
     #[tokio::test]
     async fn key_outlasts_a_missed_rotation_and_then_opens_only_by_the_new_secret() {
@@ -224,6 +374,51 @@ mod tests {
 
         shelf.remove(FILE).await.unwrap();
         assert_eq!(password(3).await.unwrap(), first);
+    }
+
+    /// Returns the file after a member with some secrets has looked at it. Each secret is one number.
+    fn next(known: Option<&KeyFile>, own: &[u8], former: &[u8], confirmed: u8) -> KeyFile {
+        let keys = |secrets: &[u8]| secrets.iter().map(|secret| [*secret; 32]).collect::<Vec<_>>();
+        let copy = DirectoryCopy {
+            seal_key_id: seal_key_id(&[confirmed; 32]),
+            ..DirectoryCopy::default()
+        };
+        let mut settings = Settings::default();
+        settings.set(&DIRECTORY_COPY, &copy, 1);
+
+        let sealing = Sealing::of_member(&keys(own)).unwrap().for_bucket(&settings, &keys(former));
+        KeyFile::of(&Key("key".into()), known, &sealing)
+    }
+
+    fn opened_by(file: &KeyFile) -> Vec<u8> {
+        (1..=3).filter(|secret| file.open(&[[*secret; 32]]).is_some()).collect()
+    }
+
+    #[test]
+    fn earlier_secrets_open_the_bucket_until_a_copy_is_confirmed() {
+        let mut file = next(None, &[1], &[], 1);
+        for (own, confirmed, opening) in [
+            (&[1, 2][..], 1, &[1, 2][..]),
+            (&[2, 1], 1, &[1, 2]),
+            (&[2], 1, &[1, 2]),
+            (&[2, 3], 1, &[1, 2, 3]),
+            (&[3], 1, &[1, 2, 3]),
+            (&[3], 2, &[1, 2, 3]),
+            (&[3], 3, &[3]),
+        ] {
+            file = next(Some(&file), own, &[], confirmed);
+
+            assert_eq!(opened_by(&file), opening, "{own:?}, {confirmed}");
+            assert!(next(Some(&file), own, &[], confirmed) == file, "it would be written again");
+            // 0.3.0 reads only this seal.
+            assert!(seal::open(&[own[0]; 32], SEALED_AS, &file.sealed).is_some());
+        }
+    }
+
+    #[test]
+    fn first_key_after_a_rotation_opens_by_the_ended_secrets_too() {
+        assert_eq!(opened_by(&next(None, &[3], &[1, 2], 1)), [1, 2, 3]);
+        assert_eq!(opened_by(&next(None, &[3], &[1, 2], 3)), [3]);
     }
 
     #[test]

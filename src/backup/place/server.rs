@@ -39,7 +39,7 @@ use rpc::wire::trust::{CLIENTS, Client, ClusterIdentity, IDENTITY, ROLE_AUTHORIT
 
 /// Spare copies of the keys of this member's disk and of the bucket.
 const SPARE_FILE: &str = "/var/lib/corebox/backup-agent/key";
-const SPARE_SECRET: &str = "corebox-data-key";
+pub(super) const SPARE_SECRET: &str = "corebox-data-key";
 
 /// Number of files that are in memory at once, on their way to the disk or to the bucket.
 const UPLOADS_MAX: usize = 3;
@@ -105,6 +105,7 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
         opening: Default::default(),
         sources: parking_lot::Mutex::default(),
     });
+    tasks.spawn_until_stopped("seals", keys::keep_sealed(server.clone()));
     let keeper = Keeper::new(server.clone(), tasks.clone());
     let router = |is_call| {
         let (server, keeper) = (server.clone(), keeper.clone());

@@ -8,8 +8,9 @@ use crate::cli::{
     cluster_folder, consent, group, list, name_argument, option, settings, switch, text, texts,
     verb,
 };
+use crate::directory_copy;
 use crate::error::{CommandError, Result, invalid};
-use crate::founding::{self, MemberFile};
+use crate::founding::{self, Folder, MemberFile};
 use crate::machines;
 use crate::recovery::Recovery;
 use crate::rotation::{Absent, Delivery, Owner};
@@ -96,6 +97,11 @@ pub(super) fn command() -> Command {
             switch("finish", "End the old secret, once all machines have the new one"),
             switch("force", "Leave the machines behind that do not have it").requires("finish"),
         ]),
+        verb("confirm-copy", "After a rotation, confirm a new copy of the cluster's directory").args([
+            Arg::new("copy").value_name("PATH").help("The copy, which is verified [default: take your word for it]"),
+            option("directory", "DIR", "Directory of the cluster [default: the name of the context]"),
+            switch("yes", "Do not ask about a copy that is not verified"),
+        ]),
         verb("reseal", "Re-encrypt secrets after restoring an older backup")
             .arg(name("Directory of the cluster [default: the name of the context]")),
         verb(
@@ -126,6 +132,18 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
         return runtime::on_this_thread(Box::pin(recovery.run(from, output, consent(matches))));
     }
     let contexts = Contexts::of_user()?;
+    if verb == "confirm-copy" {
+        let (_, original) = cluster_folder(text(matches, "directory"), &contexts)?;
+        let copy = matches.get_one::<String>("copy").map(|path| Folder(path.into()));
+        let (store, folders) = (Store::of_user()?, (&original, copy.as_ref()));
+        return runtime::on_this_thread(Box::pin(directory_copy::confirm(
+            &store,
+            folders,
+            consent(matches),
+            output,
+        )));
+    }
+
     let (name, folder) = cluster_folder(text(matches, "name"), &contexts)?;
     let mut owner = Owner { name: &name, folder, contexts, output };
     match verb {

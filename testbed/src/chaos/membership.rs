@@ -32,7 +32,8 @@ pub(super) fn grow_and_shrink(world: &mut World) -> Result<(), LabError> {
 pub(super) fn rotate(world: &mut World) -> Result<(), LabError> {
     let script = format!(
         "mkdir -p ended; cp -r .config/corebox/contexts/{NAME} ended/$(date +%s)
-        corebox cluster rotate --by-ssh --yes; corebox cluster rotate --finish"
+        corebox cluster rotate --by-ssh --yes; corebox cluster rotate --finish
+        corebox cluster confirm-copy --yes"
     );
     world.operator().program(&with_agent(&script)).run(LIMIT)?;
     world.rotations += 1;

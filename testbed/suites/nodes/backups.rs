@@ -170,6 +170,14 @@ fn soak_backups_outlive_slips_a_disk_and_the_whole_cluster() {
         site.run("corebox machine retire node4 --yes");
         site.run("cp -r shop early; corebox cluster rotate --by-ssh --yes; corebox cluster rotate --finish");
         site.back_up();
+
+        let locate = format!(
+            "{} corebox backups locate shop --from s3://backups/shop --directory early",
+            bucket::variables()
+        );
+        site.run(&locate);
+        site.run("cp -r shop late; corebox cluster confirm-copy late");
+        site.until(&format!("{{ {locate} 2>&1 || true; }} | grep 'no secret in that directory'"));
         row
     });
     steps.step("backup.md: stock restic and a new cluster read the bucket", || {

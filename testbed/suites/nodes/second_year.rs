@@ -252,6 +252,7 @@ fn rotation(site: &mut Site) {
     site.run("cp -r .config/corebox/contexts/shop ended");
     let asked = site.run("corebox cluster rotate --by-ssh --yes; corebox cluster rotate --finish");
     assert!(asked.contains("These ssh keys can fetch") && asked.contains("as before"), "{asked}");
+    site.run("cp -a shop copy-of-shop; corebox cluster confirm-copy copy-of-shop");
 
     site.reboot(2);
     site.cluster.wipe(3);

@@ -236,7 +236,9 @@ fn open_cluster_is_secured_adopted_and_rotated_while_its_service_runs() {
         for number in MEMBERS {
             restart(&mut cluster, number, &operator.config("member").unwrap());
         }
-        operator.run("corebox cluster rotate --finish").unwrap();
+        operator
+            .run("corebox cluster rotate --finish; corebox cluster confirm-copy --yes")
+            .unwrap();
         restart(&mut cluster, 2, &operator.config("member").unwrap());
         cluster.credentials = Some(operator.credentials().unwrap());
         assert_eq!(cluster.fleet_ready(1, &all, BOOT).unwrap(), ids);

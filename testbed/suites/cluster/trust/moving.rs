@@ -132,6 +132,7 @@ fn rotation_names_each_key_and_keeps_a_revoked_token_revoked() {
     site.owner
         .run(&format!("printf kept | fleetctl secret set db; etcdctl get {sealed} > backup"))
         .unwrap();
+    site.owner.run("cp -a shop early").unwrap();
     for round in 0..2 {
         let listed = site.owner.run("corebox cluster rotate --yes").unwrap();
         assert!(
@@ -145,6 +146,13 @@ fn rotation_names_each_key_and_keeps_a_revoked_token_revoked() {
             .unwrap();
         site.worker(&format!("w{round}"), &site.first_token()).shows("is revoked");
     }
+    site.owner.run("fleetctl secret list | grep 'corebox-former-keys.*the cluster'").unwrap();
+    for (copy, why) in [("early", "from before"), ("shop", "no copy"), ("", "`--yes` agrees")] {
+        is_refused(&site.owner, &format!("corebox cluster confirm-copy {copy}"), why);
+    }
+    site.owner.run("cp -a shop late; corebox cluster confirm-copy late").unwrap();
+    site.owner.refused("fleetctl secret list | grep corebox-former-keys").unwrap();
+
     // A backup from before both rotations.
     site.owner
         .run(&format!("etcdctl set {sealed} $(cat backup); mv shop/former-secrets ."))
