@@ -41,6 +41,8 @@ pub enum CommandError {
     HasSecret(String),
     #[error(transparent)]
     NotAgreed(#[from] NotAgreed),
+    #[error("the keys in AWS_* are temporary, so the backups would stop when they expire")]
+    TemporaryKeys,
     #[error("there is no setting `{0}`")]
     UnknownSetting(String),
     #[error("nothing was changed, because somebody else has just changed the settings")]
@@ -104,6 +106,7 @@ impl Hint for CommandError {
                 "take it out with `corebox machine retire`, or change the secret with `corebox cluster rotate`"
             }
             Self::NotAgreed(refusal) => return refusal.hint(),
+            Self::TemporaryKeys => "make lasting keys for this bucket, and unset AWS_SESSION_TOKEN",
             Self::UnknownSetting(_) => "`corebox cluster settings` lists them",
             Self::Overtaken => "look at `corebox cluster settings`, and repeat the command",
             Self::FoundedAgain => {

@@ -168,9 +168,16 @@ impl Session {
 
         place.add_mark(&name).await?;
         let is_listed = place.names().await.map(|names| names.contains(&name));
+        let keeps_versions = place.keeps_versions(&name).await;
         place.remove(&name).await?;
         if !is_listed? {
             return Err(CommandError::error(format_args!("`{text}` does not list a new file")));
+        }
+
+        if keeps_versions? {
+            self.output.complain(format_args!(
+                "Warning: {text} keeps versions, so removed backups take up room until a lifecycle rule deletes them"
+            ));
         }
         self.output.line(format_args!("{text} takes snapshots"));
         Ok(())

@@ -79,6 +79,12 @@ impl Place {
         }
     }
 
+    /// Writes a mark again, as the backups of data write their files. Returns `true` if the place keeps what is removed.
+    pub(super) async fn keeps_versions(&self, mark: &str) -> CommandResult<bool> {
+        let Self::Bucket(bucket, prefix) = self else { return Ok(false) };
+        Ok(bucket.probe_versioning(&format!("{prefix}{mark}"), mark.to_owned().into()).await?)
+    }
+
     pub(super) async fn remove(&self, name: &str) -> CommandResult<()> {
         match self {
             Self::Folder(folder) => Files.remove(&folder.join(name)).map_err(on_disk(folder)),

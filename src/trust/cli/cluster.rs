@@ -46,6 +46,7 @@ pub(super) fn command() -> Command {
                     "URL",
                     "Back up the store hourly to a directory, or to `s3://BUCKET/PREFIX` with the keys in AWS_*",
                 ),
+                settings::no_check().requires("backup"),
                 option(
                     "update-server",
                     "URL",
@@ -186,7 +187,9 @@ fn new(owner: &mut Owner<'_>, matches: &ArgMatches) -> Result<()> {
         member = founding::with_acme(&member, email)?;
     }
     if let Some(place) = matches.get_one::<String>("backup") {
-        member = founding::with_backups(&member, place, &values::backup_variables(place)?);
+        let variables = values::backup_variables(place)?;
+        runtime::on_this_thread(settings::try_bucket(place, &variables, matches, owner.output))?;
+        member = founding::with_backups(&member, place, &variables);
     }
     let mut worker =
         founding::of_new_cluster(&founding::worker_config(&secret, &members, &ssh_keys)?);

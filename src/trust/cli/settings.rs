@@ -1,6 +1,6 @@
 //! `corebox cluster settings`, `set` and `notify`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(super) fn commands() -> [Command; 3] {
         verb("set", "Change settings on all machines, for good")
             .args([
                 pairs,
-                switch("no-check", "Do not try the bucket for backups from this computer"),
+                no_check(),
                 switch("yes", "Do not ask before ports are closed or backups are given up"),
             ])
             .after_help(forms),
@@ -116,7 +116,6 @@ async fn set(
     matches: &ArgMatches,
     output: &mut Output,
 ) -> Result<()> {
-    let checks = !matches.get_flag("no-check");
     let names: BTreeSet<_> = pairs.iter().map(|(name, _)| *name).collect();
     if names.len() < pairs.len() {
         return invalid("a setting is named twice");
@@ -137,12 +136,8 @@ async fn set(
 
     let after = &draft.after;
     let backup = after.settings.get(&BACKUP).unwrap_or_default();
-    if let Some(keys) = after.secrets.get(&backup.secret).filter(|keys| checks && !keys.is_empty())
-    {
-        let words = ["etcdctl", "snapshot", "check", "--", &backup.place].map(AsRef::as_ref);
-        let mut keys = values::only(keys);
-        keys.insert("AWS_CA_BUNDLE".to_owned(), String::new());
-        itself::run("nothing is changed, because the bucket fails", &words, &keys, output).await?;
+    if let Some(keys) = after.secrets.get(&backup.secret) {
+        try_bucket(&backup.place, keys, matches, output).await?;
     }
 
     let tried = after
@@ -194,6 +189,29 @@ async fn set(
         advise_on_members(store, output).await?;
     }
     spread
+}
+
+pub(super) fn no_check() -> Arg {
+    switch("no-check", "Do not try the bucket for backups from this computer")
+}
+
+/// Tries a bucket with only the variables that the members get, unless the command has [`no_check`]. A directory has none.
+pub(super) async fn try_bucket(
+    place: &str,
+    variables: &BTreeMap<String, String>,
+    matches: &ArgMatches,
+    output: &mut Output,
+) -> Result<()> {
+    if variables.is_empty() || matches.get_flag("no-check") {
+        return Ok(());
+    }
+
+    let words = ["etcdctl", "snapshot", "check", "--", place].map(AsRef::as_ref);
+    let mut variables = values::only(variables);
+    variables.insert("AWS_CA_BUNDLE".to_owned(), String::new());
+    itself::run("nothing is changed, because the bucket fails", &words, &variables, output)
+        .await
+        .map(drop)
 }
 
 /// Lists the ports that a firewall closes. Returns that as a loss, if there are any.

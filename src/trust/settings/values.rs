@@ -213,7 +213,17 @@ pub(crate) fn window(text: &str) -> Result<RebootWindow> {
 
 /// Checks the place of backups. Returns those of [`S3_VARIABLES`] that it needs, from the environment.
 pub(crate) fn backup_variables(place: &str) -> Result<BTreeMap<String, String>> {
-    checked_place(place, s3_variables(environment::variable))
+    let variables = checked_place(place, s3_variables(environment::variable))?;
+    if !variables.is_empty() && are_temporary(environment::variable) {
+        return Err(CommandError::TemporaryKeys);
+    }
+    Ok(variables)
+}
+
+/// Returns `true` for keys that need a token, and expire. Amazon's ids of such keys have a prefix of their own.
+fn are_temporary(variable: impl Fn(&str) -> Option<String>) -> bool {
+    variable("AWS_SESSION_TOKEN").is_some_and(|token| !token.is_empty())
+        || variable("AWS_ACCESS_KEY_ID").is_some_and(|id| id.starts_with("ASIA"))
 }
 
 /// Takes the region and the endpoint under either of their names, in the order of `etcdctl`.
@@ -418,6 +428,17 @@ mod tests {
         assert_eq!(checked_place("/var/b", keys("a")).unwrap(), BTreeMap::new());
         checked_place("s3://a", keys("a'b")).unwrap_err();
         checked_place("s3://a", BTreeMap::new()).unwrap_err();
+    }
+
+    #[test]
+    fn token_or_prefix_marks_keys_as_temporary() {
+        for (id, token, is_temporary) in
+            [("AKIA1", "", false), ("lab", "a", true), ("ASIA1", "", true)]
+        {
+            let variable =
+                |name: &str| Some(if name == "AWS_SESSION_TOKEN" { token } else { id }.to_owned());
+            assert_eq!(are_temporary(variable), is_temporary, "{id}");
+        }
     }
 
     #[test]
