@@ -81,11 +81,13 @@ rescue() {
         mv -T "$from" "$to" && mkdir "$from" && sync -f "$to"
         return
     fi
-    docker pause "$1" > /dev/null || return
+
+    # An interrupted deploy ends this job at any point.
+    paused=$1
+    trap 'docker unpause "$paused" > /dev/null 2>&1' EXIT
+    trap 'exit 1' HUP INT TERM PIPE
+    docker pause "$paused" > /dev/null || return
     rm -rf "$to.new" && cp -aT "$from" "$to.new" && mv -T "$to.new" "$to" && sync -f "$to" && set_aside
-    status=$?
-    docker unpause "$1" > /dev/null
-    return $status
 }
 
 main() {

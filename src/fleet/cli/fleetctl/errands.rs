@@ -206,3 +206,45 @@ impl Session {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use base::host::{Host as _, Linux, Program};
+
+    use super::*;
+
+    /// Stand-ins for a machine whose volume is in `$root/from`, on another file system than the data.
+    const MACHINE: &str = r#"
+        docker() {
+            case $1 in
+                container) printf '%064d /db\n' 0 ;;
+                volume) echo "$root/from" ;;
+                *) echo "$1" >> "$root/calls" ;;
+            esac
+        }
+        findmnt() { echo "$*"; }
+        mkdir -p "$root/from/file"
+    "#;
+
+    #[tokio::test]
+    async fn paused_container_goes_on_however_its_copy_ends() {
+        let (functions, _) = SCRIPT.rsplit_once("main ").unwrap();
+        for copy in ["kill -TERM $$", "false"] {
+            let top = tempfile::tempdir().unwrap();
+            let script = format!(
+                "root={}\n{functions}{MACHINE}\ncp() {{ {copy}; }}\nrescue db /db \"$root/to\" ''",
+                top.path().display()
+            );
+            let program = Program {
+                path: "sh".into(),
+                arguments: Vec::new(),
+                input: script.into(),
+                deadline: RUN_TIMEOUT,
+            };
+
+            let ended = Linux::default().run(&program).await.unwrap();
+            let calls = std::fs::read_to_string(top.path().join("calls")).unwrap();
+            assert_eq!((ended.code, &*calls), (Some(1), "pause\nunpause\n"), "{copy}");
+        }
+    }
+}
