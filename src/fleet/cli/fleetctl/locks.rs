@@ -1,4 +1,4 @@
-//! Keeps the lock of a transfer or a deploy while its command works, and ends that work at a signal.
+//! Keeps the lock of a transfer or a stack while its command works, and ends that work at a signal.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::client::{FleetClient, FleetError};
-use crate::wire::lock::{Lock, TTL};
+use crate::compose::STACK_KEY;
+use crate::wire::lock::{self, Lock, TTL};
+use crate::wire::service_api::{Service, ServiceChange};
 use base::exit::Exit;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(TTL.as_secs() / 6);
@@ -82,6 +84,13 @@ pub(super) async fn interrupted() {
     }
 }
 
+/// Returns `true` for a rollback during a deploy, whose command has the lock. A restore replaces no version: it destroys
+/// its services first.
+fn cancels_deploy(services: &[Service], change: ServiceChange) -> bool {
+    change == ServiceChange::Rollback(None)
+        && services.iter().any(|service| service.stable.is_some() && service.next.is_some())
+}
+
 impl Session {
     /// Takes a lock. `failure` begins the message if another command has it.
     pub(super) async fn take_lock(
@@ -100,6 +109,31 @@ impl Session {
             ))),
             Err(error) => Err(self.failed(failure, &error)),
         }
+    }
+
+    /// Does the work of a change under the lock of the services' stack, so that it meets no deploy and no restore.
+    pub(super) async fn changing(
+        &mut self,
+        services: &[Service],
+        change: ServiceChange,
+        work: impl AsyncFnOnce(&mut Self) -> CommandResult,
+    ) -> CommandResult {
+        let stack = match services.first() {
+            Some(first) if !cancels_deploy(services, change) => self
+                .stored_file(&first.name)
+                .await?
+                .values("Unit", STACK_KEY)
+                .next()
+                .map(str::to_owned),
+            Some(_) | None => None,
+        };
+        let Some(stack) = stack else { return work(self).await };
+
+        let held =
+            self.take_lock(lock::of_stack(&stack), &format!("Error changing {stack}")).await?;
+        let done = held.during(work(self)).await;
+        held.release().await;
+        self.unless_interrupted(done)
     }
 
     /// Returns the result of [`HeldLock::during`], and says why the work has ended early.

@@ -144,7 +144,7 @@ impl Session {
                 self.deploy(&file, hold, consent, wait_limit).await
             }
             Operation::ChangeService { name, change, wait_limit } => {
-                self.change_service(&name, change, wait_limit).await
+                Box::pin(self.on_service(&name, change, wait_limit)).await
             }
             Operation::DeployStack(deploy) => Box::pin(self.deploy_stack(*deploy)).await,
             Operation::DestroyStack(request) => self.destroy_stack(&request).await,

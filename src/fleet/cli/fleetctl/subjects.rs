@@ -57,7 +57,28 @@ pub(super) enum Verb {
     },
 }
 
+impl Verb {
+    /// Returns the change that it makes to services.
+    fn change(&self) -> Option<ServiceChange> {
+        match self {
+            Self::Stop(_) => Some(ServiceChange::Stop),
+            Self::Start(_) => Some(ServiceChange::Start),
+            Self::Change(change, _) => Some(*change),
+            Self::List(_)
+            | Self::Logs(_)
+            | Self::Why(_)
+            | Self::WhyBlocked(_)
+            | Self::History(_)
+            | Self::Exec(..)
+            | Self::Run(_)
+            | Self::Restart
+            | Self::Destroy { .. } => None,
+        }
+    }
+}
+
 /// Meaning of a [`Subject`] in the cluster.
+#[derive(Clone)]
 enum Meant {
     /// Each service comes before those that it needs.
     Stack(String, Vec<Service>),
@@ -145,6 +166,29 @@ impl Session {
                 .complain(format_args!("stack: {name}, which is not that of this directory"));
         }
         let is_plain = is_named && !is_other;
+
+        let Some(change) = verb.change() else { return self.on_meant(meant, verb, is_plain).await };
+        let services = meant.clone().services();
+        let work =
+            async |session: &mut Self| Box::pin(session.on_meant(meant, verb, is_plain)).await;
+        self.changing(&services, change, work).await
+    }
+
+    /// Carries out `fleetctl scale`, `promote` or `rollback`.
+    pub(super) async fn on_service(
+        &mut self,
+        typed: &str,
+        change: ServiceChange,
+        limit: WaitLimit,
+    ) -> CommandResult {
+        let service = self.service(typed).await?;
+        let work = async |session: &mut Self| session.change_service(typed, change, limit).await;
+        self.changing(&[service], change, work).await
+    }
+
+    /// `is_plain` is `true` if the user has named the subject, and it is no stack of another directory.
+    async fn on_meant(&mut self, meant: Meant, verb: Verb, is_plain: bool) -> CommandResult {
+        let name = meant.name();
         let (names, endless) = (std::slice::from_ref(&name), WaitLimit::Endless);
 
         match (verb, meant) {

@@ -266,6 +266,26 @@ async fn second_deploy_of_a_stack_is_refused_until_the_first_has_died() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lock_of_a_stack_stops_each_change_but_the_cancel_of_a_deploy() {
+    let sites = with_database().await;
+    let slow = DB.replace("1s", "20s");
+    tokio::time::timeout(Duration::from_secs(5), sites.deploy("", &slow)).await.unwrap_err();
+
+    let taken = "Error changing shop: another deploy of this stack runs";
+    for typed in
+        ["scale db.shop 0", "corebox scale db.shop 0", "corebox stop shop", "corebox start shop"]
+    {
+        expect(sites.fleetctl(typed).await, 1, taken);
+    }
+    expect(sites.fleetctl("rollback db.shop").await, 0, "runs version 1");
+    expect(sites.fleetctl("corebox rollback shop").await, 1, taken);
+
+    sites.pass(30).await;
+    expect(sites.fleetctl("corebox stop shop").await, 0, "is stopped");
+    expect(sites.fleetctl("corebox start shop").await, 0, "1 of 1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn external_volume_draws_its_service_or_refuses_the_deploy() {
     let sites = Sites::new(3).await;
     let text = format!("name: shop\nvolumes: {{one: {{external: true}}}}\nservices: {{{DB}}}");
