@@ -37,6 +37,11 @@ port() {
     [ $? != 125 ]
 }
 
+# Fails unless the machine has each of some paths.
+has() {
+    ls -dL -- "$@" > /dev/null
+}
+
 # Makes a volume, and prints its directory.
 directory_of() {
     docker volume create "$1" > /dev/null && docker volume inspect -f '{{.Mountpoint}}' "$1"

@@ -31,6 +31,8 @@ pub(super) struct Present {
     pub(super) data: BTreeMap<String, Data>,
     /// Machines by id.
     pub(super) machines: BTreeMap<String, Machine>,
+    /// New directories that must exist and that some machines lack, each with the id of a member that has it.
+    pub(super) directories: BTreeMap<String, Option<String>>,
 }
 
 pub(super) fn data_of(unit: &str, file: &UnitFile) -> BTreeSet<String> {
@@ -207,8 +209,14 @@ impl Present {
         all.filter(is_new).filter(|_| !self.containers(service).is_empty()).collect()
     }
 
-    /// Returns the external volumes that no machine has yet, each with the machine on which it exists without files.
-    /// The report of a worker chooses no machine.
+    /// Returns the directories that a service needs, and that the cluster does not know yet.
+    pub(super) fn unknown_directories<'a>(&self, service: &'a compose::Service) -> Vec<&'a str> {
+        let external = service.external.iter().map(String::as_str);
+        external.filter(|name| !data::is_volume(name) && !self.exists(name)).collect()
+    }
+
+    /// Returns the external data that no machine has yet, each with a machine on which it exists; a volume has no files
+    /// there. The report of a worker chooses no machine.
     pub(super) fn unsettled<'a>(&self, stack: &'a Stack) -> Vec<(&'a str, Option<&Machine>)> {
         let external = stack.services.iter().flat_map(|service| &service.external);
         let external: BTreeSet<_> = external.filter(|name| !self.exists(name)).collect();
@@ -218,7 +226,14 @@ impl Present {
             empty.find_map(|copy| self.machines.get(&copy.machine))
         };
         let volumes = external.into_iter().filter(|name| data::is_volume(name));
-        volumes.map(|name| (&**name, holder(name))).collect()
+        let volumes = volumes.map(|name| (&**name, holder(name)));
+
+        let directories = stack.services.iter().flat_map(|it| self.unknown_directories(it));
+        let directories = directories.collect::<BTreeSet<_>>().into_iter().filter_map(|name| {
+            let holder = self.directories.get(name)?.as_ref();
+            Some((name, holder.and_then(|id| self.machines.get(id))))
+        });
+        volumes.chain(directories).collect()
     }
 
     /// Returns the data that a service has now and not afterwards, each with a sentence.
@@ -268,6 +283,9 @@ impl Present {
         let pairs = stack.services.iter().flat_map(|service| self.rescues(service));
         let rescued: BTreeMap<_, _> = pairs.map(|(path, volume)| (volume, path)).collect();
 
+        let required: BTreeSet<_> =
+            stack.services.iter().flat_map(|it| self.unknown_directories(it)).collect();
+
         let line = |name: String| {
             let data = self.data.get(&name).filter(|_| self.exists(&name));
             let found =
@@ -277,6 +295,10 @@ impl Present {
                 (_, Some(copy), _) => format!("is found on {}", on(&copy.machine)),
                 (Some(data), ..) => format!("is kept on {}", on(&data.machine)),
                 (None, _, Some(path)) => format!("takes over `{path}` of the running container"),
+                (None, _, None) if required.contains(&*name) => match self.directories.get(&name) {
+                    Some(Some(id)) => format!("is found on {}", on(id)),
+                    Some(None) | None => "is found on each machine".to_owned(),
+                },
                 (None, _, None) => "is new, and starts empty".to_owned(),
             };
             let is_kept = data.is_some_and(|data| !data.machine.is_empty());

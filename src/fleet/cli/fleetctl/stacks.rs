@@ -20,7 +20,7 @@ use crate::wire::events::printable;
 use crate::wire::requirements::SHORT_ID_CHARS;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use crate::wire::service_api::{Deploy, Service, ServiceChange};
-use crate::wire::{JobState, ServiceOptions, UnitName, lock};
+use crate::wire::{JobState, ServiceOptions, UnitName, data, lock};
 use base::cli::consent::Consent;
 use base::clock::{Clock as _, SystemClock};
 
@@ -182,7 +182,7 @@ impl Session {
     async fn prepare(&mut self, stack: Stack, deploy: &mut StackDeploy) -> CommandResult<Prepared> {
         let StackDeploy { request, extent, prunes, .. } = deploy;
         let pulled_at = request.stamp.take();
-        let present = self.present(&stack).await?;
+        let mut present = self.present(&stack).await?;
         self.read_secrets(&stack, request).await?;
         request.deployed = present.files();
         request.scaled = present.scaled();
@@ -198,6 +198,8 @@ impl Session {
                  hint: `--prune` destroys it first"
             )));
         }
+
+        self.find_directories(&stack, &mut present).await?;
 
         let built = stack.services.iter().filter(|service| service.build.is_some());
         let mut unbuilt: BTreeSet<_> = built.map(|service| &*service.image).collect();
@@ -219,10 +221,37 @@ impl Session {
         Ok(Prepared { stack: self.translate(request)?, present, images })
     }
 
+    /// Asks each machine for the directories of `create_host_path: false`, since none reports a path that it has not had.
+    async fn find_directories(&mut self, stack: &Stack, present: &mut Present) -> CommandResult {
+        for service in &stack.services {
+            let paths = present.unknown_directories(service);
+            if paths.is_empty() {
+                continue;
+            }
+
+            let words = [&["has"], &paths[..]].concat();
+            let errand = |id: &String| Errand::new(service, Place::Machine(id.clone()), &words);
+            let errands: Vec<_> = present.machines.keys().map(errand).collect();
+            let outcomes = self.run_errands(&errands).await?;
+            if !outcomes.iter().any(|outcome| matches!(outcome, Err(Failure::Failed(_)))) {
+                continue;
+            }
+
+            let mut asked = present.machines.values().zip(&outcomes);
+            let holder = asked.find(|(machine, outcome)| outcome.is_ok() && !machine.is_worker);
+            let holder = holder.map(|(machine, _)| machine.id.clone());
+            present
+                .directories
+                .extend(paths.into_iter().map(|path| (path.to_owned(), holder.clone())));
+        }
+        Ok(())
+    }
+
     /// Refuses what the cluster would refuse for any service.
     async fn check(&mut self, stack: &Stack, present: &Present) -> CommandResult {
         for (name, _) in present.unsettled(stack).iter().filter(|(_, holder)| holder.is_none()) {
-            let why = format!("no machine is known to have the external volume `{name}`");
+            let kind = if data::is_volume(name) { "external volume" } else { "directory" };
+            let why = format!("no machine is known to have the {kind} `{name}`");
             if present.machines.values().all(|machine| machine.reports_data) {
                 return Err(self.refuse(format_args!(
                     "Error deploying: {why}, so nothing is changed\n\
@@ -308,7 +337,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gives new data its machine where the engine would not know it: that of an empty external volume, and that of a
+    /// Gives new data its machine where the engine would not know it: that of an empty external volume or a required directory, and that of a
     /// running container whose files it takes over.
     async fn settle_data(&mut self, stack: &Stack, present: &Present) -> CommandResult {
         let external = present.unsettled(stack).into_iter();
@@ -488,7 +517,12 @@ impl Session {
     pub(super) async fn present(&mut self, stack: &Stack) -> CommandResult<Present> {
         let data = self.data().await?.into_iter().map(|data| (data.name.clone(), data)).collect();
         let machines = by_id(self.machines().await?);
-        Ok(Present { members: self.members(&stack.name).await?, data, machines })
+        Ok(Present {
+            members: self.members(&stack.name).await?,
+            data,
+            machines,
+            ..Present::default()
+        })
     }
 
     /// Returns the deployed services of a stack, each before those that it needs.

@@ -1,6 +1,6 @@
 //! Data that is lost, old or in doubt, transfers, and the checks before a deploy.
 
-use super::sites::Sites;
+use super::sites::{Disk, Sites};
 use super::*;
 
 const ONE: &str = "shop_one";
@@ -296,4 +296,16 @@ async fn external_volume_draws_its_service_or_refuses_the_deploy() {
     sites.pass(3).await;
     expect(sites.fleetctl(&deploy).await, 0, "is found on m3");
     assert_eq!((sites.writers("one"), last_found(&sites)), (vec![2], Some(7)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn required_directory_draws_its_service_or_refuses_the_deploy() {
+    let sites = Sites::new(3).await;
+    let bind = "{type: bind, source: /srv/db, target: /data, bind: {create_host_path: false}}";
+    let service = DB.replace("one:/data", bind);
+    expect(sites.deploy("", &service).await, 1, "to have the directory `/srv/db`");
+
+    sites.all[2].set_disk(Disk { files: [("/srv/db".to_owned(), 7)].into(), ..Disk::default() });
+    expect(sites.deploy("", &service).await, 0, "`/srv/db` is found on m3");
+    assert_eq!((sites.writers("/srv/db"), last_found(&sites)), (vec![2], Some(7)));
 }

@@ -243,6 +243,7 @@ impl Sites {
                 (name, registry.get(key).or(registry.values().find(is_there)).copied())
             }
             ["running", _, name] => (name, Some('0')),
+            ["has", path] => ("", site.files.lock().contains_key(path).then_some('0')),
             _ => ("", Some('0')),
         };
         let volumes = if name == "db:volume" { r#"{"/var/lib/db":{}}"# } else { "null" };
