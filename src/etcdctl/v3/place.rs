@@ -119,7 +119,40 @@ fn is_folder(place: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::TcpListener;
+
     use super::*;
+
+    /// Answers one upload of the file `mark` with further headers.
+    fn take_upload(listener: &TcpListener, headers: &str) {
+        let (mut client, _) = listener.accept().unwrap();
+        let (mut request, mut byte) = (Vec::new(), [0]);
+        while !request.ends_with(b"\r\n\r\nmark") {
+            client.read_exact(&mut byte).unwrap();
+            request.extend(byte);
+        }
+        write!(client, "HTTP/1.1 200 OK\r\n{headers}content-length: 0\r\n\r\n").unwrap();
+    }
+
+    #[tokio::test]
+    async fn version_id_shows_that_a_bucket_keeps_versions() {
+        for (headers, keeps) in
+            [("", false), ("x-amz-version-id: null\r\n", false), ("x-amz-version-id: 7\r\n", true)]
+        {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let endpoint = format!("http://{}", listener.local_addr().unwrap());
+            let variable = |name: &str| match name {
+                "AWS_ENDPOINT_URL" => Some(endpoint.clone()),
+                _ => name.contains("KEY").then(|| "key".to_owned()),
+            };
+            let place = Place::parse("s3://bucket", variable).unwrap();
+
+            let server = base::tasks::blocking(move || take_upload(&listener, headers));
+            let ((), found) = tokio::join!(server, place.keeps_versions("mark"));
+            assert_eq!(found.unwrap(), keeps, "{headers}");
+        }
+    }
 
     #[test]
     fn bucket_needs_a_key() {
