@@ -15,6 +15,7 @@ use crate::mirror::{self, Change};
 use crate::wire::calls::{ANSWER_TIMEOUT, CallRoute, ITSELF, PROTOCOL, Rank, Ring, Topic};
 use crate::wire::report::sentence;
 use base::http::upgrade::{self, UpgradeError};
+use base::net::tls::is_own_certificate_refused;
 use base::net::{self, Address, Incoming, Io, Net};
 use base::tasks::Tasks;
 use base::url::Url;
@@ -24,15 +25,15 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 /// Calls that a daemon answers at once, which includes those that it only refuses.
 const ANSWERS_MAX: usize = 128;
 
-/// Words in the error of a handshake with a revoked or expired certificate.
-const REFUSES_CLIENT: &str = "refuses the client's certificate";
-
 /// A call has not come about.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// Each member would refuse it, with this sentence.
     #[error("{0}")]
     Refused(String),
+    /// A member does not take the caller's certificate, as one that is revoked or has expired.
+    #[error("{0}")]
+    Untrusted(String),
     #[error("the machine does not answer")]
     Silent,
     #[error("the members are too old for this; update them")]
@@ -60,7 +61,7 @@ impl Caller {
     /// Connects to a daemon of a machine, through any member.
     pub async fn call(&self, machine: &str, topic: Topic) -> Result<Box<dyn Io>, CallError> {
         let (first, count) = (self.first.load(Ordering::Relaxed), self.members.len());
-        let mut causes = Vec::new();
+        let (mut causes, mut distrust) = (Vec::new(), None);
 
         for place in (first..count).chain(0..first) {
             let member = &self.members[place];
@@ -71,12 +72,15 @@ impl Caller {
                 }
                 Err(CallError::TooOld) => {}
                 Err(CallError::NoMember(why)) => causes.push(format!("{}: {why}", member.origin)),
+                Err(CallError::Untrusted(why)) => {
+                    distrust = Some(format!("{}: {why}", member.origin));
+                }
                 Err(error) => return Err(error),
             }
         }
         // A member that is down says nothing.
-        if let Some(why) = causes.iter().find(|why| why.contains(REFUSES_CLIENT)) {
-            return Err(CallError::Refused(why.clone()));
+        if let Some(why) = distrust {
+            return Err(CallError::Refused(why));
         }
         Err(if causes.is_empty() {
             CallError::TooOld
@@ -104,6 +108,9 @@ async fn connect(
         .await
     {
         Ok(io) => return Ok(io),
+        Err(UpgradeError::Connection(error)) if is_own_certificate_refused(&error) => {
+            return Err(CallError::Untrusted(error.to_string()));
+        }
         Err(UpgradeError::Connection(error)) => return Err(CallError::NoMember(error.to_string())),
         Err(UpgradeError::Refused { status, body }) => (status, body),
     };

@@ -27,6 +27,9 @@ pub enum TrustError {
     /// A member refuses, with this sentence.
     #[error("{0}")]
     Refused(String),
+    /// A member refuses because the client lacks the right.
+    #[error("{0}")]
+    Denied(String),
     /// No member has given a result. These are the causes.
     #[error("{0}")]
     NoAnswer(String),
@@ -82,7 +85,12 @@ impl TrustClient {
             let (at, status) = (&endpoint.origin, response.status);
             causes.push(match answer["message"].as_str() {
                 Some(why) if status.is_client_error() => {
-                    return Err(TrustError::Refused(why.to_owned()));
+                    // A member of 0.3.0 says it only in words.
+                    let is_denied = answer["denied"]
+                        .as_bool()
+                        .unwrap_or_else(|| why.starts_with("permission denied"));
+                    let error = if is_denied { TrustError::Denied } else { TrustError::Refused };
+                    return Err(error(why.to_owned()));
                 }
                 Some(why) => format!("{at}: {why}"),
                 None if status == StatusCode::NOT_FOUND => {

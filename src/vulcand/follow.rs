@@ -165,7 +165,7 @@ impl Follower {
         self.change(|config| match &fetched {
             Ok(key) => config.set_seal_key(key.clone()),
             Err(error) => {
-                config.is_without_tls = error.to_string().starts_with("permission denied");
+                config.is_without_tls = matches!(error, TrustError::Denied(_));
             }
         });
         fetched.map(drop)

@@ -57,7 +57,10 @@ pub(super) async fn respond(
         };
 
         let trust = trust()?;
-        permit(users, holder, claim, (call, name)).await?;
+        match permit(users, holder, claim, (call, name)).await {
+            Err(Refusal::Final(why)) => return Ok(denial(&why)),
+            permitted => permitted?,
+        }
         let body = body::read_within(body, BODY_BYTES_MAX, BODY_TIMEOUT).await;
         let body = body.or_else(|error| refused(error.to_string()))?;
         Ok(json_response(StatusCode::OK, execute(trust, holder, (call, name), &body).await?))
@@ -67,6 +70,12 @@ pub(super) async fn respond(
         Err(Refusal::Final(why)) => message(StatusCode::FORBIDDEN, &why),
         Err(Refusal::Transient(why)) => message(StatusCode::SERVICE_UNAVAILABLE, &why),
     }
+}
+
+/// Returns the response for a client that lacks the right for its call.
+fn denial(why: &str) -> Response {
+    let body = serde_json::json!({"message": why, "denied": true});
+    json_response(StatusCode::FORBIDDEN, body.to_string())
 }
 
 /// Takes one end of a call to a machine.

@@ -223,6 +223,9 @@ pub struct MachineVerdict {
     pub ok: bool,
     /// Reason for the result.
     pub reason: String,
+    /// `true` if the unit asks for another machine by its id. Absent if it can run there, and from 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wants_other_machine: Option<bool>,
 }
 
 /// Moves that even out the numbers of units on the machines.

@@ -71,9 +71,20 @@ pub struct Version {
     /// Why it was given up; empty if it was not.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub failure: String,
+    /// Instance for which it was given up, if that had a machine. A leader of 0.3.0 drops it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub culprit: Option<Culprit>,
     /// `true` if its instances get no clients, since nobody has promoted it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_hidden: bool,
+}
+
+/// Instance that has ended a deploy.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Culprit {
+    pub unit: String,
+    #[serde(rename = "machineID")]
+    pub machine: String,
 }
 
 /// Deploy that is under way.
@@ -141,6 +152,7 @@ impl ServiceRecord {
             hash,
             time,
             failure: String::new(),
+            culprit: None,
             is_hidden: false,
         });
         if self.versions.len() > VERSIONS_MAX {
@@ -152,7 +164,7 @@ impl ServiceRecord {
     /// Begins to deploy a version.
     pub fn begin(&mut self, version: u32, hold: Option<Hold>) {
         self.edit(version, |version| {
-            version.failure = String::new();
+            (version.failure, version.culprit) = (String::new(), None);
             version.is_hidden = hold == Some(Hold::BlueGreen);
         });
         self.has_returned = false;
@@ -189,6 +201,14 @@ impl ServiceRecord {
     pub fn fail(&mut self, why: &str) {
         self.cancel(why);
         self.has_returned = true;
+    }
+
+    /// The same, for the failure of an instance.
+    pub fn fail_by(&mut self, culprit: Option<Culprit>, why: &str) {
+        if let Some(number) = self.rollout.as_ref().map(|rollout| rollout.version) {
+            self.edit(number, |version| version.culprit = culprit);
+        }
+        self.fail(why);
     }
 
     /// Gives up the new version. The machines of a global unit then return one by one.

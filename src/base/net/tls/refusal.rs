@@ -102,6 +102,16 @@ pub(super) const fn of_list(error: &webpki::Error) -> &'static str {
     }
 }
 
+/// The other side has refused this side's certificate, as one that is revoked or has expired.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct OwnCertificateRefused(String);
+
+/// Returns `true` if a connection has failed because the other side refuses this side's certificate.
+pub fn is_own_certificate_refused(error: &io::Error) -> bool {
+    matches!(error.get_ref(), Some(inner) if inner.is::<OwnCertificateRefused>())
+}
+
 /// Replaces a TLS error by a sentence.
 pub(super) fn explained(error: io::Error, remote: Remote) -> io::Error {
     let (other, own) = match remote {
@@ -115,7 +125,10 @@ pub(super) fn explained(error: io::Error, remote: Remote) -> io::Error {
         }
         Error::NoCertificatesPresented => format!("the {other} has sent no certificate"),
         Error::AlertReceived(alert) => match alerted(*alert) {
-            Some(why) => format!("the {other} refuses the {own}'s certificate: {why}"),
+            Some(why) => {
+                let sentence = format!("the {other} refuses the {own}'s certificate: {why}");
+                return io::Error::new(error.kind(), OwnCertificateRefused(sentence));
+            }
             None => format!(
                 "the {other} ends the connection with the TLS alert {}; perhaps the two have no version or cipher suite in common",
                 u8::from(*alert)

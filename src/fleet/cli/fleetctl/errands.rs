@@ -184,7 +184,10 @@ impl Session {
             return Ok(None);
         }
 
-        let telling = verdicts.iter().min_by_key(|verdict| verdict.reason.contains("(MachineID)"));
+        let telling = verdicts.iter().min_by_key(|verdict| {
+            // 0.3.0 says it only in words.
+            verdict.wants_other_machine.unwrap_or_else(|| verdict.reason.contains("(MachineID)"))
+        });
         Ok(telling.map(|verdict| format!("on {}, {}", verdict.primary_ip, verdict.reason)))
     }
 

@@ -31,12 +31,6 @@ pub(super) const REACTION_TIME: Duration = Duration::from_secs(1);
 /// The fake's machines.
 pub(super) const MACHINES: [&str; 3] = ["aaaaaaaa11", "bbbbbbbb22", "cccccccc33"];
 
-/// A job that has done its work, and the answer of 0.2.0 if it is scaled.
-const JOB: &str = r#"{"name":"job@.service","phase":"healthy","wanted":0,"healthy":0,"stable":1,"next":null,
-    "problem":"","patience":400,"isJob":true,"versions":[],"instances":[]}"#;
-const JOB_REFUSAL: &str =
-    "a job runs once for each version, so it cannot be scaled, or wait for a promotion";
-
 /// A fleet behind its socket.
 #[derive(Debug, Clone)]
 pub(super) struct Fleet {
@@ -224,7 +218,6 @@ impl State {
                 let (machines, next_page_token) = page_of(machines(), query);
                 json(&MachinePage { machines, next_page_token })
             }
-            ["services", "job" | "job@.service"] => (StatusCode::OK, JOB.to_owned()),
             ["placement", name] => {
                 let verdict = |machine: Machine| MachineVerdict {
                     // Only a drained machine has others that can run its units.
@@ -232,6 +225,7 @@ impl State {
                     machine_id: machine.id,
                     primary_ip: machine.primary_ip,
                     reason: "its metadata has no `disk`".into(),
+                    wants_other_machine: None,
                 };
                 let machines = machines().into_iter().map(verdict).collect();
                 json(&Placement { unit: (*name).to_owned(), machines, is_moving: false })
@@ -263,7 +257,6 @@ async fn answer(state: &Mutex<State>, request: Request) -> Reply {
     match (head.method.as_str(), &path[..]) {
         ("GET", path) => state.get(path, &query),
         ("PUT", ["units", name]) => state.put(name, &body),
-        ("POST", ["services", _]) => error(409, JOB_REFUSAL),
         ("PATCH", ["machines"]) => state.patch(&body),
         ("DELETE", ["units", name]) => state.delete(name),
         _ => error(405, "no such method"),

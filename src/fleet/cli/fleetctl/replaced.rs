@@ -48,9 +48,10 @@ impl Session {
     }
 
     async fn last_lines(&mut self, version: &Version) -> Option<()> {
-        let (unit, address) = failed_unit(version)?;
+        let (unit, place) = failed_unit(version)?;
         let machines = self.client.machines().await.ok()?;
-        let machine = machines.iter().find(|machine| machine.primary_ip == address)?;
+        let machine =
+            machines.iter().find(|machine| machine.id == place || machine.primary_ip == place)?;
         let title = format!("Last lines of {unit} on {}:", label(machine));
         let format = "cat".to_owned();
         let (lines, since) = (Some(LAST_LINES), Some(version.time));
@@ -80,7 +81,9 @@ impl Session {
         let versions = services.iter().flat_map(|service| &service.versions);
         let named: BTreeSet<_> =
             versions.filter_map(|version| Some(failed_unit(version)?.1)).collect();
-        let is_named = |machine: &Machine| named.contains(&*machine.primary_ip);
+        let is_named = |machine: &Machine| {
+            named.contains(&*machine.id) || named.contains(&*machine.primary_ip)
+        };
         let mut machines = self.machines().await?;
         machines.sort_by_key(|machine| !is_named(machine));
         if machines.len() > MACHINES_MAX {
@@ -122,8 +125,13 @@ impl Session {
     }
 }
 
-/// Returns the unit and the machine's address in a failure such as `a@2.service has failed on 10.0.0.1: …`.
+/// Returns the unit for which a version was given up, and the id or the address of its machine.
 fn failed_unit(version: &Version) -> Option<(&str, &str)> {
+    if let Some(culprit) = &version.culprit {
+        return Some((&culprit.unit, &culprit.machine));
+    }
+
+    // 0.3.0 has only a sentence, such as `a@2.service has failed on 10.0.0.1: …`.
     let failure = version.failure.strip_prefix("no progress: ").unwrap_or(&version.failure);
     match failure.splitn(6, ' ').collect::<Vec<_>>()[..] {
         [unit, "has" | "is", _, "on", address, ..] if UnitName::parse(unit).is_ok() => {
@@ -190,6 +198,17 @@ mod tests {
             let version = serde_json::json!({"number": 1, "hash": hash.to_string(), "time": 0, "failure": failure});
             assert_eq!(failed_unit(&serde_json::from_value(version).unwrap()), expected);
         }
+    }
+
+    #[test]
+    fn recorded_culprit_needs_no_sentence() {
+        let culprit = serde_json::json!({"unit": "a@2.service", "machineID": "m"});
+        let version =
+            serde_json::json!({"number": 1, "hash": "0".repeat(40), "time": 0, "culprit": culprit});
+        assert_eq!(
+            failed_unit(&serde_json::from_value(version).unwrap()),
+            Some(("a@2.service", "m"))
+        );
     }
 
     /// Runs a search in a shell whose `journalctl` knows some units. Returns its exit code and its output.

@@ -7,9 +7,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cli::fleetctl::columns::is_global;
 use crate::cli::fleetctl::command_line::WaitLimit;
 use crate::cli::fleetctl::session::{CommandResult, Session, UnitError, names};
-use crate::cli::fleetctl::targets::{short_name, units_of};
+use crate::cli::fleetctl::targets::units_of;
 use crate::cli::fleetctl::waiting::Goal;
-use crate::client::FleetError;
 use crate::wire::JobState;
 use crate::wire::service_api::{Service, ServiceChange};
 use crate::wire::service_record::Runs;
@@ -17,9 +16,6 @@ use crate::wire::service_record::Runs;
 /// Time for the engine to remove the instance of a job that has just ended.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Words with which a daemon of 0.2.0 refuses to run a job again.
-const OLD_REFUSAL: &str = "it cannot be scaled";
 
 /// Subject of one restart.
 enum Step {
@@ -134,14 +130,6 @@ impl Session {
         }
 
         let answer = self.client.change_service(&name, ServiceChange::Scale(1)).await;
-        if matches!(&answer, Err(FleetError::Refused { message, .. }) if message.contains(OLD_REFUSAL))
-        {
-            return Err(self.refuse(format_args!(
-                "This version of fleetd cannot run a job again\n\
-                 hint: after `fleetctl destroy {}`, the next deploy runs it",
-                short_name(&name)
-            )));
-        }
         let job = self.found(&name, answer)?;
         self.output.line(format_args!("Running {name} again"));
 

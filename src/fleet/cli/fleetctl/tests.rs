@@ -234,13 +234,6 @@ async fn restart_skips_inactive_units() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_of_a_job_fails_with_a_hint_on_an_older_daemon() {
-    let err = "This version of fleetd cannot run a job again\n\
-               hint: after `fleetctl destroy job`, the next deploy runs it\n";
-    check(&Fleet::start().await, "restart job", 1, "", err).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn cat_prints_the_stored_text() {
     let fleet = Fleet::start().await;
     fleet.add("g.service", GLOBAL, Inactive);

@@ -317,6 +317,7 @@ mod tests {
             primary_ip: "10.0.0.1".into(),
             ok: false,
             reason: reason.into(),
+            wants_other_machine: None,
         };
         let machines = vec![verdict("0123456789", "disk is not ssd"), verdict("1123456789", "b")];
         let placement = Placement { is_moving: false, unit: "a.service".into(), machines };

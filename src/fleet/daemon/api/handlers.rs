@@ -18,6 +18,7 @@ use crate::daemon::api::unit_body;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::engine::{rebalance, schedule};
 use crate::daemon::job::{Job, Unit};
+use crate::daemon::placements::RejectReason;
 use crate::daemon::registry::RegistryClient;
 use crate::daemon::services::survey::{self, Survey};
 use crate::daemon::view::ClusterView;
@@ -584,6 +585,9 @@ fn placement_entity(cluster: &Cluster, unit: &Arc<Unit>, job: &Job) -> Placement
     let verdicts = schedule::placement(cluster, unit);
     let machines = verdicts.into_iter().map(|(machine, verdict)| {
         let is_scheduled_here = job.target.as_deref() == Some(machine.id.as_str());
+        let refusal = verdict.as_ref().err();
+        let wants_other_machine =
+            refusal.map(|why| matches!(why, RejectReason::OtherMachine { .. }));
         let (ok, reason) = match verdict {
             Ok(_) if is_scheduled_here => (true, "it is scheduled here".to_owned()),
             Ok(_) if job.is_global() => (true, "it belongs here".to_owned()),
@@ -597,7 +601,13 @@ fn placement_entity(cluster: &Cluster, unit: &Arc<Unit>, job: &Job) -> Placement
             Err(reason) => (false, reason.to_string()),
         };
         let primary_ip = machine.public_ip.clone();
-        MachineVerdict { machine_id: machine.id.clone(), primary_ip, ok, reason }
+        MachineVerdict {
+            machine_id: machine.id.clone(),
+            primary_ip,
+            ok,
+            reason,
+            wants_other_machine,
+        }
     });
     let is_moving = cluster.transits().contains_key(unit.name.as_str())
         || cluster

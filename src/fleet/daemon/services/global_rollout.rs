@@ -59,7 +59,8 @@ pub fn next(
         if !member.condition.is_broken() && !has_timed_out(0) {
             return Vec::new();
         }
-        let failure = edit(service, |record| record.fail(&member.describe(cluster)));
+        let failure =
+            edit(service, |record| record.fail_by(member.culprit(), &member.describe(cluster)));
         let stop = is_first.then_some(Order::SetState(name, JobState::Inactive));
         return [failure].into_iter().chain(stop).collect();
     }

@@ -188,7 +188,9 @@ impl<'a> Step<'a, '_> {
         let stalled = stalled(ready);
         let has_grace = service.record.stable.is_none() && stalled < options.start_grace;
         if let Some(broken) = new().find(|member| member.condition.is_broken() && !has_grace) {
-            return Some(edit(service, |record| record.fail(&broken.describe(cluster))));
+            return Some(edit(service, |record| {
+                record.fail_by(broken.culprit(), &broken.describe(cluster))
+            }));
         }
         // With machines down, the version is proved by the instances that fit.
         let is_short = is_still && ready > 0 && rollout.hold.is_none();
@@ -201,11 +203,13 @@ impl<'a> Step<'a, '_> {
             return is_done.then(|| edit(service, ServiceRecord::finish));
         }
         (stalled >= options.progress_timeout()).then(|| {
-            let why = new().find(|member| member.is_waiting).or(awaited).map_or_else(
+            let stuck = new().find(|member| member.is_waiting).or(awaited);
+            let why = stuck.map_or_else(
                 || "no machine has room".to_owned(),
                 |member| member.describe(cluster),
             );
-            edit(service, |record| record.fail(&format!("no progress: {why}")))
+            let culprit = stuck.and_then(Member::culprit);
+            edit(service, |record| record.fail_by(culprit, &format!("no progress: {why}")))
         })
     }
 
@@ -451,6 +455,7 @@ mod tests {
     use crate::daemon::engine::rebalance;
     use crate::wire::Key;
     use crate::wire::registry::UnitObject;
+    use crate::wire::service_record::Culprit;
 
     const SHOP: &str = "shop@.service";
 
@@ -521,6 +526,10 @@ mod tests {
 
         let why = "no progress: shop@2.service is waiting: `db2` is missing";
         let end = start + service.options().progress_timeout();
-        assert_eq!(rollouts.next(&cluster, end), [edit(service, |record| record.fail(why))]);
+        let culprit = Some(Culprit { unit: "shop@2.service".into(), machine: "m1".into() });
+        assert_eq!(
+            rollouts.next(&cluster, end),
+            [edit(service, |record| record.fail_by(culprit, why))]
+        );
     }
 }

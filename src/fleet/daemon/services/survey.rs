@@ -9,7 +9,7 @@ use crate::daemon::placements::globals_on;
 use crate::daemon::services::Service;
 use crate::wire::registry::MachineObject;
 use crate::wire::service_api::Condition;
-use crate::wire::service_record::Hold;
+use crate::wire::service_record::{Culprit, Hold};
 use crate::wire::{JobState, UnitName};
 
 /// Unit on its machine.
@@ -85,6 +85,12 @@ impl<'a> Member<'a> {
                 }
             }
         }
+    }
+
+    /// Returns its place, for the record of a version that it has ended.
+    pub fn culprit(&self) -> Option<Culprit> {
+        let (unit, machine) = (self.unit.name.to_string(), self.machine.to_owned());
+        (!machine.is_empty()).then_some(Culprit { unit, machine })
     }
 
     /// Returns a sentence about it, such as ``a.service is failed on 10.0.0.1: it has ended``.
