@@ -92,7 +92,7 @@ pub struct Certificate {
     pub failure: String,
 }
 
-/// Machine that is registered, or was so within a day.
+/// Machine that is registered, is lost, or has left within a day.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct MachineFact {
@@ -125,7 +125,7 @@ impl MachineFact {
 pub enum Attendance {
     #[default]
     Present,
-    /// It was removed, as by a shutdown.
+    /// It was removed, as by a shutdown, or another machine has taken its address.
     Left,
     /// It has expired.
     Lost,

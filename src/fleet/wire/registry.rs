@@ -487,6 +487,9 @@ pub struct HealthReport {
     /// `true` if restarts have not helped, so that the unit should try another machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub wants_to_move: bool,
+    /// `true` if it has lost its health several times lately, even if it is healthy now.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_failing: bool,
 }
 
 /// Value of `transits/<unit>`: a move that the engine has begun.

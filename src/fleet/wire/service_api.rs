@@ -134,6 +134,20 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns `true` if the last run of its schedule has failed, or was missed.
+    pub fn has_failed_run(&self) -> bool {
+        self.runs.as_ref().is_some_and(|runs| !runs.failure.is_empty())
+    }
+
+    /// Returns the phase for people. `phase` itself ignores the runs of a schedule, since deploys wait for it.
+    pub fn shown_phase(&self) -> Phase {
+        if self.phase == Phase::Healthy && self.has_failed_run() {
+            Phase::Degraded
+        } else {
+            self.phase
+        }
+    }
+
     /// Returns the version that is being deployed, or else the stable one.
     pub fn current(&self) -> Option<&Version> {
         self.versions.iter().find(|version| Some(version.number) == self.next.or(self.stable))

@@ -192,7 +192,7 @@ impl Session {
                 service.name.clone(),
                 versions.join(" to "),
                 healthy,
-                service.phase.to_string(),
+                service.shown_phase().to_string(),
                 service.problem.clone(),
             ]
         };

@@ -143,7 +143,7 @@ impl Session {
         }
     }
 
-    /// Returns the names of the machines that were lost in the last day, and are not reinstalled.
+    /// Returns the names of the machines that are lost, and are not reinstalled.
     async fn lost_machines(&self, present: &[Machine]) -> Vec<String> {
         let Some(vault) = &self.vault else { return Vec::new() };
         let facts = document::all_parsed(&*vault.keys, &RegistryPaths::below(FLEET).facts()).await;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use crate::compose;
 use crate::daemon::cluster::Cluster;
 use crate::daemon::job::Job;
-use crate::wire::JobState;
 use crate::wire::events::{Attendance, Certificate, Fact, MachineFact, printable};
 use crate::wire::registry::{MachineObject, StateObject};
+use crate::wire::{JobState, UnitName};
 use rpc::members_http::Member;
 
 /// Facts by the names of their keys. The names sort so that causes come before their effects.
@@ -36,11 +36,13 @@ fn machine<'a>(facts: &'a Facts, id: &str) -> Option<&'a MachineFact> {
 pub(super) fn of_registry(cluster: &Cluster, known: &Facts) -> Facts {
     let mut facts = with_prefix(known, MACHINE);
     for fact in facts.values_mut() {
-        if let Fact::Machine(machine) = fact
-            && machine.attendance == Attendance::Present
-        {
-            machine.attendance = cluster.absence_of(&machine.id);
-        }
+        let Fact::Machine(machine) = fact else { continue };
+        let has_heir = || cluster.machines().values().any(|heir| heir.public_ip == machine.address);
+        machine.attendance = match machine.attendance {
+            Attendance::Present => cluster.absence_of(&machine.id),
+            Attendance::Lost if !has_heir() => Attendance::Lost,
+            Attendance::Lost | Attendance::Left => Attendance::Left,
+        };
     }
     for object in cluster.machines().values() {
         let fact = present(cluster, object, machine(known, &object.id));
@@ -79,7 +81,9 @@ fn failures(cluster: &Cluster, known: &Facts) -> Facts {
             if cluster.state(unit, machine).is_some_and(|state| !works(state)))
     });
     let states = cluster.states().starting_at("");
-    for (unit, state) in states.filter(|(unit, state)| is_broken(cluster, unit, state)) {
+    for (unit, state) in
+        states.filter(|(unit, state)| is_broken(cluster, unit, state) && !is_helper(unit))
+    {
         let machine = state.machine_state.id.clone();
         let why = state.health.as_ref().map_or(&state.reason, |health| &health.last_failure);
         let name = format!("{UNIT}{unit}-{machine}");
@@ -87,6 +91,11 @@ fn failures(cluster: &Cluster, known: &Facts) -> Facts {
         facts.entry(name).or_insert(fact);
     }
     facts
+}
+
+/// Returns `true` for a job that prepares a deploy. Its command tells of its failure.
+fn is_helper(unit: &str) -> bool {
+    UnitName::parse(unit).is_ok_and(|name| compose::is_helper(&name))
 }
 
 fn is_broken(cluster: &Cluster, unit: &str, state: &StateObject) -> bool {
@@ -128,4 +137,27 @@ pub(super) fn of_certificate(text: &str) -> Option<(String, Fact)> {
     let Certificate { name, not_after, failure } = serde_json::from_str(text).ok()?;
     let key = format!("{CERTIFICATE}{}", name.replace('/', "_"));
     Some((key, Fact::Certificate { name, not_after, failure: printable(&failure) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::cluster::build;
+
+    #[test]
+    fn machine_stays_lost_until_another_has_its_address() {
+        let mut cluster = Cluster::default();
+        build::machine(&mut cluster, "new", &[]);
+        let after = |address: &str| {
+            let (id, address) = ("old".to_owned(), address.to_owned());
+            let lost =
+                MachineFact { id, address, attendance: Attendance::Lost, ..MachineFact::default() };
+            let facts =
+                of_registry(&cluster, &[("machine-old".to_owned(), Fact::Machine(lost))].into());
+            machine(&facts, "old").unwrap().attendance
+        };
+
+        assert_eq!(after("192.0.2.1"), Attendance::Lost);
+        assert_eq!(after(&cluster.machines()["new"].public_ip), Attendance::Left);
+    }
 }

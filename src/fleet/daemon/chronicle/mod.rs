@@ -48,7 +48,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_PER_STATE: Duration = Duration::from_micros(50);
 /// Facts that one round writes.
 const WRITES_MAX: usize = 64;
-/// Time for which an absent machine is remembered.
+/// Time for which a machine that has left is remembered. A lost one stays until somebody has dealt with it.
 const ABSENCE_TTL: Duration = Duration::from_hours(24);
 /// Time after which the facts are read again, since some expire.
 const READ_INTERVAL: Duration = Duration::from_mins(10);
@@ -184,10 +184,10 @@ impl Chronicler {
                 known.remove(&name);
                 continue;
             };
-            let is_absent =
-                matches!(fact, Fact::Machine(machine) if machine.attendance != Attendance::Present);
+            let has_left =
+                matches!(fact, Fact::Machine(machine) if machine.attendance == Attendance::Left);
             let write = Write::set(serde_json::json!(fact).to_string());
-            keys.put(&path, Write { ttl: is_absent.then_some(ABSENCE_TTL), ..write }).await?;
+            keys.put(&path, Write { ttl: has_left.then_some(ABSENCE_TTL), ..write }).await?;
             known.insert(name, fact.clone());
         }
         Ok(())

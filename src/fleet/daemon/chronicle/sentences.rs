@@ -60,6 +60,9 @@ fn machine(before: &MachineFact, after: &MachineFact) -> Vec<Event> {
     let mut events = Vec::new();
     match after.attendance {
         Attendance::Lost => return vec![event("is lost: it has stopped reporting").warning()],
+        Attendance::Left if before.attendance == Attendance::Lost => {
+            return vec![event("is replaced by a new machine at its address")];
+        }
         Attendance::Left if is_for_reboot(after) => return vec![event("reboots")],
         Attendance::Left => return vec![event("has left the cluster")],
         Attendance::Present if has_changed(&before.os_version, &after.os_version) => {
@@ -154,7 +157,9 @@ fn service(name: &str, before: &ServiceRecord, after: &ServiceRecord) -> Vec<Eve
             if after.stopped.is_some() { "stops" } else { "starts again" }
         )));
     } else if old != new && new.is_empty() {
-        events.push(event("has had a run without a failure".to_owned()));
+        // The end of its schedule also takes the failure away.
+        let has_run = after.runs.as_ref().is_some_and(|runs| runs.started_at > 0);
+        events.extend(has_run.then(|| event("has had a run without a failure".to_owned())));
     } else if old != new {
         events.push(event(format!("has a problem: {new}")).warning());
     }
@@ -185,6 +190,7 @@ fn certificate(name: &str, before: Option<&Fact>, end: u64, failure: &str) -> Op
 mod tests {
     use super::*;
     use crate::daemon::chronicle::facts::of_certificate;
+    use crate::wire::service_record::Runs;
     use crate::wire::{RegistryPaths, UnitFile};
 
     /// Returns the texts of the events while one subject goes through these states.
@@ -194,6 +200,21 @@ mod tests {
             events(pair[0].as_ref(), pair[1].as_ref(), &cluster, &Facts::new())
         };
         states.windows(2).flat_map(between).map(|event| event.text).collect()
+    }
+
+    #[test]
+    fn only_a_run_ends_the_failure_of_a_job() {
+        let job = |runs| {
+            let record = ServiceRecord { runs, ..ServiceRecord::default() };
+            Some(Fact::Service { name: "job".into(), record })
+        };
+        let good = Runs { started_at: 1, ..Runs::default() };
+        let failed = || job(Some(Runs { failure: "status 3".into(), ..good.clone() }));
+
+        assert_eq!(told(&[failed(), job(Some(good.clone()))]), ["has had a run without a failure"]);
+        for ended in [None, Some(Runs::default())] {
+            assert_eq!(told(&[failed(), job(ended)]), [""; 0]);
+        }
     }
 
     #[test]

@@ -38,6 +38,11 @@ const QUIET_START: Duration = Duration::from_secs(5);
 /// Time of health after which earlier restarts do not count.
 const RECOVERY: Duration = Duration::from_mins(10);
 
+/// Losses of its health within [`RECOVERY`] from which on a unit keeps failing.
+const FALLS_MAX: usize = 3;
+/// Least time without a further one until that is over.
+const CALM_MIN: Duration = Duration::from_mins(1);
+
 /// Result of one look at a unit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Seen {
@@ -91,6 +96,8 @@ pub struct Tracker {
     was_healthy: bool,
     /// First end of the process since it was last healthy.
     down_since: Option<Instant>,
+    /// The last times at which it has lost its health.
+    falls: Vec<Instant>,
     restart_at: Option<Instant>,
     restarts: u32,
     backoff: Backoff,
@@ -106,9 +113,11 @@ impl Tracker {
                 condition: Condition::Starting,
                 last_failure: String::new(),
                 wants_to_move: false,
+                keeps_failing: false,
             },
             was_healthy: false,
             down_since: None,
+            falls: Vec::new(),
             restart_at: None,
             restarts: 0,
             backoff: Backoff::new(RESTART_DELAY, RESTART_DELAY_MAX),
@@ -171,6 +180,7 @@ impl Tracker {
                 }
             }
         }
+        self.report.keeps_failing = self.keeps_failing(now);
         if self.restart_at.take_if(|at| *at <= now).is_none() || self.options.is_job {
             return false;
         }
@@ -179,6 +189,19 @@ impl Tracker {
         self.run = Run::at(now);
         self.backoff.next_wait();
         true
+    }
+
+    /// Forgets that the unit has lost its health, since that was not its own fault.
+    pub fn excuse(&mut self) {
+        self.falls.clear();
+    }
+
+    /// Returns `true` from a series of falls until the next one is overdue.
+    fn keeps_failing(&self, now: Instant) -> bool {
+        let [first, .., last] = self.falls[..] else { return false };
+        let longest = self.falls.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        let is_series = self.falls.len() == FALLS_MAX && last - first <= RECOVERY;
+        is_series && now - last < CALM_MIN.max(longest + longest / 2)
     }
 
     /// Returns the time of the next look, if the unit does not change.
@@ -233,6 +256,10 @@ impl Tracker {
     }
 
     fn fail(&mut self, why: String, now: Instant) {
+        if self.report.condition == Condition::Healthy {
+            self.falls.push(now);
+            self.falls.drain(..self.falls.len().saturating_sub(FALLS_MAX));
+        }
         self.report.condition =
             if self.was_healthy { Condition::Unhealthy } else { Condition::Failed };
         self.report.last_failure = why;
@@ -317,6 +344,19 @@ mod tests {
             tracker.serves()
         });
         assert_eq!(serves, [true, true, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn third_crash_marks_a_unit_until_the_next_one_is_overdue() {
+        let start = Instant::now();
+        let mut tracker = Tracker::new(ServiceOptions::default(), false, start);
+        let marked = (0..1_000).filter(|second| {
+            let crashes = [100, 200, 300, 400].contains(second);
+            let seen = if crashes { Seen::Down("status 1".to_owned()) } else { Seen::Passes };
+            tracker.observe(seen, start + Duration::from_secs(*second));
+            tracker.report().keeps_failing
+        });
+        assert_eq!(marked.collect::<Vec<_>>(), Vec::from_iter(300..550));
     }
 
     #[test]

@@ -100,14 +100,19 @@ impl<'a> Life<'a> {
                 return is_job.then_some(Seen::Starting);
             }
             _ if has_failed => {
-                let failure = self.systemd.failure(self.name).await.ok().flatten();
-                let why = failure.map(|failure| shortened(failure.to_string()));
-                Seen::Down(why.unwrap_or_else(|| "it has ended".to_owned()))
+                Seen::Down(self.failure().await.unwrap_or_else(|| "it has ended".to_owned()))
             }
+            // systemd knows the exit code while `ExecStopPost=` still runs.
+            ("deactivating", _) => self.failure().await.map_or(Seen::Starting, Seen::Down),
             ("inactive", Some(error)) => Seen::Down(shortened(error)),
             ("inactive", None) if launch.has_started => Seen::Down("it has ended".to_owned()),
             _ => Seen::Starting,
         })
+    }
+
+    async fn failure(&mut self) -> Option<String> {
+        let failure = self.systemd.failure(self.name).await.ok()??;
+        Some(shortened(failure.to_string()))
     }
 
     /// Returns `false` if systemd says that a required unit is not active.

@@ -163,6 +163,10 @@ impl Monitor {
             let is_active = matches!(seen, Seen::Passes | Seen::Fails(_));
             let served = tracker.serves() && !matches!(seen, Seen::Ending | Seen::Done);
             let needs_restart = tracker.observe(seen, Instant::now());
+            // Without the store, a fence stops its unit, and the unit's own services may be out of reach.
+            if !self.context.registry.is_live() {
+                tracker.excuse();
+            }
             if served && !tracker.serves() {
                 tracing::warn!(unit = %name, why = tracker.report().last_failure, "unit gets no more clients");
             }
