@@ -113,6 +113,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "corebox status has a lasting problem in the area {{ $labels.area }}."
+      - alert: CoreBoxUnknown
+        expr: corebox_promise{verdict="unknown"} == 1
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "corebox status has no evidence for the promise {{ $labels.area }}."
       - alert: CoreBoxRebootStuck
         expr: corebox_reboots_stuck > 0
         for: 5m

@@ -1,12 +1,10 @@
-//! The areas `resources` and `clocks`: full disks, OOM kills and unsynchronized clocks of all machines. Pure.
+//! The promises `resources` and `clocks`: full disks, OOM kills and unsynchronized clocks of all machines. Pure.
 
-use crate::areas::Area;
+use crate::names::{Names, listed};
+use crate::promises::{Promise, Row};
 use base::clock::Timestamp;
 use base::host::conditions::{Conditions, NEARLY_FULL_PERCENT, OomKills};
 use fleet::wire::api::MachineConditions;
-
-/// Number of machines that a summary names.
-const NAMES_MAX: usize = 5;
 
 /// Findings about the machine on which the command runs.
 #[derive(Default)]
@@ -17,30 +15,25 @@ pub(crate) struct ThisMachine {
 }
 
 /// Joins the findings about this machine, if it is one of the cluster, with fleet's about all of them.
-pub(crate) fn areas(
+pub(crate) fn rows(
     this: Option<ThisMachine>,
-    reported: Option<Vec<MachineConditions>>,
-) -> [Area; 2] {
+    reported: Option<&[MachineConditions]>,
+    names: &Names,
+    seen_at: Timestamp,
+) -> [Row; 2] {
     let has_fleet = reported.is_some();
-    if this.is_none() && !has_fleet {
-        return ["resources", "clocks"].map(|name| Area::new(name, "unknown"));
-    }
-
     let this = this.unwrap_or_default();
     let (own, others): (Vec<_>, Vec<_>) =
         reported.into_iter().flatten().partition(|machine| machine.machine_id == this.id);
     let oom_kills = own.first().and_then(|own| own.conditions.oom_kills);
-    let mut machines = vec![(
-        "this machine".to_owned(),
-        String::new(),
-        Conditions { oom_kills, ..this.conditions },
-    )];
+    let mut machines =
+        vec![("this machine", String::new(), Conditions { oom_kills, ..this.conditions })];
     machines.extend(others.into_iter().map(|other| {
-        let name = if other.primary_ip.is_empty() { other.machine_id } else { other.primary_ip };
-        (name.clone(), format!("ssh core@{name} "), other.conditions)
+        let host = if other.primary_ip.is_empty() { &other.machine_id } else { &other.primary_ip };
+        (names.of(&other.machine_id), format!("ssh core@{host} "), other.conditions.clone())
     }));
 
-    let mut resources = Area::new("resources", "");
+    let mut resources = Row::seen(Promise::Resources, "", seen_at);
     for (name, ssh, conditions) in &machines {
         for disk in &conditions.full_disks {
             // A worker may report any text, and the operator's shell gets the command.
@@ -58,41 +51,32 @@ pub(crate) fn areas(
             );
         }
     }
-    let names = |rule: fn(&Conditions) -> bool| -> Vec<&str> {
+    let having = |rule: fn(&Conditions) -> bool| -> Vec<&str> {
         machines
             .iter()
             .filter(|(.., conditions)| rule(conditions))
-            .map(|(name, ..)| &**name)
+            .map(|(name, ..)| *name)
             .collect()
     };
-    let disks = match &names(|conditions| !conditions.full_disks.is_empty())[..] {
+    let disks = match &having(|conditions| !conditions.full_disks.is_empty())[..] {
         [] if has_fleet => format!("disks are below {NEARLY_FULL_PERCENT} %"),
         [] => format!("this machine's disks are below {NEARLY_FULL_PERCENT} %"),
         full => format!("a nearly full disk on {}", listed(full)),
     };
-    resources.summary = match &names(|conditions| conditions.oom_kills.is_some())[..] {
+    resources.summary = match &having(|conditions| conditions.oom_kills.is_some())[..] {
         [] if has_fleet => format!("{disks}; no OOM kills in the last hour"),
         [] => format!("{disks}; {} OOM kills since this machine's boot", this.oom_kills_since_boot),
         short => format!("{disks}; OOM kills on {}", listed(short)),
     };
     // A remark only: a cluster without a way to an NTP server works.
-    let clocks = match &names(|conditions| conditions.clock_unsynchronized)[..] {
+    let clocks = match &having(|conditions| conditions.clock_unsynchronized)[..] {
         [] if has_fleet => "none is unsynchronized".to_owned(),
         [] => "this machine's is not unsynchronized".to_owned(),
         wrong => {
             format!("not synchronized on {}; see `timedatectl timesync-status`", listed(wrong))
         }
     };
-    [resources, Area::new("clocks", clocks)]
-}
-
-pub(crate) fn listed(names: &[&str]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", first.join(", "), rest.len())
-        }
-        Some(_) | None => names.join(", "),
-    }
+    [resources, Row::seen(Promise::Clocks, clocks, seen_at)]
 }
 
 #[cfg(test)]
@@ -100,7 +84,7 @@ mod tests {
     use super::*;
     use base::host::conditions::DiskUse;
 
-    #[expect(clippy::unnecessary_wraps, reason = "it is the argument of `areas`")]
+    #[expect(clippy::unnecessary_wraps, reason = "it is the argument of `rows`")]
     fn this(conditions: Conditions) -> Option<ThisMachine> {
         Some(ThisMachine { id: "me".to_owned(), conditions, oom_kills_since_boot: 3 })
     }
@@ -121,16 +105,17 @@ mod tests {
                 conditions,
             },
         );
-        let [resources, clocks] = areas(this(Conditions::default()), Some(reported.into()));
+        let [resources, clocks] =
+            rows(this(Conditions::default()), Some(&reported), &Names::default(), Timestamp::EPOCH);
         assert_eq!(
-            resources.problems.iter().map(|problem| &*problem.text).collect::<Vec<_>>(),
+            resources.texts(),
             [
                 "this machine: 2 killed for lack of memory (OOM), the last at 1970-01-01T00:00:00Z",
-                "10.0.0.2: the disk of / is 100 % full"
+                "other: the disk of / is 100 % full"
             ]
         );
         assert!(resources.problems[1].command.starts_with("ssh core@10.0.0.2 df "));
-        assert!(clocks.summary.starts_with("not synchronized on 10.0.0.2;"), "{clocks:?}");
+        assert!(clocks.summary.starts_with("not synchronized on other;"), "{clocks:?}");
         assert_eq!(clocks.problems, []);
     }
 
@@ -138,18 +123,13 @@ mod tests {
     fn reported_path_is_no_shell_code() {
         let mut conditions = full();
         conditions.full_disks[0].path = "/; reboot".into();
-        let [resources, _] = areas(this(conditions), None);
+        let [resources, _] = rows(this(conditions), None, &Names::default(), Timestamp::EPOCH);
         assert!(!resources.problems[0].command.contains("reboot"), "{resources:?}");
     }
 
     #[test]
-    fn nothing_is_vouched_for_without_any_finding() {
-        assert_eq!(areas(None, None).map(|area| area.summary), ["unknown"; 2]);
-    }
-
-    #[test]
     fn own_disk_is_named_without_fleet() {
-        let [resources, _] = areas(this(full()), None);
+        let [resources, _] = rows(this(full()), None, &Names::default(), Timestamp::EPOCH);
         assert_eq!(resources.problems.len(), 1);
         assert_eq!(
             resources.summary,

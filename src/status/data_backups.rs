@@ -1,14 +1,48 @@
-//! Adds the backups of the stacks' data to the area `backup`. Pure.
+//! The promise `backup`: the backups of the stacks' data. Pure.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use crate::areas::Area;
-use fleet::wire::api::Machine;
+use crate::names::Names;
+use crate::promises::{Promise, Row};
+use base::clock::Timestamp;
+use fleet::daemon::api::inventory::Inventory;
 use fleet::wire::backups::{Catalog, age};
 use fleet::wire::data::Data;
+use rpc::mirror::Values;
 use rpc::wire::report::sentence;
+use rpc::wire::settings::Settings;
+
+/// Key with the last answers of the backups' destinations.
+pub(crate) const ROLL_CALL: &str = "/_corebox/backups/roll-call";
+
+/// All that the row follows from. Each part was current at `read_at`.
+#[derive(Debug)]
+#[expect(dead_code, reason = "the row does not use the roll call yet")]
+pub(crate) struct Sources<'a> {
+    pub(crate) catalogs: &'a Values,
+    pub(crate) roll_call: &'a Values,
+    pub(crate) inventory: &'a Inventory,
+    pub(crate) names: &'a Names,
+    pub(crate) settings: &'a Settings,
+    pub(crate) is_secured: bool,
+    pub(crate) read_at: Timestamp,
+    pub(crate) now: Timestamp,
+}
+
+/// Returns `None` if no stack has data.
+pub(crate) fn row(sources: &Sources<'_>) -> Option<Row> {
+    let catalogs = Catalogs::parse(sources.catalogs.by_path.iter());
+    let mut row = Row::seen(
+        Promise::Backup,
+        format!("{} stacks have data", catalogs.of_stacks().len()),
+        sources.read_at,
+    );
+    catalogs.add_to(&mut row, sources.now.as_secs());
+    catalogs.add_restores(&mut row, sources);
+    (!catalogs.of_stacks().is_empty() || !row.problems.is_empty()).then_some(row)
+}
 
 /// Catalogs by their stacks.
 #[derive(Debug, Default)]
@@ -52,17 +86,17 @@ impl Catalogs {
     }
 
     /// Stacks without a schedule are only a remark.
-    pub(crate) fn add_to(&self, area: &mut Area, now: u64) {
+    fn add_to(&self, row: &mut Row, now: u64) {
         let (planned, others): (Vec<_>, Vec<_>) =
             self.of_stacks().into_iter().partition(|it| it.every > 0);
-        area.summary.extend(planned.iter().min_by_key(|it| it.last).map(
+        row.summary.extend(planned.iter().min_by_key(|it| it.last).map(
             |DataBackup { stack, last, .. }| {
                 let last = last.map_or("not yet".to_owned(), |time| age(time, now));
                 let rest = if planned.len() > 1 { ", all other data later" } else { "" };
                 format!("; the data of {stack} {last}{rest}")
             },
         ));
-        area.summary.extend(others.first().map(|DataBackup { stack, .. }| {
+        row.summary.extend(others.first().map(|DataBackup { stack, .. }| {
             let rest = if others.len() > 1 {
                 format!(" and {} more", others.len() - 1)
             } else {
@@ -73,7 +107,7 @@ impl Catalogs {
 
         for (stack, catalog) in &self.0 {
             for problem in catalog.problems(stack, now) {
-                area.problem(
+                row.problem(
                     problem.replace(char::is_control, " "),
                     format!("corebox data backups {stack}"),
                 );
@@ -82,13 +116,8 @@ impl Catalogs {
     }
 
     /// Names the restore of each stack whose units wait for data that has a backup.
-    pub(crate) fn add_restores(
-        &self,
-        area: &mut Area,
-        data: &[Data],
-        machines: &[Machine],
-        now: u64,
-    ) {
+    fn add_restores(&self, row: &mut Row, sources: &Sources<'_>) {
+        let (Inventory { data, machines, .. }, now) = (sources.inventory, sources.now.as_secs());
         let is_away = |data: &Data| machines.iter().all(|machine| machine.id != data.machine);
         let waiting = data.iter().filter(|it| !it.machine.is_empty() && !it.units.is_empty());
         let waiting: Vec<_> = waiting.filter(|it| is_away(it) || !it.problem.is_empty()).collect();
@@ -101,45 +130,10 @@ impl Catalogs {
                 continue;
             };
             let (name, age) = (&lost.name, age(point.time, now));
-            area.problem(
+            row.problem(
                 format!("{stack} waits for the data `{name}`; if that is lost, its last backup is from {age}"),
                 format!("corebox data restore {stack}"),
-            );
+            ).caused_by(sources.names.lost_id(&lost.machine));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lost_machine_names_the_restore_and_no_schedule_is_only_a_remark() {
-        let (path, text) =
-            ("/x/shop".to_owned(), r#"{"data": ["db"], "points": [{"time": 0}]}"#.to_owned());
-        let (catalogs, mut area) =
-            (Catalogs::parse([(&path, &text)].into_iter()), Area::new("backup", "none"));
-        let data = [Data {
-            name: "db".into(),
-            machine: "m".into(),
-            units: vec!["db".into()],
-            ..Data::default()
-        }];
-
-        catalogs.add_to(&mut area, 7_200);
-        catalogs.add_restores(
-            &mut area,
-            &data,
-            &[Machine { id: "m".into(), ..Machine::default() }],
-            7_200,
-        );
-        assert_eq!(
-            (&*area.summary, area.problems.len()),
-            ("none; none are scheduled for the data of shop", 0)
-        );
-
-        catalogs.add_restores(&mut area, &data, &[], 7_200);
-        assert!(area.problems[0].text.ends_with("its last backup is from 2 hours ago"));
-        assert_eq!(area.problems[0].command, "corebox data restore shop");
     }
 }

@@ -1,29 +1,39 @@
 //! Shows a cluster: `corebox status`, `events`, `dashboard` and `exporter`, which only read, and the notifier.
 //!
 //! ```text
-//!   store ─▶ observer ─▶ findings ─▶ overview ─┬─▶ page     the dashboard, with `stacks` and `logs`
-//!                                       │      └─▶ metrics  the exporter
-//!   daemons of this machine ─▶ machine ─┴─▶ areas           summaries and problems, for all three
-//!                              └─▶ watcher ─▶ the machine's report in the store ─▶ reports
+//!   store ─▶ observer ─▶ findings ─────┬─▶ table of promises ─┬─▶ the screen, and the notifier
+//!   daemons of this machine ─▶ machine ┘                      └─▶ overview ─┬─▶ page, with `stacks` and `logs`
+//!                              └─▶ watcher ─▶ the machine's report          └─▶ metrics
 //! ```
+//! A row is unknown until evidence confirms it. `attendance`, `conditions`, `data_backups`, `directory`, `https`,
+//! `own_rows`, `reports`, `services`, `snapshots`, `standing` and `updates` each judge some of the promises.
+//!
 //! This crate stands above the products, since it reads the formats of each.
 //!
 //! **Not here:** the writer of events, which is fleet's leader.
 
-mod areas;
+mod attendance;
 pub mod cli;
 mod conditions;
 mod data_backups;
+mod directory;
 mod findings;
+mod https;
 mod logs;
 mod machine;
 mod metrics;
+mod names;
 mod notifier;
 mod observer;
 mod overview;
+mod own_rows;
+mod promises;
 mod reports;
+mod services;
+mod snapshots;
 mod stacks;
 mod standing;
+mod table;
 mod updates;
 mod watcher;
 mod web;

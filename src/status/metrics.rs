@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::overview::{Machine, Overview};
+use crate::promises::Verdict;
 use crate::stacks::ServiceState;
 use base::host::conditions::DiskUse;
 use base::metrics::{Kind, Page, label};
@@ -46,8 +47,23 @@ pub(crate) fn of_cluster(overview: &Overview) -> String {
         page.family(Kind::Gauge, &format!("corebox_{name}"), about, samples);
     };
     let one = |value: usize| vec![(String::new(), value as u64)];
-    let areas = overview.areas.iter().map(|it| (label("area", it.name), it.problems.len() as u64));
+    let areas = overview
+        .areas
+        .iter()
+        .map(|it| (label("area", it.promise.name()), it.problems.len() as u64));
     gauge("problems", "Problems of `corebox status`.", areas.collect());
+    let verdicts = overview.areas.iter().flat_map(|row| {
+        Verdict::ALL.map(|verdict| {
+            let labels = [label("area", row.promise.name()), label("verdict", verdict.name())];
+            (labels.join(","), u64::from(row.verdict() == verdict))
+        })
+    });
+    gauge("promise", "1 for the verdict that a promise has.", verdicts.collect());
+    let seen = overview
+        .areas
+        .iter()
+        .filter_map(|row| Some((label("area", row.promise.name()), row.seen_at?.as_secs())));
+    gauge("promise_evidence_timestamp_seconds", "Time of its oldest evidence.", seen.collect());
     gauge("members", "Members of the store.", one(overview.members.len()));
     let healthy = overview.members.iter().filter(|member| member.is_healthy).count();
     gauge("members_healthy", "Members that are up to date.", one(healthy));
@@ -59,7 +75,7 @@ pub(crate) fn of_cluster(overview: &Overview) -> String {
         one(blocked),
     );
     let backup = overview.last_backup.map(|time| (String::new(), time));
-    gauge("backup_timestamp_seconds", "Time of the last backup.", Vec::from_iter(backup));
+    gauge("backup_timestamp_seconds", "Time of the store's last backup.", Vec::from_iter(backup));
 
     let stacks = overview.data_backups.iter().map(|it| (label("stack", &it.stack), it));
     let times = stacks.clone().filter_map(|(labels, it)| Some((labels, it.last?)));

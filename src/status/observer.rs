@@ -6,8 +6,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::areas::Backup;
+use crate::data_backups::ROLL_CALL;
 use crate::findings::{Findings, Upkeep};
+use crate::snapshots::LastSnapshot;
 use crate::standing::Standing;
 use base::cli::context::Context;
 use base::cli::local_store::LocalStore;
@@ -73,7 +74,7 @@ impl Observer {
                 observer.changed().await;
             }
         };
-        // The areas name what is missing then.
+        // The table names what is missing then.
         timeout(FIRST_TIMEOUT, completed).await.ok();
         observer
     }
@@ -91,13 +92,16 @@ impl Observer {
         sources.follow(REPORTS, |all, change| all.reports.apply(change), tasks);
         sources.follow(SETTINGS, |all, change| all.settings.apply(change), tasks);
         sources.follow(CATALOGS, |all, change| all.catalogs.apply(change), tasks);
+        sources.follow(ROLL_CALL, |all, change| all.roll_call.apply(change), tasks);
         sources.follow(NOTIFICATIONS, |all, change| all.notifications.apply(change), tasks);
         tasks.spawn_until_stopped("quorum", sources.clone().check_quorum(pace));
         tasks.spawn_until_stopped("members", sources.clone().check_members(pace));
         let context = LocalStore::of_etcdctl().context().cloned();
+        let has_context = context.is_some();
         tasks.spawn_until_stopped("upkeep", sources.check_upkeep(context));
 
-        let findings = Findings { cluster: Cluster::new(paths), ..Findings::default() };
+        let findings =
+            Findings { has_context, cluster: Cluster::new(paths), ..Findings::default() };
         Self { findings, edits }
     }
 
@@ -189,20 +193,20 @@ impl Sources {
         let Members { http, endpoints } = self.access.members.clone();
         let store = Store::of(http, endpoints);
         loop {
-            // The area of the store says so if it does not answer.
-            let (backup, reboots, awaited, is_rotating, standing) = tokio::join!(
+            let (snapshot, reboots, awaited, is_rotating, standing) = tokio::join!(
                 biased;
-                last_backup(&*self.access.keys),
+                last_snapshot(&*self.access.keys),
                 timeout(TIMEOUT, self.access.lock.holders()),
                 timeout(TIMEOUT, Awaited::of(&store)),
                 timeout(TIMEOUT, rotation::is_under_way(&store)),
                 Standing::ask(&self.access.members, context.as_ref()),
             );
-            let awaited = awaited.ok().and_then(Result::ok).flatten();
+            let awaited = awaited.ok().and_then(Result::ok);
             let upkeep = Upkeep {
-                backup,
-                reboots: reboots.ok().and_then(Result::ok).unwrap_or_default(),
-                unsecured: awaited.map(|awaited| awaited.problem()),
+                snapshot,
+                knows_trust: awaited.is_some() && is_rotating.is_ok(),
+                reboots: reboots.ok().and_then(Result::ok),
+                unsecured: awaited.flatten().map(|awaited| awaited.problem()),
                 is_rotating: is_rotating == Ok(true),
                 standing,
             };
@@ -217,12 +221,12 @@ pub(crate) async fn last_known(keys: &dyn Keys, path: &str) -> Option<Change> {
     timeout(TIMEOUT, mirror::last_known(keys, path)).await.ok()?.ok().map(Change::Listed)
 }
 
-pub(crate) async fn last_backup(keys: &dyn Keys) -> Backup {
+pub(crate) async fn last_snapshot(keys: &dyn Keys) -> LastSnapshot {
     match timeout(TIMEOUT, keys.get(LAST_BACKUP, Read::default())).await {
         Ok(Ok(found)) => {
-            Backup::parse(&found.event.node.and_then(|it| it.value).unwrap_or_default())
+            LastSnapshot::parse(&found.event.node.and_then(|it| it.value).unwrap_or_default())
         }
-        Ok(Err(failure)) if failure.is(Code::KeyNotFound) => Backup::Never,
-        Ok(Err(_)) | Err(_) => Backup::Unknown,
+        Ok(Err(failure)) if failure.is(Code::KeyNotFound) => LastSnapshot::Never,
+        Ok(Err(_)) | Err(_) => LastSnapshot::Unknown,
     }
 }

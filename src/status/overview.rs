@@ -7,10 +7,13 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::areas::{Area, Backup};
 use crate::data_backups::{Catalogs, DataBackup};
 use crate::findings::Findings;
+use crate::names::Names;
+use crate::promises::{Row, Verdict};
+use crate::services::is_errand;
 use crate::stacks::{self, ServiceState, Volume};
+use crate::table::Line;
 use base::clock::Timestamp;
 use base::host::conditions::Conditions;
 use base::url::Url;
@@ -22,13 +25,20 @@ use fleet::wire::vitals::{Usage, Vitals};
 
 /// Number of the latest events that it has.
 const EVENTS_MAX: usize = 200;
+/// Precision of the times of evidence. Each proof of a quorum would otherwise make a new overview.
+const EVIDENCE_STEP_SECONDS: u64 = 10;
 
 /// A cluster at one moment.
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Overview {
     pub(crate) outage: Option<Outage>,
-    pub(crate) areas: Vec<Area>,
+    verdict: Verdict,
+    /// Rows of the table.
+    pub(crate) areas: Vec<Row>,
+    /// The first problems and doubts, in the order of `corebox status`.
+    problems: Vec<Line>,
+    doubts: Vec<Line>,
     pub(crate) machines: Vec<Machine>,
     pub(crate) services: Vec<ServiceState>,
     volumes: Vec<Volume>,
@@ -39,7 +49,7 @@ pub(crate) struct Overview {
     /// The newest comes first.
     pub(crate) events: Vec<Event>,
     pub(crate) unplaced_units: usize,
-    /// Unix time of the last backup.
+    /// Unix time of the store's last backup.
     pub(crate) last_backup: Option<u64>,
     pub(crate) data_backups: Vec<DataBackup>,
 }
@@ -106,7 +116,11 @@ impl Overview {
     pub(crate) fn of(findings: &Findings, now: Timestamp) -> Self {
         let inventory = Inventory::of(&findings.cluster);
         let catalogs = Catalogs::parse(findings.catalogs.by_path.iter());
-        let areas = findings.areas(&inventory, now);
+        let (mut table, names) = (findings.table(&inventory, now), findings.names(&inventory));
+        for time in table.rows.iter_mut().filter_map(|row| row.seen_at.as_mut()) {
+            *time = Timestamp::from_secs(time.as_secs() - time.as_secs() % EVIDENCE_STEP_SECONDS);
+        }
+
         let routes = routes(findings, &inventory);
         let members = members(findings);
         let certificates: Vec<_> = findings
@@ -116,7 +130,7 @@ impl Overview {
             .collect();
         let upkeep = findings.upkeep.as_ref();
         let since = findings.confirmed_at.map(Timestamp::as_secs);
-        let reboots = upkeep.iter().flat_map(|upkeep| &upkeep.reboots).map(|(id, holder)| Reboot {
+        let reboots = findings.reboots().map(|(id, holder)| Reboot {
             id: id.clone(),
             reason: holder.reason.clone(),
             since: holder.since,
@@ -128,12 +142,16 @@ impl Overview {
                 since,
                 has_data: findings.is_listed,
             }),
-            areas,
-            machines: machines(findings, &members, inventory.instances),
+            verdict: table.verdict(),
+            problems: table.first_problems(),
+            doubts: table.first_doubts(),
+            areas: table.rows,
+            machines: machines(findings, &names, &members, inventory.instances),
             services: inventory
                 .services
                 .into_iter()
-                .map(|it| stacks::service(findings, &certificates, it))
+                .filter(|service| !is_errand(&service.name))
+                .map(|service| stacks::service(findings, &names, &certificates, service))
                 .collect(),
             volumes: stacks::volumes(&findings.cluster, &catalogs, &inventory.data),
             routes,
@@ -147,10 +165,7 @@ impl Overview {
                 .collect(),
             unplaced_units: findings.cluster.index().unplaced.len(),
             data_backups: catalogs.of_stacks(),
-            last_backup: upkeep.and_then(|upkeep| match &upkeep.backup {
-                Backup::Made { time, .. } => Some(time.as_secs()),
-                Backup::Never | Backup::Failed { .. } | Backup::Unknown => None,
-            }),
+            last_backup: upkeep.and_then(|upkeep| upkeep.snapshot.time()).map(Timestamp::as_secs),
         }
     }
 }
@@ -172,18 +187,25 @@ fn members(findings: &Findings) -> Vec<StoreMember> {
 
 fn machines(
     findings: &Findings,
+    names: &Names,
     members: &[StoreMember],
     instances: Vec<Instance>,
 ) -> Vec<Machine> {
     let mut placed = BTreeMap::<String, Vec<Instance>>::new();
-    for mut instance in instances {
+    for mut instance in instances.into_iter().filter(|instance| !is_errand(&instance.unit)) {
         placed.entry(std::mem::take(&mut instance.machine_id)).or_default().push(instance);
     }
     let cluster = &findings.cluster;
     let registered = cluster.machines().values().map(|it| present(it, cluster.vitals(&it.id)));
-    let mut machines: Vec<_> = registered.chain(findings.absent().map(Machine::from)).collect();
+    // One whose fate is not recorded yet is certainly not present.
+    let absent = names.absent.iter().cloned().map(|fact| match fact.attendance {
+        Attendance::Present => MachineFact { attendance: Attendance::Lost, ..fact },
+        Attendance::Left | Attendance::Lost => fact,
+    });
+    let mut machines: Vec<_> = registered.chain(absent.map(Machine::from)).collect();
     let urls: Vec<Url> = members.iter().filter_map(|member| member.url.parse().ok()).collect();
     for machine in &mut machines {
+        names.of(&machine.id).clone_into(&mut machine.name);
         machine.instances = placed.remove(&machine.id).unwrap_or_default();
         let is_worker = cluster.machines().get(&machine.id).is_some_and(|it| it.features.worker);
         machine.role = if is_worker {

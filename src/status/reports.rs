@@ -1,26 +1,36 @@
-//! Adds what each machine says about itself to the areas of its cluster. Pure.
+//! Turns what each machine says about itself into rows of its cluster. Pure.
 //!
 //! A worker may write anything into its report, so no command is taken from one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::areas::Area;
-use crate::conditions::listed;
-use rpc::wire::report::{Difference, MachineState, Report, sentence};
+use crate::https::Balancer;
+use crate::names::listed;
+use crate::promises::{Promise, Row};
+use base::clock::Timestamp;
+use rpc::wire::report::{Difference, LOOK_SECONDS, MachineState, Report, sentence};
 use rpc::wire::settings::Settings;
 
-/// Areas that only the machines can see.
-const OWN_AREAS: [&str; 5] = ["units", "config", "network", "kubernetes", "updates"];
+/// Promises that only the machines can judge.
+const OWN: [Promise; 5] =
+    [Promise::Units, Promise::Config, Promise::Network, Promise::Kubernetes, Promise::Updates];
+/// Age of a report that is no evidence any more. It allows for clocks that differ by some minutes.
+const AGE_SECONDS_MAX: u64 = 5 * LOOK_SECONDS;
 pub(crate) const SETTINGS_COMMAND: &str = "corebox cluster settings";
 
 /// Machine that is registered.
 #[derive(Debug, Default)]
 pub(crate) struct Present<'a> {
-    pub(crate) id: &'a str,
     pub(crate) name: &'a str,
+    /// Word for it in a command.
+    pub(crate) typed: &'a str,
     pub(crate) address: &'a str,
     /// Empty if fleet does not tell it.
     pub(crate) boot_id: &'a str,
+    /// Time at which fleet said that its trust agent runs.
+    pub(crate) agent_seen_at: Option<Timestamp>,
+    /// `true` if fleet says that it has started vulcand.
+    pub(crate) has_balancer: bool,
     pub(crate) report: Option<Report>,
 }
 
@@ -31,70 +41,142 @@ impl Present<'_> {
         (self.boot_id.is_empty() || state.boot_id == self.boot_id).then_some(state)
     }
 
+    /// Returns its state with the time of that, or the words for the lack of a recent one.
+    fn evidence(&self, now: Timestamp) -> Result<(&MachineState, Timestamp), &'static str> {
+        let state = self.state().ok_or("has sent no readable report since its boot")?;
+        let time = match &state.look {
+            Some(look) if look.time == 0 => Err("has not looked at itself yet"),
+            Some(look) if look.time.abs_diff(now.as_secs()) > AGE_SECONDS_MAX => {
+                Err("has sent no report for five minutes, or its clock is wrong")
+            }
+            Some(look) => Ok(Timestamp::from_secs(look.time)),
+            // 0.3.0 dates no report, but writes each change while its agent runs.
+            None => self.agent_seen_at.ok_or("has a report, but its trust agent may not run"),
+        };
+        Ok((state, time?))
+    }
+
+    fn command(&self) -> String {
+        format!("fleetctl ssh {} corebox status", self.typed)
+    }
+
     fn difference(&self, settings: &Settings) -> Option<Difference> {
         let report = self.report.clone().unwrap_or_default();
         Report { state: self.state().cloned(), ..report }.difference(settings)
     }
 }
 
-/// Adds the problems of the machines, and the areas that `areas` lacks.
-pub(crate) fn add(areas: &mut Vec<Area>, machines: &[Present<'_>], settings: &Settings) {
-    let states: Vec<_> = machines.iter().filter_map(|it| Some((it, it.state()?))).collect();
-    // flannel may use another address than fleet.
-    let reported = machines.iter().flat_map(|it| &it.report).flat_map(|report| &report.addresses);
-    let registered = machines.iter().map(|machine| machine.address.to_owned());
-    let addresses: BTreeSet<_> = reported.map(ToString::to_string).chain(registered).collect();
-
-    let mut found = BTreeMap::<(&str, String), Vec<&Present<'_>>>::new();
-    for (machine, state) in &states {
-        // The lease of a machine that has left lasts for a day.
-        let counts = |peer: &str| peer.is_empty() || addresses.contains(peer);
-        for problem in state.problems.iter().filter(|problem| counts(&problem.peer)) {
-            let area = OWN_AREAS.into_iter().find(|name| *name == problem.area).unwrap_or("units");
-            found.entry((area, sentence(&problem.text))).or_default().push(machine);
-        }
+/// Returns `Some` if a promise applies to a machine, with `false` if the daemon in question has not answered.
+fn has_checked(state: &MachineState, promise: Promise) -> Option<bool> {
+    match &state.look {
+        Some(look) => look.checked.get(promise.name()).copied(),
+        // 0.3.0 does not say which daemons it has asked.
+        None => (promise != Promise::Kubernetes).then_some(true),
     }
-
-    let silent: Vec<_> =
-        machines.iter().filter(|it| it.state().is_none()).map(|it| it.name).collect();
-    let coverage = match (states.len(), machines.len()) {
-        (0, _) => "unknown: no machine reports it".to_owned(),
-        (some, all) if some == all => format!("as {all} of {all} machines report it"),
-        _ => format!("unknown on {}; the other machines report it", listed(&silent)),
-    };
-    for name in OWN_AREAS {
-        let has_problems = found.keys().any(|(area, _)| *area == name);
-        if has_problems || name == "network" {
-            area(areas, name, &coverage);
-        }
-    }
-    for ((name, text), finders) in found {
-        let names: Vec<_> = finders.iter().map(|machine| machine.name).collect();
-        let command = format!("fleetctl ssh {} corebox status", finders[0].id);
-        area(areas, name, &coverage).problem(format!("{}: {text}", listed(&names)), command);
-    }
-
-    if states.iter().any(|(_, state)| state.has_local_backups) {
-        area(areas, "backup", "").summary += "; they are only on the members' own disks";
-    }
-    areas.extend(of_settings(machines, settings));
 }
 
-/// Returns an area, which is added with this summary if it is missing.
-fn area<'a>(areas: &'a mut Vec<Area>, name: &'static str, summary: &str) -> &'a mut Area {
-    let at = areas.iter().position(|area| area.name == name).unwrap_or_else(|| {
-        areas.push(Area::new(name, summary));
-        areas.len() - 1
-    });
-    &mut areas[at]
+/// Returns the rows that rest on the reports. Each has its evidence only if no machine is silent.
+pub(crate) fn rows(machines: &[Present<'_>], now: Timestamp) -> Vec<Row> {
+    let problems = problems(machines);
+    let row = |promise| {
+        let mut row = Row::new(promise, "");
+        for ((_, text), finders) in problems.iter().filter(|((own, _), _)| *own == promise) {
+            let names: Vec<_> = finders.iter().map(|machine| machine.name).collect();
+            row.problem(format!("{}: {text}", listed(&names)), finders[0].command());
+        }
+
+        let applies = add_evidence(&mut row, machines, now);
+        let is_universal = matches!(promise, Promise::Units | Promise::Config);
+        (applies || is_universal || !row.problems.is_empty()).then_some(row)
+    };
+    OWN.into_iter().filter_map(row).collect()
+}
+
+/// Returns each problem once, with the machines that have found it.
+fn problems<'a>(machines: &'a [Present<'a>]) -> BTreeMap<(Promise, String), Vec<&'a Present<'a>>> {
+    // flannel may use another address than fleet.
+    let reports = machines.iter().flat_map(|machine| &machine.report);
+    let reported = reports.flat_map(|report| &report.addresses).map(ToString::to_string);
+    let registered = machines.iter().map(|machine| machine.address.to_owned());
+    let addresses: BTreeSet<_> = reported.chain(registered).collect();
+    // The lease of a machine that has left lasts for a day.
+    let counts = |peer: &str| peer.is_empty() || addresses.contains(peer);
+
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for machine in machines {
+        let own = machine.state().into_iter().flat_map(|state| &state.problems);
+        for problem in own.filter(|problem| counts(&problem.peer)) {
+            let promise = Promise::named(&problem.area).filter(|promise| OWN.contains(promise));
+            let key = (promise.unwrap_or(Promise::Units), sentence(&problem.text));
+            found.entry(key).or_default().push(machine);
+        }
+    }
+    found
+}
+
+/// Adds the evidence or the silence of each machine. Returns `true` if the promise applies to any.
+fn add_evidence(row: &mut Row, machines: &[Present<'_>], now: Timestamp) -> bool {
+    let (mut heard, mut silent) = (0, BTreeMap::<&str, Vec<&Present<'_>>>::new());
+    let mut applies = false;
+    for machine in machines {
+        let checked = machine.state().map(|state| has_checked(state, row.promise));
+        applies |= checked.flatten().is_some();
+        match (machine.evidence(now), checked.flatten()) {
+            (Err(why), _) => silent.entry(why).or_default().push(machine),
+            (Ok(_), Some(false)) => silent.entry("could not check it").or_default().push(machine),
+            (Ok((_, time)), Some(true)) => {
+                row.confirm(time);
+                heard += 1;
+            }
+            (Ok(_), None) => {}
+        }
+    }
+
+    let all = heard + silent.values().map(Vec::len).sum::<usize>();
+    row.summary = match heard {
+        0 => "unknown: no machine reports it".to_owned(),
+        _ if heard == all => format!("as {all} of {all} machines report it"),
+        _ => format!("unknown on {} of {all} machines", all - heard),
+    };
+    for (why, machines) in silent {
+        let names: Vec<_> = machines.iter().map(|machine| machine.name).collect();
+        row.doubt(format!("{} {why}", listed(&names)), machines[0].command());
+    }
+    applies
+}
+
+/// Returns the machines that are meant to serve TLS, or may be.
+pub(crate) fn balancers<'a>(machines: &'a [Present<'a>], now: Timestamp) -> Vec<Balancer<'a>> {
+    let balancer = |machine: &'a Present<'a>| {
+        let handshakes = match machine.evidence(now).map(|(state, _)| &state.look) {
+            Ok(Some(look)) => {
+                look.checked.get(Promise::Https.name())?;
+                look.handshakes.as_ref().ok_or("has no results from its balancer")
+            }
+            Ok(None) | Err(_) if !machine.has_balancer => return None,
+            Ok(None) => Err("is too old to try handshakes; update it"),
+            Err(why) => Err(why),
+        };
+        Some(Balancer { name: machine.name, command: machine.command(), handshakes })
+    };
+    machines.iter().filter_map(balancer).collect()
 }
 
 /// Returns `None` while the configs decide everything.
-fn of_settings(machines: &[Present<'_>], settings: &Settings) -> Option<Area> {
+pub(crate) fn of_settings(
+    machines: &[Present<'_>],
+    settings: &Settings,
+    now: Timestamp,
+) -> Option<Row> {
     let mut differing = BTreeMap::<String, Vec<&str>>::new();
+    let mut row = Row::new(Promise::Settings, "");
     for machine in machines {
-        if let Some(difference) = machine.difference(settings) {
-            differing.entry(difference.to_string()).or_default().push(machine.name);
+        match (machine.difference(settings), machine.evidence(now)) {
+            (Some(difference), _) => {
+                differing.entry(difference.to_string()).or_default().push(machine.name)
+            }
+            (None, Ok((_, time))) => row.confirm(time),
+            (None, Err(why)) => row.doubt(format!("{} {why}", machine.name), machine.command()),
         }
     }
     if differing.is_empty() && settings.for_machine(true).0.is_empty() {
@@ -102,19 +184,21 @@ fn of_settings(machines: &[Present<'_>], settings: &Settings) -> Option<Area> {
     }
 
     let agreeing = machines.len() - differing.values().map(Vec::len).sum::<usize>();
-    let summary = format!("{agreeing} of {} machines have them", machines.len());
-    let mut area = Area::new("settings", summary);
+    row.summary = format!("{agreeing} of {} machines have them", machines.len());
     for (why, names) in differing {
-        area.problem(format!("{} {why}", listed(&names)), SETTINGS_COMMAND);
+        row.problem(format!("{} {why}", listed(&names)), SETTINGS_COMMAND);
     }
-    Some(area)
+    Some(row)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rpc::wire::report::OwnProblem;
+    use crate::promises::Verdict;
+    use rpc::wire::report::{Look, OwnProblem};
     use rpc::wire::settings::UPDATE_SERVER;
+
+    const NOW: Timestamp = Timestamp::from_secs(1_000);
 
     fn machine(name: &'static str, problems: &[(&str, &str, &str)]) -> Present<'static> {
         let problems = problems.iter().map(|(area, text, peer)| OwnProblem {
@@ -122,32 +206,68 @@ mod tests {
             text: (*text).to_owned(),
             peer: (*peer).to_owned(),
         });
-        let boot_id = "now".to_owned();
-        let state = MachineState { boot_id, problems: problems.collect(), ..Default::default() };
+        let checked = ["units", "config"].map(|name| (name.to_owned(), true)).into();
+        let look = Some(Look { time: NOW.as_secs(), checked, ..Look::default() });
+        let (boot_id, problems) = ("now".to_owned(), problems.collect());
+        let state = MachineState { boot_id, problems, look, ..MachineState::default() };
         let report = Some(Report { state: Some(state), ..Report::default() });
-        Present { id: name, name, address: name, boot_id: "now", report }
+        Present { name, typed: name, address: name, boot_id: "now", report, ..Present::default() }
     }
 
-    fn problems(machines: &[Present<'_>], settings: &Settings) -> Vec<String> {
-        let mut areas = Vec::new();
-        add(&mut areas, machines, settings);
-        let each = |area: &Area| {
-            area.problems.iter().map(|it| format!("{}: {}", area.name, it.text)).collect::<Vec<_>>()
-        };
-        areas.iter().flat_map(each).collect()
+    fn changed(edit: impl FnOnce(&mut Option<Look>)) -> Present<'static> {
+        let mut machine = machine("b", &[]);
+        edit(&mut machine.report.as_mut().unwrap().state.as_mut().unwrap().look);
+        machine
     }
 
     #[test]
     fn problem_is_shown_once_unless_its_boot_or_its_peer_is_gone() {
         let lost = ("network", "lost", "c");
         let machines = [
-            machine("a", &[lost, ("network", "left", "gone"), ("own", "a\x1b[2J", "")]),
+            machine("a", &[lost, ("network", "left", "gone"), ("store", "a\x1b[2J", "")]),
             machine("b", &[lost]),
             Present { boot_id: "later", ..machine("c", &[("units", "old", "")]) },
         ];
 
-        let found = problems(&machines, &Settings::default());
-        assert_eq!(found, ["units: a: a [2J", "network: a, b: lost"]);
+        let rows = rows(&machines, NOW);
+        let found: Vec<_> = rows.iter().map(|row| (row.promise.name(), row.texts())).collect();
+        assert_eq!(
+            found,
+            [("units", vec!["a: a [2J"]), ("config", vec![]), ("network", vec!["a, b: lost"])]
+        );
+    }
+
+    #[test]
+    fn promise_is_kept_only_with_a_recent_report_of_each_machine() {
+        let verdict = |other| rows(&[machine("a", &[]), other], NOW)[0].verdict();
+        let dated = |time| changed(|look| look.as_mut().unwrap().time = time);
+        let of_released = |agent_seen_at| Present { agent_seen_at, ..changed(|look| *look = None) };
+
+        assert_eq!([dated(900), of_released(Some(NOW))].map(verdict), [Verdict::Kept; 2]);
+        let silent = [
+            Present::default(),
+            dated(0),
+            dated(600),
+            dated(9_000),
+            of_released(None),
+            changed(|look| look.as_mut().unwrap().checked = [("units".into(), false)].into()),
+        ];
+        assert_eq!(silent.map(verdict), [Verdict::Unknown; 6]);
+    }
+
+    #[test]
+    fn balancer_of_a_released_version_has_no_evidence() {
+        let old = Present {
+            agent_seen_at: Some(NOW),
+            has_balancer: true,
+            ..changed(|look| *look = None)
+        };
+        let machines = [machine("a", &[]), old];
+        let found: Vec<_> = balancers(&machines, NOW)
+            .iter()
+            .map(|one| (one.name, one.handshakes.is_ok()))
+            .collect();
+        assert_eq!(found, [("b", false)]);
     }
 
     #[test]
@@ -160,20 +280,12 @@ mod tests {
             state.settings = settings.digest();
         }
         machines[2].boot_id = "later";
-        assert_eq!(problems(&[Present::default()], &settings).len(), 1);
 
-        let found = problems(&machines, &settings);
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert!(found[0].starts_with("settings: a has not taken"), "{found:?}");
-        assert!(found[1].starts_with("settings: c is too old"), "{found:?}");
-    }
-
-    #[test]
-    fn network_is_unknown_without_reports() {
-        for machines in [vec![Present::default()], vec![Present::default(), machine("a", &[])]] {
-            let mut areas = Vec::new();
-            add(&mut areas, &machines, &Settings::default());
-            assert!(areas[0].is_unknown(), "{areas:?}");
-        }
+        let row = of_settings(&machines, &settings, NOW).unwrap();
+        let [first, second] = row.texts()[..] else { panic!("{row:?}") };
+        assert!(
+            first.starts_with("a has not taken") && second.starts_with("c is too old"),
+            "{row:?}"
+        );
     }
 }

@@ -6,14 +6,16 @@ use serde::Serialize;
 
 use crate::data_backups::Catalogs;
 use crate::findings::Findings;
+use crate::names::Names;
 use base::route::Route;
 use fleet::client::holdings::stack_of;
 use fleet::daemon::cluster::Cluster;
+use fleet::daemon::services::releases;
 use fleet::wire::built;
 use fleet::wire::data::Data;
 use fleet::wire::events::Certificate;
 use fleet::wire::service::is_dns_name;
-use fleet::wire::service_api::{Instance, Service};
+use fleet::wire::service_api::{Instance, Service, ServiceChange};
 use fleet::wire::vitals::Load;
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -31,6 +33,9 @@ pub(crate) struct ServiceState {
     asked_by: String,
     /// Number of ready instances of the version that is being deployed.
     updated: usize,
+    /// `true` if the cluster would take a rollback, and a further instance.
+    can_roll_back: bool,
+    can_grow: bool,
     /// The service without its instances, which the machines have.
     #[serde(flatten)]
     pub(crate) service: Service,
@@ -53,12 +58,21 @@ pub(crate) struct Volume {
 
 pub(crate) fn service(
     findings: &Findings,
+    names: &Names,
     certificates: &[Certificate],
     mut service: Service,
 ) -> ServiceState {
     let own = findings.cluster.services().get(&service.name);
     let unit = own.and_then(|own| own.latest());
     let instances = std::mem::take(&mut service.instances);
+    (service.phase, service.problem) = (service.shown_phase(), names.put_into(&service.problem));
+    for version in &mut service.versions {
+        version.failure = names.put_into(&version.failure);
+    }
+
+    let takes =
+        |change| own.is_some_and(|own| releases::change(&findings.cluster, own, change).is_ok());
+    let one_more = u32::try_from(service.wanted + 1).map(ServiceChange::Scale);
     let is_updated = |it: &&Instance| it.version == service.next && it.condition.is_ready();
 
     let route = unit.and_then(|unit| unit.service.as_ref()).map_or("", |it| &it.frontend.route);
@@ -73,6 +87,8 @@ pub(crate) fn service(
         sites: sites(route, certificates),
         load: instances.iter().filter_map(|it| load(&findings.cluster, it)).reduce(add),
         asked_by: own.map(|own| own.record.asked_by.clone()).unwrap_or_default(),
+        can_roll_back: takes(ServiceChange::Rollback(None)),
+        can_grow: !service.is_job && one_more.is_ok_and(takes),
         updated: instances.iter().filter(is_updated).count(),
         service,
     }

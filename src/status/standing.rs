@@ -1,17 +1,48 @@
-//! State of the cluster as its members know it, beyond their own health.
+//! The promise `store`: the health of the members, and the state of the cluster as they know it.
 
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 
-use crate::areas::{Area, STORE_COMMAND};
+use crate::findings::Checked;
+use crate::names::Names;
 use crate::observer::TIMEOUT;
+use crate::promises::{Promise, Row};
 use base::cli::context::Context;
 use base::clock::Timestamp;
 use rpc::members_http::{Health, Member, MembersClient};
 use rpc::wire::trust::ClusterIdentity;
 use trust::store::Store;
 use update::locksmith::members::Members;
+
+/// Command that tells more about the store.
+pub(crate) const STORE_COMMAND: &str = "etcdctl cluster-health";
+
+/// Returns the row of a store whose members are not known.
+pub(crate) fn out_of_reach(why: &str) -> Row {
+    let mut row = Row::new(Promise::Store, "unknown");
+    row.problem(why, STORE_COMMAND);
+    row
+}
+
+/// Returns the row with the results of the members' checks. The caller knows their time.
+pub(crate) fn members(checked: &Checked, names: &Names) -> Row {
+    let failures =
+        checked.iter().filter_map(|(member, health)| Some((member, health.as_ref().err()?)));
+    let mut failures: Vec<_> = failures.collect();
+    let healthy = checked.len() - failures.len();
+    let mut row =
+        Row::new(Promise::Store, format!("{healthy} of {} members are healthy", checked.len()));
+
+    failures.dedup_by_key(|(_, why)| *why);
+    for (member, why) in failures {
+        let urls = member.urls();
+        let hosts = urls.iter().map(|url| url.origin.server_name());
+        let lost = hosts.chain([&*member.name]).find_map(|word| names.lost_id(word));
+        row.problem(why, STORE_COMMAND).caused_by(lost);
+    }
+    row
+}
 
 /// Answers that the members give without a quorum.
 #[derive(Debug, Default)]
@@ -86,8 +117,8 @@ impl Standing {
         self.known.as_ref().is_none_or(|known| first.founded < known.founded).then_some(first)
     }
 
-    /// Adds its problems to the area of the store.
-    pub(crate) fn add_to(&self, store: &mut Area) {
+    /// Adds its problems to the row of the store.
+    pub(crate) fn add_to(&self, store: &mut Row) {
         let Self { listed, wanted, running, .. } = self;
         if let Some(survivor) = running.first().filter(|_| self.is_minority()) {
             let text = format!(
@@ -132,9 +163,9 @@ mod tests {
     use super::*;
 
     fn problems(standing: &Standing) -> Vec<String> {
-        let mut area = Area::new("store", "");
-        standing.add_to(&mut area);
-        area.problems.into_iter().map(|problem| problem.text).collect()
+        let mut row = Row::new(Promise::Store, "");
+        standing.add_to(&mut row);
+        row.problems.into_iter().map(|problem| problem.text).collect()
     }
 
     fn whole() -> Standing {

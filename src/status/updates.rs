@@ -1,8 +1,8 @@
-//! The area of updates: the results of a machine's engine, the age of its system, and the reboots. Pure.
+//! The promise `updates`: the results of a machine's engine, the age of its system, and the reboots. Pure.
 
 use std::collections::BTreeMap;
 
-use crate::areas::Area;
+use crate::promises::Row;
 use base::clock::Timestamp;
 use rpc::wire::report::{UpdateState, sentence};
 use update::engine::status::{NO_SERVER, PAUSED, UP_TO_DATE};
@@ -12,34 +12,43 @@ use update::wire::locksmith::Holder;
 const NO_SOURCE: &str = "no source of updates is set";
 
 /// Adds the reasons for which a machine is not updated. Some are not failures.
-pub(crate) fn add_results(area: &mut Area, reasons: [String; 2]) {
+pub(crate) fn add_results(row: &mut Row, reasons: [String; 2]) {
     for why in reasons.into_iter().filter(|why| !why.is_empty()) {
         if [NO_SERVER, UP_TO_DATE, PAUSED].contains(&&*why) {
-            area.summary = format!("{}; {why}", area.summary);
+            row.remark(why);
         } else {
-            area.problem(why, "journalctl -u update-engine");
+            row.problem(why, "journalctl -u update-engine");
         }
     }
 }
 
 /// Names an old system. Without a source of updates that is a remark, since its owner has chosen so.
-pub(crate) fn add_age(area: &mut Area, state: &UpdateState, now: Timestamp) {
+pub(crate) fn add_age(row: &mut Row, state: &UpdateState, now: Timestamp) {
     match age::complaint(&state.packages_date, now) {
-        Some(text) if state.server.is_empty() => area.summary = format!("{}; {text}", area.summary),
-        Some(text) => area.problem(text, "corebox update"),
+        Some(text) if state.server.is_empty() => row.remark(text),
+        Some(text) => {
+            row.problem(text, "corebox update");
+        }
         None => {}
     }
 }
 
-pub(crate) fn add_reboots(updates: &mut Area, holders: &BTreeMap<String, Holder>, now: Timestamp) {
-    updates.summary.extend(
-        (!holders.is_empty()).then(|| format!("; {} machines are rebooting", holders.len())),
-    );
+/// `holders` are those of the reboot lock, by machine id; `None` if it cannot be read.
+pub(crate) fn add_reboots(
+    row: &mut Row,
+    holders: Option<&BTreeMap<String, Holder>>,
+    now: Timestamp,
+) {
+    let command = "locksmithctl status --verbose";
+    let Some(holders) = holders else {
+        return row.doubt("the reboot lock cannot be read", command);
+    };
+
+    if !holders.is_empty() {
+        row.remark(format_args!("{} machines are rebooting", holders.len()));
+    }
     for (id, _) in holders.iter().filter(|(_, holder)| holder.trouble(now).is_some()) {
-        updates.problem(
-            format!("machine {id} keeps the reboot lock"),
-            "locksmithctl status --verbose",
-        );
+        row.problem(format!("machine {id} keeps the reboot lock"), command);
     }
 }
 
@@ -73,17 +82,15 @@ pub(crate) fn summary(states: &[&UpdateState], is_paused: bool, now: Timestamp) 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::promises::Promise;
 
     #[test]
     fn machine_without_a_server_or_an_update_has_no_problem() {
-        let mut area = Area::new("updates", "idle");
-        add_results(&mut area, [NO_SERVER.to_owned(), String::new()]);
-        assert_eq!(area.summary, "idle; no update server is configured");
-        add_results(&mut area, [UP_TO_DATE.to_owned(), "2.0.0: no boot".to_owned()]);
-        assert_eq!(
-            area.problems.iter().map(|it| &*it.text).collect::<Vec<_>>(),
-            ["2.0.0: no boot"]
-        );
+        let mut row = Row::new(Promise::Updates, "idle");
+        add_results(&mut row, [NO_SERVER.to_owned(), String::new()]);
+        assert_eq!(row.summary, "idle; no update server is configured");
+        add_results(&mut row, [UP_TO_DATE.to_owned(), "2.0.0: no boot".to_owned()]);
+        assert_eq!(row.texts(), ["2.0.0: no boot"]);
     }
 
     #[test]
@@ -95,11 +102,11 @@ mod tests {
         let old = "the system is 50 days old, and lacks the security fixes since 1970-01-01";
 
         let [remark, problem] = [&alone, &served].map(|state| {
-            let mut area = Area::new("updates", "idle");
-            add_age(&mut area, state, now);
-            area
+            let mut row = Row::new(Promise::Updates, "idle");
+            add_age(&mut row, state, now);
+            row
         });
-        assert_eq!(remark, Area::new("updates", format!("idle; {old}")));
+        assert_eq!(remark, Row::new(Promise::Updates, format!("idle; {old}")));
         assert_eq!((&*problem.summary, &*problem.problems[0].text), ("idle", old));
 
         assert_eq!(summary(&[&alone], false, now), format!("1.0.0 on 1; {NO_SOURCE}; {old}"));

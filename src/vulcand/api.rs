@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use crate::config::{self, Config};
 use crate::error::ObjectError;
 use crate::follow::{Contact, Follower};
+use crate::handshakes::Prober;
 use crate::metrics;
 use crate::proxy::Proxy;
 use crate::report;
@@ -101,6 +102,7 @@ pub(crate) struct Api {
     pub(crate) proxy: Arc<Proxy>,
     /// For each listener, why it is not open.
     pub(crate) listeners: watch::Receiver<BTreeMap<String, Option<String>>>,
+    pub(crate) prober: Arc<Prober>,
     pub(crate) severity: Mutex<&'static str>,
     /// `true` inside a client, where an empty list must not stand for a store that does not answer.
     pub(crate) needs_store: bool,
@@ -146,13 +148,19 @@ impl Api {
             _ if self.needs_store && !self.proxy.table.read().is_known => {
                 Err(ApiError::NotReady(self.problems()))
             }
-            (&Method::GET, ["v1" | "v2", "status"]) if !self.proxy.table.read().is_known => {
+            (&Method::GET, ["v1" | "v2", "status"] | ["v2", "serving"])
+                if !self.proxy.table.read().is_known =>
+            {
                 Err(ApiError::NotReady(self.problems()))
             }
             (&Method::GET, ["v1" | "v2", "status"]) => Ok(match self.problems() {
                 problems if problems.is_empty() => json!({"Status": "ok"}).to_string(),
                 problems => json!({"Status": "ok", "Problems": problems}).to_string(),
             }),
+            (&Method::GET, ["v2", "serving"]) => {
+                let handshakes = self.prober.results();
+                Ok(json!(report::serving(&self.follower.config.lock(), handshakes)).to_string())
+            }
             (&Method::GET, ["v1" | "v2", "log", "severity"]) => {
                 Ok(json!({"severity": *self.severity.lock()}).to_string())
             }

@@ -245,21 +245,34 @@ impl Config {
         Policy::new(&frontend, &self.settings).ok()
     }
 
+    /// Returns a line for each key that is refused or cannot be opened, with its kind if it is one of vulcand's own.
+    pub(crate) fn refusals(&self) -> impl Iterator<Item = (Option<Kind>, String)> {
+        let prefix = &self.settings.prefix;
+        let refused = self.refused.iter().map(move |(path, refused)| {
+            let key =
+                path.strip_prefix(prefix).and_then(|rest| Key::of_store(rest.strip_prefix('/')?));
+            (key.map(|key| key.kind), format!("{path}: {}", refused.why))
+        });
+        let sealed = self.sealed().filter(|_| self.seal_key.is_none() && !self.is_without_tls);
+        refused.chain(
+            sealed
+                .map(move |key| (Some(key.kind), format!("{prefix}/{key}: {}", SealError::NoKey))),
+        )
+    }
+
     /// Returns a line for each key that has no effect.
     pub(crate) fn problems(&self) -> Vec<String> {
         let prefix = &self.settings.prefix;
-        let refused = self.refused.iter().map(|(path, refused)| format!("{path}: {}", refused.why));
+        let refused = self.refusals().map(|(_, line)| line);
         let lacking = self.own.iter().filter_map(|(key, entry)| {
             let needed = needs(key, &entry.object).filter(|needed| self.get(needed).is_none())?;
             let kind = needed.kind.name().to_lowercase();
             Some(format!("{prefix}/{key}: there is no {kind} {:?}", needed.id))
         });
-        let sealed = self.sealed().filter(|_| self.seal_key.is_none() && !self.is_without_tls);
-        let sealed = sealed.map(|key| format!("{prefix}/{key}: {}", SealError::NoKey));
         let issuers = below(&self.own, Kind::Issuer, "").skip(1);
         let issuers =
             issuers.map(|(key, _)| format!("{prefix}/{key}: only the first issuer is used"));
-        refused.chain(lacking).chain(sealed).chain(issuers).collect()
+        refused.chain(lacking).chain(issuers).collect()
     }
 
     fn set_object(&mut self, source: Source, key: Key, path: &str, text: Option<&str>) {

@@ -5,7 +5,7 @@
 //!                    ▲        │        checks    index     │ middleware
 //!              usage, acme    └─▶ saved  services          └─▶ servers
 //! ```
-//! `wire` has the keys and their JSON. `run` puts the parts together.
+//! `wire` has the keys and their JSON. `handshakes` tries what clients get. `run` puts the parts together.
 //!
 //! **Not here:** the language of routes (`base::route`), and the health of services (the crate `fleet`).
 
@@ -16,6 +16,7 @@ pub mod cli;
 mod config;
 mod error;
 mod follow;
+mod handshakes;
 mod index;
 mod metrics;
 mod middleware;

@@ -1,6 +1,7 @@
 //! Answers to an operator's questions: what is wrong with routes and certificates, and where a request goes. Pure.
 
 use http::request::Parts;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::acme;
@@ -11,6 +12,29 @@ use crate::table::Table;
 use crate::wire::{CertificateRecord, Key, Kind, Object, json};
 use base::clock::Timestamp;
 use base::route::Target;
+use rpc::wire::report::{FAILURES_MAX, Handshakes, sentence};
+
+/// Path of [`Serving`] in the API.
+pub const SERVING_PATH: &str = "/v2/serving";
+
+/// A balancer's report about itself, for `corebox status`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Serving {
+    /// `None` if it is not meant to serve TLS.
+    pub handshakes: Option<Handshakes>,
+    /// The first refused keys that do not concern TLS.
+    pub refusals: Vec<String>,
+}
+
+/// State of the certificates from ACME, as the store has it.
+#[derive(Debug)]
+pub struct Orders {
+    /// Expiry of the first one that is valid.
+    pub first_end: Option<Timestamp>,
+    /// Failed orders, and expired certificates.
+    pub problems: Vec<String>,
+}
 
 /// Returns a line for each route that loses its requests to another one.
 pub(crate) fn routes(table: &Table) -> impl Iterator<Item = String> {
@@ -85,22 +109,32 @@ impl CertificateRecord {
     }
 }
 
-/// Returns a summary of the values below [`rpc::wire::prefixes::CERTIFICATES`], and their problems.
-pub fn certificate_status(values: &[&str], now: Timestamp) -> (String, Vec<String>) {
+/// Reads the values below [`rpc::wire::prefixes::CERTIFICATES`].
+pub fn orders(values: &[&str], now: Timestamp) -> Orders {
     let records: Vec<CertificateRecord> =
         values.iter().filter_map(|text| json::parse(text).ok()).collect();
     let valid = records.iter().map(|record| record.not_after).filter(|end| *end > now.as_secs());
-    let first_end = valid
-        .clone()
-        .min()
-        .map(|end| format!("; the first expires at {}", Timestamp::from_secs(end).rfc3339()));
-    let summary = format!(
-        "{} of {} names have a certificate{}",
-        valid.count(),
-        records.len(),
-        first_end.unwrap_or_default()
-    );
-    (summary, records.iter().filter_map(|record| record.problem(now)).collect())
+    Orders {
+        first_end: valid.min().map(Timestamp::from_secs),
+        problems: records.iter().filter_map(|record| record.problem(now)).collect(),
+    }
+}
+
+/// Adds the first refused keys to the results of the handshakes. They come first, since they cause failed ones.
+pub(crate) fn serving(config: &Config, mut handshakes: Option<Handshakes>) -> Serving {
+    let (mut of_tls, mut refusals) = (Vec::new(), Vec::new());
+    for (kind, line) in config.refusals() {
+        let is_of_tls = matches!(kind, Some(Kind::Host | Kind::Certificate | Kind::Issuer));
+        let lines = if is_of_tls && handshakes.is_some() { &mut of_tls } else { &mut refusals };
+        if lines.len() < FAILURES_MAX {
+            lines.push(sentence(&format!("vulcand refuses {line}")));
+        }
+    }
+
+    if let Some(handshakes) = &mut handshakes {
+        handshakes.failures.splice(..0, of_tls);
+    }
+    Serving { handshakes, refusals }
 }
 
 /// Returns the frontend, the middlewares and the servers that a request gets, with notes.

@@ -11,6 +11,7 @@ use crate::acme::Acme;
 use crate::api::Api;
 use crate::config::Source;
 use crate::follow::{Contact, Follower};
+use crate::handshakes::Prober;
 use crate::proxy::{AccessLog, Backend, ListenError, Listeners, Port, Proxy, Sockets, Unfinished};
 use crate::settings::Settings;
 use base::cli::daemon;
@@ -186,12 +187,19 @@ async fn listen(
     if matches!(incoming.local(), Address::Tcp(at) if !at.ip().is_loopback()) {
         tracing::warn!(address = %incoming.local(), "whoever reaches the API can change all routes");
     }
+    let prober =
+        Arc::new(Prober::new(follower.clone(), world.net.clone(), listeners.secure.subscribe()));
+    if world.id_prefix.is_some() {
+        let prober = prober.clone();
+        proxy.tasks.spawn_until_stopped("handshakes", async move { prober.run().await });
+    }
     let api = Api {
         keys: world.keys.clone(),
         secrets: world.secrets(),
         follower: follower.clone(),
         proxy: proxy.clone(),
         listeners: listeners.states.subscribe(),
+        prober,
         severity: Mutex::new(settings.severity),
         needs_store: world.id_prefix.is_none(),
     };

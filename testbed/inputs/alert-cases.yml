@@ -105,6 +105,11 @@ tests:
       - {expr: 'count(ALERTS{alertname="CoreBoxProblem",alertstate="firing"})', eval_time: 25m, exp_samples: [{value: 1}]}
   - interval: 1m
     input_series:
+      - {series: 'corebox_promise{area="a",verdict="unknown"}', values: 1x30}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="CoreBoxUnknown",alertstate="firing"})', eval_time: 25m, exp_samples: [{value: 1}]}
+  - interval: 1m
+    input_series:
       - {series: 'corebox_reboots_stuck', values: 1x30}
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="CoreBoxRebootStuck",alertstate="firing"})', eval_time: 25m, exp_samples: [{value: 1}]}

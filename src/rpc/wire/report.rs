@@ -1,6 +1,6 @@
 //! The report of a machine's trust agent. A worker may write anything into its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,10 @@ use crate::wire::trust::Rotation;
 /// Most problems, failures and keys in a report. A worker's report has at most 16 KiB.
 pub const PROBLEMS_MAX: usize = 10;
 pub const KEYS_MAX: usize = 40;
+/// Most failures of one kind that a balancer names.
+pub const FAILURES_MAX: usize = 3;
+/// Seconds after which a machine renews a report that has not changed.
+pub const LOOK_SECONDS: u64 = 60;
 /// Most changed packages in the report of a machine with the secret.
 pub const CHANGES_MAX: usize = 100;
 /// Longest sentence, in characters.
@@ -62,6 +66,36 @@ pub struct MachineState {
     /// `None` if its update engine does not run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update: Option<UpdateState>,
+    /// `None` from 0.3.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub look: Option<Look>,
+}
+
+/// Evidence behind the problems of a machine: without it, their absence says nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Look {
+    /// Unix time at which the machine has looked at itself; 0 before the first time.
+    pub time: u64,
+    /// Promises of `corebox status` that apply to it, each with `false` if its daemon has not answered.
+    pub checked: BTreeMap<String, bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handshakes: Option<Handshakes>,
+}
+
+/// Results of a balancer's TLS handshakes with itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Handshakes {
+    /// Number of names with a stored certificate, and of those whose last handshake has worked.
+    pub names: usize,
+    pub served: usize,
+    /// Number of further names whose first certificate is not issued.
+    pub awaited: usize,
+    /// Unix time of the oldest handshake.
+    pub checked_at: u64,
+    /// The first refused keys that concern TLS, and the first failed handshakes.
+    pub failures: Vec<String>,
 }
 
 /// Facts that only the machine itself can see.
@@ -69,6 +103,7 @@ pub struct MachineState {
 pub struct Observed {
     pub problems: Vec<OwnProblem>,
     pub update: Option<UpdateState>,
+    pub look: Look,
 }
 
 /// Version of a machine, and its way to the next one.
@@ -144,7 +179,7 @@ pub struct AdminKey {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OwnProblem {
-    /// Area of `corebox status`.
+    /// Promise of `corebox status`.
     pub area: String,
     pub text: String,
     /// Address of the other machine that it concerns; empty if there is none.

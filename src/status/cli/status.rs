@@ -7,16 +7,20 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::areas::{Area, Problem, STORE_COMMAND};
 use crate::machine;
+use crate::names::Names;
 use crate::observer::{Observer, Pace};
+use crate::promises::{Problem, Verdict};
+use crate::standing;
+use crate::table::{Line, Table};
 use base::cli::local_store::LocalStore;
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::cli::runtime;
-use base::clock::{Clock as _, SystemClock};
+use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::exit::Exit;
 use base::tasks::Tasks;
 use fleet::daemon::api::inventory::Inventory;
+use fleet::wire::backups::age;
 use update::cli::locksmith::ClusterAccess;
 
 /// Name of the command.
@@ -25,12 +29,9 @@ pub(super) const NAME: &str = "status";
 /// Time between two screens of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Problems of one area on the screen. JSON has all.
-const PROBLEMS_MAX: usize = 5;
-
 pub(super) fn command() -> Command {
     Command::new(NAME)
-        .about("Show this machine and its cluster; the exit code is 1 if something is wrong")
+        .about("Show this machine and its cluster; the exit code is 1 unless all is well")
         .arg(
             Arg::new("watch")
                 .long("watch")
@@ -47,7 +48,7 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
     let access = ClusterAccess::of_this_machine().map(Arc::new);
     runtime::on_this_thread(async {
         loop {
-            let areas = if is_context {
+            let table = if is_context {
                 Box::pin(of_context(&access)).await
             } else {
                 Box::pin(machine::all(&access)).await
@@ -55,84 +56,113 @@ pub(super) fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
             if format == Format::Table {
                 let clear =
                     if watches && std::io::stdout().is_terminal() { "\x1b[H\x1b[J" } else { "" };
-                output.text(format_args!("{clear}{}", screen(&areas)));
+                output.text(format_args!("{clear}{}", screen(&table, SystemClock.now())));
             } else {
                 output.listing(
                     format,
-                    &Listing { headers: &[], rows: &areas, cells: |_| Vec::new() },
+                    &Listing { headers: &[], rows: &table.rows, cells: |_| Vec::new() },
                 );
             }
             if !watches || output.has_failed() {
-                return if areas.iter().all(|area| area.problems.is_empty()) {
-                    Exit::Ok
-                } else {
-                    Exit::Failure
-                };
+                return if table.verdict() == Verdict::Kept { Exit::Ok } else { Exit::Failure };
             }
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     })
 }
 
-async fn of_context(access: &Result<Arc<ClusterAccess>, String>) -> Vec<Area> {
+async fn of_context(access: &Result<Arc<ClusterAccess>, String>) -> Table {
     let access = match access {
         Ok(access) => access,
-        Err(why) => return vec![Area::unknown("store", why, STORE_COMMAND)],
+        Err(why) => return Table::new(vec![standing::out_of_reach(why)], &Names::default()),
     };
     let tasks = Tasks::default();
     let findings = Observer::start(access, Pace::CALM, &tasks).await.findings;
     tasks.stop();
-    findings.areas(&Inventory::of(&findings.cluster), SystemClock.now())
+    findings.table(&Inventory::of(&findings.cluster), SystemClock.now())
 }
 
-fn screen(areas: &[Area]) -> String {
+fn screen(table: &Table, now: Timestamp) -> String {
     let mut text = String::new();
-    for Area { name, problems, .. } in areas {
-        for Problem { text: problem, command } in problems.iter().take(PROBLEMS_MAX) {
-            writeln!(text, "{name}: {}\n    {command}", problem.replace(char::is_control, " "))
-                .ok();
+    match table.verdict() {
+        Verdict::Kept => text += "All is well.\n",
+        Verdict::Unknown => {
+            let unknown = table.rows.iter().filter(|row| row.is_in_doubt());
+            let names: Vec<_> = unknown.map(|row| row.promise.name()).collect();
+            writeln!(text, "No problem is known. Unknown: {}.", names.join(", ")).ok();
         }
-        if problems.len() > PROBLEMS_MAX {
-            writeln!(
-                text,
-                "{name}: {} more\n    corebox status --output json",
-                problems.len() - PROBLEMS_MAX
-            )
-            .ok();
-        }
+        Verdict::Broken => {}
     }
-
-    let unknown: Vec<_> = areas.iter().filter(|it| it.is_unknown()).map(|it| it.name).collect();
-    match (text.is_empty(), unknown.is_empty()) {
-        (true, true) => text += "All is well.\n",
-        (true, false) => text = format!("No problem is known. Unknown: {}.\n", unknown.join(", ")),
-        (false, _) => {}
+    for Line { name, problem } in table.first_problems() {
+        write_problem(&mut text, &name, &problem);
+    }
+    for Line { name, problem } in table.first_doubts() {
+        write_problem(&mut text, &format!("unknown ({name})"), &problem);
     }
 
     text.push('\n');
-    for Area { name, summary, .. } in areas {
-        writeln!(text, "{name:<9} {summary}").ok();
+    for row in &table.rows {
+        let seen = row.seen_at.map(|time| format!(", seen {}", age(time.as_secs(), now.as_secs())));
+        let verdict = row.verdict().name();
+        writeln!(
+            text,
+            "{:<9} {} [{verdict}{}]",
+            row.promise,
+            row.summary,
+            seen.unwrap_or_default()
+        )
+        .ok();
     }
     text
+}
+
+fn write_problem(
+    screen: &mut String,
+    label: &str,
+    Problem { text, command, accept, .. }: &Problem,
+) {
+    writeln!(screen, "{label}: {text}\n    {command}").ok();
+    if let Some(accept) = accept {
+        writeln!(screen, "    or, to accept it: {accept}").ok();
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::promises::{Promise, Row};
+
+    fn shown(rows: &[Row]) -> String {
+        screen(&Table::new(rows.to_vec(), &Names::default()), Timestamp::from_secs(5))
+    }
 
     #[test]
     fn problems_come_first_with_their_commands() {
-        let mut areas = [Area::new("system", "1.0"), Area::new("units", "none has failed")];
-        assert_eq!(screen(&areas), "All is well.\n\nsystem    1.0\nunits     none has failed\n");
-        assert!(
-            screen(&[Area::new("a", "unknown")]).starts_with("No problem is known. Unknown: a.")
+        let mut rows = [Row::seen(Promise::Units, "none has failed", Timestamp::EPOCH)];
+        assert_eq!(
+            shown(&rows),
+            "All is well.\n\nunits     none has failed [kept, seen 5 seconds ago]\n"
         );
-        (0..7).for_each(|number| areas[1].problem(format!("{number} has failed"), "look"));
-        let shown = screen(&areas);
+
+        for number in 0..7 {
+            rows[0].problem(format!("{number} has failed"), "look").or_accept("forget");
+        }
+        let shown = shown(&rows);
         assert!(
-            shown.starts_with("units: 0 has failed\n    look\n")
-                && shown.contains("units: 2 more\n"),
+            shown.starts_with("units: 0 has failed\n    look\n    or, to accept it: forget\n"),
             "{shown}"
+        );
+        assert!(shown.contains("units: 2 more\n"), "{shown}");
+    }
+
+    #[test]
+    fn shared_reason_of_unknown_promises_is_shown_once() {
+        let rows = [Promise::Units, Promise::Config]
+            .map(|one| Row::unknown(one, "node2 is silent", "ask"));
+        assert_eq!(
+            shown(&rows),
+            "No problem is known. Unknown: units, config.\nunknown (units, config): node2 is silent\n    ask\n\n\
+             units     unknown [unknown]\nconfig    unknown [unknown]\n"
         );
     }
 }

@@ -3,12 +3,14 @@
 //! ```text
 //!   new ─ lasts ─▶ due ─ delivered ─▶ told ─ gone for a minute, and that is delivered ─▶ forgotten
 //! ```
+//! A problem is gone only while its promise has all its evidence. A lack of evidence that lasts is told like a problem.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::areas::{Area, Problem};
+use crate::promises::{Problem, Promise};
+use crate::table::Table;
 use base::sha256::Sha256;
 use rpc::wire::report::sentence;
 
@@ -16,11 +18,14 @@ use rpc::wire::report::sentence;
 const GONE_SECONDS: u64 = 60;
 /// Least seconds between two messages, and between two attempts.
 const PAUSE_SECONDS: u64 = 60;
+/// Seconds for which a promise has to lack evidence.
+const UNKNOWN_SECONDS: u64 = 600;
 /// Most problems at a time. They are one value of the store.
 const ALERTS_MAX: usize = 200;
 
-/// Areas whose problems have their subject before a colon, and a reason that may change behind it.
-const WITH_REASONS: [&str; 4] = ["store", "services", "backup", "https"];
+/// Promises whose problems have their subject before a colon, and a reason that may change behind it.
+const WITH_REASONS: [Promise; 4] =
+    [Promise::Store, Promise::Services, Promise::Backup, Promise::Https];
 const UNITS: [&str; 5] = ["seconds", "minutes", "hours", "days", "ago"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +37,22 @@ pub(crate) struct Alert {
     pub(crate) text: String,
     /// Command that tells more.
     pub(crate) command: String,
+    /// Command with which the owner accepts it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) accept: Option<String>,
     /// Unix time at which it was first seen.
     pub(crate) since: u64,
+    /// `true` for a lack of evidence.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) unknown: bool,
+}
+
+/// State of the promises at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Present {
+    alerts: Vec<Alert>,
+    /// Names of the promises that lack some evidence.
+    in_doubt: BTreeSet<&'static str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,17 +83,30 @@ pub(crate) struct Alerts {
     tried_at: u64,
 }
 
-impl Alert {
-    /// Returns those of some areas.
-    pub(crate) fn all_of(areas: &[Area]) -> Vec<Self> {
-        let all =
-            areas.iter().flat_map(|area| area.problems.iter().map(|it| Self::of(area.name, it)));
-        all.collect()
-    }
+impl Present {
+    pub(crate) fn of(table: &Table) -> Self {
+        let problems = table.problems().into_iter();
+        let alerts = problems.map(|(promise, problem)| Alert::of(promise, problem)).collect();
+        let mut present = Self { alerts, ..Self::default() };
 
-    fn of(area: &str, Problem { text, command }: &Problem) -> Self {
+        for row in table.rows.iter().filter(|row| row.is_in_doubt()) {
+            present.in_doubt.insert(row.promise.name());
+            // The reasons may change while it lasts, so they are no part of the id.
+            present.alerts.extend(row.doubts.first().map(|doubt| Alert {
+                text: sentence(&format!("{} is unknown: {}", row.promise, doubt.text)),
+                unknown: true,
+                ..Alert::of(row.promise, &Problem::new("unknown", &doubt.command))
+            }));
+        }
+        present
+    }
+}
+
+impl Alert {
+    fn of(promise: Promise, Problem { text, command, accept, .. }: &Problem) -> Self {
+        let area = promise.name();
         let subject =
-            text.split(": ").next().filter(|_| WITH_REASONS.contains(&area)).unwrap_or(text);
+            text.split(": ").next().filter(|_| WITH_REASONS.contains(&promise)).unwrap_or(text);
         // Counts, ages and times change while it lasts. Names and addresses stay.
         let is_steady = |word: &&str| {
             let word = word.trim_end_matches([',', ';', ':']);
@@ -90,15 +122,21 @@ impl Alert {
             area: area.to_owned(),
             text: sentence(text),
             command: sentence(command),
-            since: 0,
+            accept: accept.as_deref().map(sentence),
+            ..Self::default()
         }
     }
 }
 
 impl Alerts {
     /// Takes in the present problems at a Unix time. One is due after `lasting` seconds.
-    pub(crate) fn look(&mut self, present: Vec<Alert>, now: u64, lasting: u64) {
-        for alert in present {
+    pub(crate) fn look(&mut self, present: Present, now: u64, lasting: u64) {
+        for (alert, stage) in self.problems.values() {
+            if *stage != Stage::New && present.in_doubt.contains(&*alert.area) {
+                self.seen_at.insert(alert.id.clone(), now);
+            }
+        }
+        for alert in present.alerts {
             if self.problems.len() < ALERTS_MAX || self.problems.contains_key(&alert.id) {
                 self.seen_at.insert(alert.id.clone(), now);
                 self.problems
@@ -117,7 +155,9 @@ impl Alerts {
 
         // One cause has several effects, and those come a little later.
         let age = |(alert, stage): &(Alert, Stage)| {
-            (*stage == Stage::New && seen_at[&alert.id] == now).then(|| now.abs_diff(alert.since))
+            let age = now.abs_diff(alert.since);
+            let counts = *stage == Stage::New && (!alert.unknown || age >= UNKNOWN_SECONDS);
+            (counts && seen_at[&alert.id] == now).then_some(age)
         };
         if problems.values().any(|it| age(it) >= Some(lasting)) {
             for (_, stage) in problems.values_mut().filter(|it| age(it) >= Some(lasting / 4)) {
@@ -166,9 +206,16 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
+    use crate::names::Names;
+    use crate::promises::{Row, Verdict};
+    use base::clock::Timestamp;
 
     fn alert(area: &str, text: &str) -> Alert {
-        Alert::of(area, &Problem { text: text.to_owned(), command: String::new() })
+        Alert::of(Promise::named(area).unwrap(), &Problem::new(text, ""))
+    }
+
+    fn only(alerts: Vec<Alert>) -> Present {
+        Present { alerts, ..Present::default() }
     }
 
     /// Returns the time of each delivered message, with its numbers of begun and of ended problems. Another member takes
@@ -177,7 +224,7 @@ mod tests {
         let (mut alerts, mut all) = (Alerts::default(), Vec::new());
         for now in (0..2_000).step_by(5) {
             let present = problems.iter().filter(|(_, times)| times.contains(&now));
-            alerts.look(present.map(|(alert, _)| alert.clone()).collect(), now, 120);
+            alerts.look(only(present.map(|(alert, _)| alert.clone()).collect()), now, 120);
 
             if let Some(news) = alerts.news(now).filter(|_| !hangs.contains(&now)) {
                 alerts.delivered(&news);
@@ -213,15 +260,53 @@ mod tests {
     #[test]
     fn next_member_does_not_tell_a_short_problem_that_is_gone() {
         let mut first = Alerts::default();
-        first.look(vec![alert("store", "x")], 100, 120);
+        first.look(only(vec![alert("store", "x")]), 100, 120);
         let mut next: Alerts = serde_json::from_value(serde_json::json!(first)).unwrap();
-        next.look(Vec::new(), 300, 120);
+        next.look(Present::default(), 300, 120);
         assert_eq!(next.news(300), None);
     }
 
     #[test]
     fn problem_is_told_although_it_ends_while_the_webhook_hangs() {
         assert_eq!(messages(&[(alert("store", "x"), 0..200)], 0..900), [(900, 1, 1)]);
+    }
+
+    /// Returns the time of each message with its texts, while one promise has these verdicts until these times.
+    fn told(verdicts: &[(Verdict, u64)]) -> Vec<String> {
+        let (mut alerts, mut all) = (Alerts::default(), Vec::new());
+        for now in (100..2_000).step_by(5) {
+            let mut row = Row::seen(Promise::Units, "", Timestamp::EPOCH);
+            match verdicts.iter().find(|(_, until)| now < *until) {
+                Some((Verdict::Broken, _)) => row.problems.push(Problem::new("failed", "")),
+                Some((Verdict::Unknown, _)) => row.doubt("silent", ""),
+                Some((Verdict::Kept, _)) | None => {}
+            }
+            alerts.look(Present::of(&Table::new(vec![row], &Names::default())), now, 120);
+
+            if let Some(news) = alerts.news(now) {
+                alerts.delivered(&news);
+                all.extend(news.begun.iter().map(|alert| format!("{now} {}", alert.text)));
+                all.extend(news.ended.iter().map(|alert| format!("{now} over: {}", alert.text)));
+            }
+        }
+        all
+    }
+
+    #[test]
+    fn short_unknown_is_not_told_and_ends_no_problem() {
+        assert_eq!(told(&[(Verdict::Unknown, 650)]), [""; 0]);
+        assert_eq!(
+            told(&[(Verdict::Broken, 300), (Verdict::Unknown, 800)]),
+            ["220 failed", "855 over: failed"]
+        );
+    }
+
+    #[test]
+    fn lasting_unknown_is_told() {
+        assert_eq!(
+            told(&[(Verdict::Unknown, 1_000)]),
+            ["700 units is unknown: silent", "1055 over: units is unknown: silent"]
+        );
     }
 
     #[test]

@@ -15,12 +15,14 @@ const LINE_CHARS_MAX: usize = 250;
 fn text(cluster: &str, News { begun, ended }: &News) -> String {
     let mut lines = Vec::new();
     for (alerts, state) in [(begun, "Problem"), (ended, "Over")] {
-        for Alert { text, command, .. } in alerts.iter().take(LINES_MAX) {
+        for Alert { text, command, accept, .. } in alerts.iter().take(LINES_MAX) {
             let line = format!("{state} in {cluster}: {text:.LINE_CHARS_MAX$}");
             lines.push(if state == "Over" {
                 line
             } else {
-                format!("{line}\n    {command:.LINE_CHARS_MAX$}")
+                let or = accept.as_ref().map(|accept| format!("; or, to accept it: {accept}"));
+                let commands = format!("{command}{}", or.unwrap_or_default());
+                format!("{line}\n    {commands:.LINE_CHARS_MAX$}")
             });
         }
         lines.extend(

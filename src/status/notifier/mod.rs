@@ -1,7 +1,7 @@
 //! Tells a webhook of the problems that last, and calls a second URL while there are none.
 //!
 //! ```text
-//!   one member, by a lease:  observer ─▶ areas ─▶ alerts, kept in the store ─┬─▶ message ─▶ webhook
+//!   one member, by a lease:  observer ─▶ table ─▶ alerts, kept in the store ─┬─▶ message ─▶ webhook
 //!   each member:             its lease fails ───▶ alerts, kept in a file ────┘
 //! ```
 //! A message counts as told only after its delivery, so each is sent at least once.
@@ -17,17 +17,18 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::time::{Instant, interval, timeout};
 
-use crate::areas::{Area, STORE_COMMAND};
-use crate::findings::Findings;
-use crate::notifier::alerts::{Alert, Alerts, News};
+use crate::names::Names;
+use crate::notifier::alerts::{Alerts, News, Present};
 use crate::observer::{Observer, Pace};
+use crate::promises::{Promise, Row};
+use crate::standing::STORE_COMMAND;
+use crate::table::Table;
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::durable_file::{self, Attributes};
 use base::exit::chain;
 use base::http::client::{HttpClient, Request};
 use base::tasks::Tasks;
 use fleet::daemon::api::inventory::Inventory;
-use fleet::wire::events::Attendance;
 use rpc::document;
 use rpc::keys::{Expect, KeysFailure, Write};
 use rpc::mirror::Values;
@@ -46,8 +47,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_mins(1);
 /// Seconds for which a problem has to last, and the same while a machine reboots for an update.
 const LASTING: u64 = 120;
 const LASTING_IN_A_REBOOT: u64 = 600;
-
-const AREA: &str = "notify";
 
 #[derive(Debug)]
 pub(crate) struct Notifier {
@@ -86,7 +85,7 @@ impl Notifier {
                 Some(()) = OptionFuture::from(term.as_mut().map(|it| it.observer.changed())) => continue,
             }
 
-            let mut store = Area::new("store", "");
+            let mut store = Row::seen(Promise::Store, "", SystemClock.now());
             match timeout(STORE_TIMEOUT, self.renew()).await {
                 Ok(Ok(true)) => {
                     if let Err(failure) = Box::pin(self.lead(&mut term)).await {
@@ -100,7 +99,8 @@ impl Notifier {
                 }
             }
 
-            own.look(Alert::all_of(&[store]), SystemClock.now().as_secs(), LASTING);
+            let table = Table::new(vec![store], &Names::default());
+            own.look(Present::of(&table), SystemClock.now().as_secs(), LASTING);
             self.tell(&mut own).await;
             let text = serde_json::json!(own).to_string();
             if text != saved
@@ -136,10 +136,12 @@ impl Notifier {
 
         // An unknown state ends no problem.
         let (findings, now) = (&observer.findings, SystemClock.now());
-        if findings.is_complete() && findings.outage().is_none() {
-            let reboots = findings.upkeep.as_ref().is_some_and(|upkeep| !upkeep.reboots.is_empty());
+        if findings.is_complete() && findings.read_at(now).is_ok() {
+            let mut table = findings.table(&Inventory::of(&findings.cluster), now);
+            table.rows.retain(|row| row.promise != Promise::Notify);
+            let reboots = findings.reboots().next().is_some();
             alerts.look(
-                problems(findings, now),
+                Present::of(&table),
                 now.as_secs(),
                 if reboots { LASTING_IN_A_REBOOT } else { LASTING },
             );
@@ -233,38 +235,26 @@ impl Notifier {
     }
 }
 
-/// Returns the problems of `corebox status`, and the lost machines, which are only a remark there.
-fn problems(findings: &Findings, now: Timestamp) -> Vec<Alert> {
-    let mut areas = findings.areas(&Inventory::of(&findings.cluster), now);
-    areas.retain(|area| area.name != AREA);
-
-    let mut machines = Area::new("machines", "");
-    for machine in findings.absent().filter(|it| it.attendance == Attendance::Lost) {
-        machines.problem(
-            format!("{} is lost, and is forgotten after a day", machine.name()),
-            "corebox machine list",
-        );
-    }
-    areas.insert(0, machines);
-    Alert::all_of(&areas)
-}
-
 /// Returns the state of the notifications themselves, if a URL is set.
-pub(crate) fn area(settings: &Settings, keys: &Values) -> Option<Area> {
+pub(crate) fn row(settings: &Settings, keys: &Values, read_at: Timestamp) -> Option<Row> {
     let hosts =
         webhook::SETTINGS.iter().filter_map(|(key, _)| Some(sentence(&settings.get(key)?.host)));
     let hosts: Vec<_> = hosts.filter(|host| !host.is_empty()).collect();
-    let mut area = Area::new(AREA, format!("calls {}", hosts.join(" and ")));
+    let mut row = Row::seen(Promise::Notify, format!("calls {}", hosts.join(" and ")), read_at);
 
-    if keys.is_listed && !keys.by_path.contains_key(LEADER) {
-        area.problem("no member sends notifications", "corebox cluster notify");
+    if !keys.by_path.contains_key(LEADER) {
+        row.problem("no member sends notifications", "corebox cluster notify");
     }
-    let alerts = keys.by_path.get(STATE).and_then(|text| serde_json::from_str::<Alerts>(text).ok());
-    for (label, why) in alerts.unwrap_or_default().failures {
-        area.problem(
+    let alerts =
+        keys.by_path.get(STATE).map(|text| serde_json::from_str::<Alerts>(text)).transpose();
+    if alerts.is_err() {
+        row.doubt("the results of the last calls cannot be read", "corebox cluster notify");
+    }
+    for (label, why) in alerts.ok().flatten().unwrap_or_default().failures {
+        row.problem(
             sentence(&format!("the call of {label} fails: {why}")),
             "corebox cluster notify",
         );
     }
-    (!hosts.is_empty()).then_some(area)
+    (!hosts.is_empty()).then_some(row)
 }

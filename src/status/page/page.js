@@ -7,7 +7,6 @@ import { openLogs } from "./logs.js";
 const POLL_TIMEOUT_MS = 10000;
 const RETRY_DELAY_MS = 1000;
 const TILES_MAX = 24;
-const PROBLEMS_PER_AREA = 5;
 const NEARLY_FULL_PERCENT = 90;
 
 const SIGNS = { good: "✓", busy: "↻", bad: "✕", idle: "○" };
@@ -15,6 +14,7 @@ const SIGNS = { good: "✓", busy: "↻", bad: "✕", idle: "○" };
 const CONDITIONS = {
   failed: "bad", unhealthy: "bad", unplaced: "bad", starting: "busy", stopped: "idle", standby: "idle", healthy: "good",
 };
+const VERDICTS = { broken: "bad", unknown: "idle", kept: "good" };
 const PHASES = { degraded: "bad", deploying: "busy", waiting: "busy", changing: "busy", healthy: "good" };
 
 // Number of items that each section shows, until its reader asks for more.
@@ -84,25 +84,35 @@ function section(name, summary, items, keyOf, draw) {
   }
 }
 
+function drawProblem({ name, text, command: mend, accept, lostMachine, isDoubt }) {
+  return element("li", lostMachine && name !== "machines" ? "effect" : "",
+    element("strong", "", isDoubt ? `unknown (${name}): ` : `${name}: `), text, command(mend),
+    accept && [quiet("or, to accept it:"), command(accept)]);
+}
+
 function showProblems() {
-  const lost = overview.machines.filter((machine) => machine.attendance === "lost").map((machine) => (
-    { text: `${machine.name} is lost: it has stopped reporting`, command: "corebox events --since 1d" }));
-  const areas = [...overview.areas, { name: "machines", problems: lost }];
-  const total = areas.reduce((sum, { problems }) => sum + problems.length, 0);
-  const shown = areas.flatMap(({ name, problems }) => {
-    const rest = { text: `${problems.length - PROBLEMS_PER_AREA} more`, command: "corebox status --output json" };
-    const some = problems.length > PROBLEMS_PER_AREA ? [...problems.slice(0, PROBLEMS_PER_AREA), rest] : problems;
-    return some.map((problem) => ({ name, ...problem }));
-  });
+  const { verdict, areas, problems, doubts } = overview;
+  const total = areas.reduce((sum, row) => sum + row.problems.length, 0);
+  const unknown = areas.filter((row) => row.verdict === "unknown").map(({ name }) => name);
+  const heading = {
+    kept: `${SIGNS.good} All is well`,
+    unknown: `No problem is known. Unknown: ${unknown.join(", ")}`,
+    broken: `${SIGNS.bad} ${counted(total, "problem")}`,
+  }[verdict];
   const root = document.getElementById("problems");
-  const unknown = overview.areas.filter(({ summary }) => summary.startsWith("unknown")).map(({ name }) => name);
-  const calm = unknown.length ? `No problem is known. Unknown: ${unknown.join(", ")}` : `${SIGNS.good} All is well`;
-  const verdict = total ? `${SIGNS.bad} ${counted(total, "problem")}` : calm;
-  root.className = `wide ${total ? "bad" : "good"}`;
+  root.className = `wide ${VERDICTS[verdict]}`;
   // A screen reader reads the heading again after each write.
-  if (root.firstElementChild.textContent !== verdict) root.firstElementChild.textContent = verdict;
-  fill(root.querySelector("ul"), shown, ({ name, text }) => name + text, (problem) => (
-    element("li", "", element("strong", "", `${problem.name}: `), problem.text, command(problem.command))));
+  if (root.firstElementChild.textContent !== heading) root.firstElementChild.textContent = heading;
+  const lines = [...problems, ...doubts.map((doubt) => ({ ...doubt, isDoubt: true }))];
+  fill(root.querySelector("ul"), lines, ({ name, text }) => name + text, drawProblem);
+}
+
+function showPromises() {
+  const { areas } = overview;
+  const kept = areas.filter(({ verdict }) => verdict === "kept").length;
+  section("promises", `${kept} of ${areas.length} are kept`, areas, ({ name }) => name, ({ name, promise, verdict, seenAt }) => (
+    element("li", "", line(element("strong", "", name), quiet(seenAt ? `seen ${localTime(seenAt)}` : ""),
+      atEnd(badge(VERDICTS[verdict], verdict))), quiet(promise))));
 }
 
 const failedDaemons = (machine) => Object.keys(machine.daemons).filter((name) => !machine.daemons[name]);
@@ -177,10 +187,12 @@ function link(url) {
 }
 
 // Returns the work of a service in a few words.
-function extent({ isStopped, isJob, runs, healthy, wanted }) {
+function extent({ isStopped, isJob, runs, healthy, wanted, stable, next }) {
   if (isStopped) return "no instances";
+  if (!stable && !next) return "no version runs";
   if (runs?.next) return `next run ${localTime(runs.next).slice(0, -3)}`;
-  return isJob ? "job" : `${healthy} of ${wanted} healthy`;
+  // A deploy starts an instance before it stops one.
+  return isJob ? "job" : `${Math.min(healthy, wanted)} of ${wanted} healthy`;
 }
 
 function drawService(service) {
@@ -189,8 +201,8 @@ function drawService(service) {
   const author = service.askedBy ? `, asked by ${service.askedBy}` : "";
   const history = service.versions.toReversed().map(({ number, time, failure: why }) => (
     element("p", "quiet", `version ${number}, ${localTime(time)}${why ? `: ${why}` : ""}`)));
-  const commands = [service.phase === "waiting" && `promote ${name}`, `logs -f ${name}`, `rollback ${name}`,
-    service.name.includes("@") && !service.isJob && `scale ${name} ${wanted + 1}`];
+  const commands = [service.phase === "waiting" && `promote ${name}`, `logs -f ${name}`,
+    service.canRollBack && `rollback ${name}`, service.canGrow && `scale ${name} ${wanted + 1}`];
   const figure = (label, text) => element("span", "figure", load ? [quiet(`${label} `), text] : []);
   const row = element("summary", "service",
     element("strong", "", service.shortName),
@@ -253,8 +265,8 @@ function showRoutes() {
 }
 
 function showStore() {
-  const backup = overview.lastBackup ? `last backup ${localTime(overview.lastBackup)}` : overview.outage ? "the last backup is unknown" : "no backup is recorded";
-  section("store", `${area("store")}; ${backup}`, overview.members, (member) => member.id, (member) => (
+  const backup = overview.lastBackup ? `; last backup of the store itself ${localTime(overview.lastBackup)}` : "";
+  section("store", area("store") + backup, overview.members, (member) => member.id, (member) => (
     element("li", "", line(element("strong", "", member.name || member.id), quiet(member.url), member.isLeader && quiet("leader"),
       atEnd(member.isHealthy ? badge("good", "healthy") : badge("bad", "unhealthy"))))));
 }
@@ -292,7 +304,7 @@ function showAge(why) {
 
 function show() {
   document.querySelector("main").hidden = false;
-  [showProblems, showMachines, showServices, showRoutes, showStore, showUpdates, showEvents].forEach((part) => part());
+  [showProblems, showMachines, showServices, showRoutes, showStore, showUpdates, showPromises, showEvents].forEach((part) => part());
 }
 
 const oldSince = (seconds) => (seconds ? `This data is from ${localTime(seconds)}. ` : "");

@@ -192,6 +192,7 @@ impl<'a> Keeper<'a> {
             has_local_backups: backups.get("BACKUP_PLACE").is_some_and(|it| it.starts_with('/')),
             problems: Vec::new(),
             update: None,
+            look: None,
             open_ports: self.firewall.open.clone(),
             listening: self.firewall.listening(),
         };

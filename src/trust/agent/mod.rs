@@ -184,8 +184,8 @@ impl Agent {
         if is_retired {
             return Ok(());
         }
-        Observed { problems: state.problems, update: state.update } =
-            news.observed.borrow().clone();
+        let Observed { problems, update, look } = news.observed.borrow().clone();
+        (state.problems, state.update, state.look) = (problems, update, Some(look));
         state.problems.truncate(PROBLEMS_MAX);
         // A worker's report has no room for the changed packages.
         if let Some(offer) = state.update.as_mut().and_then(|it| it.offer.as_mut())

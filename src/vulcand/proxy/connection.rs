@@ -133,7 +133,7 @@ async fn open(
     permit: OwnedSemaphorePermit,
 ) -> Option<Box<WatchedIo>> {
     let port = entrance.door.borrow().port.clone();
-    if port.has_proxy_protocol && (port.proxies.is_empty() || ip.is_none() || port.trusts(ip)) {
+    if port.expects_preface(ip) {
         let Some((rest, named)) = preface::read(io).await else {
             tracing::debug!(?ip, "no header of the PROXY protocol");
             return None;

@@ -18,8 +18,9 @@ use crate::proxy::{Port, Proxy};
 use crate::proxy::{connection, sockets};
 use crate::wire::Kind;
 use base::exit::chain;
-use base::net::Incoming;
+use base::net::{Address, Incoming};
 
+const HTTPS_PORT: u16 = 443;
 /// Time between two attempts to open a listener.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Pause after a failed accept. The usual cause is that the process has no free descriptor.
@@ -47,6 +48,19 @@ pub(super) struct Door {
     pub(super) tls: Option<TlsAcceptor>,
 }
 
+/// Open listener that speaks TLS.
+#[derive(Debug, Clone)]
+pub(crate) struct SecurePort {
+    pub(crate) address: Address,
+    pub(crate) settings: Arc<Port>,
+}
+
+impl PartialEq for SecurePort {
+    fn eq(&self, other: &Self) -> bool {
+        self.address == other.address && Arc::ptr_eq(&self.settings, &other.settings)
+    }
+}
+
 /// Shared state of the connections of a listener.
 pub(super) struct Entrance {
     pub(super) proxy: Arc<Proxy>,
@@ -63,9 +77,11 @@ pub(crate) struct Listeners {
     /// Listeners that ACME needs, by id. Any other at the same port takes the place of one.
     of_acme: Vec<(String, Arc<Port>)>,
     /// By address.
-    open: BTreeMap<String, (watch::Sender<Door>, DropGuard)>,
+    open: BTreeMap<String, (watch::Sender<Door>, Address, DropGuard)>,
     /// For each listener of the keys, why it is not open.
     pub(crate) states: watch::Sender<BTreeMap<String, Option<String>>>,
+    /// The listener at which most clients of HTTPS arrive.
+    pub(crate) secure: watch::Sender<Option<SecurePort>>,
 }
 
 impl Listeners {
@@ -73,7 +89,7 @@ impl Listeners {
         let permits = Arc::new(Semaphore::new(proxy.settings.connections_max));
         let settings = &proxy.settings;
         let of_acme =
-            [("http", 80), ("https", 443)].into_iter().filter_map(|(protocol, number)| {
+            [("http", 80), ("https", HTTPS_PORT)].into_iter().filter_map(|(protocol, number)| {
                 let port = Port::implied(
                     protocol,
                     format!("{}:{number}", settings.interface.as_ref()?),
@@ -88,6 +104,7 @@ impl Listeners {
             default: None,
             open: BTreeMap::new(),
             states: watch::Sender::default(),
+            secure: watch::Sender::default(),
         }
     }
 
@@ -154,11 +171,20 @@ impl Listeners {
         }
         let are_open = states.values().all(Option::is_none);
         self.states.send_replace(states);
+        self.secure.send_replace(self.secure_port());
         are_open
     }
 
+    fn secure_port(&self) -> Option<SecurePort> {
+        let all = self.open.values().filter_map(|(door, address, _)| {
+            let Door { port, tls } = &*door.borrow();
+            tls.is_some().then(|| SecurePort { address: address.clone(), settings: port.clone() })
+        });
+        all.min_by_key(|port| port.settings.number != Some(HTTPS_PORT))
+    }
+
     async fn open(&mut self, port: Arc<Port>) -> Result<(), ListenError> {
-        let known = self.open.get(&port.address).map(|(door, _)| door);
+        let known = self.open.get(&port.address).map(|(door, ..)| door);
         if known.is_some_and(|door| Arc::ptr_eq(&door.borrow().port, &port)) {
             return Ok(());
         }
@@ -174,7 +200,7 @@ impl Listeners {
         tracing::info!(address = %incoming.local(), "listening");
         let (sender, door) = watch::channel(door);
         let closed = self.proxy.tasks.stopping().child_token();
-        self.open.insert(address, (sender, closed.clone().drop_guard()));
+        self.open.insert(address, (sender, incoming.local(), closed.clone().drop_guard()));
         let entrance =
             Arc::new(Entrance { proxy: self.proxy.clone(), door, closed: closed.clone() });
         let (permits, stopping) = (self.permits.clone(), self.proxy.tasks.stopping());

@@ -46,7 +46,7 @@ use base::metrics::{Counter, Gauge};
 use base::net::Net;
 use base::tasks::Tasks;
 pub(crate) use headers::{header_value, is_among, origin_form};
-pub(crate) use listeners::{ListenError, Listeners};
+pub(crate) use listeners::{ListenError, Listeners, SecurePort};
 pub(crate) use policy::Policy;
 pub(crate) use port::Port;
 #[cfg(fuzzing)]

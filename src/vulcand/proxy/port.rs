@@ -86,6 +86,11 @@ impl Port {
         ip.is_some_and(|ip| self.proxies.iter().any(|network| network.contains(&ip.to_canonical())))
     }
 
+    /// Returns `true` if a client at this address has to begin with the PROXY protocol.
+    pub(crate) fn expects_preface(&self, ip: Option<IpAddr>) -> bool {
+        self.has_proxy_protocol && (self.proxies.is_empty() || ip.is_none() || self.trusts(ip))
+    }
+
     /// Returns the server's side of TLS, with the certificates of `table`.
     pub(super) fn acceptor(
         &self,

@@ -3,6 +3,7 @@
 mod bad_input;
 mod changes;
 mod failures;
+mod handshakes;
 mod protocols;
 mod recording;
 mod routing;

@@ -130,6 +130,11 @@ fn readers_show_a_deploy_and_no_secret() {
         metrics.contains("corebox_service_instances_healthy{service=\"shop\"} 1\n"),
         "{metrics}"
     );
+    // No balancer reports that it serves the stored certificate.
+    for (name, verdict) in [("store", "kept"), ("services", "kept"), ("https", "unknown")] {
+        let line = format!("corebox_promise{{area=\"{name}\",verdict=\"{verdict}\"}} 1\n");
+        assert!(metrics.contains(&line), "{line}{metrics}");
+    }
     let rules = corebox(&site.nodes, "exporter --print rules").run(LIMIT).unwrap();
     let words = rules.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
     for name in words.filter(|word| word.starts_with("corebox_") || word.starts_with("etcd_")) {
@@ -158,7 +163,7 @@ fn soak_browser_sees_a_deploy_a_lost_machine_and_a_lost_quorum() {
     assert_eq!(browser.value("document.body.textContent.includes('node1')").unwrap(), false);
     assert!(browser.console().unwrap().to_string().contains("401"));
     browser.open(&site.url).unwrap();
-    browser.sees("#problems", "No problem is known. Unknown: network").unwrap();
+    browser.sees("#problems", "All is well").unwrap();
 
     site.deploy("db", 1, "").run(LIMIT).unwrap();
     site.deploy("shop", 1, &route("shop.example", 4)).run(LIMIT).unwrap();

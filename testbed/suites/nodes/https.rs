@@ -29,7 +29,13 @@ fn deploy_gives_https_by_one_order() {
         let plain = "curl -s -H 'Host: shop.example' -w '%{http_code} %{redirect_url}'";
         let redirect = operator.run(&format!("{plain} 'http://{}/a?b'", Net::address(BALANCER)));
         assert_eq!(redirect.unwrap(), "308 https://shop.example/a?b");
-        operator.run("corebox status | grep '^https  *1 of 1 names'; vctl status; vctl certificate ls | grep shop").unwrap();
+        operator
+            .until(
+                "corebox status | grep '^https  *1 of 1 names are served, as 4 balancers.*kept'",
+                BOOT,
+            )
+            .unwrap();
+        operator.run("vctl status; vctl certificate ls | grep shop").unwrap();
     });
     steps.step("another worker has neither the key nor the ports", || {
         // With ACME, the firewall closes the port that serves the site without TLS.
@@ -39,6 +45,18 @@ fn deploy_gives_https_by_one_order() {
         operator.until(&plain, BOOT).unwrap();
         let ssh = cluster.machine(WORKER).ssh();
         ssh.root("vctl status && ! ss -ltn | grep :443 && ! grep 'seal_key\":\"' /var/lib/vulcand/keys.json").unwrap();
+    });
+    steps.step("a balancer with another seal key is named", || {
+        let ssh = cluster.machine(BALANCER).ssh();
+        let set = format!("echo VULCAND_SEAL_KEY={} >> /etc/default/vulcand", "1".repeat(64));
+        let restart = "rm -f /var/lib/vulcand/keys.json; systemctl restart vulcand";
+        ssh.root(&format!("{set}; {restart}")).unwrap();
+        operator
+            .until("corebox status | grep '^https: on node4, shop.example is not served'", BOOT)
+            .unwrap();
+
+        ssh.root(&format!("sed -i /SEAL_KEY/d /etc/default/vulcand; {restart}")).unwrap();
+        operator.until("corebox status | grep '^https .*kept'", BOOT).unwrap();
     });
     steps.step("a name that points elsewhere is named, and the site goes on", || {
         let script = "curl -sf -d '{\"host\":\"gone.example\",\"addresses\":[\"127.0.0.9\"]}' 127.0.0.1:8055/add-a

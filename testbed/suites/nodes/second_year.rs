@@ -126,7 +126,7 @@ fn settings(site: &Site) {
         site.ssh(number).run(&format!("grep Thu {UPDATE_CONF}")).unwrap();
     }
     site.ssh(1).root("systemctl start etcd-backup && ls /var/tmp/backups/*.db.cluster-*").unwrap();
-    site.run("corebox status | grep \"^backup.*members' own disks\"");
+    site.run("corebox status | grep \"^snapshots.*members' own disks\"");
     site.operator.until("corebox events | grep 'reboot-window is set to Thu'", BOOT).unwrap();
 
     let before = site.run("corebox cluster settings");
@@ -199,7 +199,7 @@ fn own_problems(site: &Site) {
     .unwrap();
     ssh.root("systemctl kill -s STOP vulcand; systemd-run --unit broken false").unwrap();
 
-    site.notices(&format!("^network: .*containers of {} are lost", Net::address(WORKER)));
+    site.notices("^network: .*containers of node4 are lost");
     site.notices("^units: node4: vulcand does not answer");
     site.notices("^units: node4: broken.service has failed");
     ssh.root("nft delete table ip cut; systemctl kill -s CONT vulcand; systemctl reset-failed")
@@ -289,7 +289,7 @@ fn retirement(site: &mut Site) {
         "corebox cluster config 2>&1 | grep 'only 2 of 3 members'; grep 10.99.0.13 shop/member.yml",
     );
     site.run(
-        "corebox cluster set --yes members=2 backup=off; corebox status | grep '^backup *none'",
+        "corebox cluster set --yes members=2 backup=off; corebox status | grep 'no backup of the store'",
     );
     site.is_well(2);
     let left = site

@@ -151,7 +151,7 @@ pub(super) fn names_are_answered(cluster: &Cluster, ids: &BTreeMap<u8, String>) 
             "3 in fleet",
             "by vxlan",
             "updates   idle",
-            "none is recorded",
+            "no backup of the store",
         ];
         if parts.iter().all(|part| status.contains(part)) { Ok(()) } else { Err(status) }
     })

@@ -127,6 +127,14 @@ fn soak_healing_replaces_all_members_and_recovers() {
         say(&format!("  {} writes", writes.len()));
         assert_eq!(failures, [""; 0]);
     });
+    steps.step("the lost machines are a problem until they are retired", || {
+        for number in THREE {
+            site.operator
+                .until(&format!("corebox status | grep 'node{number} is lost'"), SOON)
+                .unwrap();
+            site.operator.run(&format!("corebox machine retire node{number} --yes")).unwrap();
+        }
+    });
     steps.step("recover.md: from the survivor; the old members return", || {
         for number in [6, 7] {
             site.cluster.machine_mut(number).kill();
@@ -144,7 +152,9 @@ fn soak_healing_replaces_all_members_and_recovers() {
         ssh.root(&with_key("open-sesame/open-barley")).unwrap();
         // A timer may have made one.
         until(ssh, "etcdctl rm /_corebox/last-backup; systemctl --no-block restart etcd-backup");
-        site.operator.until("corebox status | grep 'the first one has failed'", SOON).unwrap();
+        site.operator
+            .until("corebox status | grep 'the first backup of the store has failed'", SOON)
+            .unwrap();
         ssh.root(&(with_key("open-barley/open-sesame") + "; systemctl restart etcd-backup"))
             .unwrap();
         site.operator.until("corebox status >&2", SOON).unwrap();

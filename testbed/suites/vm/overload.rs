@@ -102,19 +102,19 @@ fn while_writing(cluster: &Cluster, through: u8, work: impl FnOnce()) {
 
 /// Lets containers take the disk and then the memory of the machine `member`. `observer` must name it and both causes.
 pub(super) fn one_member(steps: &Steps, cluster: &Cluster, member: u8, observer: u8) {
-    let (ssh, address) = (cluster.machine(member).ssh(), cluster.machine(member).address());
+    let (ssh, name) = (cluster.machine(member).ssh(), cluster.machine(member).name());
     let observer = cluster.machine(observer).ssh();
     let before = processes(ssh);
     while_writing(cluster, member, || {
         steps.step("a container fills a member's disk", || {
             fill(ssh, FILL_BYTES);
             assert!(free(ssh, "avail") < 1024);
-            status_names(observer, &format!("{address}: the disk of / is 100 % full"));
+            status_names(observer, &format!("{name}: the disk of / is 100 % full"));
             run(ssh, "docker rm filler");
         });
         steps.step("another one takes all its memory", || {
             let kills = take_all_memory(ssh);
-            status_names(observer, &format!("{address}: {kills} killed for lack of memory"));
+            status_names(observer, &format!("{name}: {kills} killed for lack of memory"));
         });
     });
     assert_eq!(processes(ssh), before);
@@ -143,7 +143,7 @@ fn soak_all_members_outlive_a_lack_of_memory_and_full_disks() {
         let status =
             wait::until("a good status", BOOT, || machines[0].run("corebox status")).unwrap();
         assert!(status.contains("idle; no update server is configured"), "{status}");
-        assert!(status.contains("not synchronized on this machine, 10.99."), "{status}");
+        assert!(status.contains("not synchronized on this machine, node"), "{status}");
     });
     steps.step("systemd takes a hardware watchdog", || {
         let open = "sudo modprobe softdog; sudo systemctl is-active fleet && sudo ls -l /proc/1/fd | grep /dev/watchdog";
