@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, Command};
 use serde::Serialize;
 
+use crate::destinations::Members;
 use crate::error::{Result, refused};
 use crate::images::{registry, upkeep};
 use crate::leader;
@@ -15,9 +16,9 @@ use crate::leader::Leader;
 use crate::machine;
 use crate::place::{self, foreign, keys};
 use crate::store::{Store, local_fleet, tls_file};
-use base::cli::output::{Format, Listing, Output, format_argument};
+use base::cli::output::{Format, Listing, Output};
 use base::cli::{BINARY, daemon, environment, runtime};
-use base::clock::Timestamp;
+use base::clock::{SystemClock, Timestamp};
 use base::exit::{Exit, report};
 use base::host::{Host as _, Linux};
 use base::tasks::Tasks;
@@ -40,43 +41,62 @@ struct Found {
     point: Point,
 }
 
-pub fn command() -> Command {
-    let option =
-        |name, value, help| Arg::new(name).long(name).value_name(value).required(true).help(help);
-    let bucket = [
-        option("from", "s3://BUCKET/PREFIX", "The cluster's bucket, with the keys in AWS_*"),
-        option("directory", "DIR", "Directory of the cluster"),
-    ];
-    let stack = Arg::new("stack").value_name("STACK");
+fn bucket_arguments() -> [Arg; 2] {
+    let option = |name, value, help| Arg::new(name).long(name).value_name(value).help(help);
+    [
+        option("from", "s3://BUCKET/PREFIX", "Read this bucket, with the keys in AWS_*")
+            .requires("directory"),
+        option("directory", "DIR", "Directory of its cluster").requires("from"),
+    ]
+}
 
+/// Lets `corebox data backups` list a bucket, which needs no cluster.
+pub fn with_bucket(data: Command) -> Command {
+    data.mut_subcommand("backups", |listing| listing.args(bucket_arguments()))
+}
+
+/// Runs `corebox data` if it lists a bucket.
+pub fn list_bucket(data: &ArgMatches, output: &mut Output) -> Option<Exit> {
+    let matches = data.subcommand_matches("backups").filter(|it| it.contains_id("from"))?;
+    let format = matches.get_one::<Format>("output").copied().unwrap_or_default();
+    Some(on_bucket(matches, output, async |source, output| {
+        list(source, text(matches, "name"), format, output).await
+    }))
+}
+
+pub fn command() -> Command {
     Command::new(NAME)
         .about("Open backups without a cluster; `corebox data` makes and restores them")
         .subcommand_required(true)
         .subcommands([
-            Command::new("list")
-                .about("List the backups in a bucket, of one stack or of all")
-                .args([stack.clone(), format_argument()])
-                .args(bucket.clone()),
             Command::new("locate")
                 .about("Print the variables with which restic reads the backups of a stack in a bucket")
-                .arg(stack.required(true))
-                .args(bucket),
+                .arg(Arg::new("stack").value_name("STACK").required(true))
+                .args(bucket_arguments().map(|argument| argument.required(true))),
             Command::new("agent").about("Back up and move this machine's data; its unit runs this"),
         ])
 }
 
 pub fn run(matches: &ArgMatches, output: &mut Output) -> Exit {
-    let Some((verb @ ("list" | "locate"), matches)) = matches.subcommand() else { return serve() };
-    let text = |id| matches.get_one::<String>(id).map(String::as_str);
+    let Some(("locate", matches)) = matches.subcommand() else { return serve() };
+    on_bucket(matches, output, async |source, output| {
+        locate(source, text(matches, "stack").unwrap_or_default(), output).await
+    })
+}
 
+fn text<'a>(matches: &'a ArgMatches, id: &str) -> Option<&'a str> {
+    matches.get_one::<String>(id).map(String::as_str)
+}
+
+fn on_bucket(
+    matches: &ArgMatches,
+    output: &mut Output,
+    work: impl AsyncFnOnce(&Source, &mut Output) -> Result<()>,
+) -> Exit {
     let ended = runtime::on_this_thread(async {
-        let [from, directory] = ["from", "directory"].map(|id| text(id).unwrap_or_default());
-        let source = Source::read(from, Path::new(directory), environment::variable)?;
-        if verb == "locate" {
-            return locate(&source, text("stack").unwrap_or_default(), output).await;
-        }
-        let format = matches.get_one::<Format>("output").copied().unwrap_or_default();
-        list(&source, text("stack"), format, output).await
+        let [from, directory] =
+            ["from", "directory"].map(|id| text(matches, id).unwrap_or_default());
+        work(&Source::read(from, Path::new(directory), environment::variable)?, output).await
     });
 
     let Err(error) = ended else { return Exit::Ok };
@@ -163,8 +183,9 @@ async fn work(tasks: &Tasks) -> Result<Infallible> {
     if Path::new(&tls_file(keys::MEMBER_KEYS)).exists() {
         let keeper = place::server::start(store.clone(), id.clone(), tasks).await?;
         tasks.spawn_until_stopped("images", upkeep::run(keeper, local_fleet(), id.clone()));
-        let leader = Arc::new(Leader::new(id.clone(), store.clone()));
-        tasks.spawn_until_stopped("leader", leader::contend(leader));
+        let (destinations, clock) = (Arc::new(Members(store.clone())), Arc::new(SystemClock));
+        let leader = Leader::new(id.clone(), store.clone(), local_fleet(), destinations, clock);
+        tasks.spawn_until_stopped("leader", leader::contend(Arc::new(leader)));
     }
     // Backups go on if a program of the owner has that port.
     if let Err(error) = registry::start(store.clone(), tasks).await {

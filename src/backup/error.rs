@@ -30,6 +30,8 @@ pub(crate) enum BackupError {
     Hung { what: String, limit: Duration },
     #[error("it is cancelled")]
     Cancelled,
+    #[error("cannot read the key `{path}` of the store")]
+    Unreadable { path: String, source: serde_json::Error },
     #[error("cannot run {program}")]
     Start { program: &'static str, source: io::Error },
     #[error("{program}: {message}")]

@@ -65,6 +65,21 @@ impl Manifest {
         self.services.iter().flat_map(|service| built::images_of(&service.options)).collect()
     }
 
+    /// Returns the names of the data with a directory of its own in a snapshot.
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        self.parts.iter().flat_map(|part| part.data.keys().cloned()).collect()
+    }
+
+    /// Leaves out all but some of these, and the directories in them.
+    pub(crate) fn restrict(&mut self, names: &BTreeSet<String>) {
+        for part in &mut self.parts {
+            part.data.retain(|name, _| names.contains(name));
+        }
+        self.nested.retain(|_, outer| names.contains(outer));
+        self.point.sizes.retain(|name, _| names.contains(name));
+        self.point.nested.retain(|name| self.nested.contains_key(name));
+    }
+
     pub(crate) fn trees(&self) -> BTreeSet<&str> {
         self.parts.iter().map(|part| &*part.tree).collect()
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::Result;
+use crate::error::{BackupError, Result};
 use base::cli::context::CLIENT_PORT;
 use base::cli::local_store::TLS_FOLDER;
 use base::clock::{Clock as _, SystemClock};
@@ -58,6 +58,11 @@ pub(crate) fn new_id() -> String {
     hex::encode(base::random::secret::<8>())
 }
 
+fn parse<T: DeserializeOwned>(path: &str, text: &str) -> Result<T> {
+    serde_json::from_str(text)
+        .map_err(|source| BackupError::Unreadable { path: path.into(), source })
+}
+
 impl Store {
     pub(crate) fn local() -> io::Result<Self> {
         let [authorities, certificate, key] =
@@ -83,6 +88,22 @@ impl Store {
         path: &str,
     ) -> Result<BTreeMap<String, T>> {
         Ok(document::all_parsed(&*self.keys, path).await?)
+    }
+
+    /// Reads a document that may be written again. It fails for one that cannot be parsed.
+    pub(crate) async fn document<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        document::read(&*self.keys, path).await?.map(|(text, _)| parse(path, &text)).transpose()
+    }
+
+    /// Reads such documents in a directory, by name.
+    pub(crate) async fn documents<T: DeserializeOwned>(
+        &self,
+        path: &str,
+    ) -> Result<BTreeMap<String, Result<T>>> {
+        let nodes = document::list(&*self.keys, path).await?.into_iter();
+        Ok(nodes
+            .map(|(name, node)| (name, parse(&node.key, &node.value.unwrap_or_default())))
+            .collect())
     }
 
     /// Writes a document. Returns the index of the write.

@@ -76,6 +76,7 @@ pub fn command(applets: &[Applet]) -> Command {
         daily::commands().into_iter().chain(status::cli::commands()).chain(trust::cli::commands());
     let of_clusters = of_clusters.map(|own| match own.get_name() {
         "context" | "notifier" | "trust-agent" => own,
+        "data" => context_flag::add(backup::cli::with_bucket(own)),
         _ => context_flag::add(own),
     });
 
@@ -131,6 +132,9 @@ fn run(applets: &[Applet], args: &[OsString], output: &mut Output) -> Exit {
         Some((memory_guard::NAME, _)) => return memory_guard::run(),
         Some((prune::NAME, matches)) => return prune::run(matches, output),
         Some((reset::NAME, matches)) => return reset::run(matches, output),
+        Some(("data", matches)) if let Some(exit) = backup::cli::list_bucket(matches, output) => {
+            return exit;
+        }
         Some((name, matches)) => {
             let ran = status::cli::run(name, matches, output);
             return ran

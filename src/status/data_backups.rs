@@ -1,25 +1,24 @@
 //! The promise `backup`: the backups of the stacks' data. Pure.
+//!
+//! `fleet::wire::backups::promise` has the judgement, which `corebox data backups` shows too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use crate::names::Names;
+use crate::names::{Names, listed};
 use crate::promises::{Promise, Row};
 use base::clock::Timestamp;
 use fleet::daemon::api::inventory::Inventory;
-use fleet::wire::backups::{Catalog, age};
-use fleet::wire::data::Data;
+use fleet::wire::backups::promise::{self, Facts, Finding};
+use fleet::wire::backups::{CATALOGS, Catalog, RollCall, age, size};
+use fleet::wire::events::Attendance;
 use rpc::mirror::Values;
 use rpc::wire::report::sentence;
 use rpc::wire::settings::Settings;
 
-/// Key with the last answers of the backups' destinations.
-pub(crate) const ROLL_CALL: &str = "/_corebox/backups/roll-call";
-
 /// All that the row follows from. Each part was current at `read_at`.
 #[derive(Debug)]
-#[expect(dead_code, reason = "the row does not use the roll call yet")]
 pub(crate) struct Sources<'a> {
     pub(crate) catalogs: &'a Values,
     pub(crate) roll_call: &'a Values,
@@ -31,22 +30,13 @@ pub(crate) struct Sources<'a> {
     pub(crate) now: Timestamp,
 }
 
-/// Returns `None` if no stack has data.
-pub(crate) fn row(sources: &Sources<'_>) -> Option<Row> {
-    let catalogs = Catalogs::parse(sources.catalogs.by_path.iter());
-    let mut row = Row::seen(
-        Promise::Backup,
-        format!("{} stacks have data", catalogs.of_stacks().len()),
-        sources.read_at,
-    );
-    catalogs.add_to(&mut row, sources.now.as_secs());
-    catalogs.add_restores(&mut row, sources);
-    (!catalogs.of_stacks().is_empty() || !row.problems.is_empty()).then_some(row)
-}
-
 /// Catalogs by their stacks.
 #[derive(Debug, Default)]
-pub(crate) struct Catalogs(BTreeMap<String, Catalog>);
+pub(crate) struct Catalogs {
+    all: BTreeMap<String, Catalog>,
+    /// Reasons why the others cannot be read.
+    unreadable: BTreeMap<String, String>,
+}
 
 /// Backups of a stack that has data.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -61,21 +51,67 @@ pub(crate) struct DataBackup {
     pub(crate) since: u64,
 }
 
+/// Returns `None` if there is neither data nor a backup, and in an open cluster, which makes no backups.
+pub(crate) fn row(sources: &Sources<'_>) -> Option<Row> {
+    let Sources { inventory, names, settings, now, .. } = *sources;
+    let catalogs = Catalogs::parse(sources.catalogs.by_path.iter());
+    let roll_call =
+        sources.roll_call.all().find_map(|text| serde_json::from_str::<RollCall>(text).ok());
+    let stopped = names.absent.iter().filter(|fact| fact.attendance == Attendance::Left);
+    let facts = Facts {
+        roll_call: roll_call.as_ref(),
+        data: &inventory.data,
+        present: &inventory.machines.iter().map(|machine| machine.id.clone()).collect(),
+        stopped: &stopped.map(|fact| fact.id.clone()).collect(),
+        settings,
+        now: now.as_secs(),
+    };
+    let findings = promise::judge(&catalogs.all, &facts);
+    if sources.catalogs.by_path.is_empty() && (findings.is_empty() || !sources.is_secured) {
+        return None;
+    }
+
+    let mut row = Row::seen(Promise::Backup, catalogs.summary(now.as_secs()), sources.read_at);
+    let used = catalogs.all.values().flat_map(Catalog::used);
+    for reply in used.filter_map(|(id, _)| roll_call.as_ref()?.answer_of(id)) {
+        row.confirm(Timestamp::from_secs(reply.asked_at));
+    }
+    for (stack, why) in &catalogs.unreadable {
+        let text = format!("{stack} gets no backups, since its catalog cannot be read: {why}");
+        row.problem(text, format!("etcdctl rm {CATALOGS}/{stack}"));
+    }
+
+    for Finding { is_broken, text, command, acceptance, cause } in findings {
+        if is_broken {
+            let lost = cause.as_deref().and_then(|id| names.lost_id(id));
+            row.problem(text, command).caused_by(lost).accept = acceptance;
+        } else {
+            row.doubt(text, command);
+        }
+    }
+    Some(row)
+}
+
 impl Catalogs {
     /// Reads keys, each with its path or its name.
     pub(crate) fn parse<'a>(keys: impl Iterator<Item = (&'a String, &'a String)>) -> Self {
-        let entry = |(path, text): (&String, &String)| {
-            Some((sentence(path.rsplit('/').next()?), serde_json::from_str(text).ok()?))
-        };
-        Self(keys.filter_map(entry).collect())
+        let mut own = Self::default();
+        for (path, text) in keys {
+            let stack = sentence(path.rsplit('/').next().unwrap_or_default());
+            match serde_json::from_str(text) {
+                Ok(catalog) => drop(own.all.insert(stack, catalog)),
+                Err(error) => drop(own.unreadable.insert(stack, sentence(&error.to_string()))),
+            }
+        }
+        own
     }
 
     pub(crate) fn of(&self, stack: &str) -> Option<&Catalog> {
-        self.0.get(stack)
+        self.all.get(stack)
     }
 
     pub(crate) fn of_stacks(&self) -> Vec<DataBackup> {
-        let with_data = self.0.iter().filter(|(_, catalog)| catalog.has_data());
+        let with_data = self.all.iter().filter(|(_, catalog)| catalog.has_data());
         let backup = |(stack, catalog): (&String, &Catalog)| DataBackup {
             stack: stack.clone(),
             every: catalog.every,
@@ -85,55 +121,107 @@ impl Catalogs {
         with_data.map(backup).collect()
     }
 
-    /// Stacks without a schedule are only a remark.
-    fn add_to(&self, row: &mut Row, now: u64) {
+    /// Names the oldest of the last backups, and all that has none by the owner's will or by its kind.
+    fn summary(&self, now: u64) -> String {
         let (planned, others): (Vec<_>, Vec<_>) =
             self.of_stacks().into_iter().partition(|it| it.every > 0);
-        row.summary.extend(planned.iter().min_by_key(|it| it.last).map(
+        let mut parts = Vec::from_iter(planned.iter().min_by_key(|it| it.last).map(
             |DataBackup { stack, last, .. }| {
                 let last = last.map_or("not yet".to_owned(), |time| age(time, now));
                 let rest = if planned.len() > 1 { ", all other data later" } else { "" };
-                format!("; the data of {stack} {last}{rest}")
+                format!("the data of {stack} {last}{rest}")
             },
         ));
-        row.summary.extend(others.first().map(|DataBackup { stack, .. }| {
-            let rest = if others.len() > 1 {
-                format!(" and {} more", others.len() - 1)
-            } else {
-                String::new()
-            };
-            format!("; none are scheduled for the data of {stack}{rest}")
-        }));
 
-        for (stack, catalog) in &self.0 {
-            for problem in catalog.problems(stack, now) {
-                row.problem(
-                    problem.replace(char::is_control, " "),
-                    format!("corebox data backups {stack}"),
-                );
-            }
-        }
+        let unplanned: Vec<_> = others.iter().map(|it| &*it.stack).collect();
+        parts.extend(
+            (!unplanned.is_empty())
+                .then(|| format!("none are scheduled for the data of {}", listed(&unplanned))),
+        );
+        let unsaved = self.all.values().flat_map(|catalog| {
+            let names = catalog.skipped.keys().filter(|name| !catalog.excluded.contains(*name));
+            names.filter(|name| !catalog.unborn.contains(*name)).map(String::as_str)
+        });
+        let unsaved = Vec::from_iter(unsaved.collect::<BTreeSet<_>>());
+        parts
+            .extend((!unsaved.is_empty()).then(|| format!("{} cannot be saved", listed(&unsaved))));
+
+        let leftovers = self.all.values().flat_map(|catalog| &catalog.leftovers);
+        let bytes = leftovers.fold(0_u64, |sum, it| sum.saturating_add(it.bytes));
+        parts
+            .extend((bytes > 0).then(|| format!("{} of earlier files are put aside", size(bytes))));
+        if parts.is_empty() { "no data is saved now".to_owned() } else { parts.join("; ") }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::names::tests::{LOST, fact};
+    use crate::promises::Verdict;
+    use fleet::wire::api::Machine;
+    use fleet::wire::data::Data;
+
+    const CATALOG: &str = r#"{"every": 86400, "data": ["db"], "places": {"s3": {"usedSince": 0}},
+        "points": [{"time": 0, "sizes": {"db": 1}, "places": ["s3"]}]}"#;
+    const ROLL_CALL: &str = r#"{"time": 7190, "replies": {"s3": {"askedAt": 7180}}}"#;
+
+    /// Returns the row for a database whose machine may be lost. An empty text stands for no key.
+    fn row_of([catalog, roll_call]: [&str; 2], is_lost: bool) -> Row {
+        let values = |text: &str| {
+            let mut values = Values::default();
+            values
+                .by_path
+                .extend((!text.is_empty()).then(|| ("/x/shop".to_owned(), text.to_owned())));
+            values
+        };
+        let db = Data {
+            name: "db".into(),
+            machine: LOST.into(),
+            units: vec!["db".into()],
+            ..Data::default()
+        };
+        let machines =
+            Vec::from_iter((!is_lost).then(|| Machine { id: LOST.into(), ..Machine::default() }));
+        let (names, now) =
+            (Names::new(&machines, vec![fact(Attendance::Lost)]), Timestamp::from_secs(7_200));
+
+        let sources = Sources {
+            catalogs: &values(catalog),
+            roll_call: &values(roll_call),
+            inventory: &Inventory { data: vec![db], machines, ..Inventory::default() },
+            names: &names,
+            settings: &Settings::default(),
+            is_secured: true,
+            read_at: now,
+            now,
+        };
+        row(&sources).unwrap()
     }
 
-    /// Names the restore of each stack whose units wait for data that has a backup.
-    fn add_restores(&self, row: &mut Row, sources: &Sources<'_>) {
-        let (Inventory { data, machines, .. }, now) = (sources.inventory, sources.now.as_secs());
-        let is_away = |data: &Data| machines.iter().all(|machine| machine.id != data.machine);
-        let waiting = data.iter().filter(|it| !it.machine.is_empty() && !it.units.is_empty());
-        let waiting: Vec<_> = waiting.filter(|it| is_away(it) || !it.problem.is_empty()).collect();
+    #[test]
+    fn row_is_kept_only_with_a_backup_and_its_destinations_word() {
+        let kept = row_of([CATALOG, ROLL_CALL], false);
+        assert_eq!(
+            (kept.verdict(), kept.seen_at),
+            (Verdict::Kept, Some(Timestamp::from_secs(7_180)))
+        );
+        assert_eq!(kept.summary, "the data of shop 2 hours ago");
 
-        for (stack, catalog) in &self.0 {
-            let is_saved =
-                |name| catalog.data.contains(name) && !catalog.skipped.contains_key(name);
-            let Some(lost) = waiting.iter().find(|data| is_saved(&data.name)) else { continue };
-            let Some(point) = catalog.newest().or_else(|| catalog.newest_of(&lost.name)) else {
-                continue;
-            };
-            let (name, age) = (&lost.name, age(point.time, now));
-            row.problem(
-                format!("{stack} waits for the data `{name}`; if that is lost, its last backup is from {age}"),
-                format!("corebox data restore {stack}"),
-            ).caused_by(sources.names.lost_id(&lost.machine));
-        }
+        let others = [[CATALOG, ""], [CATALOG, "junk"], ["", ROLL_CALL], ["junk", ROLL_CALL]];
+        assert_eq!(
+            others.map(|keys| row_of(keys, false).verdict()),
+            [Verdict::Unknown, Verdict::Unknown, Verdict::Unknown, Verdict::Broken]
+        );
+    }
+
+    #[test]
+    fn restore_stands_below_its_lost_machine() {
+        let problem = row_of([CATALOG, ROLL_CALL], true).problems.remove(0);
+        assert!(problem.text.ends_with("its last backup is from 2 hours ago"), "{problem:?}");
+        assert_eq!(
+            (&*problem.command, problem.lost_machine.as_deref()),
+            ("corebox data restore shop", Some(LOST))
+        );
     }
 }

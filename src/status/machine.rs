@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use crate::conditions::{self, ThisMachine};
-use crate::data_backups::{self, ROLL_CALL, Sources};
+use crate::data_backups::{self, Sources};
 use crate::findings::Checked;
 use crate::https::{self, Balancer};
 use crate::names::Names;
@@ -36,7 +36,7 @@ use fleet::daemon::api::inventory::Inventory;
 use fleet::daemon::config::UNITS_DIRECTORY;
 use fleet::wire::RegistryPaths;
 use fleet::wire::api::SOCKET;
-use fleet::wire::backups::CATALOGS;
+use fleet::wire::backups::{CATALOGS, ROLL_CALL};
 use kubernetes::health::Health;
 use rpc::keys::{Keys, leaves};
 use rpc::mirror::Values;

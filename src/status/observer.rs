@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::data_backups::ROLL_CALL;
 use crate::findings::{Findings, Upkeep};
 use crate::snapshots::LastSnapshot;
 use crate::standing::Standing;
@@ -16,7 +15,7 @@ use base::clock::{Clock as _, SystemClock};
 use base::tasks::Tasks;
 use fleet::daemon::cluster::Cluster;
 use fleet::wire::RegistryPaths;
-use fleet::wire::backups::CATALOGS;
+use fleet::wire::backups::{CATALOGS, ROLL_CALL};
 use rpc::keys::{Keys, Read};
 use rpc::members_http::MembersClient;
 use rpc::mirror::{self, Change};

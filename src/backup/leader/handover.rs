@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::{BackupError, Result, refused};
 use crate::leader::work::{RETRY_DELAY, Work};
 use crate::store::Store;
-use fleet::wire::backups::{CATALOGS, Catalog, Handover, JobPhase};
+use fleet::wire::backups::{Handover, JobPhase};
 use fleet::wire::data::overlaps;
 use fleet::wire::lock::{self, Lock};
 use fleet::wire::{UnitName, one_off};
@@ -33,7 +33,7 @@ fn own_lock(work: &Work<'_>) -> Lock {
 /// Takes one of fleet's locks, unless the job has it.
 pub(super) async fn lock(work: &Work<'_>, key: &str) -> Result<()> {
     let (path, own) = (format!("{FLEET}/locks/{key}"), own_lock(work));
-    match work.store.read::<Lock>(&path).await? {
+    match work.store.document::<Lock>(&path).await? {
         Some(other) if other.holder == own.holder => Ok(()),
         Some(Lock { by, .. }) => refused(format!("a deploy or a transfer runs, by {by}")),
         None => {
@@ -125,7 +125,7 @@ pub(super) async fn insist<T, F: Future<Output = Result<T>>>(
             Err(error) => error.sentence(),
             Ok(done) => {
                 if is_shown {
-                    set_obstacle(work, String::new()).await.ok();
+                    work.amend(|catalog| catalog.obstacle.clear()).await.ok();
                 }
                 return Ok(done);
             }
@@ -134,14 +134,8 @@ pub(super) async fn insist<T, F: Future<Output = Result<T>>>(
         work.step(format!("Waiting: {why}"));
         if !is_shown && began.elapsed() > QUIET_TIME {
             let obstacle = format!("{why}; `corebox data cancel {} --force` gives up", work.stack);
-            is_shown = set_obstacle(work, obstacle).await.is_ok();
+            is_shown = work.amend(|catalog| catalog.obstacle = obstacle).await.is_ok();
         }
         sleep(RETRY_DELAY).await;
     }
-}
-
-async fn set_obstacle(work: &Work<'_>, obstacle: String) -> Result<()> {
-    let path = format!("{CATALOGS}/{}", work.stack);
-    let catalog = work.store.read::<Catalog>(&path).await?.unwrap_or_default();
-    work.store.write(&path, &Catalog { obstacle, ..catalog }).await.map(drop)
 }

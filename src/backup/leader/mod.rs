@@ -1,23 +1,32 @@
 //! The member that leads the backups. It gives each stack one piece of work at a time: a person's job, or what is due.
 //!
 //! ```text
-//!   jobs ─────┐        ┌─▶ back_up ─┬─▶ orders to the machines
-//!             ├─▶ work ┼─▶ upkeep ──┼─▶ places
-//!   schedule ─┘        └─▶ restore, moving ─▶ handover ─▶ fleet's API
+//!   jobs ───────────────┐        ┌─▶ back_up ─────────┬─▶ orders to the machines
+//!                       ├─▶ work ┼─▶ upkeep, removal ─┼─▶ places ─▶ site
+//!   watch ─┬─▶ schedule ┘        └─▶ restore, moving ─▶ handover ─▶ fleet's API
+//!          └─▶ roll_call: the evidence for `corebox status`
 //! ```
 //! A job ends scheduled work. Work that loses its leader has changed nothing, or is committed and continued by the next.
 //!
 //! **Not here:** any access to the data (`machine`).
 
 mod back_up;
+mod capture;
 mod handover;
+mod leftovers;
 mod moving;
+mod pace;
 mod places;
+mod removal;
 mod restore;
 mod retention;
+mod roll_call;
+mod roster;
 mod schedule;
 mod services;
+mod site;
 mod upkeep;
+mod watch;
 mod work;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,13 +34,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout_at};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::destinations::Destinations;
 use crate::error::{Result, refused};
+use crate::leader::roll_call::Roll;
+use crate::leader::schedule::Due;
 use crate::leader::work::Work;
-use crate::store::{Store, local_fleet};
+use crate::store::Store;
+use base::clock::Clock;
 use base::exit::chain;
 use base::tasks::Tasks;
 use fleet::client::FleetClient;
@@ -44,10 +58,12 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after the last renewal at which a leader ends its work, before another one can begin.
 const TERM_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Interval between two looks at what is due.
-const SCHEDULE_INTERVAL: Duration = Duration::from_mins(1);
+/// Interval between two searches for locks that no job has.
+const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Stacks with scheduled work at once. Each may run several restics on this member.
 const SCHEDULED_MAX: usize = 2;
+/// Further ones whose places are filled, which must not wait for the long backup of another stack.
+const FILLS_MAX: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct Leader {
@@ -55,6 +71,9 @@ pub(crate) struct Leader {
     id: String,
     store: Store,
     fleet: FleetClient,
+    destinations: Arc<dyn Destinations>,
+    clock: Arc<dyn Clock>,
+    roll: Mutex<Roll>,
 }
 
 /// Work of one stack.
@@ -64,16 +83,22 @@ struct Running {
     stop: CancellationToken,
 }
 
-enum News {
-    Due(Vec<String>),
-    Ended(String),
-}
-
 impl Leader {
-    pub(crate) fn new(id: String, store: Store) -> Self {
-        let mut fleet = local_fleet().with_author("a restore".to_owned());
+    pub(crate) fn new(
+        id: String,
+        store: Store,
+        fleet: FleetClient,
+        destinations: Arc<dyn Destinations>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let mut fleet = fleet.with_author("a restore".to_owned());
         fleet.become_patient();
-        Self { id, store, fleet }
+        Self { id, store, fleet, destinations, clock, roll: Mutex::default() }
+    }
+
+    /// Returns the Unix time.
+    fn now(&self) -> u64 {
+        self.clock.now().as_secs()
     }
 
     /// Takes or renews the lease. Returns `false` if another member has it.
@@ -108,6 +133,7 @@ impl Leader {
 
     /// Ends all that earlier leaders have left, but for committed jobs.
     async fn take_over(&self) -> Result<()> {
+        *self.roll.lock() = Roll::default();
         for directory in [ORDERS, ANSWERS] {
             self.store.remove(directory).await?;
         }
@@ -116,10 +142,12 @@ impl Leader {
 
     /// Removes the locks of the jobs that are not committed, but for those with some ids.
     async fn sweep(&self, mut kept: Vec<String>) -> Result<()> {
-        let jobs = self.store.list::<Job>(JOBS).await?.into_values();
-        kept.extend(
-            jobs.filter(|job| matches!(job.phase, JobPhase::Committed(_))).map(|job| job.id),
-        );
+        for job in self.store.list::<serde_json::Value>(JOBS).await?.into_values() {
+            let id = job["id"].as_str().map(str::to_owned);
+            // A job of a later version may be committed too.
+            let phase = serde_json::from_value::<Job>(job).map(|job| job.phase);
+            kept.extend(id.filter(|_| matches!(phase, Ok(JobPhase::Committed(_)) | Err(_))));
+        }
         handover::unlock(&self.store, |id, _| kept.iter().all(|own| own != id)).await
     }
 }
@@ -144,9 +172,15 @@ async fn lead(leader: &Arc<Leader>) -> Result<Infallible> {
     let tasks = Tasks::default();
     let _stops = tasks.stopping().drop_guard();
 
-    let (sender, mut news) = mpsc::channel(1);
+    let ((sender, mut ends), (agenda, mut agendas)) = (mpsc::channel(1), mpsc::channel(1));
     let mut changes = mirror::follow(leader.store.keys.clone(), JOBS, &tasks);
-    tasks.spawn_until_stopped("schedule", watch_schedule(leader.clone(), sender.clone()));
+    let has_ended = Arc::new(Notify::new());
+    let (own, wake) = (leader.clone(), has_ended.clone());
+    tasks.spawn_until_stopped("watch", async move {
+        match Box::pin(watch::run(&own, &agenda, &wake)).await {}
+    });
+    let mut sweeps = interval(SWEEP_INTERVAL);
+    sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     let (mut values, mut running, mut due) =
         (Values::default(), BTreeMap::<String, Running>::new(), VecDeque::new());
@@ -156,18 +190,17 @@ async fn lead(leader: &Arc<Leader>) -> Result<Infallible> {
         tokio::select! {
             biased;
             Some(change) = changes.recv() => values.apply(change),
-            Some(news) = news.recv() => match news {
-                News::Due(stacks) => {
-                    due = stacks.into();
-                    // A restore of the store may bring back a job or its locks.
-                    ended.clear();
-                    leader.sweep(running.values().filter_map(|work| work.job.clone()).collect()).await.ok();
-                }
-                News::Ended(stack) => {
-                    let job = running.remove(&stack).and_then(|work| work.job);
-                    ended.extend(job.map(|id| (stack, id)));
-                }
-            },
+            Some(stack) = ends.recv() => {
+                let job = running.remove(&stack).and_then(|work| work.job);
+                ended.extend(job.map(|id| (stack, id)));
+                has_ended.notify_one();
+            }
+            Some(agenda) = agendas.recv() => due = agenda.into(),
+            _ = sweeps.tick() => {
+                // A restore of the store may bring back a job or its locks.
+                ended.clear();
+                leader.sweep(running.values().filter_map(|work| work.job.clone()).collect()).await.ok();
+            }
         }
 
         let jobs = values.by_path.iter().filter_map(|(path, text)| {
@@ -195,9 +228,11 @@ async fn lead(leader: &Arc<Leader>) -> Result<Infallible> {
                 .entry((*stack).to_owned())
                 .or_insert_with(|| start(stack, Some(job.id.clone())));
         }
-        while running.values().filter(|work| work.job.is_none()).count() < SCHEDULED_MAX
-            && let Some(stack) = due.pop_front()
-        {
+        let has_room = |running: &BTreeMap<_, Running>, next: &Due| {
+            let more = if *next < Due::Backup { FILLS_MAX } else { 0 };
+            running.values().filter(|work| work.job.is_none()).count() < SCHEDULED_MAX + more
+        };
+        while let Some((_, stack)) = due.pop_front_if(|(next, _)| has_room(&running, next)) {
             running.entry(stack).or_insert_with_key(|stack| start(stack, None));
         }
     }
@@ -207,25 +242,15 @@ fn start(
     leader: &Arc<Leader>,
     stack: &str,
     job: Option<String>,
-    news: &mpsc::Sender<News>,
+    ends: &mpsc::Sender<String>,
     tasks: &Tasks,
 ) -> Running {
     let running = Running { job: job.clone(), stop: CancellationToken::new() };
-    let (leader, stack, stop, news) =
-        (leader.clone(), stack.to_owned(), running.stop.clone(), news.clone());
+    let (leader, stack, stop, ends) =
+        (leader.clone(), stack.to_owned(), running.stop.clone(), ends.clone());
     tasks.spawn_until_stopped("work", async move {
         Box::pin(Work::new(&leader, &stack, job).run(&stop)).await;
-        news.send(News::Ended(stack)).await.ok();
+        ends.send(stack).await.ok();
     });
     running
-}
-
-async fn watch_schedule(leader: Arc<Leader>, news: mpsc::Sender<News>) {
-    loop {
-        match schedule::stacks_with_work(&leader).await {
-            Ok(stacks) => drop(news.send(News::Due(stacks)).await),
-            Err(error) => tracing::warn!(why = chain(&error), "cannot tell which backups are due"),
-        }
-        sleep(SCHEDULE_INTERVAL).await;
-    }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{Result, refused};
 use crate::leader::work::Work;
-use crate::leader::{back_up, handover, services};
+use crate::leader::{capture, handover, leftovers, services};
 use crate::order::{Names, Outcome, Step};
 use crate::place::Kind;
 use crate::place::remote::Repository;
@@ -86,7 +86,7 @@ pub(super) async fn run(work: &Work<'_>, name: &str, wanted: Option<&str>) -> Re
     let (running, stopped_at) = Box::pin(copy(work, (from, &to), &names, &copied)).await?;
 
     let homes = names.iter().map(|name| (name.clone(), to.clone())).collect();
-    let handover = Handover { homes, copied, is_complete: false };
+    let handover = Handover { homes, copied, ..Handover::default() };
     handover::commit(work, &handover).await?;
     finish(work, handover).await?;
 
@@ -125,7 +125,7 @@ async fn prepare(work: &Work<'_>, from: &str, to: &str, mut names: Names) -> Res
     }
 
     let images = services::images(&services::describe(work).await?, &names);
-    back_up::take_nested(&mut names, &nested);
+    capture::take_nested(&mut names, &nested);
     let sizes =
         names.iter().map(|name| (name.clone(), data.get(name).map_or(0, |it| it.bytes))).collect();
     work.ask(to, Step::Stop { names: names.clone(), units: BTreeSet::new() }).await?;
@@ -185,26 +185,24 @@ async fn copy(
     };
 
     work.ask(to, Step::Settle).await?;
-    exchange(work, to, names).await?;
+    exchange(work, to, names, None).await?;
     Ok(copied)
 }
 
-/// Puts the new copies of a machine in place.
-pub(super) async fn exchange(work: &Work<'_>, machine: &str, names: &Names) -> Result<()> {
+/// Puts the new copies of a machine in place. `saved_in` is a backup with the files that they replace.
+pub(super) async fn exchange(
+    work: &Work<'_>,
+    machine: &str,
+    names: &Names,
+    saved_in: Option<&str>,
+) -> Result<()> {
     work.step(format!("Replacing the data on {}", work.label(machine)));
     let stopped = handover::units_of(work, names).await?;
     work.leader.confirm().await?;
 
-    for aside in
-        work.ask(machine, Step::Exchange { names: names.clone(), stopped }).await?.data.values()
-    {
-        work.say(format!(
-            "The earlier files are in {} on {}",
-            sentence(&aside.path),
-            work.label(machine)
-        ));
-    }
-    Ok(())
+    let mut aside = work.ask(machine, Step::Exchange { names: names.clone(), stopped }).await?.data;
+    aside.retain(|name, _| names.contains(name));
+    leftovers::record(work, machine, aside, saved_in).await
 }
 
 /// Finishes a committed move.
@@ -242,7 +240,11 @@ fn runs(state: &UnitState) -> bool {
         && state.health.as_ref().is_none_or(|it| !it.condition.is_broken())
 }
 
-async fn until_started(work: &Work<'_>, units: &BTreeSet<String>, machine: &str) -> Result<()> {
+pub(super) async fn until_started(
+    work: &Work<'_>,
+    units: &BTreeSet<String>,
+    machine: &str,
+) -> Result<()> {
     let until = Instant::now() + START_TIMEOUT;
     for unit in units {
         work.step(format!("Waiting for {unit}"));
@@ -250,7 +252,7 @@ async fn until_started(work: &Work<'_>, units: &BTreeSet<String>, machine: &str)
         while !work.fleet.states(StateFilter::Unit(unit)).await?.iter().any(is_there) {
             if Instant::now() > until {
                 return refused(format!(
-                    "the data has moved, but {unit} does not start; see `corebox why {unit}`"
+                    "the data is in place, but {unit} does not start; see `corebox why {unit}`"
                 ));
             }
             sleep(POLL_INTERVAL).await;

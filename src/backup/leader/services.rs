@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{BackupError, Result, refused};
+use crate::leader::handover;
 use crate::leader::work::Work;
 use crate::manifest::{Manifest, SavedService};
 use fleet::client::FleetError;
@@ -14,7 +15,8 @@ use fleet::compose::{self, SALT};
 use fleet::wire::image::{PinRequest, essence};
 use fleet::wire::service::SECTION;
 use fleet::wire::service_api::{Deploy, Phase, Service, ServiceChange, Trial};
-use fleet::wire::{Requirements, ServiceOptions, UnitFile, UnitName, UnitOption};
+use fleet::wire::{Requirements, ServiceOptions, UnitFile, UnitName, UnitOption, lock};
+use rpc::wire::prefixes::FLEET;
 use rpc::wire::trust::SECRETS;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -48,7 +50,9 @@ async fn deployed(work: &Work<'_>) -> Result<Vec<Deployed>> {
 }
 
 pub(super) async fn is_deploying(work: &Work<'_>) -> Result<bool> {
-    Ok(deployed(work).await?.iter().any(|it| it.service.phase == Phase::Deploying))
+    let lock = format!("{FLEET}/locks/{}", lock::of_stack(work.stack));
+    Ok(rpc::document::read(&*work.store.keys, &lock).await?.is_some()
+        || deployed(work).await?.iter().any(|it| it.service.phase == Phase::Deploying))
 }
 
 /// Returns `true` if the stack is isolated, and these services are from before that.
@@ -77,6 +81,11 @@ impl SavedService {
         let unit =
             UnitName::parse(&self.name).ok().zip(UnitFile::from_options(self.options.clone()).ok());
         unit.map_or_else(|| refused(format!("the saved unit {} cannot be read", self.name)), Ok)
+    }
+
+    /// Returns `true` if it uses some of this data.
+    pub(super) fn has_data(&self, names: &BTreeSet<String>) -> bool {
+        self.unit().is_ok_and(|(unit, file)| data_of(&unit, &file).any(|own| names.contains(&own)))
     }
 
     /// Returns its lines with one instance, which fits a cluster that has lost machines.
@@ -119,13 +128,20 @@ pub(super) async fn secrets(
 
 /// Returns the images of the services that have some of this data.
 pub(super) fn images(services: &[SavedService], names: &BTreeSet<String>) -> BTreeSet<String> {
-    let has_data = |service: &&SavedService| {
-        service
-            .unit()
-            .is_ok_and(|(unit, file)| data_of(&unit, &file).any(|own| names.contains(&own)))
-    };
-    let pins = services.iter().filter(has_data).filter_map(|service| service.image.as_ref());
+    let pins = services.iter().filter(|it| it.has_data(names)).filter_map(|it| it.image.as_ref());
     pins.map(|pin| pin.reference.clone()).filter(|reference| !reference.is_empty()).collect()
+}
+
+/// Returns the instances on some data that should run all the time.
+pub(super) async fn lasting_units(
+    work: &Work<'_>,
+    names: &BTreeSet<String>,
+) -> Result<BTreeSet<String>> {
+    let units = handover::units_of(work, names).await?;
+    let services = work.fleet.services().await?.unwrap_or_default().into_iter();
+    let lasting = services.filter(|it| !it.is_job && !it.is_stopped && it.schedule.is_empty());
+    let instances = lasting.flat_map(|service| service.instances).map(|instance| instance.unit);
+    Ok(instances.filter(|unit| units.contains(unit)).collect())
 }
 
 /// Asks fleet if the saved services can replace the present ones, with their data on these machines. Returns its refusal.

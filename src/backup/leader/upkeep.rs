@@ -2,57 +2,66 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 
-use crate::error::{Result, refused};
-use crate::images::members::MemberClient;
-use crate::leader::places::{self, Site};
-use crate::leader::retention;
-use crate::leader::schedule::StackState;
+use crate::error::{BackupError, Result, refused};
+use crate::leader::pace::Pace;
+use crate::leader::schedule::{self, StackState};
+use crate::leader::site::Site;
 use crate::leader::work::Work;
+use crate::leader::{leftovers, places};
 use crate::manifest::Manifest;
 use crate::restic::CHECK_PARTS;
-use crate::store::now;
-use fleet::wire::backups::{Catalog, Place, Point, S3};
+use fleet::wire::backups::{Catalog, Point, S3};
 use fleet::wire::built::ImageRequest;
 
-/// Verdicts of restic, and our own, that a place has lost something. Any other failure may be that of the leader.
-const DAMAGE: [&str; 5] = [
-    "repository contains errors",
-    "repository does not exist",
-    "wrong password or no key found",
-    "is damaged",
-    "is missing",
-];
-
+/// Part of the backups that a check reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extent {
-    /// Copy the backups to the places that lack them.
-    Fill,
-    /// Also remove old backups, and read a part of the others.
     Daily,
-    /// The same, but read all.
     All,
 }
 
-pub(super) async fn run(work: &Work<'_>, state: &mut StackState, extent: Extent) -> Result<()> {
-    state.catalog.filled_at = now();
-    if extent != Extent::Fill {
-        state.catalog.checked_at = now();
+/// Closes a gap that the schedule has found: it copies the backups to the places that lack them.
+pub(super) async fn close(work: &Work<'_>, state: &mut StackState, gap: &str) -> Result<()> {
+    let (began, was_empty) = (work.now(), state.catalog.points.is_empty());
+    schedule::begin_attempt(&mut state.catalog.fills, gap, began);
+    let listed = state.catalog.points.len();
+    let sites = places::survey(work, state, Pace::Patient).await?;
+    work.save(state).await?;
+
+    let lost = listed.saturating_sub(state.catalog.points.len());
+    if lost > 0 {
+        work.warn_all(format!("has lost {lost} of its {listed} backups with their places")).await;
     }
-    let sites = places::survey(work, state).await?;
+    if state.catalog.is_found && was_empty && !state.catalog.points.is_empty() {
+        work.warn_all("has backups, but the store does not know this stack".to_owned()).await;
+    }
+
+    let filled = Box::pin(complete(work, state, &sites)).await;
+    schedule::end_attempt(&mut state.catalog.fills, began, work.now());
+    work.save(state).await.and(filled)
+}
+
+/// Removes old backups, reads the others, and fills the places.
+pub(super) async fn check(work: &Work<'_>, state: &mut StackState, extent: Extent) -> Result<()> {
+    state.catalog.checked_at = work.now();
+    let sites = places::survey(work, state, Pace::Patient).await?;
     work.save(state).await?;
     if state.catalog.points.is_empty() {
         return refused(format!("no place has a backup of {}", work.stack));
     }
 
     // A full place gets room first, and a damaged one is no source.
-    for site in sites.iter().filter(|site| extent != Extent::Fill && !site.points.is_empty()) {
-        Box::pin(tend(work, state, site, extent)).await;
-        work.save(state).await?;
+    for site in &sites {
+        if !site.points.is_empty() {
+            Box::pin(tend(work, state, site, extent)).await;
+            work.save(state).await?;
+        }
     }
-    Box::pin(fill(work, state, &sites)).await;
-    give_up(work, state, &sites).await;
+    Box::pin(complete(work, state, &sites)).await?;
+    Box::pin(leftovers::tend(work, state, &sites)).await;
     work.save(state).await?;
 
     let Catalog { points, places, .. } = &state.catalog;
@@ -60,76 +69,53 @@ pub(super) async fn run(work: &Work<'_>, state: &mut StackState, extent: Extent)
     if !failures.is_empty() {
         return refused(failures.join("; "));
     }
-    work.say(format!(
-        "The {} backups of {} on {} are sound",
-        points.len(),
-        work.stack,
-        state.catalog.labels(places.keys())
-    ));
+    let holders = places.keys().filter(|id| points.iter().any(|it| it.places.contains(*id)));
+    let (count, labels) = (points.len(), state.catalog.labels(holders));
+    work.say(format!("The {count} backups of {} on {labels} are sound", work.stack));
     Ok(())
-}
-
-/// Returns the ids of those among some backups that stay. All of a destroyed stack do, and all under unclear rules.
-fn kept(state: &StackState, among: impl Fn(&Point) -> bool) -> BTreeSet<String> {
-    let points: Vec<_> = state.catalog.points.iter().filter(|point| among(point)).collect();
-    if state.holding.data.is_empty() || !state.catalog.mistake.is_empty() {
-        return points.iter().map(|point| point.id.clone()).collect();
-    }
-    let kept = retention::kept(&points, &state.catalog.keep, state.catalog.every, now());
-    kept.into_iter().map(str::to_owned).collect()
 }
 
 /// Checks one place, and removes its old backups if it is sound.
 async fn tend(work: &Work<'_>, state: &mut StackState, site: &Site, extent: Extent) {
-    // Each place judges by its own backups, so it keeps its newest.
-    let kept = kept(state, |point| point.places.contains(&site.id));
+    // Each place also judges by its own backups, so it keeps its newest.
+    let mut kept = state.kept(|point| point.places.contains(&site.id), work.now());
+    kept.extend(state.kept(|_| true, work.now()));
     let Catalog { points, places, .. } = &mut state.catalog;
     let place = places.entry(site.id.clone()).or_default();
     work.step(format!("Checking {}", place.label));
 
     // A damage may be in a part that today's check would not read.
     let part = (extent == Extent::Daily && place.damage.is_empty()).then_some(place.checks);
-    if let Err(error) = check(site, part).await {
-        if !error.mentions(&DAMAGE) || site.remote.points().await.is_err() {
-            (place.failure, place.obstacle) = (error.sentence(), error.sentence());
-        } else if std::mem::replace(&mut place.damage, error.sentence()).is_empty() {
-            work.warn_all(format!("has damaged backups on {}: {}", place.label, place.damage))
-                .await;
+    match read(site, part).await {
+        Ok(()) => (place.damage, place.checks) = (String::new(), place.checks + 1),
+        Err(error @ BackupError::Damaged(_)) => {
+            place.obstacle.clear();
+            if std::mem::replace(&mut place.damage, error.sentence()).is_empty() {
+                work.warn_all(format!("has damaged backups on {}: {}", place.label, place.damage))
+                    .await;
+            }
+            return;
         }
-        return;
+        Err(error) => return place.obstacle = error.sentence(),
     }
-    (place.damage, place.obstacle, place.checks) = (String::new(), String::new(), place.checks + 1);
 
     let own = points.iter_mut().filter(|point| point.places.contains(&site.id));
-    if let Err(error) = remove(site, own.filter(|point| !kept.contains(&point.id)).collect()).await
-    {
-        place.failure = error.sentence();
-    }
+    let mut result = remove(site, own.filter(|point| !kept.contains(&point.id)).collect()).await;
     points.retain(|point| !point.places.is_empty());
-
-    if part.is_none_or(|number| number % CHECK_PARTS == 0)
-        && let Err(error) = check_images(work, site).await
-    {
-        place.failure = error.sentence();
+    if part.is_none_or(|number| number % CHECK_PARTS == 0) {
+        result = result.and(check_images(site).await);
     }
+    place.obstacle = result.err().map(|error| error.sentence()).unwrap_or_default();
 }
 
 /// Lets a place read the built images of its backups, and mend them from the others.
-async fn check_images(work: &Work<'_>, site: &Site) -> Result<()> {
-    let mut images = BTreeSet::new();
-    for id in site.remote.points().await? {
-        images.extend(site.remote.manifest(&id).await?.images());
-    }
-
-    let member = MemberClient::at(work.store, site.remote.repository.host.clone());
+async fn check_images(site: &Site) -> Result<()> {
+    let images: BTreeSet<_> = site.manifests().await?.iter().flat_map(Manifest::images).collect();
     for image in &images {
-        if let Err(error) =
-            member.order(ImageRequest::Check { image, to_bucket: site.id == S3 }).await
-        {
-            return refused(format!(
-                "it lacks a part of the image {image:.12}: {}",
-                error.sentence()
-            ));
+        let request = ImageRequest::Check { image, to_bucket: site.id == S3 };
+        if let Err(error) = site.destinations.order_image(&site.at.host, request).await {
+            let why = error.sentence();
+            return refused(format!("it lacks a part of the image {image:.12}: {why}"));
         }
     }
     Ok(())
@@ -138,200 +124,123 @@ async fn check_images(work: &Work<'_>, site: &Site) -> Result<()> {
 /// Removes some backups from a place, and then all that none of the others needs.
 async fn remove(site: &Site, old: Vec<&mut Point>) -> Result<()> {
     for point in old {
-        site.remote.remove(&point.id).await?;
+        site.destinations.remove(&site.at, &point.id).await?;
         point.places.remove(&site.id);
     }
-
-    // One manifest that cannot be read keeps everything.
-    let mut needed = needed(site).await?;
-    let restic = site.restic().await?;
-    let all = restic.trees().await?;
-    let others: Vec<_> = all
-        .iter()
-        .filter(|(_, tree)| needed.remove(*tree).is_none())
-        .map(|(id, _)| &**id)
-        .collect();
-    match needed.pop_first() {
-        Some((_, id)) => refused(format!("a snapshot of the backup {id} is missing")),
-        None => restic.remove(&others).await,
-    }
+    let spare = spare_snapshots(site).await?;
+    site.prune(&spare.iter().map(String::as_str).collect::<Vec<_>>()).await
 }
 
-/// Returns the contents that the manifests of a place name, each with one of their backups.
-async fn needed(site: &Site) -> Result<BTreeMap<String, String>> {
-    let mut all = BTreeMap::new();
-    for id in site.remote.points().await? {
-        let manifest = site.remote.manifest(&id).await?;
-        all.extend(manifest.trees().into_iter().map(|tree| (tree.to_owned(), id.clone())));
+/// Returns the ids of the snapshots that no manifest needs. It fails unless all manifests are read, and have theirs.
+async fn spare_snapshots(site: &Site) -> Result<Vec<String>> {
+    let mut needed = BTreeMap::new();
+    for manifest in site.manifests().await? {
+        let id = &manifest.point.id;
+        needed.extend(manifest.trees().into_iter().map(|tree| (tree.to_owned(), id.clone())));
     }
-    Ok(all)
+
+    let mut all = site.trees().await?;
+    all.retain(|_, tree| needed.remove(tree).is_none());
+    match needed.pop_first() {
+        Some((_, id)) => {
+            Err(BackupError::Damaged(format!("a snapshot of the backup {id} is missing")))
+        }
+        None => Ok(all.into_keys().collect()),
+    }
 }
 
 /// restic knows no manifests, so it would miss a damaged one and a lost snapshot.
-async fn check(site: &Site, part: Option<u64>) -> Result<()> {
-    let (mut needed, restic) = (needed(site).await?, site.restic().await?);
-    for tree in restic.trees().await?.values() {
-        needed.remove(tree);
-    }
-    if let Some((_, id)) = needed.pop_first() {
-        return refused(format!("a snapshot of the backup {id} is missing"));
-    }
-    site.remote.unlock().await?;
-    restic.check(part).await
+async fn read(site: &Site, part: Option<u64>) -> Result<()> {
+    spare_snapshots(site).await?;
+    site.destinations.unlock(&site.at).await?;
+    site.destinations.check(&site.at, part).await
 }
 
-async fn fill(work: &Work<'_>, state: &mut StackState, sites: &[Site]) {
-    work.step("Copying backups to the places that lack them");
-    let kept = kept(state, |_| true);
-    let catalog = &mut state.catalog;
-    let (ready, sources) = (places::ready(sites, catalog).await, places::sound(sites, catalog));
-
-    let mut manifests = Vec::new();
-    for point in catalog.points.iter().filter(|point| kept.contains(&point.id)) {
-        if ready.iter().any(|site| !point.places.contains(&site.id))
-            && let Ok(manifest) = manifest(&sources, point).await
-        {
-            manifests.push((manifest, point.places.clone()));
-        }
-    }
-
-    let fill = async |site: &&Site| {
-        let lacking: Vec<_> =
-            manifests.iter().filter(|(_, has)| !has.contains(&site.id)).map(|it| &it.0).collect();
-        if lacking.is_empty() {
-            (BTreeSet::new(), Ok(()))
-        } else {
-            site.fill(&lacking, &sources).await
-        }
-    };
-    for (site, (added, result)) in ready.iter().zip(join_all(ready.iter().map(fill)).await) {
-        places::note(catalog, &site.id, &added);
-        if let Err(error) = result {
-            catalog.places.entry(site.id.clone()).or_default().failure = error.sentence();
-        }
-    }
-}
-
-/// Reads the manifest of a backup from the first place that has it.
-pub(super) async fn manifest(sites: &[&Site], point: &Point) -> Result<Manifest> {
-    let mut result = refused("no place that has this backup answers");
-    for site in sites.iter().filter(|site| point.places.contains(&site.id)) {
-        result = site.remote.manifest(&point.id).await;
-        if result.is_ok() {
-            break;
-        }
-    }
-    result
-}
-
-/// Empties each former place, once all used ones are sound and have its backups.
-async fn give_up(work: &Work<'_>, state: &mut StackState, sites: &[Site]) {
-    let kept = kept(state, |_| true);
-    let catalog = &mut state.catalog;
-    let (used, former): (Vec<_>, Vec<_>) =
-        catalog.places.iter().partition(|(_, it)| it.used_since.is_some());
-
-    let is_everywhere = |point: &Point| used.iter().all(|(id, _)| point.places.contains(*id));
-    let is_safe = !used.is_empty()
-        && used.iter().all(|(_, place)| place.failure.is_empty() && place.damage.is_empty())
-        && catalog.points.iter().filter(|point| kept.contains(&point.id)).all(is_everywhere);
-    // A failure may be that of a manifest that only this place has.
-    let former = former.into_iter().filter(|(_, place)| is_safe && place.failure.is_empty());
-    let former: Vec<_> = former.map(|(id, _)| id.clone()).collect();
-
-    for site in sites.iter().filter(|site| former.contains(&site.id)) {
-        match site.remote.purge().await {
-            Ok(()) => forget(catalog, &site.id),
-            Err(error) => {
-                work.warn(format!("a former place keeps its backups: {}", error.sentence()));
-            }
-        }
-    }
-}
-
-fn forget(catalog: &mut Catalog, place: &str) {
-    catalog.places.remove(place);
-    catalog.points.retain_mut(|point| {
-        point.places.remove(place);
-        !point.places.is_empty()
-    });
-}
-
-/// Returns the backups of a place that no other one among some has.
-fn only_in<'a>(catalog: &'a Catalog, place: &str, among: &[&str]) -> Vec<&'a Point> {
-    let is_safe = |point: &Point| among.iter().any(|id| *id != place && point.places.contains(*id));
-    catalog.points.iter().filter(|point| point.places.contains(place) && !is_safe(point)).collect()
-}
-
-/// Deletes the backups in the place with a label or an id, or in all.
-pub(super) async fn purge(
+/// Fills the places that are used, and then empties the others.
+pub(super) async fn complete(
     work: &Work<'_>,
     state: &mut StackState,
-    typed: Option<&str>,
+    sites: &[Site],
 ) -> Result<()> {
-    let sites = places::survey(work, state).await?;
-    let catalog = &mut state.catalog;
-    let is_meant = |id: &String, label: &str| {
-        typed.is_none_or(|typed| typed == id || typed.eq_ignore_ascii_case(label))
-    };
-    let meant = catalog.places.iter().filter(|(id, place)| is_meant(id, &place.label));
-    let meant: Vec<_> = meant.map(|(id, place)| (id.clone(), place.clone())).collect();
-
-    if typed.is_some() && meant.len() != 1 {
-        let all = catalog
-            .places
-            .iter()
-            .map(|(id, place)| format!("{} ({id})", place.label))
-            .collect::<Vec<_>>();
-        return refused(format!("name one of its places: {}", all.join(", ")));
+    if state.catalog.points.is_empty() {
+        return Ok(());
     }
-    if catalog.points.is_empty()
-        && sites.iter().all(|site| site.points.is_empty())
-        && catalog.data.is_empty()
-    {
-        return refused(format!("no place has a backup of {}", work.stack));
-    }
+    work.step("Copying backups to the places that lack them");
+    let mut ready = places::ready(sites, state, Pace::Patient).await;
 
-    if let (Some(_), [(id, place)]) = (typed, &meant[..]) {
-        let others: Vec<_> =
-            places::sound(&sites, catalog).into_iter().map(|site| &*site.id).collect();
-        let only = only_in(catalog, id, &others);
-        if catalog.newest().is_some_and(|newest| only.contains(&newest)) {
-            return refused(format!(
-                "no other sound place has the newest backup; make one first, or purge all places to give {} up",
-                place.label
-            ));
-        }
-        if !only.is_empty() {
-            work.warn(format!("{} earlier backups were in no other sound place", only.len()));
+    // The newest one is safe long before a history of weeks is copied.
+    let newest = state.catalog.newest().map(|point| point.id.clone());
+    for ids in [newest.into_iter().collect(), state.kept(|_| true, work.now())] {
+        fill(work, state, (sites, &ready), &ids).await?;
+        ready.retain(|site| state.catalog.places[&site.id].refusal.is_empty());
+    }
+    give_up(work, state, sites).await;
+    Ok(())
+}
+
+/// Copies some backups to those of the `ready` places that lack them. The catalog gets each place's result at once.
+async fn fill(
+    work: &Work<'_>,
+    state: &mut StackState,
+    (sites, ready): (&[Site], &[&Site]),
+    ids: &BTreeSet<String>,
+) -> Result<()> {
+    let sources = places::sound(sites, &state.catalog);
+    let mut manifests = Vec::new();
+    for point in &state.catalog.points {
+        if ids.contains(&point.id) && ready.iter().any(|site| !point.places.contains(&site.id)) {
+            manifests.push((places::manifest(&sources, point).await, point.places.clone()));
         }
     }
 
-    let mut failures = Vec::new();
-    for (id, place) in meant {
-        work.step(format!("Deleting the backups on {}", place.label));
-        let purged = match sites.iter().find(|site| site.id == id) {
-            Some(site) => site.remote.purge().await,
-            None => refused(place.failure),
-        };
-        match purged {
-            Ok(()) => {
-                forget(catalog, &id);
-                work.say(format!("{} has no backups of {} any more", place.label, work.stack));
-                work.tell_all(format!("has its backups on {} deleted", place.label)).await;
-                // So the next look fills it again.
-                let empty =
-                    Place { label: place.label, used_since: place.used_since, ..Place::default() };
-                catalog.places.insert(id, empty);
+    let mut fills = FuturesUnordered::new();
+    for &site in ready {
+        let (label, sources) = (state.catalog.labels([&site.id]), &sources);
+        let lacking = manifests.iter().filter(|(_, has)| !has.contains(&site.id));
+        let lacking: Vec<_> = lacking.filter_map(|(manifest, _)| manifest.as_ref().ok()).collect();
+        fills.push(async move {
+            if lacking.is_empty() {
+                return (site, (BTreeSet::new(), Ok(())));
             }
-            Err(error) => failures.push(format!("{}: {}", place.label, error.sentence())),
-        }
+            (site, places::fill(work, (site, label), &lacking, sources).await)
+        });
     }
 
-    (catalog.filled_at, catalog.since) = (0, now());
-    if catalog.data.is_empty() && catalog.points.is_empty() {
-        work.store.remove(&work.policy_path()).await?;
+    while let Some((site, (added, result))) = fills.next().await {
+        places::note(&mut state.catalog, &site.id, &added);
+        places::note_attempt(&mut state.catalog, &site.id, &result);
+        if !added.is_empty() || result.is_err() {
+            work.save(state).await?;
+        }
     }
-    work.save(state).await?;
-    if failures.is_empty() { Ok(()) } else { refused(failures.join("; ")) }
+    Ok(())
+}
+
+/// Empties each former place, once all used ones have answered, are sound, and have its backups.
+async fn give_up(work: &Work<'_>, state: &mut StackState, sites: &[Site]) {
+    state.count_missing(work.now());
+    let is_whole = |(id, place): (&String, _)| {
+        sites.iter().any(|site| site.id == *id)
+            && places::failure(place).is_none()
+            && place.missing == 0
+    };
+    let used = state.catalog.used();
+    if !used.clone().all(is_whole) || !state.is_safe(used.map(|(id, _)| id)) {
+        return;
+    }
+
+    for site in sites {
+        // A failure may be that of a manifest that only this place has. One that leaves is erased anyway.
+        let is_former = state.catalog.places.get(&site.id).is_some_and(|place| {
+            place.used_since.is_none() && place.leaves_until.is_none() && place.failure.is_empty()
+        });
+        if is_former {
+            match site.destinations.purge(&site.at).await {
+                Ok(()) => places::forget(&mut state.catalog, &site.id),
+                Err(error) => {
+                    work.warn(format!("a former place keeps its backups: {}", error.sentence()))
+                }
+            }
+        }
+    }
 }

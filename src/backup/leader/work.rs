@@ -10,13 +10,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::{BackupError, Result, refused};
 use crate::leader::schedule::{Due, Overview, StackState};
-use crate::leader::{Leader, back_up, handover, moving, restore, upkeep};
+use crate::leader::{Leader, back_up, handover, leftovers, moving, removal, restore, upkeep};
 use crate::order::{Answer, BEAT, Order, Outcome, Step};
-use crate::store::{Store, new_id, now};
+use crate::store::{Store, new_id};
 use fleet::client::FleetClient;
 use fleet::wire::api::Machine;
 use fleet::wire::backups::{
-    Action, CATALOGS, Cause, JOBS, Job, JobPhase, JobResult, POLICIES, Source,
+    Action, CATALOGS, Catalog, Cause, JOBS, Job, JobPhase, JobResult, POLICIES, Retry, Source,
 };
 use fleet::wire::requirements::SHORT_ID_CHARS;
 use rpc::document;
@@ -97,12 +97,21 @@ impl<'a> Work<'a> {
 
     async fn run_due(&self) -> Result<()> {
         let mut state = self.state().await?;
-        let due = state.due(self.stack, &self.machines.lock(), now());
+        let (roll, now) = (self.leader.roll.lock().clone(), self.now());
+        if state.catalog.data.is_empty() && state.catalog.points.is_empty() {
+            state.catalog.is_found |= roll.unknown_stacks().any(|stack| stack == self.stack);
+        }
+
+        let due = state.due(self.stack, &self.machines.lock(), &roll, now);
+        if state.gap(self.stack, &roll, now).is_none() {
+            state.catalog.fills = Retry::default();
+        }
         match due {
             Some(Due::Backup) => back_up::run(self, &mut state, Cause::Schedule).await,
-            Some(Due::Fill) => upkeep::run(self, &mut state, upkeep::Extent::Fill).await,
-            Some(Due::Check) => upkeep::run(self, &mut state, upkeep::Extent::Daily).await,
-            None => self.save(&state).await,
+            Some(Due::Fill(gap)) => upkeep::close(self, &mut state, &gap).await,
+            Some(Due::Check) => upkeep::check(self, &mut state, upkeep::Extent::Daily).await,
+            Some(Due::Record) => self.save(&mut state).await,
+            None => Ok(()),
         }
     }
 
@@ -116,12 +125,12 @@ impl<'a> Work<'a> {
             .await?;
 
         let work = async {
-            match (phase, &action) {
+            match (phase, action.restore()) {
                 (JobPhase::Waiting, _) => Box::pin(self.begin(&action)).await,
-                (JobPhase::Committed(handover), Action::Restore { point, is_foreign, .. }) => {
-                    Box::pin(restore::resume(self, point, *is_foreign, handover)).await
+                (JobPhase::Committed(handover), Some(request)) => {
+                    Box::pin(restore::resume(self, request, handover)).await
                 }
-                (JobPhase::Committed(handover), _) => {
+                (JobPhase::Committed(handover), None) => {
                     Box::pin(moving::resume(self, handover)).await
                 }
                 (JobPhase::Running | JobPhase::Ended(_), _) => refused(
@@ -135,7 +144,9 @@ impl<'a> Work<'a> {
             never = self.show_progress() => match never {},
         };
 
-        if let (Err(error), Action::Restore { .. } | Action::Move { .. }) = (&ended, &action) {
+        let is_transfer = action.restore().is_some() || matches!(action, Action::Move { .. });
+        let has_question = self.result.lock().question.is_some();
+        if let Some(error) = ended.as_ref().err().filter(|_| is_transfer && !has_question) {
             self.warn_all(format!("has a failed {}: {}", action.noun(), error.sentence())).await;
         }
         ended
@@ -145,17 +156,27 @@ impl<'a> Work<'a> {
         let state = &mut self.state().await?;
         match action {
             Action::Backup(cause) => Box::pin(back_up::run(self, state, *cause)).await,
-            Action::Find { until, is_foreign } => {
-                Box::pin(restore::find(self, state, *until, *is_foreign)).await
+            Action::Find { until, is_foreign, only } => {
+                Box::pin(restore::find(self, state, (*until, only), *is_foreign)).await
             }
-            Action::Restore { point, machine, is_foreign } => {
-                Box::pin(restore::run(self, state, point, machine.as_deref(), *is_foreign)).await
+            Action::Restore(request) | Action::RestoreData(request) => {
+                Box::pin(restore::run(self, state, request)).await
             }
             Action::Move { name, machine } => {
                 Box::pin(moving::run(self, name, machine.as_deref())).await
             }
-            Action::Check => Box::pin(upkeep::run(self, state, upkeep::Extent::All)).await,
-            Action::Purge { place } => Box::pin(upkeep::purge(self, state, place.as_deref())).await,
+            Action::Check => Box::pin(upkeep::check(self, state, upkeep::Extent::All)).await,
+            Action::Purge { place, is_forced } => {
+                Box::pin(removal::purge(self, state, place.as_deref(), *is_forced)).await
+            }
+            Action::Vacate { machine } => Box::pin(removal::vacate(self, state, machine)).await,
+            Action::Drop { name, machine } => {
+                Box::pin(leftovers::drop_all(self, state, name, machine.as_deref())).await
+            }
+            Action::Exported(copy) => {
+                state.catalog.stranded.retain(|own| own != copy);
+                self.save(state).await
+            }
         }
     }
 
@@ -168,7 +189,10 @@ impl<'a> Work<'a> {
 
         let result = self.result.lock().clone();
         match self.update(|job| job.phase = JobPhase::Ended(result.clone())).await {
-            Ok(Job { action: Action::Restore { is_foreign: true, .. }, .. }) => {
+            Ok(Job { action, .. })
+                if action.restore().is_some_and(|it| it.is_foreign)
+                    && result.question.is_none() =>
+            {
                 self.store.remove(&format!("{SECRETS}/{}", Source::secret_name(self.stack))).await
             }
             Ok(_) | Err(BackupError::Cancelled) => Ok(()),
@@ -251,19 +275,40 @@ impl<'a> Work<'a> {
             .await;
     }
 
+    /// Returns the Unix time.
+    pub(super) fn now(&self) -> u64 {
+        self.leader.now()
+    }
+
     pub(super) async fn state(&self) -> Result<StackState> {
-        let Overview { mut stacks, machines } = Overview::read(self.leader).await?;
-        *self.machines.lock() = machines;
-        Ok(stacks.remove(self.stack).unwrap_or_default())
+        let mut overview = Overview::read(self.leader).await?;
+        let state = overview.take(self.stack, self.now());
+        *self.machines.lock() = overview.machines;
+        state
     }
 
     /// Writes the catalog. A stack without data and backups has none.
-    pub(super) async fn save(&self, StackState { catalog, .. }: &StackState) -> Result<()> {
-        let path = format!("{CATALOGS}/{}", self.stack);
-        if catalog.data.is_empty() && catalog.points.is_empty() && catalog.obstacle.is_empty() {
+    pub(super) async fn save(&self, state: &mut StackState) -> Result<()> {
+        state.count_missing(self.now());
+        let (catalog, path) = (&state.catalog, format!("{CATALOGS}/{}", self.stack));
+        let is_unread =
+            catalog.is_found && catalog.places.values().any(|it| !it.failure.is_empty());
+        if catalog.data.is_empty()
+            && catalog.points.is_empty()
+            && catalog.leftovers.is_empty()
+            && !is_unread
+        {
             return self.store.remove(&path).await;
         }
         self.store.write(&path, catalog).await.map(drop)
+    }
+
+    /// Changes the stored catalog alone, whatever has become of the stack's services.
+    pub(super) async fn amend(&self, change: impl FnOnce(&mut Catalog) + Send) -> Result<()> {
+        let path = format!("{CATALOGS}/{}", self.stack);
+        let mut catalog = self.store.document(&path).await?.unwrap_or_default();
+        change(&mut catalog);
+        self.store.write(&path, &catalog).await.map(drop)
     }
 
     pub(super) fn policy_path(&self) -> String {
@@ -288,7 +333,10 @@ impl<'a> Work<'a> {
 
     /// Gives a machine an order, and waits for its outcome.
     pub(super) async fn ask(&self, machine: &str, step: Step) -> Result<Outcome> {
-        let is_pause = matches!(step, Step::Capture | Step::Freeze { is_alone: false, .. });
+        let is_pause = matches!(
+            step,
+            Step::Capture | Step::SaveFrozen(_) | Step::Freeze { is_alone: false, .. }
+        );
         let silence = if is_pause { PAUSE_SILENCE_TIMEOUT } else { SILENCE_TIMEOUT };
 
         self.asked.lock().insert(machine.to_owned());

@@ -273,7 +273,7 @@ impl Machine {
         }
         for record in blocking(incoming::all).await? {
             let Some(turn) = self.free_turn(&record.stack) else { continue };
-            let job = self.store.read::<Job>(&format!("{JOBS}/{}", record.stack)).await?;
+            let job = self.store.document::<Job>(&format!("{JOBS}/{}", record.stack)).await?;
             if job.is_none_or(|job| job.id != record.job || job.has_ended()) {
                 turn.blocking(move || record.remove()).await?;
             }

@@ -1,33 +1,30 @@
 //! The verbs of `fleetctl data` that the members carry out: backups, restores and moves.
 
-use std::collections::BTreeMap;
-use std::io::{self, IsTerminal as _};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::cli::fleetctl::command_line::{switch, value};
+use crate::cli::fleetctl::command_line::{switch, value, yes};
 use crate::cli::fleetctl::jobs::JobError;
+use crate::cli::fleetctl::restoring::RestoreRequest;
 use crate::cli::fleetctl::session::{CommandResult, Session};
-use crate::compose::Stack;
+use crate::wire::backups::promise::{self, Facts};
 use crate::wire::backups::{
-    self, Action, CATALOGS, Catalog, Cause, JOBS, Job, JobPhase, JobResult, POLICIES, Point,
-    Policy, Source,
+    self, Action, CATALOGS, Catalog, Cause, JOBS, Job, JobPhase, Point, ROLL_CALL,
 };
 use crate::wire::data;
 use crate::wire::events::printable;
+use base::cli::consent::Consent;
 use base::cli::context::is_name;
-use base::cli::environment;
 use base::cli::output::{Format, Listing, format_argument};
 use base::clock::{Clock as _, SystemClock, Timestamp};
-use base::exit::chain;
-use base::tasks::blocking;
 use rpc::document;
-use rpc::keys::{Delete, Expect, Keys, KeysFailure, Write};
-use rpc::wire::settings::{DATA_BACKUPS, SETTINGS, Settings};
+use rpc::keys::{Delete, Expect, Keys, KeysFailure};
+use rpc::wire::settings::SETTINGS;
 
-/// Each has the name of a stack, but a move that of its data.
+/// Each has the name of a stack, but a move and a drop that of their data, and an evacuation that of its machine.
 #[derive(Debug)]
 pub(super) struct Verb(String, Kind);
 
@@ -35,39 +32,38 @@ pub(super) struct Verb(String, Kind);
 enum Kind {
     Backup,
     List(Format),
-    Restore(Restore),
+    Restore(RestoreRequest),
     /// It has the machine.
     Move(Option<String>),
     Check,
     Purge {
         place: Option<String>,
-        is_agreed: bool,
+        is_forced: bool,
+        consent: Consent,
     },
+    Drop {
+        machine: Option<String>,
+        consent: Consent,
+    },
+    Vacate,
     Cancel {
         is_forced: bool,
     },
 }
 
-#[derive(Debug)]
-struct Restore {
-    until: Option<u64>,
-    machine: Option<String>,
-    /// Bucket and directory of another cluster.
-    from: Option<(String, PathBuf)>,
-    is_agreed: bool,
-}
-
-pub(super) fn commands() -> [Command; 7] {
+pub(super) fn commands() -> [Command; 9] {
     let of_stack = |verb, about| {
         let stack = Arg::new("name").value_name("STACK").required(true);
         Command::new(verb).about(about).arg(stack.help("A stack, or a service outside of stacks"))
     };
     let machine = |help| value("machine").value_name("ID").help(help);
-    let yes = || switch("yes").help("Do not ask");
 
     let restore = [
         value("at").value_name("TIME").value_parser(parse_time).help(
             "Take the last backup up to this time, such as 2027-01-31T03:00:00Z, or `2h` ago",
+        ),
+        value("only").value_name("DATA").action(ArgAction::Append).help(
+            "Restore only this volume or directory, and leave the services as they are; repeatable",
         ),
         machine("Put the data on this machine; if some has lost its machine, only that"),
         value("from")
@@ -75,6 +71,7 @@ pub(super) fn commands() -> [Command; 7] {
             .requires("directory")
             .help("Read the bucket of another cluster, with the keys in AWS_*"),
         value("directory").value_name("DIR").requires("from").help("Directory of that cluster"),
+        switch("no-backup").help("Do not back up the present data first"),
         yes(),
     ];
     let place =
@@ -88,7 +85,18 @@ pub(super) fn commands() -> [Command; 7] {
             .arg(Arg::new("name").value_name("NAME").required(true))
             .arg(machine("The new machine [default: one with little data]")),
         of_stack("check", "Fill the places, remove old backups, and read all the others"),
-        of_stack("purge", "Delete all backups").args([place, yes()]),
+        of_stack("purge", "Delete all backups").args([
+            place,
+            switch("in-use").help("Also if the stack is still deployed"),
+            yes(),
+        ]),
+        Command::new("drop")
+            .about("Remove the files that restores, moves and imports have put aside")
+            .arg(Arg::new("name").value_name("NAME").required(true))
+            .args([machine("Only on this machine"), yes()]),
+        Command::new("vacate")
+            .about("Copy a member's backups to others; `corebox machine retire` does this first")
+            .arg(Arg::new("name").value_name("MACHINE").required(true)),
         of_stack("cancel", "End the backup, restore or move that runs")
             .arg(switch("force").help("Also if it has begun to replace data")),
     ]
@@ -107,7 +115,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
     time.ok_or("write a time with its zone, such as `2027-01-31T03:00:00Z`, or an age such as `2h`")
 }
 
-fn now() -> u64 {
+pub(super) fn now() -> u64 {
     SystemClock.now().as_secs()
 }
 
@@ -115,28 +123,32 @@ impl Verb {
     /// Returns `None` for a verb that is not among the [`commands`]. `stack` counts if the command line names none.
     pub(super) fn of(verb: &str, matches: &ArgMatches, stack: Option<String>) -> Option<Self> {
         let text = |id| matches.get_one::<String>(id).cloned();
+        let consent = || Consent::yes(matches.get_flag("yes"));
         let kind = match verb {
             "backup" => Kind::Backup,
             "backups" => Kind::List(matches.get_one("output").copied().unwrap_or_default()),
-            "restore" => Kind::Restore(Restore {
+            "restore" => Kind::Restore(RestoreRequest {
                 until: matches.get_one("at").copied(),
                 machine: text("machine"),
                 from: text("from").zip(text("directory").map(PathBuf::from)),
-                is_agreed: matches.get_flag("yes"),
+                only: matches.get_many("only").unwrap_or_default().cloned().collect(),
+                skips_backup: matches.get_flag("no-backup"),
+                consent: consent(),
             }),
             "move" => Kind::Move(text("machine")),
             "check" => Kind::Check,
-            "purge" => Kind::Purge { place: text("place"), is_agreed: matches.get_flag("yes") },
+            "purge" => Kind::Purge {
+                place: text("place"),
+                is_forced: matches.get_flag("in-use"),
+                consent: consent(),
+            },
+            "drop" => Kind::Drop { machine: text("machine"), consent: consent() },
+            "vacate" => Kind::Vacate,
             "cancel" => Kind::Cancel { is_forced: matches.get_flag("force") },
             _ => return None,
         };
         Some(Self(text("name").or(stack)?.trim_end_matches('/').to_owned(), kind))
     }
-}
-
-/// Returns the catalogs by their stacks.
-pub(super) async fn catalogs(keys: &dyn Keys) -> Result<BTreeMap<String, Catalog>, KeysFailure> {
-    document::all_parsed(keys, CATALOGS).await
 }
 
 /// Returns the size and the last backup of some data, for `data list`.
@@ -151,14 +163,24 @@ pub(super) fn cells(name: &str, catalogs: &BTreeMap<String, Catalog>) -> [String
     [size.unwrap_or_else(|| "-".to_owned()), last]
 }
 
-fn describe(point: &Point) -> String {
-    let (time, age) = (Timestamp::from_secs(point.time).rfc3339(), backups::age(point.time, now()));
-    format!("{time}, {age}, with {}", backups::size(point.bytes()))
+/// Returns the reason for a backup, and what is special about it.
+fn cause_of(point: &Point) -> String {
+    let cause = match point.cause {
+        Cause::Schedule => "schedule",
+        Cause::Deploy => "deploy",
+        Cause::Restore => "before a restore",
+        Cause::Command => "command",
+    };
+    let list = |names: &BTreeSet<String>| Vec::from_iter(names.clone()).join(", ");
+    let lacks = (!point.is_whole()).then(|| format!(", without {}", list(&point.missing)));
+    let is_rejected = point.cause != Cause::Restore && !point.rejected.is_empty();
+    let rejected = is_rejected.then(|| format!(", rejected for {}", list(&point.rejected)));
+    [cause.to_owned()].into_iter().chain(lacks).chain(rejected).collect()
 }
 
 impl Session {
     pub(super) async fn on_backups(&mut self, Verb(stack, kind): Verb) -> CommandResult {
-        if !matches!(kind, Kind::Move(_)) && !is_name(&stack) {
+        if !matches!(kind, Kind::Move(_) | Kind::Drop { .. } | Kind::Vacate) && !is_name(&stack) {
             return Err(self.refuse(format_args!("`{stack}` is not the name of a stack\nhint: a service outside of stacks goes by its name without `@.service`")));
         }
 
@@ -171,68 +193,58 @@ impl Session {
                 self.move_data(stack, machine).await
             }
             Kind::Check => self.job(&stack, Action::Check).await.map(drop),
-            Kind::Purge { place, is_agreed } => {
-                let extent = place.as_deref().unwrap_or("all places");
-                let question = format!("Delete the backups of {stack} in {extent} for good?");
-                self.agree(&question, is_agreed).await?;
-                self.job(&stack, Action::Purge { place }).await.map(drop)
+            Kind::Purge { place, is_forced, consent } => {
+                self.purge(&stack, place, is_forced, consent).await
             }
+            Kind::Drop { machine, consent } => self.drop_leftovers(stack, machine, consent).await,
+            Kind::Vacate => self.vacate(&stack).await,
             Kind::Cancel { is_forced } => self.cancel(&stack, is_forced).await,
         }
     }
 
-    fn keys(&mut self) -> CommandResult<Arc<dyn Keys>> {
+    pub(super) fn keys(&mut self) -> CommandResult<Arc<dyn Keys>> {
         let keys = self.vault.as_ref().map(|vault| vault.keys.clone() as Arc<dyn Keys>);
         keys.ok_or_else(|| self.failed("Error", &JobError::NoStore))
     }
 
-    fn of_store<T>(&mut self, result: Result<T, KeysFailure>) -> CommandResult<T> {
+    pub(super) fn of_store<T>(&mut self, result: Result<T, KeysFailure>) -> CommandResult<T> {
         result.map_err(|failure| self.failed("Error with the backups", &JobError::from(failure)))
     }
 
-    async fn machine_if_given(&mut self, typed: Option<String>) -> CommandResult<Option<String>> {
+    pub(super) async fn machine_if_given(
+        &mut self,
+        typed: Option<String>,
+    ) -> CommandResult<Option<String>> {
         match typed {
             Some(typed) => self.machine(Some(&typed)).await.map(Some),
             None => Ok(None),
         }
     }
 
-    /// Runs a job, and prints its result.
-    async fn job(&mut self, stack: &str, action: Action) -> CommandResult<Option<Point>> {
-        let failed = format!("Error in the {} of {stack}", action.noun());
-        let result = self.run_job(stack, action).await;
-        let JobResult { lines, warnings, failure, point } =
-            result.map_err(|error| self.failed(&failed, &error))?;
-
-        for line in lines {
-            self.output.line(printable(&line));
+    /// Returns the catalogs by their stacks. It fails for one that cannot be read, which may list anything.
+    pub(super) async fn catalogs(&mut self) -> CommandResult<BTreeMap<String, Catalog>> {
+        let (keys, mut all) = (self.keys()?, BTreeMap::new());
+        for (stack, node) in self.of_store(document::list(&*keys, CATALOGS).await)? {
+            let catalog =
+                serde_json::from_str(&node.value.unwrap_or_default()).map_err(|error| {
+                    self.refuse(format_args!(
+                        "Cannot read the catalog of {stack}: {error}\n\
+                     hint: after `etcdctl rm {CATALOGS}/{stack}`, the members rebuild it"
+                    ))
+                })?;
+            all.insert(stack, catalog);
         }
-        for warning in warnings {
-            self.output.complain(format_args!("WARNING: {}", printable(&warning)));
-        }
-        if failure.is_empty() {
-            return Ok(point);
-        }
-        Err(self.refuse(format_args!("{failed}: {}", printable(&failure))))
+        Ok(all)
     }
 
-    pub(super) async fn agree(&mut self, question: &str, is_agreed: bool) -> CommandResult {
-        if is_agreed {
-            return Ok(());
-        }
-        if io::stdin().is_terminal() {
-            self.output.prompt(format_args!("{question} [y/N] "));
-            let answer = blocking(|| io::stdin().lines().next().and_then(Result::ok)).await;
-            if ["y", "yes"].contains(&&*answer.unwrap_or_default().trim().to_lowercase()) {
-                return Ok(());
-            }
-        }
-        Err(self.refuse("Nothing is changed\nhint: `--yes` agrees without a question"))
+    /// Returns those that can be read, for a listing that does without them.
+    pub(super) async fn catalogs_if_known(&mut self) -> Option<BTreeMap<String, Catalog>> {
+        let keys = self.vault.as_ref()?.keys.clone();
+        document::all_parsed(&*keys, CATALOGS).await.ok()
     }
 
     async fn list_backups(&mut self, stack: &str, format: Format) -> CommandResult {
-        let keys = self.keys()?;
-        let mut all = self.of_store(catalogs(&*keys).await)?;
+        let mut all = self.catalogs().await?;
         let Some(catalog) = all.remove(stack) else {
             let known = all.into_keys().collect::<Vec<_>>().join(", ");
             let known = if known.is_empty() { "none".to_owned() } else { known };
@@ -243,11 +255,9 @@ impl Session {
 
         if format == Format::Table {
             let row = |point: &Point| {
-                let cause = format!("{:?}", point.cause).to_lowercase();
-                let lacks = point.missing.iter().cloned().collect::<Vec<_>>().join(", ");
                 vec![
                     Timestamp::from_secs(point.time).rfc3339(),
-                    if point.is_whole() { cause } else { format!("{cause}, without {lacks}") },
+                    printable(&cause_of(point)),
                     backups::size(point.bytes()),
                     format!("{} ms", point.pause_ms),
                     catalog.labels(&point.places),
@@ -261,53 +271,28 @@ impl Session {
             self.output.listing(format, &listing);
         }
 
-        let places = catalog.places.values().map(|place| (&*place.label, &place.failure));
-        for (subject, why) in
-            places.chain([(stack, &catalog.failure)]).filter(|it| !it.1.is_empty())
-        {
-            self.output.complain(format_args!("WARNING: {subject}: {}", printable(why)));
-        }
-        for problem in catalog.problems(stack, now()) {
-            self.output.complain(format_args!("WARNING: {}", printable(&problem)));
+        self.warn_of_backups(stack, &catalog).await
+    }
+
+    /// Prints what `corebox status` has to say about the backups of a stack.
+    async fn warn_of_backups(&mut self, stack: &str, catalog: &Catalog) -> CommandResult {
+        let keys = self.keys()?;
+        let roll_call = self.of_store(document::parsed(&*keys, ROLL_CALL).await)?;
+        let settings = self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
+        let present = self.machines().await?.into_iter().map(|machine| machine.id).collect();
+        let facts = Facts {
+            roll_call: roll_call.as_ref(),
+            data: &self.data().await?,
+            present: &present,
+            stopped: &BTreeSet::new(),
+            settings: &settings,
+            now: now(),
+        };
+
+        for finding in promise::judge_stack(stack, catalog, &facts) {
+            self.output.complain(format_args!("WARNING: {}", printable(&finding.to_string())));
         }
         Ok(())
-    }
-
-    async fn restore(&mut self, stack: &str, restore: Restore) -> CommandResult {
-        let Some((address, directory)) = &restore.from else {
-            return self.find_and_restore(stack, restore).await;
-        };
-        let vault = self.vault.clone().ok_or_else(|| self.failed("Error", &JobError::NoStore))?;
-        let source = Source::read(address, directory, environment::variable);
-        let source =
-            source.map_err(|error| self.refuse(format_args!("Error: {}", chain(&error))))?;
-
-        let name = Source::secret_name(stack);
-        let set =
-            vault.trust.set_secret(&name, serde_json::json!(source).to_string().as_bytes()).await;
-        set.map_err(|error| self.refuse(format_args!("Error storing the bucket's keys: {error}")))?;
-        let result = self.find_and_restore(stack, restore).await;
-
-        // A job that goes on needs it, and removes it.
-        let job = document::parsed::<Job>(&*vault.keys, &format!("{JOBS}/{stack}")).await;
-        if job.is_ok_and(|job| job.is_none_or(|job| job.has_ended())) {
-            vault.remove(&name).await.ok();
-        }
-        result
-    }
-
-    async fn find_and_restore(&mut self, stack: &str, restore: Restore) -> CommandResult {
-        let Restore { until, machine, from, is_agreed } = restore;
-        let (machine, is_foreign) = (self.machine_if_given(machine).await?, from.is_some());
-        let point = self.job(stack, Action::Find { until, is_foreign }).await?.unwrap_or_default();
-
-        self.output.line(format_args!("{stack} returns to its backup of {}", describe(&point)));
-        for name in &point.missing {
-            self.output
-                .complain(format_args!("WARNING: that backup lacks {name}, which stays as it is"));
-        }
-        self.agree("Stop it, and put its present data aside?", is_agreed).await?;
-        self.job(stack, Action::Restore { point: point.id, machine, is_foreign }).await.map(drop)
     }
 
     async fn move_data(&mut self, name: String, machine: Option<String>) -> CommandResult {
@@ -339,11 +324,14 @@ impl Session {
         let (noun, is_committed) = loop {
             let (text, index) =
                 self.of_store(document::read(&*keys, &path).await)?.unwrap_or_default();
-            let job = serde_json::from_str::<Job>(&text).ok().filter(|it| !it.has_ended());
-            let job = job.ok_or_else(|| self.refuse(format_args!("Nothing runs for {stack}")))?;
-
-            let (noun, is_committed) =
-                (job.action.noun(), matches!(job.phase, JobPhase::Committed(_)));
+            let (noun, is_committed) = match serde_json::from_str::<Job>(&text) {
+                Ok(job) if !job.has_ended() => {
+                    (job.action.noun(), matches!(job.phase, JobPhase::Committed(_)))
+                }
+                // That of a later version may have come as far.
+                Err(_) if index != document::ABSENT => ("job", true),
+                Ok(_) | Err(_) => return Err(self.refuse(format_args!("Nothing runs for {stack}"))),
+            };
             if is_committed && !is_forced {
                 return Err(self.refuse(format_args!(
                     "The {noun} of {stack} has begun to replace data, so it goes on\n\
@@ -365,43 +353,5 @@ impl Session {
             );
         }
         Ok(())
-    }
-
-    /// Stores the settings of a stack's backups. Returns `true` if it has a schedule.
-    pub(super) async fn set_policy(&mut self, stack: &Stack) -> CommandResult<bool> {
-        let Some(keys) = self.vault.as_ref().map(|vault| vault.keys.clone()) else {
-            if stack.backup.is_some() {
-                self.output.complain(format_args!(
-                    "WARNING: `x-backup` has no effect: {}",
-                    JobError::NoStore
-                ));
-            }
-            return Ok(false);
-        };
-
-        let path = format!("{POLICIES}/{}", stack.name);
-        let written = match &stack.backup {
-            Some(policy) => {
-                keys.put(&path, Write::set(serde_json::json!(policy).to_string())).await.map(drop)
-            }
-            None => document::remove(&*keys, &path).await.map(drop),
-        };
-        self.of_store(written)?;
-
-        let settings: Settings =
-            self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
-        // Without the setting the members' configs decide, and only the catalog shows how.
-        let catalog =
-            document::parsed::<Catalog>(&*keys, &format!("{CATALOGS}/{}", stack.name)).await;
-        let has_schedule = self.of_store(catalog)?.is_some_and(|catalog| catalog.every > 0);
-        let is_on = settings.get(&DATA_BACKUPS).unwrap_or(has_schedule);
-        Ok(stack.backup.as_ref().unwrap_or(&Policy::default()).period(is_on) > 0)
-    }
-
-    /// Backs up a stack that is about to change. A failure only warns, since a fix must be deployable.
-    pub(super) async fn back_up_before_deploy(&mut self, stack: &str) {
-        if self.job(stack, Action::Backup(Cause::Deploy)).await.is_err() {
-            self.output.complain("WARNING: the deploy goes on without a complete backup");
-        }
     }
 }

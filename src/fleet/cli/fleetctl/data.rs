@@ -8,11 +8,13 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::cli::fleetctl::backups;
 use crate::cli::fleetctl::columns::{Ids, machine_label};
 use crate::cli::fleetctl::command_line::yes;
+use crate::cli::fleetctl::discarding::leftover_rows;
 use crate::cli::fleetctl::remote::label;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::transfer::{Action, Destination, Transfer};
 use crate::client::StateFilter;
 use crate::wire::api::Machine;
+use crate::wire::backups::Stranded;
 use crate::wire::data::{self, CopyState, Data};
 use base::cli::consent::Consent;
 use base::cli::output::{Format, Listing, format_argument};
@@ -150,10 +152,7 @@ impl Session {
         match verb {
             Verb::List(format) => {
                 let settled: Vec<_> = all.into_iter().filter(|it| !it.machine.is_empty()).collect();
-                let catalogs = match &self.vault {
-                    Some(vault) => backups::catalogs(&*vault.keys).await.ok(),
-                    None => None,
-                };
+                let catalogs = self.catalogs_if_known().await;
                 let row = |it: &Data| {
                     let own = [it.name.clone(), place(&it.machine, &machines), it.units.join(",")];
                     let saved = catalogs.iter().flat_map(|all| backups::cells(&it.name, all));
@@ -166,7 +165,11 @@ impl Session {
                 Ok(())
             }
             Verb::ListAll(format) => {
-                let rows: Vec<_> = all.iter().flat_map(|it| copy_rows(it, &machines)).collect();
+                let mut rows: Vec<_> = all.iter().flat_map(|it| copy_rows(it, &machines)).collect();
+                rows.extend(leftover_rows(
+                    &self.catalogs_if_known().await.unwrap_or_default(),
+                    &machines,
+                ));
                 let headers = &["DATA", "MACHINE", "GENERATION", "STATE", "UNITS"];
                 self.list_data(format, &all, headers, &rows);
                 Ok(())
@@ -307,7 +310,8 @@ impl Session {
             self.on_files(Action::Look, data, &site).await?;
         }
         if id != data.machine {
-            return self.on_files(Action::Export, data, &site).await;
+            self.on_files(Action::Export, data, &site).await?;
+            return self.note_export(Stranded { name: data.name.clone(), machine: id }).await;
         }
 
         let files = Some((Action::Export, &site));

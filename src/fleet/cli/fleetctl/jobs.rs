@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::cli::fleetctl::session::Session;
+use crate::cli::fleetctl::session::{CommandResult, Session};
 use crate::wire::backups::{Action, JOBS, Job, JobPhase, JobResult, LEADER};
 use crate::wire::events::printable;
 use rpc::document;
@@ -27,6 +27,10 @@ pub(super) enum JobError {
     Store(#[from] KeysFailure),
     #[error("a {noun} of {stack} runs, by {by}; `corebox data cancel {stack}` ends it")]
     Busy { noun: &'static str, stack: String, by: String },
+    #[error(
+        "cannot read the job that {stack} has; `corebox data cancel {stack} --force` removes it"
+    )]
+    Unreadable { stack: String, source: serde_json::Error },
     #[error("no member has taken it; `systemctl status corebox-backup` on a member tells why")]
     NotTaken,
     #[error("it was cancelled")]
@@ -42,16 +46,51 @@ impl base::exit::Hint for JobError {
 }
 
 impl Session {
-    pub(super) async fn run_job(
+    /// Runs a job, and prints its result.
+    pub(super) async fn job(&mut self, stack: &str, action: Action) -> CommandResult<JobResult> {
+        let noun = action.noun();
+        let result = self.try_job(stack, action).await?;
+        self.conclude_job(stack, noun, result)
+    }
+
+    /// Runs a job. Its result may be a failure.
+    pub(super) async fn try_job(
         &mut self,
         stack: &str,
         action: Action,
-    ) -> Result<JobResult, JobError> {
+    ) -> CommandResult<JobResult> {
+        let failed = format!("Error in the {} of {stack}", action.noun());
+        let result = self.run_job(stack, action).await;
+        result.map_err(|error| self.failed(&failed, &error))
+    }
+
+    pub(super) fn conclude_job(
+        &mut self,
+        stack: &str,
+        noun: &str,
+        result: JobResult,
+    ) -> CommandResult<JobResult> {
+        for line in &result.lines {
+            self.output.line(printable(line));
+        }
+        for warning in &result.warnings {
+            self.output.complain(format_args!("WARNING: {}", printable(warning)));
+        }
+        if result.failure.is_empty() {
+            return Ok(result);
+        }
+        Err(self
+            .refuse(format_args!("Error in the {noun} of {stack}: {}", printable(&result.failure))))
+    }
+
+    async fn run_job(&mut self, stack: &str, action: Action) -> Result<JobResult, JobError> {
         let keys = self.vault.as_ref().ok_or(JobError::NoStore)?.keys.clone();
         let path = format!("{JOBS}/{stack}");
 
         let before = document::read(&*keys, &path).await?;
-        let other = before.as_ref().and_then(|(text, _)| serde_json::from_str::<Job>(text).ok());
+        let other = before.as_ref().map(|(text, _)| serde_json::from_str::<Job>(text)).transpose();
+        let other =
+            other.map_err(|source| JobError::Unreadable { stack: stack.to_owned(), source })?;
         if let Some(other) = other.filter(|other| !other.has_ended()) {
             let (noun, by) = (other.action.noun(), printable(&other.by));
             return Err(JobError::Busy { noun, stack: stack.to_owned(), by });

@@ -41,6 +41,7 @@ pub mod daily;
 mod data;
 mod deploying;
 mod digests;
+mod discarding;
 mod draining;
 mod errands;
 #[cfg(test)]
@@ -56,6 +57,8 @@ mod reach;
 mod remote;
 mod replaced;
 mod restarting;
+mod restoring;
+mod safeguard;
 mod secret;
 mod session;
 mod settings;
@@ -107,6 +110,7 @@ fn complete(
                 Operation::DeployStack(_)
                     | Operation::DestroyStack(_)
                     | Operation::Backups(_)
+                    | Operation::Data(data::Verb::Export(_, Some(_)))
                     | Operation::Drain { moves_data: true, .. }
                     | Operation::OnSubject(_, subjects::Verb::Destroy { .. })
             );

@@ -15,6 +15,7 @@ use crate::cli::fleetctl::errands::{Errand, Failure, Place};
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::cli::fleetctl::stack_plan::{Member, Present};
 use crate::client::FleetError;
+use crate::client::holdings::data_of;
 use crate::compose::{self, Request, STACK_KEY, Stack};
 use crate::wire::events::printable;
 use crate::wire::requirements::SHORT_ID_CHARS;
@@ -73,6 +74,11 @@ impl Prepared {
                 .any(|it| (options(it).is_job || has_data(it)) && options(it).schedule.is_none())
     }
 
+    /// Returns `true` if a new or changed service has data.
+    fn brings_data(&self) -> bool {
+        self.changed().iter().any(|it| data_of(&it.unit, &it.file).next().is_some())
+    }
+
     fn changed(&self) -> Vec<&compose::Service> {
         self.stack.services.iter().filter(|service| self.present.is_changed(service)).collect()
     }
@@ -125,7 +131,9 @@ impl Session {
         self.try_ports(&prepared).await?;
 
         if self.set_policy(stack).await? && deploy.backs_up && prepared.endangers_data() {
-            self.back_up_before_deploy(&stack.name).await;
+            self.back_up_before_deploy(&stack.name).await?;
+        } else if prepared.brings_data() {
+            self.warn_of_local_backups(&stack.name).await?;
         }
         self.set_secrets(stack, &deploy.request).await?;
         self.record_images(stack, images, present).await?;

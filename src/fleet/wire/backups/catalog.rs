@@ -1,4 +1,4 @@
-//! The backups of one stack, as its places have last listed them, and the problems that follow. Pure.
+//! The backups of one stack, as its places have last listed them. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,10 +10,11 @@ const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 
-/// Seconds for which a new stack has no backup yet, and by which a short period may be missed.
-const GRACE: u64 = 30 * MINUTE;
+/// A size has fallen sharply if it was this many times as large, and had at least these bytes.
+const FALL_FACTOR: u64 = 4;
+const FALL_BYTES_MIN: u64 = 1 << 20;
 
-/// Value of `catalogs/STACK`. It only mirrors the places, and is rebuilt from them.
+/// Value of `catalogs/STACK`. Its backups only mirror the places, and are rebuilt from them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Catalog {
@@ -21,6 +22,8 @@ pub struct Catalog {
     pub every: u64,
     /// Unix time at which that was set.
     pub since: u64,
+    /// `true` if the stack's own settings turn the schedule off.
+    pub is_off: bool,
     /// Rules by which backups stay. Those that the stack's settings have lost hold until a Unix time.
     pub keep: Vec<Keep>,
     pub former_keep_ends: Option<u64>,
@@ -32,18 +35,61 @@ pub struct Catalog {
     pub places: BTreeMap<String, Place>,
     /// Reasons why some data is in no backup, by its name.
     pub skipped: BTreeMap<String, String>,
+    /// Those of these names that the stack's settings exclude, and those that had no files yet.
+    pub excluded: BTreeSet<String>,
+    pub unborn: BTreeSet<String>,
     /// Reason why the last backup has failed; empty if it has not.
     pub failure: String,
     /// Mistake in the stack's settings; empty if they have none.
     pub mistake: String,
     /// Reason why a restore or a move that has stopped the stack cannot go on; empty if there is none.
     pub obstacle: String,
-    /// `true` if its only place has the data itself, although the cluster has other machines.
-    pub is_only_at_home: bool,
-    /// Unix times of the last attempts to make a backup, to fill the places, and to check them.
+    /// `true` if a destination has backups of a stack that the store has never known.
+    pub is_found: bool,
+    /// Unix time of the last restore.
+    pub restored_at: u64,
+    pub leftovers: Vec<Leftover>,
+    pub stranded: Vec<Stranded>,
+    /// Attempts to make a backup, and to fill the places.
+    pub backups: Retry,
+    pub fills: Retry,
+    /// Unix times of the last attempts to make a backup, and to check the places.
     pub tried_at: u64,
-    pub filled_at: u64,
     pub checked_at: u64,
+}
+
+/// Attempts at one piece of work that have not succeeded yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Retry {
+    /// Identifies the work. Other work does not wait.
+    pub task: String,
+    pub attempts: u64,
+    /// Unix time of the next one.
+    pub next_at: u64,
+}
+
+/// Files that a restore or a move has put aside.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Leftover {
+    /// Name of the data.
+    pub name: String,
+    pub machine: String,
+    pub path: String,
+    pub bytes: u64,
+    /// Unix time since which it is known.
+    pub since: u64,
+    /// Id of a backup with just these files.
+    pub saved_in: Option<String>,
+}
+
+/// Copy on a machine that was away during a restore. It may have writes that no backup has.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Stranded {
+    pub name: String,
+    pub machine: String,
 }
 
 /// One backup: the stack's data at one point in time.
@@ -64,6 +110,9 @@ pub struct Point {
     pub pause_ms: u64,
     /// Ids of the places that have it.
     pub places: BTreeSet<String>,
+    /// Data that a restore has taken back to an earlier backup than this one.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub rejected: BTreeSet<String>,
 }
 
 /// Reason for a backup.
@@ -73,6 +122,8 @@ pub enum Cause {
     #[default]
     Schedule,
     Deploy,
+    /// It has the state that a restore was about to replace.
+    Restore,
     #[serde(other)]
     Command,
 }
@@ -87,6 +138,12 @@ pub struct Place {
     pub used_since: Option<u64>,
     /// Unix time since which it does not answer.
     pub away_since: Option<u64>,
+    /// Unix time until which it gets no backups, since its machine is being retired.
+    pub leaves_until: Option<u64>,
+    /// Number of the backups that it should have, and lacks.
+    pub missing: usize,
+    /// Reason why the last copy to it has failed; empty if it has not.
+    pub refusal: String,
     /// Reason why the last work on it has failed; empty if it has not.
     pub failure: String,
     /// Finding of its last check; empty if that has passed.
@@ -104,6 +161,18 @@ impl Point {
 
     pub fn has(&self, name: &str) -> bool {
         self.sizes.contains_key(name) || self.nested.contains(name)
+    }
+
+    /// Returns `true` if its state of some data is one that the owner still wants.
+    pub fn is_current(&self, name: &str) -> bool {
+        self.has(name) && self.cause != Cause::Restore && !self.rejected.contains(name)
+    }
+
+    /// Returns `true` if some data is far smaller in it than in an earlier backup.
+    pub fn has_shrunk(&self, name: &str, earlier: &Self) -> bool {
+        self.sizes.get(name).zip(earlier.sizes.get(name)).is_some_and(|(now, before)| {
+            *before >= FALL_BYTES_MIN && now.saturating_mul(FALL_FACTOR) < *before
+        })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -124,19 +193,64 @@ impl Catalog {
         self.keep.extend(rules);
     }
 
-    /// Returns the newest backup with all data.
-    pub fn newest(&self) -> Option<&Point> {
-        self.points.iter().rfind(|point| point.is_whole())
+    /// Returns the names of the data that belongs into a backup.
+    pub fn saved(&self) -> impl Iterator<Item = &String> + Clone {
+        self.data.iter().filter(|name| !self.skipped.contains_key(*name))
     }
 
-    /// Returns `true` if the stack has data that belongs into a backup.
+    /// Returns `true` if there is such data.
     pub fn has_data(&self) -> bool {
-        self.data.iter().any(|name| !self.skipped.contains_key(name))
+        self.saved().next().is_some()
+    }
+
+    /// Returns the newest backup with all of it.
+    pub fn newest(&self) -> Option<&Point> {
+        let has_all = |point: &&Point| self.saved().all(|name| point.is_current(name));
+        self.points.iter().filter(|point| point.is_whole()).rfind(has_all)
     }
 
     /// Returns the newest backup that has some data.
     pub fn newest_of(&self, name: &str) -> Option<&Point> {
-        self.points.iter().rfind(|point| point.has(name))
+        self.points.iter().rfind(|point| point.is_current(name))
+    }
+
+    /// Returns the places that get new backups.
+    pub fn used(&self) -> impl Iterator<Item = (&String, &Place)> + Clone {
+        self.places.iter().filter(|(_, place)| place.used_since.is_some())
+    }
+
+    /// Returns the id of the one place with this id or label.
+    pub fn place_called(&self, typed: &str) -> Option<&String> {
+        let is_meant = |(id, place): &(&String, &Place)| {
+            *id == typed || typed.eq_ignore_ascii_case(&place.label)
+        };
+        match self.places.iter().filter(is_meant).collect::<Vec<_>>()[..] {
+            [(id, _)] => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Returns the backups of a place that no other sound one has.
+    pub fn only_in(&self, place: &str) -> Vec<&Point> {
+        let is_sound = |id: &String| {
+            self.places.get(id).is_some_and(|it| it.damage.is_empty() && it.away_since.is_none())
+        };
+        let is_safe = |point: &Point| point.places.iter().any(|id| id != place && is_sound(id));
+        self.points.iter().filter(|point| point.places.contains(place) && !is_safe(point)).collect()
+    }
+
+    /// Records a restore of some data at a Unix time. `point` is the id of its backup, which may be another cluster's.
+    pub fn note_restore(&mut self, point: &str, names: &BTreeSet<String>, now: u64) {
+        let position = self.points.iter().position(|it| it.id == point);
+        for (index, own) in self.points.iter_mut().enumerate() {
+            if Some(index) == position {
+                own.rejected.retain(|name| !names.contains(name));
+            } else if Some(index) > position {
+                let later: Vec<_> = names.iter().filter(|name| own.has(name)).cloned().collect();
+                own.rejected.extend(later);
+            }
+        }
+        (self.restored_at, self.is_found, self.backups) = (now, false, Retry::default());
     }
 
     /// Returns the names of some places for people.
@@ -145,62 +259,6 @@ impl Catalog {
         let mut labels: Vec<_> = ids.into_iter().map(label).collect();
         labels.sort();
         labels.join(", ")
-    }
-
-    /// Returns sentences about what is wrong at a Unix time.
-    pub fn problems(&self, stack: &str, now: u64) -> Vec<String> {
-        let mut all = Vec::new();
-        for Place { label, damage, .. } in self.places.values().filter(|it| !it.damage.is_empty()) {
-            all.push(format!(
-                "the backups of {stack} on {label} fail their check: {damage}; \
-                 `corebox data purge {stack} --place {label}` replaces them"
-            ));
-        }
-        for Place { label, obstacle, .. } in
-            self.places.values().filter(|it| !it.obstacle.is_empty())
-        {
-            all.push(format!(
-                "the backups of {stack} on {label} are not checked: {obstacle}; `corebox data check {stack}` tries again"
-            ));
-        }
-        if !self.mistake.is_empty() {
-            all.push(format!("the backups of {stack} ignore a setting: {}", self.mistake));
-        }
-        if !self.obstacle.is_empty() {
-            all.push(format!("{stack} waits for its data: {}", self.obstacle));
-        }
-        if self.every == 0 || !self.has_data() {
-            return all;
-        }
-
-        let is_late = |point: Option<&Point>, since: u64| {
-            let last = point.map_or(0, |point| point.time).max(since);
-            now.saturating_sub(last) > self.every.saturating_mul(2).max(GRACE)
-        };
-        let cause = |why: &str| if why.is_empty() { String::new() } else { format!(": {why}") };
-        let has_never_worked = self.newest().is_none() && !self.failure.is_empty();
-        if has_never_worked || is_late(self.newest(), self.since) {
-            let last = self.newest().map(|point| format!(" since {}", age(point.time, now)));
-            all.push(format!(
-                "{stack} has no backup{}{}",
-                last.unwrap_or_default(),
-                cause(&self.failure)
-            ));
-            return all;
-        }
-
-        for (id, Place { label, used_since, failure, .. }) in &self.places {
-            let own = self.points.iter().rfind(|it| it.is_whole() && it.places.contains(id));
-            if used_since.is_some_and(|since| is_late(own, since.max(self.since))) {
-                all.push(format!("{label} lacks the last backups of {stack}{}", cause(failure)));
-            }
-        }
-        if self.is_only_at_home && self.newest().is_some() {
-            all.push(format!(
-                "the backups of {stack} are only on the machine of its data; add a member or a bucket"
-            ));
-        }
-        all
     }
 }
 
@@ -230,54 +288,32 @@ pub fn size(bytes: u64) -> String {
 mod tests {
     use super::*;
 
-    fn daily(points: &[(u64, &[&str])]) -> Catalog {
-        let point = |(day, places): &(u64, &[&str])| Point {
-            time: day * DAY,
-            places: places.iter().map(|&id| id.to_owned()).collect(),
+    fn with(names: &[&str], points: usize) -> Catalog {
+        let point = |number: usize| Point {
+            id: number.to_string(),
+            sizes: names.iter().map(|&name| (name.to_owned(), 1)).collect(),
             ..Point::default()
         };
-        let place = |id: &str| {
-            (id.to_owned(), Place { label: id.to_owned(), used_since: Some(0), ..Place::default() })
+        let data = names.iter().map(|&name| name.to_owned()).collect();
+        Catalog { data, points: (0..points).map(point).collect(), ..Catalog::default() }
+    }
+
+    #[test]
+    fn restored_backup_counts_as_the_newest_of_its_data() {
+        let mut catalog = with(&["db", "files"], 3);
+        let mut newest = |point: &str| {
+            catalog.note_restore(point, &["db".to_owned()].into(), 0);
+            ["db", "files"].map(|name| catalog.newest_of(name).map_or("-", |it| &it.id).to_owned())
         };
-        Catalog {
-            every: DAY,
-            data: ["db".to_owned()].into(),
-            points: points.iter().map(point).collect(),
-            places: ["a", "b"].map(place).into(),
-            ..Catalog::default()
-        }
-    }
 
-    #[test]
-    fn place_or_stack_without_a_backup_for_two_periods_is_a_problem() {
-        let mut catalog = daily(&[(1, &["a", "b"]), (3, &["a"])]);
-        catalog.places.get_mut("b").unwrap().failure = "it is full".into();
-
-        assert_eq!(catalog.problems("shop", 3 * DAY), [""; 0]);
-        assert_eq!(
-            catalog.problems("shop", 4 * DAY),
-            ["b lacks the last backups of shop: it is full"]
-        );
-        assert_eq!(catalog.problems("shop", 6 * DAY), ["shop has no backup since 3 days ago"]);
-
-        catalog.every = 0;
-        assert_eq!(catalog.problems("shop", 6 * DAY), [""; 0]);
-    }
-
-    #[test]
-    fn partial_backups_and_a_failed_first_one_hide_no_problem() {
-        let mut catalog = daily(&[(1, &["a", "b"]), (4, &["a", "b"])]);
-        catalog.points[1].missing.insert("db".into());
-        assert_eq!(catalog.problems("shop", 4 * DAY).len(), 1);
-
-        let first = Catalog { failure: "no room".into(), ..daily(&[]) };
-        assert_eq!(first.problems("shop", HOUR), ["shop has no backup: no room"]);
+        assert_eq!(newest("0"), ["0", "2"]);
+        assert_eq!(newest("1"), ["1", "2"]);
+        assert_eq!(newest("of another cluster"), ["-", "2"]);
     }
 
     #[test]
     fn directory_that_came_into_saved_data_later_has_no_backup() {
-        let mut catalog = daily(&[(1, &["a"])]);
-        catalog.points[0].sizes.insert("/srv".into(), 1);
+        let mut catalog = with(&["/srv"], 1);
         catalog.points[0].nested.insert("/srv/old".into());
 
         let found = ["/srv", "/srv/old", "/srv/new"].map(|name| catalog.newest_of(name).is_some());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, Point};
+use super::{Cause, Point, Stranded};
 
 /// Value of `jobs/STACK`. Its removal cancels it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,12 +30,13 @@ pub enum Action {
     Find {
         until: Option<u64>,
         is_foreign: bool,
+        /// Names of the data that is wanted; empty for the whole stack.
+        #[serde(default)]
+        only: BTreeSet<String>,
     },
-    Restore {
-        point: String,
-        machine: Option<String>,
-        is_foreign: bool,
-    },
+    Restore(Restore),
+    /// A restore that a leader of 0.3.0 must not take, since it would ignore `only` and `in_place`.
+    RestoreData(Restore),
     /// Move data, with all that has to be on its machine.
     Move {
         name: String,
@@ -46,7 +47,47 @@ pub enum Action {
     /// Delete the backups in one place, or in all.
     Purge {
         place: Option<String>,
+        /// `true` if all backups may go although the stack runs.
+        #[serde(default)]
+        is_forced: bool,
     },
+    /// Copy the backups of a member to others, and give it no more.
+    Vacate {
+        machine: String,
+    },
+    /// Remove what restores have left of some data, on one machine or on all.
+    Drop {
+        name: String,
+        machine: Option<String>,
+    },
+    /// Record that the owner has exported a [`Stranded`] copy.
+    Exported(Stranded),
+}
+
+/// Request of a restore.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Restore {
+    /// Id of the backup.
+    pub point: String,
+    pub machine: Option<String>,
+    pub is_foreign: bool,
+    /// Names of the data that goes back, while the services stay as they are; empty for the whole stack.
+    pub only: BTreeSet<String>,
+    /// `true` if files without room for a second copy may be replaced in place.
+    pub in_place: bool,
+    /// `true` if the present data is not backed up first.
+    pub skips_backup: bool,
+}
+
+impl From<Restore> for Action {
+    fn from(request: Restore) -> Self {
+        if request.only.is_empty() && !request.in_place {
+            Self::Restore(request)
+        } else {
+            Self::RestoreData(request)
+        }
+    }
 }
 
 impl Action {
@@ -54,10 +95,21 @@ impl Action {
     pub const fn noun(&self) -> &'static str {
         match self {
             Self::Backup(_) => "backup",
-            Self::Find { .. } | Self::Restore { .. } => "restore",
+            Self::Find { .. } | Self::Restore(_) | Self::RestoreData(_) => "restore",
             Self::Move { .. } => "move",
             Self::Check => "check",
             Self::Purge { .. } => "purge",
+            Self::Vacate { .. } => "evacuation",
+            Self::Drop { .. } | Self::Exported(_) => "cleanup",
+        }
+    }
+
+    /// Returns its request if it is a restore.
+    pub const fn restore(&self) -> Option<&Restore> {
+        if let Self::Restore(request) | Self::RestoreData(request) = self {
+            Some(request)
+        } else {
+            None
         }
     }
 }
@@ -83,6 +135,11 @@ pub struct Handover {
     pub homes: BTreeMap<String, String>,
     /// Those of the names that have a new copy of their own.
     pub copied: BTreeSet<String>,
+    /// Those of them that are written over the live files instead, after the commit.
+    pub overwritten: BTreeSet<String>,
+    /// Id of a backup with the very files that are replaced.
+    pub saved_in: Option<String>,
+    pub stranded: Vec<Stranded>,
     /// `true` once the units may start on the new copies.
     pub is_complete: bool,
 }
@@ -98,11 +155,41 @@ pub struct JobResult {
     pub failure: String,
     /// Backup that was found.
     pub point: Option<Point>,
+    /// Sentences about what a restore of it would lose.
+    pub losses: Vec<String>,
+    /// Consent for whose lack the job has failed. It has changed no live data.
+    pub question: Option<Question>,
+}
+
+/// Consent that a restore can need.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Question {
+    /// See [`Restore::in_place`].
+    InPlace,
+    /// See [`Restore::skips_backup`].
+    SkipBackup,
 }
 
 impl Job {
     /// Returns `true` if another job may take its key.
     pub const fn has_ended(&self) -> bool {
         matches!(self.phase, JobPhase::Ended(_))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_of_a_released_client_are_read() {
+        let read = |text| serde_json::from_str::<Action>(text).unwrap();
+        let restore = Restore { point: "1".into(), is_foreign: true, ..Restore::default() };
+
+        let text = r#"{"restore": {"point": "1", "machine": null, "isForeign": true}}"#;
+        assert_eq!(read(text), restore.into());
+        assert_eq!(read(r#"{"purge": {}}"#), Action::Purge { place: None, is_forced: false });
+        assert_eq!(read(r#"{"find": {"until": 1, "isForeign": false}}"#).noun(), "restore");
     }
 }

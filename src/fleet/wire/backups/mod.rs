@@ -1,7 +1,7 @@
 //! The keys by which `fleetctl` asks for backups, restores and moves, and by which it and `status` see them.
 //!
 //! ```text
-//!   fleetctl ─▶ jobs, policies ─▶ the member that leads the backups ─▶ catalogs ─▶ fleetctl, status
+//!   fleetctl ─▶ jobs, policies ─▶ the member that leads the backups ─▶ catalogs, roll call ─▶ promise ─▶ status
 //! ```
 //! `docs/formats/backups.md` describes them.
 //!
@@ -10,15 +10,20 @@
 mod catalog;
 mod job;
 mod policy;
+pub mod promise;
+mod roll_call;
 mod source;
 
-pub use catalog::{Catalog, Cause, Place, Point, age, size};
-pub use job::{Action, Handover, Job, JobPhase, JobResult};
-pub use policy::{BadPolicy, Keep, Policy};
+pub use catalog::{Catalog, Cause, Leftover, Place, Point, Retry, Stranded, age, size};
+pub use job::{Action, Handover, Job, JobPhase, JobResult, Question, Restore};
+pub use policy::{BadPolicy, Keep, Policy, spellings};
+pub use roll_call::{Reply, RollCall};
 pub use source::{Source, SourceError};
 
 /// Key with the id of the member that leads the backups.
 pub const LEADER: &str = "/_corebox/backups/leader";
+/// Key with the [`RollCall`]. It expires soon after the last one.
+pub const ROLL_CALL: &str = "/_corebox/backups/roll-call";
 /// Directories of the [`Job`]s, the [`Catalog`]s and the [`Policy`]s, each by stack.
 pub const JOBS: &str = "/_corebox/backups/jobs";
 pub const CATALOGS: &str = "/_corebox/backups/catalogs";

@@ -1,0 +1,140 @@
+//! A stack's repository in one destination, and copies into it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::destinations::Destinations;
+use crate::error::{Result, refused};
+use crate::manifest::Manifest;
+use crate::place::remote::Repository;
+
+/// Destination that has answered.
+pub(super) struct Site {
+    pub(super) id: String,
+    pub(super) at: Repository,
+    /// Ids of its backups, when it was asked.
+    pub(super) points: BTreeSet<String>,
+    pub(super) destinations: Arc<dyn Destinations>,
+    /// Contents of its snapshots by their ids, since the first look.
+    trees: Mutex<Option<BTreeMap<String, String>>>,
+}
+
+impl Site {
+    pub(super) async fn ask(
+        destinations: &Arc<dyn Destinations>,
+        id: &str,
+        at: Repository,
+    ) -> Result<Self> {
+        let (points, destinations) = (destinations.points(&at).await?, destinations.clone());
+        Ok(Self { id: id.to_owned(), at, points, destinations, trees: Mutex::default() })
+    }
+
+    pub(super) async fn manifest(&self, id: &str) -> Result<Manifest> {
+        self.destinations.manifest(&self.at, id).await
+    }
+
+    /// Returns the manifests of the backups that it has now.
+    pub(super) async fn manifests(&self) -> Result<Vec<Manifest>> {
+        let mut all = Vec::new();
+        for id in self.destinations.points(&self.at).await? {
+            all.push(self.manifest(&id).await?);
+        }
+        Ok(all)
+    }
+
+    /// Returns the contents of its snapshots by their ids.
+    pub(super) async fn trees(&self) -> Result<BTreeMap<String, String>> {
+        let mut known = self.trees.lock().await;
+        if known.is_none() {
+            *known = Some(self.destinations.trees(&self.at).await?);
+        }
+        Ok(known.clone().unwrap_or_default())
+    }
+
+    /// Returns the ids of its snapshots by their contents.
+    pub(super) async fn snapshots(&self) -> Result<BTreeMap<String, String>> {
+        Ok(self.trees().await?.into_iter().map(|(id, tree)| (tree, id)).collect())
+    }
+
+    /// Makes it ready for new snapshots. A new repository gets the chunks of `like`.
+    pub(super) async fn prepare(&self, like: Option<&Self>) -> Result<()> {
+        let Self { destinations, at, .. } = self;
+        if destinations.has_repository(at).await? {
+            return destinations.unlock(at).await;
+        }
+        if !self.points.is_empty() {
+            return refused("its repository has lost the file `config`");
+        }
+
+        // An interrupted `init` leaves a key.
+        destinations.purge(at).await?;
+        if let Some(other) = like
+            && destinations.init(at, Some(&other.at)).await.is_ok()
+        {
+            return Ok(());
+        }
+        destinations.init(at, None).await
+    }
+
+    /// Removes snapshots, and the data that only they have.
+    pub(super) async fn prune(&self, snapshots: &[&str]) -> Result<()> {
+        *self.trees.lock().await = None;
+        self.destinations.prune(&self.at, snapshots).await
+    }
+
+    /// Copies the snapshots of some backups from other places, and then lists each backup that is complete here.
+    /// Returns the ids of those, and the reason why there are no more.
+    pub(super) async fn fill(
+        &self,
+        manifests: &[&Manifest],
+        sources: &[&Self],
+    ) -> (BTreeSet<String>, Result<()>) {
+        let mut own = match self.snapshots().await {
+            Ok(all) => all,
+            Err(error) => return (BTreeSet::new(), Err(error)),
+        };
+
+        let mut result = refused("no other place has the backup");
+        for source in sources.iter().filter(|source| source.id != self.id) {
+            let trees = manifests.iter().flat_map(|manifest| manifest.trees());
+            let missing: BTreeSet<_> = trees.filter(|tree| !own.contains_key(*tree)).collect();
+            if missing.is_empty() {
+                break;
+            }
+            match self.copy(source, &missing).await {
+                Ok(snapshots) => own = snapshots,
+                Err(error) => result = Err(error),
+            }
+        }
+
+        let mut added = BTreeSet::new();
+        let is_here =
+            |manifest: &&&Manifest| manifest.trees().iter().all(|it| own.contains_key(*it));
+        for manifest in manifests.iter().filter(is_here) {
+            if let Err(error) = self.destinations.add(&self.at, manifest).await {
+                return (added, Err(error));
+            }
+            added.insert(manifest.point.id.clone());
+        }
+        let is_complete = added.len() == manifests.len();
+        (added, if is_complete { Ok(()) } else { result })
+    }
+
+    /// Copies those of some contents that a source has. Returns the snapshots that this place has afterwards.
+    async fn copy(
+        &self,
+        source: &Self,
+        trees: &BTreeSet<&str>,
+    ) -> Result<BTreeMap<String, String>> {
+        let there = source.snapshots().await?;
+        let ids: Vec<_> =
+            trees.iter().filter_map(|tree| there.get(*tree)).map(String::as_str).collect();
+        if !ids.is_empty() {
+            self.destinations.copy(&self.at, &source.at, &ids).await?;
+            *self.trees.lock().await = None;
+        }
+        self.snapshots().await
+    }
+}

@@ -1,0 +1,149 @@
+//! The verbs of `fleetctl data` that give copies up: `purge`, `drop` and `vacate`.
+
+use std::collections::BTreeMap;
+
+use crate::cli::fleetctl::backups::now;
+use crate::cli::fleetctl::data::place;
+use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
+use crate::wire::api::Machine;
+use crate::wire::backups::{Action, Catalog, Leftover, Stranded, age, size};
+use crate::wire::events::printable;
+use base::cli::consent::Consent;
+
+const MACHINE_ID_CHARS: usize = 32;
+
+/// Returns the rows of `data list --all` for the files that are put aside.
+pub(super) fn leftover_rows(
+    catalogs: &BTreeMap<String, Catalog>,
+    machines: &BTreeMap<String, Machine>,
+) -> Vec<Vec<String>> {
+    let row = |Leftover { name, machine, path, bytes, .. }: &Leftover| {
+        let state = format!("put aside: {}, {}", printable(path), size(*bytes));
+        vec![name.clone(), place(machine, machines), "-".to_owned(), state, String::new()]
+    };
+    catalogs.values().flat_map(|catalog| &catalog.leftovers).map(row).collect()
+}
+
+/// Names the backups that a purge of one place, or of all, takes for good.
+fn purge_losses(stack: &str, catalog: &Catalog, place: Option<&str>) -> Vec<String> {
+    let lost = match place {
+        Some(typed) => {
+            catalog.place_called(typed).map(|id| catalog.only_in(id)).unwrap_or_default()
+        }
+        None => catalog.points.iter().collect(),
+    };
+    let loss = lost.last().map(|newest| {
+        let age = age(newest.time, now());
+        format!(
+            "no copy is left of {} backups of {stack}; the newest of those is from {age}",
+            lost.len()
+        )
+    });
+    loss.into_iter().collect()
+}
+
+/// Names what a drop of some data gives up, on one machine or on all.
+fn drop_losses(
+    catalog: &Catalog,
+    is_meant: impl Fn(&str, &str) -> bool,
+    machines: &BTreeMap<String, Machine>,
+) -> Vec<String> {
+    let leftovers = catalog.leftovers.iter().filter(|it| is_meant(&it.name, &it.machine));
+    let leftovers = leftovers.map(|Leftover { machine, path, bytes, saved_in, .. }| {
+        let is_held = catalog.points.iter().any(|point| Some(&point.id) == saved_in.as_ref());
+        let holder = if is_held { "a backup holds" } else { "no backup is known to hold" };
+        let (path, place) = (printable(path), place(machine, machines));
+        format!("{path} on {place} is removed, with {}; {holder} these files", size(*bytes))
+    });
+    let stranded = catalog.stranded.iter().filter(|it| is_meant(&it.name, &it.machine));
+    let stranded = stranded.map(|Stranded { name, machine }| {
+        format!(
+            "the copy of {name} on {} may have writes that no backup has",
+            place(machine, machines)
+        )
+    });
+    leftovers.chain(stranded).collect()
+}
+
+impl Session {
+    pub(super) async fn purge(
+        &mut self,
+        stack: &str,
+        place: Option<String>,
+        is_forced: bool,
+        consent: Consent,
+    ) -> CommandResult {
+        let holdings = self.client.holdings().await;
+        let holdings =
+            holdings.map_err(|error| self.failed("Error retrieving list of data", &error))?;
+        if place.is_none() && !is_forced && holdings.contains_key(stack) {
+            return Err(self.refuse(format_args!(
+                "The data of {stack} is in use, and would have no backup\n\
+                 hint: destroy the stack first, or add `--in-use`"
+            )));
+        }
+
+        let catalog = self.catalogs().await?.remove(stack).unwrap_or_default();
+        let extent = place.as_deref().unwrap_or("all places");
+        let question = format!("Delete the backups of {stack} in {extent} for good?");
+        self.get_consent_to(consent, &purge_losses(stack, &catalog, place.as_deref()), &question)
+            .await?;
+        self.job(stack, Action::Purge { place, is_forced }).await.map(drop)
+    }
+
+    pub(super) async fn drop_leftovers(
+        &mut self,
+        name: String,
+        typed: Option<String>,
+        consent: Consent,
+    ) -> CommandResult {
+        let (machine, machines) =
+            (self.machine_if_given(typed).await?, by_id(self.machines().await?));
+        let is_meant =
+            |own: &str, id: &str| own == name && machine.as_ref().is_none_or(|it| it == id);
+
+        let (mut stacks, mut losses) = (Vec::new(), Vec::new());
+        for (stack, catalog) in self.catalogs().await? {
+            let own = drop_losses(&catalog, is_meant, &machines);
+            stacks.extend((!own.is_empty()).then_some(stack));
+            losses.extend(own);
+        }
+        if stacks.is_empty() {
+            return Err(self.refuse(format_args!(
+                "No earlier files of `{name}` are listed\n\
+                 hint: `corebox data list --all` shows them, and `corebox data check` looks for more"
+            )));
+        }
+
+        self.get_consent_to(consent, &losses, "Give them up?").await?;
+        for stack in stacks {
+            self.job(&stack, Action::Drop { name: name.clone(), machine: machine.clone() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets `corebox status` know that the owner has saved a copy which a restore has left behind.
+    pub(super) async fn note_export(&mut self, copy: Stranded) -> CommandResult {
+        for (stack, catalog) in self.catalogs_if_known().await.unwrap_or_default() {
+            if catalog.stranded.contains(&copy) {
+                self.job(&stack, Action::Exported(copy.clone())).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a backup would be lost with the machine, which may be off.
+    pub(super) async fn vacate(&mut self, typed: &str) -> CommandResult {
+        let catalogs = self.catalogs().await?;
+        let is_id =
+            typed.len() == MACHINE_ID_CHARS && typed.bytes().all(|it| it.is_ascii_hexdigit());
+        let machine = if is_id { typed.to_owned() } else { self.machine(Some(typed)).await? };
+
+        let mut result = Ok(());
+        for (stack, _) in catalogs.iter().filter(|(_, it)| it.places.contains_key(&machine)) {
+            let vacated = self.job(stack, Action::Vacate { machine: machine.clone() }).await;
+            result = result.and(vacated.map(drop));
+        }
+        result
+    }
+}
