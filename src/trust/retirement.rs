@@ -1,7 +1,7 @@
 //! Takes a machine out of the cluster for good, whether it runs or not.
 //!
 //! ```text
-//!   check data and quorum ─▶ drain ─▶ bar it from returning ─▶ remove its member ─▶ remove all that it has left
+//!   check data and quorum ─▶ copy its backups ─▶ drain ─▶ bar it from returning ─▶ remove its member ─▶ remove all that it has left
 //! ```
 //! Each step may be repeated. Its report goes last, so an interrupted command still finds it.
 
@@ -16,7 +16,9 @@ use crate::itself;
 use crate::machines::{self, Machine, Standing};
 use crate::settings;
 use crate::store::Store;
+use base::cli::consent::Consent;
 use base::cli::output::Output;
+use base::exit::chain;
 use base::url::Url;
 use rpc::members_http::{Change, Member};
 use rpc::wire::settings::RETIRED;
@@ -107,6 +109,32 @@ impl Retirement {
             );
         }
         Ok(store.at(others))
+    }
+
+    /// Names all that leaves with the machine.
+    pub(crate) async fn losses(&self, store: &Store) -> Result<Vec<String>> {
+        let (label, mut names) =
+            (self.machine.label(), machines::data(store, &self.machine.id).await?);
+        names.retain(|_| self.data == Data::Abandon);
+        let data =
+            names.iter().map(|name| format!("the data `{name}` stays behind, and its units wait"));
+        Ok([format!("{label} leaves the cluster for good")].into_iter().chain(data).collect())
+    }
+
+    /// Lets the other destinations take the backups that a member holds. `consent` gives up those that none takes.
+    pub(crate) async fn save_backups(&self, consent: Consent, output: &mut Output) -> Result<()> {
+        let machine = &self.machine;
+        if machine.standing != Standing::Secret || machine.id.is_empty() {
+            return Ok(());
+        }
+
+        let what = format!("backups may be lost with {}", machine.label());
+        let words = ["fleetctl", "data", "vacate", &machine.id].map(OsStr::new);
+        match itself::run(&what, &words, &BTreeMap::new(), output).await {
+            Ok(lines) => lines.lines().for_each(|line| output.line(line)),
+            Err(error) => consent.get(&[chain(&error)], "Retire it all the same?", output).await?,
+        }
+        Ok(())
     }
 
     /// Returns the store of the other members.

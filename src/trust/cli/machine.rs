@@ -32,6 +32,10 @@ pub(super) fn command() -> Command {
                     switch("move-data", "Move its data to other machines first")
                         .conflicts_with("abandon-data"),
                     switch("abandon-data", "Also if it has data, whose units then wait"),
+                    switch(
+                        "abandon-backups",
+                        "Also if it has backups that no other destination takes",
+                    ),
                     switch("yes", "Do not ask"),
                 ]),
             verb("revoke", "Revoke a worker at once, and move its units")
@@ -77,12 +81,7 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
             (false, true) => Data::Abandon,
             (false, false) => Data::Refuse,
         };
-        return runtime::on_this_thread(Box::pin(retire(
-            &store,
-            (name, data),
-            consent(matches),
-            output,
-        )));
+        return runtime::on_this_thread(Box::pin(retire(&store, data, matches, output)));
     }
     runtime::on_this_thread(async {
         let all = machines::list(&store).await?;
@@ -112,16 +111,17 @@ pub(super) fn run(verb: &str, matches: &ArgMatches, output: &mut Output) -> Resu
 
 async fn retire(
     store: &Store,
-    (name, data): (&str, Data),
-    consent: Consent,
+    data: Data,
+    matches: &ArgMatches,
     output: &mut Output,
 ) -> Result<()> {
     store.check_context(settings::store_context().as_ref()).await?;
-    let retirement = Retirement::plan(store, name, data).await?;
+    let retirement = Retirement::plan(store, text(matches, "name"), data).await?;
     let machine = &retirement.machine;
-    let losses = [format!("{} leaves the cluster for good", machine.label())];
-    consent.get(&losses, "Retire it?", output).await?;
+    consent(matches).get(&retirement.losses(store).await?, "Retire it?", output).await?;
 
+    let is_given = matches.get_flag("abandon-backups");
+    retirement.save_backups(Consent { flag: "--abandon-backups", is_given }, output).await?;
     let store = retirement.run(store, output).await?;
     if machine.standing != Standing::Secret {
         return Ok(());
