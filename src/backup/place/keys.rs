@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::error::{Result, refused};
+use crate::error::{BackupError, Result, refused};
 use crate::place::server::{SPARE_SECRET, Server};
 use crate::place::shelf::{Shelf, has_bucket};
 use crate::place::{IN_BUCKET, Kind, POINTS, repository};
@@ -102,6 +102,9 @@ impl KeyFile {
         let Some(text) = shelf.get(FILE, None).await? else { return Ok(None) };
         match serde_json::from_slice::<Self>(&text) {
             Ok(file) if file.format == FORMAT => Ok(Some(file)),
+            Err(error) if !error.is_data() => {
+                Err(BackupError::Damaged(format!("`{}` is damaged", shelf.name(FILE))))
+            }
             Ok(_) | Err(_) => {
                 refused(format!("`{}` is damaged, or of a later version", shelf.name(FILE)))
             }

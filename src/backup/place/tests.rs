@@ -225,6 +225,9 @@ async fn wrong_bytes_and_missing_files_are_damage() {
         [is_damaged("1").await, is_damaged("2").await, is_damaged("3").await],
         [true, false, true]
     );
+
+    site.member.shelf.put("key", "wrong".into()).await.unwrap();
+    assert!(is_damaged("2").await);
 }
 
 #[tokio::test(start_paused = true)]
