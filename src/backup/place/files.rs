@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
@@ -99,7 +99,7 @@ impl Files<'_> {
         };
 
         if matches!(target, Target::Manifest(_)) {
-            let opened = self.key.await?.open(file, &bytes).map(|text| text.into_response());
+            let opened = self.key.await?.open(file, &bytes).map(IntoResponse::into_response);
             return opened.ok_or_else(|| BackupError::Damaged(format!("`{file}` is damaged")));
         }
         let status = match range {

@@ -299,7 +299,7 @@ async fn bucket_is_listed_without_its_cluster() {
     let listed = async |source: &Source, stack| {
         let all = foreign::list(source, stack).await.map_err(|error| error.to_string())?;
         let line = |(cluster, stack, points): (String, String, Vec<Point>)| {
-            format!("{cluster} {stack} {:?}", Vec::from_iter(points.iter().map(|it| it.time)))
+            format!("{cluster} {stack} {:?}", points.iter().map(|it| it.time).collect::<Vec<_>>())
         };
         Ok::<_, String>(all.into_iter().map(line).collect::<String>())
     };
