@@ -238,7 +238,7 @@ fn soak_backups_of_four_kinds_of_writers_are_whole_twenty_times() {
 }
 
 #[test]
-fn soak_data_that_fills_three_quarters_of_its_disk_is_saved_and_restored() {
+fn soak_backups_save_and_restore_data_on_a_nearly_full_disk() {
     const COMPOSE: &str = "{name: large, x-backup: {every: 30d}, services: {app: {image: coreos/example, \
         volumes: [/srv/small/files:/files, /srv/small/notes:/notes], x-service: {HealthyAfter: 0}}}}";
     const SUMS: &str = "cd /srv/small; sha256sum files/* notes/*";
