@@ -3,14 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::attendance;
+use crate::conditions;
 use crate::data_backups::{self, Sources};
+use crate::directory;
+use crate::https;
 use crate::names::{Names, listed};
+use crate::notifier;
 use crate::promises::{Promise, Row};
 use crate::reports::{self, Present, SETTINGS_COMMAND};
+use crate::services;
 use crate::snapshots::LastSnapshot;
 use crate::standing::{self, STORE_COMMAND, Standing};
 use crate::table::Table;
-use crate::{attendance, conditions, directory, https, notifier, services, updates};
+use crate::updates;
 use base::clock::Timestamp;
 use fleet::daemon::api::inventory::Inventory;
 use fleet::daemon::cluster::Cluster;
@@ -185,7 +191,7 @@ impl Findings {
             );
         }
         if !upkeep.knows_trust && row.problems.is_empty() {
-            row.doubt("the members have not said whom they trust", STORE_COMMAND);
+            row.doubt("the state of its certificates cannot be read", STORE_COMMAND);
         }
         row
     }

@@ -6,20 +6,23 @@ use std::sync::Arc;
 
 use tokio::time::timeout;
 
+use crate::attendance;
 use crate::conditions::{self, ThisMachine};
 use crate::data_backups::{self, Sources};
+use crate::directory;
 use crate::findings::Checked;
 use crate::https::{self, Balancer};
 use crate::names::Names;
 use crate::observer::{FIRST_TIMEOUT, TIMEOUT, last_snapshot};
+use crate::own_rows;
 use crate::promises::{Promise, Row};
 use crate::reports::SETTINGS_COMMAND;
+use crate::services;
 use crate::snapshots::LastSnapshot;
 use crate::standing::{self, STORE_COMMAND, Standing};
 use crate::table::Table;
 use crate::updates::{add_age, add_reboots, add_results};
 use crate::watcher::{self, OwnBalancer};
-use crate::{attendance, directory, own_rows, services};
 use base::clock::{Clock as _, SystemClock, Timestamp};
 use base::exit::chain;
 use base::host::conditions::{Conditions, oom_kills_since_boot};
@@ -293,7 +296,7 @@ pub(crate) async fn system(has_engine: bool) -> [Row; 2] {
             add_results(&mut updates, [failure, fallback]);
         }
         Some(Err(why)) => {
-            updates = silent(Promise::Updates, &why, "systemctl status update-engine")
+            updates = silent(Promise::Updates, &why, "systemctl status update-engine");
         }
         None => {}
     }

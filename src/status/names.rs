@@ -15,8 +15,7 @@ const NAMES_MAX: usize = 5;
 /// The machines that are registered, and those that fleet remembers.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
-    /// Names by id.
-    names: BTreeMap<String, String>,
+    by_id: BTreeMap<String, String>,
     /// Ids by id, short id, address and hostname. `None` stands for a word that fits several machines.
     ids: BTreeMap<String, Option<String>>,
     /// Machines that are not registered, and whose address no other one has taken.
@@ -62,7 +61,7 @@ impl Names {
     }
 
     fn add_by_id(&mut self, id: &str, name: String) {
-        self.names.insert(id.to_owned(), name);
+        self.by_id.insert(id.to_owned(), name);
         for word in [id, short(id)] {
             self.add_word(word, id);
         }
@@ -81,7 +80,7 @@ impl Names {
 
     /// Returns the name of a machine: its hostname, or else its address, or else the start of its id.
     pub(crate) fn of<'a>(&'a self, id: &'a str) -> &'a str {
-        self.names.get(id).map_or_else(|| short(id), String::as_str)
+        self.by_id.get(id).map_or_else(|| short(id), String::as_str)
     }
 
     /// Returns the word for a machine in a command. A worker may call itself anything, so that may be its id.

@@ -201,12 +201,13 @@ impl Sources {
                 Standing::ask(&self.access.members, context.as_ref()),
             );
             let awaited = awaited.ok().and_then(Result::ok);
+            let is_rotating = is_rotating.ok().and_then(Result::ok);
             let upkeep = Upkeep {
                 snapshot,
-                knows_trust: awaited.is_some() && is_rotating.is_ok(),
+                knows_trust: awaited.is_some() && is_rotating.is_some(),
                 reboots: reboots.ok().and_then(Result::ok),
                 unsecured: awaited.flatten().map(|awaited| awaited.problem()),
-                is_rotating: is_rotating == Ok(true),
+                is_rotating: is_rotating == Some(true),
                 standing,
             };
             self.send(|findings| findings.upkeep = Some(upkeep)).await;

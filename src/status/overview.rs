@@ -158,16 +158,22 @@ impl Overview {
             certificates,
             members,
             reboots: reboots.collect(),
-            events: Event::sorted(findings.events.all())
-                .into_iter()
-                .rev()
-                .take(EVENTS_MAX)
-                .collect(),
+            events: events(findings, &names),
             unplaced_units: findings.cluster.index().unplaced.len(),
             data_backups: catalogs.of_stacks(),
             last_backup: upkeep.and_then(|upkeep| upkeep.snapshot.time()).map(Timestamp::as_secs),
         }
     }
+}
+
+fn events(findings: &Findings, names: &Names) -> Vec<Event> {
+    let latest = Event::sorted(findings.events.all()).into_iter().rev().take(EVENTS_MAX);
+    // Only these have an address in place of a name. Those of a machine are about its address.
+    let named = |event: Event| match &*event.kind {
+        "service" | "unit" => Event { text: names.put_into(&event.text), ..event },
+        _ => event,
+    };
+    latest.map(named).collect()
 }
 
 fn members(findings: &Findings) -> Vec<StoreMember> {

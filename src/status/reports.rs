@@ -173,7 +173,7 @@ pub(crate) fn of_settings(
     for machine in machines {
         match (machine.difference(settings), machine.evidence(now)) {
             (Some(difference), _) => {
-                differing.entry(difference.to_string()).or_default().push(machine.name)
+                differing.entry(difference.to_string()).or_default().push(machine.name);
             }
             (None, Ok((_, time))) => row.confirm(time),
             (None, Err(why)) => row.doubt(format!("{} {why}", machine.name), machine.command()),

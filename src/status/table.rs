@@ -91,7 +91,7 @@ impl Table {
                 match lines.iter_mut().find(|line| line.problem == *doubt) {
                     Some(line) => line.name = format!("{}, {}", line.name, row.promise),
                     None => {
-                        lines.push(Line { name: row.promise.to_string(), problem: doubt.clone() })
+                        lines.push(Line { name: row.promise.to_string(), problem: doubt.clone() });
                     }
                 }
             }

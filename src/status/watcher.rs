@@ -9,9 +9,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::https;
+use crate::machine;
 use crate::observer::TIMEOUT;
+use crate::own_rows;
 use crate::promises::{Problem, Promise, Row, Verdict};
-use crate::{https, machine, own_rows};
 use base::clock::{Clock as _, SystemClock};
 use base::http::client::Request;
 use base::motd;

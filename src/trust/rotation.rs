@@ -371,8 +371,9 @@ impl Owner<'_> {
 }
 
 /// Returns `true` if a rotation has begun, and has not finished.
-pub async fn is_under_way(store: &Store) -> bool {
-    matches!(store.read(ROTATION).await, Ok((Some(Rotation { step, .. }), _)) if step < Step::Finished)
+pub async fn is_under_way(store: &Store) -> Result<bool> {
+    let (rotation, _) = store.read::<Option<Rotation>>(ROTATION).await?;
+    Ok(rotation.is_some_and(|rotation| rotation.step < Step::Finished))
 }
 
 /// Returns the key that exists if the first token of a secret is revoked.

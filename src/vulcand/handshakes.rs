@@ -27,7 +27,7 @@ use base::net::{Address, Alpn, Net};
 use rpc::wire::report::{FAILURES_MAX, Handshakes, sentence};
 
 /// Time between two handshakes for a name, and the time that each name adds to it beyond that. So thousands of
-/// names cost ten handshakes a second.
+/// names cost ten handshakes a second on average.
 const INTERVAL_MIN: Duration = Duration::from_mins(1);
 const INTERVAL_PER_NAME: Duration = Duration::from_millis(100);
 /// Time after which a failed one is repeated.
@@ -152,7 +152,7 @@ impl Prober {
                 Ok(()) => results.served += 1,
                 Err(_) if results.failures.len() >= FAILURES_MAX => {}
                 Err(why) => {
-                    results.failures.push(sentence(&format!("{name} is not served: {why}")))
+                    results.failures.push(sentence(&format!("{name} is not served: {why}")));
                 }
             }
         }

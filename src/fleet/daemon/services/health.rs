@@ -356,7 +356,7 @@ mod tests {
             tracker.observe(seen, start + Duration::from_secs(*second));
             tracker.report().keeps_failing
         });
-        assert_eq!(marked.collect::<Vec<_>>(), Vec::from_iter(300..550));
+        assert_eq!(marked.collect::<Vec<_>>(), (300..550).collect::<Vec<_>>());
     }
 
     #[test]
