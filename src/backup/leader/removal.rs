@@ -7,7 +7,7 @@ use crate::leader::work::Work;
 use crate::leader::{places, upkeep};
 use fleet::wire::backups::{Catalog, Place, Retry};
 
-/// Seconds for which a member that is being retired gets no backups. It serves again if the retirement has failed.
+/// Seconds for which a member that is being retired is the last choice for backups. The retirement may fail.
 const LEAVING_TIME: u64 = 3_600;
 
 /// Copies the backups of a member to other places. Fails if one would be lost with it.
@@ -28,7 +28,8 @@ pub(super) async fn vacate(work: &Work<'_>, state: &mut StackState, machine: &st
         return refused(format!("{count} backups of {stack} reach no other place: {why}"));
     }
 
-    let (complete, others): (Vec<_>, Vec<_>) = catalog.used().partition(|(_, it)| it.missing == 0);
+    let staying = catalog.used().filter(|(id, _)| *id != machine);
+    let (complete, others): (Vec<_>, Vec<_>) = staying.partition(|(_, it)| it.missing == 0);
     for (_, place) in others {
         work.warn(format!(
             "backups of {stack} are not on {}",

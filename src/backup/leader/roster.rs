@@ -100,9 +100,7 @@ impl Roster {
         let rank = |(id, presence): (&String, &Presence)| {
             let place = catalog.places.get(id).unwrap_or(&unknown);
             let is_used = place.used_since.is_some();
-            if place.leaves_until.is_some_and(|until| now < until)
-                || !(answers(id) || (is_used && self.may_return(id, place, now)))
-            {
+            if !(answers(id) || (is_used && self.may_return(id, place, now))) {
                 return None;
             }
 
@@ -111,9 +109,19 @@ impl Roster {
                 Presence::Stopped => away_for(place, now) > STOPPED_MAX,
                 Presence::Lost => true,
             };
+            // Its retirement may have failed, so it keeps a copy for which there is no other member.
+            let is_leaving = place.leaves_until.is_some_and(|until| now < until);
             let is_empty = catalog.points.iter().all(|point| !point.places.contains(id));
             let spread = Sha256::digest(format!("{stack} {id}"));
-            Some((is_lost, homes.contains(&**id), !is_used, is_empty, spread, id.clone()))
+            Some((
+                is_lost,
+                is_leaving,
+                homes.contains(&**id),
+                !is_used,
+                is_empty,
+                spread,
+                id.clone(),
+            ))
         };
 
         let ranked: BTreeSet<_> = self.members.iter().filter_map(rank).collect();

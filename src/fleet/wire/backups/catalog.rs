@@ -138,7 +138,7 @@ pub struct Place {
     pub used_since: Option<u64>,
     /// Unix time since which it does not answer.
     pub away_since: Option<u64>,
-    /// Unix time until which it gets no backups, since its machine is being retired.
+    /// Unix time until which it is the last choice for backups, since its machine is being retired.
     pub leaves_until: Option<u64>,
     /// Number of the backups that it should have, and lacks.
     pub missing: usize,

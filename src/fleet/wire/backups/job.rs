@@ -51,7 +51,7 @@ pub enum Action {
         #[serde(default)]
         is_forced: bool,
     },
-    /// Copy the backups of a member to others, and give it no more.
+    /// Copy the backups of a member to others, and prefer those from then on.
     Vacate {
         machine: String,
     },
