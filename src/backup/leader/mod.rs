@@ -25,6 +25,8 @@ mod roster;
 mod schedule;
 mod services;
 mod site;
+#[cfg(test)]
+mod tests;
 mod upkeep;
 mod watch;
 mod work;
