@@ -64,6 +64,8 @@ struct Record {
     served: u64,
     /// Last acknowledged number in each place of the ring.
     acknowledged: BTreeMap<u64, u64>,
+    /// Those from before the last backup by a command.
+    saved: BTreeMap<u64, u64>,
     /// Number of the last request that has succeeded.
     last: u64,
     /// End of the first request that has failed after that one.
@@ -183,14 +185,16 @@ impl Clients {
         }
     }
 
-    /// Returns the writes that the database has acknowledged.
-    pub(super) fn commits(&self) -> BTreeMap<u64, u64> {
-        self.of_database().lock().acknowledged.clone()
+    /// Notes that a backup begins. It and all later ones must have the writes that the database has acknowledged.
+    pub(super) fn begin_backup(&self) {
+        let mut record = self.of_database().lock();
+        record.saved = record.acknowledged.clone();
     }
 
     /// Accepts that a restore has lost the later ones.
-    pub(super) fn return_to_commits(&self, earlier: BTreeMap<u64, u64>) {
-        self.of_database().lock().acknowledged = earlier;
+    pub(super) fn return_to_backup(&self) {
+        let mut record = self.of_database().lock();
+        record.acknowledged = record.saved.clone();
     }
 
     fn of_database(&self) -> &Mutex<Record> {

@@ -2,6 +2,7 @@
 //!
 //! A seed determines what is drawn. The timing is real, so a failure need not return with its seed.
 
+mod bluffs;
 mod clients;
 mod faults;
 mod intruder;
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use base::random::Random;
 
+use self::bluffs::Bluff;
 use self::clients::Clients;
 use self::faults::Fault;
 use self::transfers::{Kind, Transfer};
@@ -33,7 +35,7 @@ const FAULT_SECONDS: (u64, u64) = (2, 70);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Draws {
     All,
-    /// Only backups, moves and restores.
+    /// Only backups, moves, restores and lost disks.
     Data,
 }
 
@@ -62,13 +64,17 @@ fn live(
             transfer(world, &clients, Transfer::draw(kind, random))?;
             check(world, &clients)?;
         }
+        call(world, &clients, Bluff::Members)?;
+        check(world, &clients)?;
 
         let begun = Instant::now();
         usage.measure(world, begun.elapsed())?;
         while begun.elapsed() < length {
             let minute = begun.elapsed().as_secs_f64() / 60.0;
             say(&format!("minute {minute:.1}"));
-            if draws == Draws::Data || random.one_in(5) {
+            if random.one_in(6) {
+                call(world, &clients, Bluff::draw(random))?;
+            } else if draws == Draws::Data || random.one_in(5) {
                 transfer(world, &clients, Transfer::draw(pick(random, &Kind::ALL), random))?;
             } else if random.one_in(5) {
                 calm(world, &clients, Work::mishap(random))?;
@@ -87,6 +93,7 @@ fn live(
 }
 
 fn check(world: &World, clients: &Clients) -> Result<(), LabError> {
+    bluffs::shake_hands(world)?;
     clients.check().and_then(|()| membership::check(world)).and_then(|()| intruder::check(world))
 }
 
@@ -121,8 +128,21 @@ fn calm(world: &mut World, clients: &Clients, work: Work) -> Result<(), LabError
 
 fn transfer(world: &mut World, clients: &Clients, transfer: Transfer) -> Result<(), LabError> {
     say(&format!("  {transfer:?}"));
+    with_stopped_database(world, clients, |world| transfer.run(world, clients))
+}
+
+fn call(world: &mut World, clients: &Clients, bluff: Bluff) -> Result<(), LabError> {
+    say(&format!("  lost: {bluff:?}"));
+    with_stopped_database(world, clients, |world| bluff.call(world, clients))
+}
+
+fn with_stopped_database(
+    world: &mut World,
+    clients: &Clients,
+    work: impl FnOnce(&mut World) -> Result<(), LabError>,
+) -> Result<(), LabError> {
     clients.expect(|expected| expected.is_database_stopped = true);
-    transfer.run(world, clients)?;
+    work(world)?;
     settle(world, clients)?;
     clients.expect(|expected| expected.is_database_stopped = false);
     Ok(())

@@ -14,7 +14,7 @@ use crate::progress::say;
 
 /// It succeeds once the database runs, and no other work on its data.
 const BACK_UP: &str = "fleetctl data backup db";
-const RESTORE: &str = "fleetctl data restore db --yes";
+pub(super) const RESTORE: &str = "fleetctl data restore db --yes";
 /// Time for which a step may not come, as after an early failure.
 const STEP_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -76,10 +76,9 @@ impl Transfer {
 
     /// Afterwards the database has all commits: after a restore, those from before its backup began.
     pub(super) fn run(self, world: &mut World, clients: &Clients) -> Result<(), LabError> {
-        let saved = clients.commits();
+        clients.begin_backup();
         world.operator().until(BACK_UP, LIMIT)?;
-        let home =
-            place_of(world, "fleetctl data list | awk '$1 == \"db\" {print substr($2, 1, 8)}'")?;
+        let home = place_of_database(world)?;
         let former = world.hosts[home].id.clone();
 
         let command = match self.kind {
@@ -89,9 +88,7 @@ impl Transfer {
         };
         if self.kind == Kind::LostDisk {
             world.install(home)?;
-            world
-                .operator()
-                .until("{ corebox status || true; } | grep 'corebox data restore db'", BOOT)?;
+            await_advice(world)?;
         }
         self.interrupt(world, command, home)?;
 
@@ -103,13 +100,9 @@ impl Transfer {
         }
         world.operator().until(BACK_UP, LIMIT)?;
         if self.kind != Kind::Move {
-            clients.return_to_commits(saved);
+            clients.return_to_backup();
         }
-
-        // Earlier copies would fill the disks.
-        world.operator().until("fleetctl data check db", BOOT)?;
-        let tidy = "! grep -rlx 1 /sys/fs/cgroup --include=cgroup.freeze && rm -rf /var/lib/docker/volumes/db/_data.before-*";
-        world.hosts[WORKERS].iter().try_for_each(|host| host.node.ssh().root(tidy).map(drop))
+        tidy_up(world)
     }
 
     /// Runs a command, which may fail, and kills the victim at its step.
@@ -148,6 +141,23 @@ impl Transfer {
         ));
         said.map(drop)
     }
+}
+
+/// Waits until `corebox status` names the restore that brings the database back.
+pub(super) fn await_advice(world: &World) -> Result<(), LabError> {
+    let script = "{ corebox status || true; } | grep 'corebox data restore db'";
+    world.operator().until(script, BOOT).map(drop)
+}
+
+/// Checks all backups and that nothing is frozen. Removes the earlier copies, which would fill the disks.
+pub(super) fn tidy_up(world: &World) -> Result<(), LabError> {
+    let tidy = "! grep -rlx 1 /sys/fs/cgroup --include=cgroup.freeze && rm -rf /var/lib/docker/volumes/db/_data.before-*";
+    world.operator().until("fleetctl data check db", BOOT)?;
+    world.hosts[WORKERS].iter().try_for_each(|host| host.node.ssh().root(tidy).map(drop))
+}
+
+pub(super) fn place_of_database(world: &World) -> Result<usize, LabError> {
+    place_of(world, "fleetctl data list | awk '$1 == \"db\" {print substr($2, 1, 8)}'")
 }
 
 /// Returns the place of the machine whose id begins with the output of a script.

@@ -243,7 +243,7 @@ nothing is installed. docs/benchmarks.md describes each row.",
         more: "\
   --minutes N   for how long new rounds begin [default: 60]
   --seed N      the work and the faults depend on it [default: 1]
-  --data        only backups, moves and restores, each with a kill
+  --data        only backups, moves and restores, each with a kill, and lost disks
 
 The first broken promise makes the exit code 1, and keeps the logs. It needs root.",
     },
