@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::destinations::{Call, Destinations, Inventory};
 use crate::error::{BackupError, Result, refused};
@@ -157,24 +157,29 @@ impl Cluster {
 }
 
 impl Daemon {
-    /// Takes the time of a call, and fails as the destination does.
+    /// Takes the time of a call, and fails as the destination does. One that hangs goes on once its fault is over.
     pub(super) async fn reach(&self, host: &str, kind: Kind, access: Access) -> Result<()> {
         self.while_alive().await;
         sleep(LATENCY).await;
 
-        let fault = self.cluster.lock().shelf(host, kind)?.fault;
-        let timeout = match (fault, access) {
-            (Some(Fault::RefusesWrites), Access::Change | Access::Upload) => {
-                return refused(NO_WRITES);
+        let began = Instant::now();
+        loop {
+            let fault = self.cluster.lock().shelf(host, kind)?.fault;
+            let timeout = match (fault, access) {
+                (Some(Fault::RefusesWrites), Access::Change | Access::Upload) => {
+                    return refused(NO_WRITES);
+                }
+                (Some(Fault::RefusesReads), Access::Download) => return refused(NO_READS),
+                (Some(Fault::Hangs), Access::Download)
+                | (Some(Fault::Hangs | Fault::Stalls), Access::Upload) => RESTIC_TIMEOUT,
+                (Some(Fault::Hangs), _) => REQUEST_TIMEOUT,
+                _ => return Ok(()),
+            };
+            if began.elapsed() >= timeout {
+                return refused(NO_ANSWER);
             }
-            (Some(Fault::RefusesReads), Access::Download) => return refused(NO_READS),
-            (Some(Fault::Hangs), Access::Download)
-            | (Some(Fault::Hangs | Fault::Stalls), Access::Upload) => RESTIC_TIMEOUT,
-            (Some(Fault::Hangs), _) => REQUEST_TIMEOUT,
-            _ => return Ok(()),
-        };
-        sleep(timeout).await;
-        refused(NO_ANSWER)
+            sleep(REQUEST_TIMEOUT).await;
+        }
     }
 
     fn call<'a, T: Send>(
