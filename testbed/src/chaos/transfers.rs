@@ -151,9 +151,12 @@ pub(super) fn await_advice(world: &World) -> Result<(), LabError> {
 
 /// Checks all backups and that nothing is frozen. Removes the earlier copies, which would fill the disks.
 pub(super) fn tidy_up(world: &World) -> Result<(), LabError> {
-    let tidy = "! grep -rlx 1 /sys/fs/cgroup --include=cgroup.freeze && rm -rf /var/lib/docker/volumes/db/_data.before-*";
+    let discard = "fleetctl data drop db --yes 2> dropped || grep 'No earlier files' dropped";
     world.operator().until("fleetctl data check db", BOOT)?;
-    world.hosts[WORKERS].iter().try_for_each(|host| host.node.ssh().root(tidy).map(drop))
+    world.operator().until(discard, BOOT)?;
+
+    let is_thawed = "! grep -rlx 1 /sys/fs/cgroup --include=cgroup.freeze";
+    world.hosts[WORKERS].iter().try_for_each(|host| host.node.ssh().root(is_thawed).map(drop))
 }
 
 pub(super) fn place_of_database(world: &World) -> Result<usize, LabError> {
