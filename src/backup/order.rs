@@ -53,7 +53,7 @@ pub(crate) enum Step {
     Prepare { sizes: BTreeMap<String, u64>, images: BTreeSet<String> },
     /// Fill them from snapshots.
     Fetch { from: Repository, parts: Parts },
-    /// Read and verify all files of snapshots, and write nothing.
+    /// Read and verify all files of snapshots, and write nothing. Fails if they may not fit in the place of the live files.
     Verify { from: Repository, parts: Parts },
     /// Fill them from another machine, until the next order.
     Receive(Repository),

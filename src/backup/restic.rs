@@ -3,7 +3,7 @@
 //! restic may be killed at any time: it writes packs, then their index, then the snapshot. It shows only the status of a
 //! failed request, so the member is then asked for the words of its disk or bucket.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -48,6 +48,36 @@ pub(crate) enum Reading {
 struct Snapshot {
     id: String,
     tree: String,
+}
+
+/// Line of `restic ls`.
+#[derive(Deserialize)]
+struct Node {
+    #[serde(rename = "type")]
+    kind: String,
+    #[serde(default)]
+    size: u64,
+    inode: Option<u64>,
+}
+
+/// Sum of the lengths of files, in whole blocks.
+#[derive(Debug, Default)]
+struct Room {
+    bytes: u64,
+    /// Those that are counted. Hard links share one.
+    inodes: BTreeSet<u64>,
+}
+
+impl Room {
+    const BLOCK_BYTES: u64 = 4_096;
+
+    fn add(&mut self, line: &str) {
+        let Ok(Node { kind, size, inode }) = serde_json::from_str(line) else { return };
+        if kind == "file" && inode.is_none_or(|inode| self.inodes.insert(inode)) {
+            let blocks = size.div_ceil(Self::BLOCK_BYTES);
+            self.bytes = self.bytes.saturating_add(blocks.saturating_mul(Self::BLOCK_BYTES));
+        }
+    }
 }
 
 /// Receives the part of the work that is done, in percent.
@@ -205,6 +235,14 @@ impl Restic {
         self.run(self.program(&words)?, None, |_| {}).await
     }
 
+    /// Returns the bytes that a restore of a directory of a snapshot can take. restic keeps only the large holes.
+    pub(crate) async fn restored_bytes(&self, (snapshot, path): (&str, &str)) -> Result<u64> {
+        let (directory, mut room) = (format!("{snapshot}:{path}"), Room::default());
+        let program = self.program(&["ls", "--json", "--no-lock", "--", &directory])?;
+        self.run(program, None, |line| room.add(line)).await?;
+        Ok(room.bytes)
+    }
+
     /// Returns the hashes of the snapshots' contents, by their ids.
     pub(crate) async fn trees(&self) -> Result<BTreeMap<String, String>> {
         let (program, mut text) =
@@ -314,5 +352,20 @@ mod tests {
         assert!(!is_damage(ended(Some(11), "repository is already locked")));
         assert!(!is_damage(ended(None, "signal: 9")));
         assert!(!is_damage(BackupError::Refused("the bucket's disk is damaged: 500".into())));
+    }
+
+    #[test]
+    fn room_has_the_whole_length_of_a_sparse_file_and_each_inode_once() {
+        let mut room = Room::default();
+        for line in [
+            r#"{"tree": "1", "message_type": "snapshot"}"#,
+            r#"{"name": "x", "type": "dir", "inode": 1}"#,
+            r#"{"name": "a", "type": "file", "size": 2, "inode": 2}"#,
+            r#"{"name": "b", "type": "file", "size": 2, "inode": 2}"#,
+            r#"{"name": "sparse", "type": "file", "size": 9437184, "inode": 3}"#,
+        ] {
+            room.add(line);
+        }
+        assert_eq!(room.bytes, 4_096 + (9 << 20));
     }
 }

@@ -125,7 +125,19 @@ pub(super) async fn fetch(
     Ok(())
 }
 
-pub(super) async fn verify(from: &Restic, parts: &Parts) -> Result<()> {
+/// Fails unless the files are sound, and are sure to fit in the place of the live ones, which are erased first.
+pub(super) async fn verify(context: &Context, from: &Restic, parts: &Parts) -> Result<()> {
+    let mut sizes = Sizes::new();
+    for (name, (snapshot, saved)) in parts {
+        let bytes = from.restored_bytes((snapshot, &saved.path)).await?;
+        sizes.insert(name.clone(), bytes.max(saved.bytes));
+    }
+    let needs = needs(&sizes)?;
+    context
+        .turn
+        .blocking(move || room::disks(&needs)?.iter().try_for_each(|disk| disk.cramped().map(drop)))
+        .await?;
+
     for (snapshot, saved) in parts.values() {
         from.verify((snapshot, &saved.path)).await?;
     }

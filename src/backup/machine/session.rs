@@ -78,7 +78,9 @@ impl Session {
                 Box::pin(fetch).await.map(done)
             }
             Step::Verify { from, parts } => {
-                Box::pin(receiving::verify(&context.restic(from).await?, parts)).await.map(done)
+                Box::pin(receiving::verify(context, &context.restic(from).await?, parts))
+                    .await
+                    .map(done)
             }
             Step::Receive(relay) => {
                 let directories: Vec<_> =

@@ -214,6 +214,7 @@ fn soak_backups_of_four_kinds_of_writers_are_whole_twenty_times() {
     steps.step("a member and a worker deploy the stack", || {
         registry::push_patroni(site.0.cluster.lab()).unwrap();
         site.0.found("corebox cluster new shop", 1, 1).unwrap();
+        site.run("corebox cluster set local-backups=on");
         site.run("PASSWORD=open-sesame fleetctl deploy app/compose.yaml app/engines.yaml");
         site.show("fleetctl data move shop_db --machine node2; fleetctl data move shop_files --machine node1");
     });
@@ -266,6 +267,15 @@ fn soak_backups_save_and_restore_data_on_a_nearly_full_disk() {
         assert_eq!(site.root(1, SUMS), saved);
         site.root(1, "cd /srv/small; ! ls -d files.before-* && [ $(ls -A files) = large ]");
         site.show("fleetctl data check large");
+    });
+    steps.step("a sparse file that may not fit erases nothing", || {
+        let holes = "seq 0 50 9999 | xargs -I{} dd if=/dev/urandom of=files/sparse bs=4k count=1 seek={} status=none";
+        site.root(1, &format!("cd /srv/small; {holes}"));
+        site.show("fleetctl data backup large");
+        let saved = site.root(1, SUMS);
+
+        site.refused("fleetctl data restore large --yes", "even without its present files");
+        assert_eq!(site.root(1, SUMS), saved);
     });
 }
 
