@@ -12,8 +12,8 @@ use rpc::keys::{Keys as _, Write};
 use rpc::wire::settings::{DATA_BACKUPS, LOCAL_BACKUPS, SETTINGS, Settings};
 
 impl Session {
-    /// Stores the settings of a stack's backups. Returns `true` if it has a schedule.
-    pub(super) async fn set_policy(&mut self, stack: &Stack) -> CommandResult<bool> {
+    /// Stores the settings of a stack's backups.
+    pub(super) async fn set_policy(&mut self, stack: &Stack) -> CommandResult {
         let Some(keys) = self.vault.as_ref().map(|vault| vault.keys.clone()) else {
             if stack.backup.is_some() {
                 self.output.complain(format_args!(
@@ -21,7 +21,7 @@ impl Session {
                     JobError::NoStore
                 ));
             }
-            return Ok(false);
+            return Ok(());
         };
 
         let path = format!("{POLICIES}/{}", stack.name);
@@ -31,16 +31,24 @@ impl Session {
             }
             None => document::remove(&*keys, &path).await.map(drop),
         };
-        self.of_store(written)?;
+        self.of_store(written)
+    }
 
+    /// Returns `true` if a stack has scheduled backups, before its deploy or after it.
+    pub(super) async fn has_schedule(&mut self, stack: &Stack) -> CommandResult<bool> {
+        let Some(keys) = self.vault.as_ref().map(|vault| vault.keys.clone()) else {
+            return Ok(false);
+        };
         let settings: Settings =
             self.of_store(document::parsed(&*keys, SETTINGS).await)?.unwrap_or_default();
-        // Without the setting the members' configs decide, and only the catalog shows how.
-        let catalog =
-            document::parsed::<Catalog>(&*keys, &format!("{CATALOGS}/{}", stack.name)).await;
-        let has_schedule = self.of_store(catalog)?.is_some_and(|catalog| catalog.every > 0);
-        let is_on = settings.get(&DATA_BACKUPS).unwrap_or(has_schedule);
-        Ok(stack.backup.as_ref().unwrap_or(&Policy::default()).period(is_on) > 0)
+        // Without the setting the members' configs decide, and only the catalog shows how. One that cannot be read may have any.
+        let catalog = document::read(&*keys, &format!("{CATALOGS}/{}", stack.name)).await;
+        let has_one = |(text, _): (String, _)| {
+            !serde_json::from_str(&text).is_ok_and(|it: Catalog| it.every == 0)
+        };
+        let is_on = settings.get(&DATA_BACKUPS) == Some(true);
+        Ok(self.of_store(catalog)?.is_some_and(has_one)
+            || stack.backup.as_ref().unwrap_or(&Policy::default()).period(is_on) > 0)
     }
 
     /// Warns if a stack with data has nowhere to be backed up but its own machine.

@@ -130,11 +130,13 @@ impl Session {
         self.pull(&prepared.changed(), images, present).await?;
         self.try_ports(&prepared).await?;
 
-        if self.set_policy(stack).await? && deploy.backs_up && prepared.endangers_data() {
+        // The backup follows the settings of the version that it saves.
+        if deploy.backs_up && prepared.endangers_data() && self.has_schedule(stack).await? {
             self.back_up_before_deploy(&stack.name).await?;
         } else if prepared.brings_data() {
             self.warn_of_local_backups(&stack.name).await?;
         }
+        self.set_policy(stack).await?;
         self.set_secrets(stack, &deploy.request).await?;
         self.record_images(stack, images, present).await?;
         self.settle_data(stack, present).await?;
