@@ -422,7 +422,7 @@ mod tests {
             |all| all.settings.by_path = [(String::new(), "{".into())].into(),
             |all| all.facts.by_path = [("/machine-a".into(), "{".into())].into(),
             |all| {
-                all.certificates.by_path = [(String::new(), r#"{"NotAfter": 9999}"#.into())].into()
+                all.certificates.by_path = [(String::new(), r#"{"NotAfter": 9999}"#.into())].into();
             },
         ];
         for (number, edit) in edits.into_iter().enumerate() {

@@ -104,7 +104,7 @@ mod tests {
     fn stored_certificate_counts_only_if_each_balancer_serves_it() {
         let good = Handshakes { names: 1, served: 1, ..Handshakes::default() };
         let failures = vec!["shop.example is not served: no key".to_owned()];
-        let bad = Handshakes { served: 0, failures, ..good.clone() };
+        let bad = Handshakes { served: 0, failures, ..good };
         let behind = Handshakes::default();
         let verdict = |results: &[_]| with(results, ISSUED).unwrap().verdict();
 

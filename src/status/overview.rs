@@ -169,11 +169,11 @@ impl Overview {
 fn events(findings: &Findings, names: &Names) -> Vec<Event> {
     let latest = Event::sorted(findings.events.all()).into_iter().rev().take(EVENTS_MAX);
     // Only these have an address in place of a name. Those of a machine are about its address.
-    let named = |event: Event| match &*event.kind {
+    let with_names = |event: Event| match &*event.kind {
         "service" | "unit" => Event { text: names.put_into(&event.text), ..event },
         _ => event,
     };
-    latest.map(named).collect()
+    latest.map(with_names).collect()
 }
 
 fn members(findings: &Findings) -> Vec<StoreMember> {

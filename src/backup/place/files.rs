@@ -47,7 +47,7 @@ impl Files<'_> {
         route: Route<'_>,
         body: Body,
     ) -> Result<Response> {
-        let (shelf, root) = (self.shelf, repository(route.stack));
+        let (storage, root) = (self.shelf, repository(route.stack));
         let reads = [Method::GET, Method::HEAD].contains(&head.method);
         let file = match route.target {
             Target::Config => format!("{root}/config"),
@@ -55,24 +55,24 @@ impl Files<'_> {
             Target::File("data", name) => format!("{root}/data/{}/{name}", &name[..2]),
             Target::File(directory, name) => format!("{root}/{directory}/{name}"),
             Target::Listing(directory) if reads => {
-                return list(shelf, &format!("{root}/{directory}")).await;
+                return list(storage, &format!("{root}/{directory}")).await;
             }
             Target::Inventory if reads => {
                 let inventory =
-                    Inventory { machine: self.machine.to_owned(), stacks: stacks(shelf).await? };
+                    Inventory { machine: self.machine.to_owned(), stacks: stacks(storage).await? };
                 return Ok(plain(StatusCode::OK, serde_json::json!(inventory).to_string()));
             }
             Target::Password if reads => {
                 return Ok(plain(StatusCode::OK, self.key.await?.password(route.stack)));
             }
             Target::Room if reads => {
-                check_room(shelf)?;
-                return shelf.put(PROBE, "\n".into()).await.map(|()| Response::default());
+                check_room(storage)?;
+                return storage.put(PROBE, "\n".into()).await.map(|()| Response::default());
             }
             Target::Repository if head.method == Method::POST => return Ok(Response::default()),
             Target::Repository if head.method == Method::DELETE => {
-                shelf.remove_all(&format!("{root}/{POINTS}")).await?;
-                return shelf.remove_all(&root).await.map(|()| Response::default());
+                storage.remove_all(&format!("{root}/{POINTS}")).await?;
+                return storage.remove_all(&root).await.map(|()| Response::default());
             }
             Target::Listing(_)
             | Target::Inventory
@@ -86,7 +86,7 @@ impl Files<'_> {
 
         match head.method {
             Method::POST => self.put(route.target, &file, body).await,
-            Method::DELETE => shelf.remove(&file).await.map(|()| Response::default()),
+            Method::DELETE => storage.remove(&file).await.map(|()| Response::default()),
             _ if reads => self.get(head, route.target, &file).await,
             _ => Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
         }

@@ -243,7 +243,7 @@ pub(super) async fn open(shelf: &Shelf, spare: &Spare<'_>, seal_keys: &[[u8; 32]
     match KeyFile::update(shelf, &key, file.as_ref(), &sealing).await {
         // A place that takes no writes can still be restored from.
         Err(error) if file.is_some() => {
-            tracing::warn!(why = error.sentence(), "key not sealed again")
+            tracing::warn!(why = error.sentence(), "key not sealed again");
         }
         updated => updated?,
     }

@@ -182,7 +182,8 @@ impl Site {
 
 #[track_caller]
 fn assert_capped<T: std::fmt::Debug>(result: crate::error::Result<T>) {
-    assert!(matches!(&result, Err(BackupError::Refused(why)) if why.contains(CAP)), "{result:?}");
+    let error = result.unwrap_err();
+    assert!(matches!(&error, BackupError::Refused(why) if why.contains(CAP)), "{error:?}");
 }
 
 #[tokio::test]

@@ -189,7 +189,7 @@ impl<'a> Step<'a, '_> {
         let has_grace = service.record.stable.is_none() && stalled < options.start_grace;
         if let Some(broken) = new().find(|member| member.condition.is_broken() && !has_grace) {
             return Some(edit(service, |record| {
-                record.fail_by(broken.culprit(), &broken.describe(cluster))
+                record.fail_by(broken.culprit(), &broken.describe(cluster));
             }));
         }
         // With machines down, the version is proved by the instances that fit.
