@@ -48,7 +48,11 @@ pub(super) async fn run(work: &Work<'_>, state: &mut StackState, cause: Cause) -
     work.save(state).await?;
 
     let made = Box::pin(make(work, state, cause)).await;
-    let result = made.and_then(|made| verdict(&made, &state.catalog, cause));
+    let result = made.and_then(|made| verdict(&made, state, cause));
+    if result.is_err() && cause == Cause::Schedule && services::is_deploying(work).await? {
+        return work.save(state).await;
+    }
+
     let failure = result.as_ref().err().map(BackupError::sentence).unwrap_or_default();
     if failure.is_empty() {
         state.catalog.backups = Retry::default();
@@ -62,8 +66,17 @@ pub(super) async fn run(work: &Work<'_>, state: &mut StackState, cause: Cause) -
     work.save(state).await.and(result)
 }
 
-fn verdict(Made { point, failures }: &Made, catalog: &Catalog, cause: Cause) -> Result<()> {
+fn verdict(Made { point, failures }: &Made, state: &StackState, cause: Cause) -> Result<()> {
+    let catalog = &state.catalog;
+    let could_be_safe = !state.accepts_local && state.is_safe(catalog.used().map(|(id, _)| id));
+
     match (point, failures.join("; ")) {
+        (Some(point), _)
+            if cause == Cause::Deploy && could_be_safe && !state.is_safe(&point.places) =>
+        {
+            let why = places::failures(catalog).join("; ");
+            refused(format!("it is only on the machine of its data: {why}"))
+        }
         (None, why) if why.is_empty() && cause == Cause::Command => {
             let why = catalog.skipped.iter().map(|(name, why)| format!("`{name}`: {why}"));
             refused(format!("there is nothing to save: {}", why.collect::<Vec<_>>().join("; ")))
@@ -134,7 +147,7 @@ async fn list(
         filled.map(|(site, _)| site.id.clone()).collect()
     };
     let fills: Vec<_> = ready.iter().map(|site| Box::pin(fill(site))).collect();
-    let is_safe = |results: &[_]| state.is_safe(&holders(results));
+    let is_safe = |results: &[_]| state.is_safe(holders(results));
     let results = Pace::of(manifest.point.cause).gather(fills, Duration::ZERO, is_safe).await;
 
     let point = Point { places: holders(&results), ..manifest.point.clone() };

@@ -247,7 +247,7 @@ impl<'a> Capture<'a> {
             }
             let label = self.state.catalog.labels([&site.id]);
             self.work.step(format!("Saving the data of {} on {label}", self.work.label(machine)));
-            match self.work.ask(machine, step(site.at.clone())).await {
+            match site.while_answering(self.work.ask(machine, step(site.at.clone()))).await {
                 Ok(Outcome { snapshot, .. }) => return Ok((site, snapshot)),
                 Err(error) => {
                     self.work.warn(format!("saving on {label} has failed: {}", error.sentence()));

@@ -75,7 +75,7 @@ pub(crate) struct Leader {
     fleet: FleetClient,
     destinations: Arc<dyn Destinations>,
     clock: Arc<dyn Clock>,
-    roll: Mutex<Roll>,
+    roll: Arc<Mutex<Roll>>,
 }
 
 /// Work of one stack.
@@ -95,7 +95,7 @@ impl Leader {
     ) -> Self {
         let mut fleet = fleet.with_author("a restore".to_owned());
         fleet.become_patient();
-        Self { id, store, fleet, destinations, clock, roll: Mutex::default() }
+        Self { id, store, fleet, destinations, clock, roll: Arc::default() }
     }
 
     /// Returns the Unix time.

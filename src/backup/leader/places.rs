@@ -55,33 +55,33 @@ pub(super) async fn survey(
 ) -> Result<Vec<Site>> {
     work.step("Asking the places");
     let (repositories, now) = (repositories(work, state, pace)?, work.now());
-    let ask = |(id, at)| Site::ask(&work.leader.destinations, String::as_str(id), Clone::clone(at));
+    let ask = |(id, at)| Site::ask(work.leader, String::as_str(id), Clone::clone(at));
     let answers = pace.gather(repositories.iter().map(ask), LINGER, has_success).await;
 
     let catalog = &mut state.catalog;
-    for (_, place) in
+    for (_, entry) in
         catalog.places.iter_mut().filter(|(id, _)| *id != S3 && !repositories.contains_key(*id))
     {
-        "it is away".clone_into(&mut place.failure);
-        place.away_since.get_or_insert(now);
+        "it is away".clone_into(&mut entry.failure);
+        entry.away_since.get_or_insert(now);
     }
 
-    let mut sites = Vec::new();
+    let mut answering = Vec::new();
     for (id, answer) in repositories.keys().zip(answers) {
         let Some(answer) = answer else { continue };
-        let place = catalog.places.entry(id.clone()).or_default();
-        place.label = if id == S3 { "S3".to_owned() } else { work.label(id) };
-        place.failure = answer.as_ref().err().map(BackupError::sentence).unwrap_or_default();
-        place.away_since = answer.is_err().then(|| place.away_since.unwrap_or(now));
+        let entry = catalog.places.entry(id.clone()).or_default();
+        entry.label = if id == S3 { "S3".to_owned() } else { work.label(id) };
+        entry.failure = answer.as_ref().err().map(BackupError::sentence).unwrap_or_default();
+        entry.away_since = answer.is_err().then(|| entry.away_since.unwrap_or(now));
         if let Ok(site) = answer {
             take_in(catalog, &site).await;
-            sites.push(site);
+            answering.push(site);
         }
     }
     work.leader.roll.lock().forget(work.stack);
 
-    choose(work.stack, state, &sites, now);
-    Ok(sites)
+    choose(work.stack, state, &answering, now);
+    Ok(answering)
 }
 
 /// Chooses the places for new backups, and forgets those that have none or are gone.
@@ -110,7 +110,7 @@ fn choose(stack: &str, state: &mut StackState, sites: &[Site], now: u64) {
 pub(super) async fn source(work: &Work<'_>) -> Result<(Site, Catalog)> {
     work.step("Reading the bucket");
     let at = repository(work, &work.own_address()?, Kind::Source);
-    let site = Site::ask(&work.leader.destinations, S3, at).await?;
+    let site = Site::ask(work.leader, S3, at).await?;
     let place = Place { label: "the bucket".to_owned(), ..Place::default() };
     let mut catalog = Catalog { places: [(S3.to_owned(), place)].into(), ..Catalog::default() };
     take_in(&mut catalog, &site).await;

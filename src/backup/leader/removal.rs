@@ -5,7 +5,7 @@ use crate::leader::pace::Pace;
 use crate::leader::schedule::StackState;
 use crate::leader::work::Work;
 use crate::leader::{places, upkeep};
-use fleet::wire::backups::{Catalog, Place, Retry};
+use fleet::wire::backups::{Catalog, Place, Point, Retry, counted};
 
 /// Seconds for which a member that is being retired is the last choice for backups. The retirement may fail.
 const LEAVING_TIME: u64 = 3_600;
@@ -25,7 +25,7 @@ pub(super) async fn vacate(work: &Work<'_>, state: &mut StackState, machine: &st
     if let count @ 1.. = only.count() {
         let why =
             if failures.is_empty() { "there is none".to_owned() } else { failures.join("; ") };
-        return refused(format!("{count} backups of {stack} reach no other place: {why}"));
+        return refused(format!("no other place takes {} of {stack}: {why}", counted(count)));
     }
 
     let staying = catalog.used().filter(|(id, _)| *id != machine);
@@ -36,7 +36,7 @@ pub(super) async fn vacate(work: &Work<'_>, state: &mut StackState, machine: &st
             places::failure(place).as_ref().unwrap_or(&place.label)
         ));
     }
-    if !complete.is_empty() {
+    if !complete.is_empty() && !catalog.points.is_empty() {
         work.say(format!(
             "The backups of {stack} are on {}",
             catalog.labels(complete.iter().map(|it| it.0))
@@ -53,7 +53,12 @@ fn meant(catalog: &Catalog, typed: Option<&str>) -> Result<Vec<String>> {
         return refused(format!("name one of its places: {}", all.collect::<Vec<_>>().join(", ")));
     };
 
-    if catalog.newest().is_some_and(|newest| catalog.only_in(id).contains(&newest)) {
+    // If all places are damaged, one must be emptied before there can be a new backup.
+    let is_last = |newest: &Point| {
+        catalog.only_in(id).contains(&newest)
+            && (catalog.places[id].damage.is_empty() || newest.places.len() == 1)
+    };
+    if catalog.newest().is_some_and(is_last) {
         return refused(format!(
             "no other sound place has the newest backup; make one first, or purge all places to give {} up",
             catalog.labels([id])
@@ -106,7 +111,7 @@ pub(super) async fn purge(
 
     (catalog.fills, catalog.since) = (Retry::default(), work.now());
     if catalog.data.is_empty() && catalog.points.is_empty() {
-        catalog.is_found = false;
+        (catalog.is_found, catalog.restore) = (false, None);
         work.store.remove(&work.policy_path()).await?;
     }
     work.save(state).await?;

@@ -22,6 +22,8 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// Seconds between two questions to a sound bucket, which bills each, and to a member without backups.
 const BUCKET_INTERVAL: u64 = 30;
 const IDLE_INTERVAL: u64 = 60;
+/// Seconds of failed questions after which work on a destination is given up.
+const SILENCE_MAX: u64 = 20;
 /// Number of a stack's lacking backups that a reply names.
 const LACKING_MAX: usize = 3;
 
@@ -48,6 +50,13 @@ pub(super) struct Roll {
 impl Roll {
     pub(super) fn answers(&self, id: &str) -> bool {
         self.call.answer_of(id).is_some()
+    }
+
+    /// Returns `true` if a destination has left fleet, or has failed several questions in a row.
+    pub(super) fn has_lost(&self, id: &str) -> bool {
+        self.call.replies.get(id).is_none_or(|reply| {
+            reply.silent_since.is_some_and(|since| reply.asked_at >= since + SILENCE_MAX)
+        })
     }
 
     /// Returns the stacks that have backups, and no catalog.

@@ -37,6 +37,8 @@ pub(super) struct Roster {
     pub(super) members: BTreeMap<String, Presence>,
     /// Ids of all machines that were shut down, also of workers.
     pub(super) stopped: BTreeSet<String>,
+    /// Ids of all machines that are neither retired nor reinstalled.
+    pub(super) known: BTreeSet<String>,
     pub(super) has_bucket: bool,
 }
 
@@ -59,6 +61,7 @@ impl Roster {
             }
         }
 
+        let known = reports.keys().chain(machines.keys()).cloned().collect();
         reports.retain(|_, report| report.has_secret);
         let member = |id: String| {
             let presence = match machines.get(&id) {
@@ -69,7 +72,12 @@ impl Roster {
             };
             Some((id, presence))
         };
-        Ok(Self { members: reports.into_keys().filter_map(member).collect(), stopped, has_bucket })
+        Ok(Self {
+            members: reports.into_keys().filter_map(member).collect(),
+            stopped,
+            known,
+            has_bucket,
+        })
     }
 
     /// Returns the ids and the addresses of the members in fleet.

@@ -11,7 +11,9 @@ use base::cli::environment::variable;
 use base::sha256::Sha256;
 use fleet::client::holdings::Holding;
 use fleet::wire::api::Machine;
-use fleet::wire::backups::{CATALOGS, Catalog, Cause, POLICIES, Place, Point, Policy, Retry};
+use fleet::wire::backups::{
+    CATALOGS, Catalog, Cause, POLICIES, Place, Point, Policy, Retry, Unfinished,
+};
 use fleet::wire::data::{CopyState, Data};
 use rpc::wire::settings::{DATA_BACKUPS, LOCAL_BACKUPS, SETTINGS, Settings};
 
@@ -95,7 +97,7 @@ impl Overview {
                     let stored = policies.remove(&name).transpose().map_err(|it| it.sentence());
                     let state =
                         StackState::new(holding, stored, &settings, before.as_ref(), leader.now());
-                    stacks.insert(name, StackState { roster: roster.clone(), ..state });
+                    stacks.insert(name, state.among(&roster));
                 }
             }
         }
@@ -181,6 +183,12 @@ impl StackState {
         skipped.extend(excluded.iter().map(|name| (name.clone(), "it is excluded".to_owned())));
 
         catalog.is_found &= data.is_empty();
+        // This is only saved while no restore is committed.
+        catalog.restore =
+            catalog.restore.filter(|_| data.is_empty()).map(|_| Unfinished::Abandoned);
+        if data.is_empty() {
+            (catalog.failure, catalog.backups) = Default::default();
+        }
         catalog.data = data;
         catalog.obstacle.clear();
 
@@ -189,6 +197,14 @@ impl StackState {
         own.count_missing(now);
         own.is_changed = before != Some(&own.catalog);
         own
+    }
+
+    /// Adds the roster, and forgets the files on machines that are gone for good.
+    fn among(mut self, roster: &Roster) -> Self {
+        let listed = self.catalog.leftovers.len();
+        self.catalog.leftovers.retain(|it| roster.known.contains(&it.machine));
+        self.is_changed |= self.catalog.leftovers.len() < listed;
+        Self { roster: roster.clone(), ..self }
     }
 
     /// Returns the ids of those among some backups that stay. All of a destroyed stack do, and all under unclear rules.

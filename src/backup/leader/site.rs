@@ -2,13 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
+use tokio::time::sleep;
 
 use crate::destinations::Destinations;
 use crate::error::{Result, refused};
+use crate::leader::Leader;
+use crate::leader::roll_call::Roll;
 use crate::manifest::Manifest;
+use crate::place::Kind;
 use crate::place::remote::Repository;
+
+/// Interval between two looks at the roll call during long work.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Destination that has answered.
 pub(super) struct Site {
@@ -17,18 +25,37 @@ pub(super) struct Site {
     /// Ids of its backups, when it was asked.
     pub(super) points: BTreeSet<String>,
     pub(super) destinations: Arc<dyn Destinations>,
+    /// `None` unless the roll call had its answer too.
+    roll: Option<Arc<parking_lot::Mutex<Roll>>>,
     /// Contents of its snapshots by their ids, since the first look.
     trees: Mutex<Option<BTreeMap<String, String>>>,
 }
 
 impl Site {
-    pub(super) async fn ask(
-        destinations: &Arc<dyn Destinations>,
-        id: &str,
-        at: Repository,
-    ) -> Result<Self> {
-        let (points, destinations) = (destinations.points(&at).await?, destinations.clone());
-        Ok(Self { id: id.to_owned(), at, points, destinations, trees: Mutex::default() })
+    pub(super) async fn ask(leader: &Leader, id: &str, at: Repository) -> Result<Self> {
+        let is_called = at.kind != Kind::Source && leader.roll.lock().answers(id);
+        let (destinations, roll) =
+            (leader.destinations.clone(), is_called.then(|| leader.roll.clone()));
+        let points = destinations.points(&at).await?;
+        Ok(Self { id: id.to_owned(), at, points, destinations, roll, trees: Mutex::default() })
+    }
+
+    /// Runs long work that needs this destination. It fails if that stops answering the roll call, since restic would
+    /// go on for 15 minutes.
+    pub(super) async fn while_answering<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let silence = async {
+            while !self.roll.as_ref().is_some_and(|roll| roll.lock().has_lost(&self.id)) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = Box::pin(work) => result,
+            () = silence => refused("a destination has stopped answering"),
+        }
     }
 
     pub(super) async fn manifest(&self, id: &str) -> Result<Manifest> {
@@ -48,7 +75,7 @@ impl Site {
     pub(super) async fn trees(&self) -> Result<BTreeMap<String, String>> {
         let mut known = self.trees.lock().await;
         if known.is_none() {
-            *known = Some(self.destinations.trees(&self.at).await?);
+            *known = Some(self.while_answering(self.destinations.trees(&self.at)).await?);
         }
         Ok(known.clone().unwrap_or_default())
     }
@@ -81,7 +108,7 @@ impl Site {
     /// Removes snapshots, and the data that only they have.
     pub(super) async fn prune(&self, snapshots: &[&str]) -> Result<()> {
         *self.trees.lock().await = None;
-        self.destinations.prune(&self.at, snapshots).await
+        self.while_answering(self.destinations.prune(&self.at, snapshots)).await
     }
 
     /// Copies the snapshots of some backups from other places, and then lists each backup that is complete here.
@@ -132,7 +159,8 @@ impl Site {
         let ids: Vec<_> =
             trees.iter().filter_map(|tree| there.get(*tree)).map(String::as_str).collect();
         if !ids.is_empty() {
-            self.destinations.copy(&self.at, &source.at, &ids).await?;
+            let copy = self.destinations.copy(&self.at, &source.at, &ids);
+            self.while_answering(source.while_answering(copy)).await?;
             *self.trees.lock().await = None;
         }
         self.snapshots().await

@@ -13,7 +13,7 @@ use crate::leader::work::Work;
 use crate::leader::{leftovers, places};
 use crate::manifest::Manifest;
 use crate::restic::CHECK_PARTS;
-use fleet::wire::backups::{Catalog, Point, S3};
+use fleet::wire::backups::{Catalog, Point, S3, counted};
 use fleet::wire::built::ImageRequest;
 
 /// Part of the backups that a check reads.
@@ -33,7 +33,7 @@ pub(super) async fn close(work: &Work<'_>, state: &mut StackState, gap: &str) ->
 
     let lost = listed.saturating_sub(state.catalog.points.len());
     if lost > 0 {
-        work.warn_all(format!("has lost {lost} of its {listed} backups with their places")).await;
+        work.warn_all(format!("has lost {} of {listed}: no place has a copy", counted(lost))).await;
     }
     if state.catalog.is_found && was_empty && !state.catalog.points.is_empty() {
         work.warn_all("has backups, but the store does not know this stack".to_owned()).await;
@@ -70,8 +70,8 @@ pub(super) async fn check(work: &Work<'_>, state: &mut StackState, extent: Exten
         return refused(failures.join("; "));
     }
     let holders = places.keys().filter(|id| points.iter().any(|it| it.places.contains(*id)));
-    let (count, labels) = (points.len(), state.catalog.labels(holders));
-    work.say(format!("The {count} backups of {} on {labels} are sound", work.stack));
+    let (count, labels) = (counted(points.len()), state.catalog.labels(holders));
+    work.say(format!("The backups of {} on {labels} are sound: {count} read", work.stack));
     Ok(())
 }
 
@@ -153,7 +153,7 @@ async fn spare_snapshots(site: &Site) -> Result<Vec<String>> {
 async fn read(site: &Site, part: Option<u64>) -> Result<()> {
     spare_snapshots(site).await?;
     site.destinations.unlock(&site.at).await?;
-    site.destinations.check(&site.at, part).await
+    site.while_answering(site.destinations.check(&site.at, part)).await
 }
 
 /// Fills the places that are used, and then empties the others.
@@ -238,7 +238,7 @@ async fn give_up(work: &Work<'_>, state: &mut StackState, sites: &[Site]) {
             match site.destinations.purge(&site.at).await {
                 Ok(()) => places::forget(&mut state.catalog, &site.id),
                 Err(error) => {
-                    work.warn(format!("a former place keeps its backups: {}", error.sentence()))
+                    work.warn(format!("a former place keeps its backups: {}", error.sentence()));
                 }
             }
         }

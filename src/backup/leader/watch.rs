@@ -16,6 +16,8 @@ use fleet::wire::api::Machine;
 use fleet::wire::data::Data;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// Least time between two rounds. Work that fails at once must not be repeated without a break.
+const ROUND_DELAY: Duration = Duration::from_secs(1);
 /// The overview takes all units to read. That happens at this interval, and for this long after a change in each round.
 const OVERVIEW_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -25,8 +27,8 @@ pub(super) type Agenda = Vec<(Due, String)>;
 struct Watcher<'a> {
     leader: &'a Leader,
     overview: &'a watch::Sender<Option<Arc<Overview>>>,
-    /// Machines and data at the last round, which are cheap to read.
-    seen: (Vec<Machine>, Vec<Data>),
+    /// Machines and data at the last round, and `true` if there was a bucket. These are cheap to read.
+    seen: (Vec<Machine>, Vec<Data>, bool),
     changed_at: Instant,
     read_at: Instant,
 }
@@ -53,10 +55,12 @@ pub(super) async fn run(
             match watcher.round(has_ended).await {
                 Ok(agenda) => drop(agendas.send(agenda).await),
                 Err(error) => {
-                    tracing::warn!(why = chain(&error), "cannot tell which backups are due")
+                    tracing::warn!(why = chain(&error), "cannot tell which backups are due");
                 }
             }
-            has_ended = timeout(ROUND_INTERVAL, ended.notified()).await.is_ok();
+            sleep(ROUND_DELAY).await;
+            has_ended =
+                timeout(ROUND_INTERVAL.saturating_sub(ROUND_DELAY), ended.notified()).await.is_ok();
         }
     };
     tokio::select! {
@@ -92,7 +96,11 @@ impl Watcher<'_> {
 
     async fn overview(&mut self, has_ended: bool) -> Result<Arc<Overview>> {
         let fleet = &self.leader.fleet;
-        let seen = (fleet.machines().await?, fleet.data().await?.unwrap_or_default());
+        let seen = (
+            fleet.machines().await?,
+            fleet.data().await?.unwrap_or_default(),
+            self.leader.destinations.has_bucket(),
+        );
         if std::mem::replace(&mut self.seen, seen) != self.seen {
             self.changed_at = Instant::now();
         }

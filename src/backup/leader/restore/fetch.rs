@@ -134,7 +134,7 @@ async fn read(
                 };
                 parts.insert(name.clone(), (id.clone(), saved.clone()));
             }
-            work.ask(machine, step(site.at.clone(), parts)).await
+            site.while_answering(work.ask(machine, step(site.at.clone(), parts))).await
         };
 
         match read.await {
@@ -147,5 +147,5 @@ async fn read(
             Err(error) => failures.push(format!("{label}: {}", error.sentence())),
         }
     }
-    refused(format!("no place gives the whole backup: {}", failures.join("; ")))
+    refused(format!("the backup cannot be restored from any place: {}", failures.join("; ")))
 }

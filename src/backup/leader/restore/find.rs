@@ -36,7 +36,6 @@ async fn look(
         return Ok((vec![site], catalog));
     }
     let sites = places::survey(work, state, Pace::Patient).await?;
-    work.save(state).await?;
     Ok((sites, state.catalog.clone()))
 }
 
@@ -47,6 +46,9 @@ pub(in crate::leader) async fn find(
     is_foreign: bool,
 ) -> Result<()> {
     let (sites, catalog) = look(work, state, is_foreign).await?;
+    if !is_foreign {
+        work.save(state).await?;
+    }
     for failure in places::failures(&catalog) {
         work.warn(failure);
     }

@@ -27,7 +27,7 @@ use crate::leader::{back_up, moving, places, services};
 use crate::manifest::Manifest;
 use crate::order::{Names, Step};
 use base::clock::Timestamp;
-use fleet::wire::backups::{Cause, Handover, Point, Question, Restore, Stranded};
+use fleet::wire::backups::{Cause, Handover, Point, Question, Restore, Stranded, Unfinished};
 use fleet::wire::built::ImageRequest;
 use fleet::wire::data::Data;
 use fleet::wire::lock;
@@ -63,10 +63,17 @@ pub(super) async fn run(work: &Work<'_>, state: &mut StackState, request: &Resto
     let fetched =
         machines.iter().map(|(id, names)| fetch::run(work, (&opened, request), id, names));
     handover.overwritten = try_join_all(fetched).await?.into_iter().flatten().collect();
+    // Nothing is put aside of these, so a backup must have even data that is in doubt or excluded.
+    let is_unsaved =
+        |name: &&String| !request.skips_backup && early.as_ref().is_none_or(|it| !it.has(name));
+    if let Some(name) = handover.overwritten.iter().find(is_unsaved) {
+        return ask_to_skip_backup(work, &format!("`{name}` is excluded or in doubt"));
+    }
 
     handover::lock(work, &lock::of_stack(work.stack)).await?;
     try_join_all(machines.iter().map(|(machine, names)| stop(work, machine, names))).await?;
-    handover.saved_in = save_last_writes(work, state, &at_risk, (early, &handover)).await?;
+    handover.saved_in =
+        save_last_writes(work, state, &at_risk, (early, &handover), request).await?;
     handover::commit(work, &handover).await?;
     Box::pin(finish(work, (&opened, request), &handover)).await
 }
@@ -91,6 +98,10 @@ async fn save_present(
         Ok(made) => made.failures.join("; "),
         Err(error) => error.sentence(),
     };
+    ask_to_skip_backup(work, &why)
+}
+
+fn ask_to_skip_backup<T>(work: &Work<'_>, why: &str) -> Result<T> {
     work.result.lock().question = Some(Question::SkipBackup);
     refused(format!("the present data cannot be backed up: {why}"))
 }
@@ -101,6 +112,7 @@ async fn save_last_writes(
     state: &mut StackState,
     at_risk: &Names,
     (early, handover): (Option<Point>, &Handover),
+    request: &Restore,
 ) -> Result<Option<String>> {
     let Some(early) = early else { return Ok(None) };
     let last = match save_present(work, state, at_risk).await {
@@ -120,10 +132,9 @@ async fn save_last_writes(
         withdraw_backup(work, state, &early).await?;
     }
     let time = Timestamp::from_secs(last.as_ref().unwrap_or(&early).time).rfc3339();
-    work.say(format!(
-        "The state before is backed up; `corebox data restore {} --at {time}` returns to it",
-        work.stack
-    ));
+    let mut undo = format!("corebox data restore {} --at {time}", work.stack);
+    undo.extend(request.only.intersection(at_risk).map(|name| format!(" --only {name}")));
+    work.say(format!("The state before is backed up; `{undo}` returns to it"));
     Ok(last.map(|point| point.id))
 }
 
@@ -232,6 +243,7 @@ async fn finish(
     handover: &Handover,
 ) -> Result<()> {
     let manifest = &opened.manifest;
+    insist(work, || work.amend(|catalog| catalog.restore = Some(Unfinished::Running))).await?;
     if !handover.is_complete {
         if request.only.is_empty() {
             insist(work, || services::destroy(work)).await?;
@@ -260,6 +272,7 @@ async fn finish(
             Vec::from_iter(request.only.clone()).join(", ")
         )
     };
+    insist(work, || work.amend(|catalog| catalog.restore = None)).await?;
     work.say(format!("{} {text}", work.stack));
     work.tell_all(text).await;
     Ok(())

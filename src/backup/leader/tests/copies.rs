@@ -153,6 +153,50 @@ async fn deploy_waits_for_one_destination_and_status_names_the_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn backup_goes_on_without_a_member_that_hangs_during_the_upload() {
+    for index in 0..2 {
+        let world = World::shop().await;
+        let id = world.holders().remove(index);
+        world.set_fault(&id, Some(Fault::Stalls));
+        world.submit(STACK, Action::Backup(Cause::Command));
+        world.pass(NOTICE_TIME).await;
+        world.set_fault(&id, Some(Fault::Hangs));
+
+        let began = Instant::now();
+        done(world.follow(STACK).await);
+        assert!(began.elapsed() < 2 * REFILL_TIME, "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deploy_needs_a_backup_away_from_the_data() {
+    let world = World::new(2, 0).with_shop("m1", "m1").await;
+    world.set_fault("m2", Some(Fault::RefusesWrites));
+    let failure = world.run(Action::Backup(Cause::Deploy)).await.failure;
+    assert!(failure.contains("only on the machine") && failure.contains(NO_WRITES), "{failure}");
+
+    world.set(&LOCAL_BACKUPS, true);
+    done(world.run(Action::Backup(Cause::Deploy)).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_backup_is_possible_after_all_places_are_damaged() {
+    let world = World::shop().await;
+    let holders = world.holders();
+    for id in &holders {
+        world.shelf(id, |shelf| shelf.repos.values_mut().for_each(|repo| repo.is_damaged = true));
+    }
+    assert_ne!(world.run(Action::Check).await.failure, "");
+
+    let purge = |id: &String| Action::Purge { place: Some(id.clone()), is_forced: false };
+    done(world.run(purge(&holders[0])).await);
+    assert_ne!(world.run(purge(&holders[1])).await.failure, "");
+    done(world.run(Action::Backup(Cause::Command)).await);
+    done(world.run(purge(&holders[1])).await);
+    world.until_kept().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn bucket_that_refuses_is_named_in_its_words_and_filled_later() {
     let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
     world.set_fault(S3, Some(Fault::RefusesWrites));

@@ -72,7 +72,8 @@ impl World {
     async fn live_through(&mut self, random: &Random, history: &mut Vec<String>) {
         let member = pick(random, &self.members());
         let has_bucket = self.cluster().bucket.is_some();
-        let shelf = if has_bucket && random.one_in(3) { S3.to_owned() } else { member.clone() };
+        let destination =
+            if has_bucket && random.one_in(3) { S3.to_owned() } else { member.clone() };
         let time = Duration::from_secs(random.between(26, 60));
 
         let commands = [
@@ -82,14 +83,17 @@ impl World {
             Action::Vacate { machine: member.clone() },
         ];
         let (command, kind) = (pick(random, &commands), random.below(5));
-        history.push(format!("kind {kind} on {member} or {shelf} for {time:?}, with {command:?}"));
+        history.push(format!(
+            "kind {kind} on {member} or {destination} for {time:?}, with {command:?}"
+        ));
         self.submit(STACK, command);
         self.pass(Duration::from_millis(random.below(3_000))).await;
 
         match kind {
             0 => self.power_off(&member),
-            1 => self.set_fault(&shelf, Some(pick(random, &[Fault::RefusesWrites, Fault::Hangs]))),
-            2 => self.shelf(&member, |shelf| shelf.repos.clear()),
+            1 => self
+                .set_fault(&destination, Some(pick(random, &[Fault::RefusesWrites, Fault::Hangs]))),
+            2 => self.shelf(&member, |destination| destination.repos.clear()),
             3 => self.skip(Duration::from_hours(random.between(1, 60))),
             _ => self.deploy(&format!("blog_v{}", history.len()), &member, MIB),
         }
@@ -98,7 +102,7 @@ impl World {
         if kind == 0 {
             self.power_on(&member);
         }
-        self.set_fault(&shelf, None);
+        self.set_fault(&destination, None);
         self.follow(STACK).await;
     }
 }

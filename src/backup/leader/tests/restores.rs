@@ -7,7 +7,7 @@ use crate::leader::tests::fleet_api::AGENT_TTL;
 use crate::leader::tests::owner::{DB, FILES, GENEROUS, STACK, done, restore_of};
 use crate::leader::tests::shelves::{Fault, NO_WRITES};
 use crate::leader::tests::world::World;
-use fleet::wire::backups::{Action, Cause, Question, Restore};
+use fleet::wire::backups::{Action, Cause, JOBS, Question, Restore};
 
 const WEEK: Duration = Duration::from_hours(7 * 24);
 
@@ -40,7 +40,7 @@ async fn advised_restore_leaves_sound_data_alone() {
     assert!(found.losses.iter().all(|line| !line.contains(DB)), "{found:?}");
 
     done(world.run(only(FILES, restore_of(&found.point.unwrap()))).await);
-    assert_eq!(Vec::from_iter(world.take_returns().into_keys()), [FILES]);
+    assert_eq!(world.take_returns().into_keys().collect::<Vec<_>>(), [FILES]);
     world.until_kept().await;
 }
 
@@ -125,7 +125,8 @@ async fn earlier_files_are_listed_and_go_after_a_week_in_a_backup() {
     done(world.run(only(FILES, Restore { skips_backup: true, ..restore_of(&point) })).await);
     world.until_kept().await;
 
-    let listed = || Vec::from_iter(world.catalog(STACK).leftovers.into_iter().map(|it| it.path));
+    let listed =
+        || world.catalog(STACK).leftovers.into_iter().map(|it| it.path).collect::<Vec<_>>();
     assert_eq!((listed(), world.leftovers().len()), (world.leftovers(), 2));
     world.skip(WEEK.saturating_sub(Duration::from_hours(24)));
     world.until_checked().await;
@@ -142,6 +143,33 @@ async fn earlier_files_are_listed_and_go_after_a_week_in_a_backup() {
 
     done(world.run(Action::Drop { name: FILES.to_owned(), machine: None }).await);
     assert_eq!((listed(), world.leftovers()), (Vec::new(), Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_that_is_stuck_or_given_up_breaks_the_promise() {
+    let world = World::shop().await;
+    let point = world.back_up().await;
+    world.submit(STACK, restore_of(&point).into());
+    while world.catalog(STACK).restore.is_none() {
+        assert_eq!(world.result(STACK), None);
+        world.pass(Duration::from_millis(1)).await;
+    }
+
+    world.power_off("m5");
+    world.until_broken("waits for its data").await;
+    world.remove(&format!("{JOBS}/{STACK}"));
+    assert_eq!(world.until_broken("has not ended").await.command, "corebox data restore shop");
+}
+
+#[tokio::test(start_paused = true)]
+async fn earlier_files_of_a_retired_machine_are_forgotten() {
+    let world = World::shop().await;
+    let point = world.back_up().await;
+    done(world.run(only(DB, restore_of(&point))).await);
+    assert_eq!(world.catalog(STACK).leftovers.len(), 1);
+
+    world.retire("m4");
+    world.until("empty list", GENEROUS, || world.catalog(STACK).leftovers.is_empty()).await;
 }
 
 #[tokio::test(start_paused = true)]

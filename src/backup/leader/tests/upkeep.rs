@@ -88,7 +88,7 @@ async fn last_backup_of_each_data_stays_until_a_purge() {
     world.deploy("shop_other", "m4", MIB);
     world.live_with_short_memory(4).await;
     let with_database = world.catalog(STACK).points.into_iter().filter(|point| point.has(DB));
-    assert_eq!(Vec::from_iter(with_database), last);
+    assert_eq!(with_database.collect::<Vec<_>>(), last);
     assert_eq!(world.holders().len(), 2);
 
     world.destroy(STACK);

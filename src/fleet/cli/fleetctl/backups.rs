@@ -221,10 +221,14 @@ impl Session {
         }
     }
 
-    /// Returns the catalogs by their stacks. It fails for one that cannot be read, which may list anything.
-    pub(super) async fn catalogs(&mut self) -> CommandResult<BTreeMap<String, Catalog>> {
+    /// Returns the catalog of one stack or of all, by name. It fails for one that cannot be read, which may list anything.
+    pub(super) async fn catalogs(
+        &mut self,
+        only: Option<&str>,
+    ) -> CommandResult<BTreeMap<String, Catalog>> {
         let (keys, mut all) = (self.keys()?, BTreeMap::new());
-        for (stack, node) in self.of_store(document::list(&*keys, CATALOGS).await)? {
+        let nodes = self.of_store(document::list(&*keys, CATALOGS).await)?.into_iter();
+        for (stack, node) in nodes.filter(|(stack, _)| only.is_none_or(|only| only == stack)) {
             let catalog =
                 serde_json::from_str(&node.value.unwrap_or_default()).map_err(|error| {
                     self.refuse(format_args!(
@@ -244,8 +248,8 @@ impl Session {
     }
 
     async fn list_backups(&mut self, stack: &str, format: Format) -> CommandResult {
-        let mut all = self.catalogs().await?;
-        let Some(catalog) = all.remove(stack) else {
+        let Some(catalog) = self.catalogs(Some(stack)).await?.remove(stack) else {
+            let all = self.catalogs_if_known().await.unwrap_or_default();
             let known = all.into_keys().collect::<Vec<_>>().join(", ");
             let known = if known.is_empty() { "none".to_owned() } else { known };
             return Err(self.refuse(format_args!(
@@ -254,13 +258,17 @@ impl Session {
         };
 
         if format == Format::Table {
+            let mut shown = catalog.clone();
+            for place in shown.places.values_mut().filter(|place| place.away_since.is_some()) {
+                place.label += " (away)";
+            }
             let row = |point: &Point| {
                 vec![
                     Timestamp::from_secs(point.time).rfc3339(),
                     printable(&cause_of(point)),
                     backups::size(point.bytes()),
                     format!("{} ms", point.pause_ms),
-                    catalog.labels(&point.places),
+                    shown.labels(&point.places),
                 ]
             };
             let rows: Vec<_> = catalog.points.iter().map(row).collect();

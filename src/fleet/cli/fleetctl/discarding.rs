@@ -6,7 +6,7 @@ use crate::cli::fleetctl::backups::now;
 use crate::cli::fleetctl::data::place;
 use crate::cli::fleetctl::session::{CommandResult, Session, by_id};
 use crate::wire::api::Machine;
-use crate::wire::backups::{Action, Catalog, Leftover, Stranded, age, size};
+use crate::wire::backups::{Action, Catalog, Leftover, Stranded, age, counted, size};
 use crate::wire::events::printable;
 use base::cli::consent::Consent;
 
@@ -32,14 +32,9 @@ fn purge_losses(stack: &str, catalog: &Catalog, place: Option<&str>) -> Vec<Stri
         }
         None => catalog.points.iter().collect(),
     };
-    let loss = lost.last().map(|newest| {
-        let age = age(newest.time, now());
-        format!(
-            "no copy is left of {} backups of {stack}; the newest of those is from {age}",
-            lost.len()
-        )
-    });
-    loss.into_iter().collect()
+    let Some(newest) = lost.last() else { return Vec::new() };
+    let (count, age) = (counted(lost.len()), age(newest.time, now()));
+    vec![format!("no copy is left of {count} of {stack}, the newest from {age}")]
 }
 
 /// Names what a drop of some data gives up, on one machine or on all.
@@ -83,7 +78,7 @@ impl Session {
             )));
         }
 
-        let catalog = self.catalogs().await?.remove(stack).unwrap_or_default();
+        let catalog = self.catalogs(Some(stack)).await?.remove(stack).unwrap_or_default();
         let extent = place.as_deref().unwrap_or("all places");
         let question = format!("Delete the backups of {stack} in {extent} for good?");
         self.get_consent_to(consent, &purge_losses(stack, &catalog, place.as_deref()), &question)
@@ -103,7 +98,7 @@ impl Session {
             |own: &str, id: &str| own == name && machine.as_ref().is_none_or(|it| it == id);
 
         let (mut stacks, mut losses) = (Vec::new(), Vec::new());
-        for (stack, catalog) in self.catalogs().await? {
+        for (stack, catalog) in self.catalogs(None).await? {
             let own = drop_losses(&catalog, is_meant, &machines);
             stacks.extend((!own.is_empty()).then_some(stack));
             losses.extend(own);
@@ -134,7 +129,7 @@ impl Session {
 
     /// Fails if a backup would be lost with the machine, which may be off.
     pub(super) async fn vacate(&mut self, typed: &str) -> CommandResult {
-        let catalogs = self.catalogs().await?;
+        let catalogs = self.catalogs(None).await?;
         let is_id =
             typed.len() == MACHINE_ID_CHARS && typed.bytes().all(|it| it.is_ascii_hexdigit());
         let machine = if is_id { typed.to_owned() } else { self.machine(Some(typed)).await? };

@@ -46,6 +46,8 @@ pub struct Catalog {
     pub obstacle: String,
     /// `true` if a destination has backups of a stack that the store has never known.
     pub is_found: bool,
+    /// State of a restore that has begun to replace data, and has not ended well.
+    pub restore: Option<Unfinished>,
     /// Unix time of the last restore.
     pub restored_at: u64,
     pub leftovers: Vec<Leftover>,
@@ -56,6 +58,15 @@ pub struct Catalog {
     /// Unix times of the last attempts to make a backup, and to check the places.
     pub tried_at: u64,
     pub checked_at: u64,
+}
+
+/// State of a restore that has not ended well.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Unfinished {
+    Running,
+    /// It was cancelled or has failed, and the stack has had no services with data since.
+    Abandoned,
 }
 
 /// Attempts at one piece of work that have not succeeded yet.
@@ -270,6 +281,11 @@ pub fn age(time: u64, now: u64) -> String {
         Some((unit, name)) => format!("{} {name} ago", seconds / unit),
         None => format!("{} seconds ago", seconds.max(2)),
     }
+}
+
+/// Returns a number of backups, such as `1 backup`.
+pub fn counted(backups: usize) -> String {
+    format!("{backups} backup{}", if backups == 1 { "" } else { "s" })
 }
 
 /// Returns a size such as `1.5 GiB`.

@@ -14,7 +14,9 @@ pub mod promise;
 mod roll_call;
 mod source;
 
-pub use catalog::{Catalog, Cause, Leftover, Place, Point, Retry, Stranded, age, size};
+pub use catalog::{
+    Catalog, Cause, Leftover, Place, Point, Retry, Stranded, Unfinished, age, counted, size,
+};
 pub use job::{Action, Handover, Job, JobPhase, JobResult, Question, Restore};
 pub use policy::{BadPolicy, Keep, Policy, spellings};
 pub use roll_call::{Reply, RollCall};

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{Catalog, Place, Point, RollCall, S3, Stranded, age};
+use super::{Catalog, Place, Point, RollCall, S3, Stranded, Unfinished, age, counted};
 use crate::wire::data::{CopyState, Data};
-use rpc::wire::settings::{DATA_BACKUPS, LOCAL_BACKUPS, Settings};
+use rpc::wire::settings::{BACKUP, DATA_BACKUPS, LOCAL_BACKUPS, Settings};
 
 /// Seconds for which a first backup may be under way, and by which a short period may be missed.
 const GRACE: u64 = 30 * 60;
@@ -35,6 +35,10 @@ impl Facts<'_> {
     /// Returns `true` if the owner has turned the cluster's schedule off.
     pub fn is_declined(&self) -> bool {
         self.settings.get(&DATA_BACKUPS) == Some(false)
+    }
+
+    fn has_bucket(&self) -> bool {
+        self.settings.get(&BACKUP).is_some_and(|backup| backup.place.starts_with(base::s3::SCHEME))
     }
 
     fn accepts_local(&self) -> bool {
@@ -175,6 +179,19 @@ impl<'a> Judge<'a> {
             let text = format!("{stack} waits for its data: {obstacle}");
             self.found.push(Finding::broken(text, self.command("backups")));
         }
+        match catalog.restore {
+            Some(Unfinished::Running) => {
+                let text = format!("a restore of {stack} is under way");
+                self.found.push(Finding::unknown(text, "corebox events".to_owned()));
+            }
+            Some(Unfinished::Abandoned) => {
+                let text =
+                    format!("a restore of {stack} has removed its services, and has not ended");
+                let finding = Finding::broken(text, self.command("restore"));
+                self.found.push(finding.accepted_by(self.command("purge")));
+            }
+            None => {}
+        }
         if catalog.is_found {
             let text = format!("{stack} has backups, but the store does not know this stack");
             let finding = Finding::broken(text, self.command("restore"));
@@ -253,12 +270,33 @@ impl<'a> Judge<'a> {
             return self.found.push(Finding::unknown(text, command));
         };
 
+        if facts.has_bucket() && !catalog.places.contains_key(S3) {
+            let text = format!("the backups of {stack} are not in the bucket yet");
+            self.found.push(Finding::unknown(text, self.command("backups")));
+        }
+
         let mut holders = BTreeSet::new();
         for (id, place) in catalog.used().filter(|(_, place)| place.damage.is_empty()) {
             match self.doubt(id, place, roll_call) {
                 None => drop(holders.insert(id)),
                 Some(_) if facts.stopped.contains(id) => {}
                 Some(finding) => self.found.push(finding),
+            }
+        }
+
+        for (id, place) in
+            catalog.places.iter().filter(|(id, _)| self.is_away(id)).collect::<Vec<_>>()
+        {
+            if let count @ 1.. = catalog.only_in(id).len()
+                && !facts.stopped.contains(id)
+            {
+                let text = format!(
+                    "only {}, which is away, has {} of {stack}",
+                    place.label,
+                    counted(count)
+                );
+                let finding = Finding::broken(text, self.command("backups"));
+                self.found.push(Finding { cause: Some(id.clone()), ..finding });
             }
         }
 
@@ -410,16 +448,22 @@ mod tests {
     fn each_missing_piece_of_evidence_is_a_finding() {
         assert_eq!(Case::new().findings(), []);
 
-        let cases: [(Change, bool, &str); 17] = [
+        let cases: [(Change, bool, &str); 19] = [
             (|it| it.now = 4 * DAY, true, "overdue; its last backup is from 3 days ago"),
             (|it| it.catalog.failure = "no room".into(), true, "has failed: no room"),
             (|it| it.catalog.points[0].missing = ["db".into()].into(), true, "it has no backup"),
             (|it| it.catalog.restored_at = it.now, false, "under way"),
             (|it| it.catalog.every = 0, true, "no backups are scheduled"),
+            (
+                |it| it.catalog.restore = Some(Unfinished::Running),
+                false,
+                "restore of shop is under way",
+            ),
+            (|it| it.catalog.restore = Some(Unfinished::Abandoned), true, "has not ended"),
             (|it| it.catalog.is_found = true, true, "does not know this stack"),
-            (|it| drop(it.catalog.data.remove("db")), false, "`db` has no backup yet"),
+            (|it| assert!(it.catalog.data.remove("db")), false, "`db` has no backup yet"),
             (|it| it.roll_call = None, false, "no member has asked"),
-            (|it| drop(it.present.remove("c")), true, "is away with c"),
+            (|it| assert!(it.present.remove("c")), true, "is away with c"),
             (|it| it.reply().silent_since = Some(15), false, "c does not list"),
             (|it| it.reply().silent_since = Some(0), true, "c does not list"),
             (|it| it.reply().lacking = [("shop".into(), ["1".into()].into())].into(), true, "lost"),
@@ -434,6 +478,16 @@ mod tests {
             let is_right = |it: &Finding| it.is_broken == is_broken && it.text.contains(words);
             assert!(matches!(&found[..], [only] if is_right(only)), "{words}: {found:?}");
         }
+    }
+
+    #[test]
+    fn backup_that_is_only_on_a_lost_member_is_named_after_its_replacement() {
+        let found = after(|it| {
+            it.catalog.points[0].places = ["c".into()].into();
+            (it.place().used_since, it.accepts_local) = (None, true);
+            it.present.retain(|id| id != "c");
+        });
+        assert_eq!(found[0].text, "only c, which is away, has 1 backup of shop");
     }
 
     #[test]
@@ -457,7 +511,7 @@ mod tests {
 
     #[test]
     fn advised_restore_takes_only_the_lost_data() {
-        let found = after(|it| drop(it.present.remove("a")));
+        let found = after(|it| assert!(it.present.remove("a")));
         assert_eq!(found[0].command, "corebox data restore shop --only db");
         assert_eq!(found[0].cause.as_deref(), Some("a"));
 
