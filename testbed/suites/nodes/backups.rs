@@ -356,7 +356,7 @@ fn hang_in_the_pause(site: &Site) {
 
 /// The members 2 and 3 have none of the saved data.
 fn bad_places(site: &Site) {
-    let places = site.run("fleetctl data backups shop | tail -n 1");
+    let places = site.run("fleetctl data backups shop 2> /dev/null | tail -n 1");
     let number = MEMBERS
         .into_iter()
         .find(|it| places.contains(&format!("node{it}")) && *it != site.leader())
@@ -390,7 +390,7 @@ fn bad_places(site: &Site) {
     site.until(&format!("{{ corebox status || true; }} | grep 'on {label} fail their check'"));
 
     site.show(&format!("fleetctl data purge shop --place {label} --yes; fleetctl data check shop"));
-    let lacking = site.show("fleetctl data backups shop");
+    let lacking = site.show("fleetctl data backups shop 2> /dev/null");
     assert!(lacking.lines().skip(1).all(|line| line.contains(&label)), "{lacking}");
     site.until("corebox status");
 }
