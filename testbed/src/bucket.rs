@@ -31,6 +31,8 @@ pub fn start(operator: &Operator) -> Result<RunningProgram, LabError> {
         operator.program(&server).start(Lifetime::Owned, &operator.home.join("s3.log"))?;
 
     let sign = "--aws-sigv4 aws:amz:us-east-1:s3 -u lab:open-sesame -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'";
-    operator.until(&format!("curl -fX PUT {sign} {host}:8333/backups"), START_TIMEOUT)?;
+    // A server that is still starting can make the bucket, and yet fail the request.
+    let curl = format!("curl -sSf {sign} {host}:8333/backups");
+    operator.until(&format!("{curl} -X PUT || {curl} --head"), START_TIMEOUT)?;
     Ok(running)
 }

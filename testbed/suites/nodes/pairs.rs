@@ -58,7 +58,7 @@ impl Pairs {
     }
 
     fn until(&self, script: &str) -> String {
-        self.site.operator.until(&format!("exec < /dev/null; {script}"), BOOT).unwrap()
+        self.site.operator.until(&with_agent(&format!("exec < /dev/null; {script}")), BOOT).unwrap()
     }
 
     /// Boots a machine with an empty disk and the present config, in place of any other with its number.
