@@ -90,20 +90,22 @@ impl Pairs {
     fn perform(&mut self, operation: Operation) {
         let (serial, inside) = (self.serial, "fleetctl exec -T db.notes --");
         let note = format!("{inside} sh -c 'echo {serial} > /data/note'");
-        let has_note = format!("{inside} grep -x {serial} /data/note");
+        let has_note = format!("{inside} busybox grep -x {serial} /data/note");
 
         match operation {
             Deploy => {
                 let said = self.run(&format!("VERSION={serial} fleetctl deploy notes.yaml"));
                 assert!(said.contains("notes is backed up"), "{said}");
-                self.until(&format!("{inside} env | grep -x VERSION={serial}"));
+                self.until(&format!("{inside} busybox env | grep -x VERSION={serial}"));
             }
             Backup => {
                 self.run("fleetctl data backup notes");
                 self.until("fleetctl data check notes");
             }
             Restore => {
-                self.run(&format!("{note}; fleetctl data backup notes; {inside} rm /data/note"));
+                self.run(&format!(
+                    "{note}; fleetctl data backup notes; {inside} busybox rm /data/note"
+                ));
                 self.run("fleetctl data restore notes --yes");
                 self.until(&has_note);
             }
