@@ -25,6 +25,8 @@ use rpc::trust_http::TrustError;
 const BATCH_MAX: usize = 1024;
 /// Shortest time between two writes of the saved file.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
+/// Longest wait between two questions for the seal key, unless the store has denied it.
+const SEAL_KEY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// State of the connection to one directory of the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -162,13 +164,16 @@ impl Follower {
             let key = String::from_utf8_lossy(&bytes).parse::<SealKey>();
             key.map_err(|error| TrustError::Refused(format!("the secret `{SEAL_KEY}`: {error}")))
         });
-        self.change(|config| match &fetched {
-            Ok(key) => config.set_seal_key(key.clone()),
-            Err(error) => {
-                config.is_without_tls = matches!(error, TrustError::Denied(_));
-            }
-        });
+        self.note_seal_key(&fetched);
         fetched.map(drop)
+    }
+
+    fn note_seal_key(&self, fetched: &Result<SealKey, TrustError>) {
+        self.change(|config| match fetched {
+            Ok(key) => config.set_seal_key(key.clone()),
+            Err(TrustError::Denied(_)) => config.is_without_tls = true,
+            Err(TrustError::Refused(_) | TrustError::NoAnswer(_)) => {}
+        });
     }
 
     /// Fetches the cluster's seal key once an object needs it. It replaces a saved one.
@@ -184,7 +189,10 @@ impl Follower {
             if known.replace(error.clone()).as_ref() != Some(&error) {
                 tracing::warn!(why = %error, "no seal key from the store");
             }
-            tokio::time::sleep(backoff.next_wait()).await;
+
+            let is_denied = matches!(error, TrustError::Denied(_));
+            let wait = backoff.next_wait();
+            tokio::time::sleep(if is_denied { wait } else { wait.min(SEAL_KEY_DELAY_MAX) }).await;
         }
     }
 
@@ -202,5 +210,23 @@ impl Follower {
             let saved = Saved::of(&self.config.lock(), &self.settings);
             blocking(move || saved.write(&path)).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outage_of_the_store_changes_no_balancers_role() {
+        let follower = Follower::new(Arc::new(crate::tests::settings()));
+        let is_without_tls = |error| {
+            follower.note_seal_key(&Err(error));
+            follower.config.lock().is_without_tls
+        };
+
+        assert!(!is_without_tls(TrustError::NoAnswer(String::new())));
+        assert!(is_without_tls(TrustError::Denied(String::new())));
+        assert!(is_without_tls(TrustError::NoAnswer(String::new())));
     }
 }
