@@ -1,5 +1,7 @@
 //! Runs a command or a shell on an SSH server, with the output on the streams of this process.
 
+use std::io;
+
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use russh::{ChannelMsg, ChannelReadHalf};
@@ -69,7 +71,7 @@ async fn receive(mut reader: ChannelReadHalf) -> Result<u8, SshError> {
     let mut status = None;
     while let Some(message) = reader.wait().await {
         #[expect(clippy::wildcard_enum_match_arm, reason = "the others are for servers")]
-        let is_written = match message {
+        let written = match message {
             ChannelMsg::Data { data } => write(tokio::io::stdout(), &data).await,
             ChannelMsg::ExtendedData { data, .. } => write(tokio::io::stderr(), &data).await,
             ChannelMsg::ExitStatus { exit_status } => {
@@ -79,15 +81,17 @@ async fn receive(mut reader: ChannelReadHalf) -> Result<u8, SshError> {
             ChannelMsg::Failure | ChannelMsg::Close => break,
             _ => continue,
         };
-        if !is_written {
-            return Ok(BROKEN_PIPE);
+        match written {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(BROKEN_PIPE),
+            written => written.map_err(SshError::Output)?,
         }
     }
     status.ok_or(SshError::NoStatus)
 }
 
-async fn write(mut stream: impl AsyncWrite + Unpin, bytes: &[u8]) -> bool {
-    stream.write_all(bytes).await.is_ok() && stream.flush().await.is_ok()
+async fn write(mut stream: impl AsyncWrite + Unpin, bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
 }
 
 /// Quotes a word for the shell of the server.

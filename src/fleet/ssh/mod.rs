@@ -76,6 +76,8 @@ pub enum SshError {
     /// The file of known hosts cannot be read or written.
     #[error("cannot use `{}`", .0.display())]
     KnownHosts(PathBuf, #[source] io::Error),
+    #[error("cannot write the command's output")]
+    Output(#[source] io::Error),
     #[error("the key of {0} is not known")]
     UnknownHost(Server, Box<PublicKey>),
     /// The file has another key of this server, or has revoked this one.
@@ -112,6 +114,7 @@ impl Hint for SshError {
             }
             Self::Connect(..)
             | Self::KnownHosts(..)
+            | Self::Output(_)
             | Self::UnknownHost(..)
             | Self::NoStatus
             | Self::Protocol(_) => return None,
