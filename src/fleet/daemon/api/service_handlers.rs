@@ -293,7 +293,14 @@ pub(super) fn entity(cluster: &Cluster, service: &Service) -> service_api::Servi
 
     // A deploy neither waits for a scheduled run, nor fails by one.
     let run = runs::run_of(cluster, service);
-    let problem = match run.filter(|run| run.is_waiting || run.condition == Condition::Unplaced) {
+    // Each run is unplaced for a moment.
+    let has_no_room = || {
+        service.stable().is_some_and(|it| releases::check_capacity(cluster, it, 1, None).is_err())
+    };
+    let is_stuck = |run: &Member<'_>| {
+        run.is_waiting || (run.condition == Condition::Unplaced && has_no_room())
+    };
+    let problem = match run.filter(is_stuck) {
         _ if !problem.is_empty() => problem,
         Some(stuck) => stuck.describe(cluster),
         None => record.runs.as_ref().map(|runs| runs.failure.clone()).unwrap_or_default(),
