@@ -129,17 +129,15 @@ async fn list(
     }
 
     let mut rows = Vec::new();
-    for (cluster, stack, points) in all {
+    for foreign::Listed { cluster, stack, points } in all {
         let (cluster, stack) = (sentence(&cluster), sentence(&stack));
-        let (opened, others): (Vec<_>, Vec<_>) = points.into_iter().partition(|it| it.time > 0);
-        if !others.is_empty() {
+        if let closed @ 1.. = points.iter().filter(|point| point.is_none()).count() {
             output.complain(format_args!(
-                "WARNING: that directory does not open {} of the backups of {stack} in the cluster {cluster}",
-                others.len()
+                "WARNING: that directory does not open {closed} of the backups of {stack} in the cluster {cluster}"
             ));
         }
         let found = |point| Found { cluster: cluster.clone(), stack: stack.clone(), point };
-        rows.extend(opened.into_iter().map(found));
+        rows.extend(points.into_iter().flatten().map(found));
     }
 
     let headers = &["CLUSTER", "STACK", "TIME", "SIZE", "MISSING"];

@@ -12,13 +12,17 @@ use fleet::wire::backups::{Point, Source};
 /// Manifests that are read at once.
 const READS_AT_ONCE: usize = 8;
 
-/// Returns the directory of each cluster with each of its stacks and their backups, the oldest first.
-///
-/// A backup that the source does not open has only its id, and the time 0. Fails if it opens no cluster with backups.
-pub(crate) async fn list(
-    source: &Source,
-    stack: Option<&str>,
-) -> Result<Vec<(String, String, Vec<Point>)>> {
+/// Backups of one stack of one cluster.
+pub(crate) struct Listed {
+    /// Directory of the cluster.
+    pub(crate) cluster: String,
+    pub(crate) stack: String,
+    /// The oldest first; `None` for one that the source does not open.
+    pub(crate) points: Vec<Option<Point>>,
+}
+
+/// Lists the oldest cluster first. Fails if the source opens no cluster with backups.
+pub(crate) async fn list(source: &Source, stack: Option<&str>) -> Result<Vec<Listed>> {
     let top = Shelf::below(source.location()?, "");
     let mut clusters = top.directories(IN_BUCKET).await?;
     clusters.sort_by_key(|name| name.rsplit('-').next()?.parse::<u64>().ok());
@@ -45,7 +49,7 @@ pub(crate) async fn list(
             let points = points(&shelf, key.as_ref(), &stack).await?;
             if !points.is_empty() {
                 is_any_open |= key.is_some();
-                all.push((cluster.clone(), stack, points));
+                all.push(Listed { cluster: cluster.clone(), stack, points });
             }
         }
     }
@@ -56,15 +60,14 @@ pub(crate) async fn list(
     refused(format!("no secret in that directory opens the backups in {}", source.address))
 }
 
-async fn points(shelf: &Shelf, key: Option<&Key>, stack: &str) -> Result<Vec<Point>> {
+async fn points(shelf: &Shelf, key: Option<&Key>, stack: &str) -> Result<Vec<Option<Point>>> {
     let read = |id: String| async move {
         let path = format!("{}/{POINTS}/{id}", repository(stack));
         let text = match key {
             Some(key) => shelf.get(&path, None).await?.and_then(|sealed| key.open(&path, &sealed)),
             None => None,
         };
-        let manifest = text.and_then(|text| Manifest::parse(&text));
-        Result::Ok(manifest.map_or_else(|| Point { id, ..Point::default() }, |own| own.point))
+        Result::Ok(text.and_then(|text| Manifest::parse(&text)).map(|manifest| manifest.point))
     };
     stream::iter(shelf.points(stack).await?).map(read).buffered(READS_AT_ONCE).try_collect().await
 }

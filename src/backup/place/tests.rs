@@ -299,8 +299,9 @@ async fn bucket_is_listed_without_its_cluster() {
     site.member.shelf.put("stacks/shop/points/2", "wrong".into()).await.unwrap();
     let listed = async |source: &Source, stack| {
         let all = foreign::list(source, stack).await.map_err(|error| error.to_string())?;
-        let line = |(cluster, stack, points): (String, String, Vec<Point>)| {
-            format!("{cluster} {stack} {:?}", points.iter().map(|it| it.time).collect::<Vec<_>>())
+        let line = |foreign::Listed { cluster, stack, points }| {
+            let times: Vec<_> = points.iter().map(|it| Some(it.as_ref()?.time)).collect();
+            format!("{cluster} {stack} {times:?}")
         };
         Ok::<_, String>(all.into_iter().map(line).collect::<String>())
     };
@@ -308,7 +309,7 @@ async fn bucket_is_listed_without_its_cluster() {
     let mut source = site.source.clone();
     for address in ["s3://backups/p", "s3://backups/p/data/c-1/"] {
         source.address = address.into();
-        assert_eq!(listed(&source, None).await.unwrap(), "c-1 shop [1, 0]");
+        assert_eq!(listed(&source, None).await.unwrap(), "c-1 shop [Some(1), None]");
         assert_eq!(listed(&source, Some("blog")).await.unwrap(), "");
     }
     source.seal_keys = vec![[2; 32]];
