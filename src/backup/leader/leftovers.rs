@@ -131,8 +131,9 @@ pub(super) async fn drop_all(
     machine: Option<&str>,
 ) -> Result<()> {
     let catalog = &mut state.catalog;
-    let is_meant = |own: &str, id: &str| own == name && machine.is_none_or(|meant| meant == id);
-    for copy in catalog.stranded.extract_if(.., |it| is_meant(&it.name, &it.machine)) {
+    let (leftovers, stranded) = catalog.set_aside(name, machine);
+    catalog.stranded.retain(|copy| !stranded.contains(copy));
+    for copy in stranded {
         let label = work.label(&copy.machine);
         work.say(format!(
             "The copy of {name} on {label} is given up; its files stay until you remove them"
@@ -140,12 +141,10 @@ pub(super) async fn drop_all(
     }
 
     let mut failures = Vec::new();
-    let meant = catalog.leftovers.iter().filter(|it| is_meant(&it.name, &it.machine));
-    for leftover in meant.cloned().collect::<Vec<_>>() {
+    for leftover in leftovers {
         if !work.machines.lock().contains_key(&leftover.machine) {
-            // The next check lists it again if the machine returns.
-            catalog.leftovers.retain(|it| *it != leftover);
-            work.warn(format!("the machine of {} is away, so it is only forgotten", leftover.path));
+            let label = work.label(&leftover.machine);
+            failures.push(format!("{} stays, since {label} is away", leftover.path));
         } else if let Err(error) = discard(work, catalog, &leftover).await {
             failures.push(error.sentence());
         }

@@ -118,16 +118,17 @@ async fn restore_in_place_asks_and_reads_the_whole_backup_first() {
 
 #[tokio::test(start_paused = true)]
 async fn earlier_files_are_listed_and_go_after_a_week_in_a_backup() {
-    let world = World::shop().await;
+    let mut world = World::shop().await;
     let point = world.back_up().await;
     done(world.run(only(DB, restore_of(&point))).await);
     let saved = world.leftovers();
     done(world.run(only(FILES, Restore { skips_backup: true, ..restore_of(&point) })).await);
     world.until_kept().await;
 
-    let listed =
-        || world.catalog(STACK).leftovers.into_iter().map(|it| it.path).collect::<Vec<_>>();
-    assert_eq!((listed(), world.leftovers().len()), (world.leftovers(), 2));
+    let listed = |world: &World| {
+        world.catalog(STACK).leftovers.into_iter().map(|it| it.path).collect::<Vec<_>>()
+    };
+    assert_eq!((listed(&world), world.leftovers().len()), (world.leftovers(), 2));
     world.skip(WEEK.saturating_sub(Duration::from_hours(24)));
     world.until_checked().await;
     assert_eq!(world.leftovers().len(), 2);
@@ -139,10 +140,16 @@ async fn earlier_files_are_listed_and_go_after_a_week_in_a_backup() {
     world.skip(Duration::from_hours(25));
     world.until_checked().await;
     assert!(matches!(&world.leftovers()[..], [only] if only.contains(FILES)));
-    assert_eq!(listed(), world.leftovers());
+    assert_eq!(listed(&world), world.leftovers());
 
-    done(world.run(Action::Drop { name: FILES.to_owned(), machine: None }).await);
-    assert_eq!((listed(), world.leftovers()), (Vec::new(), Vec::new()));
+    let drop = Action::Drop { name: FILES.to_owned(), machine: None };
+    world.power_off("m5");
+    world.pass(Duration::from_mins(1)).await;
+    assert!(world.run(drop.clone()).await.failure.contains("is away"));
+    world.power_on("m5");
+    world.until_kept().await;
+    done(world.run(drop).await);
+    assert_eq!((listed(&world), world.leftovers()), (Vec::new(), Vec::new()));
 }
 
 #[tokio::test(start_paused = true)]

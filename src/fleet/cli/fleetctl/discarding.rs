@@ -9,8 +9,7 @@ use crate::wire::api::Machine;
 use crate::wire::backups::{Action, Catalog, Leftover, Stranded, age, counted, size};
 use crate::wire::events::printable;
 use base::cli::consent::Consent;
-
-const MACHINE_ID_CHARS: usize = 32;
+use rpc::wire::trust::is_machine_id;
 
 /// Returns the rows of `data list --all` for the files that are put aside.
 pub(super) fn leftover_rows(
@@ -40,18 +39,17 @@ fn purge_losses(stack: &str, catalog: &Catalog, place: Option<&str>) -> Vec<Stri
 /// Names what a drop of some data gives up, on one machine or on all.
 fn drop_losses(
     catalog: &Catalog,
-    is_meant: impl Fn(&str, &str) -> bool,
+    (name, machine): (&str, Option<&str>),
     machines: &BTreeMap<String, Machine>,
 ) -> Vec<String> {
-    let leftovers = catalog.leftovers.iter().filter(|it| is_meant(&it.name, &it.machine));
-    let leftovers = leftovers.map(|Leftover { machine, path, bytes, saved_in, .. }| {
+    let (leftovers, stranded) = catalog.set_aside(name, machine);
+    let leftovers = leftovers.iter().map(|Leftover { machine, path, bytes, saved_in, .. }| {
         let is_held = catalog.points.iter().any(|point| Some(&point.id) == saved_in.as_ref());
         let holder = if is_held { "a backup holds" } else { "no backup is known to hold" };
         let (path, place) = (printable(path), place(machine, machines));
         format!("{path} on {place} is removed, with {}; {holder} these files", size(*bytes))
     });
-    let stranded = catalog.stranded.iter().filter(|it| is_meant(&it.name, &it.machine));
-    let stranded = stranded.map(|Stranded { name, machine }| {
+    let stranded = stranded.iter().map(|Stranded { name, machine }| {
         format!(
             "the copy of {name} on {} may have writes that no backup has",
             place(machine, machines)
@@ -94,12 +92,10 @@ impl Session {
     ) -> CommandResult {
         let (machine, machines) =
             (self.machine_if_given(typed).await?, by_id(self.machines().await?));
-        let is_meant =
-            |own: &str, id: &str| own == name && machine.as_ref().is_none_or(|it| it == id);
 
         let (mut stacks, mut losses) = (Vec::new(), Vec::new());
         for (stack, catalog) in self.catalogs(None).await? {
-            let own = drop_losses(&catalog, is_meant, &machines);
+            let own = drop_losses(&catalog, (&name, machine.as_deref()), &machines);
             stacks.extend((!own.is_empty()).then_some(stack));
             losses.extend(own);
         }
@@ -130,9 +126,8 @@ impl Session {
     /// Fails if a backup would be lost with the machine, which may be off.
     pub(super) async fn vacate(&mut self, typed: &str) -> CommandResult {
         let catalogs = self.catalogs(None).await?;
-        let is_id =
-            typed.len() == MACHINE_ID_CHARS && typed.bytes().all(|it| it.is_ascii_hexdigit());
-        let machine = if is_id { typed.to_owned() } else { self.machine(Some(typed)).await? };
+        let machine =
+            if is_machine_id(typed) { typed.to_owned() } else { self.machine(Some(typed)).await? };
 
         let mut result = Ok(());
         for (stack, _) in catalogs.iter().filter(|(_, it)| it.places.contains_key(&machine)) {

@@ -192,6 +192,14 @@ impl Point {
 }
 
 impl Catalog {
+    /// Returns the earlier files and the stranded copies of some data, on one machine or on all.
+    pub fn set_aside(&self, name: &str, machine: Option<&str>) -> (Vec<Leftover>, Vec<Stranded>) {
+        let is_meant = |own: &str, id: &str| own == name && machine.is_none_or(|it| it == id);
+        let leftovers = self.leftovers.iter().filter(|it| is_meant(&it.name, &it.machine));
+        let stranded = self.stranded.iter().filter(|it| is_meant(&it.name, &it.machine));
+        (leftovers.cloned().collect(), stranded.cloned().collect())
+    }
+
     /// Takes the rules of the stack's settings at a Unix time. A deploy of an older file must not cost last year's backups,
     /// so the former rules hold for a week too.
     pub fn keep_by(&mut self, rules: &[Keep], now: u64) {
