@@ -19,14 +19,17 @@ use fleet::wire::built::ImageRequest;
 
 pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T>>;
 
+/// Ids of backups by their stacks; `None` if they are not listed.
+pub(crate) type Held = BTreeMap<String, Option<BTreeSet<String>>>;
+
 /// Answer of a destination to a roll call.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Inventory {
     /// Id of the member that answers; empty for one of 0.3.0.
     pub(crate) machine: String,
-    /// Ids of the backups by their stacks. A bucket gives only the names of the stacks, since each list is billed.
-    pub(crate) stacks: BTreeMap<String, Option<BTreeSet<String>>>,
+    /// A bucket gives only the names of the stacks, since each list is billed.
+    pub(crate) stacks: Held,
 }
 
 /// An error has the words of the disk or the bucket that has failed. Only a file that is absent, or whose bytes were
@@ -40,6 +43,9 @@ pub(crate) trait Destinations: fmt::Debug + Send + Sync {
 
     /// Returns the ids of the backups.
     fn points<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeSet<String>>;
+
+    /// Returns the size of the packs, indexes and snapshots. Only [`Self::prune`] and [`Self::purge`] lower it.
+    fn stored_bytes<'a>(&'a self, at: &'a Repository) -> Call<'a, u64>;
 
     fn manifest<'a>(&'a self, at: &'a Repository, id: &'a str) -> Call<'a, Manifest>;
 
@@ -128,6 +134,10 @@ impl Destinations for Members {
 
     fn points<'a>(&'a self, at: &'a Repository) -> Call<'a, BTreeSet<String>> {
         Box::pin(async { self.remote(at).points().await })
+    }
+
+    fn stored_bytes<'a>(&'a self, at: &'a Repository) -> Call<'a, u64> {
+        Box::pin(async { self.remote(at).stored_bytes().await })
     }
 
     fn manifest<'a>(&'a self, at: &'a Repository, id: &'a str) -> Call<'a, Manifest> {

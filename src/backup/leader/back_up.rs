@@ -90,7 +90,7 @@ fn verdict(Made { point, failures }: &Made, state: &StackState, cause: Cause) ->
 /// Saves all data that is present, and adds the backup to the catalog.
 pub(super) async fn make(work: &Work<'_>, state: &mut StackState, cause: Cause) -> Result<Made> {
     let sites = places::survey(work, state, Pace::of(cause)).await?;
-    let ready = places::ready(&sites, state, Pace::of(cause)).await;
+    let ready = places::ready(work, &sites, state, Pace::of(cause)).await;
     if ready.is_empty() {
         return Err(no_place(&state.catalog));
     }
@@ -140,10 +140,11 @@ async fn list(
     work.step("Copying it to the other places");
     let manifests = [manifest];
     let fill = async |site: &Site| {
-        places::fill(work, (site, state.catalog.labels([&site.id])), &manifests, ready).await.1
+        let label = state.catalog.labels([&site.id]);
+        places::fill(work, (site, label), &manifests, ready).await.stored_bytes
     };
-    let holders = |results: &[Option<Result<()>>]| -> BTreeSet<String> {
-        let filled = ready.iter().zip(results).filter(|(_, result)| matches!(result, Some(Ok(()))));
+    let holders = |results: &[Option<Result<u64>>]| -> BTreeSet<String> {
+        let filled = ready.iter().zip(results).filter(|(_, result)| matches!(result, Some(Ok(_))));
         filled.map(|(site, _)| site.id.clone()).collect()
     };
     let fills: Vec<_> = ready.iter().map(|site| Box::pin(fill(site))).collect();

@@ -17,6 +17,14 @@ use fleet::wire::built::ImageRequest;
 /// Time for which a hurried backup waits for further places, once one has answered.
 const LINGER: Duration = Duration::from_secs(3);
 
+/// Result of a copy into a place.
+pub(super) struct Filled {
+    /// Ids of the backups that it has got.
+    pub(super) added: BTreeSet<String>,
+    /// Size of its repository afterwards, or the reason why it has not got all.
+    pub(super) stored_bytes: Result<u64>,
+}
+
 fn has_success<T>(results: &[Option<Result<T>>]) -> bool {
     results.iter().flatten().any(Result::is_ok)
 }
@@ -143,10 +151,53 @@ pub(super) fn note(catalog: &mut Catalog, place: &str, ids: &BTreeSet<String>) {
     }
 }
 
-/// Records the result of an attempt to write to a place.
-pub(super) fn note_attempt(catalog: &mut Catalog, place: &str, result: &Result<()>) {
-    let refusal = result.as_ref().err().map(BackupError::sentence).unwrap_or_default();
-    catalog.places.entry(place.to_owned()).or_default().refusal = refusal;
+/// Records the result of an attempt to write to a place, with the size of its repository.
+pub(super) fn note_attempt(catalog: &mut Catalog, id: &str, stored_bytes: &Result<u64>) {
+    let place = catalog.places.entry(id.to_owned()).or_default();
+    match stored_bytes {
+        Ok(bytes) => {
+            place.refusal.clear();
+            place.stored_bytes = place.stored_bytes.max(*bytes);
+        }
+        Err(error) => place.refusal = error.sentence(),
+    }
+}
+
+/// Checks a place, and records the result. Returns `true` if it has passed.
+pub(super) async fn examine(
+    work: &Work<'_>,
+    place: &mut Place,
+    site: &Site,
+    part: Option<u64>,
+) -> bool {
+    work.step(format!("Checking {}", place.label));
+    let result = site.check(part).await;
+
+    place.obstacle.clear();
+    match &result {
+        Ok(()) => (place.damage, place.checks) = (String::new(), place.checks + 1),
+        Err(error @ BackupError::Damaged(_)) => {
+            if std::mem::replace(&mut place.damage, error.sentence()).is_empty() {
+                work.warn_all(format!("has damaged backups on {}: {}", place.label, place.damage))
+                    .await;
+            }
+        }
+        Err(error) => place.obstacle = error.sentence(),
+    }
+    result.is_ok()
+}
+
+/// Returns `true` unless a place may have lost files. restic trusts its index, so a new backup would lack them too.
+async fn is_intact(work: &Work<'_>, place: &mut Place, site: &Site) -> Result<bool> {
+    let bytes = site.stored_bytes().await?;
+    let is_intact = bytes >= place.stored_bytes
+        || (site.points.is_empty() && !site.destinations.has_repository(&site.at).await?)
+        || examine(work, place, site, Some(place.checks)).await;
+
+    if is_intact {
+        place.stored_bytes = bytes;
+    }
+    Ok(is_intact)
 }
 
 /// Removes a place from the catalog.
@@ -167,6 +218,7 @@ pub(super) fn sound<'a>(sites: &'a [Site], catalog: &Catalog) -> Vec<&'a Site> {
 
 /// Returns those of them that are used and ready for new snapshots, the best first. The catalog gets the refusals.
 pub(super) async fn ready<'a>(
+    work: &Work<'_>,
     sites: &'a [Site],
     state: &mut StackState,
     pace: Pace,
@@ -192,10 +244,17 @@ pub(super) async fn ready<'a>(
         let Some(trial) = trial.filter(|_| !is_needless) else { continue };
 
         let like = sound.iter().find(|other| !other.points.is_empty()).or(ready.first()).copied();
-        let prepared = if trial.is_ok() { site.prepare(like).await } else { trial };
-        match prepared {
-            Ok(()) => ready.push(site),
-            Err(_) => note_attempt(&mut state.catalog, &site.id, &prepared),
+        let place = state.catalog.places.entry(site.id.clone()).or_default();
+        let prepare = async {
+            trial?;
+            if is_intact(work, place, site).await? {
+                site.prepare(like).await?;
+                ready.push(site);
+            }
+            Result::Ok(())
+        };
+        if let Err(error) = Box::pin(prepare).await {
+            place.refusal = error.sentence();
         }
     }
     ready
@@ -207,7 +266,7 @@ pub(super) async fn fill(
     (site, label): (&Site, String),
     manifests: &[&Manifest],
     sources: &[&Site],
-) -> (BTreeSet<String>, Result<()>) {
+) -> Filled {
     let images: BTreeSet<_> = manifests.iter().flat_map(|manifest| manifest.images()).collect();
     for image in &images {
         let request = ImageRequest::Copy { image, to_bucket: site.id == S3 };
@@ -216,7 +275,13 @@ pub(super) async fn fill(
             break;
         }
     }
-    site.fill(manifests, sources).await
+
+    let (added, result) = site.fill(manifests, sources).await;
+    let stored_bytes = match result {
+        Ok(()) => site.stored_bytes().await,
+        Err(error) => Err(error),
+    };
+    Filled { added, stored_bytes }
 }
 
 /// Reads the manifest of a backup from the first place that has it.

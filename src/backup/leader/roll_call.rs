@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use crate::destinations::Held;
 use crate::error::{Result, refused};
 use crate::leader::Leader;
 use crate::leader::schedule::Overview;
@@ -22,13 +23,13 @@ const BUCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// Seconds between two questions to a sound bucket, which bills each, and to a member without backups.
 const BUCKET_INTERVAL: u64 = 30;
 const IDLE_INTERVAL: u64 = 60;
+/// Seconds between two measurements of a repository, on a member and in the bucket. Each lists all of its packs.
+const MEASURE_INTERVAL: u64 = 30;
+const BUCKET_MEASURE_INTERVAL: u64 = 3_600;
 /// Seconds of failed questions after which work on a destination is given up.
 const SILENCE_MAX: u64 = 20;
 /// Number of a stack's lacking backups that a reply names.
 const LACKING_MAX: usize = 3;
-
-/// Ids of backups by their stacks; `None` if they were not listed this time.
-type Held = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// The destinations of one kind. A bucket that hangs must not delay the members' answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +46,16 @@ pub(super) struct Roll {
     unknown: BTreeMap<String, BTreeSet<String>>,
     /// The stack whose backups the bucket has listed last. Each has its turn.
     turn: String,
+    /// Last measurements of the repositories, by their destinations and stacks.
+    measurements: BTreeMap<(String, String), Measurement>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Measurement {
+    /// Unix time.
+    time: u64,
+    /// `true` if the repository was smaller than its catalog says.
+    has_shrunk: bool,
 }
 
 impl Roll {
@@ -57,6 +68,11 @@ impl Roll {
         self.call.replies.get(id).is_none_or(|reply| {
             reply.silent_since.is_some_and(|since| reply.asked_at >= since + SILENCE_MAX)
         })
+    }
+
+    /// Returns `true` if a repository may have lost files.
+    pub(super) fn has_shrunk(&self, id: &str, stack: &str) -> bool {
+        self.measurements.get(&(id.to_owned(), stack.to_owned())).is_some_and(|it| it.has_shrunk)
     }
 
     /// Returns the stacks that have backups, and no catalog.
@@ -72,6 +88,29 @@ impl Roll {
         for reply in self.call.replies.values_mut() {
             reply.lacking.remove(stack);
         }
+        for (_, measurement) in self.measurements.iter_mut().filter(|((_, own), _)| own == stack) {
+            measurement.has_shrunk = false;
+        }
+    }
+
+    /// Returns the stack whose repository in a destination is measured next, and the size that it should have.
+    fn next_to_measure<'a>(
+        &self,
+        id: &str,
+        overview: &'a Overview,
+        now: u64,
+    ) -> Option<(&'a String, u64)> {
+        let age = |stack: &String| {
+            let last = self.measurements.get(&(id.to_owned(), stack.clone()));
+            last.map_or(u64::MAX, |last| now.abs_diff(last.time))
+        };
+        let all = overview.stacks.iter().filter_map(|(stack, state)| {
+            let (_, place) = state.catalog.used().find(|(own, _)| *own == id)?;
+            (place.stored_bytes > 0).then_some((stack, place.stored_bytes))
+        });
+
+        let interval = if id == S3 { BUCKET_MEASURE_INTERVAL } else { MEASURE_INTERVAL };
+        all.max_by_key(|(stack, _)| age(stack)).filter(|(stack, _)| age(stack) >= interval)
     }
 
     fn is_due(&self, id: &str, overview: &Overview, now: u64) -> bool {
@@ -121,18 +160,21 @@ fn lacking(id: &str, held: &Held, overview: &Overview) -> BTreeMap<String, BTree
     all
 }
 
-/// Asks those of a group whose turn it is.
-pub(super) async fn ask(leader: &Leader, overview: &Overview, group: Group) {
+/// Returns the members that serve the destinations of a group, by the ids of these.
+fn hosts<'a>(leader: &Leader, overview: &'a Overview, group: Group) -> BTreeMap<&'a str, &'a str> {
     let present = overview.roster.present();
-    let hosts: BTreeMap<&str, &str> = match group {
+    match group {
         Group::Members => present.map(|(id, host)| (&**id, &**host)).collect(),
         Group::Bucket => {
             let own = present.filter(|(id, _)| **id == leader.id && overview.roster.has_bucket);
             own.map(|(_, host)| (S3, &**host)).collect()
         }
-    };
+    }
+}
 
-    let now = leader.now();
+/// Asks those of a group whose turn it is.
+pub(super) async fn ask(leader: &Leader, overview: &Overview, group: Group) {
+    let (hosts, now) = (hosts(leader, overview, group), leader.now());
     let due: Vec<_> = {
         let mut roll = leader.roll.lock();
         let stays =
@@ -151,6 +193,31 @@ pub(super) async fn ask(leader: &Leader, overview: &Overview, group: Group) {
         leader.roll.lock().record(id, answer, overview, now);
     };
     join_all(due.into_iter().map(ask)).await;
+}
+
+/// Measures one repository in each destination of a group that answers. The lists of backups show no lost packs.
+pub(super) async fn measure(leader: &Leader, overview: &Overview, group: Group) {
+    let now = leader.now();
+    leader.roll.lock().measurements.retain(|(id, stack), _| {
+        overview.stacks.get(stack).is_some_and(|state| state.catalog.places.contains_key(id))
+    });
+
+    let measure = async |(id, host): (&str, &str)| {
+        let next = {
+            let roll = leader.roll.lock();
+            roll.next_to_measure(id, overview, now).filter(|_| roll.answers(id))
+        };
+        let Some((stack, expected)) = next else { return };
+        let kind = if id == S3 { Kind::S3 } else { Kind::Disk };
+        let at = Repository { host: host.to_owned(), kind, stack: stack.clone() };
+
+        // Without a result, the next backup measures it.
+        let has_shrunk =
+            leader.destinations.stored_bytes(&at).await.is_ok_and(|bytes| bytes < expected);
+        let key = (id.to_owned(), stack.clone());
+        leader.roll.lock().measurements.insert(key, Measurement { time: now, has_shrunk });
+    };
+    join_all(hosts(leader, overview, group).into_iter().map(measure)).await;
 }
 
 /// Writes the answers to the store.

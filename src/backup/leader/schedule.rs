@@ -312,7 +312,8 @@ impl StackState {
         let is_amiss = |(id, place): &(&String, &Place)| match roll.call.answer_of(id) {
             Some(reply) => {
                 let is_former = place.used_since.is_none() && place.leaves_until.is_none();
-                let is_behind = place.missing > 0 || !place.refusal.is_empty();
+                let is_behind =
+                    place.missing > 0 || !place.refusal.is_empty() || roll.has_shrunk(id, stack);
                 is_former
                     || (is_behind && place.damage.is_empty())
                     || !place.failure.is_empty()

@@ -8,7 +8,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use crate::destinations::Destinations;
-use crate::error::{Result, refused};
+use crate::error::{BackupError, Result, refused};
 use crate::leader::Leader;
 use crate::leader::roll_call::Roll;
 use crate::manifest::Manifest;
@@ -62,6 +62,10 @@ impl Site {
         self.destinations.manifest(&self.at, id).await
     }
 
+    pub(super) async fn stored_bytes(&self) -> Result<u64> {
+        self.while_answering(self.destinations.stored_bytes(&self.at)).await
+    }
+
     /// Returns the manifests of the backups that it has now.
     pub(super) async fn manifests(&self) -> Result<Vec<Manifest>> {
         let mut all = Vec::new();
@@ -85,9 +89,36 @@ impl Site {
         Ok(self.trees().await?.into_iter().map(|(id, tree)| (tree, id)).collect())
     }
 
+    /// Returns the ids of the snapshots that no manifest needs. It fails unless all manifests are read, and have theirs.
+    pub(super) async fn spare_snapshots(&self) -> Result<Vec<String>> {
+        let mut needed = BTreeMap::new();
+        for manifest in self.manifests().await? {
+            let id = &manifest.point.id;
+            needed.extend(manifest.trees().into_iter().map(|tree| (tree.to_owned(), id.clone())));
+        }
+
+        let mut all = self.trees().await?;
+        all.retain(|_, tree| needed.remove(tree).is_none());
+        match needed.pop_first() {
+            Some((_, id)) => {
+                Err(BackupError::Damaged(format!("a snapshot of the backup {id} is missing")))
+            }
+            None => Ok(all.into_keys().collect()),
+        }
+    }
+
+    /// Checks the structure, and reads the part of the data with this number, or else all of it.
+    pub(super) async fn check(&self, part: Option<u64>) -> Result<()> {
+        // restic knows no manifests, so it would miss a damaged one and a lost snapshot.
+        self.spare_snapshots().await?;
+        self.destinations.unlock(&self.at).await?;
+        self.while_answering(self.destinations.check(&self.at, part)).await
+    }
+
     /// Makes it ready for new snapshots. A new repository gets the chunks of `like`.
     pub(super) async fn prepare(&self, like: Option<&Self>) -> Result<()> {
-        let Self { destinations, at, .. } = self;
+        let Self { destinations, at, trees, .. } = self;
+        *trees.lock().await = None;
         if destinations.has_repository(at).await? {
             return destinations.unlock(at).await;
         }

@@ -1,12 +1,13 @@
 //! Keeps the places of a stack complete, small and readable.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::error::{BackupError, Result, refused};
+use crate::error::{Result, refused};
 use crate::leader::pace::Pace;
+use crate::leader::places::Filled;
 use crate::leader::schedule::{self, StackState};
 use crate::leader::site::Site;
 use crate::leader::work::Work;
@@ -82,26 +83,17 @@ async fn tend(work: &Work<'_>, state: &mut StackState, site: &Site, extent: Exte
     kept.extend(state.kept(|_| true, work.now()));
     let Catalog { points, places, .. } = &mut state.catalog;
     let place = places.entry(site.id.clone()).or_default();
-    work.step(format!("Checking {}", place.label));
 
     // A damage may be in a part that today's check would not read.
     let part = (extent == Extent::Daily && place.damage.is_empty()).then_some(place.checks);
-    match read(site, part).await {
-        Ok(()) => (place.damage, place.checks) = (String::new(), place.checks + 1),
-        Err(error @ BackupError::Damaged(_)) => {
-            place.obstacle.clear();
-            if std::mem::replace(&mut place.damage, error.sentence()).is_empty() {
-                work.warn_all(format!("has damaged backups on {}: {}", place.label, place.damage))
-                    .await;
-            }
-            return;
-        }
-        Err(error) => return place.obstacle = error.sentence(),
+    if !places::examine(work, place, site, part).await {
+        return;
     }
 
     let own = points.iter_mut().filter(|point| point.places.contains(&site.id));
     let mut result = remove(site, own.filter(|point| !kept.contains(&point.id)).collect()).await;
     points.retain(|point| !point.places.is_empty());
+    result = result.and(site.stored_bytes().await.map(|bytes| place.stored_bytes = bytes));
     if part.is_none_or(|number| number % CHECK_PARTS == 0) {
         result = result.and(check_images(site).await);
     }
@@ -127,33 +119,8 @@ async fn remove(site: &Site, old: Vec<&mut Point>) -> Result<()> {
         site.destinations.remove(&site.at, &point.id).await?;
         point.places.remove(&site.id);
     }
-    let spare = spare_snapshots(site).await?;
+    let spare = site.spare_snapshots().await?;
     site.prune(&spare.iter().map(String::as_str).collect::<Vec<_>>()).await
-}
-
-/// Returns the ids of the snapshots that no manifest needs. It fails unless all manifests are read, and have theirs.
-async fn spare_snapshots(site: &Site) -> Result<Vec<String>> {
-    let mut needed = BTreeMap::new();
-    for manifest in site.manifests().await? {
-        let id = &manifest.point.id;
-        needed.extend(manifest.trees().into_iter().map(|tree| (tree.to_owned(), id.clone())));
-    }
-
-    let mut all = site.trees().await?;
-    all.retain(|_, tree| needed.remove(tree).is_none());
-    match needed.pop_first() {
-        Some((_, id)) => {
-            Err(BackupError::Damaged(format!("a snapshot of the backup {id} is missing")))
-        }
-        None => Ok(all.into_keys().collect()),
-    }
-}
-
-/// restic knows no manifests, so it would miss a damaged one and a lost snapshot.
-async fn read(site: &Site, part: Option<u64>) -> Result<()> {
-    spare_snapshots(site).await?;
-    site.destinations.unlock(&site.at).await?;
-    site.while_answering(site.destinations.check(&site.at, part)).await
 }
 
 /// Fills the places that are used, and then empties the others.
@@ -166,7 +133,7 @@ pub(super) async fn complete(
         return Ok(());
     }
     work.step("Copying backups to the places that lack them");
-    let mut ready = places::ready(sites, state, Pace::Patient).await;
+    let mut ready = places::ready(work, sites, state, Pace::Patient).await;
 
     // The newest one is safe long before a history of weeks is copied.
     let newest = state.catalog.newest().map(|point| point.id.clone());
@@ -200,16 +167,16 @@ async fn fill(
         let lacking: Vec<_> = lacking.filter_map(|(manifest, _)| manifest.as_ref().ok()).collect();
         fills.push(async move {
             if lacking.is_empty() {
-                return (site, (BTreeSet::new(), Ok(())));
+                return (site, Filled { added: BTreeSet::new(), stored_bytes: Ok(0) });
             }
             (site, places::fill(work, (site, label), &lacking, sources).await)
         });
     }
 
-    while let Some((site, (added, result))) = fills.next().await {
+    while let Some((site, Filled { added, stored_bytes })) = fills.next().await {
         places::note(&mut state.catalog, &site.id, &added);
-        places::note_attempt(&mut state.catalog, &site.id, &result);
-        if !added.is_empty() || result.is_err() {
+        places::note_attempt(&mut state.catalog, &site.id, &stored_bytes);
+        if !added.is_empty() || stored_bytes.is_err() {
             work.save(state).await?;
         }
     }

@@ -63,21 +63,32 @@ pub(super) async fn run(
                 timeout(ROUND_INTERVAL.saturating_sub(ROUND_DELAY), ended.notified()).await.is_ok();
         }
     };
+    let ask = |overview: Arc<Overview>| async move {
+        roll_call::ask(leader, &overview, Group::Bucket).await;
+    };
+    let measure = |group| {
+        move |overview: Arc<Overview>| async move {
+            roll_call::measure(leader, &overview, group).await;
+        }
+    };
     tokio::select! {
         biased;
         never = rounds => never,
-        never = watch_bucket(leader, latest) => never,
+        never = repeat(latest.clone(), ask) => never,
+        never = repeat(latest.clone(), measure(Group::Members)) => never,
+        never = repeat(latest, measure(Group::Bucket)) => never,
     }
 }
 
-async fn watch_bucket(
-    leader: &Leader,
+/// Does slow work with the latest overview, so that it delays no round.
+async fn repeat<F: Future<Output = ()>>(
     mut latest: watch::Receiver<Option<Arc<Overview>>>,
+    work: impl Fn(Arc<Overview>) -> F,
 ) -> Infallible {
     loop {
         let overview = latest.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         if let Some(overview) = overview {
-            roll_call::ask(leader, &overview, Group::Bucket).await;
+            work(overview).await;
         }
         sleep(ROUND_INTERVAL).await;
     }

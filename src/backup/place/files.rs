@@ -1,6 +1,5 @@
 //! Answers the requests for the files of one shelf: restic's REST protocol 2, the password and the manifests.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use http::request::Parts;
 use http::{Method, StatusCode, header};
 use tokio::sync::Semaphore;
 
-use crate::destinations::Inventory;
+use crate::destinations::{Held, Inventory};
 use crate::error::{BackupError, Result, refused};
 use crate::place::keys::Key;
 use crate::place::rights::{Route, Target};
@@ -149,8 +148,8 @@ fn check_room(shelf: &Shelf) -> Result<()> {
 }
 
 /// Returns the stacks of a bucket, or those that have backups on a disk, with the ids of these.
-async fn stacks(shelf: &Shelf) -> Result<BTreeMap<String, Option<BTreeSet<String>>>> {
-    let mut all = BTreeMap::new();
+async fn stacks(shelf: &Shelf) -> Result<Held> {
+    let mut all = Held::new();
     for stack in shelf.directories(STACKS).await?.into_iter().filter(|name| is_name(name)) {
         let ids = match shelf {
             Shelf::Bucket(_) => None,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +21,8 @@ use rpc::wire::backups::PORT;
 /// Timeout for a request. A place that takes longer is passed over.
 const TIMEOUT: Duration = Duration::from_secs(20);
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
+/// A bucket lists a thousand packs in each answer. The member gives up before this.
+const PACKS_TIMEOUT: Duration = Duration::from_mins(2);
 const PURGE_TIMEOUT: Duration = Duration::from_hours(1);
 
 /// Address of a stack's repository in one place.
@@ -51,6 +54,7 @@ pub(crate) struct Remote {
 #[derive(Deserialize)]
 struct Listed {
     name: String,
+    size: u64,
 }
 
 impl Remote {
@@ -118,23 +122,28 @@ impl Remote {
 
     /// Returns the ids of the backups.
     pub(crate) async fn points(&self) -> Result<BTreeSet<String>> {
-        self.list(POINTS).await
+        Ok(self.list(POINTS, TIMEOUT).await?.into_iter().map(|file| file.name).collect())
+    }
+
+    /// Returns the size of the packs, indexes and snapshots.
+    pub(crate) async fn stored_bytes(&self) -> Result<u64> {
+        let lists = ["data", "index", "snapshots"].map(|it| self.list(it, PACKS_TIMEOUT));
+        let files = try_join_all(lists).await?.into_iter().flatten();
+        Ok(files.fold(0, |sum, file| sum.saturating_add(file.size)))
     }
 
     /// Removes restic's locks. A stack has one job at a time, so before its first command they are of killed ones.
     pub(crate) async fn unlock(&self) -> Result<()> {
-        for name in self.list("locks").await? {
+        for Listed { name, .. } in self.list("locks", TIMEOUT).await? {
             self.call(self.request(Method::DELETE, &format!("locks/{name}"))).await?;
         }
         Ok(())
     }
 
-    async fn list(&self, directory: &str) -> Result<BTreeSet<String>> {
-        let text = self.call(self.request(Method::GET, &format!("{directory}/"))).await?;
-        match serde_json::from_slice::<Vec<Listed>>(&text) {
-            Ok(all) => Ok(all.into_iter().map(|listed| listed.name).collect()),
-            Err(error) => refused(format!("its list of {directory} cannot be read: {error}")),
-        }
+    async fn list(&self, directory: &str, timeout: Duration) -> Result<Vec<Listed>> {
+        let request = self.request(Method::GET, &format!("{directory}/")).within(timeout);
+        serde_json::from_slice(&self.call(request).await?)
+            .or_else(|error| refused(format!("its list of {directory} cannot be read: {error}")))
     }
 
     pub(crate) async fn manifest(&self, id: &str) -> Result<Manifest> {

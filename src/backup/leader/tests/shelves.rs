@@ -57,6 +57,8 @@ pub(super) struct Repo {
     pub(super) manifests: BTreeMap<String, Manifest>,
     /// `true` if its data has wrong bytes.
     pub(super) is_damaged: bool,
+    /// Size of its packs that are gone.
+    pub(super) lost_bytes: u64,
 }
 
 /// One destination.
@@ -225,6 +227,14 @@ impl Destinations for Daemon {
         self.call(at, Access::List, |cluster| {
             let repo = cluster.shelf(&at.host, at.kind)?.repos.get(&at.stack);
             Ok(repo.iter().flat_map(|repo| repo.manifests.keys().cloned()).collect())
+        })
+    }
+
+    fn stored_bytes<'a>(&'a self, at: &'a Repository) -> Call<'a, u64> {
+        self.call(at, Access::List, |cluster| {
+            let Ok(repo) = cluster.repo(at) else { return Ok(0) };
+            let files = repo.snapshots.values().flat_map(Snapshot::values);
+            Ok(files.map(|files| files.bytes).sum::<u64>() - repo.lost_bytes)
         })
     }
 

@@ -20,6 +20,13 @@ impl World {
         self.until_kept().await;
     }
 
+    fn lose_a_pack(&self, id: &str) {
+        self.shelf(id, |shelf| {
+            let repo = shelf.repos.get_mut(STACK).unwrap();
+            (repo.is_damaged, repo.lost_bytes) = (true, MIB);
+        });
+    }
+
     /// Lets days pass, with a policy that keeps the backups of two.
     async fn live_with_short_memory(&self, days: u32) {
         let keep = vec![Keep { count: 2, period: DAY.as_secs() }];
@@ -63,6 +70,39 @@ async fn damaged_destination_is_named_and_replaced_by_its_command() {
     done(world.run(Action::Purge { place, is_forced: false }).await);
     world.until_kept().await;
     assert_eq!(world.holders().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_pack_is_named_long_before_the_daily_check() {
+    for (is_bucket, limit) in [(false, Duration::from_mins(1)), (true, Duration::from_mins(61))] {
+        let world = World::new(3, 2).with_bucket().with_shop("m4", "m5").await;
+        world.pass(Duration::from_mins(11)).await;
+        world.lose_a_pack(&if is_bucket { S3.to_owned() } else { world.holders().remove(0) });
+
+        let is_named = || world.findings().iter().any(|it| it.text.contains("fail their check"));
+        world.until("finding", limit, is_named).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_backup_builds_on_a_lost_pack() {
+    let world = World::shop().await;
+    for id in world.holders() {
+        world.lose_a_pack(&id);
+    }
+
+    let failure = world.run(Action::Backup(Cause::Deploy)).await.failure;
+    assert!(failure.contains("no place takes it"), "{failure}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_catalog_makes_no_pruned_place_damaged() {
+    let world = World::shop().await;
+    let mut catalog = world.catalog(STACK);
+    catalog.places.values_mut().for_each(|place| place.stored_bytes *= 9);
+    world.put(&format!("{CATALOGS}/{STACK}"), &catalog);
+
+    assert_eq!(world.back_up().await.places.len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -163,6 +163,8 @@ pub struct Place {
     pub obstacle: String,
     /// Number of the checks that it has passed. Each reads another part.
     pub checks: u64,
+    /// Size of its repository after the last change. A smaller one has lost files, unless a check passes.
+    pub stored_bytes: u64,
 }
 
 impl Point {
