@@ -14,6 +14,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
@@ -30,6 +31,8 @@ use store::wal::{self, Wal, WalError};
 
 /// Maximum number of jobs in the queue. When it is full, openraft waits.
 pub(super) const JOBS_MAX: usize = 4096;
+/// Duration from which a sync is logged, as in etcd. Requests that time out would otherwise leave no trace.
+const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// Execution of the writer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,7 +118,12 @@ impl LogWriter {
     /// Syncs the written records and observes the time since `started`.
     fn sync(&mut self, started: Instant) -> Result<(), WalError> {
         self.wal.sync()?;
-        self.metrics.wal_sync.observe(started.elapsed());
+
+        let took = started.elapsed();
+        self.metrics.wal_sync.observe(took);
+        if took >= SLOW_SYNC {
+            tracing::warn!(?took, "slow fdatasync");
+        }
         Ok(())
     }
 
