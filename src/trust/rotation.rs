@@ -21,7 +21,7 @@ use crate::machines::{self, Machine, Standing, printable};
 use crate::securing;
 use crate::settings::logins::{self, Login};
 use crate::settings::{self, Draft};
-use crate::store::Store;
+use crate::store::{self, Store};
 use base::cli::consent::Consent;
 use base::cli::context::{Access, Contexts, Members};
 use base::cli::output::Output;
@@ -33,7 +33,7 @@ use base::sha256::Sha256;
 use provision::wire::kubernetes::Kubernetes;
 use provision::wire::trust::Membership;
 use rpc::document;
-use rpc::keys::{Expect, Keys as _, Write};
+use rpc::keys::{Expect, Keys, Write};
 use rpc::wire::settings::{ENDED, Settings};
 use rpc::wire::trust::{
     CLIENTS, Call, Certified, Client, REPORTS, ROTATION, Rotation, SECRETS, Step, TOKENS, Token,
@@ -371,8 +371,8 @@ impl Owner<'_> {
 }
 
 /// Returns `true` if a rotation has begun, and has not finished.
-pub async fn is_under_way(store: &Store) -> Result<bool> {
-    let (rotation, _) = store.read::<Option<Rotation>>(ROTATION).await?;
+pub async fn is_under_way(keys: &dyn Keys) -> Result<bool> {
+    let (rotation, _) = store::read::<Option<Rotation>>(keys, ROTATION).await?;
     Ok(rotation.is_some_and(|rotation| rotation.step < Step::Finished))
 }
 

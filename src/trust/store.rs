@@ -269,7 +269,10 @@ fn parse<T: DeserializeOwned>(path: &str, text: &str) -> Result<T> {
     })
 }
 
-async fn read<T: DeserializeOwned + Default>(keys: &dyn Keys, path: &str) -> Result<(T, u64)> {
+pub(crate) async fn read<T: DeserializeOwned + Default>(
+    keys: &dyn Keys,
+    path: &str,
+) -> Result<(T, u64)> {
     match document::read(keys, path).await? {
         Some((text, index)) => Ok((parse(path, &text)?, index)),
         None => Ok((T::default(), ABSENT)),

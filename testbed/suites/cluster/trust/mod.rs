@@ -6,7 +6,7 @@ mod site;
 use base::net::tls::Secret;
 use provision::wire::trust::AgentSettings;
 use rpc::wire::trust::Token;
-use testbed::operator::Operator;
+use testbed::operator::{NAME, Operator};
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::wait;
 
@@ -100,6 +100,16 @@ fn clients_follow_the_context_and_its_role() {
     site.owner.run("etcdctl set /_corebox/trust/clients/root {}; corebox context rm shop --yes; [ ! -e .config/corebox/contexts/shop ]").unwrap();
     site.adopt();
     site.owner.run(reads).unwrap();
+}
+
+#[test]
+fn status_knows_the_store_although_an_endpoint_is_gone() {
+    let site = Site::secured("stale-endpoint", &["one"]);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let members = format!("{},{}", site.hosts()[0], silent.local_addr().unwrap());
+    site.owner.run(&format!("corebox context use {NAME} --members {members}")).unwrap();
+
+    site.owner.until("{ corebox status || true; } | grep '^store .*kept'", SOON).unwrap();
 }
 
 #[test]

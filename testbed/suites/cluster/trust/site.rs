@@ -159,7 +159,7 @@ impl Site {
         }
     }
 
-    fn hosts(&self) -> Vec<String> {
+    pub(super) fn hosts(&self) -> Vec<String> {
         self.members.iter().map(|member| member.client.to_string()).collect()
     }
 
