@@ -15,7 +15,7 @@ use fleet::wire::backups::{CATALOGS, Catalog, RollCall, age, size};
 use fleet::wire::events::Attendance;
 use rpc::mirror::Values;
 use rpc::wire::report::sentence;
-use rpc::wire::settings::Settings;
+use rpc::wire::settings::{DATA_BACKUPS, SETTINGS, Settings};
 
 /// All that the row follows from. Each part was current at `read_at`.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(crate) struct DataBackup {
     pub(crate) since: u64,
 }
 
-/// Returns `None` if there is neither data nor a backup, and in an open cluster, which makes no backups.
+/// Returns `None` if there is neither data nor a backup.
 pub(crate) fn row(sources: &Sources<'_>) -> Option<Row> {
     let Sources { inventory, names, settings, now, .. } = *sources;
     let catalogs = Catalogs::parse(sources.catalogs.by_path.iter());
@@ -67,8 +67,11 @@ pub(crate) fn row(sources: &Sources<'_>) -> Option<Row> {
         now: now.as_secs(),
     };
     let findings = promise::judge(&catalogs.all, &facts);
-    if sources.catalogs.by_path.is_empty() && (findings.is_empty() || !sources.is_secured) {
+    if sources.catalogs.by_path.is_empty() && findings.is_empty() {
         return None;
+    }
+    if sources.catalogs.by_path.is_empty() && !sources.is_secured {
+        return Some(of_open_cluster(sources.read_at));
     }
 
     let mut row = Row::seen(Promise::Backup, catalogs.summary(now.as_secs()), sources.read_at);
@@ -90,6 +93,20 @@ pub(crate) fn row(sources: &Sources<'_>) -> Option<Row> {
         }
     }
     Some(row)
+}
+
+/// Returns the row of an open cluster that has data. It takes no `cluster set`, so the owner writes the setting.
+fn of_open_cluster(read_at: Timestamp) -> Row {
+    let mut declined = Settings::default();
+    declined.set(&DATA_BACKUPS, &false, 0);
+
+    let mut row = Row::seen(Promise::Backup, "none are made", read_at);
+    row.problem(
+        "an open cluster makes no backups of its data; give each config a `tls-secret`",
+        "corebox cluster secure",
+    )
+    .or_accept(format!("etcdctl mk {SETTINGS} '{}'", serde_json::json!(declined)));
+    row
 }
 
 impl Catalogs {
@@ -167,7 +184,16 @@ mod tests {
     const ROLL_CALL: &str = r#"{"time": 7190, "replies": {"s3": {"askedAt": 7180}}}"#;
 
     /// Returns the row for a database whose machine may be lost. An empty text stands for no key.
-    fn row_of([catalog, roll_call]: [&str; 2], is_lost: bool) -> Row {
+    fn row_of(keys: [&str; 2], is_lost: bool) -> Row {
+        row_with(keys, is_lost, None).unwrap()
+    }
+
+    /// With settings, the cluster is open.
+    fn row_with(
+        [catalog, roll_call]: [&str; 2],
+        is_lost: bool,
+        settings: Option<&Settings>,
+    ) -> Option<Row> {
         let values = |text: &str| {
             let mut values = Values::default();
             values
@@ -191,12 +217,20 @@ mod tests {
             roll_call: &values(roll_call),
             inventory: &Inventory { data: vec![db], machines, ..Inventory::default() },
             names: &names,
-            settings: &Settings::default(),
-            is_secured: true,
+            settings: &settings.cloned().unwrap_or_default(),
+            is_secured: settings.is_none(),
             read_at: now,
             now,
         };
-        row(&sources).unwrap()
+        row(&sources)
+    }
+
+    #[test]
+    fn data_of_an_open_cluster_is_a_problem_until_its_command_accepts_it() {
+        let with = |settings| row_with(["", ""], false, Some(&settings));
+        let accept = with(Settings::default()).unwrap().problems.remove(0).accept.unwrap();
+
+        assert_eq!(with(Settings::parse(accept.split('\'').nth(1).unwrap())), None);
     }
 
     #[test]
