@@ -15,6 +15,7 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::time::Instant;
 
 use crate::error::{Result, refused};
+use crate::leader::pace::Pace;
 use crate::leader::schedule::StackState;
 use crate::leader::site::Site;
 use crate::leader::work::Work;
@@ -50,7 +51,8 @@ pub(super) struct Captured {
 struct Capture<'a> {
     work: &'a Work<'a>,
     state: &'a StackState,
-    ready: &'a [&'a Site],
+    /// Places in the order in which they are tried.
+    ready: Vec<&'a Site>,
     /// Machines whose live files are read, each with the place that has had them once.
     primed: BTreeMap<String, &'a Site>,
     result: Captured,
@@ -64,7 +66,8 @@ pub(super) async fn run(
     cause: Cause,
 ) -> Result<Captured> {
     let result = Captured { point: Point { cause, ..Point::default() }, ..Captured::default() };
-    let mut capture = Capture { work, state, ready, primed: BTreeMap::new(), result };
+    let mut capture =
+        Capture { work, state, ready: ready.to_vec(), primed: BTreeMap::new(), result };
 
     let (round, mut saved) = (capture.present(), Vec::new());
     for (machine, Outcome { data, snapshot, .. }) in capture.capture(round).await? {
@@ -234,23 +237,32 @@ impl<'a> Capture<'a> {
 
     /// Lets a machine write to the first place that takes its data. Returns that, and the id of the snapshot.
     async fn save(
-        &self,
+        &mut self,
         machine: &str,
         step: fn(Repository) -> Step,
     ) -> Result<(&'a Site, String)> {
         let mut failure = refused("no member takes it, and a worker does not write to the bucket");
         // A worker could spoil a repository, and `restic copy` verifies what it passes on.
         let is_worker = self.work.machines.lock().get(machine).is_none_or(|it| it.is_worker);
-        for &site in self.ready {
-            if is_worker && site.id == S3 {
-                continue;
-            }
+        let mut sites = self.ready.clone();
+        sites.retain(|site| !is_worker || site.id != S3);
+
+        for (number, &site) in (1..).zip(&sites) {
             let label = self.state.catalog.labels([&site.id]);
             self.work.step(format!("Saving the data of {} on {label}", self.work.label(machine)));
-            match site.while_answering(self.work.ask(machine, step(site.at.clone()))).await {
+            let saving = site.while_answering(self.work.ask(machine, step(site.at.clone())));
+            let is_hurried = Pace::of(self.result.point.cause) == Pace::Hurried;
+            let saved = if is_hurried && number < sites.len() {
+                site.while_writable(saving).await
+            } else {
+                saving.await
+            };
+
+            match saved {
                 Ok(Outcome { snapshot, .. }) => return Ok((site, snapshot)),
                 Err(error) => {
                     self.work.warn(format!("saving on {label} has failed: {}", error.sentence()));
+                    self.ready.sort_by_key(|other| other.id == site.id);
                     failure = Err(error);
                 }
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::destinations::Destinations;
 use crate::error::{BackupError, Result, refused};
@@ -15,8 +15,10 @@ use crate::manifest::Manifest;
 use crate::place::Kind;
 use crate::place::remote::Repository;
 
-/// Interval between two looks at the roll call during long work.
+/// Interval between two looks at a destination during long work.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a small write beside an upload. It may have to wait for three packs.
+const STALL_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Destination that has answered.
 pub(super) struct Site {
@@ -55,6 +57,25 @@ impl Site {
             biased;
             result = Box::pin(work) => result,
             () = silence => refused("a destination has stopped answering"),
+        }
+    }
+
+    /// Runs an upload that another destination could take. It fails if this one stops taking small writes, since a
+    /// frozen disk still answers the roll call.
+    pub(super) async fn while_writable<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let stall = async {
+            sleep(POLL_INTERVAL).await;
+            while timeout(STALL_TIMEOUT, self.destinations.check_room(&self.at)).await.is_ok() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = Box::pin(work) => result,
+            () = stall => refused("its writes hang"),
         }
     }
 

@@ -169,6 +169,24 @@ async fn backup_goes_on_without_a_member_that_hangs_during_the_upload() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn deploy_leaves_a_disk_that_freezes_after_its_trial() {
+    for index in 0..2 {
+        let world = World::shop().await;
+        let usual = world.time_of_a_deploy().await;
+        world.until_kept().await;
+
+        let (id, began) = (world.holders().remove(index), Instant::now());
+        world.set_fault(&id, Some(Fault::Stalls));
+        world.submit(STACK, Action::Backup(Cause::Deploy));
+        world.pass(Duration::from_secs(1)).await;
+        world.set_fault(&id, Some(Fault::Freezes));
+
+        done(world.follow(STACK).await);
+        assert!(began.elapsed() <= usual + DEPLOY_DELAY_MAX, "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn deploy_needs_a_backup_away_from_the_data() {
     let world = World::new(2, 0).with_shop("m1", "m1").await;
     world.set_fault("m2", Some(Fault::RefusesWrites));

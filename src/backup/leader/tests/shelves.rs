@@ -35,6 +35,8 @@ pub(super) enum Fault {
     Hangs,
     /// It answers requests, and takes no data.
     Stalls,
+    /// It answers reads, and each write hangs.
+    Freezes,
 }
 
 /// Kind of a call. The last two are commands of restic that move data.
@@ -173,8 +175,10 @@ impl Daemon {
                 }
                 (Some(Fault::RefusesReads), Access::Download) => return refused(NO_READS),
                 (Some(Fault::Hangs), Access::Download)
-                | (Some(Fault::Hangs | Fault::Stalls), Access::Upload) => RESTIC_TIMEOUT,
-                (Some(Fault::Hangs), _) => REQUEST_TIMEOUT,
+                | (Some(Fault::Hangs | Fault::Stalls | Fault::Freezes), Access::Upload) => {
+                    RESTIC_TIMEOUT
+                }
+                (Some(Fault::Hangs), _) | (Some(Fault::Freezes), Access::Change) => REQUEST_TIMEOUT,
                 _ => return Ok(()),
             };
             if began.elapsed() >= timeout {
