@@ -385,9 +385,9 @@ fn bad_places(site: &Site) {
         number,
         &format!("find {PLACE} -path '*/data/*' -type f -size +99k -exec truncate -s 50k {{}} +"),
     );
+    site.until(&format!("{{ corebox status || true; }} | grep 'on {label} fail their check'"));
     site.restores(row, "");
     site.refused("fleetctl data check shop", &label);
-    site.until(&format!("{{ corebox status || true; }} | grep 'on {label} fail their check'"));
 
     site.show(&format!("fleetctl data purge shop --place {label} --yes; fleetctl data check shop"));
     let lacking = site.show("fleetctl data backups shop 2> /dev/null");

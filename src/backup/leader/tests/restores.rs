@@ -45,6 +45,16 @@ async fn advised_restore_leaves_sound_data_alone() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn undoing_of_a_single_volume_takes_no_other() {
+    let world = World::shop().await;
+    let point = world.back_up().await;
+
+    let lines = done(world.run(only(FILES, restore_of(&point))).await).lines;
+    let undo = format!(" --only {FILES}` returns to it");
+    assert!(lines.iter().any(|line| line.ends_with(&undo)), "{lines:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn restored_state_counts_as_the_newest() {
     let world = World::shop().await;
     let (good, _wiped) = (world.back_up().await, world.back_up().await);

@@ -148,6 +148,13 @@ async fn last_large_backup_outlasts_a_sharp_fall() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unreadable_catalog_stops_no_other_stack() {
+    let world = World::new(3, 2);
+    world.put_text(&format!("{CATALOGS}/blog"), "[");
+    world.with_shop("m4", "m5").await.back_up().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn unreadable_document_is_named_and_never_overwritten() {
     const OF_A_LATER_VERSION: &str = r#"{"every": "daily", "points": 1}"#;
     for path in [format!("{CATALOGS}/{STACK}"), format!("{POLICIES}/{STACK}"), SETTINGS.to_owned()]

@@ -358,6 +358,7 @@ mod tests {
     use super::*;
     use crate::wire::backups::Reply;
     use crate::wire::data::ReportedCopy;
+    use rpc::wire::settings::Backup;
 
     const DAY: u64 = 24 * 3_600;
 
@@ -370,6 +371,7 @@ mod tests {
         stopped: BTreeSet<String>,
         is_declined: bool,
         accepts_local: bool,
+        bucket: &'static str,
         now: u64,
     }
 
@@ -408,6 +410,7 @@ mod tests {
                 stopped: BTreeSet::new(),
                 is_declined: false,
                 accepts_local: false,
+                bucket: "",
                 now: 2 * DAY,
             }
         }
@@ -424,6 +427,7 @@ mod tests {
             let mut settings = Settings::default();
             settings.set(&DATA_BACKUPS, &!self.is_declined, 0);
             settings.set(&LOCAL_BACKUPS, &self.accepts_local, 0);
+            settings.set(&BACKUP, &Backup { place: self.bucket.into(), ..Backup::default() }, 0);
             let facts = Facts {
                 roll_call: self.roll_call.as_ref(),
                 data: &self.data,
@@ -448,7 +452,7 @@ mod tests {
     fn each_missing_piece_of_evidence_is_a_finding() {
         assert_eq!(Case::new().findings(), []);
 
-        let cases: [(Change, bool, &str); 19] = [
+        let cases: [(Change, bool, &str); 20] = [
             (|it| it.now = 4 * DAY, true, "overdue; its last backup is from 3 days ago"),
             (|it| it.catalog.failure = "no room".into(), true, "has failed: no room"),
             (|it| it.catalog.points[0].missing = ["db".into()].into(), true, "it has no backup"),
@@ -462,6 +466,7 @@ mod tests {
             (|it| it.catalog.restore = Some(Unfinished::Abandoned), true, "has not ended"),
             (|it| it.catalog.is_found = true, true, "does not know this stack"),
             (|it| assert!(it.catalog.data.remove("db")), false, "`db` has no backup yet"),
+            (|it| it.bucket = "s3://new", false, "not in the bucket yet"),
             (|it| it.roll_call = None, false, "no member has asked"),
             (|it| assert!(it.present.remove("c")), true, "is away with c"),
             (|it| it.reply().silent_since = Some(15), false, "c does not list"),
