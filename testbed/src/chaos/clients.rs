@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use base::clock::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 
 use super::world::{MEMBERS, WORKERS, World};
@@ -137,7 +138,8 @@ impl Clients {
     fn request(&self, scripts: &Scripts, record: &Mutex<Record>) {
         let number = record.lock().sent + 1;
         record.lock().sent = number;
-        match self.run(scripts.request, number) {
+        let began = Instant::now();
+        let why = match self.run(scripts.request, number) {
             Ok(_) => {
                 let mut record = record.lock();
                 record.acknowledged.insert(number % RING, number);
@@ -145,11 +147,12 @@ impl Clients {
                 (record.last, record.fails_since) = (number, None);
                 return;
             }
-            Err(LabError::Failed { output, .. }) => {
-                self.failures.lock().push((scripts.name, output));
-            }
-            Err(error) => self.failures.lock().push((scripts.name, chain(&error))),
-        }
+            Err(LabError::Failed { output, .. }) => output,
+            Err(error) => chain(&error),
+        };
+
+        let (time, took) = (SystemClock.now().rfc3339(), began.elapsed());
+        self.failures.lock().push((scripts.name, format!("at {time}, after {took:.1?}: {why}")));
         record.lock().fails_since.get_or_insert_with(Instant::now);
     }
 
