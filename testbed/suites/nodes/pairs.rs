@@ -20,7 +20,7 @@ const WORKER: u8 = 4;
 /// Lifetime of the site's certificate. It is renewed after half of that.
 const CERTIFICATE_SECONDS: u32 = 120;
 
-const STACK: &str = "name: notes
+pub(super) const STACK: &str = "name: notes
 services:
   db:
     image: coreos/example

@@ -47,7 +47,10 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
         packages::ensure(&[Need::Nodes, Need::Archive])?;
         peers::patroni()?;
     }
-    if selected.contains("soak_healing_replaces") || selected.contains("soak_backups") {
+    if ["soak_healing_replaces", "soak_backups", "soak_pairs"]
+        .iter()
+        .any(|it| selected.contains(it))
+    {
         packages::ensure(&[Need::CondaForge])?;
         peers::s3()?;
     }
