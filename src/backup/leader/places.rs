@@ -244,17 +244,17 @@ pub(super) async fn ready<'a>(
         let Some(trial) = trial.filter(|_| !is_needless) else { continue };
 
         let like = sound.iter().find(|other| !other.points.is_empty()).or(ready.first()).copied();
-        let place = state.catalog.places.entry(site.id.clone()).or_default();
+        let entry = state.catalog.places.entry(site.id.clone()).or_default();
         let prepare = async {
             trial?;
-            if is_intact(work, place, site).await? {
+            if is_intact(work, entry, site).await? {
                 site.prepare(like).await?;
                 ready.push(site);
             }
             Result::Ok(())
         };
         if let Err(error) = Box::pin(prepare).await {
-            place.refusal = error.sentence();
+            entry.refusal = error.sentence();
         }
     }
     ready
