@@ -46,10 +46,10 @@ impl Site {
         self.0.root(number, script).unwrap()
     }
 
-    /// Returns the last number that a writer has noted in a file.
+    /// Returns the last number that a writer has noted in a file. In the pause of a backup, Docker prints a refusal instead.
     fn noted(&self, service: &str, file: &str) -> u64 {
         let read = format!(
-            "fleetctl exec -T {service}.shop -- tail -n 1 /tmp/{file} < /dev/null | grep ."
+            "fleetctl exec -T {service}.shop -- tail -n 1 /tmp/{file} < /dev/null | grep ^[0-9]"
         );
         self.until(&read).trim().parse().unwrap()
     }
@@ -61,7 +61,8 @@ impl Site {
 
     /// Checks that a stack that has just started is sound, and has a row.
     fn has(&self, row: u64) -> u64 {
-        let found = self.until("fleetctl exec -T web.shop -- cat /tmp/found < /dev/null | grep .");
+        let found =
+            self.until("fleetctl exec -T web.shop -- cat /tmp/found < /dev/null | grep ^[0-9]");
         let [rows, files] =
             found.split_whitespace().map(|it| it.parse().unwrap()).collect::<Vec<u64>>()[..]
         else {

@@ -38,7 +38,8 @@ fn soak_backups_on_the_disk_of_00fe681e_work_through_the_update() {
     let save_and_restore = |client: &str, note: &str| {
         until(&format!("{INSIDE} sh -c 'echo {note} > /data/note'"));
         until(&format!("{client} data backup notes && {client} data check notes"));
-        run(&format!("{INSIDE} busybox rm /data/note; {client} data restore notes --yes"));
+        run(&format!("{INSIDE} sh -c 'echo wrong > /data/note'"));
+        run(&format!("{client} data restore notes --yes"));
         has_note(note);
     };
     let switch = |node: &mut Node, image| {
@@ -89,7 +90,9 @@ fn soak_backups_on_the_disk_of_00fe681e_work_through_the_update() {
     steps.step("0.3.0 restores a later backup after a rollback of all members", || {
         until(&format!("{INSIDE} sh -c 'echo last > /data/note'"));
         until("corebox data backup notes");
-        nodes.iter_mut().for_each(|node| switch(node, &old));
+        for node in &mut nodes {
+            switch(node, &old);
+        }
 
         until(&format!("{INSIDE} busybox rm /data/note"));
         until(&format!("{earlier} data check notes"));
