@@ -52,3 +52,11 @@ pub(super) fn variable_of(flag: &str) -> String {
 pub(super) fn verb(name: &'static str, about: &'static str) -> Command {
     Command::new(name).about(about)
 }
+
+/// Creates a verb with subcommands.
+pub(super) fn group(name: &'static str, about: &'static str) -> Command {
+    verb(name, about)
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .allow_external_subcommands(true)
+}

@@ -7,11 +7,11 @@ use http::Method;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use crate::args::{flag, value, verb};
+use crate::args::{flag, group, value, verb};
 use crate::open_keys::OpenKeys;
 use crate::password;
 use crate::v2::session::{CommandResult, Session};
-use crate::v2::words::{Refusal, group, text, word};
+use crate::v2::words::{Refusal, text, word};
 use base::go_path;
 use rpc::members_http::{Change, MembersClient};
 

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use http::Method;
 
 use crate::Api;
-use crate::args::{flag, root, value, verb};
+use crate::args::{flag, group, root, value, verb};
 use crate::target;
 use crate::v2::render::{AnswerKind, Format};
 use crate::v2::users::{self, UsersRequest};
@@ -221,14 +221,6 @@ pub(crate) fn flags_only_here() -> [Arg; 8] {
 /// Creates a flag without a value that its first letter names too.
 fn lettered(name: &'static str, help: &'static str) -> Arg {
     flag(name, help).short(name.chars().next())
-}
-
-/// Creates a verb with subcommands.
-pub(super) fn group(name: &'static str, about: &'static str) -> Command {
-    verb(name, about)
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .allow_external_subcommands(true)
 }
 
 /// Returns every verb.

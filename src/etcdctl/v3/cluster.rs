@@ -3,11 +3,11 @@
 use clap::{ArgMatches, Command};
 use tokio::time::Instant;
 
-use crate::args::{flag, verb};
+use crate::args::{flag, group, verb};
 use crate::v3::keys::{number, word};
 use crate::v3::settings::Endpoint;
 use crate::v3::show::{Hashes, Health, Healths, Moved, Statuses};
-use crate::v3::{CommandError, CommandResult, Session, go_text, words};
+use crate::v3::{CommandError, CommandResult, Session, go_text};
 use rpc::v3::{Client, ClientError};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
@@ -19,15 +19,15 @@ pub(super) const HEALTH_KEY: &[u8] = b"health";
 pub(super) fn verbs() -> [Command; 4] {
     let of_cluster = || flag("cluster", "Ask every member of the cluster").global(true);
     [
-        words::group("endpoint", "Show the health and status of endpoints")
-            .arg(of_cluster())
-            .subcommands([
+        group("endpoint", "Show the health and status of endpoints").arg(of_cluster()).subcommands(
+            [
                 verb("health", "Show which members can serve"),
                 verb("status", "Show what each member says of itself"),
                 verb("hashkv", "Show a hash of each member's keys")
                     .arg(number("rev", "As they were at this revision; now if 0")),
-            ]),
-        words::group("alarm", "List and disarm alarms")
+            ],
+        ),
+        group("alarm", "List and disarm alarms")
             .subcommands([verb("list", "List every alarm"), verb("disarm", "Disarm all alarms")]),
         verb("defrag", "Has no effect: the store needs no defragmentation").arg(of_cluster()),
         verb("move-leader", "Transfer the leadership to another member").arg(word(
@@ -59,9 +59,10 @@ impl Session {
             Some(("health", words)) => self.health(words).await,
             Some(("status", words)) => self.status(words).await,
             Some(("hashkv", words)) => self.hash_kv(words).await,
-            other => {
-                Err(words::unknown(&format!("endpoint {}", other.map_or("", |(verb, _)| verb))))
-            }
+            other => Err(CommandError::unknown(&format!(
+                "endpoint {}",
+                other.map_or("", |(verb, _)| verb)
+            ))),
         }
     }
 
@@ -168,7 +169,7 @@ impl Session {
                 }
                 self.show(&taken_back)
             }
-            other => Err(words::unknown(&format!("alarm {}", other.unwrap_or_default()))),
+            other => Err(CommandError::unknown(&format!("alarm {}", other.unwrap_or_default()))),
         }
     }
 

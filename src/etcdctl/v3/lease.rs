@@ -6,11 +6,11 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use tokio::time::Instant;
 
-use crate::args::{flag, verb};
+use crate::args::{flag, group, verb};
 use crate::reader;
 use crate::v3::keys::word;
 use crate::v3::show::{Format, Revoked, TimeToLive};
-use crate::v3::{CommandError, CommandResult, Session, go_text, words};
+use crate::v3::{CommandError, CommandResult, Session, go_text};
 use base::backoff::Backoff;
 use rpc::v3::{ClientError, is_broken};
 use rpc::wire::v3::etcdserverpb as pb;
@@ -23,7 +23,7 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// Describes the verbs.
 pub(super) fn verb_lease() -> Command {
     let id = || word("lease", "LEASE", "The lease's id, in hex");
-    words::group("lease", "Grant, renew and revoke leases").subcommands([
+    group("lease", "Grant, renew and revoke leases").subcommands([
         verb("grant", "Make a lease").arg(word(
             "ttl",
             "SECONDS",
@@ -48,7 +48,9 @@ impl Session {
             Some(("timetolive", words)) => self.time_to_live(words).await,
             Some(("list", _)) => self.leases().await,
             Some(("keep-alive", words)) => self.keep_alive(words).await,
-            other => Err(words::unknown(&format!("lease {}", other.map_or("", |(verb, _)| verb)))),
+            other => {
+                Err(CommandError::unknown(&format!("lease {}", other.map_or("", |(verb, _)| verb))))
+            }
         }
     }
 

@@ -2,10 +2,10 @@
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::args::{flag, value, verb};
+use crate::args::{flag, group, value, verb};
 use crate::v3::keys::word;
 use crate::v3::show::MemberChange;
-use crate::v3::{CommandError, CommandResult, Session, go_text, words};
+use crate::v3::{CommandError, CommandResult, Session, go_text};
 use rpc::v3::ClientError;
 use rpc::wire::peer_urls;
 use rpc::wire::v3::etcdserverpb as pb;
@@ -18,7 +18,7 @@ pub(super) fn verb_member() -> Command {
             .value_delimiter(',')
             .action(ArgAction::Append)
     };
-    words::group("member", "List and change the members").subcommands([
+    group("member", "List and change the members").subcommands([
         verb("list", "List the members").arg(
             Arg::new("consistency")
                 .long("consistency")
@@ -48,7 +48,10 @@ impl Session {
             Some(("remove", words)) => self.member_remove(words).await,
             Some(("update", words)) => self.member_update(words).await,
             Some(("promote", words)) => self.member_promote(words).await,
-            other => Err(words::unknown(&format!("member {}", other.map_or("", |(verb, _)| verb)))),
+            other => Err(CommandError::unknown(&format!(
+                "member {}",
+                other.map_or("", |(verb, _)| verb)
+            ))),
         }
     }
 

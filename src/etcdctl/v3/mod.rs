@@ -103,6 +103,12 @@ impl CommandError {
     fn arguments(text: impl ToString) -> Self {
         Self::new(128, text)
     }
+
+    /// A verb that does not exist.
+    fn unknown(verb: &str) -> Self {
+        Self::error(format_args!("no command `{verb}`"))
+            .with_hint("`etcdctl --help` lists the commands")
+    }
 }
 
 impl From<Unsupported> for CommandError {
@@ -156,7 +162,9 @@ impl Session {
     }
 
     async fn verb(&mut self, matches: &ArgMatches) -> CommandResult<()> {
-        let Some((verb, words)) = matches.subcommand() else { return Err(words::unknown("")) };
+        let Some((verb, words)) = matches.subcommand() else {
+            return Err(CommandError::unknown(""));
+        };
         match verb {
             "get" => self.get(words).await,
             "put" => self.put(words).await,

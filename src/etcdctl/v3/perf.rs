@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use tokio::time::Instant;
 
-use crate::args::{flag, value, verb};
+use crate::args::{flag, group, value, verb};
 use crate::v3::keys::prefix_range;
-use crate::v3::{CommandError, CommandResult, Session, words};
+use crate::v3::{CommandError, CommandResult, Session};
 use base::missing::{Feature, Unsupported};
 use rpc::v3::{Client, ClientError};
 use rpc::wire::v3::etcdserverpb as pb;
@@ -55,7 +55,7 @@ struct Outcome {
 
 /// Describes the verb.
 pub(super) fn verb_check() -> Command {
-    words::group("check", "Check the performance of the cluster").subcommand(
+    group("check", "Check the performance of the cluster").subcommand(
         verb("perf", "Write for a minute and see whether the cluster keeps up").args([
             value(
                 "load",
@@ -79,7 +79,9 @@ impl Session {
                 let verb = "etcdctl check datascale";
                 Err(Unsupported::new(verb, Feature::EtcdctlCommands).into())
             }
-            other => Err(words::unknown(&format!("check {}", other.map_or("", |(verb, _)| verb)))),
+            other => {
+                Err(CommandError::unknown(&format!("check {}", other.map_or("", |(verb, _)| verb))))
+            }
         }
     }
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use clap::{ArgMatches, Command};
 use tokio::time::{Instant, timeout};
 
-use crate::args::verb;
+use crate::args::{group, verb};
 use crate::v3::cluster::HEALTH_KEY;
 use crate::v3::keys::word;
 use crate::v3::settings::Endpoint;
 use crate::v3::signals::Signals;
-use crate::v3::{CommandError, CommandResult, Session, archive, go_text, snapshot_file, words};
+use crate::v3::{CommandError, CommandResult, Session, archive, go_text, snapshot_file};
 use base::cli::local_store::LocalStore;
 use base::disk::{Disk as _, DiskFile, Files};
 use base::sha256::Sha256;
@@ -39,7 +39,7 @@ pub(super) enum Freshness {
 /// Describes the verb.
 pub(super) fn verb_snapshot() -> Command {
     let save = verb("save", "Save a snapshot of one member's store to a file");
-    words::group("snapshot", "Save, describe and restore store snapshots")
+    group("snapshot", "Save, describe and restore store snapshots")
         .subcommand(save.arg(word(snapshot_file::FILE, "FILE", "The file")))
         .subcommands(snapshot_file::verbs())
         .subcommands(archive::verbs())
@@ -64,9 +64,10 @@ impl Session {
                 }
                 Ok(())
             }
-            other => {
-                Err(words::unknown(&format!("snapshot {}", other.map_or("", |(verb, _)| verb))))
-            }
+            other => Err(CommandError::unknown(&format!(
+                "snapshot {}",
+                other.map_or("", |(verb, _)| verb)
+            ))),
         }
     }
 

@@ -2,12 +2,12 @@
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::args::{boolean, flag, is_true, value, verb};
+use crate::args::{boolean, flag, group, is_true, value, verb};
 use crate::open_keys::OpenKeys;
 use crate::password;
 use crate::v3::keys::{prefix_range, word};
 use crate::v3::show::{Done, RoleShown, UserDetails, UserShown};
-use crate::v3::{CommandError, CommandResult, Session, words};
+use crate::v3::{CommandError, CommandResult, Session};
 use rpc::members_http::MembersClient;
 use rpc::v3::{ClientError, Services};
 use rpc::wire::v3::authpb;
@@ -37,12 +37,12 @@ pub(super) fn verbs() -> [Command; 3] {
             .arg(flag("from-key", "All keys from KEY on"))
     };
     [
-        words::group("auth", "Turn users and roles on or off").subcommands([
+        group("auth", "Turn users and roles on or off").subcommands([
             verb("enable", "Let only users with a role read and write"),
             verb("disable", "Let everybody read and write"),
             verb("status", "Show whether users are needed"),
         ]),
-        words::group("user", "Manage users").subcommands([
+        group("user", "Manage users").subcommands([
             verb("add", "Add a user, as NAME or NAME:PASSWORD")
                 .arg(user())
                 .arg(interactive())
@@ -57,7 +57,7 @@ pub(super) fn verbs() -> [Command; 3] {
             verb("grant-role", "Give a role to a user").arg(user()).arg(role()),
             verb("revoke-role", "Take a role from a user").arg(user()).arg(role()),
         ]),
-        words::group("role", "Manage roles").subcommands([
+        group("role", "Manage roles").subcommands([
             verb("add", "Add a role").arg(role()),
             verb("get", "Show a role's permissions").arg(role()),
             verb("delete", "Delete a role").arg(role()),
@@ -74,13 +74,13 @@ pub(super) fn verbs() -> [Command; 3] {
 
 /// Returns the verb after `group`, with its words. An unknown verb is refused before its arguments.
 fn known_verb<'a>(group: &str, words: &'a ArgMatches) -> CommandResult<(&'a str, &'a ArgMatches)> {
-    let Some((verb, words)) = words.subcommand() else { return Err(words::unknown(group)) };
+    let Some((verb, words)) = words.subcommand() else { return Err(CommandError::unknown(group)) };
     let has_it =
         |known: &Command| known.get_name() == group && known.find_subcommand(verb).is_some();
     if verbs().iter().any(has_it) {
         Ok((verb, words))
     } else {
-        Err(words::unknown(&format!("{group} {verb}")))
+        Err(CommandError::unknown(&format!("{group} {verb}")))
     }
 }
 
@@ -123,7 +123,7 @@ impl Session {
                     .await?;
                 self.show(&status)
             }
-            other => Err(words::unknown(&format!("auth {}", other.unwrap_or_default()))),
+            other => Err(CommandError::unknown(&format!("auth {}", other.unwrap_or_default()))),
         }
     }
 
@@ -220,7 +220,7 @@ impl Session {
                 let text = format!("Role {role} is revoked from user {name}");
                 self.show(&Done::new(text, revoked.header))
             }
-            verb => Err(words::unknown(&format!("user {verb}"))),
+            verb => Err(CommandError::unknown(&format!("user {verb}"))),
         }
     }
 
@@ -300,7 +300,7 @@ impl Session {
             }
             "grant-permission" => self.grant_permission(role, words).await,
             "revoke-permission" => self.revoke_permission(role, words).await,
-            verb => Err(words::unknown(&format!("role {verb}"))),
+            verb => Err(CommandError::unknown(&format!("role {verb}"))),
         }
     }
 

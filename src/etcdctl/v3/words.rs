@@ -80,25 +80,11 @@ fn flags() -> Vec<Arg> {
     flags.into_iter().map(of_every_verb).collect()
 }
 
-/// Creates a verb with subcommands.
-pub(super) fn group(name: &'static str, about: &'static str) -> Command {
-    verb(name, about)
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .allow_external_subcommands(true)
-}
-
-/// Refuses a verb that does not exist.
-pub(super) fn unknown(verb: &str) -> CommandError {
-    CommandError::error(format_args!("no command `{verb}`"))
-        .with_hint("`etcdctl --help` lists the commands")
-}
-
 /// Refuses a verb that the command line does not describe.
 pub(super) fn absent(verb: &str) -> CommandError {
     match UNSUPPORTED.iter().find(|(known, _)| *known == verb) {
         Some((_, feature)) => Unsupported::new(format!("etcdctl {verb}"), *feature).into(),
-        None => unknown(verb),
+        None => CommandError::unknown(verb),
     }
 }
 
