@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{IgnitionError, at, refuse};
 use super::leftovers::Leftovers;
-use super::nodes::are_equal;
-use super::staging::Staging;
+use super::staging::{Staging, are_equal};
 use super::tree::{Content, Folders, NULL, Rights, Tree};
 use super::{Target, valued};
 use crate::wire::ignition::config::{Group, Owner, Passwd, User};

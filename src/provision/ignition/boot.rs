@@ -6,7 +6,6 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sd_notify::NotifyState;
 use serde_json::Value;
 use tracing::{debug, info, warn};
 
@@ -15,7 +14,7 @@ use super::journal::{self, Journal, RESULT};
 use super::staging::{self, STATE, Staging};
 use super::tree::{Content, Edit, NULL};
 use super::units::{DEPENDENCIES, EXTENSIONS};
-use super::{PROGRAM_TIMEOUT, Target, config_of, kernel, rescue, warnings};
+use super::{Target, config_of, kernel, rescue, warnings};
 use crate::cloudinit::Machine;
 use crate::cloudinit::claims::Claims;
 use crate::cloudinit::report::Report;
@@ -90,12 +89,6 @@ pub(super) struct Effect {
     pub(super) reboot_for: Option<PathBuf>,
     /// Units by the verb of `systemctl`.
     pub(super) jobs: BTreeMap<&'static str, BTreeSet<String>>,
-}
-
-/// Asks systemd for more time for the unit of this process, since the work goes on.
-pub(super) fn ask_for_time() {
-    let micros = u32::try_from(PROGRAM_TIMEOUT.as_micros()).unwrap_or(u32::MAX);
-    sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(micros)]).ok();
 }
 
 /// Lets ROOT fill its disk, if this is the first boot of the image.

@@ -12,7 +12,7 @@ use ring::digest::{Context, SHA256, SHA512};
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use super::boot::ask_for_time;
+use super::ask_for_time;
 use super::error::{IgnitionError, at, refuse};
 use super::staging::Staging;
 use crate::wire::ignition::config::{Ignition, Resource};

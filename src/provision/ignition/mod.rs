@@ -38,6 +38,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sd_notify::NotifyState;
 use serde_json::Value;
 use tracing::{debug, info, warn};
 
@@ -283,7 +284,7 @@ impl Target {
         let program = Program::new(name, PROGRAM_TIMEOUT).args(arguments).input(input);
         // The arguments may contain a password hash.
         debug!(program = name, "running program");
-        boot::ask_for_time();
+        ask_for_time();
         let output = self.host.run(&program).await;
         output.map_err(|source| IgnitionError::Run { name: name.to_owned(), source })
     }
@@ -300,6 +301,12 @@ impl Target {
             errors.lines().find(|line| !line.trim().is_empty()).unwrap_or("it gives no reason");
         Err(IgnitionError::Program { name: words[0].as_ref().to_owned(), why: why.to_owned() })
     }
+}
+
+/// Asks systemd for more time for the unit of this process, since the work goes on.
+fn ask_for_time() {
+    let micros = u32::try_from(PROGRAM_TIMEOUT.as_micros()).unwrap_or(u32::MAX);
+    sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(micros)]).ok();
 }
 
 /// Returns the config that `text` has resulted in.

@@ -1,8 +1,6 @@
 //! Plans the files, directories and links of a config.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use tracing::warn;
@@ -11,6 +9,7 @@ use super::accounts::Accounts;
 use super::error::{IgnitionError, at, refuse};
 use super::fetch::Fetcher;
 use super::keys;
+use super::staging::{are_equal, ends_with};
 use super::tree::{Content, Entry, Rights, Tree};
 use super::{IMAGE_ETC, Prepared};
 use crate::wire::ignition::config::{Config, Node, Storage};
@@ -216,33 +215,4 @@ impl Planner<'_> {
         }
         tree.hard_link(&self.path, &target, entry)
     }
-}
-
-/// Returns `true` for two files with the same bytes.
-pub(super) fn are_equal(one: &Path, other: &Path) -> bool {
-    let length = |path| fs::metadata(path).ok().map(|file| file.len());
-    length(one) == length(other) && ends_with(one, other)
-}
-
-/// Returns `true` if the last bytes of a file are those of another.
-fn ends_with(file: &Path, end: &Path) -> bool {
-    const CHUNK_BYTES: u64 = 1 << 20;
-    let compare = || -> io::Result<bool> {
-        let mut file = File::open(file)?;
-        let end = File::open(end)?;
-        let Some(start) = file.metadata()?.len().checked_sub(end.metadata()?.len()) else {
-            return Ok(false);
-        };
-        file.seek(SeekFrom::Start(start))?;
-        loop {
-            let mut own = Vec::new();
-            let mut other = Vec::new();
-            (&file).take(CHUNK_BYTES).read_to_end(&mut own)?;
-            (&end).take(CHUNK_BYTES).read_to_end(&mut other)?;
-            if own != other || own.is_empty() {
-                return Ok(own == other);
-            }
-        }
-    };
-    compare().unwrap_or(false)
 }

@@ -1,6 +1,7 @@
 //! Place for contents until they are committed. A commit links them, so they are on the file system of their paths.
 
 use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -95,4 +96,33 @@ impl Staging {
             fs::remove_dir(&self.state).ok();
         }
     }
+}
+
+/// Returns `true` for two files with the same bytes.
+pub(super) fn are_equal(one: &Path, other: &Path) -> bool {
+    let length = |path| fs::metadata(path).ok().map(|file| file.len());
+    length(one) == length(other) && ends_with(one, other)
+}
+
+/// Returns `true` if the last bytes of a file are those of another.
+pub(super) fn ends_with(file: &Path, end: &Path) -> bool {
+    const CHUNK_BYTES: u64 = 1 << 20;
+    let compare = || -> io::Result<bool> {
+        let mut file = File::open(file)?;
+        let end = File::open(end)?;
+        let Some(start) = file.metadata()?.len().checked_sub(end.metadata()?.len()) else {
+            return Ok(false);
+        };
+        file.seek(SeekFrom::Start(start))?;
+        loop {
+            let mut own = Vec::new();
+            let mut other = Vec::new();
+            (&file).take(CHUNK_BYTES).read_to_end(&mut own)?;
+            (&end).take(CHUNK_BYTES).read_to_end(&mut other)?;
+            if own != other || own.is_empty() {
+                return Ok(own == other);
+            }
+        }
+    };
+    compare().unwrap_or(false)
 }
