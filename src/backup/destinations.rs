@@ -5,32 +5,18 @@ use std::fmt;
 
 use futures_util::future::BoxFuture;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
 
 use crate::error::Result;
 use crate::images::members::MemberClient;
 use crate::manifest::Manifest;
-use crate::place::Kind;
 use crate::place::remote::{Remote, Repository};
+use crate::place::{Inventory, Kind};
 use crate::restic::Restic;
 use crate::store::Store;
 use fleet_api::wire::backups::CATALOGS;
 use fleet_api::wire::built::ImageRequest;
 
 pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T>>;
-
-/// Ids of backups by their stacks; `None` if they are not listed.
-pub(crate) type Held = BTreeMap<String, Option<BTreeSet<String>>>;
-
-/// Answer of a destination to a roll call.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Inventory {
-    /// Id of the member that answers; empty for one of 0.3.0.
-    pub(crate) machine: String,
-    /// A bucket gives only the names of the stacks, since each list is billed.
-    pub(crate) stacks: Held,
-}
 
 /// An error has the words of the disk or the bucket that has failed. Only a file that is absent, or whose bytes were
 /// read and are wrong, is [`Damaged`](crate::error::BackupError::Damaged).

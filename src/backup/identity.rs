@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::RUN;
 use crate::error::{Result, refused};
-use crate::machine::RUN;
 use crate::store::tls_file;
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;

@@ -30,3 +30,6 @@ mod place;
 mod program;
 mod restic;
 mod store;
+
+/// Directory of the daemon's sockets and of the lists of frozen cgroups.
+const RUN: &str = "/run/corebox-backup";

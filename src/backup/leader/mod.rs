@@ -1,9 +1,9 @@
 //! The member that leads the backups. It gives each stack one piece of work at a time: a person's job, or what is due.
 //!
 //! ```text
-//!   jobs ───────────────┐        ┌─▶ back_up ─────────┬─▶ orders to the machines
-//!                       ├─▶ work ┼─▶ upkeep, removal ─┼─▶ places ─▶ site
-//!   watch ─┬─▶ schedule ┘        └─▶ restore, moving ─▶ handover ─▶ fleet's API
+//!   jobs ───────────────┐            ┌─▶ back_up ─────────┬─▶ work ─▶ orders to the machines
+//!                       ├─▶ dispatch ┼─▶ upkeep, removal ─┼─▶ places ─▶ site
+//!   watch ─┬─▶ schedule ┘            └─▶ restore, moving ─▶ handover ─▶ fleet's API
 //!          └─▶ roll_call: the evidence for `corebox status`
 //! ```
 //! A job ends scheduled work. Work that loses its leader has changed nothing, or is committed and continued by the next.
@@ -12,6 +12,7 @@
 
 mod back_up;
 mod capture;
+mod dispatch;
 mod handover;
 mod leftovers;
 mod moving;

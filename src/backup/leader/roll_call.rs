@@ -6,12 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::destinations::Held;
 use crate::error::{Result, refused};
 use crate::leader::Leader;
 use crate::leader::schedule::Overview;
-use crate::place::Kind;
 use crate::place::remote::Repository;
+use crate::place::{Held, Kind};
 use fleet_api::wire::backups::{ROLL_CALL, Reply, RollCall, S3};
 use rpc::keys::Write;
 

@@ -13,10 +13,11 @@ use std::time::Duration;
 use rustix::fs::{FileType, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use tokio::time::{Instant, sleep};
 
+use crate::RUN;
 use crate::error::Result;
 use crate::machine::live::Live;
 use crate::machine::tree::{self, Baseline, Tree};
-use crate::machine::{RUN, STATE, Turn};
+use crate::machine::{STATE, Turn};
 use crate::manifest::Saved;
 use crate::restic::{OnProgress, Reading, Restic};
 use crate::store::now;

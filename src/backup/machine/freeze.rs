@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::RUN;
 use crate::error::{Result, refused};
-use crate::machine::RUN;
 use crate::machine::live::{self, Live, SYSTEMCTL_TIMEOUT};
 use crate::program::Program;
 use base::clock::{Clock as _, SystemClock, Timestamp};

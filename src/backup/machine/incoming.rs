@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Result, refused};
 use crate::machine::leftovers::BEFORE;
-use crate::machine::tree::{self, OWN_PREFIX};
-use crate::machine::{MARKS, STATE, record, records};
+use crate::machine::tree::{self, MARKS, OWN_PREFIX};
+use crate::machine::{STATE, record, records};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
 use fleet_api::wire::data;

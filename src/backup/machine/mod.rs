@@ -45,14 +45,10 @@ use fleet_api::wire::backups::{JOBS, Job};
 use rpc::keys::KeysFailure;
 use rpc::mirror::{self, Values};
 use rpc::wire::backups::{ANSWERS, ORDERS};
-pub(crate) use tree::OWN_PREFIX;
+pub(crate) use tree::{MARKS, OWN_PREFIX};
 
-/// Directory of the daemon's sockets and of the lists of frozen cgroups.
-pub(crate) const RUN: &str = "/run/corebox-backup";
-/// Directory of its records.
+/// Directory of the daemon's records.
 const STATE: &str = "/var/lib/corebox/backup-agent";
-/// Pattern of the attributes with which fleet marks the live copy. No other copy may have them.
-pub(crate) const MARKS: &str = "trusted.corebox.*";
 
 /// Time without an order after which the store is checked.
 const SILENCE: Duration = Duration::from_secs(30);

@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use crate::RUN;
 use crate::error::{BackupError, Result};
 use crate::machine::live::Live;
-use crate::machine::tree::{Name, OWN_PREFIX};
-use crate::machine::{MARKS, RUN};
+use crate::machine::tree::{MARKS, Name, OWN_PREFIX};
 use crate::place::relay;
 use crate::place::remote::Repository;
 use crate::program::Program;

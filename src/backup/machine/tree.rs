@@ -27,6 +27,8 @@ pub(super) const SLACK: i64 = 2;
 const LARGE_BYTES: u64 = 1 << 20;
 /// Start of the names that imports and restores leave in a mount point.
 pub(crate) const OWN_PREFIX: &str = ".corebox-";
+/// Pattern of the attributes with which fleet marks the live copy. No other copy may have them.
+pub(crate) const MARKS: &str = "trusted.corebox.*";
 
 /// Path that begins with the name of the tree's root.
 pub(super) type Name = Box<[u8]>;

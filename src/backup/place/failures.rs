@@ -14,13 +14,11 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::{BackupError, Result};
 use crate::place::rights::{Route, Target};
-use crate::place::{Kind, POINTS, plain, shelf};
+use crate::place::{DAMAGED, Kind, POINTS, plain, shelf};
 use base::s3::S3Error;
 
 /// Start of the id of a run.
 pub(crate) const RUN_PREFIX: &str = "corebox-";
-/// Status for a file whose bytes are wrong.
-pub(super) const DAMAGED: StatusCode = StatusCode::UNPROCESSABLE_ENTITY;
 
 /// Timeout for a small request. The client of a busy bucket gives up after 15.5 s, and ours waits 20 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(17);

@@ -11,12 +11,11 @@ use http::request::Parts;
 use http::{Method, StatusCode, header};
 use tokio::sync::Semaphore;
 
-use crate::destinations::{Held, Inventory};
 use crate::error::{BackupError, Result, refused};
 use crate::place::keys::Key;
 use crate::place::rights::{Route, Target};
 use crate::place::shelf::Shelf;
-use crate::place::{POINTS, STACKS, plain, repository, unread};
+use crate::place::{Held, Inventory, POINTS, STACKS, plain, repository, unread};
 use base::cli::context::is_name;
 use base::sha256::Sha256;
 

@@ -8,16 +8,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
 
 use crate::error::{BackupError, Result, refused};
-use crate::place::server::{SPARE_SECRET, Server};
-use crate::place::shelf::{Shelf, has_bucket};
-use crate::place::{IN_BUCKET, Kind, POINTS, repository};
+use crate::place::shelf::Shelf;
+use crate::place::{IN_BUCKET, POINTS, repository};
 use crate::store::{Store, tls_file};
 use base::durable_file::{self, Attributes};
 use base::file_error::failed;
@@ -36,10 +32,6 @@ const FILE: &str = "key";
 const FORMAT: u32 = 1;
 /// Name under which the key is sealed.
 const SEALED_AS: &str = "key of a place of backups";
-/// Interval between two looks for a rotation or a confirmed copy. Only a change leads to a request to the bucket.
-const WATCH_INTERVAL: Duration = Duration::from_secs(10);
-/// Further delay after a failure.
-const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Key(String);
@@ -58,7 +50,7 @@ struct KeyFile {
 
 /// Seals that a key is to have.
 #[derive(Clone, PartialEq, Eq)]
-struct Sealing {
+pub(super) struct Sealing {
     current: [u8; 32],
     others: BTreeSet<[u8; 32]>,
     /// `true` if seals stay whose keys this member does not have.
@@ -250,32 +242,21 @@ pub(super) async fn open(shelf: &Shelf, spare: &Spare<'_>, seal_keys: &[[u8; 32]
     Ok(key)
 }
 
-/// Keeps the seals of the bucket's key up to date while no backup runs. It makes no key.
-pub(super) async fn keep_sealed(server: Arc<Server>) {
-    let mut done = None;
-    loop {
-        sleep(WATCH_INTERVAL).await;
-        if has_bucket()
-            && let Err(error) = seal_if_changed(&server, &mut done).await
-        {
-            tracing::warn!(why = error.sentence(), "seals of the bucket's key not checked");
-            sleep(RETRY_DELAY).await;
-        }
-    }
-}
-
-/// `done` has the name of the file and its seals at the last success.
-async fn seal_if_changed(server: &Server, done: &mut Option<(String, Sealing)>) -> Result<()> {
-    let (shelf, seal_keys) = (server.shelf(Kind::S3, "").await?, seal_keys()?);
-    let spare = Spare::Secret(&server.store, SPARE_SECRET);
+/// Brings the seals of an existing key up to date. `done` has the name of the file and its seals at the last success.
+pub(super) async fn seal_if_changed(
+    shelf: &Shelf,
+    spare: &Spare<'_>,
+    done: &mut Option<(String, Sealing)>,
+) -> Result<()> {
+    let seal_keys = seal_keys()?;
     let wanted = (shelf.name(FILE), spare.sealing(&seal_keys).await?);
     if done.as_ref() == Some(&wanted) {
         return Ok(());
     }
 
-    if let Some(file) = KeyFile::read(&shelf).await? {
-        let key = key_of(&shelf, Some(&file), &spare, &seal_keys).await?;
-        KeyFile::update(&shelf, &key, Some(&file), &wanted.1).await?;
+    if let Some(file) = KeyFile::read(shelf).await? {
+        let key = key_of(shelf, Some(&file), spare, &seal_keys).await?;
+        KeyFile::update(shelf, &key, Some(&file), &wanted.1).await?;
     }
     *done = Some(wanted);
     Ok(())

@@ -19,6 +19,8 @@ pub(crate) mod shelf;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use axum::response::{IntoResponse as _, Response};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,8 @@ pub(crate) const POINTS: &str = "points";
 pub(crate) const STACKS: &str = "stacks";
 /// Directory of the clusters in a bucket, beside the backups of the store.
 const IN_BUCKET: &str = "data";
+/// Status for a file whose bytes are wrong.
+const DAMAGED: StatusCode = StatusCode::UNPROCESSABLE_ENTITY;
 
 /// First part of a path on a member's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +62,19 @@ impl Kind {
             Self::Relay => "relay",
         }
     }
+}
+
+/// Ids of backups by their stacks; `None` if they are not listed.
+pub(crate) type Held = BTreeMap<String, Option<BTreeSet<String>>>;
+
+/// Answer of a destination to a roll call.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Inventory {
+    /// Id of the member that answers; empty for one of 0.3.0.
+    pub(crate) machine: String,
+    /// A bucket gives only the names of the stacks, since each list is billed.
+    pub(crate) stacks: Held,
 }
 
 /// Returns the directory of a stack's repository on a shelf.

@@ -8,11 +8,9 @@ use futures_util::future::try_join_all;
 use http::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 
-use crate::destinations::Inventory;
 use crate::error::{BackupError, Result, refused};
 use crate::manifest::Manifest;
-use crate::place::failures::DAMAGED;
-use crate::place::{Kind, POINTS};
+use crate::place::{DAMAGED, Inventory, Kind, POINTS};
 use crate::store::Store;
 use base::http::client::{HttpClient, Request, Response};
 use base::url::Origin;

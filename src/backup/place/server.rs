@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -12,17 +13,18 @@ use axum::response::Response;
 use http::request::Parts;
 use http::{Method, StatusCode};
 use tokio::sync::{Mutex, Semaphore};
+use tokio::time::sleep;
 
 use crate::error::{BackupError, Result, refused};
 use crate::images::keeper::Keeper;
 use crate::order::Order;
 use crate::place::failures::Failures;
 use crate::place::files::Files;
-use crate::place::keys::{self, Key, Spare};
+use crate::place::keys::{self, Key, Sealing, Spare};
 use crate::place::relay::Relay;
 use crate::place::rights::{Route, Target};
 use crate::place::shelf::Shelf;
-use crate::place::{Kind, cluster_directory, plain};
+use crate::place::{Kind, cluster_directory, has_bucket, plain};
 use crate::store::{Store, now, tls_file};
 use base::http::listen::{self, ConnectionLimit};
 use base::net::tls::{
@@ -39,11 +41,16 @@ use rpc::wire::trust::{CLIENTS, Client, ClusterIdentity, IDENTITY, ROLE_AUTHORIT
 
 /// Spare copies of the keys of this member's disk and of the bucket.
 const SPARE_FILE: &str = "/var/lib/corebox/backup-agent/key";
-pub(super) const SPARE_SECRET: &str = "corebox-data-key";
+const SPARE_SECRET: &str = "corebox-data-key";
 
 /// Number of files that are in memory at once, on their way to the disk or to the bucket.
 const UPLOADS_MAX: usize = 3;
 const CONNECTIONS_MAX: usize = 256;
+
+/// Interval between two looks for a rotation or a confirmed copy. Only a change leads to a request to the bucket.
+const WATCH_INTERVAL: Duration = Duration::from_secs(10);
+/// Further delay after a failure.
+const RETRY_DELAY: Duration = Duration::from_mins(1);
 
 /// Shelf of another cluster, with its key.
 type Foreign = (Arc<Shelf>, Key);
@@ -102,7 +109,7 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
         opening: Default::default(),
         sources: parking_lot::Mutex::default(),
     });
-    tasks.spawn_until_stopped("seals", keys::keep_sealed(server.clone()));
+    tasks.spawn_until_stopped("seals", keep_sealed(server.clone()));
     let keeper = Keeper::new(server.clone(), tasks.clone());
     let router = |is_call| {
         let (server, keeper) = (server.clone(), keeper.clone());
@@ -121,6 +128,20 @@ pub(crate) async fn start(store: Store, machine: String, tasks: &Tasks) -> Resul
         tasks,
     );
     Ok(keeper)
+}
+
+/// Keeps the seals of the bucket's key up to date while no backup runs. It makes no key.
+async fn keep_sealed(server: Arc<Server>) {
+    let mut done = None;
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        if has_bucket()
+            && let Err(error) = server.seal_if_changed(&mut done).await
+        {
+            tracing::warn!(why = error.sentence(), "seals of the bucket's key not checked");
+            sleep(RETRY_DELAY).await;
+        }
+    }
 }
 
 impl Server {
@@ -237,6 +258,11 @@ impl Server {
         };
         let _turn = self.opening[usize::from(kind == Kind::S3)].lock().await;
         keys::open(storage, &spare, &keys::seal_keys()?).await
+    }
+
+    async fn seal_if_changed(&self, done: &mut Option<(String, Sealing)>) -> Result<()> {
+        let bucket = self.shelf(Kind::S3, "").await?;
+        keys::seal_if_changed(&bucket, &Spare::Secret(&self.store, SPARE_SECRET), done).await
     }
 
     /// Returns the bucket of the first running restore that has one.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::destinations::{Call, Destinations, Inventory};
+use crate::destinations::{Call, Destinations};
 use crate::error::{BackupError, Result, refused};
 use crate::leader::tests::cluster::{Cluster, Files, MIB, Versions};
 use crate::leader::tests::daemon::Daemon;
 use crate::manifest::Manifest;
-use crate::place::Kind;
 use crate::place::remote::Repository;
+use crate::place::{Inventory, Kind};
 use fleet_api::wire::built::ImageRequest;
 
 /// Words of a destination that refuses.
