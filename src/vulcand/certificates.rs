@@ -1,4 +1,4 @@
-//! Certificates of the listeners, and the choice of one for a name.
+//! Certificates of the listeners, the choice of one for a name, and the settings for ordering one by ACME.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,9 +10,11 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use crate::config::{Checked, Config};
 use crate::error::ObjectError;
 use crate::wire::seal::SealKey;
-use crate::wire::{KeyPair, Kind, Object};
+use crate::wire::{AutoCert, Issuer, KeyPair, Kind, Object};
 use base::clock::Timestamp;
 use base::net::tls::{Holder, certified_key};
+use base::route::options::{self, LETS_ENCRYPT, is_public};
+use base::url::Url;
 
 /// Certificate with its private key.
 #[derive(Debug)]
@@ -137,5 +139,55 @@ impl Certificates {
     fn own(&self, name: &str) -> [Option<&Arc<Certificate>>; 4] {
         let (any, Self { of_hosts, by_content, .. }) = (wildcard(name).unwrap_or_default(), self);
         [of_hosts.get(name), by_content.get(name), of_hosts.get(&any), by_content.get(&any)]
+    }
+}
+
+/// Way to get the certificate of a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Wish {
+    pub(crate) email: String,
+    pub(crate) directory: String,
+    /// Seconds before the expiry at which it is renewed.
+    pub(crate) renew_before: Option<u64>,
+    /// End of the present certificate, and the time at which the CA wants its renewal.
+    pub(crate) advice: Option<(u64, u64)>,
+}
+
+impl Wish {
+    pub(crate) fn of_issuer(issuer: &Issuer) -> Result<Self, ObjectError> {
+        options::email(&issuer.email).map_err(ObjectError::inside("Email"))?;
+        let email = if issuer.email == options::NO_EMAIL { "" } else { &issuer.email };
+        Self::new(email, &issuer.directory_url)
+    }
+
+    pub(crate) fn of_host(name: &str, auto: &AutoCert) -> Result<Self, ObjectError> {
+        if !auto.key.is_empty() {
+            return Err(ObjectError::Invalid(
+                "Key",
+                "of `AutoCert` is not supported; without it vulcand makes one",
+            ));
+        }
+        if !is_public(&name.to_ascii_lowercase()) {
+            return Err(ObjectError::Invalid(
+                "AutoCert",
+                "needs a public hostname without a wildcard",
+            ));
+        }
+        let renew_before =
+            Some(Duration::from_nanos(auto.renew_before).as_secs()).filter(|seconds| *seconds > 0);
+        Ok(Self { renew_before, ..Self::new(&auto.email, &auto.directory_url)? })
+    }
+
+    pub(crate) fn new(email: &str, directory: &str) -> Result<Self, ObjectError> {
+        let directory = if directory.is_empty() { LETS_ENCRYPT } else { directory };
+        if !directory.starts_with("https://") || directory.parse::<Url>().is_err() {
+            return Err(ObjectError::Invalid("DirectoryURL", "is not a URL with `https://`"));
+        }
+        Ok(Self {
+            email: email.to_owned(),
+            directory: directory.to_owned(),
+            renew_before: None,
+            advice: None,
+        })
     }
 }

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::acme;
-use crate::certificates::Certificate;
+use crate::certificates::{Certificate, Wish};
 use crate::error::ObjectError;
 use crate::middleware::Stage;
 use crate::proxy::{Endpoint, Policy, Port, Transport};
@@ -385,7 +384,7 @@ impl Config {
                 Checked::Frontend(Policy::new(frontend, settings)?.into())
             }
             Object::Middleware(middleware) => Checked::Middleware(Stage::new(middleware)?.into()),
-            Object::Issuer(issuer) => acme::Wish::of_issuer(issuer).map(|_| Checked::Plain)?,
+            Object::Issuer(issuer) => Wish::of_issuer(issuer).map(|_| Checked::Plain)?,
             Object::Certificate(record) => Checked::Certificate(
                 Certificate::open(&record.key_pair, self.seal_key())
                     .map_err(|why| ObjectError::Record(why.into()))?,
@@ -399,11 +398,7 @@ impl Config {
         if host.settings.ocsp["Enabled"] == true {
             return Err(ObjectError::Unsupported("OCSP"));
         }
-        host.settings
-            .auto_cert
-            .as_ref()
-            .map(|auto| acme::Wish::of_host(&host.name, auto))
-            .transpose()?;
+        host.settings.auto_cert.as_ref().map(|auto| Wish::of_host(&host.name, auto)).transpose()?;
         let new = Certificate::open(&host.settings.key_pair, self.seal_key())?;
         let flaw = |one: &Certificate| {
             let now = SystemClock.now();

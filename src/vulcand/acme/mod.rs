@@ -20,8 +20,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::acme::order::{Failure, Ordering};
 use crate::acme::plan::Setback;
-pub(crate) use crate::acme::plan::{Wish, wishes};
-use crate::certificates::Certificate;
+pub(crate) use crate::acme::plan::wishes;
+use crate::certificates::{Certificate, Wish};
 use crate::follow::{Contact, Follower};
 use crate::wire::seal::SealKey;
 use crate::wire::{CertificateRecord, Issuer, Kind, Object, json};

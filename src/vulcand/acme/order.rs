@@ -12,7 +12,8 @@ use instant_acme::{
 use jiff::fmt::rfc2822::DateTimeParser;
 use tokio::time::sleep;
 
-use crate::acme::plan::{Setback, Wish};
+use crate::acme::plan::Setback;
+use crate::certificates::Wish;
 use crate::wire::json::{self, Blob};
 use crate::wire::seal::SealKey;
 use crate::wire::{Challenge, KeyPair};

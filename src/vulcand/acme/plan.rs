@@ -5,17 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
-use crate::certificates::Certificate;
+use crate::certificates::{Certificate, Wish};
 use crate::config::Config;
-use crate::error::ObjectError;
 use crate::table::Table;
-use crate::wire::{AutoCert, CertificateRecord, Issuer, Kind, Object};
+use crate::wire::{CertificateRecord, Kind, Object};
 use base::clock::Timestamp;
-use base::route::options::{self, LETS_ENCRYPT, is_public};
+use base::route::options::is_public;
 use base::sha256::Sha256;
-use base::url::Url;
 
 /// First and longest delay after a refusal, in seconds.
 const AFTER_REFUSAL: (u64, u64) = (120, 24 * 3600);
@@ -35,56 +32,6 @@ const CLAIM_MIN: u64 = 15;
 /// Seconds between two orders of the cluster, once the burst is used up.
 const ORDER_INTERVAL: u64 = 40;
 const ORDER_BURST: u64 = 250;
-
-/// Way to get the certificate of a name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Wish {
-    pub(super) email: String,
-    pub(super) directory: String,
-    /// Seconds before the expiry at which it is renewed.
-    renew_before: Option<u64>,
-    /// End of the present certificate, and the time at which the CA wants its renewal.
-    pub(super) advice: Option<(u64, u64)>,
-}
-
-impl Wish {
-    pub(crate) fn of_issuer(issuer: &Issuer) -> Result<Self, ObjectError> {
-        options::email(&issuer.email).map_err(ObjectError::inside("Email"))?;
-        let email = if issuer.email == options::NO_EMAIL { "" } else { &issuer.email };
-        Self::new(email, &issuer.directory_url)
-    }
-
-    pub(crate) fn of_host(name: &str, auto: &AutoCert) -> Result<Self, ObjectError> {
-        if !auto.key.is_empty() {
-            return Err(ObjectError::Invalid(
-                "Key",
-                "of `AutoCert` is not supported; without it vulcand makes one",
-            ));
-        }
-        if !is_public(&name.to_ascii_lowercase()) {
-            return Err(ObjectError::Invalid(
-                "AutoCert",
-                "needs a public hostname without a wildcard",
-            ));
-        }
-        let renew_before =
-            Some(Duration::from_nanos(auto.renew_before).as_secs()).filter(|seconds| *seconds > 0);
-        Ok(Self { renew_before, ..Self::new(&auto.email, &auto.directory_url)? })
-    }
-
-    fn new(email: &str, directory: &str) -> Result<Self, ObjectError> {
-        let directory = if directory.is_empty() { LETS_ENCRYPT } else { directory };
-        if !directory.starts_with("https://") || directory.parse::<Url>().is_err() {
-            return Err(ObjectError::Invalid("DirectoryURL", "is not a URL with `https://`"));
-        }
-        Ok(Self {
-            email: email.to_owned(),
-            directory: directory.to_owned(),
-            renew_before: None,
-            advice: None,
-        })
-    }
-}
 
 /// Returns the names that need a certificate. Only the owner's keys and routes name them, and never a client.
 pub(crate) fn wishes(config: &Config, table: &Table, now: Timestamp) -> BTreeMap<String, Wish> {
@@ -233,6 +180,7 @@ pub(super) fn pace(full_at: u64, now: u64) -> Result<u64, u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base::route::options::LETS_ENCRYPT;
 
     const DAY: u64 = 24 * 3600;
 

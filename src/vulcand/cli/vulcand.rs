@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::acme::Wish;
+use crate::certificates::Wish;
 use crate::error::{Cause, ObjectError};
 use crate::run::{World, run};
 use crate::settings::{self, Settings};

@@ -6,8 +6,7 @@ use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
 
 use crate::middleware::Passing;
-use crate::proxy::connection::Client;
-use crate::proxy::request::Running;
+use crate::proxy::client::{Client, Running};
 use crate::proxy::{Answer, headers};
 use crate::table::{Found, Table};
 use base::clock::{Clock as _, SystemClock};

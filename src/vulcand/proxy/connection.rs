@@ -15,7 +15,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
-use http::HeaderValue;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -23,13 +22,12 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::proxy::activity::{Activity, WatchedIo};
 use crate::proxy::batches::Batches;
-use crate::proxy::listeners::Entrance;
+use crate::proxy::client::{Activity, Client, Entrance, Running};
 use crate::proxy::reply::Reply;
 use crate::proxy::streams::Streams;
+use crate::proxy::watched_io::WatchedIo;
 use crate::proxy::{Proxy, preface, request};
-use base::metrics::GaugeGuard;
 use base::net::Io;
 
 /// Time without activity after which a connection is parked.
@@ -50,44 +48,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 * STREAM_WINDOW_BYTES;
 const PING_INTERVAL: Duration = Duration::from_mins(1);
 const TOO_SLOW: &[u8] =
     b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
-
-/// Connection of a client, as its requests see it.
-pub(super) struct Client {
-    pub(super) entrance: Arc<Entrance>,
-    /// IP address; empty for a unix socket.
-    pub(super) address: HeaderValue,
-    pub(super) is_encrypted: bool,
-    /// `true` for a trusted proxy.
-    pub(super) is_trusted: bool,
-    pub(super) activity: Activity,
-    _counted: (OwnedSemaphorePermit, GaugeGuard),
-}
-
-impl Client {
-    fn new(entrance: Arc<Entrance>, ip: Option<IpAddr>, permit: OwnedSemaphorePermit) -> Arc<Self> {
-        let address = ip.and_then(|ip| ip.to_canonical().to_string().try_into().ok());
-        let is_encrypted = entrance.door.borrow().tls.is_some();
-        let is_trusted = entrance.door.borrow().port.trusts(ip);
-        Arc::new(Self {
-            is_trusted,
-            address: address.unwrap_or(HeaderValue::from_static("")),
-            is_encrypted,
-            activity: Activity::default(),
-            _counted: (permit, entrance.proxy.connections.enter()),
-            entrance,
-        })
-    }
-
-    pub(super) fn proxy(&self) -> &Arc<Proxy> {
-        &self.entrance.proxy
-    }
-
-    /// Returns `true` if its listener is gone, or speaks the other protocol now.
-    fn is_dismissed(&self) -> bool {
-        self.entrance.closed.is_cancelled()
-            || self.entrance.door.borrow().tls.is_some() != self.is_encrypted
-    }
-}
 
 /// Serves a connection until it ends. The boxes keep the task small while it is parked.
 pub(super) fn serve(
@@ -292,7 +252,7 @@ fn respond(
     client: &Arc<Client>,
     request: http::Request<hyper::body::Incoming>,
 ) -> impl Future<Output = Result<http::Response<Reply>, !>> + use<> {
-    let running = request::Running::begin(client.clone());
+    let running = Running::begin(client.clone());
     // hyper moves it several times.
     Box::pin(request::respond(running, request))
 }

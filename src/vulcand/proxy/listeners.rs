@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use crate::config::{Checked, Config};
 use crate::error::ObjectError;
 use crate::follow::Follower;
+use crate::proxy::client::{Door, Entrance};
 use crate::proxy::{Port, Proxy};
 use crate::proxy::{connection, sockets};
 use crate::wire::Kind;
@@ -41,13 +41,6 @@ pub(crate) enum ListenError {
     Tls(#[from] tokio_rustls::rustls::Error),
 }
 
-/// Settings of an open listener.
-#[derive(Clone)]
-pub(super) struct Door {
-    pub(super) port: Arc<Port>,
-    pub(super) tls: Option<TlsAcceptor>,
-}
-
 /// Open listener that speaks TLS.
 #[derive(Debug, Clone)]
 pub(crate) struct SecurePort {
@@ -59,14 +52,6 @@ impl PartialEq for SecurePort {
     fn eq(&self, other: &Self) -> bool {
         self.address == other.address && Arc::ptr_eq(&self.settings, &other.settings)
     }
-}
-
-/// Shared state of the connections of a listener.
-pub(super) struct Entrance {
-    pub(super) proxy: Arc<Proxy>,
-    pub(super) door: watch::Receiver<Door>,
-    /// Cancelled when the listener is closed. Its connections end after their requests.
-    pub(super) closed: CancellationToken,
 }
 
 pub(crate) struct Listeners {

@@ -2,23 +2,22 @@
 //!
 //! ```text
 //!   listeners ─▶ connection ─▶ request ─▶ forward ─▶ backend: the next server ─▶ upstream
-//!     port        preface      headers    policy                  client_body ─▶ upload
-//!     sockets     activity     admission
+//!     port        preface      headers    policy     transport                   upload
+//!     sockets     watched_io   admission
 //!                 streams      answer ◀── reply ─▶ access_log
 //!                 batches
 //! ```
-//! An HTTP/1.1 request stays in the task of its client's connection, which also drives the connection to
-//! the server.
+//! `client` has the state that these steps share. An HTTP/1.1 request stays in the task of its client's
+//! connection, which also drives the connection to the server.
 //!
 //! **Not here:** the choice of the frontend (`table`), and the middlewares.
 
 mod access_log;
-mod activity;
 mod admission;
 mod answer;
 mod backend;
 mod batches;
-mod client_body;
+mod client;
 mod connection;
 mod forward;
 mod headers;
@@ -30,8 +29,10 @@ mod reply;
 mod request;
 mod sockets;
 mod streams;
+mod transport;
 mod upload;
 mod upstream;
+mod watched_io;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -52,7 +53,7 @@ pub(crate) use port::Port;
 #[cfg(fuzzing)]
 pub use preface::fuzz as fuzz_preface;
 pub(crate) use sockets::Sockets;
-pub(crate) use upstream::{Endpoint, Transport};
+pub(crate) use transport::{Endpoint, Transport};
 
 use crate::settings::Settings;
 use crate::table::SharedTable;

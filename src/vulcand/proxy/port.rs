@@ -6,11 +6,11 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring::Ticketer;
+use tokio_rustls::rustls::server::ResolvesServerCert;
 use tokio_rustls::rustls::{self, ServerConfig};
 
 use crate::error::ObjectError;
 use crate::settings::Settings;
-use crate::table::SharedTable;
 use crate::wire::{Listener, ListenerAddress, Tls};
 use base::net::tls::{ProtocolError, Protocols};
 use base::route::{Route, options};
@@ -91,16 +91,16 @@ impl Port {
         self.has_proxy_protocol && (self.proxies.is_empty() || ip.is_none() || self.trusts(ip))
     }
 
-    /// Returns the server's side of TLS, with the certificates of `table`.
+    /// Returns the server's side of TLS.
     pub(super) fn acceptor(
         &self,
-        table: Arc<SharedTable>,
+        certificates: Arc<dyn ResolvesServerCert>,
     ) -> Result<Option<TlsAcceptor>, rustls::Error> {
         let Some((protocols, settings)) = &self.tls else { return Ok(None) };
         let mut config = ServerConfig::builder_with_provider(protocols.provider())
             .with_protocol_versions(protocols.versions())?
             .with_no_client_auth()
-            .with_cert_resolver(table);
+            .with_cert_resolver(certificates);
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         config.ignore_client_order = settings.prefer_server_cipher_suites;
         if settings.session_tickets_disabled {

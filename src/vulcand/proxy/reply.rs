@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, Version, header};
+use http::request::Parts;
+use http::{HeaderValue, Method, Response, StatusCode, Version, header};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
@@ -17,8 +18,8 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use crate::proxy::client::Running;
 use crate::proxy::forward::Forwarded;
-use crate::proxy::request::{Form, Running};
 use crate::proxy::upload::Progress;
 use crate::proxy::upstream::Connection;
 use crate::proxy::{Answer, Server, headers, streams};
@@ -35,6 +36,24 @@ pub(super) struct Reply {
 enum Source {
     Own(Bytes),
     Server(Download),
+}
+
+/// The parts of a request that decide the form of its response.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Form {
+    version: Version,
+    is_head: bool,
+    is_of_browser: bool,
+}
+
+impl Form {
+    pub(super) fn of(head: &Parts) -> Self {
+        let is_of_browser = head
+            .headers
+            .get(header::ACCEPT)
+            .is_some_and(|list| list.as_bytes().starts_with(b"text/html"));
+        Self { version: head.version, is_head: head.method == Method::HEAD, is_of_browser }
+    }
 }
 
 pub(super) fn own(answer: Answer, form: Form, mut running: Running) -> Response<Reply> {

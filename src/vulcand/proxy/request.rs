@@ -1,89 +1,23 @@
 //! Life of a request: its checks, its admission, its way to a server, and its response.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, Version, header};
+use http::{HeaderValue, Request, Response, Version, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
-use crate::middleware::{Slot, Webhook};
+use crate::middleware::Webhook;
 use crate::proxy::access_log::Line;
 use crate::proxy::answer::Blame;
-use crate::proxy::client_body::ClientBody;
-use crate::proxy::connection::Client;
+use crate::proxy::client::{Client, Running};
 use crate::proxy::forward::{Forwarded, forward};
-use crate::proxy::reply::{self, Reply};
-use crate::proxy::upload::{BadBody, Gate, Upload};
+use crate::proxy::reply::{self, Form, Reply};
+use crate::proxy::upload::{BadBody, ClientBody, Gate, Upload};
 use crate::proxy::{Answer, Policy, Proxy, admission, headers};
 use crate::stats::Outcome;
 use crate::table::{Found, Frontend};
 use base::exit::chain;
-
-/// Request whose response has not ended. It ends when this value is dropped.
-pub(super) struct Running {
-    pub(super) client: Arc<Client>,
-    pub(super) began: Instant,
-    had_length: bool,
-    /// `true` if a stop waits for it.
-    delays_stop: bool,
-    pub(super) slots: Vec<Slot>,
-    pub(super) line: Option<Box<Line>>,
-}
-
-impl Running {
-    pub(super) fn begin(client: Arc<Client>) -> Self {
-        let (had_length, delays_stop) =
-            (client.activity.begin(), client.proxy().unfinished.begin());
-        Self {
-            client,
-            began: Instant::now(),
-            had_length,
-            delays_stop,
-            slots: Vec::new(),
-            line: None,
-        }
-    }
-
-    /// Lets a stop go on without it.
-    pub(super) fn detach(&mut self) {
-        if std::mem::take(&mut self.delays_stop) {
-            self.client.proxy().unfinished.end();
-        }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.detach();
-        self.client.activity.has_moved.store(true, Relaxed);
-        self.client.activity.requests.fetch_sub(1, Relaxed);
-        if let (Some(log), Some(line)) = (&self.client.proxy().access_log, self.line.take()) {
-            log.add(line, self.began.elapsed());
-        }
-    }
-}
-
-/// The parts of a request that decide the form of its response.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Form {
-    pub(super) version: Version,
-    pub(super) is_head: bool,
-    pub(super) is_of_browser: bool,
-}
-
-impl Form {
-    fn of(head: &Parts) -> Self {
-        let is_of_browser = head
-            .headers
-            .get(header::ACCEPT)
-            .is_some_and(|list| list.as_bytes().starts_with(b"text/html"));
-        Self { version: head.version, is_head: head.method == Method::HEAD, is_of_browser }
-    }
-}
 
 pub(super) async fn respond(
     mut running: Running,

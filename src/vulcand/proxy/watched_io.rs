@@ -6,43 +6,17 @@ use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::proxy::connection::Client;
+use crate::proxy::client::{Activity, Client};
 use base::net::Io;
 
 const LENGTH: &[u8] = b"content-length:";
 /// Size of the first read after a pause. Up to this size, a copy and `send` also cost less than `writev`.
 const SMALL_BYTES: usize = 4096;
-
-#[derive(Debug, Default)]
-pub(super) struct Activity {
-    /// Number of requests whose responses have not ended.
-    pub(super) requests: AtomicU32,
-    /// `true` if a request has begun, or a response has made progress, since this was reset.
-    pub(super) has_moved: AtomicBool,
-    /// `true` if a write waits for the client.
-    pub(super) is_blocked: AtomicBool,
-    /// `true` if bytes of the next request have come.
-    pub(super) has_head: AtomicBool,
-    /// `true` if they have a `Content-Length`. hyper drops it if there is a `Transfer-Encoding`.
-    has_length: AtomicBool,
-}
-
-impl Activity {
-    /// Counts a request. Returns `true` if its head had a `Content-Length`. For a pipelined request
-    /// that is not known.
-    pub(super) fn begin(&self) -> bool {
-        self.requests.fetch_add(1, Relaxed);
-        self.has_moved.store(true, Relaxed);
-        self.has_head.store(false, Relaxed);
-        self.has_length.swap(false, Relaxed)
-    }
-}
 
 /// Place in the head of a request.
 #[derive(Debug, Clone, Copy)]
