@@ -118,24 +118,6 @@ pub async fn all_parsed<T: DeserializeOwned>(
     Ok(list(keys, directory).await?.into_iter().filter_map(parse).collect())
 }
 
-/// Takes or renews a lease: a key with its holder's name. Returns `false` if another one has it.
-pub async fn hold(
-    keys: &dyn Keys,
-    path: &str,
-    holder: &str,
-    ttl: Duration,
-) -> Result<bool, KeysFailure> {
-    let expect = match read(keys, path).await? {
-        Some((other, _)) if other != holder => return Ok(false),
-        Some((_, index)) => Expect::Index(index),
-        None => Expect::Absent,
-    };
-    match keys.put(path, Write::set(holder).with_ttl(ttl).expecting(expect)).await {
-        Err(failure) if failure.is_conflict() => Ok(false),
-        written => written.map(|_| true),
-    }
-}
-
 /// Removes a key, or a directory with all its keys. Returns `false` if there is none.
 pub async fn remove(keys: &dyn Keys, path: &str) -> Result<bool, KeysFailure> {
     match keys.delete(path, Delete { recursive: true, dir: false, expect: Expect::Anything }).await

@@ -4,6 +4,7 @@
 //!   mirror ─▶ Keys (trait) ─┬─▶ keys_http ─▶ base::http: the v2 API
 //!                           └─▶ keys_v3 ─▶ v3: gRPC ─▶ base::net
 //!   calls: connections to a daemon of another machine, through a member
+//!   lease: lets one machine at a time do some work
 //!   wire: the messages of both APIs
 //! ```
 //!
@@ -16,6 +17,7 @@ pub mod keys;
 pub mod keys_contract;
 pub mod keys_http;
 pub mod keys_v3;
+pub mod lease;
 pub mod members_http;
 pub mod mirror;
 pub mod trust_http;

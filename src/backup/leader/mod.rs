@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::destinations::Destinations;
@@ -52,13 +52,14 @@ use base::exit::chain;
 use base::tasks::Tasks;
 use fleet_api::client::FleetClient;
 use fleet_api::wire::backups::{JOBS, Job, JobPhase, LEADER};
+use rpc::lease::Lease;
 use rpc::mirror::{self, Values};
 use rpc::wire::backups::{ANSWERS, ORDERS};
 
 const LEASE: Duration = Duration::from_secs(15);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
-/// Time after the last renewal at which a leader ends its work, before another one can begin.
-const TERM_TIMEOUT: Duration = Duration::from_secs(12);
+/// A later answer would come after the end of the term.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Interval between two searches for locks that no job has.
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
@@ -103,26 +104,6 @@ impl Leader {
         self.clock.now().as_secs()
     }
 
-    /// Takes or renews the lease. Returns `false` if another member has it.
-    async fn renew(&self) -> Result<bool> {
-        Ok(rpc::document::hold(&*self.store.keys, LEADER, &self.id, LEASE).await?)
-    }
-
-    /// Returns when the lease may be lost.
-    async fn hold(&self, mut renewed_at: Instant) {
-        loop {
-            let renew = async {
-                sleep(RENEWAL_INTERVAL).await;
-                (Instant::now(), self.renew().await)
-            };
-            match timeout_at(renewed_at + TERM_TIMEOUT, renew).await {
-                Ok((began, Ok(true))) => renewed_at = began,
-                Ok((_, Err(_))) => {}
-                Ok((_, Ok(false))) | Err(_) => return,
-            }
-        }
-    }
-
     /// Fails unless this member still leads.
     async fn confirm(&self) -> Result<()> {
         let holder = rpc::document::read(&*self.store.keys, LEADER).await?;
@@ -155,18 +136,19 @@ impl Leader {
 }
 
 pub(crate) async fn contend(leader: Arc<Leader>) {
-    loop {
-        let began = Instant::now();
-        if matches!(leader.renew().await, Ok(true)) {
-            tracing::info!("leading the backups");
-            tokio::select! {
-                biased;
-                () = leader.hold(began) => tracing::info!("no longer leading the backups"),
-                Err(error) = Box::pin(lead(&leader)) => tracing::warn!(why = chain(&error), "cannot lead the backups"),
-            }
-        }
-        sleep(RENEWAL_INTERVAL).await;
-    }
+    let lease = Lease {
+        keys: &*leader.store.keys,
+        path: LEADER,
+        holder: &leader.id,
+        ttl: LEASE,
+        interval: RENEWAL_INTERVAL,
+        timeout: RENEWAL_TIMEOUT,
+    };
+    let work = || async {
+        let Err(error) = lead(&leader).await;
+        tracing::warn!(why = chain(&error), "cannot lead the backups");
+    };
+    lease.lead(work, |_| {}).await;
 }
 
 async fn lead(leader: &Arc<Leader>) -> Result<!> {

@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
-use tokio::time::{Instant, interval, timeout};
+use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::names::Names;
 use crate::notifier::alerts::{Alerts, News, Present};
@@ -31,13 +31,14 @@ use cluster::webhook::{self, LEADER, STATE, TEST, Test, Webhook};
 use fleet::daemon::api::inventory::Inventory;
 use rpc::document;
 use rpc::keys::{Expect, KeysFailure, Write};
+use rpc::lease::Lease;
 use rpc::mirror::Values;
 use rpc::wire::report::sentence;
 use rpc::wire::settings::Settings;
 use update::cli::locksmith::ClusterAccess;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// It outlasts a round in which both URLs hang.
+/// TTL of the lease, and of the answer to a test.
 const LEASE: Duration = Duration::from_secs(45);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,35 +68,40 @@ struct Term {
     /// Value in the store.
     saved: String,
     beaten_at: Option<Instant>,
-    _stops: tokio_util::sync::DropGuard,
 }
 
 impl Notifier {
     pub(crate) async fn run(&self) -> ! {
+        let lease = Lease {
+            keys: &*self.access.keys,
+            path: LEADER,
+            holder: &self.id,
+            ttl: LEASE,
+            interval: INTERVAL,
+            timeout: STORE_TIMEOUT,
+        };
+        // Each attempt at the lease begins a round.
+        let (attempts, has_quorum) = watch::channel(false);
+        let work = || async {
+            let Err(failure) = self.lead(attempts.subscribe()).await;
+            tracing::warn!(%failure, "cannot use the store");
+        };
+        tokio::select! {
+            biased;
+            never = lease.lead(work, |has_quorum| _ = attempts.send_replace(has_quorum)) => never,
+            never = self.watch_quorum(has_quorum) => never,
+        }
+    }
+
+    /// Keeps the alerts of this member itself.
+    async fn watch_quorum(&self, mut has_quorum: watch::Receiver<bool>) -> ! {
         let mut saved = std::fs::read_to_string(&self.file).unwrap_or_default();
         let mut own: Alerts = serde_json::from_str(&saved).unwrap_or_default();
-        let (mut term, mut ticks) = (None::<Term>, interval(INTERVAL));
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-
         loop {
-            tokio::select! {
-                biased;
-                _ = ticks.tick() => {}
-                Some(()) = OptionFuture::from(term.as_mut().map(|it| it.observer.changed())) => continue,
-            }
-
+            has_quorum.changed().await.expect("`run` keeps the sender");
             let mut store = Row::seen(Promise::Store, "", SystemClock.now());
-            match timeout(STORE_TIMEOUT, self.renew()).await {
-                Ok(Ok(true)) => {
-                    if let Err(failure) = Box::pin(self.lead(&mut term)).await {
-                        tracing::warn!(%failure, "cannot use the store");
-                    }
-                }
-                Ok(Ok(false)) => term = None,
-                Ok(Err(_)) | Err(_) => {
-                    term = None;
-                    store.problem("a member reaches no quorum of the store", STORE_COMMAND);
-                }
+            if !*has_quorum.borrow() {
+                store.problem("a member reaches no quorum of the store", STORE_COMMAND);
             }
 
             let table = Table::new(vec![store], &Names::default());
@@ -111,27 +117,28 @@ impl Notifier {
         }
     }
 
-    /// Takes or renews the lease. Returns `false` if another member has it, and fails without a quorum.
-    async fn renew(&self) -> Result<bool, KeysFailure> {
-        document::hold(&*self.access.keys, LEADER, &self.id, LEASE).await
+    /// Runs a round after each renewal of the lease.
+    async fn lead(&self, mut has_quorum: watch::Receiver<bool>) -> Result<!, KeysFailure> {
+        let (saved, _) = document::read(&*self.access.keys, STATE).await?.unwrap_or_default();
+        let (alerts, tasks) = (serde_json::from_str(&saved).unwrap_or_default(), Tasks::default());
+        let _stops = tasks.stopping().drop_guard();
+        let observer = Observer::begin(&self.access, Pace::CALM, &tasks);
+        let mut term = Term { observer, alerts, saved, beaten_at: None };
+        loop {
+            tokio::select! {
+                biased;
+                Ok(()) = has_quorum.changed() => {}
+                () = term.observer.changed() => continue,
+            }
+            let is_renewed = *has_quorum.borrow();
+            if is_renewed && let Err(failure) = self.round(&mut term).await {
+                tracing::warn!(%failure, "cannot use the store");
+            }
+        }
     }
 
-    async fn lead(&self, term: &mut Option<Term>) -> Result<(), KeysFailure> {
-        let keys = &*self.access.keys;
-        let Some(Term { observer, alerts, saved, beaten_at, .. }) = term else {
-            let (saved, _) = document::read(keys, STATE).await?.unwrap_or_default();
-            let (alerts, tasks) =
-                (serde_json::from_str(&saved).unwrap_or_default(), Tasks::default());
-            let observer = Observer::begin(&self.access, Pace::CALM, &tasks);
-            *term = Some(Term {
-                observer,
-                alerts,
-                saved,
-                beaten_at: None,
-                _stops: tasks.stopping().drop_guard(),
-            });
-            return Ok(());
-        };
+    async fn round(&self, term: &mut Term) -> Result<(), KeysFailure> {
+        let Term { observer, alerts, saved, beaten_at } = term;
 
         // An unknown state ends no problem.
         let (findings, now) = (&observer.findings, SystemClock.now());
@@ -160,7 +167,7 @@ impl Notifier {
         alerts.failures.retain(|label, _| self.hooks().any(|hook| self.label(hook) == *label));
         let text = serde_json::json!(alerts).to_string();
         if text != *saved {
-            keys.put(STATE, Write::set(&text)).await?;
+            self.access.keys.put(STATE, Write::set(&text)).await?;
             *saved = text;
         }
         Ok(())
