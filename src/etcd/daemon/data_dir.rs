@@ -28,6 +28,8 @@ pub const FORMAT: u32 = 1;
 /// Directory in which a restoration or a backup writes data that is not complete yet.
 pub(super) const UNFINISHED: &str = "unfinished";
 
+/// File with the identity, below the data directory.
+const IDENTITY: &str = "member/identity";
 /// Name of the lock file.
 const LOCK: &str = "lock";
 /// Name of the file with the id of a candidate, and of its temporary file.
@@ -124,6 +126,22 @@ impl Identity {
         let members = cluster.members.iter().map(|(id, peer)| (*id, peer.clone())).collect();
         let token = token.to_owned();
         Self { format: FORMAT, cluster: cluster.id, member, token, members, joins: false, epoch: 0 }
+    }
+
+    /// Reads the identity in a data directory, without its lock; `None` if there is none yet.
+    pub fn read(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Self>, DataDirError> {
+        let path = data_dir.join(IDENTITY);
+        let failed = |source| DataDirError::Disk { operation: "read", path: path.clone(), source };
+        if !disk::exists(disk, &path).map_err(failed)? {
+            return Ok(None);
+        }
+        let bytes = disk::read(disk, &path).map_err(failed)?;
+        let damaged = |source| DataDirError::Damaged { path: path.clone(), source };
+        let FormatOnly { format: found } = serde_json::from_slice(&bytes).map_err(damaged)?;
+        if found != FORMAT {
+            return Err(DataDirError::Format { path, found });
+        }
+        serde_json::from_slice(&bytes).map(Some).map_err(damaged)
     }
 
     /// Marks the member as one that joins a running cluster.
@@ -274,30 +292,15 @@ impl DataDir {
 
     /// Reads the identity; `None` if there is none yet.
     pub fn read_identity(&self) -> Result<Option<Identity>, DataDirError> {
-        let path = self.identity_file();
-        let failed = |source| DataDirError::Disk { operation: "read", path: path.clone(), source };
-        if !disk::exists(&*self.disk, &path).map_err(failed)? {
-            return Ok(None);
-        }
-        let bytes = disk::read(&*self.disk, &path).map_err(failed)?;
-        let damaged = |source| DataDirError::Damaged { path: path.clone(), source };
-        let FormatOnly { format: found } = serde_json::from_slice(&bytes).map_err(damaged)?;
-        if found != FORMAT {
-            return Err(DataDirError::Format { path, found });
-        }
-        serde_json::from_slice(&bytes).map(Some).map_err(damaged)
+        Identity::read(&*self.disk, &self.path)
     }
 
     /// Writes and syncs the identity.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
-        let path = self.identity_file();
+        let path = self.path.join(IDENTITY);
         let text = serde_json::to_vec_pretty(identity).map_err(io::Error::other);
         let written = text.and_then(|text| disk::replace(&*self.disk, &path, &text));
         written.map_err(|source| DataDirError::Disk { operation: "write", path, source })
-    }
-
-    fn identity_file(&self) -> PathBuf {
-        self.member().join("identity")
     }
 }
 

@@ -25,6 +25,7 @@ mod own_entry;
 pub mod restore;
 pub mod run;
 pub mod security;
+pub mod skipped_release;
 pub mod spare_inodes;
 pub mod srv_members;
 pub mod stock_data;

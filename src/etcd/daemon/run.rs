@@ -16,10 +16,11 @@ use crate::daemon::config::{Checks, Config, DiscoveryFallback, OtherMembers};
 use crate::daemon::corruption::{self, CorruptError, Due};
 use crate::daemon::data_dir::{DataDir, DataDirError, Identity, Role};
 use crate::daemon::discovery::DiscoveryError;
-use crate::daemon::healing::{self, Healer};
+use crate::daemon::healing::{self, Healer, Next, Tenure};
 use crate::daemon::log_folder::{self, LogFolderError};
 use crate::daemon::own_entry;
 use crate::daemon::security::{SecurityError, SelfSigned};
+use crate::daemon::skipped_release::{self, SkippedRelease};
 use crate::daemon::stock_data::{self, StockDataError};
 use crate::daemon::users::TokenError;
 use crate::limits::QUOTA_BYTES_SUGGESTED_MAX;
@@ -30,9 +31,11 @@ use crate::server::version::CLUSTER_VERSION;
 use crate::server::{peer, v2, v3};
 use crate::trust::securing::Securing;
 use crate::trust::{Provenance, Trust, Unknown};
+use base::disk;
 use base::exit::Hint;
 use base::http::client::HttpClient;
 use base::http::listen::{self, ConnectionLimit};
+use base::image::TRIAL_MARK;
 use base::limits::STOP_GRACE;
 use base::net::tls::{SecureNet, ServerTls};
 use base::net::{Address, Incoming, Net, first_address};
@@ -55,6 +58,8 @@ pub enum RunError {
     /// The data directory is an etcd data directory.
     #[error(transparent)]
     StockData(#[from] StockDataError),
+    #[error(transparent)]
+    SkippedRelease(#[from] SkippedRelease),
     /// The directory of the log cannot be used.
     #[error(transparent)]
     LogFolder(#[from] LogFolderError),
@@ -119,7 +124,10 @@ impl Hint for RunError {
                 "to add it again, remove its data directory, run `etcdctl member add` on another \
                  member, and start it with the settings that this prints"
             }
-            Self::Listen { .. } | Self::Rejected(_) | Self::Corrupt(_) => return None,
+            Self::Listen { .. }
+            | Self::Rejected(_)
+            | Self::Corrupt(_)
+            | Self::SkippedRelease(_) => return None,
         };
         Some(hint.to_owned())
     }
@@ -262,6 +270,15 @@ pub async fn run(
         tracing::warn!(flag, why, "flag has no effect");
     }
     stock_data::refuse(&*context.seams.disk, &config)?;
+    if disk::exists(&*context.seams.disk, TRIAL_MARK.as_ref()).unwrap_or(false) {
+        let http = HttpClient::new(to_members(&context, &config)?);
+        let peers = skipped_release::known_peers(&context.seams.disk, &config);
+        // The check of the boot passes the status on to the old system.
+        let report =
+            |old: &SkippedRelease| (context.notify)(Notification::Status(&old.to_string()));
+        skipped_release::refuse(&http, &peers).await.inspect_err(report)?;
+    }
+
     if config.heals {
         return Box::pin(healing::run(config, context, stop)).await;
     }
@@ -280,7 +297,7 @@ pub async fn run(
         let members = to_members(&context, &config)?;
         return Box::pin(proxy::run::run(config, context, members, listeners, stop)).await;
     }
-    run_member(config, context, stop, None).await
+    run_member(config, context, stop, None).await.map(drop)
 }
 
 /// Opens the peer port. Returns its TLS too.
@@ -294,14 +311,16 @@ pub(super) async fn bind_peers(
     Ok((bind(&*context.seams.net, &config.listen_peer, tls.as_ref()).await?, tls))
 }
 
-/// Runs a member until `stop`, or until its `healer` needs it to end. Then it transfers the leadership and finishes
+/// Runs a member until `stop`, or until its healer needs it to end. Then it transfers the leadership and finishes
 /// open requests.
 pub(super) async fn run_member(
     mut config: Config,
     context: Context,
     stop: CancellationToken,
-    healer: Option<&Arc<Healer>>,
-) -> Result<(), RunError> {
+    tenure: Option<Tenure<'_>>,
+) -> Result<Next, RunError> {
+    let (healer, has_new_id) =
+        tenure.map_or((None, false), |own| (Some(own.healer), own.has_new_id));
     let report_status = |text: &str| {
         tracing::info!("{text}");
         (context.notify)(Notification::Status(text));
@@ -320,7 +339,7 @@ pub(super) async fn run_member(
     };
     let identity = tokio::select! {
         biased;
-        () = stop.cancelled() => return Ok(()),
+        () = stop.cancelled() => return Ok(Next::Resume),
         found = identifying => found,
     };
     let identity = match identity {
@@ -331,7 +350,8 @@ pub(super) async fn run_member(
             drop((peers, ready));
             tasks.stop();
             data.remove()?;
-            return Box::pin(proxy::run::run(config, context, members, listeners, stop)).await;
+            Box::pin(proxy::run::run(config, context, members, listeners, stop)).await?;
+            return Ok(Next::Resume);
         }
         identity => identity?,
     };
@@ -343,7 +363,6 @@ pub(super) async fn run_member(
     let mut users = config.users.load(config.users.passwords(), context.seams.clock.clone())?;
     users.for_status = config.access.status_needs_user;
     let options = member_options(&config, &context, &identity, &data);
-    let has_new_id = healer.is_some_and(|healer| healer.take_new_id());
     let member = Member::start(Options { has_new_id, ..options }, seams).await?;
     log_start(&member);
     let trust = config.security.trust.clone().zip(listeners.tls.clone()).map(|(files, clients)| {
@@ -382,32 +401,36 @@ pub(super) async fn run_member(
     let servers = tasks.child();
     let serve = || listeners.serve(&config, &context, &member, (users, trust), &servers);
     let watched = async {
-        let Some(healer) = healer else {
+        let Some(tenure) = tenure else {
             serve();
-            return warn_if_moved(&member, &config).await;
+            warn_if_moved(&member, &config).await
         };
-        Box::pin(healer.watch(&member, &identity, &config, serve)).await;
+        Box::pin(tenure.watch(&member, &identity, &config, serve)).await
     };
     let ended = tokio::select! {
         biased;
-        ended = supervise(&member, &context, stop, config.heals) => ended,
-        () = watched => Ok(()),
+        ended = supervise(&member, &context, stop, config.heals) => ended.map(|()| Next::Resume),
+        next = watched => Ok(next),
     };
-    // Open requests are finished first, while the member can still answer them.
+    end(&member, servers, tasks).await;
+    drop(data);
+    ended
+}
+
+/// Stops a member. Open requests are finished first, while it can still answer them.
+async fn end(member: &Member, servers: Tasks, tasks: Tasks) {
     let drained = servers.drain(STOP_GRACE / 2).await;
     let stopped = member.stop(STOP_GRACE / 2).await;
     let rest = tasks.drain(STOP_GRACE / 5).await;
     for late in [drained, stopped, rest].into_iter().filter_map(Result::err) {
         tracing::warn!("{late}");
     }
-    drop(data);
-    ended
 }
 
 fn provenance(
     config: &Config,
     identity: &Identity,
-    healer: Option<&Arc<Healer>>,
+    healer: Option<&Healer>,
     has_new_id: bool,
 ) -> Provenance {
     let is_restored = identity.epoch > 0;
@@ -421,8 +444,8 @@ fn provenance(
     }
 }
 
-/// Warns if the other members call this one at another address, and it has no leader. Never returns.
-async fn warn_if_moved(member: &Member, config: &Config) {
+/// Warns if the other members call this one at another address, and it has no leader.
+async fn warn_if_moved(member: &Member, config: &Config) -> ! {
     tokio::time::sleep(config.request_deadline()).await;
     let listed = member.leader_watch().members().remove(&member.id()).unwrap_or_default().peer_urls;
     if !member.has_leader()
@@ -435,7 +458,7 @@ async fn warn_if_moved(member: &Member, config: &Config) {
              if it has moved, run `etcdctl member update {id:x} --peer-urls={own}`"
         );
     }
-    std::future::pending::<()>().await;
+    std::future::pending().await
 }
 
 /// Compares the data with those of the other members regularly, if the settings say so.
@@ -464,7 +487,7 @@ fn member_options(
         change_rules: config.change_rules,
         replace_after: config.replace_after,
         lease_checkpoints: config.lease_checkpoints,
-        trial_mark: Some(base::image::TRIAL_MARK.into()),
+        trial_mark: Some(TRIAL_MARK.into()),
         ..Options::new(identity.member, identity.initial_cluster(), data.member())
     }
 }

@@ -334,11 +334,16 @@ fn soak_setting_holds_on_nine_machines() {
     }
 }
 
+/// Marks each boot as a trial. The test chooses the next system itself.
+const ALWAYS_ON_TRIAL: &str = "echo 'f /run/corebox-on-trial' > /etc/tmpfiles.d/trial.conf && \
+    systemctl mask corebox-give-up-slot.service systemd-bless-boot.service";
+
 #[test]
-fn soak_cluster_on_the_disk_of_2a8c068a_updates_and_takes_a_setting() {
+fn soak_cluster_on_the_disk_of_2a8c068a_must_pass_through_the_disk_of_00fe681e() {
     let steps = Steps::default();
     let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join("2a8c068a");
     let (old, new) = (released.join("image"), testbed::vm::image_folder().unwrap());
+    let between = released.with_file_name("00fe681e").join("image");
     let cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
     let operator = Operator::of(&cluster).unwrap();
     let run = |script: &str| operator.run(&with_agent(script)).unwrap();
@@ -370,15 +375,28 @@ fn soak_cluster_on_the_disk_of_2a8c068a_updates_and_takes_a_setting() {
         serves();
         nodes
     });
-    steps.step("a setting waits for the machines that are too old", || {
-        switch(&mut nodes[0], &new);
-        let printed = run("corebox cluster set reboot-window=03:00/1h 2>&1");
-        assert!(printed.contains("1 of 4 machines") && printed.contains("too old"), "{printed}");
-        let why = operator.refused(&with_agent("corebox cluster rotate --by-ssh --yes")).unwrap();
-        assert!(why.contains("0.2.0"), "{why}");
+    for node in &nodes {
+        node.ssh().root(ALWAYS_ON_TRIAL).unwrap();
+    }
+    steps.step("a member and the worker fail their trial, with their data untouched", || {
+        for at in [0, 3] {
+            nodes[at].restart_into(&new, SHUTDOWN).unwrap();
+            let ssh = nodes[at].ssh();
+            until(ssh, "true");
+            ssh.run_within("! sudo /usr/lib/corebox/boot-health", BOOT * 2).unwrap();
+
+            let why = ssh.root("cat /var/lib/update_engine/boot-failure").unwrap();
+            assert!(why.contains("update all machines to 0.3.0 first"), "{why}");
+            let changed = "find /var/lib/etcd2 -type f -newer /run/corebox-on-trial";
+            assert_eq!(ssh.root(changed).unwrap(), "");
+            switch(&mut nodes[at], &old);
+        }
     });
-    steps.step("they follow after their updates", || {
-        nodes[1..].iter_mut().for_each(|node| switch(node, &new));
+    steps.step("all pass through 0.3.0, and take a setting", || {
+        for image in [&between, &new] {
+            nodes.iter_mut().for_each(|node| switch(node, image));
+        }
+        run("corebox cluster set reboot-window=03:00/1h");
         operator.until("corebox status >&2", BOOT).unwrap();
         for node in &nodes {
             node.ssh().run(&format!("grep 03:00 {UPDATE_CONF}")).unwrap();
@@ -388,9 +406,9 @@ fn soak_cluster_on_the_disk_of_2a8c068a_updates_and_takes_a_setting() {
         run("ssh-keygen -q -t ed25519 -N '' -f ada; corebox access add ada --role admin --ssh-key ada.pub > ada.json");
         run("corebox access revoke ada");
         for at in [1, 3] {
-            switch(&mut nodes[at], &old);
+            switch(&mut nodes[at], &between);
             operator.refused(&login("ada", nodes[at].address())).unwrap();
-            run("corebox status | grep 'is too old'; corebox cluster set reboot-window=06:00/1h");
+            run("corebox cluster set reboot-window=06:00/1h");
             switch(&mut nodes[at], &new);
         }
         operator.until("corebox status >&2", BOOT).unwrap();

@@ -1,7 +1,6 @@
 //! A machine without data waits for its place: in a new cluster, or in one that lacks a member.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,7 +15,7 @@ use crate::daemon::data_dir::{DataDir, DataDirError, Identity};
 use crate::daemon::discovery::DiscoveryError;
 use crate::daemon::healing::spare::Spare;
 use crate::daemon::healing::standing::{RECOVER, Standing, founding, newest};
-use crate::daemon::healing::{Healer, parse_listed};
+use crate::daemon::healing::{Healer, Next, parse_listed};
 use crate::daemon::run::{RunError, bind_peers, notify_ready};
 use crate::proxy::peer_urls_file::PeerUrlsFile;
 use base::backoff::Backoff;
@@ -32,7 +31,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Time for which a machine that lists only itself waits for a call, beyond the timeout of one. A cluster that has
 /// grown calls each second.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which it waits after a call with other certificates. Members of 0.2.0 call only every ten seconds.
+/// Time for which it waits after a call with other certificates.
 const FOREIGN_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Result of one round.
@@ -61,7 +60,7 @@ pub(super) async fn run(
     config: &Config,
     data: &DataDir,
     stop: &CancellationToken,
-) -> Result<(), RunError> {
+) -> Result<Next, RunError> {
     let context = &healer.context;
     let id = data.candidate(healer.draw_id())?;
     let own =
@@ -92,11 +91,10 @@ pub(super) async fn run(
         path: proxy.path(),
         source,
     })?;
-    if let Some(identity) = ended? {
-        data.write_identity(&identity)?;
-        healer.has_new_id.store(true, Ordering::Relaxed);
-    }
-    Ok(())
+
+    let Some(identity) = ended? else { return Ok(Next::Resume) };
+    data.write_identity(&identity)?;
+    Ok(Next::Begin)
 }
 
 impl Candidate<'_> {

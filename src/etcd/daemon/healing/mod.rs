@@ -17,7 +17,6 @@ mod standing;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -59,15 +58,31 @@ pub struct Healer {
     /// Members that they list. A discovery service is asked later.
     listed: Vec<Peer>,
     exchange: Arc<Exchange>,
-    /// Reason for which the member has ended, and its data is to be moved aside.
-    leaves: Mutex<Option<String>>,
+    /// Last reason for a wait.
     reported: Mutex<String>,
-    /// `true` from a candidate's success until its first start as a member.
-    has_new_id: AtomicBool,
-    /// Source of a recovery, until the member serves its clients.
-    recovered: Mutex<Option<Source>>,
     /// Id of this machine; empty if it has none.
     pub(super) machine: String,
+}
+
+/// Outcome of a role, which tells the next one what to do with the data directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Go on with whatever it has.
+    Resume,
+    /// Start the member with the id that a candidate has just got.
+    Begin,
+    /// Move the data aside, for this reason.
+    Leave(String),
+}
+
+/// One run of a healing machine as a member.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Tenure<'a> {
+    pub(super) healer: &'a Healer,
+    /// `true` if the member is the first with its id.
+    pub(super) has_new_id: bool,
+    /// Source of the recovery that has made its data.
+    recovered: Option<Source>,
 }
 
 /// Runs a machine until `stop`: as a member whenever it has a place.
@@ -82,9 +97,9 @@ pub(super) async fn run(
              cluster its own --initial-cluster-token"
         );
     }
-    let healer = Arc::new(Healer::new(config, context)?);
+    let (healer, mut next) = (Healer::new(config, context)?, Next::Resume);
     while !stop.is_cancelled() {
-        Box::pin(healer.run_once(&stop)).await?;
+        next = Box::pin(healer.run_once(next, &stop)).await?;
     }
     Ok(())
 }
@@ -116,10 +131,7 @@ impl Healer {
             context,
             listed,
             exchange,
-            leaves: Mutex::default(),
             reported: Mutex::default(),
-            has_new_id: AtomicBool::new(false),
-            recovered: Mutex::default(),
         })
     }
 
@@ -129,47 +141,41 @@ impl Healer {
         if self.listed.is_empty() { founders } else { self.listed.len() }
     }
 
-    /// Returns `true` if the member that starts now is the first with its id.
-    pub(super) fn take_new_id(&self) -> bool {
-        self.has_new_id.swap(false, Ordering::Relaxed)
-    }
-
     /// Takes the role that the data directory has, until it changes.
-    async fn run_once(self: &Arc<Self>, stop: &CancellationToken) -> Result<(), RunError> {
-        let Some(config) = stop.run_until_cancelled(self.located()).await else { return Ok(()) };
+    async fn run_once(&self, next: Next, stop: &CancellationToken) -> Result<Next, RunError> {
+        let Some(config) = stop.run_until_cancelled(self.located()).await else { return Ok(next) };
         let recovered = self.recovery(&config).finish().await?;
-        *self.recovered.lock() = recovered;
         let data = DataDir::open(self.context.seams.disk.clone(), &config.data_dir)?;
         let Some(identity) = data.read_identity().transpose() else {
             return candidate::run(self, &config, &data, stop).await;
         };
         let recovery = self.recovery(&config);
         // A backup must also replace data with which the member cannot start.
-        if recovery.requested() == Some(Source::Snapshot) && self.leaves.lock().is_none() {
+        if recovery.requested() == Some(Source::Snapshot) && !matches!(next, Next::Leave(_)) {
             let identity = identity.as_ref().ok();
             let id = identity.map_or_else(|| self.draw_id(), |identity| identity.member);
             let cluster = identity.map(|identity| belonging(identity, &config));
             let own = Standing { cluster, ..self.standing(id, &config) };
             if recovery.take(&own, &self.exchange.round(&own).await) {
-                return Ok(());
+                return Ok(next);
             }
         }
         identity?;
         data.forget_candidate()?;
-        let leaves = self.leaves.lock().take();
-        if let Some(why) = leaves {
+        if let Next::Leave(why) = next {
             let former = data.move_aside()?;
             tracing::warn!(path = %former.display(), "data moved aside: {why}");
-            return Ok(());
+            return Ok(Next::Resume);
         }
         drop(data);
-        match Box::pin(run_member(config, self.context.clone(), stop.clone(), Some(self))).await {
+
+        let tenure = Tenure { healer: self, has_new_id: next == Next::Begin, recovered };
+        match Box::pin(run_member(config, self.context.clone(), stop.clone(), Some(tenure))).await {
             Err(RunError::Rejected(removed @ Rejection::Removed)) => {
-                *self.leaves.lock() = Some(removed.to_string());
+                Ok(Next::Leave(removed.to_string()))
             }
-            ended => ended?,
+            ended => ended,
         }
-        Ok(())
     }
 
     /// Returns the settings with the name and the URLs of this machine's entry. Without one, it keeps its own.
@@ -257,68 +263,6 @@ impl Healer {
         describing.merge(self.exchange.deciding(member.clone()))
     }
 
-    /// Looks after a member, and returns when it has to end. Calls `serve` once no later epoch was found: two old
-    /// members would otherwise elect a leader, and take writes.
-    pub(super) async fn watch(
-        &self,
-        member: &Member,
-        identity: &Identity,
-        config: &Config,
-        serve: impl FnOnce(),
-    ) {
-        let mut superseded = self.exchange.superseded.subscribe();
-        tokio::select! {
-            biased;
-            Ok(()) = superseded.changed() => *self.leaves.lock() = Some(superseded.borrow().clone()),
-            () = self.make_rounds(member, identity, config, serve) => {}
-        }
-    }
-
-    async fn make_rounds(
-        &self,
-        member: &Member,
-        identity: &Identity,
-        config: &Config,
-        serve: impl FnOnce(),
-    ) {
-        let (describe, recovery) =
-            (self.describer(member, identity, config), self.recovery(config));
-        let mut serve = Some(serve);
-        let why = loop {
-            let own = describe();
-            let Some(cluster) = &own.cluster else { return };
-            let needs_claim = has_moved(member, &own.peer_urls) || cluster.leader.is_none();
-            // Also while all is well: a machine whose config lists only itself must get a call before it founds a cluster.
-            let others = self.exchange.round(&own).await;
-
-            // The round may have taken seconds.
-            let own = describe();
-            let left = own.cluster.as_ref().and_then(|own| reason_to_leave(own, &others));
-            if let Some(why) = left.or_else(|| founded_again(&own, &others)) {
-                break why;
-            }
-            if recovery.take(&own, &others) {
-                return;
-            }
-
-            if let Some(serve) = serve.take() {
-                serve();
-            }
-            if needs_claim && self.claim(member, &own, others).await == Some(Verdict::Removed) {
-                break Rejection::Removed.to_string();
-            }
-            let recovered = *self.recovered.lock();
-            if let Some(source) = recovered
-                && member.barrier(INTERVAL).await.is_ok()
-            {
-                *self.recovered.lock() = None;
-                recovery.confirm(member, source).await;
-            }
-            sleep(INTERVAL).await;
-        };
-        *self.leaves.lock() = Some(why);
-    }
-
     /// Asks the leader to confirm this member at its present URLs.
     async fn claim(
         &self,
@@ -345,6 +289,70 @@ impl Healer {
             self.report(&format!("this member cannot move to {}: {why}", own.urls()));
         }
         verdict
+    }
+}
+
+impl Tenure<'_> {
+    /// Looks after a member, and returns when it has to end. Calls `serve` once no later epoch was found: two old
+    /// members would otherwise elect a leader, and take writes.
+    pub(super) async fn watch(
+        self,
+        member: &Member,
+        identity: &Identity,
+        config: &Config,
+        serve: impl FnOnce(),
+    ) -> Next {
+        let mut superseded = self.healer.exchange.superseded.subscribe();
+        tokio::select! {
+            biased;
+            Ok(()) = superseded.changed() => Next::Leave(superseded.borrow().clone()),
+            next = self.make_rounds(member, identity, config, serve) => next,
+        }
+    }
+
+    async fn make_rounds(
+        self,
+        member: &Member,
+        identity: &Identity,
+        config: &Config,
+        serve: impl FnOnce(),
+    ) -> Next {
+        let Self { healer, mut recovered, .. } = self;
+        let (describe, recovery) =
+            (healer.describer(member, identity, config), healer.recovery(config));
+        let mut serve = Some(serve);
+        let why = loop {
+            let own = describe();
+            let Some(cluster) = &own.cluster else { return Next::Resume };
+            let needs_claim = has_moved(member, &own.peer_urls) || cluster.leader.is_none();
+            // Also while all is well: a machine whose config lists only itself must get a call before it founds a cluster.
+            let others = healer.exchange.round(&own).await;
+
+            // The round may have taken seconds.
+            let own = describe();
+            let left = own.cluster.as_ref().and_then(|own| reason_to_leave(own, &others));
+            if let Some(why) = left.or_else(|| founded_again(&own, &others)) {
+                break why;
+            }
+            if recovery.take(&own, &others) {
+                return Next::Resume;
+            }
+
+            if let Some(serve) = serve.take() {
+                serve();
+            }
+            if needs_claim && healer.claim(member, &own, others).await == Some(Verdict::Removed) {
+                break Rejection::Removed.to_string();
+            }
+            if let Some(source) = recovered
+                && member.barrier(INTERVAL).await.is_ok()
+            {
+                recovered = None;
+                recovery.confirm(member, source).await;
+            }
+            sleep(INTERVAL).await;
+        };
+        Next::Leave(why)
     }
 }
 
