@@ -52,7 +52,7 @@ pub enum CommandError {
     FoundedAgain,
     #[error("{machine} has the data {}, so nothing is removed", names.join(", "))]
     HasData { machine: String, names: Vec<String> },
-    #[error("{0} has not reported its ssh host key: it runs 0.2.0, or is gone")]
+    #[error("{0} has not reported its ssh host key since its last boot")]
     NoHostKey(String),
     #[error("ssh to {machine} has failed: {why}")]
     Ssh { machine: String, why: String },
@@ -116,7 +116,7 @@ impl Hint for CommandError {
             Self::HasData { .. } => {
                 "give `corebox machine retire --move-data`; if it is dead, run `corebox data restore`, or give `corebox machine retire --abandon-data`"
             }
-            Self::NoHostKey(_) => "update it, or run `corebox machine retire`",
+            Self::NoHostKey(_) => "start it, or run `corebox machine retire`",
             Self::Ssh { .. } => {
                 "`ssh core@ADDRESS` must work without a question; `corebox machine retire` removes a machine that is gone"
             }

@@ -48,9 +48,9 @@ pub(crate) struct Machine {
     pub(crate) member: String,
     #[serde(skip)]
     pub(crate) state: Option<MachineState>,
-    /// `true` if that is from an earlier boot, as after a rollback to 0.2.0.
+    /// `true` if that is from an earlier boot: its trust agent has not reached the store since.
     #[serde(skip)]
-    pub(crate) has_rolled_back: bool,
+    pub(crate) has_stale_report: bool,
     #[serde(skip)]
     pub(crate) is_retired: bool,
 }
@@ -129,7 +129,7 @@ pub(crate) async fn list_with_retired(store: &Store) -> Result<Vec<Machine>> {
     }
     for (id, room) in document::all_parsed::<Value>(&store.keys, &format!("{FLEET}/rooms")).await? {
         if let Some((machine, boot)) = all.get_mut(&id).zip(room["Vitals"]["bootId"].as_str()) {
-            machine.has_rolled_back = machine.state.as_ref().is_some_and(|it| it.boot_id != boot);
+            machine.has_stale_report = machine.state.as_ref().is_some_and(|it| it.boot_id != boot);
         }
     }
 

@@ -36,8 +36,6 @@ pub enum CallError {
     Untrusted(String),
     #[error("the machine does not answer")]
     Silent,
-    #[error("the members are too old for this; update them")]
-    TooOld,
     /// It has the causes.
     #[error("{0}")]
     NoMember(String),
@@ -70,7 +68,6 @@ impl Caller {
                     self.first.store(place, Ordering::Relaxed);
                     return Ok(io);
                 }
-                Err(CallError::TooOld) => {}
                 Err(CallError::NoMember(why)) => causes.push(format!("{}: {why}", member.origin)),
                 Err(CallError::Untrusted(why)) => {
                     distrust = Some(format!("{}: {why}", member.origin));
@@ -79,14 +76,7 @@ impl Caller {
             }
         }
         // A member that is down says nothing.
-        if let Some(why) = distrust {
-            return Err(CallError::Refused(why));
-        }
-        Err(if causes.is_empty() {
-            CallError::TooOld
-        } else {
-            CallError::NoMember(causes.join("; "))
-        })
+        Err(distrust.map_or_else(|| CallError::NoMember(causes.join("; ")), CallError::Refused))
     }
 
     /// Returns a network for each member, on which any address leads to a daemon of that member's machine.
@@ -118,7 +108,6 @@ async fn connect(
     let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
     let why = body["message"].as_str().map_or_else(|| status.to_string(), sentence);
     Err(match status {
-        StatusCode::NOT_FOUND => CallError::TooOld,
         StatusCode::FORBIDDEN => CallError::Refused(why),
         StatusCode::GATEWAY_TIMEOUT => CallError::Silent,
         _ => CallError::NoMember(why),

@@ -93,9 +93,7 @@ impl<'a, O: Observer> Run<'a, O> {
                 let set = self.vault()?.trust.set_secret(name, &value.0).await;
                 set.map_err(|source| StackError::Secret { what: "Error storing secrets", source })
             }
-            Step::RecordImage { unit, request } => {
-                images::record(cluster, unit, request, self.observer).await
-            }
+            Step::RecordImage { unit, request } => images::record(cluster, unit, request).await,
             Step::Rescue { service, containers } => {
                 for (container, machine) in containers {
                     self.rescue(service, container, &machine.id).await?;

@@ -141,7 +141,7 @@ impl Images {
         let mut records = Vec::new();
         for service in &stack.services {
             let old = state.file(service).zip(self.old.get(&service.key));
-            let fallback = state.fallback(service).zip(self.old.get(&service.key));
+            let fallback = service.fallback.as_ref().zip(self.old.get(&service.key));
             let new = self.new.get(&service.key).map(|pin| (&service.file, pin));
             for (file, pin) in [old, fallback.filter(|_| new.is_some()), new].into_iter().flatten()
             {
@@ -185,7 +185,6 @@ pub(crate) async fn find(
                 continue;
             }
             None if !state.is_changed(service) => continue,
-            None if is_local(service) && !state.has_answers() => continue,
             None if is_local(service) => "never",
             None if service.image.contains('@') => "missing",
             None => "fresh",
@@ -203,10 +202,10 @@ pub(crate) async fn find(
     announce(&jobs, report);
 
     if !jobs.is_empty() {
-        // A pull moves the machine's tag, by which a version of 0.2.0 would start the next time.
+        // A pull moves the machine's tag, by which a version that 0.2.0 has deployed would start the next time.
         let deployed = Images { old: images.old.clone(), ..Images::default() };
         for (unit, request) in deployed.records(stack, state) {
-            record(cluster, unit, &request, report).await?;
+            record(cluster, unit, &request).await?;
         }
     }
     let outcomes = cluster.run(&jobs).await?;
@@ -215,9 +214,6 @@ pub(crate) async fn find(
             Err(_) if is_local(job.service) => continue,
             outcome => outcome.map_err(|why| not_pulled(job, why))?,
         };
-        if answer.values.is_empty() && !is_local(job.service) {
-            report.warn(Warning::Undescribed(&job.service.image));
-        }
         for service in services {
             let known = images.deployed(service, stack, state);
             let pin = pin_of(&answer, &service.image, known.as_ref());
@@ -230,7 +226,7 @@ pub(crate) async fn find(
     Ok(images)
 }
 
-/// Returns the images of the deployed versions. For one of 0.2.0, a machine says what it runs.
+/// Returns the images of the deployed versions. For one without a recorded digest, a machine says what it runs.
 async fn of_deployed(
     cluster: &Cluster,
     stack: &Stack,
@@ -245,7 +241,7 @@ async fn of_deployed(
 
         if recorded.is_none_or(|pin| pin.reference.is_empty())
             && let Some((container, machine)) = state.containers(service).into_iter().next()
-            && let Some(name) = image::named_in(file).filter(|_| machine.reports_data)
+            && let Some(name) = image::named_in(file)
         {
             let place = Place::Instance(machine.id.clone());
             jobs.push(Preflight::new(service, place, &["running", &container, name]));
@@ -300,17 +296,9 @@ fn not_pulled(Preflight { service, words, .. }: &Preflight<'_>, why: Failure) ->
     }
 }
 
-pub(crate) async fn record(
-    cluster: &Cluster,
-    unit: &UnitName,
-    request: &PinRequest,
-    report: &mut impl Report,
-) -> Result<()> {
+pub(crate) async fn record(cluster: &Cluster, unit: &UnitName, request: &PinRequest) -> Result<()> {
     let recorded = cluster.fleet.pin_image(unit.as_str(), request).await;
-    if !recorded.map_err(StackError::fleet(format!("Error deploying {unit}")))? {
-        report.warn(Warning::Unrecorded(unit));
-    }
-    Ok(())
+    recorded.map_err(StackError::fleet(format!("Error deploying {unit}")))
 }
 
 /// Brings the image of each service that can move to a machine without an instance, for a failover.
@@ -342,7 +330,7 @@ pub(crate) async fn supply_spares(
             (Ok(Answer { machine: spare, .. }), Some(pin)) => {
                 let pin = Pin { spare, ..pin.clone() };
                 let request = PinRequest { essence: image::essence(&service.file), pin };
-                record(cluster, &service.unit, &request, report).await?;
+                record(cluster, &service.unit, &request).await?;
             }
             (Err(Failure::Failed(why)), _) => {
                 report.warn(Warning::NoSpare { key: &service.key, why });

@@ -133,7 +133,7 @@ fn homes<'a>(stack: &'a Stack, state: &'a ClusterState) -> Vec<Step<'a>> {
 fn rollouts<'a>(stack: &'a Stack, state: &ClusterState, waits: bool) -> Vec<Step<'a>> {
     let submitted = || stack.services.iter().filter(|service| !state.is_off(service));
     let begin = |service: &'a compose::Service| {
-        let fallback = state.fallback(service).map_or_default(|file| file.options().to_vec());
+        let fallback = service.fallback.as_ref().map_or_default(|file| file.options().to_vec());
         let deploy = Deploy { fallback, ..Deploy::of(&service.file) };
         Step::Deploy { unit: service.unit.as_str(), deploy, smaller: None }
     };

@@ -57,7 +57,7 @@ pub(crate) struct Preflight<'a> {
 pub(crate) struct Answer {
     /// Id of its machine.
     pub(crate) machine: String,
-    /// Its lines `KEY=VALUE`. A daemon of 0.2.0 passes on none.
+    /// Its lines `KEY=VALUE`.
     pub(crate) values: BTreeMap<String, String>,
 }
 

@@ -46,12 +46,6 @@ pub enum Warning<'a> {
     NetworkChanged { other: &'a str, network: &'a str },
     #[error("{other} is on the network {network} too, and no longer reaches {stack} by it")]
     NetworkDropped { other: &'a str, network: &'a str, stack: &'a str },
-    #[error(
-        "a fleetd is too old to describe `{0}`, so it runs by its tag, and no `VOLUME` of it is kept"
-    )]
-    Undescribed(&'a str),
-    #[error("this version of fleetd records no digests, so {0} runs by its tag")]
-    Unrecorded(&'a UnitName),
     #[error("a failover of {key} needs the registry, since no spare machine has its image: {why}")]
     NoSpare { key: &'a str, why: String },
     #[error(

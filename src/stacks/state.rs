@@ -102,16 +102,6 @@ impl ClusterState {
             && self.member(service).is_some_and(|member| member.service.wanted == 0)
     }
 
-    /// Returns `true` if a machine passes on the answers of jobs.
-    pub(crate) fn has_answers(&self) -> bool {
-        self.machines.values().any(|machine| machine.reports_data)
-    }
-
-    /// Returns the file to which a rollback of a service returns, if all daemons can take it.
-    pub(crate) fn fallback<'a>(&self, service: &'a compose::Service) -> Option<&'a UnitFile> {
-        service.fallback.as_ref().filter(|_| self.machines.values().all(|it| it.reports_data))
-    }
-
     /// Returns the names and the machines of a service's containers, the best first.
     pub(crate) fn containers(&self, service: &compose::Service) -> Vec<(String, &Machine)> {
         let Some(Member { service, .. }) = self.member(service) else { return Vec::new() };

@@ -284,7 +284,7 @@ mod tests {
         let row = of_settings(&machines, &settings, NOW).unwrap();
         let [first, second] = row.texts()[..] else { panic!("{row:?}") };
         assert!(
-            first.starts_with("a has not taken") && second.starts_with("c is too old"),
+            first.starts_with("a has not taken") && second.starts_with("c has reported no"),
             "{row:?}"
         );
     }

@@ -98,11 +98,11 @@ pub enum Command {
     },
     /// Changes the v3 keys, for a client that names no user.
     V3(keys_v3::Change),
-    /// Changes the v3 keys. Release 0.1.0 does not know it.
+    /// Changes the v3 keys.
     V3By(Author, keys_v3::Change),
-    /// Changes users and roles. Release 0.1.0 does not know it.
+    /// Changes users and roles.
     Auth(Author, AuthChange),
-    /// Changes users and roles of the v2 API. Release 0.1.0 does not know it.
+    /// Changes users and roles of the v2 API.
     AuthV2(AuthV2Change),
 }
 

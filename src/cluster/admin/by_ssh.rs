@@ -32,8 +32,6 @@ use rpc::wire::trust::{Step, Token, fingerprint, is_machine_id};
 
 /// Timeout for a login and its command.
 const TIMEOUT: Duration = Duration::from_mins(2);
-/// Exit code of `corebox` for a flag that it does not know.
-const USAGE: i32 = 2;
 /// Exit code of `ssh` for a failure of its own.
 pub(crate) const SSH_FAILED: i32 = 255;
 /// Command that logs in to a member which only carries a connection.
@@ -72,17 +70,13 @@ impl Target {
         let command = format!("sudo corebox trust-agent {flag}");
         let ended = ssh(&options, (address, members), &command, &input).await?;
 
-        let errors = String::from_utf8_lossy(&ended.errors);
-        match ended.code {
-            Some(0) => Ok(ended.output),
-            Some(USAGE) => {
-                invalid(format!("{label} runs 0.2.0 or an earlier version; update it first"))
-            }
-            Some(_) | None => {
-                let why = sentence(errors.trim().lines().last().unwrap_or_default());
-                Err(CommandError::Ssh { machine: label.clone(), why })
-            }
+        if ended.code == Some(0) {
+            return Ok(ended.output);
         }
+
+        let errors = String::from_utf8_lossy(&ended.errors);
+        let why = sentence(errors.trim().lines().last().unwrap_or_default());
+        Err(CommandError::Ssh { machine: label.clone(), why })
     }
 
     /// Checks that the machine has this role in the cluster with these secrets. Returns its id.
@@ -174,7 +168,7 @@ impl Folder {
                 ));
             }
 
-            let state = machine.state.as_ref().filter(|_| !machine.has_rolled_back);
+            let state = machine.state.as_ref().filter(|_| !machine.has_stale_report);
             let reported = state.and_then(|state| plain_key(&state.host_key));
             let (label, pinned) = (machine.label(), pins.of(&machine.id));
             let Some(host_key) = reported.filter(|_| member_url(&machine.address).is_some()) else {

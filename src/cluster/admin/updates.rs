@@ -91,12 +91,12 @@ impl Overview {
         let row = |machine: Machine| {
             let (name, runs) = (machine.name(), is_running(&machine));
             let has_secret = machine.standing == Standing::Secret;
-            let reported = machine.state.filter(|_| runs && !machine.has_rolled_back);
+            let reported = machine.state.filter(|_| runs && !machine.has_stale_report);
             let digest = settings.for_machine(has_secret).digest();
             let follows = reported.as_ref().is_some_and(|it| it.settings == digest);
             let state = match &reported {
                 _ if !runs => "off",
-                None => "unknown: it is too old, or its trust agent does not run",
+                None => "unknown: its trust agent has not reported",
                 Some(_) => "its update engine does not run",
             };
             let update = reported.and_then(|it| it.update).map(cleaned);
@@ -286,7 +286,7 @@ mod tests {
     fn machine_that_does_not_tell_is_not_up_to_date() {
         let current = machine("a", UpdatePhase::UpToDate, None);
         let off = Machine { is_present: false, ..machine("b", UpdatePhase::Failed, None) };
-        let old = Machine { has_rolled_back: true, ..current.clone() };
+        let old = Machine { has_stale_report: true, ..current.clone() };
         assert_eq!(overview(&[&current, &off]).headline(Timestamp::EPOCH), "No update is offered.");
 
         let mixed = overview(&[&current, &old]);

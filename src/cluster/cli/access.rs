@@ -135,10 +135,6 @@ async fn add(store: &Store, name: &str, matches: &ArgMatches, output: &mut Outpu
 
     let access = certify(store, name, role, expires).await?;
     let own = Holder::parse(&access.own.certificate)?;
-    if expires.is_some_and(|end| own.valid_until.as_secs() > end + 2 * 24 * 3_600) {
-        machines::revoke_client(store, name).await?;
-        return invalid("a member is too old for `--expires`, so the access is revoked again");
-    }
     let (record, _) = store.read::<Client>(&format!("{CLIENTS}/{name}")).await?;
     let (key, Client { since, expires: end, author, .. }) = (own.public_key, record);
     let until = end.map_or_default(|end| format!(" until {}", Timestamp::from_secs(end).rfc3339()));

@@ -116,7 +116,7 @@ fn indent_of(line: &str) -> &str {
     &line[..line.len() - line.trim_start().len()]
 }
 
-/// Returns a config without the refused ssh keys. If none is left, it gets those of the cluster, for an image of 0.2.0.
+/// Returns a config without the refused ssh keys. If none is left, it gets those of the cluster.
 fn with_keys(text: &str, settings: &Settings) -> String {
     let Some(config) = parsed(text) else { return text.to_owned() };
     let is_refused =

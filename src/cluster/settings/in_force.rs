@@ -75,7 +75,7 @@ pub(crate) struct Row {
 }
 
 pub(crate) fn configured_on(machine: &Machine) -> Option<&Configured> {
-    machine.state.as_ref().filter(|_| !machine.has_rolled_back)?.configured.as_ref()
+    machine.state.as_ref().filter(|_| !machine.has_stale_report)?.configured.as_ref()
 }
 
 impl Facts {

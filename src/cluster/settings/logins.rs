@@ -93,14 +93,14 @@ pub(crate) fn remove(settings: &mut Settings, fingerprints: &BTreeSet<String>, n
 pub(crate) fn unknown(machines: &[Machine]) -> Option<String> {
     let is_unknown = |machine: &&Machine| {
         let is_whole = machine.state.as_ref().is_some_and(|state| state.keys_left_out == 0);
-        machine.standing != Standing::Revoked && (!is_whole || machine.has_rolled_back)
+        machine.standing != Standing::Revoked && (!is_whole || machine.has_stale_report)
     };
     let labels: Vec<_> = machines.iter().filter(is_unknown).map(Machine::label).collect();
     (!labels.is_empty()).then(|| some_of(&labels))
 }
 
 /// Refuses settings that would leave a machine without a lasting key. A worker's claim must not prevent a revocation, so
-/// only machines with the secret count. One of 0.2.0 is taken to have the `configured` keys, and those of the others.
+/// only machines with the secret count. One without a report is taken to have the `configured` keys, and those of the others.
 pub(crate) fn check_way_in(
     (before, after): (&Settings, &Settings),
     machines: &[Machine],

@@ -237,7 +237,7 @@ pub(crate) async fn await_machines(
         settings.merge(&Draft::read(store).await?.before);
         let reports = store.list::<Report>(REPORTS).await?;
         let difference = |machine: &Machine| {
-            let report = reports.get(&machine.id).filter(|_| !machine.has_rolled_back);
+            let report = reports.get(&machine.id).filter(|_| !machine.has_stale_report);
             report.cloned().unwrap_or_default().difference(&settings)
         };
         let differing: Vec<_> = all.iter().filter_map(|it| Some((it, difference(it)?))).collect();
@@ -256,7 +256,7 @@ pub(crate) async fn await_machines(
         let why = match why {
             _ if !runs(machine) => "is off, and follows when it returns".to_owned(),
             Difference::Behind => "does not answer, and follows when it does".to_owned(),
-            Difference::TooOld => "is too old, and follows after its update; or else its trust agent cannot use the store".to_owned(),
+            Difference::Unreported => "has reported no settings, and follows when its trust agent can use the store".to_owned(),
             Difference::Ahead | Difference::Failed(_) => why.to_string(),
         };
         groups.entry(why).or_default().push(machine.label());

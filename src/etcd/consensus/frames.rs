@@ -92,16 +92,13 @@ pub async fn receive_hello(io: &mut dyn Io) -> io::Result<Hello> {
     postcard::from_bytes(&body).map_err(io::Error::other)
 }
 
-/// Reads the answer to a [`Hello`]. Members of version 0.1.0 send no [`MemberVersions`].
-pub async fn receive_welcome(io: &mut dyn Io) -> io::Result<(Welcome, Option<MemberVersions>)> {
+/// Reads the answer to a [`Hello`].
+pub async fn receive_welcome(io: &mut dyn Io) -> io::Result<(Welcome, MemberVersions)> {
     let body = receive_body(io, SILENCE_MAX, WELCOME_BYTES_MAX).await?;
-    let (welcome, rest) = postcard::take_from_bytes(&body).map_err(io::Error::other)?;
-    let reported = (!rest.is_empty()).then(|| postcard::from_bytes(rest));
-    Ok((welcome, reported.transpose().map_err(io::Error::other)?))
+    postcard::from_bytes(&body).map_err(io::Error::other)
 }
 
-/// Writes a reply. With `cannot_call` it tells the leader that this member cannot connect to it; released
-/// versions ignore that.
+/// Writes a reply. With `cannot_call` it tells the leader that this member cannot connect to it.
 pub async fn send_reply(io: &mut dyn Io, reply: &Reply, cannot_call: bool) -> io::Result<()> {
     if cannot_call { send(io, &(reply, true)).await } else { send(io, reply).await }
 }
@@ -141,7 +138,6 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::consensus::versions::Versions;
 
     #[tokio::test(start_paused = true)]
     async fn hello_has_a_size_limit() {
@@ -155,7 +151,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn released_members_ignore_a_complaint_in_a_reply() {
+    async fn complaint_follows_a_reply_in_its_frame() {
         let (mut here, mut there) = tokio::io::duplex(1 << 10);
         for cannot_call in [true, true, false] {
             send_reply(&mut here, &Reply::NotLeader, cannot_call).await.unwrap();
@@ -163,17 +159,5 @@ mod tests {
         assert_matches!(receive(&mut there, IDLE_MAX).await.unwrap(), Reply::NotLeader);
         assert_matches!(receive_reply(&mut there).await.unwrap(), (Reply::NotLeader, true));
         assert_matches!(receive_reply(&mut there).await.unwrap(), (Reply::NotLeader, false));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn released_members_ignore_versions_in_a_welcome() {
-        let (mut here, mut there) = tokio::io::duplex(1 << 10);
-        let reported = MemberVersions { member: 7, versions: Versions::OWN, cluster_version: 1 };
-        send(&mut here, &(Welcome::Ok, reported)).await.unwrap();
-        assert_matches!(receive(&mut there, IDLE_MAX).await.unwrap(), Welcome::Ok);
-        send(&mut here, &(Welcome::Ok, reported)).await.unwrap();
-        assert_eq!(receive_welcome(&mut there).await.unwrap().1, Some(reported));
-        send(&mut here, &Welcome::Ok).await.unwrap();
-        assert_eq!(receive_welcome(&mut there).await.unwrap().1, None);
     }
 }

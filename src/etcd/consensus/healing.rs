@@ -28,8 +28,7 @@ pub struct Claim {
     pub was_member: bool,
     /// Number of members that the machine's settings list. The cluster's own number holds over it.
     pub size: usize,
-    /// Id of a machine without data. 0.2.0 sends none.
-    #[serde(default)]
+    /// Id of a machine without data; empty for a member.
     pub machine: String,
 }
 

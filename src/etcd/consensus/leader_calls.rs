@@ -88,7 +88,7 @@ mod tests {
         let mut incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 2380).into())).await.unwrap();
         let leader = async {
             for connection in 1..=2 {
-                let mut io = accept_caller(&mut *incoming).await;
+                let mut io = accept_caller(&mut *incoming, 3).await;
                 for _ in 0..3 {
                     receive::<Request>(&mut *io, IDLE_MAX).await.unwrap();
                     send(&mut *io, &Reply::ReadIndex(connection)).await.unwrap();
@@ -115,7 +115,7 @@ mod tests {
         let call = || calls.call((3, peer.clone()), &Request::ReadIndex, LIMIT);
         assert_matches!(call().await, Err(LeaderCallError::NotSent));
         drop(incoming.accept().await);
-        let (reply, _silent) = tokio::join!(call(), accept_caller(&mut *incoming));
+        let (reply, _silent) = tokio::join!(call(), accept_caller(&mut *incoming, 3));
         assert_matches!(reply, Err(LeaderCallError::NoReply(_)));
     }
 }

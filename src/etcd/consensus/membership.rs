@@ -59,10 +59,6 @@ pub enum ChangeError {
     /// There was no leader before the deadline. Nothing was changed.
     #[error("no leader was found in time; the members were not changed")]
     NoLeader,
-    /// The leader has an older version that does not support forwarded changes. Nothing was
-    /// changed.
-    #[error("the leader is of an older version; ask it directly, or update it first")]
-    OldLeader,
     /// The change may or may not have been written.
     #[error("the cluster did not answer in time: {why}")]
     Unknown { why: String },
@@ -162,7 +158,6 @@ impl Context {
             Ok(Reply::Changed(Err(refusal))) => Ok(Attempt::Refused(refusal)),
             Ok(Reply::NotLeader) => Ok(Attempt::NotLeader),
             Ok(other) => Err(ChangeError::Unknown { why: format!("unexpected reply {other:?}") }),
-            Err(error) if error.kind() == ErrorKind::Unsupported => Err(ChangeError::OldLeader),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(Attempt::NotLeader),
             Err(error) => Err(ChangeError::Unknown { why: error.to_string() }),
         }

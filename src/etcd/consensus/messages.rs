@@ -39,8 +39,7 @@ pub enum Welcome {
     Removed,
 }
 
-/// Member id and versions, sent after [`Welcome`] in the same frame. Version 0.1.0 neither sends
-/// nor reads them.
+/// Member id and versions, sent after [`Welcome`] in the same frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberVersions {
     /// Id of the member, which may differ from the one that the caller expects.
@@ -222,23 +221,6 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns the oldest version that supports the request.
-    pub fn version(&self) -> u32 {
-        match self {
-            Self::Change(_) => 2,
-            Self::Append(_)
-            | Self::Vote(_)
-            | Self::PreVote(_)
-            | Self::Snapshot { .. }
-            | Self::TransferLeader(_)
-            | Self::Propose(_)
-            | Self::ReadIndex
-            | Self::Lease(_)
-            | Self::Offer(_)
-            | Self::Chunk { .. } => 1,
-        }
-    }
-
     /// Returns `true` for an append with entries, `false` for a heartbeat or any other request.
     pub fn carries_entries(&self) -> bool {
         matches!(self, Self::Append(append) if !append.entries.is_empty())

@@ -26,7 +26,7 @@ use crate::consensus::metered::metered;
 use crate::consensus::metrics::MemberMetrics;
 use crate::consensus::one_way::OneWay;
 use crate::consensus::types::{LogId, TypeConfig};
-use crate::consensus::versions::{RELEASED, VersionError, Versions};
+use crate::consensus::versions::{VersionError, Versions};
 use base::http::dial;
 use base::net::{Alpn, Io, Net};
 use base::url::Url;
@@ -64,8 +64,6 @@ pub struct PeerState {
     pub last_append: Option<Instant>,
     /// Last refusal by another member.
     pub rejection: Option<Rejection>,
-    /// Number of received messages that need a newer version than this member has.
-    pub unreadable: u64,
     /// Term and index of the last entry that each member acknowledged to this one.
     acknowledged: BTreeMap<u64, (u64, u64)>,
     /// Time at which each member last forwarded a write or a read.
@@ -245,16 +243,9 @@ impl PeerClient {
 
     /// Sends a request and waits for the answer as long as the other end sends `Working`, without a
     /// timeout.
-    ///
-    /// If the other member does not support the request, it is not sent, and the error is
-    /// `Unsupported`.
     pub async fn call_without_timeout(&mut self, request: &Request) -> io::Result<Reply> {
         // A cancelled call drops the connection, since its answer may still arrive there.
         let mut io = self.take_connection().await?;
-        if request.version() > RELEASED && !self.supports(request) {
-            self.io = Some((io, Instant::now()));
-            return Err(io::ErrorKind::Unsupported.into());
-        }
         let bytes = send_counted(&mut *io, request).await?;
         if request.carries_entries() {
             self.transport.metrics.sent(bytes);
@@ -313,14 +304,6 @@ impl PeerClient {
         }
     }
 
-    fn supports(&self, request: &Request) -> bool {
-        let peers = self.transport.peers();
-        peers
-            .versions
-            .get(&self.target)
-            .is_some_and(|versions| versions.newest >= request.version())
-    }
-
     async fn connect(&mut self) -> io::Result<Box<dyn Io>> {
         let transport = &self.transport;
         if let Some(peer) = transport.peers().members.get(&self.target)
@@ -342,7 +325,7 @@ impl PeerClient {
         io.write_all(MAGIC).await?;
         send(&mut *io, &Hello { cluster: transport.cluster, from: transport.me }).await?;
         let (welcome, reported) = receive_welcome(&mut *io).await?;
-        let found = reported.map_or(self.target, |reported| reported.member);
+        let found = reported.member;
         if !self.is_exact {
             self.target = found;
         } else if found != self.target && matches!(welcome, Welcome::Ok) {
@@ -355,13 +338,8 @@ impl PeerClient {
                 peers.one_way.connected(self.target);
                 peers.unreachable.remove(&self.target);
                 peers.strangers.remove(&self.target);
-                peers.versions.insert(
-                    self.target,
-                    reported.map_or(Versions::RELEASED, |reported| reported.versions),
-                );
-                let checked =
-                    reported.map(|reported| transport.versions.check(reported.cluster_version));
-                checked.and_then(Result::err).map(Rejection::from)
+                peers.versions.insert(self.target, reported.versions);
+                transport.versions.check(reported.cluster_version).err().map(Rejection::from)
             }
             Welcome::OtherCluster(cluster) => Some(Rejection::OtherCluster { url, cluster }),
             Welcome::Removed => Some(Rejection::Removed),
@@ -411,12 +389,13 @@ pub(super) mod tests {
         (Arc::new(transport), peer)
     }
 
-    /// Accepts a connection and welcomes its caller.
-    pub(crate) async fn accept_caller(incoming: &mut dyn Incoming) -> Box<dyn Io> {
+    /// Accepts a connection and welcomes its caller as this member.
+    pub(crate) async fn accept_caller(incoming: &mut dyn Incoming, member: u64) -> Box<dyn Io> {
         let (mut io, _) = incoming.accept().await.unwrap();
         io.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
         receive_hello(&mut *io).await.unwrap();
-        send(&mut *io, &Welcome::Ok).await.unwrap();
+        let reported = MemberVersions { member, versions: Versions::OWN, cluster_version: 1 };
+        send(&mut *io, &(Welcome::Ok, reported)).await.unwrap();
         io
     }
 
@@ -426,7 +405,7 @@ pub(super) mod tests {
         let at = SocketAddr::from(([127, 0, 0, 1], 2380));
         let mut incoming = net.bind(&Address::Tcp(at)).await.unwrap();
         let member = async move {
-            let mut io = accept_caller(&mut *incoming).await;
+            let mut io = accept_caller(&mut *incoming, 3).await;
             let request: Request = receive(&mut *io, IDLE_MAX).await.unwrap();
             assert_matches!(request, Request::ReadIndex);
             for _ in 0..signs {
@@ -453,15 +432,7 @@ pub(super) mod tests {
         let net = MemoryNet::default();
         let mut incoming = net.bind(&Address::Tcp(([127, 0, 0, 1], 2380).into())).await.unwrap();
         let (transport, peer) = transport_and_peer(net);
-        let member = async {
-            let (mut io, _) = incoming.accept().await.unwrap();
-            io.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
-            receive_hello(&mut *io).await.unwrap();
-            let reported =
-                MemberVersions { member: 4, versions: Versions::OWN, cluster_version: 1 };
-            send(&mut *io, &(Welcome::Ok, reported)).await.unwrap();
-            io
-        };
+        let member = accept_caller(&mut *incoming, 4);
         let mut client = PeerClient::new(transport, 3, peer).exact();
         let (opened, _io) = tokio::join!(client.open(), member);
         assert_eq!(opened.unwrap_err().to_string(), "the member 4 has this address now");

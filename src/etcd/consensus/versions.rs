@@ -8,8 +8,7 @@
 //! New features are used once all members support them. The cluster's version never falls, so a
 //! member whose system is on trial offers no newer one than the cluster has.
 //!
-//! The version is stored among the published names of the members, in a form that version 0.1.0
-//! stores without reading it.
+//! The version is stored among the published names of the members.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +20,8 @@ use store::auth::Author;
 use store::keys_v3::Change;
 use store::machine::{Machine, MemberAttributes};
 
-/// Version of members that report none: the first release, 0.1.0.
-pub const RELEASED: u32 = 1;
+/// Version of a cluster that has raised none.
+pub const FIRST: u32 = 1;
 
 /// Version from which on changes of the v3 keys have an author, and there are users and roles.
 pub const USERS: u32 = 3;
@@ -81,9 +80,9 @@ impl Hint for VersionError {
 
 impl Versions {
     /// Versions that this program supports.
-    pub const OWN: Self = Self { oldest: RELEASED, newest: LEASE_CHECKPOINTS };
-    /// Versions that release 0.1.0 supports.
-    pub const RELEASED: Self = Self { oldest: RELEASED, newest: RELEASED };
+    pub const OWN: Self = Self { oldest: FIRST, newest: LEASE_CHECKPOINTS };
+    /// Versions that hold a cluster at the first one, as a member on trial does.
+    pub const FIRST: Self = Self { oldest: FIRST, newest: FIRST };
 
     /// Checks that the version of a cluster is supported.
     pub fn check(self, cluster: u32) -> Result<(), VersionError> {
@@ -100,7 +99,7 @@ impl Versions {
 /// Returns the version that a cluster uses.
 pub fn of_cluster(machine: &Machine) -> u32 {
     let written = |published: &MemberAttributes| published.client_urls.first()?.parse().ok();
-    machine.published.get(&CLUSTER_KEY).and_then(written).unwrap_or(RELEASED)
+    machine.published.get(&CLUSTER_KEY).and_then(written).unwrap_or(FIRST)
 }
 
 /// Gives a restored state with users the version that they need. No older member can read that state,
@@ -147,9 +146,9 @@ mod tests {
     #[test]
     fn cluster_version_rises_once_all_members_support_more() {
         let mut machine = Machine::default();
-        assert_eq!(of_cluster(&machine), RELEASED);
-        let mut supported = BTreeMap::from([(1, Versions::OWN), (2, Versions::RELEASED)]);
-        assert_eq!(raise(1, [1, 2], &supported), None, "one is of the released version");
+        assert_eq!(of_cluster(&machine), FIRST);
+        let mut supported = BTreeMap::from([(1, Versions::OWN), (2, Versions::FIRST)]);
+        assert_eq!(raise(1, [1, 2], &supported), None, "one holds it back");
         assert_eq!(raise(1, [1, 3], &supported), None, "the versions of one are unknown");
         supported.insert(2, Versions { oldest: 1, newest: 7 });
         let command = raise(1, [1, 2], &supported).unwrap();

@@ -1,7 +1,6 @@
 //! The snapshots in a place, and the clusters that they belong to. Pure.
 //!
-//! A snapshot of a secured cluster has a label: the file `SNAPSHOT.cluster-ID-FOUNDED`. So a listing tells the owner,
-//! and the snapshot keeps the name under which 0.2.0 finds it.
+//! A snapshot of a secured cluster has a label: the file `SNAPSHOT.cluster-ID-FOUNDED`. So a listing tells the owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Calls about data, images and locks. Each returns `None` or `false` if the daemon has no such route.
+//! Calls about data, images and locks.
 
 use http::Method;
 
-use crate::client::{FleetClient, FleetError, encoded, found};
+use crate::client::{FleetClient, FleetError, encoded};
 use crate::wire::data::{self, ALL, Data, Home};
 use crate::wire::image::PinRequest;
 use crate::wire::lock::{HOLDER, Lock};
@@ -11,6 +11,7 @@ use base::http::client::Request;
 
 impl FleetClient {
     /// Lists all data: that which keeps units on their machines, and that which only a machine reports.
+    /// `None` if the daemon has no such route.
     pub async fn data(&self) -> Result<Option<Vec<Data>>, FleetError> {
         self.one(&format!("/data?{ALL}=true")).await
     }
@@ -37,23 +38,21 @@ impl FleetClient {
     }
 
     /// Takes or renews a lock.
-    pub async fn lock(&self, key: &str, lock: &Lock) -> Result<bool, FleetError> {
-        let answer = self.send(Method::PUT, &format!("/locks/{}", encoded(key)), lock).await;
-        Ok(found(answer)?.is_some())
+    pub async fn lock(&self, key: &str, lock: &Lock) -> Result<(), FleetError> {
+        self.send(Method::PUT, &format!("/locks/{}", encoded(key)), lock).await.map(drop)
     }
 
     pub async fn unlock(&self, key: &str, lock: &Lock) -> Result<(), FleetError> {
-        found(self.send(Method::DELETE, &format!("/locks/{}", encoded(key)), lock).await).map(drop)
+        self.send(Method::DELETE, &format!("/locks/{}", encoded(key)), lock).await.map(drop)
     }
 
     /// Records the image of a service's version.
-    pub async fn pin_image(&self, unit: &str, request: &PinRequest) -> Result<bool, FleetError> {
-        let answer = self.send(Method::PUT, &format!("/images/{}", encoded(unit)), request).await;
-        Ok(found(answer)?.is_some())
+    pub async fn pin_image(&self, unit: &str, request: &PinRequest) -> Result<(), FleetError> {
+        self.send(Method::PUT, &format!("/images/{}", encoded(unit)), request).await.map(drop)
     }
 
     /// Fails if one of some deploys would be refused.
     pub async fn check(&self, trial: &Trial) -> Result<(), FleetError> {
-        found(self.send(Method::POST, "/check", trial).await).map(drop)
+        self.send(Method::POST, "/check", trial).await.map(drop)
     }
 }

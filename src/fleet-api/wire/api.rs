@@ -108,7 +108,7 @@ pub struct Machine {
     /// `true` if it has joined by a token.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_worker: bool,
-    /// `true` if it reports its copies of data, and stops their units for a transfer.
+    /// `true` if it reports its copies of data, which takes `fleet-data.service`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reports_data: bool,
     /// `true` if it answers calls, and pulls the cluster's own images.

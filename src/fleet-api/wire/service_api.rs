@@ -29,10 +29,10 @@ pub struct Deploy {
     pub options: Vec<UnitOption>,
     /// Point at which the deploy waits for [`ServiceChange::Promote`].
     pub hold: Option<Hold>,
-    /// Lines that replace the file of the stable version, for a rollback. 0.2.0 refuses them.
+    /// Lines that replace the file of the stable version, for a rollback.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback: Vec<UnitOption>,
-    /// `true` if a job has done the work of this version already, as in restored data. 0.2.0 refuses it.
+    /// `true` if a job has done the work of this version already, as in restored data.
     #[serde(default, rename = "isDone", skip_serializing_if = "std::ops::Not::not")]
     pub is_done: bool,
 }

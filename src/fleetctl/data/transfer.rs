@@ -1,7 +1,6 @@
 //! Stops the units of some data, and exports it, imports it or changes its machine meanwhile.
 //!
-//! The transfer's lock stops the units, so they return when this client dies. Machines and daemons of 0.2.0 know no
-//! lock; their units are set to `loaded` instead.
+//! The transfer's lock stops the units, so they return when this client dies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +17,6 @@ use fleet_api::client::StateFilter;
 use fleet_api::wire::api::Machine;
 use fleet_api::wire::data::{self, Data};
 use fleet_api::wire::{JobState, lock};
-use stacks::cluster::by_id;
 
 const SCRIPT: &str = include_str!("transfer.sh");
 /// Directory with the keeper's locks on a machine.
@@ -102,20 +100,15 @@ impl Session {
         self.client.become_patient();
         let held = self.take_lock(lock::of_data(&transfer.data.name), "Error with data").await?;
 
-        let mut lowered = Vec::new();
-        let done = held.during(self.run_transfer(&transfer, &held, &mut lowered)).await;
-        let result = self.unless_interrupted(done);
-
-        let done = held.during(self.launch_again(&lowered)).await;
+        let done = held.during(self.run_transfer(&transfer, &held)).await;
         held.release().await;
-        result.and(self.unless_interrupted(done))
+        self.unless_interrupted(done)
     }
 
     async fn run_transfer(
         &mut self,
         &Transfer { data, files, destination }: &Transfer<'_>,
         held: &HeldLock,
-        lowered: &mut Vec<String>,
     ) -> CommandResult {
         // Another transfer may have ended between the listing and the lock.
         let all = self.data().await?;
@@ -130,7 +123,7 @@ impl Session {
             touched.flat_map(|other| &other.units).chain(&data.units).collect();
         let data = &Data { units: units.into_iter().cloned().collect(), ..data.clone() };
 
-        self.stop_units(&data.units, held, lowered).await?;
+        self.announce_stops(&data.units).await?;
         self.wait_until_stopped(&data.units).await?;
         if let Some((action, site)) = files {
             self.on_files(action, data, site).await?;
@@ -141,36 +134,16 @@ impl Session {
             Destination::Machine(id) => Some(id),
             Destination::Forgotten => None,
         };
-        let moved = self.client.move_data(&data.name, machine, held.lock.as_ref()).await;
+        let moved = self.client.move_data(&data.name, machine, Some(&held.lock)).await;
         moved.map_err(|error| self.failed("Error changing the machine of the data", &error))
     }
 
-    /// Announces the stop of the launched units. Lowers and notes those that the lock does not stop.
-    async fn stop_units(
-        &mut self,
-        units: &[String],
-        held: &HeldLock,
-        lowered: &mut Vec<String>,
-    ) -> CommandResult {
-        let machines = by_id(self.machines().await?);
+    async fn announce_stops(&mut self, units: &[String]) -> CommandResult {
         for name in units {
             let unit = self.named_unit(name).await?.unwrap_or_default();
-            if unit.desired_state != Some(JobState::Launched) {
-                continue;
-            }
-
-            let obeys = machines.get(&unit.machine_id).is_none_or(|machine| machine.reports_data);
-            if obeys && held.lock.is_some() {
+            if unit.desired_state == Some(JobState::Launched) {
                 self.output.complain(format_args!("Stopping {name} meanwhile"));
-                continue;
             }
-
-            self.output.complain(format_args!(
-                "Stopping {name} meanwhile; if this command is killed, run `fleetctl start {name}`"
-            ));
-            lowered.push(name.clone());
-            let set = self.client.set_desired(name, JobState::Loaded).await;
-            set.map_err(|error| self.failed(&format!("Error stopping {name}"), &error))?;
         }
         Ok(())
     }
@@ -195,16 +168,6 @@ impl Session {
         Ok(states.iter().all(|state| {
             matches!(&*state.systemd_active_state, "inactive" | "failed") && state.health.is_none()
         }))
-    }
-
-    async fn launch_again(&mut self, units: &[String]) -> CommandResult {
-        let mut result = Ok(());
-        for unit in units {
-            if let Err(error) = self.client.set_desired(unit, JobState::Launched).await {
-                result = Err(self.failed(&format!("Error starting {unit}"), &error));
-            }
-        }
-        result
     }
 }
 

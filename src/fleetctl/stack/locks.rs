@@ -11,6 +11,7 @@ use fleet_api::client::{FleetClient, FleetError};
 use fleet_api::wire::lock::{self, Lock, TTL};
 use fleet_api::wire::service_api::{Service, ServiceChange};
 use fleet_api::wire::stack::STACK_KEY;
+use stacks::error::StackError;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(TTL.as_secs() / 6);
 /// Timeout for freeing a lock, which expires anyway.
@@ -23,8 +24,7 @@ pub(crate) const INTERRUPTED: Exit = Exit::Code(130);
 pub(crate) struct HeldLock {
     client: FleetClient,
     key: String,
-    /// `None` if the daemon knows no locks.
-    pub(crate) lock: Option<Lock>,
+    pub(crate) lock: Lock,
 }
 
 /// Reason why work under a lock has ended early.
@@ -48,11 +48,10 @@ impl HeldLock {
 
     /// Returns only if another command has the lock.
     async fn renew(&self) -> FleetError {
-        let Some(lock) = &self.lock else { return std::future::pending().await };
         loop {
             sleep(RENEWAL_INTERVAL).await;
             if let Err(error @ FleetError::Refused { code: 409, .. }) =
-                self.client.lock(&self.key, lock).await
+                self.client.lock(&self.key, &self.lock).await
             {
                 return error;
             }
@@ -60,9 +59,7 @@ impl HeldLock {
     }
 
     pub(crate) async fn release(self) {
-        if let Some(lock) = &self.lock {
-            timeout(RELEASE_TIMEOUT, self.client.unlock(&self.key, lock)).await.ok();
-        }
+        timeout(RELEASE_TIMEOUT, self.client.unlock(&self.key, &self.lock)).await.ok();
     }
 }
 
@@ -100,8 +97,9 @@ impl Session {
     ) -> CommandResult<HeldLock> {
         let lock = self.client.new_lock();
         match self.client.lock(&key, &lock).await {
-            Ok(is_known) => {
-                Ok(HeldLock { client: self.client.clone(), key, lock: is_known.then_some(lock) })
+            Ok(()) => Ok(HeldLock { client: self.client.clone(), key, lock }),
+            Err(FleetError::Refused { code: 404, .. }) => {
+                Err(self.failed(failure, &StackError::Unsupported("knows no locks")))
             }
             Err(FleetError::Refused { code: 409, message }) => Err(self.refuse(format_args!(
                 "{failure}: {message}\nhint: if that command has died, its lock ends within {} s",

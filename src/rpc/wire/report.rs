@@ -34,7 +34,7 @@ pub struct Report {
     /// Id of its member of the store; empty if it is none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub member: String,
-    /// `None` from 0.2.0.
+    /// `None` in a report that 0.2.0 has stored.
     pub state: Option<MachineState>,
 }
 
@@ -42,7 +42,7 @@ pub struct Report {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineState {
-    /// Id of the boot. After a rollback, 0.2.0 leaves the report as it is.
+    /// Id of the boot in which the report was written.
     pub boot_id: String,
     /// [`Settings::digest`] and [`Settings::serial`] of the entries that have an effect on it.
     pub settings: String,
@@ -195,8 +195,8 @@ pub struct OwnProblem {
 /// Reason why a machine does not have the cluster's settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Difference {
-    #[error("is too old for the cluster's settings, or its trust agent does not run")]
-    TooOld,
+    #[error("has reported no settings; see whether its trust agent runs")]
+    Unreported,
     #[error("has not taken the last change of the settings")]
     Behind,
     #[error("has settings that the store has lost; repeat the last changes")]
@@ -210,7 +210,7 @@ impl Report {
     pub fn difference(&self, settings: &Settings) -> Option<Difference> {
         let wanted = settings.for_machine(self.has_secret);
         match &self.state {
-            None => (!wanted.0.is_empty()).then_some(Difference::TooOld),
+            None => (!wanted.0.is_empty()).then_some(Difference::Unreported),
             Some(state) if state.settings == wanted.digest() => {
                 state.failures.first().map(|why| Difference::Failed(sentence(why)))
             }

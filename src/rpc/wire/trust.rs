@@ -454,7 +454,7 @@ pub struct NewToken {
 pub struct NewPerson {
     pub role: Role,
     pub public_key: String,
-    /// Unix time of its end. 0.2.0 ignores it.
+    /// Unix time of its end.
     #[serde(default)]
     pub expires: Option<u64>,
 }

@@ -60,7 +60,7 @@ enum Work {
     Forget(String),
 }
 
-/// Last answer of the CA about a name. Each balancer asks for itself, since those of 0.2.0 refuse a record with a new field.
+/// Last answer of the CA about a name. Each balancer asks for itself, since it would refuse a record with a field that it does not know.
 #[derive(Debug, Clone, Copy, Default)]
 struct Advice {
     /// End of the certificate, and the time for its renewal.

@@ -400,7 +400,7 @@ fn options(setup: &Setup, cluster: &Cluster, id: u64, random: &Random) -> Option
         auto_compaction: random.one_in(4).then_some(keep),
         // Members do not publish their URLs here, so none counts as started.
         change_rules: ChangeRules { strict: false, ..ChangeRules::default() },
-        versions: if random.one_in(4) { Versions::RELEASED } else { Versions::OWN },
+        versions: if random.one_in(4) { Versions::FIRST } else { Versions::OWN },
         mistakes: setup.mistakes,
         ..Options::new(id, cluster.clone(), PathBuf::from("/member"))
     }
@@ -792,9 +792,6 @@ impl Simulation {
             }
             if let Some(status) = self.invariants.check(*number, &member, self.now_ms)? {
                 self.recorder.note(*number, format_args!("{status}"));
-            }
-            if member.unreadable() > 0 {
-                return Err(format!("member {number} received messages of a newer version"));
             }
             // A member that has lost its data may lack committed entries until it has recovered.
             if member.has_recovered() {

@@ -1,41 +1,20 @@
-//! Rolling updates from the released versions.
+//! Rolling updates from the previous release.
 
-use std::path::PathBuf;
-
-use testbed::etcd::{Member, START};
+use testbed::etcd::START;
 use testbed::wait;
 use testbed::writer::Writer;
 
 use super::members::leader;
 
-const FIRST: &str = "c0911ce";
-const SECOND: &str = "149ad78";
-const THIRD: &str = "0af66495";
-const FOURTH: &str = "2a8c068a";
-const FIFTH: &str = "db96b76d";
-const SIXTH: &str = "00fe681e";
-
-/// Returns the path of a released program.
-fn released(commit: &str) -> PathBuf {
-    testbed::from_xtask("COREBOX_RELEASED").unwrap().join(commit).join("corebox")
-}
-
-/// Updates clusters of each release, and mixed ones.
-fn update_in_order(name: &str, order: [usize; 3]) {
-    let mixed = [[FIRST, FIRST, SECOND], [FIRST, SECOND, SECOND], [FIRST, SECOND, THIRD]];
-    let uniform = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH].map(|commit| [commit; 3]);
-    for (number, commits) in uniform.into_iter().chain(mixed).enumerate() {
-        testbed::progress::say(&format!("members of {commits:?}"));
-        update(&format!("{name}{number}"), commits, order);
-    }
-}
+/// The release before this one.
+const PREVIOUS: &str = "00fe681e";
 
 /// Updates three members one after the other in this order, while a client writes.
-fn update(name: &str, commits: [&str; 3], order: [usize; 3]) {
+fn update_in_order(name: &str, order: [usize; 3]) {
     let test_env = super::test_env(name);
-    let members = test_env.cluster(&["a", "b", "c"]).unwrap().into_iter().zip(commits);
-    let old = |(member, commit): (Member, &str)| member.by_corebox(Some(&released(commit)));
-    let mut members: Vec<_> = members.map(old).collect();
+    let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join(PREVIOUS).join("corebox");
+    let members = test_env.cluster(&["a", "b", "c"]).unwrap().into_iter();
+    let mut members: Vec<_> = members.map(|member| member.by_corebox(Some(&released))).collect();
     super::start_all(&mut members);
     let writer = Writer::start(&members);
     for at in order {

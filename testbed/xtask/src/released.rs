@@ -1,5 +1,5 @@
-//! Builds the released versions from the history of this repository. Their members have to form one
-//! cluster with current ones, and their machines have to update.
+//! Builds the released versions from the history of this repository. Their machines have to update,
+//! and members of the last one have to form one cluster with current ones.
 
 use std::path::PathBuf;
 
@@ -65,10 +65,10 @@ pub(crate) fn folder() -> PathBuf {
     root().join("target/released")
 }
 
-/// Builds the programs that are missing.
-pub(crate) fn programs() -> Result<(), Failure> {
-    let mut missing = COMMITS.iter().filter(|commit| !has(commit, "corebox"));
-    missing.try_for_each(|commit| build(commit, PROGRAM))
+/// Builds the program of the last release, if it is missing.
+pub(crate) fn previous_program() -> Result<(), Failure> {
+    let [.., last] = COMMITS;
+    if has(last, "corebox") { Ok(()) } else { build(last, PROGRAM) }
 }
 
 /// Builds the missing `COMMIT/image` of each release that a list of test cases names.

@@ -205,7 +205,7 @@ impl<'a> Finish<'a> {
 
         output.line(format_args!(
             "The old secret and all old tokens have ended. {} keeps it for old backups.\n\
-             Use the present {} and {} for new machines, and for those that run 0.2.0.\n\
+             Use the present {} and {} for new machines.\n\
              Each earlier copy of the directory is out of date. Make a new one, and run `corebox cluster confirm-copy PATH`;\n\
              until then, the earlier ones still open the backups of data.",
             kept.display(),

@@ -167,9 +167,6 @@ impl Owner<'_> {
     async fn deliver(&mut self, targets: &[Target], file: &MemberFile) -> Result<()> {
         by_ssh::give_secrets(targets, &self.folder, self.output).await?;
 
-        self.output.complain(
-            "warning: a member that rolls back to 0.2.0 knows only the secret of its config, and then stays out",
-        );
         if file.config.coreos.kubernetes != Kubernetes::Absent {
             self.output.line("Reboot them one after the other, so that Kubernetes has it too.");
         }

@@ -445,11 +445,6 @@ impl Member {
         self.inner.transport.rejected.notified().await;
     }
 
-    /// Returns the number of received messages that need a newer version than this member has.
-    pub fn unreadable(&self) -> u64 {
-        self.inner.transport.peers().unreadable
-    }
-
     /// Returns openraft, the log and the state machine, for checks by tests.
     pub fn internals(&self) -> (&Raft, &LogStore, &StateMachine) {
         (&self.inner.raft, &self.inner.log, &self.inner.state_machine)

@@ -72,10 +72,6 @@ impl Member {
     ) -> io::Result<()> {
         loop {
             let (request, bytes): (Request, usize) = receive_counted(io, IDLE_MAX).await?;
-            if request.version() > self.inner.transport.versions.newest {
-                self.inner.transport.peers().unreadable += 1;
-                return Err(io::ErrorKind::InvalidData.into());
-            }
             // During a long apply, the checks that need the applied state are left to a later request.
             let can_check = || !self.inner.state_machine.is_locked();
             if request.carries_entries() {
@@ -117,15 +113,11 @@ impl Member {
         self.inner.transport.peers().one_way.append_received(from, term, Instant::now())
     }
 
-    /// Answers a `Hello`, in the format of this member's version. Returns the versions that it has offered.
+    /// Answers a `Hello`. Returns the versions that it has offered.
     async fn welcome(&self, io: &mut dyn Io, welcome: Welcome) -> io::Result<Versions> {
         let (member, cluster_version) = (self.inner.id, self.cluster_version());
         let versions = self.inner.transport.offered(cluster_version);
-        if self.inner.transport.versions == Versions::RELEASED {
-            send(io, &welcome).await?;
-        } else {
-            send(io, &(welcome, MemberVersions { member, versions, cluster_version })).await?;
-        }
+        send(io, &(welcome, MemberVersions { member, versions, cluster_version })).await?;
         Ok(versions)
     }
 

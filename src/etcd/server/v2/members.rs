@@ -163,7 +163,6 @@ fn change_error(error: &ChangeError, rest: &str) -> Response {
         ChangeError::NoLeader | ChangeError::Unknown { .. } => {
             internal("etcdserver: request timed out")
         }
-        ChangeError::OldLeader => internal(&error.to_string()),
     }
 }
 

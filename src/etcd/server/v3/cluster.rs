@@ -59,9 +59,6 @@ fn change_error(error: &ChangeError) -> Status {
             }
         },
         ChangeError::NoLeader | ChangeError::Unknown { .. } => errors::timed_out(),
-        ChangeError::OldLeader => {
-            errors::corebox_error(Code::FailedPrecondition, &error.to_string())
-        }
     }
 }
 

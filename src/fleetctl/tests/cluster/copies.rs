@@ -137,7 +137,7 @@ async fn data_without_a_mark_is_adopted_without_a_restart() {
     sites.pass(10).await;
     assert!(sites.all[0].disk().marks[ONE].is_some());
 
-    // The import of 0.2.0, through a daemon of 0.2.0.
+    // An import, as 0.2.0 has stored it.
     sites.all[0].put(ONE, Some(1));
     sites.cluster.set("data/shop_one", Write::set(r#"{"machineID":"m1"}"#)).await;
     sites.pass(10).await;

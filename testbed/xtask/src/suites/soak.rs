@@ -2,6 +2,7 @@
 
 use super::table::{NODES, images, prepare_nodes};
 use crate::build::{self, Build};
+use crate::dist::Dist;
 use crate::packages::{self, Need};
 use crate::run::Failure;
 use crate::{nextest, peers, released};
@@ -16,7 +17,7 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
         build::released()?;
     }
     if selected.contains("members_are_updated") {
-        released::programs()?;
+        released::previous_program()?;
     }
     if selected.contains("soak_disks") {
         packages::ensure(&[Need::Ignition, Need::Tpm])?;
@@ -76,6 +77,10 @@ pub(super) fn run(build: Build, cases: &[&str]) -> Result<(), Failure> {
         // The control plane of two cases is on a container node.
         packages::ensure(&[Need::CondaForge, Need::Nodes])?;
         build::KUBERNETES.into_iter().try_for_each(build::lab_kubernetes)?;
+    }
+    if selected.contains("try_runs_a_release") {
+        packages::ensure(&[Need::Dist, Need::Sandbox])?;
+        Dist::default().build(Build::Dev)?;
     }
     if selected.contains("production_image") || selected.contains("releases_are_made") {
         packages::ensure(&[Need::Dist, Need::FileServer])?;

@@ -129,7 +129,7 @@ impl TestCluster {
 
 #[tokio::test(start_paused = true)]
 async fn cluster_version_waits_for_a_member_on_trial() {
-    use crate::consensus::versions::{RELEASED, USERS};
+    use crate::consensus::versions::{FIRST, USERS};
     // One of them leads.
     for on_trial in ["a", "b", "c"] {
         let (cluster, mark) =
@@ -142,7 +142,7 @@ async fn cluster_version_waits_for_a_member_on_trial() {
             services.push(cluster.start_with(name, trial).await);
         }
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(services[0].member.cluster_version(), RELEASED);
+        assert_eq!(services[0].member.cluster_version(), FIRST);
         drop(mark);
         assert!(services[0].member.reaches_version(USERS).await);
     }
