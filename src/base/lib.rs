@@ -4,7 +4,7 @@
 //!   cli     `Applet`, flags, output, the frame of a daemon
 //!   http    clients and servers; s3, docker                  url, env_file, image, route, yaml: formats
 //!   seams   disk, host, interfaces, net (with TLS), systemd
-//!   basics  clock, random, tasks, limits, exit, journal, metrics
+//!   basics  clock, random, tasks, wait, limits, exit, journal, metrics
 //! ```
 //! A seam is a trait for one part of the outside world. Its directory has the real implementation, a twin in
 //! memory for tests and the simulation, and the contract that both pass. A seam executes one operation
@@ -49,4 +49,5 @@ pub mod systemd;
 pub mod tasks;
 pub mod text;
 pub mod url;
+pub mod wait;
 pub mod yaml;

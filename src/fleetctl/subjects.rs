@@ -13,6 +13,7 @@ use crate::targets::why_idle;
 use crate::units::remote::JournalOptions;
 use base::cli::consent::Consent;
 use base::cli::output::{Format, Listing};
+use base::wait;
 use fleet_api::client::StateFilter;
 use fleet_api::wire::api::{Machine, UnitState};
 use fleet_api::wire::events::printable;
@@ -22,7 +23,6 @@ use fleet_api::wire::service_api::{Condition, Instance, Service, ServiceChange};
 use fleet_api::wire::{JobState, built};
 use stacks::cluster::by_id;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Compose files at hand.
 #[derive(Debug, Clone)]
@@ -322,24 +322,17 @@ impl Session {
             return Ok(());
         }
 
-        let until = Instant::now() + Duration::from_secs(*patience);
         let is_down =
             |state: &UnitState| ["inactive", "failed"].contains(&&*state.systemd_active_state);
-        loop {
-            if self
-                .client
-                .states(StateFilter::Unit(name))
-                .await
-                .is_ok_and(|all| all.iter().all(is_down))
-            {
-                self.output.line(format_args!("{name} is stopped"));
-                return Ok(());
-            }
-            if Instant::now() > until {
-                return Err(self.refuse(format_args!("{name} does not stop on all machines")));
-            }
-            sleep(POLL_INTERVAL).await;
+        let are_down = |states: &Vec<_>| states.iter().all(is_down);
+        let look = || self.client.states(StateFilter::Unit(name));
+        let states = wait::until(Duration::from_secs(*patience), look, are_down).await;
+        if !are_down(&states.map_err(|error| self.failed(&format!("Error stopping {name}"), &error))?) {
+            return Err(self.refuse(format_args!("{name} does not stop on all machines")));
         }
+
+        self.output.line(format_args!("{name} is stopped"));
+        Ok(())
     }
 
     /// Returns to an earlier version, and to its number of instances if its file has another one.

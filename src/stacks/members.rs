@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use crate::cluster::Cluster;
 use crate::error::{Result, StackError};
+use base::wait;
 use fleet_api::wire::api::Unit;
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::service_api::{Phase, Service, ServiceChange};
@@ -82,14 +81,12 @@ impl Cluster {
             changed.map_err(StackError::fleet(format!("Error with service {name}")))?;
         }
 
-        let until = Instant::now() + Duration::from_secs(service.patience) + SLACK;
         // It changes until the removed instances have stopped.
-        let has_instances =
-            |now: Service| !now.instances.is_empty() || now.phase == Phase::Changing;
-        while self.service(name).await?.is_some_and(has_instances) && Instant::now() < until {
-            sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+        let is_empty = |now: &Option<Service>| {
+            now.as_ref().is_none_or(|now| now.instances.is_empty() && now.phase != Phase::Changing)
+        };
+        let timeout = Duration::from_secs(service.patience) + SLACK;
+        wait::until(timeout, || self.service(name), is_empty).await.map(drop)
     }
 
     /// Removes a unit, or a service with its instances, if it exists.

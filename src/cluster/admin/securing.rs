@@ -3,16 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use crate::error::{CommandError, Result};
 use crate::store::Store;
+use base::wait;
 use rpc::members_http::{Change, Member};
 use rpc::wire::trust::Call;
 
 /// Timeout for the members to close their ports.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 fn is_plain(member: &Member) -> bool {
     member.peer_urls.iter().any(|url| url.starts_with("http://"))
@@ -92,12 +90,6 @@ pub(crate) async fn secure(store: &Store, is_now: bool) -> Result<()> {
             .change(&store.api.endpoints, &Change::update(&first.id, &urls))
             .await?;
     }
-    let until = Instant::now() + CLOSE_TIMEOUT;
-    while let Some(awaited) = Awaited::of(store).await? {
-        if Instant::now() > until {
-            return Err(CommandError::Open(awaited.to_string()));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-    Ok(())
+    let awaited = wait::until(CLOSE_TIMEOUT, || Awaited::of(store), Option::is_none).await?;
+    awaited.map_or(Ok(()), |awaited| Err(CommandError::Open(awaited.to_string())))
 }

@@ -8,7 +8,6 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 
 use crate::error::{Result, invalid};
 use crate::machines::{self, Machine, Standing, printable};
@@ -16,6 +15,7 @@ use crate::settings::{self, Draft, some_of};
 use crate::store::Store;
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock, Timestamp};
+use base::wait;
 use rpc::wire::report::{UpdateOffer, UpdatePhase, UpdateState, sentence};
 use rpc::wire::settings::{Settings, UPDATE_START, UPDATES_PAUSED, URGENT_UPDATE, Urgency};
 use update::wire::rollout::is_older;
@@ -24,7 +24,6 @@ use update::wire::rollout::is_older;
 const ANSWER_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time for which `--now` holds, in seconds.
 const URGENT_SECONDS: u64 = 6 * 3_600;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Machine with its update.
 #[derive(Debug, Serialize)]
@@ -220,15 +219,10 @@ pub(crate) async fn start(
     let number = changed.get(&UPDATE_START).unwrap_or_default();
     output.complain("waiting for the machines to ask for an update");
 
-    let until = Instant::now() + ANSWER_TIMEOUT;
-    let mut overview = loop {
-        let overview = Overview::read(store).await?;
-        let awaited = overview.lacking(|row| row.update.is_some() && row.answer(number).is_none());
-        if awaited.is_empty() || Instant::now() > until {
-            break overview;
-        }
-        sleep(POLL_INTERVAL).await;
+    let all_answer = |overview: &Overview| {
+        overview.lacking(|row| row.update.is_some() && row.answer(number).is_none()).is_empty()
     };
+    let mut overview = wait::until(ANSWER_TIMEOUT, || Overview::read(store), all_answer).await?;
 
     if let Some(version) = overview.target().map(str::to_owned) {
         store.notify("setting", "update", &format!("to {version} is started")).await;

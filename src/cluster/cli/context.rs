@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 
 use crate::admin::founding;
 use crate::admin::rotation::short_key;
@@ -17,6 +16,7 @@ use base::cli::context::{self, Access, Context, Contexts, Members};
 use base::cli::output::{Listing, Output, format_argument};
 use base::cli::{environment, runtime};
 use base::net::tls::{Holder, Issued, certified_key};
+use base::wait;
 use provision::wire::trust;
 use rpc::wire::trust::{
     CLIENTS, Call, Client, ClusterIdentity, IDENTITY, ROTATION, Renewal, Rotation, Step,
@@ -26,7 +26,6 @@ use rpc::wire::trust::{
 const EXPORT_BYTES_MAX: u64 = 1 << 20;
 /// Time for a member to note the use of a new certificate.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Serialize)]
 struct Row {
@@ -208,17 +207,10 @@ async fn show_certificate(access: &Access) -> Result<()> {
     let path = format!("{CLIENTS}/{}", Holder::parse(&access.own.certificate)?.subject.name);
 
     // A member of 0.3.0 never does.
-    let until = Instant::now() + NOTE_TIMEOUT;
-    loop {
-        let (record, _) = store.read::<Client>(&path).await?;
-        if record.renewed.is_none()
-            || record.renewal == Some(Renewal::Taken)
-            || Instant::now() > until
-        {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    let is_noted = |(record, _): &(Client, u64)| {
+        record.renewed.is_none() || record.renewal == Some(Renewal::Taken)
+    };
+    wait::until(NOTE_TIMEOUT, || store.read(&path), is_noted).await.map(drop)
 }
 
 async fn refresh(context: &Context) -> Result<Access> {

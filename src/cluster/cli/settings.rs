@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use tokio::time::sleep;
 
 use crate::admin::founding::{self, Folder};
 use crate::cli::{consent, format, switch, texts, verb};
@@ -23,6 +22,7 @@ use base::cli::local_store::LocalStore;
 use base::cli::output::{Listing, Output, format_argument};
 use base::cli::runtime;
 use base::net::tls::Holder;
+use base::wait;
 use rpc::document;
 use rpc::keys::{Keys as _, Write};
 use rpc::wire::report::sentence;
@@ -33,7 +33,6 @@ use rpc::wire::trust::{CLIENTS, Client, SECRETS};
 
 /// Time for a member to send a test. It covers the choice of another one, and a URL that hangs.
 const TEST_TIMEOUT: Duration = Duration::from_mins(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn commands() -> [Command; 4] {
     let mut forms = "Settings:".to_owned();
@@ -164,17 +163,11 @@ async fn test_webhooks(store: &Store, output: &mut Output) -> Result<()> {
     let request = Write::json(&Test::default());
     store.keys.put(webhook::TEST, request.with_ttl(TEST_TIMEOUT)).await?;
 
-    let results = loop {
-        sleep(POLL_INTERVAL).await;
-        match store.read::<Option<Test>>(webhook::TEST).await?.0 {
-            Some(Test { results: Some(results) }) => break results,
-            Some(_) => {}
-            None => {
-                return invalid(
-                    "no member has sent it; see `systemctl status corebox-notifier` on one",
-                );
-            }
-        }
+    let is_over =
+        |(test, _): &(Option<Test>, u64)| test.as_ref().is_none_or(|test| test.results.is_some());
+    let (test, _) = wait::until(TEST_TIMEOUT, || store.read(webhook::TEST), is_over).await?;
+    let Some(Test { results: Some(results) }) = test else {
+        return invalid("no member has sent it; see `systemctl status corebox-notifier` on one");
     };
 
     let mut failures = Vec::new();

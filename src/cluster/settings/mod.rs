@@ -26,6 +26,7 @@ use crate::settings::in_force::Facts;
 use crate::store::Store;
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
+use base::wait;
 use provision::wire::kept::SettingsCopy;
 use rpc::document;
 use rpc::keys::{Keys as _, Write};
@@ -40,7 +41,6 @@ use rpc::wire::trust::{CLIENTS, Client, REPORTS, SECRETS, is_machine_id};
 const BYTES_MAX: usize = 256 << 10;
 /// Time for the machines that run to take a change. A worker may first have to find another member.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(15);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Attempts of a change that does not depend on the other settings.
 const ATTEMPTS_MAX: u32 = 10;
 /// Machines that one message names.
@@ -230,24 +230,20 @@ pub(crate) async fn await_machines(
     all.retain(|machine| machine.standing != Standing::Revoked);
     let runs = machines::is_running(&all);
 
-    let until = Instant::now() + SPREAD_TIMEOUT;
-    let mut settings = settings.clone();
-    let differing = loop {
+    let look = || async {
         // A later change holds this one too.
+        let mut settings = settings.clone();
         settings.merge(&Draft::read(store).await?.before);
+
         let reports = store.list::<Report>(REPORTS).await?;
         let difference = |machine: &Machine| {
             let report = reports.get(&machine.id).filter(|_| !machine.has_stale_report);
             report.cloned().unwrap_or_default().difference(&settings)
         };
-        let differing: Vec<_> = all.iter().filter_map(|it| Some((it, difference(it)?))).collect();
-
-        let is_awaited = |(it, why): &(&Machine, _)| *why == Difference::Behind && runs(it);
-        if !differing.iter().any(is_awaited) || Instant::now() > until {
-            break differing;
-        }
-        sleep(POLL_INTERVAL).await;
+        Result::Ok(all.iter().filter_map(|it| Some((it, difference(it)?))).collect::<Vec<_>>())
     };
+    let is_awaited = |(machine, why): &(&Machine, _)| *why == Difference::Behind && runs(machine);
+    let differing = wait::until(SPREAD_TIMEOUT, look, |all| !all.iter().any(is_awaited)).await?;
 
     let count = all.len() - differing.len();
     output.complain(format_args!("The change holds on {count} of {} machines.", all.len()));
@@ -270,7 +266,7 @@ pub(crate) async fn await_machines(
     if has_failed {
         invalid("the change is saved, but has no effect on some machines")
     } else {
-        Ok(differing.iter().filter(|(it, why)| *why == Difference::Behind && runs(it)).count())
+        Ok(differing.iter().filter(|pair| is_awaited(pair)).count())
     }
 }
 

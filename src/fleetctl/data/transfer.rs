@@ -5,23 +5,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use crate::session::{CommandResult, Session};
 use crate::shell::Shell;
 use crate::shell::ssh::command::Input;
 use crate::stack::locks::HeldLock;
 use crate::units::remote::label;
 use base::shell::quoted;
+use base::wait;
 use fleet_api::client::StateFilter;
-use fleet_api::wire::api::Machine;
+use fleet_api::wire::api::{Machine, UnitState};
 use fleet_api::wire::data::{self, Data};
 use fleet_api::wire::{JobState, lock};
 
 const SCRIPT: &str = include_str!("transfer.sh");
 /// Directory with the keeper's locks on a machine.
 const RUN: &str = "/run/fleet/data";
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STOP_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// Work on the files of one machine.
@@ -149,25 +147,20 @@ impl Session {
     }
 
     async fn wait_until_stopped(&mut self, units: &[String]) -> CommandResult {
-        let until = Instant::now() + STOP_TIMEOUT;
+        let is_stopped = |state: &UnitState| {
+            matches!(&*state.systemd_active_state, "inactive" | "failed") && state.health.is_none()
+        };
+        let are_stopped = |states: &Vec<_>| states.iter().all(is_stopped);
+
         for name in units {
-            while !self.is_stopped(name).await? {
-                if Instant::now() > until {
-                    return Err(self.refuse(format_args!("Unit {name} does not stop")));
-                }
-                sleep(POLL_INTERVAL).await;
+            let look = || self.client.states(StateFilter::Unit(name));
+            match wait::until(STOP_TIMEOUT, look, are_stopped).await {
+                Ok(states) if are_stopped(&states) => {}
+                Ok(_) => return Err(self.refuse(format_args!("Unit {name} does not stop"))),
+                Err(error) => return Err(self.failed(&format!("Error stopping {name}"), &error)),
             }
         }
         Ok(())
-    }
-
-    async fn is_stopped(&mut self, unit: &str) -> CommandResult<bool> {
-        let states = self.client.states(StateFilter::Unit(unit)).await;
-        let states =
-            states.map_err(|error| self.failed(&format!("Error stopping {unit}"), &error))?;
-        Ok(states.iter().all(|state| {
-            matches!(&*state.systemd_active_state, "inactive" | "failed") && state.health.is_none()
-        }))
     }
 }
 

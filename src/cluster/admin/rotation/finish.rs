@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
 use super::{REENCRYPT, announce, first_token, has_access, reseal};
 use crate::admin::directory_copy;
 use crate::admin::founding::{self, MemberFile};
@@ -17,6 +15,7 @@ use base::cli::consent::Consent;
 use base::clock::{Clock as _, SystemClock};
 use base::exit::chain;
 use base::net::tls::Secret;
+use base::wait;
 use provision::wire::kubernetes::Kubernetes;
 use rpc::document;
 use rpc::wire::settings::ENDED;
@@ -26,7 +25,6 @@ use rpc::wire::trust::{
 
 /// Timeout for all machines to take a step. A worker looks every five seconds.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Treatment of machines that do not follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -253,19 +251,15 @@ async fn await_step(
     absent: Absent,
     left: &Behind,
 ) -> Result<Behind> {
-    let until = Instant::now() + STEP_TIMEOUT;
     let is_over = |behind: &Behind| {
         behind.machines.keys().all(|id| left.machines.contains_key(id))
             && behind.members.iter().all(|name| left.members.contains(name))
     };
-    let behind = loop {
-        match look(store, to, step).await {
-            Ok(behind) if is_over(&behind) => return Ok(behind),
-            looked if Instant::now() > until => break looked?,
-            // A member closes the connections of the old certificate at the last step.
-            Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
-        }
-    };
+    let behind = wait::until(STEP_TIMEOUT, || look(store, to, step), is_over).await?;
+    if is_over(&behind) {
+        return Ok(behind);
+    }
+
     match absent {
         Absent::Await => Err(CommandError::Absent(behind.labels())),
         Absent::Leave if behind.has_quorum => Ok(behind),
