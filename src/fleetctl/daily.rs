@@ -224,7 +224,7 @@ impl Arguments<'_> {
             files.push(found.ok_or(ArgumentError::NoProject)?);
         }
 
-        let mut stack = compose::translate(&self.request(&files), &Disk);
+        let mut stack = compose::translate(&self.request(&files), &compose::Known::default(), &Disk);
         match stack.notes.refusals.pop_first().filter(|_| stack.name.is_empty()) {
             Some(refusal) => Err(ArgumentError::Project(refusal)),
             None => Ok(Project { stack: stack.name, keys: stack.keys, files }),

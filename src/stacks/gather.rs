@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use crate::cluster::{Cluster, by_id};
-use crate::compose::{self, Access, Files, Found, Request, Stack};
+use crate::compose::{self, Access, Files, Found, Known, Request, Stack};
 use crate::error::{Result, StackError};
 use crate::guards;
 use crate::images::{self, Images};
@@ -29,8 +29,8 @@ pub struct Sources<F> {
 /// A stack and its cluster, before the images are known.
 #[derive(Debug)]
 pub struct Survey {
-    /// The user's request, with the facts that are known so far.
-    pub request: Request,
+    request: Request,
+    pub known: Known,
     pub stack: Stack,
     pub state: ClusterState,
     /// `true` if services that have left the file are destroyed.
@@ -71,8 +71,8 @@ impl<F: Files> Sources<F> {
         Self { files, read: RefCell::default() }
     }
 
-    pub fn translate(&self, request: &Request) -> Result<Stack> {
-        let stack = compose::translate(request, self);
+    pub fn translate(&self, request: &Request, known: &Known) -> Result<Stack> {
+        let stack = compose::translate(request, known, self);
         if stack.notes.refusals.is_empty() { Ok(stack) } else { Err(StackError::File(stack.notes)) }
     }
 }
@@ -95,21 +95,24 @@ impl Survey {
     /// Reads the cluster. The caller has the stack's lock.
     pub async fn of(
         cluster: &Cluster,
-        (sources, mut request): (&Sources<impl Files>, Request),
+        (sources, request): (&Sources<impl Files>, &Request),
         prunes: bool,
         report: &mut impl Report,
     ) -> Result<Self> {
-        let stack = sources.translate(&request)?;
+        let stack = sources.translate(request, &Known::default())?;
         cluster.remove_preflights(&stack.name).await?;
 
-        let pulled_at = request.stamp.take();
         let mut state = cluster.state(&stack.name).await?;
-        secrets::read(cluster, &stack, &mut request, report).await?;
-        request.deployed = state.files();
-        request.scaled = state.scaled();
-        isolation::choose(cluster, &stack, &state, &mut request).await?;
-        guards::choose(cluster, (&stack, &state), &mut request, report).await?;
-        let stack = sources.translate(&request)?;
+        let mut known =
+            Known { deployed: state.files(), scaled: state.scaled(), ..Known::default() };
+        secrets::read(cluster, &stack, &mut known, report).await?;
+        isolation::choose(cluster, &stack, &state, &mut known).await?;
+        guards::choose(cluster, (&stack, &state), &mut known, report).await?;
+
+        // Only a service whose image has changed gets the stamp.
+        let pulled_at = request.stamp.clone();
+        let request = Request { stamp: None, ..request.clone() };
+        let stack = sources.translate(&request, &known)?;
 
         if state.switches(&stack) {
             isolation::check_switch(cluster, &stack, &state, prunes).await?;
@@ -119,34 +122,34 @@ impl Survey {
         }
 
         find_directories(cluster, &stack, &mut state).await?;
-        Ok(Self { request, stack, state, prunes, pulled_at })
+        Ok(Self { request, known, stack, state, prunes, pulled_at })
     }
 
-    /// Finds the images, but those with a `build` that the request does not have.
+    /// Finds the images, but those with a `build` that has not been built.
     pub async fn find_images(
         self,
         cluster: &Cluster,
         sources: &Sources<impl Files>,
         report: &mut impl Report,
     ) -> Result<Facts> {
-        let Self { mut request, stack, state, prunes, pulled_at } = self;
+        let Self { request, mut known, stack, state, prunes, pulled_at } = self;
         let unbuilt = stack
             .services
             .iter()
-            .filter(|service| service.build.is_some() && !request.built.contains_key(&service.key));
+            .filter(|service| service.build.is_some() && !known.built.contains_key(&service.key));
         let unbuilt = unbuilt.map(|service| &*service.image).collect();
 
-        let built = sources.translate(&request)?;
+        let built = sources.translate(&request, &known)?;
         let images = images::find(cluster, (&built, &state), pulled_at, &unbuilt, report).await?;
-        request.images = images.facts();
+        known.images = images.facts();
 
-        for service in sources.translate(&request)?.services {
+        for service in sources.translate(&request, &known)?.services {
             if let Some(stamp) = images.stamp(&service, &state) {
-                request.images.entry(service.key).or_default().stamp = Some(stamp);
+                known.images.entry(service.key).or_default().stamp = Some(stamp);
             }
         }
-        let stack = sources.translate(&request)?;
-        let secrets = cluster.vault.is_some().then_some(request.secrets);
+        let stack = sources.translate(&request, &known)?;
+        let secrets = cluster.vault.is_some().then_some(known.secrets);
         Ok(Facts { stack, state, prunes, images, secrets })
     }
 }

@@ -3,21 +3,21 @@
 use std::net::IpAddr;
 
 use crate::cluster::Cluster;
-use crate::compose::{Request, Stack};
+use crate::compose::{Known, Stack};
 use crate::error::Result;
 use crate::progress::{Report, Warning};
 use crate::state::{ClusterState, options_of};
 use fleet_api::wire::guards::Privileges;
 use fleet_api::wire::names::short_name;
 
-/// Completes a request, and names what its containers lose by the guards.
+/// Adds these facts, and names what the containers of a stack lose by the guards.
 pub(crate) async fn choose(
     cluster: &Cluster,
     (stack, state): (&Stack, &ClusterState),
-    request: &mut Request,
+    known: &mut Known,
     report: &mut impl Report,
 ) -> Result<()> {
-    request.has_old_machines = state.machines.values().any(|machine| !machine.knows_https);
+    known.has_old_machines = state.machines.values().any(|machine| !machine.knows_https);
 
     let deployed =
         stack.services.iter().filter_map(|new| Some((new.unit.as_str(), state.file(new)?)));
@@ -30,7 +30,7 @@ pub(crate) async fn choose(
 
     let privileges = privileges(cluster, state).await?;
     for (unit, gains) in own.iter().filter_map(|(unit, own)| Some((*unit, privileges.of(own)?))) {
-        request.privileged.insert(unit.to_owned());
+        known.privileged.insert(unit.to_owned());
         report.warn(Warning::Stranger { service: short_name(unit), gains });
     }
     Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cluster::Cluster;
-use crate::compose::{DeployedNetwork, EXTERNAL_KEY, Request, Stack};
+use crate::compose::{DeployedNetwork, EXTERNAL_KEY, Known, Stack};
 use crate::error::{Result, StackError, SwitchObstacle};
 use crate::members::Member;
 use crate::progress::{Report, Warning};
@@ -75,20 +75,20 @@ impl ClusterState {
     }
 }
 
-/// Completes a request without `--isolate`: a deployed stack stays as it is, and a new one follows the cluster.
+/// Finds the isolation for a request without `--isolate`: a deployed stack stays as it is, and a new one follows the cluster.
 pub(crate) async fn choose(
     cluster: &Cluster,
     stack: &Stack,
     state: &ClusterState,
-    request: &mut Request,
+    known: &mut Known,
 ) -> Result<()> {
-    request.isolates = request.isolates.or(state.modes().map(|(_, mode)| mode).max());
-    if request.isolates.is_none() && isolates_new_stacks(cluster, state).await? {
-        request.isolates = Some(true);
+    known.isolates = state.modes().map(|(_, mode)| mode).max();
+    if known.isolates.is_none() && isolates_new_stacks(cluster, state).await? {
+        known.isolates = Some(true);
     }
 
     if stack.has_named_networks {
-        request.networks = Some(cluster.networks().await?);
+        known.networks = Some(cluster.networks().await?);
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::cluster::{Cluster, Vault};
-use crate::compose::{self, Request, Stack};
+use crate::compose::{self, Known, Stack};
 use crate::error::{Result, StackError};
 use crate::progress::{Report, Warning};
 use fleet_api::wire::Requirements;
@@ -15,7 +15,7 @@ use rpc::wire::trust::COMPOSE_SALT;
 pub(crate) async fn read(
     cluster: &Cluster,
     stack: &Stack,
-    request: &mut Request,
+    known: &mut Known,
     report: &mut impl Report,
 ) -> Result<()> {
     let has_secrets = stack.services.iter().any(|service| !service.secrets.is_empty());
@@ -31,10 +31,10 @@ pub(crate) async fn read(
     };
 
     let what = "Error reading secrets";
-    request.secrets = vault.names().await.map_err(StackError::store(what))?;
+    known.secrets = vault.names().await.map_err(StackError::store(what))?;
     if has_secrets || has_values {
-        let salt = salt(vault, &request.secrets).await;
-        request.salt = Some(salt.map_err(|source| StackError::Secret { what, source })?);
+        let salt = salt(vault, &known.secrets).await;
+        known.salt = Some(salt.map_err(|source| StackError::Secret { what, source })?);
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::session::CommandResult;
 use base::cli::output::Output;
 use base::exit::Exit;
-use stacks::compose::{self, Access, FILE_BYTES_MAX, Files, Found, Notes, Request};
+use stacks::compose::{self, Access, FILE_BYTES_MAX, Files, Found, Known, Notes, Request};
 
 /// Returns `true` for the name of a Compose file.
 pub(crate) fn is_compose(typed: &str) -> bool {
@@ -68,7 +68,7 @@ pub(crate) fn tell(notes: &Notes, output: &mut Output) -> CommandResult {
 
 /// Prints the units of a stack, as an open cluster would get them.
 pub(crate) fn print(request: &Request, output: &mut Output) -> Exit {
-    let stack = compose::translate(request, &Disk);
+    let stack = compose::translate(request, &Known::default(), &Disk);
     let units = stack
         .services
         .iter()

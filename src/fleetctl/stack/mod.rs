@@ -20,7 +20,7 @@ use base::clock::{Clock as _, SystemClock};
 use fleet_api::wire::lock;
 use fleet_api::wire::service_api::Service;
 use stacks::apply::apply;
-use stacks::compose::{self, Request};
+use stacks::compose::{self, Known, Request};
 use stacks::gather::{Facts, Sources, Survey};
 use stacks::plan::{Step, plan};
 
@@ -51,7 +51,7 @@ pub(crate) struct StackDeploy {
 impl Session {
     pub(crate) async fn deploy_stack(&mut self, deploy: StackDeploy) -> CommandResult {
         let sources = Sources::new(Disk);
-        let name = self.told(sources.translate(&deploy.request))?.name;
+        let name = self.told(sources.translate(&deploy.request, &Known::default()))?.name;
         self.services().await?;
         self.client.become_patient();
 
@@ -99,7 +99,7 @@ impl Session {
     ) -> CommandResult<Facts> {
         let cluster = self.cluster();
         let survey =
-            Survey::of(&cluster, (sources, deploy.request.clone()), deploy.prunes, self).await;
+            Survey::of(&cluster, (sources, &deploy.request), deploy.prunes, self).await;
         let mut survey = self.told(survey)?;
         if deploy.extent == Extent::Whole {
             Box::pin(self.build(&mut survey)).await?;
@@ -146,7 +146,7 @@ impl Session {
 
     /// Destroys all services of a stack. Their data stays.
     pub(crate) async fn destroy_stack(&mut self, request: &Request) -> CommandResult {
-        let stack = compose::translate(request, &Disk);
+        let stack = compose::translate(request, &Known::default(), &Disk);
         // Only the name matters.
         if stack.name.is_empty() {
             return tell(&stack.notes, &mut self.output);

@@ -46,7 +46,7 @@ pub(super) fn add_image(
     notes: &mut Notes,
 ) -> Result<(), Note> {
     let named = service.text_of("image")?;
-    let Request { registry, builds_all, built, .. } = context.request;
+    let Request { registry, builds_all, .. } = context.request;
     match service.get("build") {
         Some(build) if named.is_none() || registry.is_some() || *builds_all => {
             let name = format!("{}-{}", context.stack, draft.key.to_lowercase());
@@ -57,7 +57,7 @@ pub(super) fn add_image(
                 let words = name.split(['-', '_', '.']).filter(|word| !word.is_empty());
                 format!("{REGISTRY}/{}", words.collect::<Vec<_>>().join("-"))
             };
-            draft.image = built.get(&draft.key).unwrap_or(&repository).clone();
+            draft.image = context.known.built.get(&draft.key).unwrap_or(&repository).clone();
 
             let mut all = Build {
                 repository,

@@ -81,7 +81,7 @@ pub(super) fn add_default(
     let deployed = context.deployed(&draft.key);
     let old =
         deployed.and_then(|file| file.values(SECTION, "HealthCheck").next()).unwrap_or_default();
-    let image = context.request.images.get(&draft.key);
+    let image = context.known.images.get(&draft.key);
     let counts = image.map_or(old.contains(IMAGE_FAILS), |image| image.has_check)
         && context.edition == Edition::Present
         && port.parse::<u16>().is_ok()

@@ -53,12 +53,12 @@ impl<'a> Context<'a> {
     /// Returns the deployed unit of a service.
     pub(super) fn deployed(&self, key: &str) -> Option<&'a UnitFile> {
         let name = self.name_of(key);
-        ["@", ""].iter().find_map(|end| self.request.deployed.get(&format!("{name}{end}.service")))
+        ["@", ""].iter().find_map(|end| self.known.deployed.get(&format!("{name}{end}.service")))
     }
 
     /// Returns `true` if the deployed service has several instances, also by `scale`.
     pub(super) fn is_scaled(&self, key: &str) -> bool {
-        self.request.scaled.contains(&format!("{}@.service", self.name_of(key)))
+        self.known.scaled.contains(&format!("{}@.service", self.name_of(key)))
     }
 
     /// Returns the words of a service's deployed `ExecStart=`, split at each space.
@@ -69,7 +69,7 @@ impl<'a> Context<'a> {
 
     /// Returns the value of `X-Pulled=` for a service.
     pub(super) fn stamp(&self, key: &str) -> Option<&'a str> {
-        let of_image = self.request.images.get(key).and_then(|image| image.stamp.as_deref());
+        let of_image = self.known.images.get(key).and_then(|image| image.stamp.as_deref());
         let given = of_image.or(self.request.stamp.as_deref());
         let stamp = given.or_else(|| self.deployed(key)?.values("Unit", STAMP_KEY).next());
         stamp.filter(|stamp| !stamp.is_empty())
@@ -83,7 +83,7 @@ pub(super) fn choose(
     first: Option<UnitFile>,
     notes: &mut Notes,
 ) -> Service {
-    let Some(deployed) = context.request.deployed.get(service.unit.as_str()) else {
+    let Some(deployed) = context.known.deployed.get(service.unit.as_str()) else {
         return service;
     };
     if is_same(deployed, &service.file) || !service.rescued.is_empty() {
@@ -92,7 +92,7 @@ pub(super) fn choose(
 
     // A container that gains nothing as its machine becomes a stranger with its next restart.
     let unguarded = service.file.without("Unit", STRANGER_KEY);
-    if is_same(deployed, &unguarded) && !context.request.privileged.contains(service.unit.as_str())
+    if is_same(deployed, &unguarded) && !context.known.privileged.contains(service.unit.as_str())
     {
         service.file = unguarded;
     } else if let Some(first) = first.filter(|first| is_same(deployed, first)) {

@@ -88,7 +88,7 @@ impl Directory {
 /// Chooses the layout of a stack, whose directories are `all` in the mixed one. Deployed data stays where it is.
 pub(super) fn layout(context: &Context<'_>, all: &[&Directory], notes: &mut Notes) -> Layout {
     let mut deployed =
-        context.request.deployed.values().flat_map(|file| file.values(SECTION, "Data"));
+        context.known.deployed.values().flat_map(|file| file.values(SECTION, "Data"));
     if deployed.any(|name| name.starts_with(&format!("{STACKS}/{}.up", context.stack))) {
         return Layout::Apart;
     }

@@ -10,7 +10,7 @@ use crate::compose::deployed::{Amendment, Edition, STAMP_KEY};
 use crate::compose::directories::{Directory, Layout};
 use crate::compose::project::Project;
 use crate::compose::tree::Item;
-use crate::compose::{Build, EXTERNAL_KEY, Note, Request, Secret, Service, networks};
+use crate::compose::{Build, EXTERNAL_KEY, Known, Note, Request, Secret, Service, networks};
 use base::docker::image_name::registry_of;
 use fleet_api::wire::guards::{Circumstances, guarded};
 use fleet_api::wire::isolation::Membership;
@@ -33,6 +33,7 @@ const DATA_LINE_BYTES: usize = 1_500;
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) request: &'a Request,
+    pub(super) known: &'a Known,
     pub(super) project: &'a Project<'a>,
     pub(super) root: &'a Item,
     pub(super) stack: &'a str,
@@ -205,7 +206,7 @@ impl Draft {
         }
         let label = label.replace(|it: char| !it.is_ascii_alphanumeric() && it != '_', "-");
         let mut name = format!("{}{label:.24}", secret_prefix(context.stack));
-        if let Some(salt) = &context.request.salt {
+        if let Some(salt) = &context.known.salt {
             let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), &value);
             name = format!("{name}.{:.VERSION_DIGITS$}", hex::encode(digest));
         }
@@ -233,7 +234,7 @@ impl Draft {
         self.add_options(context, &mut lines);
         let circumstances = Circumstances {
             wants_tls: self.wants_tls,
-            has_old_machines: context.request.has_old_machines,
+            has_old_machines: context.known.has_old_machines,
             deployed: context.deployed(&self.key),
         };
         let (unit, file) = lines.into_unit(&format!("{name}{end}.service"), circumstances, item)?;
@@ -315,7 +316,7 @@ impl Draft {
             lines.add(FLEET_SECTION, "MachineMetadata", pair);
         }
         let login = login::secret_name(&registry_of(&self.image));
-        lines.list(FLEET_SECTION, "Secret", context.request.secrets.get(&login));
+        lines.list(FLEET_SECTION, "Secret", context.known.secrets.get(&login));
     }
 
     fn add_options(&self, context: &Context<'_>, lines: &mut Lines) {

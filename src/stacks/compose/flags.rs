@@ -191,7 +191,7 @@ pub(super) fn add_environment(
             return Err(service.note(format!("the variable `{name}` has a zero byte")));
         } else if is_private && context.request.masks {
             draft.flag("-e", &format!("{name}={MASK}"));
-        } else if !is_private || context.request.salt.is_none() {
+        } else if !is_private || context.known.salt.is_none() {
             draft.flag("-e", &format!("{name}={value}"));
         } else if name.contains(char::is_whitespace) || name.starts_with('#') {
             return Err(

@@ -96,7 +96,7 @@ pub(super) fn settle(draft: &mut Draft, context: &Context<'_>, service: &Item, n
     let deployed = kept_paths(&words);
 
     // The deployed paths stay, also while the image is unknown, or if a new one has no `VOLUME`.
-    let of_image = context.request.images.get(&draft.key).into_iter().flat_map(|it| &it.volumes);
+    let of_image = context.known.images.get(&draft.key).into_iter().flat_map(|it| &it.volumes);
     let mut paths: BTreeSet<_> =
         of_image.map(|path| go_path::clean(path)).chain(deployed.clone()).collect();
     let nameless = words.windows(2).filter(|pair| pair[0] == "-v").map(|pair| pair[1].to_owned());
@@ -364,7 +364,7 @@ fn warn_of_database(
     let is_named = |(path, backing): (&String, &Backing)| {
         *backing != Backing::Other && settings.iter().any(|text| text.contains(&**path))
     };
-    let image = context.request.images.get(&draft.key);
+    let image = context.known.images.get(&draft.key);
     let volumes = image.into_iter().flat_map(|image| &image.volumes);
     if draft.kind == Kind::Job
         || draft.mounts.keys().chain(draft.kept.keys()).chain(scratch).chain(volumes).any(is_home)

@@ -85,7 +85,7 @@ pub trait Files {
     }
 }
 
-/// Input of a translation.
+/// Wishes of the user for a translation.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
     /// Absolute paths of the Compose files. Later ones change earlier ones.
@@ -103,10 +103,19 @@ pub struct Request {
     pub registry: Option<String>,
     /// `true` if a service with both `build` and `image` is built, also without a registry.
     pub builds_all: bool,
-    /// Images that have been built, by service.
-    pub built: BTreeMap<String, String>,
     /// Text that makes the units new, so that they pull their images again.
     pub stamp: Option<String>,
+    /// `true` if its containers reach only their networks. Without a choice they do if one has only internal networks.
+    pub isolates: Option<bool>,
+    /// `true` if the units are only shown, and without the values from outside of the files.
+    pub masks: bool,
+}
+
+/// Facts of the cluster for a translation. The default is that of a `--dry-run`, which asks none.
+#[derive(Debug, Clone, Default)]
+pub struct Known {
+    /// Images that have been built, by service.
+    pub built: BTreeMap<String, String>,
     /// Secret from which those of the stack get their names; `None` on a cluster without secrets.
     pub salt: Option<Vec<u8>>,
     /// Names of the cluster's secrets. Units get the logins of their registries.
@@ -117,16 +126,14 @@ pub struct Request {
     pub scaled: BTreeSet<String>,
     /// Images as the cluster has found them, by service. Without a cluster there are none.
     pub images: BTreeMap<String, Image>,
-    /// `true` if its containers reach only their networks. Without a choice they do if one has only internal networks.
-    pub isolates: Option<bool>,
     /// Networks of the cluster's services, by name; `None` if they are not known.
     pub networks: Option<BTreeMap<String, DeployedNetwork>>,
     /// `true` if a machine does not know `HTTPS=`.
     pub has_old_machines: bool,
     /// Names of the deployed units whose containers gain by passing for their machines.
     pub privileged: BTreeSet<String>,
-    /// `true` if the units are only shown, and without the values from outside of the files.
-    pub masks: bool,
+    /// The same as [`Request::isolates`], if the user has made no choice.
+    pub isolates: Option<bool>,
 }
 
 /// Image of a service.

@@ -194,7 +194,7 @@ impl<'a> Mounts<'a> {
         for (key, value) in options.entries()? {
             let text = if key == "device" { &device } else { value.text()? };
             words.extend(["--opt".to_owned(), word(&format!("{key}={text}"))]);
-            if value.is_private && self.context.request.salt.is_some() {
+            if value.is_private && self.context.known.salt.is_some() {
                 notes.warn(value.note("every machine can read the variables in it"));
             }
         }
@@ -209,7 +209,7 @@ impl<'a> Mounts<'a> {
     /// Returns `true` if a `device` is a relative directory of the stack. 0.2.0 has let it count from the machine's root.
     fn is_moved(&self, device: &str) -> bool {
         let mut deployed =
-            self.context.request.deployed.values().flat_map(|file| file.values(SECTION, "Data"));
+            self.context.known.deployed.values().flat_map(|file| file.values(SECTION, "Data"));
         !device.is_empty()
             && !device.starts_with('/')
             && !deployed.any(|name| name == go_path::clean(device))

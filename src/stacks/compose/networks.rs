@@ -93,7 +93,7 @@ pub(super) fn join(
 /// Returns the warning for a stack that is not isolated, and names a network of those that are.
 fn unreached(context: &Context<'_>, key: &str) -> Option<Note> {
     let network = definition(context.root, key)?;
-    context.request.networks.as_ref()?.get(network.outer_name(key).ok()??)?;
+    context.known.networks.as_ref()?.get(network.outer_name(key).ok()??)?;
     Some(network.note("its other containers are isolated, so this stack does not reach them"))
 }
 
@@ -123,7 +123,7 @@ fn add(
         return Err(network.note(format!("write `network_mode: {name}` in place of this network")));
     }
     let is_external = network.get("external").is_some_and(|it| it.flag() != Ok(false));
-    let known = context.request.networks.as_ref().map(|all| all.get(&name));
+    let known = context.known.networks.as_ref().map(|all| all.get(&name));
     if is_external && known == Some(None) {
         return Err(network.note(format!(
             "no isolated stack has the network `{name}`; deploy that stack first, or write `name: {name}` in place of `external`"

@@ -6,8 +6,8 @@ use crate::compose::draft::{Context, Draft, Kind, Network};
 use crate::compose::mounts::Mounts;
 use crate::compose::tree::{Item, Value};
 use crate::compose::{
-    MASK, Note, Notes, Request, advice, build, checks, flags, networks, peers, placement, ports,
-    traefik, unused,
+    Known, MASK, Note, Notes, Request, advice, build, checks, flags, networks, peers, placement,
+    ports, traefik, unused,
 };
 use fleet_api::wire::isolation::RESOLVER;
 use fleet_api::wire::service::is_dns_name;
@@ -89,7 +89,7 @@ pub(super) fn read(
 
 /// Warns of the commands that have the value of a variable, and masks them if the unit is only shown.
 fn private_commands(draft: &mut Draft, context: &Context<'_>, service: &Item, notes: &mut Notes) {
-    let Request { salt, masks, .. } = context.request;
+    let (Known { salt, .. }, Request { masks, .. }) = (context.known, context.request);
     let check = service.get("healthcheck").and_then(|check| check.get("test"));
     let [command, entrypoint, check] = [service.get("command"), service.get("entrypoint"), check]
         .map(|item| item.filter(|item| item.has_private() && (salt.is_some() || *masks)));

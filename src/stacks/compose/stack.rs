@@ -10,8 +10,8 @@ use crate::compose::mounts::fence_shares;
 use crate::compose::project::{PROJECT_NAME, Project, directory_of};
 use crate::compose::tree::{Item, Scope, Value};
 use crate::compose::{
-    Files, Note, Notes, Request, Service, Stack, backup, image_volumes, imports, networks, peers,
-    restart, service, traefik,
+    Files, Known, Note, Notes, Request, Service, Stack, backup, image_volumes, imports, networks,
+    peers, restart, service, traefik,
 };
 use fleet_api::wire::service::is_dns_name;
 
@@ -22,9 +22,9 @@ const SERVICES_MAX: usize = 500;
 type Drafts<'a> = BTreeMap<&'a str, (Draft, &'a Item)>;
 
 /// Translates the files of a request. The result has no services if it has refusals.
-pub fn translate(request: &Request, files: &dyn Files) -> Stack {
+pub fn translate(request: &Request, known: &Known, files: &dyn Files) -> Stack {
     let mut stack = Stack::default();
-    let result = fill(&mut stack, request, files);
+    let result = fill(&mut stack, request, known, files);
     stack.notes.take(result);
     if !stack.notes.refusals.is_empty() {
         stack.services.clear();
@@ -32,7 +32,12 @@ pub fn translate(request: &Request, files: &dyn Files) -> Stack {
     stack
 }
 
-fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), Note> {
+fn fill(
+    stack: &mut Stack,
+    request: &Request,
+    known: &Known,
+    files: &dyn Files,
+) -> Result<(), Note> {
     let first = request.paths.first().map_or("", String::as_str);
     let directory = directory_of(first).to_owned();
     let scope = Arc::new(Scope { directory, variables: Arc::new(request.variables.clone()) });
@@ -49,6 +54,7 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
     let root = imports::load(&project, &request.paths, notes)?;
     let context = Context {
         request,
+        known,
         project: &project,
         root: &root,
         stack: &stack.name,
@@ -69,7 +75,8 @@ fn fill(stack: &mut Stack, request: &Request, files: &dyn Files) -> Result<(), N
     stack.inactive = inactive.iter().map(|key| context.name_of(key)).collect();
 
     let is_closed = || active.values().any(|service| networks::is_closed(&root, service));
-    let context = Context { is_isolated: request.isolates.unwrap_or_else(is_closed), ..context };
+    let is_isolated = request.isolates.or(known.isolates).unwrap_or_else(is_closed);
+    let context = Context { is_isolated, ..context };
     let defined = root.get("networks");
     let mut all = defined.and_then(|all| all.entries().ok()).into_iter().flatten();
     stack.has_named_networks =

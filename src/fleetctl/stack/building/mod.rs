@@ -31,9 +31,9 @@ use upload::{Tally, Upload, UploadError};
 const ATTEMPTS_MAX: usize = 3;
 
 impl Session {
-    /// Builds the images, and gives the request their names. None is sent before all are built.
+    /// Builds the images, and gives the survey their names. None is sent before all are built.
     pub(crate) async fn build(&mut self, survey: &mut Survey) -> CommandResult {
-        let Survey { request, stack, state, pulled_at, .. } = survey;
+        let Survey { known, stack, state, pulled_at, .. } = survey;
         let pulls = pulled_at.is_some();
         let wanted = stack.services.iter().filter_map(|it| Some((it, it.build.as_ref()?)));
         let caller = self.vault.as_ref().map(Vault::caller);
@@ -69,7 +69,7 @@ impl Session {
                     })?
                 }
             };
-            request.built.insert(service.key.clone(), format!("{repository}@{ALGORITHM}{digest}"));
+            known.built.insert(service.key.clone(), format!("{repository}@{ALGORITHM}{digest}"));
             sent.insert(&image.id, digest);
         }
         Ok(())

@@ -53,7 +53,7 @@ async fn take_steps(sites: &Sites, services: &str, isolates: bool, count: usize)
     let (sources, mut silent) = (Sources::new(Disk), Silent(cluster.fleet.clone()));
 
     let work = async {
-        let survey = Survey::of(&cluster, (&sources, request), true, &mut silent).await?;
+        let survey = Survey::of(&cluster, (&sources, &request), true, &mut silent).await?;
         let facts = survey.find_images(&cluster, &sources, &mut silent).await?;
         let steps = plan(&facts, true);
         apply(&cluster, &steps[..count], &mut silent).await.map(|()| count < steps.len())

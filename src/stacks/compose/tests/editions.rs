@@ -68,11 +68,11 @@ fn applications_keep_their_units() {
 const OF_0_2_0: &str = include_str!("units/every-key-0.2.0.txt");
 
 /// Returns a request for a cluster to which 0.2.0 has deployed the file with every key.
-fn after_0_2_0() -> Request {
+fn after_0_2_0() -> Input {
     let text = format!("\n{OF_0_2_0}");
     let units = text.split("\n# ").filter_map(|unit| unit.split_once('\n'));
     let deployed = units.map(|(name, text)| (name.to_owned(), UnitFile::parse(text).unwrap()));
-    Request { deployed: deployed.collect(), ..every_key_request() }
+    Input(every_key_request(), Known { deployed: deployed.collect(), ..Known::default() })
 }
 
 #[test]
@@ -109,7 +109,8 @@ fn stamp_stays_until_another_one_is_given() {
     let with = |stamp: &str| {
         let image = Image { stamp: Some(stamp.to_owned()), ..Image::default() };
         let images = [("a".to_owned(), image)].into();
-        texts(&one(Request { stamp: Some("now".to_owned()), images, ..after(&pulled) }, ""))
+        let request = Request { stamp: Some("now".to_owned()), ..Request::default() };
+        texts(&one(Input(request, Known { images, ..after(&pulled) }), ""))
     };
     assert_eq!(with("then"), texts(&pulled));
     assert_eq!(with(""), texts(&one(Request::default(), "")));

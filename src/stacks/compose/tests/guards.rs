@@ -47,8 +47,8 @@ fn deployed_container_becomes_a_stranger_only_for_a_reason() {
     let new = &one(request(), "").services[0];
     let deployed = BTreeMap::from([(new.unit.to_string(), new.file.without("Unit", "X-Stranger"))]);
     let is_stranger = |privileged, keys| {
-        let request = Request { deployed: deployed.clone(), privileged, ..request() };
-        texts(&one(request, keys))[0].contains("X-Stranger=true\n")
+        let known = Known { deployed: deployed.clone(), privileged, ..Known::default() };
+        texts(&one(Input(request(), known), keys))[0].contains("X-Stranger=true\n")
     };
 
     assert!(!is_stranger([].into(), ""));

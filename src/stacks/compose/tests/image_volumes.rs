@@ -3,16 +3,16 @@
 use super::*;
 
 /// Gives the image of the service `a` some `VOLUME`s.
-fn with(paths: &[&str], request: Request) -> Request {
+fn with(paths: &[&str], known: Known) -> Known {
     let image = Image {
         volumes: paths.iter().map(|path| (*path).to_owned()).collect(),
         ..Image::default()
     };
-    Request { images: [("a".to_owned(), image)].into(), ..request }
+    Known { images: [("a".to_owned(), image)].into(), ..known }
 }
 
 fn first_deploy(paths: &[&str], keys: &str) -> Stack {
-    one(with(paths, Request::default()), keys)
+    one(with(paths, Known::default()), keys)
 }
 
 #[test]
@@ -94,7 +94,7 @@ fn only_the_service_at_risk_restarts() {
     assert!(stack.services[0].rescued.keys().eq(["/data"]));
     has_all(&said(&stack), &["the service restarts once, with its present files"]);
 
-    let scaled = Request { scaled: ["a.shop@.service".to_owned()].into(), ..after(&before) };
+    let scaled = Known { scaled: ["a.shop@.service".to_owned()].into(), ..after(&before) };
     let stack = stack_of(with(&["/data"], scaled), &files);
     assert_eq!(texts(&stack), texts(&before));
     has_all(&said(&stack), &["each of several instances needs its own"]);
@@ -127,10 +127,10 @@ fn job_does_not_run_again_for_a_volume() {
 fn deployed_volume_stays_until_the_file_gives_it_up() {
     for keys in ["", "volumes: [v:/db]", "volumes: [./db:/db]"] {
         let before = first_deploy(&["/db/data"], keys);
-        for request in
+        for known in
             [after(&before), with(&[], after(&before)), with(&["/db/data"], after(&before))]
         {
-            let stack = one(request, keys);
+            let stack = one(known, keys);
             assert_eq!((texts(&stack), said(&stack)), (texts(&before), String::new()));
         }
     }
@@ -148,9 +148,9 @@ fn database_without_a_volume_gets_a_warning() {
         said(&stack_of(request, &[("c.yaml", &text)]))
             .contains("no volume has `/var/lib/postgresql`")
     };
-    assert!(warns(Request::default(), "volumes: [/srv/a:/backup]"));
-    assert!(warns(with(&[], Request::default()), ""));
-    assert!(!warns(with(&["/var/lib/postgresql/data"], Request::default()), ""));
-    assert!(!warns(Request::default(), "volumes: [/srv/a:/var/lib/postgresql/data]"));
-    assert!(!warns(Request::default(), "volumes: [/srv/a:/pg], environment: [PGDATA=/pg/data]"));
+    assert!(warns(Known::default(), "volumes: [/srv/a:/backup]"));
+    assert!(warns(with(&[], Known::default()), ""));
+    assert!(!warns(with(&["/var/lib/postgresql/data"], Known::default()), ""));
+    assert!(!warns(Known::default(), "volumes: [/srv/a:/var/lib/postgresql/data]"));
+    assert!(!warns(Known::default(), "volumes: [/srv/a:/pg], environment: [PGDATA=/pg/data]"));
 }

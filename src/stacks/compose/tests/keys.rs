@@ -52,19 +52,19 @@ fn each_name_of_a_container_leads_to_itself() {
 #[test]
 fn check_of_an_image_counts_beside_the_port_unless_it_serves_already() {
     const ROUTE: &str = "expose: [80], x-service: {Route: 'Host(`a`)'}";
-    let checked = |stamp: Option<&str>, request| {
+    let checked = |stamp: Option<&str>, known| {
         let image = Image { has_check: true, stamp: stamp.map(str::to_owned), ..Image::default() };
-        Request { images: [("a".to_owned(), image)].into(), ..request }
+        Known { images: [("a".to_owned(), image)].into(), ..known }
     };
     let has_both = |stack: &Stack| {
         texts(stack)[0].contains(".State.Health") && texts(stack)[0].contains("/dev/tcp/$0/80")
     };
 
-    let new = one(checked(None, Request::default()), ROUTE);
+    let new = one(checked(None, Known::default()), ROUTE);
     assert!(has_both(&new));
     assert_eq!(texts(&one(after(&new), ROUTE)), texts(&new));
     assert!(!has_both(&one(
-        checked(None, Request::default()),
+        checked(None, Known::default()),
         &format!("{ROUTE}, healthcheck: {{disable: true}}")
     )));
 

@@ -29,14 +29,30 @@ impl Files for BTreeMap<String, Vec<u8>> {
     }
 }
 
+/// Input of a translation. Most tests choose only one half.
+struct Input(Request, Known);
+
+impl From<Request> for Input {
+    fn from(request: Request) -> Self {
+        Self(request, Known::default())
+    }
+}
+
+impl From<Known> for Input {
+    fn from(known: Known) -> Self {
+        Self(Request::default(), known)
+    }
+}
+
 /// Translates the files that end with `.yaml` in the directory `shop`.
-fn stack_of(request: Request, files: &[(&str, &str)]) -> Stack {
+fn stack_of(input: impl Into<Input>, files: &[(&str, &str)]) -> Stack {
+    let Input(request, known) = input.into();
     let paths = files.iter().map(|(name, _)| format!("/shop/{name}"));
     let request =
         Request { paths: paths.clone().filter(|path| path.contains(".yaml")).collect(), ..request };
     let files: BTreeMap<_, _> =
         paths.zip(files.iter().map(|(_, text)| text.as_bytes().to_vec())).collect();
-    translate(&request, &files)
+    translate(&request, &known, &files)
 }
 
 /// Returns the units, with each command on one line.
@@ -56,15 +72,15 @@ fn has_all(text: &str, parts: &[&str]) {
 }
 
 /// Translates a file with the one service `a`.
-fn one(request: Request, keys: &str) -> Stack {
+fn one(input: impl Into<Input>, keys: &str) -> Stack {
     let text = format!("services: {{a: {{image: a, {keys}}}}}\nvolumes: {{v: }}");
-    stack_of(request, &[("c.yaml", &text)])
+    stack_of(input, &[("c.yaml", &text)])
 }
 
-/// Returns a request for a cluster that runs a stack.
-fn after(stack: &Stack) -> Request {
+/// Returns the facts of a cluster that runs a stack.
+fn after(stack: &Stack) -> Known {
     let units = stack.services.iter().map(|it| (it.unit.to_string(), it.file.clone()));
-    Request { deployed: units.collect(), ..Request::default() }
+    Known { deployed: units.collect(), ..Known::default() }
 }
 
 /// Returns the warnings, one on each line.
@@ -185,9 +201,8 @@ fn values_from_outside_are_secrets_whose_names_change_with_them() {
                 secrets: {s: {file: s}}";
     let of = |password: &str| {
         let secrets = ["registry.r.example", "registry.other"].map(String::from).into();
-        let request = Request { salt: Some(vec![1]), secrets, ..Request::default() };
         stack_of(
-            request,
+            Known { salt: Some(vec![1]), secrets, ..Known::default() },
             &[("c.yaml", text), (".env", password), ("e", "KEY='hid\nden'"), ("s", "hidden")],
         )
     };
@@ -215,8 +230,11 @@ fn values_from_outside_are_secrets_whose_names_change_with_them() {
 fn built_image_is_named_by_its_digest_wherever_it_is_used() {
     let text = "services:\n  a: {image: own, build: {context: app, args: [V=1]}, volumes: [./app:/app]}\n  b: {image: own}";
     let images = [("a".to_owned(), "r/p/shop-a@sha256:1".to_owned())].into();
-    let request = Request { registry: Some("r/p".to_owned()), built: images, ..Request::default() };
-    let stack = stack_of(request, &[("c.yaml", text), ("app/Dockerfile", "")]);
+    let request = Request { registry: Some("r/p".to_owned()), ..Request::default() };
+    let stack = stack_of(
+        Input(request, Known { built: images, ..Known::default() }),
+        &[("c.yaml", text), ("app/Dockerfile", "")],
+    );
     assert!(
         texts(&stack)
             .iter()
@@ -229,7 +247,8 @@ fn built_image_is_named_by_its_digest_wherever_it_is_used() {
 #[test]
 fn build_needs_no_registry_and_is_not_dropped_by_a_slip() {
     let text = "services:\n  a_: {image: own, build: {secrets: [pip]}}\nsecrets: {pip: {environment: PIP}}";
-    let of = |request| stack_of(request, &[("c.yaml", text), (".env", "PIP=hidden")]);
+    let files = [("c.yaml", text), (".env", "PIP=hidden")];
+    let of = |request: Request| stack_of(request, &files);
     assert!(of(Request::default()).services[0].unbuilt.is_some());
 
     let stack = of(Request { builds_all: true, ..Request::default() });
@@ -241,7 +260,7 @@ fn build_needs_no_registry_and_is_not_dropped_by_a_slip() {
     assert_eq!(build.arguments.join(" "), "--secret id=pip,env=PIP --platform linux/amd64 /shop");
 
     let deployed = [(service.unit.to_string(), service.file.clone())].into();
-    let refusals = of(Request { deployed, ..Request::default() }).notes.refusals;
+    let refusals = stack_of(Known { deployed, ..Known::default() }, &files).notes.refusals;
     assert!(refusals.first().unwrap().text.contains("give `--build` again"), "{refusals:?}");
 }
 

@@ -6,8 +6,8 @@ fn isolated() -> Request {
     Request { isolates: Some(true), ..Request::default() }
 }
 
-fn refusal(request: Request, text: &str) -> String {
-    let stack = stack_of(request, &[("c.yaml", text)]);
+fn refusal(input: impl Into<Input>, text: &str) -> String {
+    let stack = stack_of(input, &[("c.yaml", text)]);
     stack.notes.refusals.iter().map(Note::to_string).collect()
 }
 
@@ -40,7 +40,7 @@ fn internal_network_isolates_a_stack_and_publishes_no_port() {
 #[test]
 fn external_network_must_exist_and_keeps_its_meaning() {
     let text = "services: {a: {image: a, networks: [db]}}\nnetworks: {db: {external: true}}";
-    let with = |networks| Request { networks: Some(networks), ..isolated() };
+    let with = |networks| Input(isolated(), Known { networks: Some(networks), ..Known::default() });
     let why = refusal(with(BTreeMap::new()), text);
     assert!(why.contains("c.yaml:2: networks.db: no isolated stack has the network `db`"), "{why}");
 

@@ -47,8 +47,12 @@ impl Checkout {
         Self { files, uid, umask, special: Vec::new() }
     }
 
-    fn translate(&self, request: Request) -> Stack {
-        translate(&Request { paths: vec!["/shop/c.yaml".to_owned()], ..request }, self)
+    fn translate(&self, known: &Known) -> Stack {
+        translate(
+            &Request { paths: vec!["/shop/c.yaml".to_owned()], ..Request::default() },
+            known,
+            self,
+        )
     }
 }
 
@@ -77,7 +81,7 @@ fn files_keep_their_owner_and_mode() {
         ("data/a b", access(33, 0o600)),
         ("conf/key", access(999, 0o600)),
     ];
-    let stack = Checkout { special, ..Checkout::of(1000, 0o002) }.translate(Request::default());
+    let stack = Checkout { special, ..Checkout::of(1000, 0o002) }.translate(&Known::default());
     has_all(
         &texts(&stack)[0],
         &[
@@ -92,17 +96,17 @@ fn files_keep_their_owner_and_mode() {
 
 #[test]
 fn second_user_restarts_nothing() {
-    let first = Checkout::of(1000, 0o002).translate(Request::default());
+    let first = Checkout::of(1000, 0o002).translate(&Known::default());
     let mut without_empty = Checkout::of(1001, 0o022);
     without_empty.files.remove("/shop/empty/");
 
     for other in [Checkout::of(0, 0o022), Checkout::of(1001, 0o077), without_empty] {
-        assert_eq!(texts(&other.translate(after(&first))), texts(&first));
+        assert_eq!(texts(&other.translate(&after(&first))), texts(&first));
     }
 
     let mut changed = Checkout::of(1001, 0o022);
     changed.files.insert("/shop/conf/more".to_owned(), Vec::new());
-    has_all(&texts(&changed.translate(after(&first)))[0], &["-R 1001:1001"]);
+    has_all(&texts(&changed.translate(&after(&first)))[0], &["-R 1001:1001"]);
 }
 
 #[test]

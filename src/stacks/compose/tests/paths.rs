@@ -59,7 +59,7 @@ fn data_of(stack: &Stack) -> Vec<String> {
 }
 
 /// Translates a file in `/team/app/shop` with a service for each directory.
-fn with_directories(request: Request, sources: &[&str]) -> Stack {
+fn with_directories(known: &Known, sources: &[&str]) -> Stack {
     let service = |(at, source)| format!("s{at}: {{image: a, volumes: ['{source}:/db']}}");
     let services: Vec<_> = sources.iter().enumerate().map(service).collect();
     let path = "/team/app/shop/c.yaml".to_owned();
@@ -67,12 +67,12 @@ fn with_directories(request: Request, sources: &[&str]) -> Stack {
         path.clone(),
         format!("services: {{{}}}", services.join(", ")).into_bytes(),
     )]);
-    translate(&Request { paths: vec![path], ..request }, &files)
+    translate(&Request { paths: vec![path], ..Request::default() }, known, &files)
 }
 
 #[test]
 fn different_directories_stay_different() {
-    let of = |sources: &[&str]| data_of(&with_directories(Request::default(), sources));
+    let of = |sources: &[&str]| data_of(&with_directories(&Known::default(), sources));
     assert_eq!(of(&["./db", "../db", "../../db"]), ["shop/db", "shop.up/db", "shop.up.up/db"]);
     assert_eq!(of(&["./db/a", "../db"]), ["shop/db/a", "shop.up/db"]);
     assert_eq!(of(&["./a", "../db", "../db"]), ["shop/a", "shop/db", "shop/db"]);
@@ -80,16 +80,16 @@ fn different_directories_stay_different() {
 
 #[test]
 fn deployed_directory_stays_where_it_is() {
-    let apart = with_directories(Request::default(), &["../db", "./db"]);
-    assert_eq!(data_of(&with_directories(after(&apart), &["../db"])), ["shop.up/db"]);
+    let apart = with_directories(&Known::default(), &["../db", "./db"]);
+    assert_eq!(data_of(&with_directories(&after(&apart), &["../db"])), ["shop.up/db"]);
 
-    let alone = with_directories(Request::default(), &["../db"]);
-    let refusals = with_directories(after(&alone), &["../db", "./db"]).notes.refusals;
+    let alone = with_directories(&Known::default(), &["../db"]);
+    let refusals = with_directories(&after(&alone), &["../db", "./db"]).notes.refusals;
     assert!(refusals.iter().any(|note| note.text.contains("would share")));
 
     // 0.2.0 gave both the units of `./db`.
-    let mixed = with_directories(Request::default(), &["./db", "./db"]);
-    let again = with_directories(after(&mixed), &["../db", "./db"]);
+    let mixed = with_directories(&Known::default(), &["./db", "./db"]);
+    let again = with_directories(&after(&mixed), &["../db", "./db"]);
     assert_eq!(texts(&again), texts(&mixed));
     has_all(&said(&again), &["share `/var/lib/fleet/data/shop/db` on the machine"]);
 }
