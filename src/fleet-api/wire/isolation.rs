@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::UnitFile;
-use crate::wire::image::RunLine;
+use crate::wire::run_line::RunLine;
 use crate::wire::service::{MachinePort, SECTION, machine_ports};
 use rpc::wire::firewall::Opening;
 
@@ -67,12 +67,7 @@ pub fn is_network(name: &str) -> bool {
 
 /// Returns the value of `--network` in a unit's `docker run`.
 pub fn docker_network(file: &UnitFile) -> Option<&str> {
-    let run = RunLine::parse(file.values("Service", "ExecStart").last()?)?;
-    run.flags.into_iter().find_map(|flag| match flag[..] {
-        ["--network" | "--net", name] => Some(name),
-        [word] => word.strip_prefix("--network=").or_else(|| word.strip_prefix("--net=")),
-        _ => None,
-    })
+    RunLine::of(file)?.network()
 }
 
 /// Returns those of a unit's `published` ports that are open beyond its machine.
@@ -86,7 +81,8 @@ pub fn reachable_ports(
     published - &local.filter_map(machine_ports).flatten().collect()
 }
 
-/// Returns `true` if the text of a unit maps this port on loopback, and on no other address.
+/// Returns `true` if the text of a unit maps this port on loopback, and on no other address. It looks at all words,
+/// since a plain unit may start its container in a shell, or by another program.
 pub fn is_on_loopback(port: Opening, unit: &str) -> bool {
     let number = port.to_string().replace("/udp", "");
     let words = unit.split(|letter: char| letter.is_whitespace() || "='\"".contains(letter));

@@ -7,7 +7,7 @@
 //!      └─▶ api: JSON for `fleetctl` and other HTTP clients
 //! ```
 //! These formats are compatible with fleet 1.0.0. `built`, `copies`, `data`, `events`, `guards`, `image`, `isolation`, `lock`,
-//! `login`, `logs`, `stack`, `vitals`, `words` and the three about services are CoreBox's own.
+//! `login`, `logs`, `run_line`, `stack`, `vitals`, `words` and the three about services are CoreBox's own.
 //!
 //! **Not here:** decisions and I/O; the crate `fleet` has them.
 
@@ -27,6 +27,7 @@ pub mod names;
 pub mod one_off;
 pub mod registry;
 pub mod requirements;
+pub mod run_line;
 pub mod schedule;
 pub mod service;
 pub mod service_api;

@@ -3,7 +3,8 @@
 //! As a unit it gets the secrets, the image and the machine of the service's data in the usual ways. A second start of
 //! it, as after a reboot, only creates the container, so the command never runs twice.
 
-use crate::wire::image::{Pin, RunLine};
+use crate::wire::image::Pin;
+use crate::wire::run_line::RunLine;
 use crate::wire::service::{RUN_TIME_MAX, SECTION};
 use crate::wire::stack::CONTAINER;
 use crate::wire::unit_file::FLEET_SECTION;
@@ -107,9 +108,8 @@ impl OneOff {
     }
 
     fn command(&self, service: &UnitFile, pin: Option<&Pin>) -> Result<String, Unfit> {
-        let run = service.values("Service", "ExecStart").last().and_then(RunLine::parse);
-        let run = run.filter(|run| run.flags.contains(&vec!["--name", CONTAINER]));
-        let RunLine { wrapper, mut flags, image, arguments } = run.ok_or(Unfit::NoContainer)?;
+        let run = RunLine::of(service).filter(|run| run.flags.contains(&vec!["--name", CONTAINER]));
+        let RunLine { wrapper, mut flags, image, arguments, .. } = run.ok_or(Unfit::NoContainer)?;
 
         let has_entrypoint = flags.iter().any(|flag| flag[0] == "--entrypoint");
         let kept = match pin.and_then(|pin| pin.entry_words) {

@@ -2,7 +2,7 @@
 
 use crate::session::{CommandResult, Session};
 use base::exit::Exit;
-use fleet_api::wire::image::RunLine;
+use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::isolation::{WEB_PORTS, docker_network, reachable_ports};
 use fleet_api::wire::names::short_name;
 use fleet_api::wire::service::{MachinePort, machine_ports};
@@ -62,12 +62,8 @@ impl End {
             Some(_) | None => Attachment::Shared,
         };
 
-        let flags =
-            file.values("Service", "ExecStart").last().and_then(RunLine::parse).map(|it| it.flags);
-        let domains = flags.into_iter().flatten().filter(|flag| flag[0] == "--dns-search");
-        let searched = domains
-            .filter_map(|flag| Some(flag.get(1)?.strip_suffix(DOMAIN)?.to_owned()))
-            .collect();
+        let domains: Vec<_> = RunLine::of(file).map_or_default(|run| run.values(&["--dns-search"]).collect());
+        let searched = domains.iter().filter_map(|domain| Some(domain.strip_suffix(DOMAIN)?.to_owned())).collect();
 
         let stack = file.values("Unit", STACK_KEY).next().map(str::to_owned);
         Self { name: short_name(unit).to_owned(), stack, attachment, options, searched }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::compose::draft::{Context, Finished};
 use crate::compose::{Notes, Service, owners};
 use fleet_api::wire::isolation::STRANGER_KEY;
+use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::service::SECTION;
 use fleet_api::wire::{UnitFile, UnitOption, image};
 
@@ -38,7 +39,7 @@ impl Amendment {
         self.mounts.first_key_value()?;
         let mut lines = file.options().to_vec();
         let at = lines.iter().rposition(|line| line.name == "ExecStart")?;
-        lines[at].value = image::with_mounts(&lines[at].value, &self.mounts)?;
+        lines[at].value = RunLine::of(file)?.with_mounts(&self.mounts);
 
         let preparation = |command| UnitOption::new("Service", "ExecStartPre", command);
         lines.splice(at..at, self.preparations.iter().map(preparation));
@@ -92,8 +93,7 @@ pub(super) fn choose(
 
     // A container that gains nothing as its machine becomes a stranger with its next restart.
     let unguarded = service.file.without("Unit", STRANGER_KEY);
-    if is_same(deployed, &unguarded) && !context.known.privileged.contains(service.unit.as_str())
-    {
+    if is_same(deployed, &unguarded) && !context.known.privileged.contains(service.unit.as_str()) {
         service.file = unguarded;
     } else if let Some(first) = first.filter(|first| is_same(deployed, first)) {
         service.file = first;
