@@ -3,8 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::admin::directory_copy::CopyFault;
-use crate::install::InstallError;
+use crate::install::error::InstallError;
 use base::cli::consent::NotAgreed;
 use base::durable_file::WriteError;
 use base::exit::Hint;
@@ -12,6 +11,7 @@ use rpc::document::Unreadable;
 use rpc::keys::KeysFailure;
 use rpc::members_http::{ChangeError, NoAnswer};
 use rpc::trust_http::TrustError;
+use update::installer::release::ReleaseError;
 
 pub(crate) type Result<T> = std::result::Result<T, CommandError>;
 
@@ -31,6 +31,8 @@ pub enum CommandError {
     OnlyIpv6,
     #[error(transparent)]
     Install(#[from] InstallError),
+    #[error(transparent)]
+    Release(#[from] ReleaseError),
     #[error("`{}` has no usable `tls-secret`", .0.display())]
     NoSecret(PathBuf),
     /// An argument or a file has this mistake.
@@ -86,6 +88,17 @@ pub enum CommandError {
     Io(#[from] io::Error),
 }
 
+/// Reason why a directory is not confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CopyFault {
+    #[error("a rotation is under way")]
+    Rotating,
+    #[error("it is from before the end of the last rotation")]
+    Outdated,
+    #[error("it is not that of this cluster")]
+    Foreign,
+}
+
 pub(crate) fn invalid<T>(why: impl Into<String>) -> Result<T> {
     Err(CommandError::Invalid(why.into()))
 }
@@ -139,7 +152,8 @@ impl Hint for CommandError {
             Self::Unreadable(_) => {
                 "use the `corebox` of the cluster's version; if the key is damaged, correct it or remove it with `etcdctl`"
             }
-            Self::NoSecret(_)
+            Self::Release(_)
+            | Self::NoSecret(_)
             | Self::Invalid(_)
             | Self::Unknown { .. }
             | Self::Members(_)

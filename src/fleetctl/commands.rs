@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Command};
 
-use crate::command_line::{switch, value};
+use crate::arguments::{switch, value};
 use crate::data;
 use crate::data::backups;
 use crate::secret;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use tokio::io::AsyncWriteExt as _;
 
-use crate::secret;
 use crate::settings::{Driver, Settings};
 use crate::shell::ssh::{SshClient, SshError};
 use crate::shell::{Shells, log_in};
@@ -21,6 +20,7 @@ use base::tasks::Tasks;
 use fleet::daemon::api::direct;
 use fleet_api::client::FleetClient;
 use rpc::keys_http::KeysClient;
+use rpc::trust_http::TrustClient;
 use rpc::wire::trust::OWNER;
 use stacks::cluster::Vault;
 
@@ -64,7 +64,7 @@ pub(crate) async fn open(
     let is_direct = is_secured && settings.tunnel.is_none();
     let members = if is_direct { settings.endpoints.clone() } else { Vec::new() };
     let shells = Shells { ssh, port: settings.ssh_port, members };
-    let vault = is_secured.then(|| secret::vault(&settings, &http));
+    let vault = is_secured.then(|| vault(&settings, &http));
     Ok(Connections { client: client(settings, http, tasks).await?, shells, vault })
 }
 
@@ -150,4 +150,11 @@ pub(crate) async fn forward(net: &dyn Net, socket: &Path) -> io::Result<()> {
         received = tokio::io::copy(&mut reader, &mut output) => received.map(drop),
         never = send => never,
     }
+}
+
+/// Returns the clients for the secrets in the store.
+pub(crate) fn vault(settings: &Settings, http: &HttpClient) -> Vault {
+    let trust = TrustClient { http: http.clone(), endpoints: settings.endpoints.clone() };
+    let keys = KeysClient::new(http.clone(), settings.endpoints.clone());
+    Vault { keys: Arc::new(keys.with_deadline(settings.deadline)), trust }
 }

@@ -5,10 +5,9 @@ use std::path::Path;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use crate::arguments::{ArgumentError, Arguments, JOURNAL_LINES, switch, value};
 use crate::carry_out;
-use crate::command_line::{
-    ArgumentError, Arguments, Invocation, JOURNAL_LINES, Operation, switch, value,
-};
+use crate::command_line::{Invocation, Operation};
 use crate::commands::{self, no_block, since};
 use crate::complete;
 use crate::settings::Settings;
@@ -224,7 +223,8 @@ impl Arguments<'_> {
             files.push(found.ok_or(ArgumentError::NoProject)?);
         }
 
-        let mut stack = compose::translate(&self.request(&files), &compose::Known::default(), &Disk);
+        let mut stack =
+            compose::translate(&self.request(&files), &compose::Known::default(), &Disk);
         match stack.notes.refusals.pop_first().filter(|_| stack.name.is_empty()) {
             Some(refusal) => Err(ArgumentError::Project(refusal)),
             None => Ok(Project { stack: stack.name, keys: stack.keys, files }),

@@ -1,10 +1,10 @@
 //! `fleetctl`, and the verbs of `corebox` for daily work: commands for units, services, stacks and their data.
 //!
 //! ```text
-//!   command_line, settings ─▶ connect ─▶ session ─┬─▶ units/     ─┬─▶ fleet_api::client ─▶ fleetd
-//!                                          ▲      ├─▶ services/  ─┼─▶ shell/ ─▶ ssh
-//!   daily: the verbs of `corebox` ─▶ subjects     ├─▶ stack/     ─┼─▶ calls to the machines, through a member
-//!                                                 └─▶ data/      ─┴─▶ jobs in the store ─▶ the leader of the backups
+//!   command_line, settings ─▶ connect ─▶ dispatch ─┬─▶ units/     ─┬─▶ fleet_api::client ─▶ fleetd
+//!                                          ▲       ├─▶ services/  ─┼─▶ shell/ ─▶ ssh
+//!   daily: the verbs of `corebox` ─▶ subjects      ├─▶ stack/     ─┼─▶ calls to the machines, through a member
+//!                                                  └─▶ data/      ─┴─▶ jobs in the store ─▶ the leader of the backups
 //! ```
 //! Exit codes and messages are those of fleetctl 1.0.0; `testbed/golden/fleet-differences.txt` has the
 //! exceptions. Additions: `--output json|yaml`, `drain`, `undrain`, `rebalance`, `why`,
@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 use clap::ArgMatches;
 
-use crate::command_line::{ArgumentError, Invocation, Operation};
+use crate::arguments::ArgumentError;
+use crate::command_line::{Invocation, Operation};
 use crate::session::Session;
 use crate::settings::Settings;
 use base::cli::applet::Applet;
@@ -26,12 +27,14 @@ use base::exit::{Exit, Hint as _, chain, with_hint};
 use base::net::{Net, TokioNet};
 use base::tasks::Tasks;
 
+mod arguments;
 mod columns;
 mod command_line;
 mod commands;
 mod connect;
 pub mod daily;
 mod data;
+mod dispatch;
 mod secret;
 mod services;
 mod session;

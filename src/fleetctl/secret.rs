@@ -9,14 +9,13 @@ use std::sync::Arc;
 use clap::{Arg, ArgMatches, Command};
 use serde::Serialize;
 
-use crate::command_line::yes;
+use crate::arguments::yes;
 use crate::connect::{self, ConnectError};
 use crate::settings::{Driver, Settings};
 use base::cli::consent::{Consent, NotAgreed};
 use base::cli::context::{NAME_RULE, is_name};
 use base::cli::output::{Format, Listing, Output, format_argument};
 use base::exit::Hint;
-use base::http::client::HttpClient;
 use base::net::Net;
 use base::tasks::Tasks;
 use fleet::daemon::agent::secrets::{self, SecretFolder};
@@ -25,10 +24,8 @@ use fleet_api::wire::api::Unit;
 use fleet_api::wire::names::mangle;
 use fleet_api::wire::{UnitName, login};
 use rpc::keys::KeysFailure;
-use rpc::keys_http::KeysClient;
-use rpc::trust_http::{TrustClient, TrustError};
+use rpc::trust_http::TrustError;
 use rpc::wire::trust::{SECRET_BYTES_MAX, is_cluster_secret};
-use stacks::cluster::Vault;
 use stacks::error::HINT_NO_STORE;
 
 #[derive(Debug)]
@@ -39,12 +36,6 @@ pub(crate) enum Verb {
     Fetch(String),
     /// A registry and a user.
     Login(String, String),
-}
-
-pub(crate) fn vault(settings: &Settings, http: &HttpClient) -> Vault {
-    let trust = TrustClient { http: http.clone(), endpoints: settings.endpoints.clone() };
-    let keys = KeysClient::new(http.clone(), settings.endpoints.clone());
-    Vault { keys: Arc::new(keys.with_deadline(settings.deadline)), trust }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -199,7 +190,7 @@ async fn execute(
     output: &mut Output,
 ) -> Result<(), SecretError> {
     let (http, _) = connect::route(&settings, net, tasks, output).await?;
-    let vault = vault(&settings, &http);
+    let vault = connect::vault(&settings, &http);
     let fleet = connect::client(settings, http, tasks);
     let units = async { Ok::<_, SecretError>(fleet.await?.units().await?) };
     match verb {

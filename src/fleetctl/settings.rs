@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Arg;
 
-use crate::command_line::{ArgumentError, Arguments, switch, value};
+use crate::arguments::{ArgumentError, Arguments, switch, value};
 use crate::shell::ssh::{self, Server, SshSettings};
 use base::cli::go_flags;
 use base::cli::local_store::LocalStore;

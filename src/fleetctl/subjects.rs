@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
-use crate::command_line::{Replace, WaitLimit};
+use crate::arguments::{Replace, WaitLimit};
 use crate::services::deploying::{HISTORY, history_cells};
 use crate::session::{CommandResult, Session};
 use crate::shell::terminal::Tty;
@@ -22,7 +20,6 @@ use fleet_api::wire::one_off::OneOff;
 use fleet_api::wire::service_api::{Condition, Instance, Service, ServiceChange};
 use fleet_api::wire::{JobState, built};
 use stacks::cluster::by_id;
-
 
 /// Compose files at hand.
 #[derive(Debug, Clone)]
@@ -327,7 +324,9 @@ impl Session {
         let are_down = |states: &Vec<_>| states.iter().all(is_down);
         let look = || self.client.states(StateFilter::Unit(name));
         let states = wait::until(Duration::from_secs(*patience), look, are_down).await;
-        if !are_down(&states.map_err(|error| self.failed(&format!("Error stopping {name}"), &error))?) {
+        if !are_down(
+            &states.map_err(|error| self.failed(&format!("Error stopping {name}"), &error))?,
+        ) {
             return Err(self.refuse(format_args!("{name} does not stop on all machines")));
         }
 

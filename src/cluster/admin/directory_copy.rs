@@ -9,7 +9,7 @@ use std::io;
 use serde_json::json;
 
 use crate::admin::founding::{Folder, MemberFile};
-use crate::error::{CommandError, Result, invalid};
+use crate::error::{CommandError, CopyFault, Result, invalid};
 use crate::settings::{self, Draft};
 use crate::store::Store;
 use base::cli::consent::Consent;
@@ -20,17 +20,6 @@ use rpc::wire::settings::{DIRECTORY_COPY, DirectoryCopy, ENDED, Settings};
 use rpc::wire::trust::{
     FORMER_SEAL_KEYS, ROTATION, Rotation, SECRETS, Step, fingerprint, seal_key, seal_key_id,
 };
-
-/// Reason why a directory is not confirmed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum CopyFault {
-    #[error("a rotation is under way")]
-    Rotating,
-    #[error("it is from before the end of the last rotation")]
-    Outdated,
-    #[error("it is not that of this cluster")]
-    Foreign,
-}
 
 /// Facts by which a copy is judged.
 struct Cluster {

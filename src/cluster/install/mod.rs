@@ -13,10 +13,10 @@
 mod admission;
 mod dhclient;
 mod disks;
+pub(crate) mod error;
 mod login;
 mod network;
 mod plan;
-mod release;
 mod server;
 mod steps;
 mod survey;
@@ -30,15 +30,16 @@ use futures_util::future::join_all;
 
 use crate::admin::owner::Owner;
 use crate::error::{CommandError, Result, invalid};
+use crate::install::error::InstallError;
 use crate::install::plan::{Cluster, Host};
-use crate::install::release::Release;
 use crate::install::server::Server;
 use crate::install::steps::Steps;
 use crate::store::Store;
 use base::cli::consent::Consent;
 use base::cli::output::Output;
-use base::exit::{Hint, chain};
+use base::exit::chain;
 use rpc::wire::trust::{ClusterIdentity, IDENTITY};
+use update::installer::release::{IMAGE, INITRD, KERNEL, PROGRAM, Release};
 use update::wire::boot_files::KernelOptions;
 
 /// Wishes of the owner.
@@ -77,54 +78,6 @@ impl Request {
     }
 }
 
-/// Reason why a server is not installed.
-#[derive(Debug, thiserror::Error)]
-pub enum InstallError {
-    #[error("{server}: {why}; nothing is changed")]
-    Refused { server: String, why: String },
-    #[error("{server}: {why}; its disks are as they were")]
-    NoSwitch { server: String, why: String },
-    #[error(
-        "{server}: {why}; its disks are as they were, and the old system returns within ten minutes"
-    )]
-    NoProof { server: String, why: String },
-    #[error(
-        "{0}: the old system is back, since the new one has not started or has not reached the network; its disks are as they were"
-    )]
-    Returned(String),
-    #[error("{server}: the installation has failed: {why}")]
-    NotWritten { server: String, why: String },
-    #[error("{server}: it has not booted from its disk: {why}")]
-    NoBoot { server: String, why: String },
-    #[error("{0}: it runs from its disk, but has not joined the cluster")]
-    NotJoined(String),
-}
-
-impl Hint for InstallError {
-    fn hint(&self) -> Option<String> {
-        let hint = match self {
-            Self::Refused { .. } => return None,
-            Self::NoSwitch { .. } => {
-                "repeat the command; if kexec fails, boot the provider's rescue system and give `corebox machine install --no-kexec`"
-            }
-            Self::Returned(_) => {
-                "the provider's console shows the boot, and your key must be among those of the cluster's config; if the new system does not start, boot the provider's rescue system and give `corebox machine install --no-kexec`"
-            }
-            Self::NoProof { .. } => {
-                "the provider's console shows the boot; your key must be among those of the cluster's config"
-            }
-            Self::NotWritten { .. } => {
-                "do not reboot it: it still has ssh, and the same command tries again"
-            }
-            Self::NoBoot { .. } => {
-                "look at the provider's console and its boot order, turn its rescue mode off, and repeat the command"
-            }
-            Self::NotJoined(_) => "log in as `core`: the login message names the reason",
-        };
-        Some(hint.to_owned())
-    }
-}
-
 impl Owner<'_> {
     /// Installs the servers of a request, if the owner agrees with the printed plan.
     pub(crate) async fn install(&mut self, request: &Request, consent: Consent) -> Result<()> {
@@ -132,7 +85,10 @@ impl Owner<'_> {
             return invalid("`--member` is for one server at a time");
         }
         let cluster = Cluster::read(&self.folder, request).await?;
-        let release = Release::open(request, self.output).await?;
+        let names: &[_] =
+            if request.skips_kexec { &[PROGRAM, IMAGE] } else { &[PROGRAM, KERNEL, INITRD] };
+        let release =
+            Release::open((&request.release, request.key.as_deref()), names, self.output).await?;
 
         // One after the other, since `ssh` may ask for a password.
         let mut servers = Vec::new();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::command_line::{switch, value, yes};
+use crate::arguments::{switch, value, yes};
 use crate::data::jobs::JobError;
 use crate::data::restoring::RestoreRequest;
 use crate::session::{CommandResult, Session};

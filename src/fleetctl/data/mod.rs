@@ -12,7 +12,7 @@ use std::io::IsTerminal as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::columns::{Ids, machine_label};
-use crate::command_line::yes;
+use crate::arguments::{yes};
 use crate::data::discarding::leftover_rows;
 use crate::data::transfer::{Action, Destination, Transfer};
 use crate::session::{CommandResult, Session};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use similar::TextDiff;
 use tokio::time::{Instant, sleep};
 
-use crate::command_line::WaitLimit;
+use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session};
 use crate::stack::LEAVE_DATA;
 use crate::targets::base_name;

@@ -12,7 +12,7 @@ pub(crate) mod locks;
 mod reporting;
 pub(crate) mod safeguard;
 
-use crate::command_line::WaitLimit;
+use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session};
 use crate::stack::compose_files::{Disk, tell};
 use base::cli::consent::Consent;
@@ -98,8 +98,7 @@ impl Session {
         deploy: &StackDeploy,
     ) -> CommandResult<Facts> {
         let cluster = self.cluster();
-        let survey =
-            Survey::of(&cluster, (sources, &deploy.request), deploy.prunes, self).await;
+        let survey = Survey::of(&cluster, (sources, &deploy.request), deploy.prunes, self).await;
         let mut survey = self.told(survey)?;
         if deploy.extent == Extent::Whole {
             Box::pin(self.build(&mut survey)).await?;

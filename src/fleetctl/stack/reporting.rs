@@ -1,6 +1,6 @@
 //! Prints the plan, the progress and the result of a stack's deploy.
 
-use crate::command_line::WaitLimit;
+use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session};
 use crate::stack::compose_files::tell;
 use base::exit::{Exit, Hint as _, chain, with_hint};

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use crate::command_line::Replace;
+use crate::arguments::Replace;
 use base::text;
 use fleet_api::wire::api::Unit;
 use fleet_api::wire::names::mangle;

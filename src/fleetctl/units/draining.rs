@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::command_line::WaitLimit;
+use crate::arguments::WaitLimit;
 use crate::session::{CommandResult, Session};
 use base::exit::Exit;
 use fleet_api::client::drain::{self, Drained, STALL_TIMEOUT};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::arguments::ListOptions;
 use crate::columns::{CellContext, Columns, default_units, format_listing};
-use crate::command_line::ListOptions;
 use crate::session::{CommandResult, Session};
 use base::cli::output::{Format, Listing};
 use fleet_api::client::{FleetError, StateFilter};

@@ -2,6 +2,7 @@
 
 pub(crate) mod content;
 pub(crate) mod draining;
+pub(crate) mod lifecycle;
 pub(crate) mod listings;
 pub(crate) mod remote;
 pub(crate) mod restarting;

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::arguments::WaitLimit;
 use crate::columns::is_global;
-use crate::command_line::WaitLimit;
-use crate::session::{CommandResult, Session, UnitError, names};
+use crate::session::{CommandResult, Session};
 use crate::targets::units_of;
+use crate::units::lifecycle::{UnitError, names};
 use crate::units::waiting::Goal;
 use fleet_api::wire::JobState;
 use fleet_api::wire::service_api::{Service, ServiceChange};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::arguments::WaitLimit;
 use crate::columns::{Ids, machine_label};
-use crate::command_line::WaitLimit;
 use crate::session::{CommandResult, Session};
 use base::exit::{Exit, report};
 use fleet_api::client::{FleetError, StateFilter};
