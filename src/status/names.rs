@@ -126,12 +126,7 @@ fn short(id: &str) -> &str {
 
 /// Joins the first names, and counts the others.
 pub(crate) fn listed(names: &[&str]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => {
-            format!("{} and {} more", first.join(", "), rest.len())
-        }
-        Some(_) | None => names.join(", "),
-    }
+    base::cli::output::some_of(names, NAMES_MAX)
 }
 
 #[cfg(test)]

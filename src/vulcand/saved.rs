@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -14,12 +14,12 @@ use crate::wire::seal::SealKey;
 use base::durable_file::{self, Attributes};
 use base::env_file;
 use base::exit::chain;
+use rpc::wire::isolation::ROUTED_FILE;
 use rpc::wire::services::Entry;
 
 const FORMAT: u32 = 1;
 /// Files that flanneld writes once it routes the container network, and the range of isolated containers.
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
-const ISOLATED_FILE: &str = "/run/flannel/isolated.env";
 
 /// Values by their paths below their directories.
 #[derive(Serialize, Deserialize)]
@@ -97,8 +97,9 @@ impl Saved {
 }
 
 fn container_networks() -> [Option<String>; 2] {
-    let network = |file| env_file::parse(&std::fs::read(file).ok()?).remove("FLANNEL_NETWORK");
-    [SUBNET_FILE, ISOLATED_FILE].map(network)
+    let network =
+        |file: PathBuf| env_file::parse(&std::fs::read(file).ok()?).remove("FLANNEL_NETWORK");
+    [SUBNET_FILE.into(), Path::new(SUBNET_FILE).with_file_name(ROUTED_FILE)].map(network)
 }
 
 #[cfg(test)]

@@ -260,6 +260,15 @@ impl Write for Buffer {
     }
 }
 
+/// Returns the first names of a list for a sentence, with the number of the others.
+pub fn some_of(names: &[impl AsRef<str>], names_max: usize) -> String {
+    let first: Vec<_> = names.iter().take(names_max).map(AsRef::as_ref).collect();
+    match names.len() - first.len() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

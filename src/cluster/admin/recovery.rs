@@ -29,8 +29,9 @@ use base::durable_file::{self, Attributes};
 use base::exit::chain;
 use base::file_lock::FileLock;
 use provision::wire::kept::{COPY, SEED, SUCCESSOR, SettingsCopy, Successor};
-use rpc::keys::{Keys as _, Read, leaves};
-use rpc::wire::keys_v2::{Code, Event};
+use rpc::keys::leaves;
+use rpc::mirror;
+use rpc::wire::keys_v2::Event;
 use rpc::wire::recovery::{OUTCOME, Outcome, REQUEST, Request, SNAPSHOT, Source, TAKEN};
 use rpc::wire::settings::ENDED;
 use rpc::wire::trust::{ClusterIdentity, IDENTITY, cluster_id};
@@ -297,14 +298,12 @@ fn saved_values(snapshot: &Path, paths: &[String]) -> Result<Values> {
 
 /// Returns the same from the running store, which needs no quorum for that.
 async fn stored_values(store: &Store, paths: &[String]) -> Option<Values> {
-    let mut found = Vec::new();
+    let mut found = Values::new();
     for path in paths {
-        match store.keys.get(path, Read { quorum: false, ..Read::ALL }).await {
-            Err(failure) if failure.is(Code::KeyNotFound) => {}
-            read => found.push(read.ok()?.event),
-        }
+        let entries = mirror::last_known(&store.keys, path).await.ok()?.entries;
+        found.extend(entries.into_iter().map(|(path, entry)| (path, entry.value)));
     }
-    Some(values_of(found.into_iter()))
+    Some(found)
 }
 
 fn values_of(events: impl Iterator<Item = Event>) -> Values {

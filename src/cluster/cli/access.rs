@@ -214,8 +214,7 @@ async fn rows(store: &Store, output: &mut Output) -> Result<Vec<Row>> {
         detail,
     };
     let (settings, all) = (Draft::read(store).await?.before, machines::list(store).await?);
-    let readers =
-        settings.items(&PEOPLE).into_iter().filter(|(_, it)| it.reads_logs && !it.is_revoked);
+    let readers = settings.items(&PEOPLE).into_iter().filter(|(_, it)| it.may_read_logs());
     let readers: BTreeSet<_> = readers.map(|(_, person)| person.key).collect();
 
     let is_rotating = rotation::is_under_way(&store.keys).await?;

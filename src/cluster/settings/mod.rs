@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use crate::admin::tokens;
 use crate::error::{CommandError, Result, invalid};
@@ -252,7 +251,10 @@ pub(crate) async fn await_machines(
         let why = match why {
             _ if !runs(machine) => "is off, and follows when it returns".to_owned(),
             Difference::Behind => "does not answer, and follows when it does".to_owned(),
-            Difference::Unreported => "has reported no settings, and follows when its trust agent can use the store".to_owned(),
+            Difference::Unreported => {
+                "has reported no settings, and follows when its trust agent can use the store"
+                    .to_owned()
+            }
             Difference::Ahead | Difference::Failed(_) => why.to_string(),
         };
         groups.entry(why).or_default().push(machine.label());
@@ -272,8 +274,5 @@ pub(crate) async fn await_machines(
 
 /// Returns the first of some names, and the number of the others.
 pub(crate) fn some_of(names: &[String]) -> String {
-    match names.split_at_checked(NAMED_MAX) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        Some(_) | None => names.join(", "),
-    }
+    base::cli::output::some_of(names, NAMED_MAX)
 }

@@ -222,8 +222,7 @@ impl Rights<'_> {
         let reads_logs = || {
             let settings: Settings = self.document(SETTINGS);
             let mut people = settings.items(&PEOPLE).into_iter();
-            people
-                .any(|(_, it)| it.key == self.holder.public_key && it.reads_logs && !it.is_revoked)
+            people.any(|(_, it)| it.key == self.holder.public_key && it.may_read_logs())
         };
         match (self.holder.role, topic) {
             (Role::Admin, _) => Ok(()),

@@ -4,6 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use crate::wire::UnitName;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
 /// Interval of [`Reply::Alive`].
@@ -52,9 +54,10 @@ pub struct Line {
 
 impl Query {
     pub fn covers(&self, unit: &str) -> bool {
-        let template = unit.split_once('@').zip(unit.rsplit_once('.'));
-        let template = template.map(|((prefix, _), (_, suffix))| format!("{prefix}@.{suffix}"));
-        self.units.iter().any(|own| own == unit || Some(own) == template.as_ref())
+        let template = UnitName::parse(unit).ok().and_then(|name| name.template());
+        self.units
+            .iter()
+            .any(|own| own == unit || template.as_ref().is_some_and(|name| name.as_str() == own))
     }
 }
 

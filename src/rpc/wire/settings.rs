@@ -178,6 +178,13 @@ pub struct Person {
     pub author: String,
 }
 
+impl Person {
+    /// Returns `true` if the right to read logs is in force.
+    pub const fn may_read_logs(&self) -> bool {
+        self.reads_logs && !self.is_revoked
+    }
+}
+
 /// Value of a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
