@@ -1,7 +1,6 @@
 //! What a deploy tells its owner while it works.
 
 use crate::error::MissingData;
-use fleet_api::wire::UnitName;
 use rpc::wire::machines::SHORT_ID_CHARS;
 
 /// Receiver of news: a terminal, or the job of a restore.
@@ -36,7 +35,7 @@ pub enum Warning<'a> {
     #[error("{0}, so it may start empty")]
     NoData(MissingData),
     #[error(
-        "{service} becomes a stranger, and no longer reaches {gains}\n\
+        "{service} becomes an external client, and no longer reaches {gains}\n\
          hint: a shared network keeps the way open, and so does `MachinePorts` for a port"
     )]
     Stranger { service: &'a str, gains: String },

@@ -115,7 +115,7 @@ impl<'a> Capture<'a> {
         for (name, data) in holding.data.iter().filter(|(name, _)| !policy.exclude.contains(*name))
         {
             if !self.work.machines.lock().contains_key(&data.machine) {
-                self.miss([name.clone()].into(), format!("the machine of `{name}` is away"));
+                self.miss([name.clone()].into(), format!("the machine of `{name}` is offline"));
             } else if !data.problem.is_empty() {
                 self.miss([name.clone()].into(), data.problem.clone());
             } else {

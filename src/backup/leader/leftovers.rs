@@ -144,7 +144,7 @@ pub(super) async fn drop_all(
     for leftover in leftovers {
         if !work.machines.lock().contains_key(&leftover.machine) {
             let label = work.label(&leftover.machine);
-            failures.push(format!("{} stays, since {label} is away", leftover.path));
+            failures.push(format!("{} stays, since {label} is offline", leftover.path));
         } else if let Err(error) = discard(work, catalog, &leftover).await {
             failures.push(error.sentence());
         }

@@ -69,7 +69,7 @@ pub(super) async fn run(work: &Work<'_>, name: &str, wanted: Option<&str>) -> Re
     }
     if !work.machines.lock().contains_key(from) {
         return refused(format!(
-            "the machine of `{name}` is away; `corebox data restore` takes a backup"
+            "the machine of `{name}` is offline; `corebox data restore` takes a backup"
         ));
     }
     if let Some(data) = moved.iter().find(|data| !data.problem.is_empty()) {

@@ -72,7 +72,7 @@ pub(super) async fn survey(
     for (_, entry) in
         catalog.places.iter_mut().filter(|(id, _)| *id != S3 && !repositories.contains_key(*id))
     {
-        "it is away".clone_into(&mut entry.failure);
+        "it is offline".clone_into(&mut entry.failure);
         entry.away_since.get_or_insert(now);
     }
 

@@ -126,7 +126,7 @@ impl fmt::Display for RejectReason {
                 f.write_str("its system is too old for images that the cluster keeps")
             }
             Self::Data { name, machine, is_away } => {
-                let away = ", which is away; if that is lost, `corebox data restore`, `import` or `forget` frees the unit";
+                let away = ", which is offline; if that is lost, `corebox data restore`, `import` or `forget` frees the unit";
                 let away = if *is_away { away } else { "" };
                 write!(f, "the data `{name}` is on the machine {machine:.SHORT_ID_CHARS$}{away}")
             }

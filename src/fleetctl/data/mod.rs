@@ -11,8 +11,8 @@ use std::io::IsTerminal as _;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use crate::arguments::yes;
 use crate::columns::{Ids, machine_label};
-use crate::arguments::{yes};
 use crate::data::discarding::leftover_rows;
 use crate::data::transfer::{Action, Destination, Transfer};
 use crate::session::{CommandResult, Session};
@@ -239,7 +239,7 @@ impl Session {
         let id = self.machine_of(&data, typed).await?;
         let machine = machines.get(&id).ok_or_else(|| {
             self.refuse(format_args!(
-                "The machine {} of `{name}` is away\nhint: `--machine` names another one",
+                "The machine {} of `{name}` is offline\nhint: `--machine` names another one",
                 machine_label(&id, "", Ids::Short)
             ))
         })?;
@@ -320,7 +320,8 @@ impl Session {
     /// Exports from a machine that runs outside of the cluster, as a revoked one does.
     async fn salvage(&mut self, data: &Data) -> CommandResult {
         let Data { name, machine: id, address, .. } = data;
-        let away = format!("The machine {} of `{name}` is away", machine_label(id, "", Ids::Short));
+        let away =
+            format!("The machine {} of `{name}` is offline", machine_label(id, "", Ids::Short));
         if address.is_empty() {
             return Err(self.refuse(away));
         }

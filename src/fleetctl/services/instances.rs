@@ -126,8 +126,9 @@ impl Session {
             ))
         })?;
         let machine = by_id(self.machines().await?).remove(&instance.machine_id);
-        let machine = machine
-            .ok_or_else(|| self.refuse(format_args!("The machine of {} is away", instance.unit)))?;
+        let machine = machine.ok_or_else(|| {
+            self.refuse(format_args!("The machine of {} is offline", instance.unit))
+        })?;
 
         let line = exec_line(&container, words, tty);
         let ended = self.shells.attach(&machine, &line, tty, &mut self.output).await;

@@ -83,7 +83,7 @@ impl Session {
                 let mut machines = by_id(self.client.machines().await.unwrap_or_default());
                 return machines
                     .remove(&state.machine_id)
-                    .ok_or_else(|| "its machine is away".to_owned());
+                    .ok_or_else(|| "its machine is offline".to_owned());
             }
             why = printable(&state.reason);
             if is_down(&state) {

@@ -2,9 +2,9 @@
 
 use crate::session::{CommandResult, Session};
 use base::exit::Exit;
-use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::isolation::{WEB_PORTS, docker_network, reachable_ports};
 use fleet_api::wire::names::short_name;
+use fleet_api::wire::run_line::RunLine;
 use fleet_api::wire::service::{MachinePort, machine_ports};
 use fleet_api::wire::stack::STACK_KEY;
 use fleet_api::wire::{ServiceOptions, UnitFile, UnitName};
@@ -62,8 +62,12 @@ impl End {
             Some(_) | None => Attachment::Shared,
         };
 
-        let domains: Vec<_> = RunLine::of(file).map_or_default(|run| run.values(&["--dns-search"]).collect());
-        let searched = domains.iter().filter_map(|domain| Some(domain.strip_suffix(DOMAIN)?.to_owned())).collect();
+        let domains: Vec<_> =
+            RunLine::of(file).map_or_default(|run| run.values(&["--dns-search"]).collect());
+        let searched = domains
+            .iter()
+            .filter_map(|domain| Some(domain.strip_suffix(DOMAIN)?.to_owned()))
+            .collect();
 
         let stack = file.values("Unit", STACK_KEY).next().map(str::to_owned);
         Self { name: short_name(unit).to_owned(), stack, attachment, options, searched }
@@ -232,7 +236,7 @@ impl Session {
                     && from.options.membership.has_way_out()
                 {
                     let own = &from.options.membership;
-                    let client = if own.is_stranger { "a stranger" } else { "its machine" };
+                    let client = if own.is_stranger { "an external client" } else { "its machine" };
                     let route = &to.options.frontend.route;
                     self.output.line(format_args!(
                         "It reaches its route at the balancers, as {client}: {route}"

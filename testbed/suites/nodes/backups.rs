@@ -161,7 +161,7 @@ fn soak_backups_outlive_slips_a_disk_and_the_whole_cluster() {
         site.until("{ corebox status || true; } | grep 'corebox data restore shop'");
         site.refused("fleetctl data backup shop", "it is partial");
         let said = site.show("fleetctl data restore shop --yes");
-        assert!(said.contains("`shop_scratch` is excluded and its machine is away"), "{said}");
+        assert!(said.contains("`shop_scratch` is excluded and its machine is offline"), "{said}");
         site.has(row);
     });
 

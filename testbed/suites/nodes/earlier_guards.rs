@@ -89,7 +89,7 @@ fn soak_guards_stop_nothing_on_the_disk_of_00fe681e_until_the_next_deploy() {
     steps.step("the next deploys close them", || {
         assert!(
             run(&format!("{as_job} corebox deploy probe.yaml"))
-                .contains("app.probe becomes a stranger")
+                .contains("app.probe becomes an external client")
         );
         assert!(operator.refused(&with_agent(&probe)).unwrap().contains("timed out"));
 

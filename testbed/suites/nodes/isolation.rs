@@ -90,7 +90,7 @@ fn containers_reach_only_their_networks_whatever_fails() {
             assert_eq!(["", "docker exec plain"].map(|source| fetch(source, number)), ["200\n"; 2]);
         }
         let said = hosting.operator.refused(&with_agent("corebox why app.other --to web.table >&2")).unwrap();
-        assert!(said.contains("at the balancers, as a stranger"), "{said}");
+        assert!(said.contains("at the balancers, as an external client"), "{said}");
     });
     steps.step("another network of Docker is no part of the LAN", || {
         let own = "docker network create own; docker run -d --name own --network own -p 8090:80";

@@ -173,7 +173,7 @@ async fn data_losses(
         }
     }
     for Data { name, .. } in homes::lost_and_excluded(work, state, manifest, &all) {
-        losses.push(format!("`{name}` is excluded and its machine is away, so it starts empty"));
+        losses.push(format!("`{name}` is excluded and its machine is offline, so it starts empty"));
     }
     Ok(losses)
 }

@@ -156,7 +156,7 @@ async fn earlier_files_are_listed_and_go_after_a_week_in_a_backup() {
     let drop = Action::Drop { name: FILES.to_owned(), machine: None };
     world.power_off("m5");
     world.pass(Duration::from_mins(1)).await;
-    assert!(world.run(drop.clone()).await.failure.contains("is away"));
+    assert!(world.run(drop.clone()).await.failure.contains("is offline"));
     world.power_on("m5");
     world.until_kept().await;
     done(world.run(drop).await);

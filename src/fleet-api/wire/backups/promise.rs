@@ -291,7 +291,7 @@ impl<'a> Judge<'a> {
                 && !facts.stopped.contains(id)
             {
                 let text = format!(
-                    "only {}, which is away, has {} of {stack}",
+                    "only {}, which is offline, has {} of {stack}",
                     place.label,
                     counted(count)
                 );
@@ -321,7 +321,9 @@ impl<'a> Judge<'a> {
         let seconds_since = |time| roll_call.time.saturating_sub(time);
 
         if self.is_away(id) {
-            let finding = broken(format!("a copy of the backups of {stack} is away with {label}"))?;
+            let finding = broken(format!(
+                "a copy of the backups of {stack} is on {label}, which is offline"
+            ))?;
             return Some(Finding { cause: Some(id.to_owned()), ..finding });
         }
         let fresh =
@@ -470,7 +472,7 @@ mod tests {
             (|it| assert!(it.catalog.data.remove("db")), false, "`db` has no backup yet"),
             (|it| it.bucket = "s3://new", false, "not in the bucket yet"),
             (|it| it.roll_call = None, false, "no member has asked"),
-            (|it| assert!(it.present.remove("c")), true, "is away with c"),
+            (|it| assert!(it.present.remove("c")), true, "is on c, which is offline"),
             (|it| it.reply().silent_since = Some(15), false, "c does not list"),
             (|it| it.reply().silent_since = Some(0), true, "c does not list"),
             (|it| it.reply().lacking = [("shop".into(), ["1".into()].into())].into(), true, "lost"),
@@ -494,7 +496,7 @@ mod tests {
             (it.place().used_since, it.accepts_local) = (None, true);
             it.present.retain(|id| id != "c");
         });
-        assert_eq!(found[0].text, "only c, which is away, has 1 backup of shop");
+        assert_eq!(found[0].text, "only c, which is offline, has 1 backup of shop");
     }
 
     #[test]

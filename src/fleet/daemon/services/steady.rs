@@ -180,7 +180,7 @@ async fn load(
 fn unit_text(folder: &Path) -> String {
     let folder = folder.display();
     format!(
-        "[Unit]\nDescription=Lead the steady addresses of services to their instances\n\
+        "[Unit]\nDescription=Lead the virtual IPs of services to their instances\n\
          DefaultDependencies=no\nStartLimitIntervalSec=0\n\n\
          [Service]\nType=oneshot\nExecStartPre=-sh {folder}/hairpin.sh\nExecStart=nft -f {folder}/names.nft\n\
          ExecStartPost=-sh {folder}/abort.sh {folder}/lost /run/docker/netns\n\

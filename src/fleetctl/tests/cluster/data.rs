@@ -61,7 +61,7 @@ async fn instance_stays_with_its_data_until_that_is_forgotten() {
     nodes.remove(0).daemon.halt().await;
     tokio::time::sleep(SOON).await;
     let other = &nodes[0];
-    let away = "the data `/srv/db` is on the machine m1, which is away";
+    let away = "the data `/srv/db` is on the machine m1, which is offline";
     refuses(other, &format!("deploy {}", db(other, "two", "Data=/srv/db")), away).await;
     assert!(succeeds(other, "why db@1").await.contains(away));
     assert!(nodes.iter().all(|node| node.calls("start").is_empty()));
