@@ -181,7 +181,7 @@ fn soak_backups_outlive_slips_a_disk_and_the_whole_cluster() {
         site.until(&format!("{{ {locate} 2>&1 || true; }} | grep 'no secret in that directory'"));
         row
     });
-    steps.step("backup.md: stock restic and a new cluster read the bucket", || {
+    steps.step("data-backups.md: stock restic and a new cluster read the bucket", || {
         for number in MEMBERS {
             site.0.cluster.remove(number);
         }
@@ -201,8 +201,10 @@ fn soak_backups_outlive_slips_a_disk_and_the_whole_cluster() {
             site.0.cluster.machine(HEIR).ssh().run("cat /usr/bin/restic | base64").unwrap();
         std::fs::write(site.0.operator.home.join("restic"), restic).unwrap();
         site.run("base64 -d restic > bin/restic; chmod +x bin/restic");
-        for block in manual::blocks("backup.md", "bucket") {
-            block.check("backup.md", &site.show(&format!("{keys}; {}", block.script))).unwrap();
+        for block in manual::blocks("data-backups.md", "bucket") {
+            block
+                .check("data-backups.md", &site.show(&format!("{keys}; {}", block.script)))
+                .unwrap();
         }
         site.has(row);
     });

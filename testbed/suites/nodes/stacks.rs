@@ -127,7 +127,7 @@ fn record_survives_deploys_a_failed_migration_a_move_and_destroy() {
     });
     steps.step("a backup, a restore and a move of the manual", || {
         desk.run("fleetctl list-machines --no-legend --full --fields machine | xargs -n 1 fleetctl undrain");
-        for (page, block) in ["backup.md", "data.md"].into_iter().flat_map(|page| manual::blocks(page, "data").into_iter().map(move |block| (page, block))) {
+        for (page, block) in ["data-backups.md", "data.md"].into_iter().flat_map(|page| manual::blocks(page, "data").into_iter().map(move |block| (page, block))) {
             block.check(page, &desk.run(&block.script)).unwrap();
         }
         desk.has_record();

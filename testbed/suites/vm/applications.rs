@@ -143,7 +143,7 @@ impl Stack<'_> {
             step("the database's machine updates", &|| self.update(server));
         }
         if *name == "gitea" {
-            step("backup.md: a timer dumps the database", &|| self.dump());
+            step("data-backups.md: a timer dumps the database", &|| self.dump());
         }
         step("the database moves", &|| self.move_database());
         step("it is destroyed, and deployed again", &|| {
@@ -194,7 +194,7 @@ impl Stack<'_> {
             ("-U postgres", "-U gitea"),
             ("OnCalendar=03:00", "OnActiveSec=1\nAccuracySec=1"),
         ];
-        let script = manual::blocks("backup.md", "postgres").remove(0).script;
+        let script = manual::blocks("data-backups.md", "postgres").remove(0).script;
         self.run(&changes.iter().fold(script, |script, (old, new)| script.replace(old, new)));
         let ssh = self.site.cluster.machine(self.home()).ssh();
         wait::until("the dump", BOOT, || {
