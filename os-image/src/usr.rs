@@ -5,9 +5,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use base::cli::applet::Applet;
 use base::directory::matching;
-use corebox::APPLETS;
 use update::installer::drivers::{CARD_DRIVERS, DISK_DRIVERS};
 
 use crate::files::{self, FileError};
@@ -108,9 +106,7 @@ pub(crate) fn add_program(corebox: &Path, folder: &Path) -> Result<(), UsrError>
     files::copy(corebox, &place, 0o755)?;
     let path = place.display().to_string();
     tools::run("objcopy", ["--strip-debug", &path])?;
-    for name in APPLETS.iter().flat_map(Applet::names) {
-        files::link(&folder.join(name), "corebox")?;
-    }
+    tools::run(&path, ["--install", &folder.display().to_string()])?;
     Ok(())
 }
 
