@@ -3,12 +3,13 @@
 
 use std::fs::File;
 use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::Mode;
 use testbed::error::LabError;
 use testbed::lab::{self, LabFolders};
-use testbed::playground::{NODES, PlaygroundFiles};
+use testbed::playground::{NODES, PlaygroundFiles, release};
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::print;
 use tokio::signal::unix::{SignalKind, signal};
@@ -19,7 +20,7 @@ use crate::up::{self, LabRecord};
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// Options of `try`.
-#[derive(Debug, Clone, Copy, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct TryOptions {
     /// Boot virtual machines instead of container nodes
     #[arg(long)]
@@ -27,23 +28,34 @@ pub(crate) struct TryOptions {
     /// Port of the site on this computer's loopback
     #[arg(long)]
     pub(crate) port: Option<u16>,
+    /// Directory, URL or feed with the release to run, in place of a build
+    #[arg(long)]
+    release: Option<String>,
+    /// Public key that has signed it
+    #[arg(long, requires = "release")]
+    key: Option<PathBuf>,
 }
 
 /// Starts the cluster, and leaves it running.
-pub(crate) fn run(options: TryOptions) -> Result<(), LabError> {
+pub(crate) fn run(options: &TryOptions) -> Result<(), LabError> {
     // The users of the machines read files that are made here, and nobody else may write them.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     let _only_start = lock()?;
     up::refuse_second_lab()?;
 
     testbed::etcd_v3::run(async {
+        let unpacked = match &options.release {
+            Some(from) => Some(release::unpack(from, options.key.as_deref()).await?),
+            None => None,
+        };
+
         let interrupted = interruption()
             .map_err(|error| LabError::Missing(format!("cannot handle Ctrl-C: {error}")))?;
         let folders = LabFolders::create()?;
         let files = PlaygroundFiles::of(&folders.id);
         // Opened first, since a server that fails removes its files.
         let log = File::create_new(&files.log).map_err(LabError::file("make", &files.log))?;
-        let mut server = spawn_server(&folders, &files, options)?;
+        let mut server = spawn_server(&folders, &files, options, unpacked.as_deref())?;
 
         let started = tokio::select! {
             biased;
@@ -85,12 +97,17 @@ fn interruption() -> io::Result<impl Future<Output = ()>> {
 fn spawn_server(
     folders: &LabFolders,
     files: &PlaygroundFiles,
-    options: TryOptions,
+    options: &TryOptions,
+    release: Option<&Path>,
 ) -> Result<RunningProgram, LabError> {
     LabRecord { nodes: NODES.to_vec(), is_playground: true, ..LabRecord::default() }
         .write(&folders.dir)?;
 
-    Program::itself()?
+    let mut server = Program::itself()?;
+    if let Some(release) = release {
+        server = server.env("COREBOX_BIN", release.join("corebox")).env("COREBOX_IMAGE", release);
+    }
+    server
         .args(["try-serve", &folders.id])
         .args(options.vms.then_some("--vms"))
         .args(options.port.map(|port| format!("--port={port}")))

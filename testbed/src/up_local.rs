@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use testbed::error::{LabError, chain};
 use testbed::lab::{self, LabFolders};
-use testbed::local::{LocalLayout, serve};
+use testbed::local::LocalLayout;
 use testbed::process::{Lifetime, Program, RunningProgram as Process};
 use testbed::progress::{Steps, say};
 use testbed::view::ClusterView;
@@ -106,12 +106,7 @@ impl Start for Local {
 }
 
 fn spawn_server(layout: &LocalLayout) -> Result<Process, LabError> {
-    let process = Program::itself()?.args(["local-serve", layout.id()]);
+    let process = Program::new(testbed::binary().with_file_name("local-nodes"))
+        .arg(serde_json::json!(layout).to_string());
     process.start(Lifetime::Detached, &layout.log())
-}
-
-/// Runs the nodes in this process until it is killed.
-pub(crate) fn serve_here(id: &str) -> Result<(), LabError> {
-    let damaged = || LabError::Missing(format!("lab {id} has no description of its nodes"));
-    serve::serve(LabRecord::read(id)?.local.ok_or_else(damaged)?)
 }

@@ -12,13 +12,13 @@ use crate::admin::founding::{self, Folder};
 use crate::error::{Result, invalid};
 use crate::install::login::{Failure, Login};
 use crate::install::plan::{Cluster, Host, Plan};
-use crate::install::release::{INITRD, Release};
 use crate::install::survey::{self, Survey, UNPROVED};
 use crate::install::{Request, refused};
 use base::cli::context::CLIENT_PORT;
 use base::host::{Host as _, Linux, Program};
 use base::interfaces::is_public;
 use base::net::{TokioNet, dial};
+use update::installer::release::{INITRD, Release};
 
 /// Time for a server that an earlier run has left in a reboot.
 const REBOOT_TIMEOUT: Duration = Duration::from_mins(5);

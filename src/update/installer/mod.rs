@@ -9,6 +9,7 @@
 mod boot_entry;
 pub mod drivers;
 mod image;
+pub mod release;
 mod settings;
 mod target;
 mod writer;

@@ -18,6 +18,7 @@ mod gateway;
 mod guestbook;
 mod machines;
 mod published;
+pub mod release;
 mod shell;
 
 use std::fs;

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use local_nodes::Nodes;
 use serde_json::{Value, json};
 use testbed::browser::Browser;
-use testbed::local::Nodes;
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::progress::say;
 use testbed::wait;

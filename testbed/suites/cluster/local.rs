@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testbed::local::{Nodes, serve};
+use local_nodes::Nodes;
 use testbed::{examples, fleet, inputs};
 
 /// Timeout of each step, for a loaded machine.
@@ -11,7 +11,7 @@ const LIMIT: Duration = Duration::from_secs(20);
 /// Starts three nodes and waits until store and fleet know all of them.
 fn three() -> Nodes {
     // The test harness shows the log if the test fails.
-    serve::start_logging();
+    local_nodes::start_logging();
     let nodes = Nodes::owned(3).unwrap();
     nodes.ready(LIMIT).unwrap();
     nodes

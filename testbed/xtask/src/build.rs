@@ -20,6 +20,9 @@ pub(crate) const UPDATE_KEY: &str = "target/update-key.pem";
 /// Programs in the image, and its builder.
 const IMAGE_PROGRAMS: [&str; 3] = ["corebox", "corebox-init", "os-image"];
 
+/// Programs of `up --local`.
+pub(crate) const LOCAL_PROGRAMS: [&str; 3] = ["corebox", "local-nodes", "testbed"];
+
 /// Version of [`next_image`], later than all others.
 const NEXT_VERSION: &str = "999.0.0";
 
@@ -121,7 +124,7 @@ pub(crate) fn testbed_command(build: Build, verb: &str, rest: &[&str]) -> Invoca
 
 /// Builds `corebox` and `testbed`, and runs a verb of the latter.
 pub(crate) fn testbed(verb: &str, rest: &[&str]) -> Result<(), Failure> {
-    programs(&["corebox", "testbed"])?;
+    programs(if rest.contains(&"--local") { &LOCAL_PROGRAMS } else { &["corebox", "testbed"] })?;
     run_testbed(Build::Dev, verb, rest)
 }
 

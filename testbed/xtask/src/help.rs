@@ -24,11 +24,13 @@ impl Verb {
 pub(crate) const VERBS: &[Verb] = &[
     Verb {
         name: "try",
-        usage: "[--vms] [--port N]",
+        usage: "[--vms] [--port N] [--release DIR|URL [--key FILE]]",
         about: "Start a secured cluster with an application, and print the URLs of its site and dashboard",
         more: "\
-  --vms      boot the image in virtual machines instead of starting container nodes
-  --port N   port of the site on 127.0.0.1 [default: 8181, or a free one]
+  --vms              boot the image in virtual machines instead of starting container nodes
+  --port N           port of the site on 127.0.0.1 [default: 8181, or a free one]
+  --release DIR|URL  run the files of `cargo xtask dist`, or a feed's latest version; only the lab is compiled
+  --key FILE         public key that has signed the release; a URL needs it
 
 It needs apt and root, and calls `sudo` itself. Where it cannot run, it says why and starts
 `up --local` instead. The machines reach the internet, so your own Compose file works too.

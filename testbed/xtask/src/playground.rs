@@ -13,6 +13,9 @@ use crate::{labs, peers, probes, sudo};
 struct Options {
     vms: bool,
     port: Option<NonZeroU16>,
+    /// URL or absolute path, since the lab runs in another directory.
+    release: Option<String>,
+    key: Option<String>,
 }
 
 /// Starts the cluster, or a local one where that is impossible.
@@ -21,18 +24,24 @@ pub(crate) fn start(words: &[&str]) -> Result<(), Failure> {
     let _only_build = refuse_second()?;
     options.port.map_or(Ok(()), check_port)?;
     if let Err(why) = prepare_computer(&options) {
+        if options.release.is_some() {
+            return Err(Failure::First(format!("a release cannot run on this computer: {why}")));
+        }
         return fall_back(&why, words);
     }
 
     std::thread::scope(|scope| {
         let downloads = scope.spawn(|| peers::registry().and_then(|()| peers::postgres()));
-        let built = build::programs(&["corebox", "corebox-init", "os-image", "testbed"])
-            .and_then(|()| build::current_image(Build::Dev));
+        let built = match options.release {
+            Some(_) => build::programs(&["testbed"]),
+            None => build::programs(&["corebox", "corebox-init", "os-image", "testbed"])
+                .and_then(|()| build::current_image(Build::Dev)),
+        };
         built.and(downloads.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })?;
 
     // After Ctrl-C, the shell must wait until the machines are removed.
-    Err(build::testbed_command(Build::Dev, "try", words).replace_process())
+    Err(build::testbed_command(Build::Dev, "try", &[]).args(options.flags()).replace_process())
 }
 
 impl Options {
@@ -48,11 +57,42 @@ impl Options {
                         || Failure::Usage("`--port` takes a number from 1 to 65535".to_owned());
                     options.port = Some(port.ok_or_else(wrong)?);
                 }
+                "--release" if options.release.is_none() => {
+                    options.release = Some(source(word, words.next())?);
+                }
+                "--key" if options.key.is_none() => options.key = Some(source(word, words.next())?),
                 _ => return Err(Failure::Usage(format!("unexpected argument `{word}`"))),
             }
         }
-        Ok(options)
+
+        let is_url = options.release.as_ref().map(|release| release.contains("://"));
+        match (is_url, &options.key) {
+            (Some(true), None) => {
+                Err(Failure::Usage("a release from a URL needs `--key`".to_owned()))
+            }
+            (None, Some(_)) => Err(Failure::Usage("`--key` is for `--release`".to_owned())),
+            _ => Ok(options),
+        }
     }
+
+    fn flags(&self) -> impl Iterator<Item = String> {
+        let port = self.port.map(|port| port.to_string());
+        let values = [("port", port), ("release", self.release.clone()), ("key", self.key.clone())];
+        let flags =
+            values.into_iter().filter_map(|(flag, value)| Some(format!("--{flag}={}", value?)));
+        flags.chain(self.vms.then(|| "--vms".to_owned()))
+    }
+}
+
+/// Returns the URL after a flag, or the absolute path of a file that exists.
+fn source(flag: &str, value: Option<&str>) -> Result<String, Failure> {
+    let value = value.ok_or_else(|| Failure::Usage(format!("`{flag}` needs a value")))?;
+    if value.contains("://") {
+        return Ok(value.to_owned());
+    }
+    let path = fs::canonicalize(value)
+        .map_err(|error| Failure::Usage(format!("cannot use `{value}`: {error}")))?;
+    Ok(path.display().to_string())
 }
 
 /// Fails if a cluster runs, or if another `try` is building one. The result keeps others out.
@@ -132,10 +172,12 @@ mod tests {
         for words in [&["--vms", "--port", "80"][..], &["--port=80", "--vms"]] {
             assert_eq!(
                 Options::parse(words).unwrap(),
-                Options { vms: true, port: NonZeroU16::new(80) }
+                Options { vms: true, port: NonZeroU16::new(80), ..Options::default() }
             );
         }
-        for line in ["--port", "--port 0", "--port=65536", "--vms=no", "--vms --vms", "node1"] {
+        let releases = ["--release", "--release /nonexistent", "--release https://a", "--key /"];
+        let others = ["--port", "--port 0", "--port=65536", "--vms=no", "--vms --vms", "node1"];
+        for line in others.into_iter().chain(releases) {
             let words: Vec<_> = line.split(' ').collect();
             assert_matches!(Options::parse(&words), Err(Failure::Usage(_)), "{line}");
         }

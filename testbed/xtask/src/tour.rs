@@ -54,7 +54,7 @@ pub(crate) fn walk() -> Result<(), Failure> {
     let text = fs::read_to_string(root().join(PAGE))
         .map_err(|error| Failure::First(format!("cannot read {PAGE}: {error}")))?;
     let blocks = blocks(&text).map_err(|error| Failure::First(format!("{PAGE}: {error}")))?;
-    build::programs(&["corebox", "testbed"])?;
+    build::programs(&build::LOCAL_PROGRAMS)?;
     packages::ensure(&[Need::NoLab])?;
     let down = ClusterGuard;
     let state = State::fresh();

@@ -35,6 +35,19 @@ fn soak_try_shows_the_product_on_virtual_machines() {
 }
 
 #[test]
+fn soak_try_runs_a_release_that_is_signed_with_its_key() {
+    let computer = Computer::start(NODES_TIMEOUT);
+    let keys = "\"$COREBOX_BIN\" omahad key target/update-key.pem > \"$SCRATCH\"/own.pem
+        \"$COREBOX_BIN\" omahad key \"$SCRATCH\"/private.pem > \"$SCRATCH\"/other.pem";
+    computer.root(keys);
+
+    let release = |key| format!("--release target/image/dist --key \"$SCRATCH\"/{key}.pem");
+    computer
+        .refuses(&format!("cargo xtask try {}", release("other")), "is not signed with the key");
+    visit(&computer, &release("own"));
+}
+
+#[test]
 fn try_that_cannot_start_leaves_nothing() {
     let computer = Computer::start(NODES_TIMEOUT);
     let before = computer.resources();

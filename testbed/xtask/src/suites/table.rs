@@ -183,7 +183,7 @@ fn nodes(cases: &[&str]) -> Result<(), Failure> {
 pub(super) fn prepare_nodes() -> Result<(), Failure> {
     peers::registry()?;
     peers::postgres()?;
-    build::programs(&["testbed"])?;
+    build::programs(&build::LOCAL_PROGRAMS)?;
     build::current_image(Build::Dev)
 }
 

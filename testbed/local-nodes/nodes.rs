@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::error::LabError;
-use crate::lab::{self, LabFolders};
-use crate::local::control::PowerCommand;
-use crate::local::layout::{self, LocalLayout};
-use crate::local::node::Node;
-use crate::view::ClusterView;
+use crate::node::Node;
+use testbed::error::LabError;
+use testbed::lab::{self, LabFolders};
+use testbed::local::control::PowerCommand;
+use testbed::local::layout::{self, LocalLayout};
+use testbed::view::ClusterView;
 
 /// Nodes that run in this process.
 #[derive(Debug)]

@@ -25,8 +25,8 @@ use fleet::daemon::agent::vitals;
 use fleet_api::wire::vitals::Vitals;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::error::{LabError, chain};
-use crate::local::layout::{self, LocalLayout};
+use testbed::error::{LabError, chain};
+use testbed::local::layout::{self, LocalLayout};
 
 /// Duration of a simulated job, long enough for a watcher to see a unit start.
 const JOB_TIME: Duration = Duration::from_millis(100);
@@ -52,14 +52,14 @@ enum NodeError {
 
 /// Running node. Dropping this value cuts its power.
 #[derive(Debug)]
-pub struct Node {
+pub(crate) struct Node {
     power: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Node {
     /// Powers on a node. It is not ready yet when this returns.
-    pub fn start(layout: &LocalLayout, number: u8) -> Result<Self, LabError> {
+    pub(crate) fn start(layout: &LocalLayout, number: u8) -> Result<Self, LabError> {
         let (power, power_cut) = oneshot::channel();
         let name = layout::name(number);
         let layout = layout.clone();
@@ -75,7 +75,7 @@ impl Node {
 
     /// Returns `true` if the node runs.
     #[must_use]
-    pub fn runs(&self) -> bool {
+    pub(crate) fn runs(&self) -> bool {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 }

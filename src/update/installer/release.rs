@@ -1,0 +1,207 @@
+//! The files of a release that an installation or the lab needs, each checked against its signed list or its feed.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use crate::engine::feed::{FeedClient, FeedError};
+use crate::installer::{Image, OpenError};
+use crate::wire::feed;
+use crate::wire::payload::key::{BadKey, TrustedKeys};
+use base::cli::output::Output;
+use base::clock::{Clock as _, SystemClock};
+use base::disk::Files;
+use base::file_error::{FileError, failed};
+use base::http::proxy::Proxies;
+use base::http::web::{WebClient, WebError, WebRequest, redacted};
+use base::net::TokioNet;
+use base::net::tls::read_key_file;
+use base::sha256::Sha256;
+
+const SUMS: &str = "SHA256SUMS";
+const OPTIONS: &str = "cmdline";
+pub const PROGRAM: &str = "corebox";
+pub const KERNEL: &str = "vmlinuz";
+pub const INITRD: &str = "corebox-pxe.initrd";
+pub const IMAGE: &str = "corebox.img.zst";
+/// Limits for the download of one file.
+const FILE_BYTES_MAX: usize = 1 << 30;
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_hours(1);
+
+type Result<T> = std::result::Result<T, ReleaseError>;
+
+/// Reason why a release is not used.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseError {
+    #[error("a release from a URL needs `--key`, the public key that has signed it")]
+    NoKey,
+    #[error("cannot use the key in `{}`", .0.display())]
+    Key(PathBuf, #[source] BadKey),
+    #[error("the release is not signed with the key in `{}`", .0.display())]
+    NotSigned(PathBuf),
+    #[error("`{}` is not a release, as `cargo xtask dist` builds it: {SUMS}", .0.display())]
+    NoRelease(PathBuf, #[source] io::Error),
+    #[error("`{0}` of the release does not have its sum in {SUMS} or the feed")]
+    WrongSum(&'static str),
+    #[error("the feed offers no version")]
+    NoVersion,
+    #[error("the feed has no `{name}` of version {version}")]
+    NotInFeed { name: &'static str, version: String },
+    #[error("`{url}` answered with status {status}")]
+    Status { url: String, status: http::StatusCode },
+    #[error(transparent)]
+    Feed(#[from] FeedError),
+    #[error(transparent)]
+    Web(#[from] WebError),
+    #[error(transparent)]
+    Signature(#[from] OpenError),
+    #[error(transparent)]
+    File(#[from] FileError),
+}
+
+/// File of a release.
+#[derive(Debug, Clone)]
+pub struct Part {
+    pub path: PathBuf,
+    pub bytes: u64,
+    /// Its SHA-256, in hex.
+    pub sum: String,
+}
+
+#[derive(Debug)]
+pub struct Release {
+    /// Files by their names.
+    pub parts: BTreeMap<&'static str, Part>,
+    /// Options of its kernel.
+    pub options: String,
+    _downloads: TempDir,
+}
+
+impl Release {
+    /// Takes the files with these `names` from a directory, a URL or a feed. `key` is the public key that has signed them.
+    pub async fn open(
+        (release, key): (&str, Option<&Path>),
+        names: &[&'static str],
+        output: &mut Output,
+    ) -> Result<Self> {
+        let all: Vec<_> = names.iter().copied().chain([OPTIONS]).collect();
+        let downloads = tempfile::tempdir().map_err(failed("write to", &std::env::temp_dir()))?;
+        let is_url = release.contains("://");
+        let folder = if is_url { downloads.path() } else { Path::new(release) };
+
+        let sums = match key {
+            None if is_url => return Err(ReleaseError::NoKey),
+            Some(key) if is_url && feed::is_feed(release) => {
+                fetch_from_feed(release, &read_keys(key)?, &all, folder, output).await?
+            }
+            key => {
+                let base = release.trim_end_matches('/');
+                for name in [SUMS, "SHA256SUMS.sig"].iter().chain(&all).filter(|_| is_url) {
+                    download(&format!("{base}/{name}"), &folder.join(name), output).await?;
+                }
+                read_sums(folder, key, output)?
+            }
+        };
+
+        let parts = names
+            .iter()
+            .map(|name| Ok((*name, checked(folder, name, &sums)?)))
+            .collect::<Result<_>>()?;
+        let options = checked(folder, OPTIONS, &sums)?.path;
+        let options = std::fs::read_to_string(&options).map_err(failed("read", &options))?;
+        Ok(Self { parts, options: options.trim().to_owned(), _downloads: downloads })
+    }
+}
+
+fn web() -> WebClient {
+    WebClient::new(Arc::new(TokioNet::default()), PROGRAM).with_proxies(Proxies::of_process())
+}
+
+/// Downloads files of a feed's latest version. Returns their sums, as [`SUMS`] would list them.
+async fn fetch_from_feed(
+    url: &str,
+    keys: &TrustedKeys,
+    names: &[&'static str],
+    folder: &Path,
+    output: &mut Output,
+) -> Result<String> {
+    let feed = FeedClient { web: &web(), url, keys, now: SystemClock.now() }.read().await?;
+    let entry = feed.offered().next().ok_or(ReleaseError::NoVersion)?;
+    output.complain(format_args!("The feed offers version {}.", entry.version));
+
+    let mut sums = String::new();
+    for name in names {
+        let Some(file) = entry.files.get(*name) else {
+            return Err(ReleaseError::NotInFeed { name, version: entry.version.clone() });
+        };
+        download(&format!("{}{}", feed::base_of(url), file.url), &folder.join(name), output)
+            .await?;
+        _ = writeln!(sums, "{}  {name}", file.sha256);
+    }
+    Ok(sums)
+}
+
+async fn download(url: &str, path: &Path, output: &mut Output) -> Result<()> {
+    output.complain(format_args!("fetching {}", path.file_name().unwrap_or_default().display()));
+    let answer = web().fetch(&WebRequest::get(url), DOWNLOAD_TIMEOUT, FILE_BYTES_MAX).await?;
+    if !answer.status.is_success() {
+        return Err(ReleaseError::Status { url: redacted(url), status: answer.status });
+    }
+    Ok(std::fs::write(path, answer.body).map_err(failed("write", path))?)
+}
+
+/// Returns the list of a directory's sums. With a key, it must be signed.
+fn read_sums(folder: &Path, key: Option<&Path>, output: &mut Output) -> Result<String> {
+    let sums = std::fs::read_to_string(folder.join(SUMS))
+        .map_err(|why| ReleaseError::NoRelease(folder.to_owned(), why))?;
+    match key {
+        Some(key) => verify(&sums, &folder.join(SUMS), key)?,
+        None => output.complain(
+            "The release is checked by its sums alone; `--key` checks its signature too.",
+        ),
+    }
+    Ok(sums)
+}
+
+fn read_keys(path: &Path) -> Result<TrustedKeys> {
+    let pem = read_key_file(path).map_err(failed("read", path))?;
+    TrustedKeys::from_pem(&pem).map_err(|why| ReleaseError::Key(path.to_owned(), why))
+}
+
+/// Checks the signature beside the list at `path`, whose text is `sums`.
+fn verify(sums: &str, path: &Path, key: &Path) -> Result<()> {
+    let keys = read_keys(key)?;
+    let signature = Image::in_file(&Files, path)?.signature;
+
+    if signature.is_some_and(|signature| keys.verify(&Sha256::digest(sums), &signature)) {
+        return Ok(());
+    }
+    Err(ReleaseError::NotSigned(key.to_owned()))
+}
+
+fn checked(folder: &Path, name: &'static str, sums: &str) -> Result<Part> {
+    let path = folder.join(name);
+    let part = Part::of(path.clone()).map_err(failed("read", &path))?;
+    if sums.lines().any(|line| line.split_once("  ") == Some((&part.sum, name))) {
+        return Ok(part);
+    }
+    Err(ReleaseError::WrongSum(name))
+}
+
+impl Part {
+    pub fn of(path: PathBuf) -> io::Result<Self> {
+        let (mut file, mut sum, mut bytes) = (File::open(&path)?, Sha256::default(), 0);
+        let mut piece = vec![0; 1 << 20];
+        while let read @ 1.. = file.read(&mut piece)? {
+            sum.update(&piece[..read]);
+            bytes += read as u64;
+        }
+        Ok(Self { path, bytes, sum: hex::encode(sum.finalize()) })
+    }
+}
