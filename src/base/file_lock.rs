@@ -72,7 +72,6 @@ impl FileLock {
         Ok(Some(Self(file)))
     }
 
-    /// Returns the locked file.
     pub const fn file(&self) -> &File {
         &self.0
     }

@@ -20,7 +20,6 @@ pub fn label(name: &str, value: &str) -> String {
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds `more`.
     pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
@@ -167,7 +166,6 @@ impl Page {
         }
     }
 
-    /// Returns the text.
     pub fn into_text(self) -> String {
         self.0
     }

@@ -3,7 +3,6 @@
 /// Replaces undecodable bytes. It is a noncharacter of Unicode, so no valid text contains it.
 pub const UNREADABLE: char = '\u{fdd0}';
 
-/// Error for text in an unknown encoding.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
 pub struct BadEncoding {

@@ -147,7 +147,6 @@ impl fmt::Display for Url {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{url}` is not a URL such as `http://127.0.0.1:2379` or `unix:///run/a.sock`")]
 pub struct UrlError {
-    /// The text.
     pub url: String,
 }
 

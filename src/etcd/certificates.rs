@@ -39,7 +39,6 @@ pub enum CertificatesError {
     /// A file cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// A name cannot be used for a file.
     #[error("`{name}` cannot be the name of a certificate")]
     Name { name: String },
     #[error("`{name}` has no certificate in `{}`", folder.display())]

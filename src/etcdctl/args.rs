@@ -48,7 +48,6 @@ pub(super) fn variable_of(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Creates a verb.
 pub(super) fn verb(name: &'static str, about: &'static str) -> Command {
     Command::new(name).about(about)
 }

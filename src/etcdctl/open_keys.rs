@@ -29,7 +29,6 @@ pub(crate) struct OpenKeys<'a> {
     pub(crate) client: MembersClient,
     /// Client without a user.
     pub(crate) nobody: MembersClient,
-    /// Store endpoints.
     pub(crate) endpoints: &'a [Url],
 }
 

@@ -17,10 +17,8 @@ pub type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, KeysFailure>> + Sen
 /// Future of the value of a secret.
 pub type SecretCall<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>, TrustError>> + Send + 'a>>;
 
-/// Failed call.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum KeysFailure {
-    /// The store refused the request.
     #[error(transparent)]
     Refused(#[from] KeysError),
     /// No endpoint could be reached; no request was sent.
@@ -97,7 +95,6 @@ pub struct Write {
     pub value: String,
     /// Time to live in whole seconds; `None` for no expiry.
     pub ttl: Option<Duration>,
-    /// Condition.
     pub expect: Expect,
 }
 

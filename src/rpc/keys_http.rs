@@ -107,7 +107,6 @@ impl KeysRequest {
         }
     }
 
-    /// Creates a request that reads `key`.
     pub fn read(key: &str, read: Read) -> Self {
         Self::new(Method::GET, key)
             .query_if(read.recursive, "recursive")
@@ -115,7 +114,6 @@ impl KeysRequest {
             .query_if(read.quorum, "quorum")
     }
 
-    /// Creates a request that writes `key`.
     pub fn write(key: &str, write: &Write) -> Self {
         let request =
             Self::new(Method::PUT, key).form("value", write.value.as_str()).ttl(write.ttl);

@@ -20,7 +20,6 @@ use crate::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use crate::wire::v3::mvccpb::event::EventType;
 use crate::wire::v3::mvccpb::{self, KeyValue};
 
-/// Client.
 #[derive(Debug)]
 pub struct KeysV3 {
     client: Client,

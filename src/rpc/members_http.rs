@@ -30,10 +30,8 @@ pub struct Member {
     /// Name; empty until the first start.
     #[serde(default)]
     pub name: String,
-    /// Peer URLs.
     #[serde(rename = "peerURLs", default, deserialize_with = "null_is_empty")]
     pub peer_urls: Vec<String>,
-    /// Client URLs.
     #[serde(rename = "clientURLs", default, deserialize_with = "null_is_empty")]
     pub client_urls: Vec<String>,
 }
@@ -264,7 +262,6 @@ impl MembersClient {
         Err(NoAnswer { reasons, got_response: false }.into())
     }
 
-    /// Adds a member and returns it.
     pub async fn add(
         &self,
         endpoints: &[Url],
@@ -277,7 +274,6 @@ impl MembersClient {
         })
     }
 
-    /// Returns the health of one member.
     pub async fn health(&self, endpoint: &Url) -> Health {
         self.health_at(endpoint, "/health").await
     }

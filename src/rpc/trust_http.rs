@@ -21,7 +21,6 @@ use base::url::Url;
 /// Timeout for a call to one member: it gives up a write after seven seconds.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Failed call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
     /// A member refuses, with this sentence.
@@ -110,7 +109,6 @@ impl TrustClient {
             .map_err(|_| TrustError::NoAnswer("the answer is not a value".to_owned()))
     }
 
-    /// Sets the value of a secret.
     pub async fn set_secret(&self, name: &str, value: &[u8]) -> Result<(), TrustError> {
         self.call(Call::SetSecret, name, &STANDARD.encode(value)).await
     }

@@ -121,7 +121,6 @@ impl Command {
         }
     }
 
-    /// Returns the change of the v3 keys, if this is one.
     pub const fn change_v3(&self) -> Option<&keys_v3::Change> {
         match self {
             Self::V3(change) | Self::V3By(_, change) => Some(change),

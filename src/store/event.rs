@@ -64,7 +64,6 @@ impl Event {
 pub struct Refusal {
     /// etcd's error code.
     pub code: Code,
-    /// Details.
     pub cause: String,
     /// Index of the store at that time.
     pub index: u64,

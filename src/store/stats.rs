@@ -10,11 +10,9 @@ use base::metrics::{Counter, Gauge};
 /// Kind of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum V2Operation {
-    /// Read.
     Get,
     /// Write in any state.
     Set,
-    /// Deletion.
     Delete,
     /// Write of an existing key.
     Update,

@@ -32,7 +32,6 @@ impl<T> Watchers<T> {
         self.by_path.is_empty()
     }
 
-    /// Adds a watcher.
     pub fn add(&mut self, target: WatchTarget, value: T) -> WatcherKey {
         self.last_id += 1;
         let key = WatcherKey { path: target.path.clone(), id: self.last_id };

@@ -24,7 +24,6 @@ pub trait DiskFile: fmt::Debug + Send + Sync {
     /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Returns `true` if the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }

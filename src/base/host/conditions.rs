@@ -65,7 +65,6 @@ pub struct DiskUse {
     pub path: String,
     /// Used blocks, in percent.
     pub bytes_percent: u8,
-    /// Used inodes, in percent.
     pub inodes_percent: u8,
 }
 

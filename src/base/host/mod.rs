@@ -46,11 +46,9 @@ pub type Call<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 pub struct User {
     /// Login name.
     pub name: String,
-    /// User id.
     pub uid: u32,
     /// Id of the primary group.
     pub gid: u32,
-    /// Home directory.
     pub home: PathBuf,
 }
 
@@ -135,13 +133,11 @@ pub trait Host: fmt::Debug + Send + Sync {
         String::from_utf8_lossy(&id).trim().to_owned()
     }
 
-    /// Returns the hostname.
     fn hostname(&self) -> io::Result<String>;
 
     /// Sets the hostname, now and for later boots.
     fn set_hostname<'a>(&'a self, name: &'a str) -> Call<'a, ()>;
 
-    /// Returns the user with this name.
     fn user(&self, name: &str) -> io::Result<Option<User>>;
 
     /// Returns the first user with this id.
@@ -153,7 +149,6 @@ pub trait Host: fmt::Debug + Send + Sync {
     /// Runs a program to its end.
     fn run<'a>(&'a self, program: &'a Program) -> Call<'a, ProgramOutput>;
 
-    /// Returns the kernel command line.
     fn kernel_command_line(&self) -> io::Result<String>;
 
     /// Reads a file of at most [`FILE_BYTES_MAX`].

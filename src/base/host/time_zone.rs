@@ -24,11 +24,7 @@ pub enum BadZone {
         source: io::Error,
     },
     #[error("`{}` is not a time zone", path.display())]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        source: jiff::Error,
-    },
+    Invalid { path: PathBuf, source: jiff::Error },
 }
 
 /// Reads a time zone, such as `Europe/Berlin`. An empty name is that of this machine.

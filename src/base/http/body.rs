@@ -19,12 +19,8 @@ pub enum BodyError {
         /// Size limit in bytes.
         bytes_max: usize,
     },
-    /// The body did not arrive in time.
     #[error("the body did not come within {} seconds", deadline.as_secs())]
-    TimedOut {
-        /// The timeout.
-        deadline: Duration,
-    },
+    TimedOut { deadline: Duration },
     /// The connection broke.
     #[error("{0}")]
     Broken(String),

@@ -44,7 +44,6 @@ const IDLE_CONNECTIONS_MAX: usize = 4;
 /// Time after which an idle connection is closed. Routers drop idle connections after some minutes.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// HTTP request.
 #[derive(Debug, Clone)]
 pub struct Request {
     pub method: Method,
@@ -64,7 +63,6 @@ impl Request {
         Self { method, target, headers: Vec::new(), body: Bytes::new(), deadline: None }
     }
 
-    /// Creates a `GET` request.
     pub fn get(target: impl Into<String>) -> Self {
         Self::new(Method::GET, target)
     }
@@ -125,30 +123,17 @@ pub struct Response {
     pub body: Bytes,
 }
 
-/// Failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// No connection; nothing was sent.
     #[error("cannot connect to {origin}")]
-    Connect {
-        /// Server.
-        origin: Origin,
-        source: io::Error,
-    },
+    Connect { origin: Origin, source: io::Error },
     /// The request is invalid; nothing was sent.
     #[error("cannot send an invalid request to {origin}")]
-    Malformed {
-        /// Server.
-        origin: Origin,
-        source: http::Error,
-    },
+    Malformed { origin: Origin, source: http::Error },
     /// The request was sent, at least in part, without a response. The server may have executed it.
     #[error("no answer from {origin}")]
-    NoAnswer {
-        /// Server.
-        origin: Origin,
-        source: io::Error,
-    },
+    NoAnswer { origin: Origin, source: io::Error },
 }
 
 impl HttpError {

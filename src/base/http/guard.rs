@@ -27,7 +27,6 @@ use crate::net::{Address, CertificateSlot, Incoming};
 /// a daemon may start before the config is applied.
 pub const TLS_SECRET_MARK: &str = "/etc/corebox/has-tls-secret";
 
-/// Settings of a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PortSettings {
     /// Certificate of the port.
@@ -78,7 +77,6 @@ pub enum Refusal {
     /// The client has no valid certificate or token.
     #[error("show a certificate or a token that this port knows")]
     Unknown,
-    /// The client may only read.
     #[error("this client may only read")]
     ReadOnly,
     #[error("this port serves nobody before its settings name clients, or allow anybody")]

@@ -50,7 +50,6 @@ pub struct Partition {
     pub number: u32,
     /// UUID of its type.
     pub kind: Uuid,
-    /// UUID of the partition.
     pub uuid: Uuid,
     first_sector: u64,
     last_sector: u64,

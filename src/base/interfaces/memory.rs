@@ -61,17 +61,14 @@ impl MemoryInterfaces {
         tables.addresses.retain(|address| address.link != index);
     }
 
-    /// Adds an address to an interface.
     pub fn add_address(&self, link: u32, ip: IpAddr) {
         self.tables().addresses.push(LinkAddress { link, ip, global: is_global(ip) });
     }
 
-    /// Removes an address from its interface.
     pub fn remove_address(&self, ip: IpAddr) {
         self.tables().addresses.retain(|address| address.ip != ip);
     }
 
-    /// Sets the interface of the default route.
     pub fn set_default_route(&self, link: Option<u32>) {
         self.tables().default_route = link;
     }

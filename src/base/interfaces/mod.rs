@@ -42,7 +42,6 @@ pub struct Link {
 pub struct LinkAddress {
     /// Index of the interface.
     pub link: u32,
-    /// The address.
     pub ip: IpAddr,
     /// `true` if the address is neither loopback nor link-local.
     pub global: bool,

@@ -38,7 +38,6 @@ impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Io for T {}
 /// Where to listen or to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Address {
-    /// A TCP address.
     Tcp(SocketAddr),
     /// A unix socket's path.
     Unix(PathBuf),
@@ -106,7 +105,6 @@ pub trait Incoming: Send {
     }
 }
 
-/// The network.
 pub trait Net: fmt::Debug + Send + Sync {
     /// Listens at `address`. A unix socket's stale file is replaced.
     fn bind<'a>(&'a self, address: &'a Address) -> Call<'a, Box<dyn Incoming>>;

@@ -5,12 +5,10 @@ const BYTES_MAX: usize = 8 << 10;
 /// Deepest nesting of parentheses.
 const DEPTH_MAX: usize = 16;
 
-/// Constant.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Constant {
     /// Text in backticks or double quotes.
     Text(String),
-    /// Number.
     Number(f64),
 }
 
@@ -58,7 +56,6 @@ pub struct Call {
 /// Expression whose calls have become terms of type `T`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expression<T> {
-    /// One term.
     Term(T),
     /// Parts joined by `&&`.
     All(Vec<Self>),

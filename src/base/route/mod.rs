@@ -80,7 +80,6 @@ impl Rule {
         })
     }
 
-    /// Returns its rank.
     pub fn rank(&self) -> Rank {
         let of = |part| self.narrowing().filter(move |test| test.part == part);
         let sum = |part| of(part).map(|test| test.strictness).sum();
@@ -119,7 +118,6 @@ impl Rule {
 pub struct Route(pub Vec<Rule>);
 
 impl Route {
-    /// Parses a route.
     pub fn parse(text: &str) -> Result<Self, String> {
         rules(Expression::parse(text, choices)?).map(Self)
     }

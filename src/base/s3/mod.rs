@@ -100,7 +100,6 @@ pub struct Listing {
 
 const CONTENT_MD5: &str = "content-md5";
 
-/// A bucket.
 #[derive(Debug)]
 pub struct Bucket {
     url: String,
@@ -320,7 +319,6 @@ impl Bucket {
         }
     }
 
-    /// Removes an object.
     pub async fn remove(&self, object: &str) -> Result<(), S3Error> {
         let delete = self.requests.delete_object(Some(&self.credentials), object);
         self.ask("remove an object", Method::DELETE, delete, Vec::new()).await.map(drop)

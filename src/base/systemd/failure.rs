@@ -17,7 +17,6 @@ pub struct FailedCommand {
     /// Option with the command, such as `ExecStartPre`.
     pub option: &'static str,
     pub program: String,
-    /// Its end.
     pub ending: Ending,
 }
 

@@ -206,7 +206,6 @@ pub enum SystemdError {
     Refused {
         /// The requested operation.
         what: String,
-        /// Message of systemd.
         message: String,
     },
     /// The bus is unreachable or the connection broke.

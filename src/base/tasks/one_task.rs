@@ -27,7 +27,6 @@ pub struct OneTask(mpsc::UnboundedSender<TaskFuture>);
     reason = "this is a spawner; its callers limit and own their futures"
 )]
 impl OneTask {
-    /// Starts the task.
     pub fn start() -> Self {
         let (sender, new) = mpsc::unbounded_channel();
         let task = Self(sender);

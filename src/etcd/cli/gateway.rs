@@ -62,7 +62,6 @@ pub(super) fn with_start(flags: Command, about: &'static str) -> Command {
         .subcommand(Command::new(START).about(about).args_override_self(true))
 }
 
-/// A flag has a value that is not an address.
 #[derive(Debug, thiserror::Error)]
 #[error("`--{flag}={value}` is not an address such as `10.0.0.1:2379`")]
 pub(super) struct AddressError {

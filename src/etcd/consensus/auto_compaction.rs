@@ -89,7 +89,6 @@ impl Schedule {
         (wanted && now.since(self.since) >= self.interval).then_some(before)
     }
 
-    /// Records a compaction.
     fn record_compaction(&mut self, now: Timestamp, revision: i64) {
         self.compacted = revision;
         self.since = now;

@@ -45,7 +45,6 @@ pub struct GrpcMetrics {
     methods: BTreeMap<&'static str, Arc<MethodMetrics>>,
 }
 
-/// Metrics of one method.
 #[derive(Debug)]
 pub struct MethodMetrics {
     /// `unary`, `client_stream`, `server_stream` or `bidi_stream`.
@@ -113,7 +112,6 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns the metrics of the method.
     pub fn method(&self) -> &Arc<MethodMetrics> {
         &self.method
     }

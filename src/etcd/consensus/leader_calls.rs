@@ -17,7 +17,6 @@ use crate::consensus::transport::{PeerClient, Transport};
 /// Number of idle connections that are kept: for all batches, a round of reads and some leases.
 const IDLE_CONNECTIONS_MAX: usize = 16;
 
-/// Failed call to the leader.
 #[derive(Debug, thiserror::Error)]
 pub enum LeaderCallError {
     /// There was no connection, so the request can be repeated.

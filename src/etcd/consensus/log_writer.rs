@@ -60,7 +60,6 @@ pub(super) struct WriteJob {
     pub(super) completion: Completion,
 }
 
-/// Writer of the log.
 pub(super) struct LogWriter {
     pub(super) wal: Wal,
     pub(super) disk: Arc<dyn Disk>,

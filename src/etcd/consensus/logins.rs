@@ -16,7 +16,6 @@ use store::{Batch, Command, Outcome};
 /// SHA-256 of a token.
 pub type TokenHash = [u8; 32];
 
-/// Returns the hash of a token.
 pub fn hash(token: &str) -> TokenHash {
     Sha256::digest(token.as_bytes())
 }
@@ -69,7 +68,6 @@ impl Logins {
         Some(login.user.clone())
     }
 
-    /// Forgets the logins that have ended.
     pub fn forget_ended(&self, ttl: Duration) {
         self.0.lock().retain(|_, login| login.used.elapsed() < ttl);
     }

@@ -53,7 +53,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Failed or uncertain membership change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// The leader refused the change.
     #[error(transparent)]
     Refused(#[from] ChangeRefusal),
     /// There was no leader before the deadline. Nothing was changed.

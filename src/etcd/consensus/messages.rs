@@ -44,7 +44,6 @@ pub enum Welcome {
 pub struct MemberVersions {
     /// Id of the member, which may differ from the one that the caller expects.
     pub member: u64,
-    /// Supported versions.
     pub versions: Versions,
     /// Version that the cluster uses.
     pub cluster_version: u32,
@@ -63,7 +62,6 @@ pub enum LeaseRequest {
 /// Change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// Adds a member.
     Add {
         peer_urls: Vec<String>,
         /// `true` if the member does not vote until it is promoted.
@@ -72,11 +70,7 @@ pub enum MemberChange {
     /// Removes a member. It cannot be added again with the same id.
     Remove(u64),
     /// Replaces the peer URLs of a member.
-    Update {
-        id: u64,
-        /// New peer URLs.
-        peer_urls: Vec<String>,
-    },
+    Update { id: u64, peer_urls: Vec<String> },
     /// Makes a learner a voter.
     Promote(u64),
 }

@@ -25,7 +25,6 @@ const DISK_BUCKET: Duration = Duration::from_millis(1);
 /// First bucket for round trips, as in etcd.
 const ROUND_TRIP_BUCKET: Duration = Duration::from_micros(100);
 
-/// Metrics of a member.
 #[derive(Debug)]
 pub struct MemberMetrics {
     /// Time of the start.
@@ -148,7 +147,6 @@ impl AppendTraffic {
 pub struct Follower {
     /// Appends without an answer.
     pub fail: Counter,
-    /// Round-trip times.
     pub round_trips: Histogram,
     latency: Mutex<Latency>,
 }
@@ -198,7 +196,6 @@ impl Follower {
 }
 
 impl MemberMetrics {
-    /// Creates the metrics of a member that starts at `started`.
     pub fn new(started: Timestamp) -> Self {
         Self {
             started,

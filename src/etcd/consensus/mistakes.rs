@@ -51,7 +51,6 @@ pub struct Mistakes {
 }
 
 impl Mistakes {
-    /// Plants a mistake.
     #[cfg(feature = "planted-mistakes")]
     pub fn planted(mistake: Mistake) -> Self {
         tracing::warn!("{MARK}: {mistake:?}");

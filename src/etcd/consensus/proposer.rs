@@ -43,7 +43,6 @@ const NEAR_TIMER: Duration = Duration::from_secs(1);
 /// Time after which the leader is looked up again, unless a change of it is reported earlier.
 const LEADER_RETRY: Duration = Duration::from_millis(50);
 
-/// Failed proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// There was no leader before the deadline. Nothing was written.

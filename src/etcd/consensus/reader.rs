@@ -31,7 +31,6 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which the leader is looked up again, unless a change of it is reported earlier.
 const LEADER_RETRY: Duration = Duration::from_millis(50);
 
-/// No leader confirmed a read before its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no leader confirmed the read in time")]
 pub struct ReadError;

@@ -21,10 +21,8 @@ const TERM: u64 = 0;
 /// The storage cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The snapshot cannot be used.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The checkpoint cannot be written.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
 }

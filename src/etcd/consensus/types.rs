@@ -24,7 +24,6 @@ openraft::declare_raft_types!(
 
 /// Tokio runtime whose random numbers come from a seed.
 pub type Runtime = DeterministicRng<InOneTask>;
-/// Log entry.
 pub type Entry = alias::EntryOf<TypeConfig>;
 /// Term and index of a log entry.
 pub type LogId = alias::LogIdOf<TypeConfig>;

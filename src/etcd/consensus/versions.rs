@@ -47,7 +47,6 @@ pub struct Versions {
 /// The program does not support the version of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
-    /// The cluster uses a newer version.
     #[error(
         "this program is too old: the cluster uses version {cluster} of its messages and log, and \
          this program supports up to {newest}"
@@ -57,7 +56,6 @@ pub enum VersionError {
         /// Newest version that this program supports.
         newest: u32,
     },
-    /// The cluster uses an older version.
     #[error(
         "this program is too new: the cluster uses version {cluster} of its messages and log, and \
          this program supports {oldest} and later"

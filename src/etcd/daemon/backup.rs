@@ -28,7 +28,6 @@ pub enum BackupError {
         /// Data directory.
         path: PathBuf,
     },
-    /// A data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error("cannot copy `{}`", path.display())]

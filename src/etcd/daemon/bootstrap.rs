@@ -23,7 +23,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Failure to find the cluster of a member.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     /// The members were not found.
@@ -40,7 +39,6 @@ pub enum BootstrapError {
     },
     #[error("the list of initial members is invalid")]
     Cluster { source: ClusterError },
-    /// The initial members do not include this one.
     #[error("couldn't find local name `{name}` in the initial cluster configuration `{cluster}`")]
     NotListed {
         /// Name of this member.
@@ -69,14 +67,12 @@ pub enum BootstrapError {
          data directory is empty"
     )]
     DataLost {
-        /// Member ID.
         id: u64,
         /// Name of the member.
         name: String,
         /// Peer URLs of the member.
         peer_urls: String,
     },
-    /// The settings name no other member of the cluster to join.
     #[error("`--initial-cluster` names no other member of the cluster to join")]
     NoOthers {
         /// Name of this member.

@@ -27,7 +27,6 @@ use base::missing::{Feature, Unsupported};
 use base::net::srv::SrvDomain;
 use base::url::Url;
 
-/// Returns the supported flags.
 pub fn supported() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(security::FLAGS).chain(users::FLAGS).chain(discovery_v3::FLAGS)
 }
@@ -106,7 +105,6 @@ pub struct Config {
     pub wal_dir: Option<PathBuf>,
     /// URLs to listen on for other members.
     pub listen_peer: Vec<Url>,
-    /// URLs to listen on for clients.
     pub listen_client: Vec<Url>,
     /// URLs that serve clients without gRPC. If there are any, the others serve only gRPC.
     pub listen_http: Vec<Url>,

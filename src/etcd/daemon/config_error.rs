@@ -10,7 +10,6 @@ pub enum ConfigError {
     #[error("`--{flag}={value}` is not {wanted}")]
     Value {
         flag: &'static str,
-        /// Invalid value.
         value: String,
         /// Description of valid values.
         wanted: &'static str,
@@ -31,7 +30,6 @@ pub enum ConfigError {
     },
     #[error("`--self-healing` cannot be used with `--{0}`")]
     NoHealing(&'static str),
-    /// A port is to be encrypted, and has no certificate.
     #[error("TLS key/cert (--{certificate}/--{key}) must be provided for {url}")]
     NoCertificate {
         /// URL of the port.
@@ -44,7 +42,6 @@ pub enum ConfigError {
     /// The TLS versions or cipher suites are invalid.
     #[error(transparent)]
     Protocols(ProtocolError),
-    /// URLs to listen on are given without URLs to advertise.
     #[error("--advertise-client-urls is required when --listen-client-urls is set explicitly")]
     AdvertiseMissing,
 }

@@ -40,7 +40,6 @@ pub enum ConfigFileError {
         /// Name of the setting.
         name: String,
     },
-    /// A value is neither a scalar nor a list of scalars.
     #[error("`{name}` is neither a word nor a number nor a list of them")]
     Value {
         /// Name of the setting.

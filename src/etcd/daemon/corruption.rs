@@ -55,7 +55,6 @@ fn compare(own: &HashKv, others: &[HashKv], members: usize) -> Comparison {
     if decided { Comparison::Corrupt(differ) } else { Comparison::Undecided(differ) }
 }
 
-/// The data of this member differ from those of the others.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the data of member {member:x} differ from those of the others: remove it from the cluster, \

@@ -47,30 +47,18 @@ pub enum DataDirError {
         source: io::Error,
     },
     #[error("another process uses the data directory `{}`", path.display())]
-    InUse {
-        /// Data directory.
-        path: PathBuf,
-    },
-    /// A new data directory has data already.
+    InUse { path: PathBuf },
     #[error("data-dir \"{}\" not empty or could not be read", path.display())]
     NotEmpty {
-        /// Data directory.
         path: PathBuf,
         /// Cause, if the directory cannot be read.
         source: Option<io::Error>,
     },
-    /// The data directory has data of both a member and a proxy.
     #[error("invalid datadir `{}`: both member and proxy directories exist", path.display())]
-    Both {
-        /// Data directory.
-        path: PathBuf,
-    },
+    Both { path: PathBuf },
     /// The writing of the data directory was interrupted.
     #[error("the restoration of `{}` has not finished", path.display())]
-    Unfinished {
-        /// Data directory.
-        path: PathBuf,
-    },
+    Unfinished { path: PathBuf },
     #[error("`{}` has format version {found}, and this program reads only version {FORMAT}", path.display())]
     Format {
         path: PathBuf,
@@ -104,7 +92,6 @@ pub struct Identity {
     pub member: u64,
     /// Token that distinguishes the cluster from others with the same URLs.
     pub token: String,
-    /// Initial members.
     pub members: Vec<(u64, Peer)>,
     /// `true` if the member joined a running cluster. Earlier releases ignore this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -18,7 +18,6 @@ use base::net::Net;
 use base::url::Url;
 use rpc::wire::keys_v2::{Code, Event, KeysError, Node};
 
-/// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for one long poll. After that the list is read again, since the server may be dead.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,7 +37,6 @@ pub enum DiscoveryError {
     },
     #[error("discovery: bad discovery endpoint: {url} answered {status}")]
     BadEndpoint { url: String, status: u16 },
-    /// A store with v3 keys has no size for the token.
     #[error("discovery: size key not found: the store has no key `{key}`")]
     NoSizeKey { key: String },
     /// A store with v3 keys refuses the user or the request.
@@ -46,20 +44,11 @@ pub enum DiscoveryError {
     Refused { prefix: String, why: String },
     /// Enough other members have registered.
     #[error("discovery: cluster is full: {url} is for {size} members and has them")]
-    Full {
-        url: String,
-        /// Cluster size.
-        size: usize,
-    },
-    /// Another member has the same ID.
+    Full { url: String, size: usize },
     #[error(
         "discovery: found duplicate id {id}: the member `{name}` has registered with the same peer URLs"
     )]
-    DuplicateId {
-        /// Member ID.
-        id: String,
-        name: String,
-    },
+    DuplicateId { id: String, name: String },
     /// Two members have the same name.
     #[error("discovery: found duplicate name `{name}`")]
     DuplicateName { name: String },
@@ -84,7 +73,6 @@ impl Hint for DiscoveryError {
 /// Discovery service, with the token of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Discovery {
-    /// Discovery URL.
     Url {
         url: Url,
         /// The URL as it was given.

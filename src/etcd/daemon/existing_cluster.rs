@@ -11,7 +11,6 @@ use base::http::client::{HttpClient, Request};
 use base::url::Url;
 use rpc::members_http::Member;
 
-/// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Cluster ID and members, as returned by one member.

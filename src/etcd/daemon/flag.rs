@@ -3,7 +3,6 @@
 use base::go_duration;
 use base::missing::Feature;
 
-/// Support for a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagSupport {
     /// Supported.

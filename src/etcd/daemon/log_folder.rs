@@ -29,7 +29,6 @@ pub enum LogFolderError {
         /// Directory of the log.
         folder: PathBuf,
     },
-    /// The directory for a new log has files.
     #[error("`{}` is not empty, but the data directory has no log there", folder.display())]
     NotEmpty {
         /// Directory of the flag.

@@ -57,7 +57,6 @@ pub enum RestoreError {
         /// Data directory.
         path: PathBuf,
     },
-    /// The snapshot cannot be used.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// The settings do not describe a new cluster with this member.
@@ -66,10 +65,8 @@ pub enum RestoreError {
     /// The log and the checkpoint cannot be written.
     #[error(transparent)]
     Storage(StorageError),
-    /// The directory for the log cannot be used.
     #[error(transparent)]
     LogFolder(#[from] LogFolderError),
-    /// The data directory cannot be written.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
 }

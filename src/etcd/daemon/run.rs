@@ -52,7 +52,6 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(50);
 /// Failure that ended a member or a proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     /// The data directory is an etcd data directory.
@@ -60,7 +59,6 @@ pub enum RunError {
     StockData(#[from] StockDataError),
     #[error(transparent)]
     SkippedRelease(#[from] SkippedRelease),
-    /// The directory of the log cannot be used.
     #[error(transparent)]
     LogFolder(#[from] LogFolderError),
     /// The member has no cluster.
@@ -68,10 +66,8 @@ pub enum RunError {
     Bootstrap(#[from] BootstrapError),
     #[error("cannot listen on {url}")]
     Listen { url: Url, source: io::Error },
-    /// The certificates cannot be used.
     #[error(transparent)]
     Security(#[from] SecurityError),
-    /// The keys for tokens cannot be used.
     #[error(transparent)]
     Tokens(#[from] TokenError),
     /// The log or the checkpoint cannot be used.
@@ -165,7 +161,6 @@ impl fmt::Debug for Context {
     }
 }
 
-/// Listeners for clients.
 pub struct ClientListeners {
     /// Listeners that serve the API, each with its protocols.
     pub clients: Vec<(Box<dyn Incoming>, Protocols)>,

@@ -113,7 +113,6 @@ pub struct Security {
     self_signed_days: u32,
 }
 
-/// TLS cannot be set up.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot set up TLS")]
 pub struct SecurityError(#[from] io::Error);

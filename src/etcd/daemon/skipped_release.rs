@@ -23,7 +23,6 @@ use rpc::wire::calls::CallRoute;
 /// Timeout for one request. A member that does not answer counts as new enough.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A member is too old for this release.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the member {member} runs 0.2.0 or earlier; update all machines to 0.3.0 first")]
 pub struct SkippedRelease {

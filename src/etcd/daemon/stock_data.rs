@@ -19,7 +19,6 @@ const DATABASE: &str = "member/snap/db";
 /// Name under which a restoration keeps the directory `member` of etcd.
 pub(super) const KEPT: &str = "member.etcd";
 
-/// The data directory has data of stock etcd.
 #[derive(Debug, thiserror::Error)]
 #[error("`{}` has etcd data, whose files CoreBox does not use", path.display())]
 pub struct StockDataError {

@@ -14,7 +14,6 @@ pub(super) const OLD_NAMES: [(&str, &str); 6] = [
     ("corrupt-check-time", "experimental-corrupt-check-time"),
 ];
 
-/// Supported flags.
 pub(super) const FLAGS: &[Flag] = &[
     used("name", "default", "This member's name"),
     used("data-dir", "", "Where the data is kept (default `NAME.etcd`)"),

@@ -25,7 +25,6 @@ const STEPS: &str = "a compaction always frees memory in small steps";
 const IGNORED: &str = "etcd has ignored it since version 2";
 const GO: &str = "there is no Go runtime to profile";
 
-/// All unsupported flags.
 pub const UNSUPPORTED: &[Flag] = &[
     // Refused.
     unsupported("discovery-proxy", (Feature::Discovery, "discovery through a proxy")),

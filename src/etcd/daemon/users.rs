@@ -34,7 +34,6 @@ pub const FLAGS: &[Flag] = &[
     used("bcrypt-cost", "10", "Password hash cost: each step doubles its time"),
 ];
 
-/// Settings for users.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserSettings {
     jwt: Option<Jwt>,

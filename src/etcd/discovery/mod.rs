@@ -40,7 +40,6 @@ const SIZE: usize = 3;
 /// Random bytes in a token.
 const TOKEN_BYTES: usize = 16;
 
-/// Configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub listen: Address,
@@ -52,7 +51,6 @@ pub struct Config {
     pub port: PortSettings,
 }
 
-/// Service failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryServiceError {
     #[error("cannot listen on {address}")]
@@ -66,7 +64,6 @@ pub enum DiscoveryServiceError {
     DataDir { path: PathBuf, source: std::io::Error },
     #[error("cannot make the store inside")]
     Cluster { source: ClusterError },
-    /// Store cannot start.
     #[error(transparent)]
     Start(#[from] StartError),
 }

@@ -27,7 +27,6 @@ pub type CacheKey = Vec<u8>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Writes(u64);
 
-/// Cached responses.
 #[derive(Debug, Default)]
 pub struct Cache {
     responses: BTreeMap<CacheKey, Cached>,

@@ -38,7 +38,6 @@ type Waiting = oneshot::Sender<Result<LeaseKeepAliveResponse, Status>>;
 type Renewal = (i64, Waiting);
 
 impl Renewals {
-    /// Starts the task.
     pub(super) fn start(client: Client, tasks: &Tasks) -> Self {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         let work = Work { client, open: BTreeMap::new(), unsent: VecDeque::new() };

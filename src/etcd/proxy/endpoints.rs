@@ -64,7 +64,6 @@ impl Endpoints {
         self.listed.is_empty()
     }
 
-    /// Returns the available endpoints.
     pub fn available(&self, now: Instant) -> Vec<Url> {
         let available = self.listed.iter().filter(|endpoint| endpoint.is_available(now));
         available.map(|endpoint| endpoint.url.clone()).collect()

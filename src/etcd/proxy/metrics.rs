@@ -62,7 +62,6 @@ impl ProxyMetrics {
         change(methods.entry(name.to_owned()).or_default());
     }
 
-    /// Returns all metrics.
     pub fn page(&self) -> Page {
         let mut page = Page::default();
         let methods = self.methods.lock();

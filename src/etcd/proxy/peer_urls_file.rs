@@ -32,7 +32,6 @@ impl PeerUrlsFile {
         Self { disk, folder: data_dir.join("healing") }
     }
 
-    /// Returns the path of the file.
     pub fn path(&self) -> PathBuf {
         self.folder.join("cluster")
     }

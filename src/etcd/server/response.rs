@@ -33,7 +33,6 @@ pub fn empty(status: StatusCode) -> Response {
     response
 }
 
-/// Creates a JSON response.
 pub fn json_response(status: StatusCode, body: impl Into<String>) -> Response {
     with_body(status, JSON, body.into())
 }

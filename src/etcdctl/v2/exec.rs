@@ -13,7 +13,6 @@ use rpc::wire::keys_v2::{Action, Node};
 /// Limit of running programs, so that a burst of changes does not overload the machine.
 const CHILDREN_MAX: usize = 64;
 
-/// A program cannot be started.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot start `{program}`: {why}")]
 pub(super) struct StartError {

@@ -56,7 +56,6 @@ pub(super) enum Rendered {
     IsDirectory(String),
 }
 
-/// Formats a response.
 pub(super) fn answer(answer: &KeysResponse, show: AnswerKind, format: Format) -> Rendered {
     let Some(node) = &answer.event.node else { return Rendered::Out(String::new()) };
     let quiet = match show {

@@ -58,7 +58,6 @@ fn from_key() -> Arg {
     flag("from-key", "This key and every one that is greater")
 }
 
-/// Describes `get`.
 pub(super) fn verb_get() -> Command {
     verb("get", "Print a key, or a range of keys")
         .args(of_range())
@@ -84,7 +83,6 @@ pub(super) fn verb_get() -> Command {
         ])
 }
 
-/// Describes `put`.
 pub(super) fn verb_put() -> Command {
     verb("put", "Write a key").args([
         binary(KEY, "KEY", "The key"),
@@ -96,7 +94,6 @@ pub(super) fn verb_put() -> Command {
     ])
 }
 
-/// Describes `del`.
 pub(super) fn verb_del() -> Command {
     verb("del", "Remove a key, or a range of keys").args(of_range()).args([
         from_key(),

@@ -79,7 +79,6 @@ impl CommandError {
         Self::new(1, text)
     }
 
-    /// Invalid input.
     fn input(text: impl ToString) -> Self {
         Self::new(3, text)
     }
@@ -99,7 +98,6 @@ impl CommandError {
         Self::new(6, text)
     }
 
-    /// Invalid arguments.
     fn arguments(text: impl ToString) -> Self {
         Self::new(128, text)
     }

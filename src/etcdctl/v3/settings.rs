@@ -20,7 +20,6 @@ use base::net::tls::Trust;
 use base::url::Url;
 use rpc::v3::{PING_INTERVAL_MIN, Settings as ClientSettings};
 
-/// Default endpoint.
 const DEFAULT: &str = "127.0.0.1:2379";
 
 /// An endpoint, with its text from the command line.
@@ -51,7 +50,6 @@ impl Endpoint {
 /// Settings for every verb.
 #[derive(Debug, Clone)]
 pub(super) struct Settings {
-    /// Store endpoints.
     pub(super) endpoints: Vec<Endpoint>,
     /// Scheme of endpoints without one.
     pub(super) scheme: &'static str,

@@ -38,10 +38,8 @@ use base::url::{Origin, Url};
 pub struct Services {
     /// Endpoint of the member.
     pub at: Url,
-    /// Keys.
     pub kv: KvClient<Channel>,
     pub lease: LeaseClient<Channel>,
-    /// Watches.
     pub watch: WatchClient<Channel>,
     /// Members.
     pub cluster: ClusterClient<Channel>,
@@ -169,12 +167,10 @@ impl Services {
         self.channel.call(http::Request::from_parts(head, body)).await
     }
 
-    /// Returns a client for the service `Lock`.
     pub fn lock(&self) -> LockClient<Channel> {
         LockClient::with_origin(self.channel.clone(), origin(&self.at.origin))
     }
 
-    /// Returns a client for the service `Election`.
     pub fn election(&self) -> ElectionClient<Channel> {
         ElectionClient::with_origin(self.channel.clone(), origin(&self.at.origin))
     }

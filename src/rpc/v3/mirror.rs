@@ -48,7 +48,6 @@ pub enum MirrorError {
     Source(#[source] ClientError),
     #[error("cannot write to the destination")]
     Destination(#[source] ClientError),
-    /// The first revision to follow is compacted.
     #[error("the changes since revision {revision} are compacted")]
     Compacted { revision: i64 },
 }

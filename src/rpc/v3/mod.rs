@@ -100,7 +100,6 @@ impl Settings {
     }
 }
 
-/// Failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No endpoint accepts a connection.

@@ -82,7 +82,6 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Event {
-    /// The operation.
     pub action: Action,
     /// Node after the operation. Missing if the client sent `noValueOnSuccess`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -110,7 +109,6 @@ pub struct KeysError {
 }
 
 impl KeysError {
-    /// Creates an error from its code.
     pub fn new(code: Code, cause: impl Into<String>, index: u64) -> Self {
         Self {
             error_code: code as u16,

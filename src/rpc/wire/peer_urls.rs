@@ -14,7 +14,6 @@ pub fn check_change(urls: &[String]) -> Result<(), String> {
     urls.iter().filter(|url| !is_socket(url)).try_for_each(|url| check_one(url))
 }
 
-/// Checks one URL.
 fn check_one(url: &str) -> Result<(), String> {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     if !["http", "https", "unix", "unixs"].contains(&scheme) {

@@ -395,7 +395,6 @@ pub struct Listing {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Join {
     pub token: String,
-    /// Machine id.
     pub id: String,
     pub hostname: String,
     pub addresses: BTreeSet<IpAddr>,
@@ -500,7 +499,6 @@ pub struct MemberKeys {
 }
 
 impl MemberKeys {
-    /// Returns the keys of one secret.
     pub fn of(secret: &Secret) -> io::Result<Self> {
         Ok(Self {
             secret_keys: vec![seal_key(secret)],

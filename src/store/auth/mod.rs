@@ -102,7 +102,6 @@ impl Access {
 /// Range of a permission, as `key` and `range_end` in etcd's messages.
 pub type PermissionRange = (Vec<u8>, Vec<u8>);
 
-/// A user.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// Hash of the password by bcrypt; `None` for a user that has only certificates.
@@ -169,7 +168,6 @@ impl Auth {
         self.stored.changes + 1
     }
 
-    /// Returns a user.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.stored.users.get(name)
     }

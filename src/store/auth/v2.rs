@@ -13,7 +13,6 @@ pub const GUEST: &str = "guest";
 /// Pattern of all keys.
 const EVERYTHING: &str = "/*";
 
-/// Kind of a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalKind {
     /// The request makes no sense.
@@ -31,7 +30,6 @@ pub enum RefusalKind {
 #[error("auth: {text}")]
 pub struct AuthV2Error {
     pub kind: RefusalKind,
-    /// Message.
     pub text: String,
 }
 
@@ -118,9 +116,7 @@ impl std::fmt::Debug for UserV2 {
 pub enum AuthV2Change {
     /// Requests need permissions from now on, or need none any more.
     Enable(bool),
-    /// Adds a user.
     AddUser(String, UserV2),
-    /// Changes a user.
     ChangeUser {
         /// Name of the user.
         name: String,
@@ -131,9 +127,7 @@ pub enum AuthV2Change {
         /// Roles to remove.
         revoke: BTreeSet<String>,
     },
-    /// Deletes a user.
     DeleteUser(String),
-    /// Adds a role.
     AddRole(String, Patterns),
     /// Changes the patterns of a role.
     ChangeRole {
@@ -144,7 +138,6 @@ pub enum AuthV2Change {
         /// Patterns to remove.
         revoke: Patterns,
     },
-    /// Deletes a role.
     DeleteRole(String),
 }
 

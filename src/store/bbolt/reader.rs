@@ -47,7 +47,6 @@ pub struct Database<'a> {
     root: u64,
 }
 
-/// A bucket.
 #[derive(Debug, Clone, Copy)]
 pub struct Bucket<'a> {
     database: Database<'a>,
@@ -64,9 +63,7 @@ enum Root<'a> {
 /// Value of a key.
 #[derive(Debug, Clone, Copy)]
 pub enum Value<'a> {
-    /// Bytes.
     Bytes(&'a [u8]),
-    /// Another bucket.
     Bucket(Bucket<'a>),
 }
 

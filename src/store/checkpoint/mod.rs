@@ -48,13 +48,11 @@ use base::exit::{HINT_OTHER_VERSION, HINT_REPLACE_MEMBER, Hint};
 pub enum CheckpointError {
     #[error("cannot {what} the checkpoint `{}`", path.display())]
     Disk {
-        /// Failed operation.
         what: &'static str,
         /// File or directory.
         path: PathBuf,
         source: io::Error,
     },
-    /// The manifest is damaged.
     #[error(
         "the checkpoint `{}` is damaged",
         path.display()
@@ -69,7 +67,6 @@ pub enum CheckpointError {
         path: PathBuf,
         source: PartError,
     },
-    /// The manifest has another version of the format.
     #[error(
         "`{}` has format version {found}, and this program reads {FORMAT_OLDEST} to {FORMAT}",
         path.display()

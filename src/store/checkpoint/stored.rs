@@ -43,7 +43,6 @@ impl StoredCheckpoint {
         &self.manifest
     }
 
-    /// Returns the parts.
     pub fn saved_parts(&self) -> &SavedParts {
         &self.saved
     }

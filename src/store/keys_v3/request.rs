@@ -14,14 +14,12 @@ use rpc::wire::v3::etcdserverpb::request_op::Request;
 /// A request that cannot be carried out. It has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RequestError {
-    /// An operation of a transaction is empty or unknown.
     #[error("an operation of the transaction does nothing; leave it out")]
     NoOperation,
     #[error("the range is to be sorted in an unknown way")]
     UnknownSort,
     #[error("the transaction compares in an unknown way")]
     UnknownCompare,
-    /// The engine has refused the request.
     #[error(transparent)]
     Engine(#[from] MvccError),
     /// The request needs space, and the store exceeds its quota.

@@ -20,30 +20,18 @@ pub enum MvccError {
     /// A put keeps the value or the lease of a key that does not exist.
     #[error("there is no such key whose value or lease could be kept; put it with both")]
     KeyNotFound,
-    /// A put keeps the value, but also has one.
     #[error("the put keeps the key's value and brings another; leave one of them out")]
     ValueProvided,
-    /// A put keeps the lease, but also has one.
     #[error("the put keeps the key's lease and brings another; leave one of them out")]
     LeaseProvided,
     #[error("the transaction has more than {ops_max} operations; make it several")]
-    TooManyOps {
-        /// The limit.
-        ops_max: usize,
-    },
+    TooManyOps { ops_max: usize },
     #[error("the transaction writes one key more than once")]
     DuplicateKey,
     #[error("there is no lease {id:016x}; grant it first")]
-    LeaseNotFound {
-        /// The lease.
-        id: i64,
-    },
+    LeaseNotFound { id: i64 },
     #[error("the lease {id:016x} exists already; choose another id")]
-    LeaseExists {
-        /// The lease.
-        id: i64,
-    },
-    /// The time to live of a lease is too long.
+    LeaseExists { id: i64 },
     #[error("a lease cannot live {ttl} s; the most is {ttl_max} s")]
     LeaseTtlTooLarge {
         /// Requested time to live, in seconds.

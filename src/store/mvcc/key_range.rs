@@ -6,7 +6,6 @@ const OPEN_END: &[u8] = b"\0";
 /// One key, or consecutive keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeyRange<B> {
-    /// One key.
     One(B),
     /// The keys from `from` on and before `to`; none if `to` is not after `from`.
     Span {
@@ -30,7 +29,6 @@ impl<'a> KeyRange<&'a [u8]> {
         }
     }
 
-    /// All keys.
     pub const ALL: KeyRange<&'static [u8]> = KeyRange::From(b"");
 }
 
@@ -51,7 +49,6 @@ impl<B: AsRef<[u8]>> KeyRange<B> {
         }
     }
 
-    /// Returns `true` if a key is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.start() <= key && self.reaches(key)
     }

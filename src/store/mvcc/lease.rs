@@ -38,7 +38,6 @@ pub fn granted_ttl(ttl: i64, ttl_min: i64) -> Result<i64, MvccError> {
     Ok(ttl.max(ttl_min))
 }
 
-/// All leases.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Leases {
     granted: Tree<Grant>,
@@ -134,7 +133,6 @@ impl Leases {
 }
 
 impl Snapshot {
-    /// Returns a lease.
     pub fn lease(&self, id: i64) -> Option<Lease> {
         self.leases.get(id).copied()
     }

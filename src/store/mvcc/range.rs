@@ -14,16 +14,13 @@ pub enum SortOrder {
     /// By key, or ascending if the target is another field.
     #[default]
     None,
-    /// Ascending.
     Ascend,
-    /// Descending.
     Descend,
 }
 
 /// Field by which the keys are sorted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SortTarget {
-    /// The key.
     #[default]
     Key,
     /// Number of puts since the key was created.
@@ -32,7 +29,6 @@ pub enum SortTarget {
     Create,
     /// Revision of the last put.
     Mod,
-    /// The value.
     Value,
 }
 

@@ -41,7 +41,6 @@ impl<T> Default for Sequence<T> {
 }
 
 impl<T: Clone> Sequence<T> {
-    /// Creates a sequence from its elements.
     pub(crate) fn from_vec(elements: Vec<T>) -> Self {
         let mut levels = Levels { len: elements.len(), ..Levels::new() };
         let mut rest = elements.into_iter();

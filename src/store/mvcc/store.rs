@@ -72,7 +72,6 @@ impl Store {
         }
     }
 
-    /// Grants a lease.
     pub fn lease_grant(&mut self, id: i64, ttl: i64) -> Result<(), MvccError> {
         if id == NO_LEASE {
             return Err(MvccError::LeaseNotFound { id });

@@ -25,7 +25,6 @@ pub struct Put<'a> {
     pub ignore_lease: bool,
 }
 
-/// Deletes keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeleteRange<'a> {
     pub range: KeyRange<&'a [u8]>,
@@ -36,11 +35,8 @@ pub struct DeleteRange<'a> {
 /// An operation on keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op<'a> {
-    /// Reads.
     Range(Range<'a>),
-    /// Puts.
     Put(Put<'a>),
-    /// Deletes.
     DeleteRange(DeleteRange<'a>),
     /// Conditional operations.
     Txn(Txn<'a>),
@@ -68,9 +64,7 @@ pub enum CompareTarget<'a> {
     Create(i64),
     /// Revision of the last put.
     Mod(i64),
-    /// Value.
     Value(&'a [u8]),
-    /// Lease.
     Lease(i64),
 }
 
@@ -87,7 +81,6 @@ pub struct Compare<'a> {
 /// Conditions, with the operations for both results.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Txn<'a> {
-    /// The conditions.
     pub compare: Vec<Compare<'a>>,
     /// Operations if all conditions hold.
     pub success: Vec<Op<'a>>,

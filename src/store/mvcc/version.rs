@@ -104,7 +104,6 @@ impl Version {
         }
     }
 
-    /// Returns the key.
     pub fn key(&self) -> &[u8] {
         self.key_and_rest().0
     }

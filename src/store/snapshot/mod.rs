@@ -94,7 +94,6 @@ pub enum SnapshotError {
         /// Hash of the bytes before, in hex.
         found: String,
     },
-    /// The file is not a database.
     #[error("invalid database")]
     Database { source: ReadError },
     #[error("the bucket `{bucket}` is damaged: {what}")]

@@ -22,10 +22,8 @@ use rpc::wire::v3::etcdserverpb as pb;
 #[serde(default)]
 pub struct SnapshotMember {
     pub id: u64,
-    /// Peer URLs.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// `true` for a learner.
     #[serde(rename = "isLearner", skip_serializing_if = "std::ops::Not::not")]
     pub is_learner: bool,
     /// Published name.

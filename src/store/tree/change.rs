@@ -76,7 +76,6 @@ impl<E: Entry> Tree<E> {
         }
     }
 
-    /// Removes the entry with a key.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<E> {
         self.get(key)?;
         let removed = remove_in(&mut self.root, key)?;

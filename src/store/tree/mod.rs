@@ -96,7 +96,6 @@ impl<E: Entry> Tree<E> {
         self.live
     }
 
-    /// Returns the entry with a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&E> {
         let mut node = &*self.root;
         loop {

@@ -171,7 +171,6 @@ fn find_records(image: &[u8], number: u64, start: usize) -> impl Iterator<Item =
     })
 }
 
-/// Header of a record.
 struct RecordHeader {
     length: u32,
     crc: u32,

@@ -57,13 +57,11 @@ pub const FORMAT: u32 = 1;
 pub enum WalError {
     #[error("cannot {what} the log at `{}`", path.display())]
     Disk {
-        /// Failed operation.
         what: &'static str,
         /// File or directory.
         path: PathBuf,
         source: io::Error,
     },
-    /// A record that was synced has changed.
     #[error(
         "the log `{}` is damaged at byte {offset}, in a part that was synced",
         path.display()
@@ -82,7 +80,6 @@ pub enum WalError {
         /// Number of the missing segment.
         missing: u64,
     },
-    /// The segment has another version of the format.
     #[error(
         "`{}` has format version {found}, and this program reads only version {FORMAT}",
         path.display()
@@ -521,7 +518,6 @@ fn make_segment(
     Ok((path, file))
 }
 
-/// Writes zeros from `start` to `end`.
 fn write_zeros(file: &dyn DiskFile, start: u64, end: u64) -> io::Result<()> {
     let zeros = vec![0; ZEROS_BYTES];
     let mut at = start;

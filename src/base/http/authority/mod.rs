@@ -56,7 +56,6 @@ enum BlockError {
     Malformed,
 }
 
-/// Head of a frame.
 #[derive(Debug, Clone, Copy)]
 struct FrameHead {
     length: usize,

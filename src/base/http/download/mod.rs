@@ -38,7 +38,6 @@ pub enum DownloadError {
     Status {
         /// URL, without secrets.
         url: String,
-        /// Status code.
         status: u16,
     },
     /// The body has stopped, or nearly so.

@@ -43,7 +43,6 @@ pub struct WebRequest {
 }
 
 impl WebRequest {
-    /// Returns a `GET` request.
     pub fn get(url: impl Into<String>) -> Self {
         Self { method: Method::GET, url: url.into(), headers: Vec::new(), body: None }
     }

@@ -26,7 +26,6 @@ pub struct Target {
     pub other_server: bool,
 }
 
-/// Redirect that is not followed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{url}` redirects to `{to}`, {why}")]
 pub struct RefusedRedirect {

@@ -29,7 +29,6 @@ pub struct Holder {
     pub public_key: String,
     /// Identifier of the key that has signed it; empty if it names none.
     pub issuer: Vec<u8>,
-    /// Serial number.
     pub serial: Vec<u8>,
     /// Begin of its validity.
     pub valid_from: Timestamp,

@@ -86,7 +86,6 @@ impl Secret {
         bytes
     }
 
-    /// Returns the key for a purpose.
     fn key(&self, purpose: &str, hosts: &[String]) -> io::Result<Key> {
         let hosts = hosts.join(" ");
         // One of 2^32 numbers is not a key on the curve; the next attempt then is.

@@ -65,10 +65,8 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Failed start of a member.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log cannot be opened.
     #[error(transparent)]
     Log(#[from] WalError),
-    /// The checkpoint cannot be read.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     /// The cluster uses a version that this program does not support.
@@ -103,7 +101,6 @@ pub struct Status {
     pub is_leader: bool,
     /// `true` if this member is a candidate.
     pub is_candidate: bool,
-    /// Current term.
     pub term: u64,
     /// Index of the last entry that this member knows to be committed.
     pub committed: u64,
@@ -123,7 +120,6 @@ pub struct Member {
 struct Inner {
     id: u64,
     raft: Raft,
-    /// Election timeout.
     election: Duration,
     leader_watch: LeaderWatch,
     /// Last seen result of [`Member::leader`].
@@ -163,7 +159,6 @@ impl Member {
         self.inner.leader_watch.clone()
     }
 
-    /// Returns the id of this member.
     pub fn id(&self) -> u64 {
         self.inner.id
     }
@@ -200,7 +195,6 @@ impl Member {
         confirmed
     }
 
-    /// Returns the metrics of this member.
     pub fn metrics(&self) -> &MemberMetrics {
         &self.inner.metrics
     }

@@ -12,7 +12,6 @@ use crate::consensus::reader::ReadError;
 use store::Command;
 use store::machine::MemberAttributes;
 
-/// Timeout for one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(100);

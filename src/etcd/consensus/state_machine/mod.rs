@@ -198,7 +198,6 @@ impl StateMachine {
         self.state.is_locked_exclusive()
     }
 
-    /// Returns a watch on the progress.
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
     }
@@ -208,12 +207,10 @@ impl StateMachine {
         self.pending_work.subscribe()
     }
 
-    /// Returns the clock of the cluster.
     pub fn clock(&self) -> Arc<ClusterClock> {
         self.clock.clone()
     }
 
-    /// Returns the deadlines of leases.
     pub fn leases(&self) -> &LeaseDeadlines {
         &self.leases
     }

@@ -64,7 +64,6 @@ impl Role {
     }
 }
 
-/// A user in a request.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct UserRequest {

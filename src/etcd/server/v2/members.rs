@@ -31,7 +31,6 @@ pub struct MemberView {
     /// URLs for the other members.
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
-    /// URLs for clients.
     #[serde(rename = "clientURLs")]
     pub client_urls: Vec<String>,
 }

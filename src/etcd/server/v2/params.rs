@@ -131,15 +131,11 @@ fn refuse(code: Code, cause: String) -> Refusal {
 /// The HTTP methods of `/v2/keys`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Method {
-    /// `GET`.
     Get,
     /// `HEAD`, which never reads from a quorum and never waits.
     Head,
-    /// `PUT`.
     Put,
-    /// `POST`.
     Post,
-    /// `DELETE`.
     Delete,
 }
 

@@ -29,7 +29,6 @@ pub enum Identity {
     Nobody,
     /// The token is unknown or has expired.
     Invalid,
-    /// A user.
     User {
         /// Name, and the revision at which it was proved.
         caller: Caller,

@@ -27,7 +27,6 @@ const ES512: &str = "ES512";
 /// Settings for signed tokens that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
-    /// The method is unknown.
     #[error(
         "`{method}` is not a method for signatures; EdDSA is one, and RS, PS, ES or HS with 256, 384 or 512"
     )]

@@ -15,7 +15,6 @@ use store::auth::Caller;
 /// Characters in a token: 160 random bits.
 const TOKEN_CHARACTERS: usize = 32;
 
-/// Kind of tokens.
 #[derive(Debug, Clone)]
 pub enum TokenKind {
     /// Random characters that all members know.
@@ -84,7 +83,6 @@ impl Users {
         }
     }
 
-    /// Forgets the logins that have ended.
     pub(super) fn forget_ended(&self, logins: &Logins) {
         logins.forget_ended(self.ttl);
     }

@@ -35,11 +35,9 @@ pub(super) enum Format {
     Simple,
     /// A line for each field.
     Fields,
-    /// JSON.
     Json,
     /// The message as it came.
     Protobuf,
-    /// A table.
     Table,
 }
 
@@ -57,7 +55,6 @@ impl Format {
     }
 }
 
-/// Options for the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OutputOptions {
     pub(super) format: Format,
@@ -71,7 +68,6 @@ pub(super) struct OutputOptions {
 pub(super) trait Printable {
     /// Writes plain text.
     fn simple(&self, to: &mut Simple);
-    /// Returns the header of the response.
     fn header(&self) -> Option<&ResponseHeader> {
         None
     }

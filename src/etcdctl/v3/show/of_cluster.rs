@@ -156,7 +156,6 @@ impl Printable for Hashes {
 /// Health of an endpoint.
 #[derive(Debug)]
 pub(in crate::v3) struct Health {
-    /// The endpoint.
     pub(in crate::v3) endpoint: String,
     /// Duration of the check.
     pub(in crate::v3) took: Duration,

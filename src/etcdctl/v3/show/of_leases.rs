@@ -38,7 +38,6 @@ impl Printable for pb::LeaseGrantResponse {
 /// A revoked lease.
 #[derive(Debug)]
 pub(in crate::v3) struct Revoked {
-    /// ID of the lease.
     pub(in crate::v3) id: i64,
     /// Response of the store.
     pub(in crate::v3) answer: pb::LeaseRevokeResponse,

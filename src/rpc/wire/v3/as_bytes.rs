@@ -7,12 +7,10 @@ use prost::Message;
 use serde::de::{Deserializer, Error, Visitor};
 use serde::ser::Serializer;
 
-/// Serializes a message.
 pub fn serialize<M: Message, S: Serializer>(message: &M, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_bytes(&message.encode_to_vec())
 }
 
-/// Deserializes a message.
 pub fn deserialize<'de, M: Message + Default, D: Deserializer<'de>>(
     from: D,
 ) -> Result<M, D::Error> {

@@ -85,7 +85,6 @@ pub enum JsonError {
     Field {
         /// Name of the field or message.
         field: &'static str,
-        /// Expected type.
         expected: &'static str,
     },
     /// The bytes are not a valid encoding of the message.

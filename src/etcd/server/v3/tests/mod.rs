@@ -75,7 +75,6 @@ impl TestCluster {
         self.client(address)
     }
 
-    /// Returns a client for an address.
     pub(crate) fn client(&self, address: &str) -> Client {
         let settings = Settings::of(vec![format!("http://{address}").parse().unwrap()]);
         Client::new(Arc::new(self.net.clone()), self.tasks.clone(), settings)
