@@ -10,13 +10,10 @@ use tonic::{Request, Response, Status};
 use crate::grpc_proxy::cache::{Cache, CacheKey};
 use crate::grpc_proxy::identity::Identity;
 use crate::grpc_proxy::service::Proxy;
+use crate::server::v3::Responses;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::kv_server::Kv;
 use rpc::wire::v3::etcdserverpb::request_op::Request as Op;
-
-/// Stream of responses.
-pub(super) type Responses<T> =
-    std::pin::Pin<Box<dyn futures_util::Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Kv for Proxy {

@@ -4,10 +4,9 @@ use futures_util::stream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::grpc_proxy::identity::Identity;
-use crate::grpc_proxy::kv::Responses;
 use crate::grpc_proxy::renewals::Renewals;
 use crate::grpc_proxy::service::Proxy;
-use crate::server::v3::errors;
+use crate::server::v3::{Responses, errors};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::lease_server::Lease;
 

@@ -1,6 +1,5 @@
 //! Routes the requests of clients, and holds what the services share.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -21,6 +20,7 @@ use crate::grpc_proxy::namespace::{Namespace, NoKey};
 use crate::grpc_proxy::renewals::Renewals;
 use crate::server::claims;
 use crate::server::client_port::is_grpc;
+use crate::server::response::ResponseFuture;
 use crate::server::v3::errors;
 use base::http::client::HttpClient;
 use base::limits::{GRPC_OVERHEAD_BYTES_MAX, REQUEST_BYTES_MAX};
@@ -76,9 +76,6 @@ impl From<NoKey> for Status {
         errors::refused(Code::InvalidArgument, "key is not provided")
     }
 }
-
-/// Future of a response. It never fails, because an error is a response too.
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
 
 /// Handler of all requests. Clones share the proxy.
 #[derive(Debug, Clone)]

@@ -6,8 +6,8 @@ use futures_util::StreamExt as _;
 use tonic::{Request, Response, Status};
 
 use crate::grpc_proxy::identity::Identity;
-use crate::grpc_proxy::kv::Responses;
 use crate::grpc_proxy::service::Proxy;
+use crate::server::v3::Responses;
 use rpc::wire::v3::v3electionpb as election;
 use rpc::wire::v3::v3electionpb::election_server::Election;
 use rpc::wire::v3::v3lockpb as lock;

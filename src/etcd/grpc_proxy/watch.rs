@@ -15,11 +15,10 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::grpc_proxy::feed::{Feeds, Follower, Options, revision_of};
 use crate::grpc_proxy::identity::Identity;
-use crate::grpc_proxy::kv::Responses;
 use crate::grpc_proxy::namespace::Namespace;
 use crate::grpc_proxy::service::Proxy;
 use crate::limits::WATCHES_MAX;
-use crate::server::v3::errors;
+use crate::server::v3::{Responses, errors};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::watch_request::RequestUnion;
 use rpc::wire::v3::etcdserverpb::watch_server::Watch;

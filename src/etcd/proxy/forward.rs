@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -21,7 +20,9 @@ use crate::proxy::metrics::ProxyMetrics;
 use crate::server::access::{Access, HOST_REFUSED};
 use crate::server::client_port::is_for_monitors;
 use crate::server::metrics;
-use crate::server::response::{empty, message, not_allowed, not_found, text, text_error};
+use crate::server::response::{
+    ResponseFuture, empty, message, not_allowed, not_found, text, text_error,
+};
 use base::exit::chain;
 use base::http::body::{self, BodyError};
 use base::http::client::{self, HttpClient, HttpError, StreamingResponse};
@@ -201,9 +202,6 @@ impl fmt::Debug for ProxyService {
         f.debug_struct("ProxyService").field("from", &self.from).finish_non_exhaustive()
     }
 }
-
-/// Future of a response.
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
 
 impl tower_service::Service<Request<hyper::body::Incoming>> for ProxyService {
     type Response = Response;

@@ -3,7 +3,7 @@
 //! Over TLS the member sees the certificate of the proxy. Without the mark, it would take each client
 //! for the user of that certificate.
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -20,7 +20,7 @@ use crate::proxy::forward::{Forwarder, Http2Refusal};
 use crate::proxy::headers;
 use crate::server::claims;
 use crate::server::client_port::is_grpc;
-use crate::server::response::not_found;
+use crate::server::response::{ResponseFuture, not_found};
 use base::http::listen;
 use base::http::streams::Streams;
 use base::limits::HTTP2_STREAMS_MAX;
@@ -100,7 +100,7 @@ impl Relay {
 impl tower_service::Service<Request<Incoming>> for Relay {
     type Response = Response;
     type Error = !;
-    type Future = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))

@@ -22,9 +22,11 @@ use tonic::codegen::StdError;
 
 use crate::server::access::{Access, HOST_REFUSED};
 use crate::server::claims::{self, Claim, Rank};
-use crate::server::response::{empty, if_method, json_response, not_found, text, text_error};
+use crate::server::response::{
+    ResponseFuture, empty, if_method, json_response, not_found, text, text_error,
+};
 use crate::server::v2::{self, form, keys};
-use crate::server::v3::calls::{CallFuture, GrpcRouter};
+use crate::server::v3::calls::GrpcRouter;
 use crate::server::v3::{self, gateway, websocket};
 use crate::server::{debug, health, metrics, trust_api, version};
 use crate::trust::{Trust, rights};
@@ -111,14 +113,14 @@ where
 {
     type Response = Response;
     type Error = !;
-    type Future = CallFuture;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<B>) -> CallFuture {
-        let refuse = |response| -> CallFuture { Box::pin(std::future::ready(Ok(response))) };
+    fn call(&mut self, mut request: Request<B>) -> ResponseFuture {
+        let refuse = |response| -> ResponseFuture { Box::pin(std::future::ready(Ok(response))) };
         self.restrict(&request);
         claims::forget_proxy(&mut request);
         if is_grpc(&request) {

@@ -1,5 +1,7 @@
 //! HTTP responses in the formats of etcd: JSON, plain text, and errors with a message.
 
+use std::pin::Pin;
+
 use axum::body::Body;
 use axum::response::Response;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -11,6 +13,9 @@ pub(super) const JSON: &str = "application/json";
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 /// Content type of plain text, as Go writes it.
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+
+/// Future of a response. It never fails, because an error is a response too.
+pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
 
 /// Creates a response.
 pub(super) fn with_body(

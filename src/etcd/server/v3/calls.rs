@@ -2,7 +2,6 @@
 //!
 //! The routes are a `match`, because a router costs as much as the read of a key.
 
-use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
@@ -14,6 +13,7 @@ use tonic::{Code, Status};
 use tower_service::Service as _;
 
 use crate::consensus::grpc_metrics::Call;
+use crate::server::response::ResponseFuture;
 use crate::server::v3::call_metrics::{self, CountedRequest};
 use crate::server::v3::complete_messages::CompleteMessages;
 use crate::server::v3::leader::requires_leader;
@@ -54,9 +54,6 @@ pub(crate) struct GrpcRouter {
     service: Arc<Service>,
 }
 
-/// Future of a response. It never fails, because an error is a response too.
-pub(crate) type CallFuture = Pin<Box<dyn Future<Output = Result<Response, !>> + Send>>;
-
 impl GrpcRouter {
     pub(crate) fn new(service: Arc<Service>) -> Self {
         Self { service }
@@ -73,7 +70,7 @@ impl GrpcRouter {
     }
 
     /// Responds to a call.
-    pub(crate) fn call<B>(&self, request: Request<B>) -> CallFuture
+    pub(crate) fn call<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<StdError> + Send + 'static,
@@ -109,7 +106,7 @@ impl GrpcRouter {
         calls.respond(request, call)
     }
 
-    fn respond<B>(self, request: Request<B>, call: Option<Call>) -> CallFuture
+    fn respond<B>(self, request: Request<B>, call: Option<Call>) -> ResponseFuture
     where
         B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
         B::Error: Into<StdError> + Send + 'static,

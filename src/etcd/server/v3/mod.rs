@@ -109,7 +109,7 @@ pub struct Shared {
 }
 
 /// Stream of responses.
-type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
+pub(crate) type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 impl Service {
     /// Creates the services for callers without an identity.
