@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command};
 
-use crate::cli::etcd;
+use crate::cli::{etcd, exit_of};
 use crate::discovery::{self, Config};
 use base::cli::applet::Applet;
 use base::cli::daemon;
@@ -101,12 +101,6 @@ fn run(matches: &ArgMatches) -> Exit {
             tracing::info!(%address, "serving; `/new?size=3` makes a URL for a cluster");
             daemon::notify_ready();
         };
-        match discovery::run(config, etcd::seams(), serving, stop).await {
-            Ok(()) => Exit::Ok,
-            Err(error) => {
-                daemon::log_failure("discovery", &error);
-                Exit::Failure
-            }
-        }
+        exit_of("discovery", discovery::run(config, etcd::seams(), serving, stop).await)
     })
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use crate::cli::exit_of;
 use crate::daemon::run::Context;
 use crate::gateway::{self, GatewayConfig};
 use base::cli::output::Output;
@@ -14,7 +15,7 @@ use base::url::{Url, UrlError};
 
 /// Verb that forwards TCP connections.
 pub(super) const GATEWAY: &str = "gateway";
-const START: &str = "start";
+pub(super) const START: &str = "start";
 /// Default port of an endpoint.
 const PORT: &str = "2379";
 /// Flags that are not supported yet.
@@ -26,16 +27,8 @@ const UNSUPPORTED: [(&str, &str); 3] = [
 
 /// Describes `etcd gateway`.
 pub(super) fn gateway() -> Command {
-    let value = |name: &'static str, about: &'static str| {
-        Arg::new(name).long(name).value_name("VALUE").help(about)
-    };
     let flags = Command::new(GATEWAY)
-        .arg(
-            value("endpoints", "The members, as `host:port`, separated by commas")
-                .default_value("127.0.0.1:2379")
-                .action(ArgAction::Append)
-                .value_delimiter(','),
-        )
+        .arg(endpoints_flag())
         .arg(value("listen-addr", "Where to listen").default_value("127.0.0.1:23790"))
         .arg(
             value("retry-delay", "Time after which a member that failed has its turn again")
@@ -49,6 +42,17 @@ pub(super) fn gateway() -> Command {
         )
         .args(UNSUPPORTED.map(|(name, about)| value(name, about)));
     with_start(flags, "Start the gateway").about("Pass connections on to members, which take turns")
+}
+
+pub(super) fn value(name: &'static str, about: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name("VALUE").help(about)
+}
+
+pub(super) fn endpoints_flag() -> Arg {
+    value("endpoints", "The members, as `host:port`, separated by commas")
+        .default_value("127.0.0.1:2379")
+        .action(ArgAction::Append)
+        .value_delimiter(',')
 }
 
 /// Adds the verb `start` to a command. Its flags may be before or after the verb.
@@ -104,15 +108,9 @@ pub(super) fn run(matches: &ArgMatches, context: impl FnOnce(usize) -> Context) 
     };
     daemon::start_logging("info");
     let context = context(daemon::raise_descriptor_limit());
-    daemon::run(|stop| async move {
-        match gateway::run(config, context, stop).await {
-            Ok(()) => Exit::Ok,
-            Err(error) => {
-                daemon::log_failure("etcd gateway", &error);
-                Exit::Failure
-            }
-        }
-    })
+    daemon::run(
+        |stop| async move { exit_of("etcd gateway", gateway::run(config, context, stop).await) },
+    )
 }
 
 fn settings(matches: &ArgMatches) -> Result<GatewayConfig, GatewayError> {

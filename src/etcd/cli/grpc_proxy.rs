@@ -4,7 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-use crate::cli::gateway::{AddressError, address, listen_address, with_start};
+use crate::cli::exit_of;
+use crate::cli::gateway::{
+    AddressError, START, address, endpoints_flag, listen_address, value, with_start,
+};
 use crate::daemon::run::Context;
 use crate::daemon::security::CLIENT_PROTOCOLS;
 use crate::grpc_proxy::config::{GrpcProxyConfig, Resolver};
@@ -21,7 +24,6 @@ use base::url::Url;
 
 /// Verb that passes gRPC calls on.
 pub(super) const GRPC_PROXY: &str = "grpc-proxy";
-const START: &str = "start";
 
 /// Flags with the path of a file for TLS.
 const TLS: [(&str, &str); 7] = [
@@ -54,10 +56,6 @@ const IGNORED: [(&str, &str); 5] = [
     ("grpc-keepalive-timeout", "The timeout for their answers is fixed; has no effect"),
 ];
 
-fn value(name: &'static str, about: &'static str) -> Arg {
-    Arg::new(name).long(name).value_name("VALUE").help(about)
-}
-
 fn switch(name: &'static str, about: &'static str) -> Arg {
     Arg::new(name).long(name).help(about).action(ArgAction::SetTrue)
 }
@@ -68,12 +66,7 @@ pub(super) fn grpc_proxy() -> Command {
         value(name, about).value_parser(clap::value_parser!(u32).range(1..)).default_value(default)
     };
     let flags = Command::new(GRPC_PROXY)
-        .arg(
-            value("endpoints", "The members, as `host:port`, separated by commas")
-                .default_value("127.0.0.1:2379")
-                .action(ArgAction::Append)
-                .value_delimiter(','),
-        )
+        .arg(endpoints_flag())
         .args([
             value("listen-addr", "Where to listen").default_value("127.0.0.1:23790"),
             value("metrics-addr", "A further address that serves metrics and health only"),
@@ -149,15 +142,9 @@ pub(super) fn run(matches: &ArgMatches, context: impl FnOnce(usize) -> Context) 
     let debug = words.is_some_and(|words| words.get_flag("debug"));
     daemon::start_logging(if debug { "debug" } else { "info" });
     let context = context(daemon::raise_descriptor_limit());
-    daemon::run(|stop| async move {
-        match run::run(config, context, stop).await {
-            Ok(()) => Exit::Ok,
-            Err(error) => {
-                daemon::log_failure("etcd grpc-proxy", &error);
-                Exit::Failure
-            }
-        }
-    })
+    daemon::run(
+        |stop| async move { exit_of("etcd grpc-proxy", run::run(config, context, stop).await) },
+    )
 }
 
 /// Reads the settings. `name` is that of this machine.
