@@ -15,7 +15,7 @@ use crate::v3::show::SnapshotNames;
 use crate::v3::signals::Signals;
 use crate::v3::snapshot::Freshness;
 use crate::v3::snapshot_file::FILE;
-use crate::v3::{CommandError, CommandResult, Session};
+use crate::v3::{CommandError, CommandResult, Session, required};
 use base::cli::environment::variable;
 use base::clock::{Clock as _, SystemClock};
 use base::disk::{Disk as _, Files};
@@ -78,9 +78,7 @@ fn surplus<'a>(names: &'a [String], new: &str, keep: usize) -> Option<&'a [Strin
 
 /// Returns the place of a verb, and its text.
 fn place_of<'a>(words: &'a ArgMatches, verb: &str) -> CommandResult<(Place, &'a str)> {
-    let Some(text) = words.get_one::<String>(PLACE) else {
-        return Err(CommandError::arguments(format_args!("snapshot {verb} expects a place")));
-    };
+    let text = required(words, PLACE, &format!("snapshot {verb} expects a place"))?;
     Ok((Place::parse(text, variable)?, text.trim_end_matches('/')))
 }
 

@@ -7,7 +7,7 @@ use crate::args::{flag, group, verb};
 use crate::v3::keys::{number, word};
 use crate::v3::settings::Endpoint;
 use crate::v3::show::{Hashes, Health, Healths, Moved, Statuses};
-use crate::v3::{CommandError, CommandResult, Session, go_text};
+use crate::v3::{CommandError, CommandResult, Session, go_text, required};
 use rpc::v3::{Client, ClientError};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::alarm_request::AlarmAction;
@@ -214,9 +214,7 @@ impl Session {
     }
 
     pub(super) async fn move_leader(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(text) = words.get_one::<String>("member") else {
-            return Err(CommandError::arguments("move-leader command needs 1 argument"));
-        };
+        let text = required(words, "member", "move-leader command needs 1 argument")?;
         let target = u64::from_str_radix(text, 16).map_err(|_| {
             CommandError::arguments(format_args!("`{text}` is not the ID of a member"))
                 .with_hint("`etcdctl member list` has the IDs")

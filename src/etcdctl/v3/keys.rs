@@ -10,7 +10,7 @@ use tokio::io::AsyncReadExt as _;
 use crate::args::{flag, value, verb};
 use crate::reader;
 use crate::v3::show::Format;
-use crate::v3::{CommandError, CommandResult, Session, go_text};
+use crate::v3::{CommandError, CommandResult, Session, go_text, required};
 use rpc::v3::Parts;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -173,9 +173,7 @@ impl Session {
     }
 
     pub(super) async fn compact(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(text) = words.get_one::<String>("revision") else {
-            return Err(CommandError::arguments("compaction command needs 1 argument"));
-        };
+        let text = required(words, "revision", "compaction command needs 1 argument")?;
         let revision: i64 = text
             .parse()
             .map_err(|_| CommandError::error(format_args!("`{text}` is not a revision number")))?;

@@ -10,7 +10,7 @@ use crate::args::{flag, group, verb};
 use crate::reader;
 use crate::v3::keys::word;
 use crate::v3::show::{Format, Revoked, TimeToLive};
-use crate::v3::{CommandError, CommandResult, Session, go_text};
+use crate::v3::{CommandError, CommandResult, Session, go_text, required};
 use base::backoff::Backoff;
 use rpc::v3::{ClientError, is_broken};
 use rpc::wire::v3::etcdserverpb as pb;
@@ -55,9 +55,7 @@ impl Session {
     }
 
     async fn grant(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(text) = words.get_one::<String>("ttl") else {
-            return Err(CommandError::arguments("lease grant command needs TTL argument"));
-        };
+        let text = required(words, "ttl", "lease grant command needs TTL argument")?;
         let ttl = go_text::integer(text, 10);
         let ttl = ttl.map_err(|why| CommandError::arguments(format_args!("bad TTL ({why})")))?;
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
@@ -145,7 +143,7 @@ impl Session {
 }
 
 fn id(words: &ArgMatches, needs: &str) -> CommandResult<i64> {
-    let text = words.get_one::<String>("lease").ok_or_else(|| CommandError::arguments(needs))?;
+    let text = required(words, "lease", needs)?;
     go_text::integer(text, 16).map_err(|why| {
         CommandError::arguments(format_args!("bad lease ID arg ({why}), expecting ID in Hex"))
     })

@@ -12,7 +12,7 @@ use crate::program;
 use crate::reader;
 use crate::v3::keys::{number, word};
 use crate::v3::signals::Signals;
-use crate::v3::{CommandError, CommandResult};
+use crate::v3::{CommandError, CommandResult, required};
 use rpc::v3::Session as Lease;
 use rpc::wire::v3::etcdserverpb as pb;
 
@@ -48,20 +48,16 @@ pub(super) fn verbs() -> [Command; 2] {
 
 impl super::Session {
     pub(super) async fn lock(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(name) = words.get_one::<String>("name") else {
-            let text = "lock takes a lock name argument and an optional command to execute";
-            return Err(CommandError::arguments(text));
-        };
+        let missing = "lock takes a lock name argument and an optional command to execute";
+        let name = required(words, "name", missing)?;
         let program: Vec<_> = words.get_many::<String>("program").unwrap_or_default().collect();
         let ttl = words.get_one::<i64>("ttl").copied().filter(|ttl| *ttl > 0).unwrap_or(TTL);
         self.in_turn(name, "", ttl, &program).await
     }
 
     pub(super) async fn elect(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(name) = words.get_one::<String>("name") else {
-            let text = "elect takes one election name argument and an optional proposal argument";
-            return Err(CommandError::arguments(text));
-        };
+        let missing = "elect takes one election name argument and an optional proposal argument";
+        let name = required(words, "name", missing)?;
         match (words.get_one::<String>("value"), words.get_flag("listen")) {
             (None, false) => Err(CommandError::arguments("no proposal argument but -l not set")),
             (Some(_), true) => Err(CommandError::arguments("proposal given but -l is set")),

@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::args::{flag, group, value, verb};
 use crate::v3::keys::word;
 use crate::v3::show::MemberChange;
-use crate::v3::{CommandError, CommandResult, Session, go_text};
+use crate::v3::{CommandError, CommandResult, Session, go_text, required};
 use rpc::v3::ClientError;
 use rpc::wire::peer_urls;
 use rpc::wire::v3::etcdserverpb as pb;
@@ -66,8 +66,7 @@ impl Session {
     }
 
     async fn member_add(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let name = words.get_one::<String>("name");
-        let name = name.ok_or_else(|| CommandError::arguments("member name not provided"))?;
+        let name = required(words, "name", "member name not provided")?;
         let urls = urls(words)?;
         let request = pb::MemberAddRequest {
             peer_ur_ls: urls.clone(),
@@ -112,8 +111,7 @@ impl Session {
 }
 
 fn id(words: &ArgMatches) -> CommandResult<u64> {
-    let id = words.get_one::<String>("id");
-    let id = id.ok_or_else(|| CommandError::arguments("member ID is not provided"))?;
+    let id = required(words, "id", "member ID is not provided")?;
     go_text::unsigned(id, 16).map_err(|why| {
         CommandError::arguments(format_args!("bad member ID arg ({why}), expecting ID in Hex"))
     })

@@ -208,6 +208,12 @@ impl Session {
     }
 }
 
+/// Returns an argument that a verb needs. `missing` is the message if it was not given.
+fn required<'w>(words: &'w ArgMatches, name: &str, missing: &str) -> CommandResult<&'w str> {
+    let found = words.get_one::<String>(name).map(String::as_str);
+    found.ok_or_else(|| CommandError::arguments(missing))
+}
+
 /// Runs a command.
 pub(super) fn run(matches: &ArgMatches) -> Exit {
     let mut output = Output::of_process();

@@ -13,7 +13,7 @@ use crate::v3::cluster::HEALTH_KEY;
 use crate::v3::keys::word;
 use crate::v3::settings::Endpoint;
 use crate::v3::signals::Signals;
-use crate::v3::{CommandError, CommandResult, Session, archive, go_text, snapshot_file};
+use crate::v3::{CommandError, CommandResult, Session, archive, go_text, required, snapshot_file};
 use base::cli::local_store::LocalStore;
 use base::disk::{Disk as _, DiskFile, Files};
 use base::sha256::Sha256;
@@ -72,9 +72,7 @@ impl Session {
     }
 
     async fn save_snapshot(&mut self, words: &ArgMatches) -> CommandResult<()> {
-        let Some(path) = words.get_one::<String>(snapshot_file::FILE) else {
-            return Err(CommandError::arguments("snapshot save expects one argument"));
-        };
+        let path = required(words, snapshot_file::FILE, "snapshot save expects one argument")?;
         self.save(Path::new(path), Freshness::Any).await?;
         self.output.line(format_args!("Snapshot saved at {path}"));
         Ok(())

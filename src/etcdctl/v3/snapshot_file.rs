@@ -8,7 +8,7 @@ use clap::{ArgMatches, Command};
 use crate::args::{flag, value, verb};
 use crate::v3::keys::word;
 use crate::v3::show::{Format, OutputOptions};
-use crate::v3::{CommandError, CommandResult};
+use crate::v3::{CommandError, CommandResult, required};
 use base::cli::output::Output;
 use base::clock::{Clock as _, SystemClock};
 use base::disk::{Disk, Files};
@@ -75,10 +75,7 @@ pub(super) fn run(
     show: OutputOptions,
     output: &mut Output,
 ) -> CommandResult<()> {
-    let Some(file) = words.get_one::<String>(FILE) else {
-        let text = format!("snapshot {verb} requires exactly one argument");
-        return Err(CommandError::arguments(text));
-    };
+    let file = required(words, FILE, &format!("snapshot {verb} requires exactly one argument"))?;
     if verb == "restore" {
         return restore_file(Path::new(file), words);
     }

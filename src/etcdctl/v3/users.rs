@@ -7,7 +7,7 @@ use crate::open_keys::OpenKeys;
 use crate::password;
 use crate::v3::keys::{prefix_range, word};
 use crate::v3::show::{Done, RoleShown, UserDetails, UserShown};
-use crate::v3::{CommandError, CommandResult, Session};
+use crate::v3::{CommandError, CommandResult, Session, required};
 use rpc::members_http::MembersClient;
 use rpc::v3::{ClientError, Services};
 use rpc::wire::v3::authpb;
@@ -86,8 +86,7 @@ fn known_verb<'a>(group: &str, words: &'a ArgMatches) -> CommandResult<(&'a str,
 
 /// Returns an argument that a verb needs.
 fn needed(words: &ArgMatches, name: &str, usage: &str) -> CommandResult<String> {
-    let found = words.get_one::<String>(name).cloned();
-    found.ok_or_else(|| CommandError::arguments(format_args!("{usage} as its argument")))
+    required(words, name, &format!("{usage} as its argument")).map(str::to_owned)
 }
 
 impl Session {
