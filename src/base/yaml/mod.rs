@@ -111,14 +111,7 @@ impl Entry {
 impl Node {
     /// Returns the last entry of a mapping with this key.
     pub fn entry(&self, name: &str) -> Option<&Entry> {
-        match &self.value {
-            Value::Map(entries) => entries.iter().rev().find(|entry| entry.is(name)),
-            Value::Null
-            | Value::Plain(_)
-            | Value::Quoted(_)
-            | Value::Binary(_)
-            | Value::List(_) => None,
-        }
+        self.entries().iter().rev().find(|entry| entry.is(name))
     }
 
     /// Returns the last value of a mapping with this key.
