@@ -314,11 +314,16 @@ mod tests {
     use axum::routing::get;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    /// Starts a server that responds `ok`, and returns a connection to it.
-    async fn connected(tasks: &Tasks) -> Box<dyn Io> {
+    async fn bound() -> (MemoryNet, Address, Box<dyn Incoming>) {
         let net = MemoryNet::default();
         let address = Address::Tcp(([127, 0, 0, 1], 80).into());
         let incoming = net.bind(&address).await.unwrap();
+        (net, address, incoming)
+    }
+
+    /// Starts a server that responds `ok`, and returns a connection to it.
+    async fn connected(tasks: &Tasks) -> Box<dyn Io> {
+        let (net, address, incoming) = bound().await;
         let router = Router::new().route("/", get(|| async { "ok" }));
         serve_http1_and_http2(incoming, router, &ConnectionLimit::new(1), tasks);
         net.connect(&address).await.unwrap()
@@ -361,9 +366,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connections_above_the_limit_wait() {
-        let net = MemoryNet::default();
-        let address = Address::Tcp(([127, 0, 0, 1], 80).into());
-        let incoming = net.bind(&address).await.unwrap();
+        let (net, address, incoming) = bound().await;
         let tasks = Tasks::default();
         let router = Router::new().route("/", get(|| async { "ok" }));
         serve_http1_and_http2(incoming, router, &ConnectionLimit::new(1), &tasks);
@@ -381,9 +384,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_learns_the_limit_of_streams() {
         const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
-        let net = MemoryNet::default();
-        let address = Address::Tcp(([127, 0, 0, 1], 80).into());
-        let incoming = net.bind(&address).await.unwrap();
+        let (net, address, incoming) = bound().await;
         let tasks = Tasks::default();
         let limit = ConnectionLimit::new(1).with_streams(7);
         serve_http1_and_http2(incoming, Router::new(), &limit, &tasks);
@@ -489,9 +490,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pending_response_is_sent_after_stop() {
-        let net = MemoryNet::default();
-        let address = Address::Tcp(([127, 0, 0, 1], 80).into());
-        let incoming = net.bind(&address).await.unwrap();
+        let (net, _, incoming) = bound().await;
         let slow = || async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             "done"
