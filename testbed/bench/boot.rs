@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::LabError;
-use testbed::hardware;
 use testbed::machine::Machine;
 use testbed::process::{Lifetime, Program};
-use testbed::progress::{Steps, print};
+use testbed::progress::Steps;
 use testbed::{from_xtask, lab, vm, wait};
 
 use crate::figures::Figures;
@@ -34,7 +33,7 @@ pub(super) fn run(times: u8) -> Result<(), LabError> {
             steps.step(&name, || boot(size, &mut figures))?;
         }
     }
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Builds the image twice with existing programs: from packages that the host has downloaded, and

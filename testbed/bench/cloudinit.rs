@@ -8,10 +8,9 @@ use provision::wire::cloud_config::metadata::Metadata;
 use provision::wire::cloud_config::substitute::Addresses;
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::LabError;
-use testbed::hardware;
 use testbed::inputs;
 use testbed::process::Lifetime;
-use testbed::progress::{Steps, print};
+use testbed::progress::Steps;
 use testbed::ssh::Ssh;
 
 use crate::figures::Figures;
@@ -54,7 +53,7 @@ pub(super) fn run() -> Result<(), LabError> {
         }
         Ok::<_, LabError>(())
     })?;
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Applies the config once. Returns the time in milliseconds and the peak memory in MiB.

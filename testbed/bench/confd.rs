@@ -10,9 +10,9 @@ use testbed::error::LabError;
 use testbed::etcd::{Member, TestEnv};
 use testbed::lab::LabFolders;
 use testbed::process::{Lifetime, Program};
-use testbed::progress::{Steps, print};
+use testbed::progress::Steps;
 use testbed::store::Store;
-use testbed::{hardware, proc, wait};
+use testbed::{proc, wait};
 
 use crate::figures::{Figures, median};
 
@@ -60,7 +60,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     }
     drop(member);
     fs::remove_dir_all(&dir).map_err(LabError::file("remove", &dir))?;
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Directory of confd, and its store.

@@ -2,6 +2,9 @@
 
 use comfy_table::Table;
 use comfy_table::presets::ASCII_MARKDOWN;
+use testbed::error::LabError;
+use testbed::hardware;
+use testbed::progress::print;
 
 /// Named samples in the order of their first appearance.
 #[derive(Debug, Default)]
@@ -32,6 +35,11 @@ impl Figures {
             Some((_, values)) => values.push(value),
             None => self.0.push((Figure { name: name.to_owned(), unit, bar }, vec![value])),
         }
+    }
+
+    /// Prints the hardware and the table.
+    pub(super) fn print(&self) -> Result<(), LabError> {
+        print(&format!("{}\n{}\n", hardware::describe()?, self.table()))
     }
 
     /// Returns a table with a row for each name.

@@ -12,8 +12,7 @@ use testbed::cluster::{Cluster, Kind};
 use testbed::error::LabError;
 use testbed::lab::LabFolders;
 use testbed::process::{Lifetime, Program};
-use testbed::progress::print;
-use testbed::{hardware, wait};
+use testbed::wait;
 
 use crate::figures::Figures;
 
@@ -61,7 +60,7 @@ pub(super) fn run() -> Result<(), LabError> {
         figures.add("first boot of a node, until its last unit runs", "s", None, ours);
         figures.add("the same ÷ by cloud-config", "", Some(1.2), ours / other);
     }
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Returns the same files and units for Ignition and as a cloud-config.

@@ -15,8 +15,7 @@ use testbed::error::{LabError, chain};
 use testbed::etcd::TestEnv;
 use testbed::kubernetes::VERSION;
 use testbed::process::{Lifetime, Program, RunningProgram};
-use testbed::progress::print;
-use testbed::{hardware, proc, wait};
+use testbed::{proc, wait};
 use tokio::runtime::Runtime;
 
 use crate::etcd::servers::{ETCD, Servers, System, systems};
@@ -87,7 +86,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     let memory = |at: usize| proc::resident(both[at].store.members[0].id()?);
     figures.add("memory of the store, ours", "MiB", None, memory(0)?);
     figures.add(&format!("memory ÷ {peer}"), "", Some(0.55), memory(0)? / memory(1)?);
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Returns the mean seconds of an operation on the objects.

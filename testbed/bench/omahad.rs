@@ -11,10 +11,9 @@ use base::tasks;
 use clap::Args;
 use testbed::error::LabError;
 use testbed::etcd::TestEnv;
-use testbed::hardware;
 use testbed::lab::LabFolders;
 use testbed::process::{Lifetime, Program, RunningProgram};
-use testbed::progress::{Steps, print};
+use testbed::progress::Steps;
 use testbed::{proc, wait};
 use update::omahad::Store;
 use update::wire::omaha::APP_ID;
@@ -85,7 +84,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     figures.add("memory after that", "MiB", Some(200.0), proc::memory(restarted.id())?);
     drop((restarted, member));
     std::fs::remove_dir_all(&dir).map_err(LabError::file("remove", &dir))?;
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Starts the server on the first core.

@@ -6,8 +6,7 @@ use std::time::Duration;
 use testbed::error::LabError;
 use testbed::lab::LabFolders;
 use testbed::process::Program;
-use testbed::progress::print;
-use testbed::{hardware, registry};
+use testbed::registry;
 
 use crate::figures::Figures;
 
@@ -53,5 +52,5 @@ pub(super) fn run() -> Result<(), LabError> {
             .zip(of(other))
             .for_each(|(ours, other)| figures.add(name, "", Some(bar), ours / other));
     }
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }

@@ -9,10 +9,9 @@ use base::disk::{Disk as _, Files};
 use base::image::RootHash;
 use clap::Args;
 use testbed::error::LabError;
-use testbed::hardware;
 use testbed::lab::LabFolders;
 use testbed::process::Program;
-use testbed::progress::{Steps, print};
+use testbed::progress::Steps;
 use testbed::vm::{image_folder, update_key};
 use update::engine::install::{InstallError, install};
 use update::engine::slots::{RunningSystem, SlotDevices, SlotPartitions, Slots};
@@ -101,7 +100,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
     figures.add("speed of the update, of `dd`", "%", None, speed);
     figures.add("peak memory", "MiB", Some(64.0), peak_memory()?);
     fs::remove_dir_all(&dir).map_err(LabError::file("remove", &dir))?;
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Result of an installation.

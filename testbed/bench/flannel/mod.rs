@@ -9,8 +9,7 @@ mod repairs;
 
 use clap::Args;
 use testbed::error::LabError;
-use testbed::hardware;
-use testbed::progress::{Steps, print};
+use testbed::progress::Steps;
 
 use crate::figures::{Figures, median};
 use crate::flannel::nodes::Nodes;
@@ -77,7 +76,7 @@ pub(super) fn run(options: &Options) -> Result<(), LabError> {
         })?;
     }
     steps.step("repairs with 1000 peers", || repairs::measure(&nodes, &mut figures))?;
-    print(&format!("{}\n{}\n", hardware::describe()?, figures.table()))
+    figures.print()
 }
 
 /// Returns the median of durations in milliseconds.
