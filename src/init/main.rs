@@ -26,8 +26,6 @@ mod root_size;
 mod sysroot;
 mod verity;
 
-use std::error::Error;
-use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -35,6 +33,7 @@ use std::time::Duration;
 
 use rustix::system::{RebootCommand, reboot};
 
+use base::exit::chain;
 use base::image::verity::BadSuperblock;
 use base::image::{BadRootHash, RootHash, TRIAL_MARK};
 use findings::Findings;
@@ -202,15 +201,4 @@ fn log(line: &str) {
 #[expect(clippy::disallowed_methods, reason = "there is no runtime here that could wait")]
 pub(crate) fn sleep(time: Duration) {
     std::thread::sleep(time);
-}
-
-/// Joins an error and its causes into one line.
-fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let _ = write!(text, ": {cause}");
-        source = cause.source();
-    }
-    text
 }
