@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use http::header::{HeaderName, LOCATION};
+use http::header::LOCATION;
 
-use super::{Call, Fetch, FetchError, FetchRequest, FetchResponse, REQUEST_TIMEOUT};
+use super::{Call, Fetch, FetchError, FetchResponse, REQUEST_TIMEOUT};
 use crate::wire::cloud_config::user_data::CLOUD_CONFIG_BYTES_MAX;
 use base::http::proxy::Proxies;
 use base::http::web::{WebClient, WebError, WebRequest};
@@ -25,18 +25,9 @@ impl HttpFetch {
 }
 
 impl Fetch for HttpFetch {
-    fn send<'a>(&'a self, request: &'a FetchRequest) -> Call<'a> {
+    fn send<'a>(&'a self, request: &'a WebRequest) -> Call<'a> {
         Box::pin(async move {
-            let headers = request.headers.iter();
-            let headers =
-                headers.map(|(name, value)| (HeaderName::from_static(name), value.clone()));
-            let web_request = WebRequest {
-                method: request.method.clone(),
-                headers: headers.collect(),
-                body: request.body.clone().map(|(kind, body)| (kind, body.into())),
-                ..WebRequest::get(&request.url)
-            };
-            let response = self.0.call(&web_request, REQUEST_TIMEOUT, CLOUD_CONFIG_BYTES_MAX);
+            let response = self.0.call(request, REQUEST_TIMEOUT, CLOUD_CONFIG_BYTES_MAX);
             let response = response.await.map_err(|error| match error {
                 WebError::Address { url, why } => FetchError::Address { url, why },
                 WebError::NoAnswer { url, source } => FetchError::NoAnswer { url, source },

@@ -6,13 +6,12 @@ use std::io;
 use std::pin::Pin;
 use std::time::Duration;
 
-use http::Method;
 use tokio::time::timeout;
 use tracing::info;
 
 use base::http::download::{RetryPolicy, Transient, is_transient_status, retry};
 pub use base::http::web::redacted;
-use base::http::web::{RefusedRedirect, redirect};
+use base::http::web::{RefusedRedirect, WebRequest, redirect};
 
 pub mod client;
 
@@ -63,41 +62,22 @@ impl Transient for FetchError {
     }
 }
 
-/// HTTP request.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FetchRequest {
-    /// Method; `GET` for all files.
-    pub method: Method,
-    pub url: String,
-    /// Additional headers, which may be secrets.
-    pub headers: Vec<(&'static str, String)>,
-    /// Media type and body.
-    pub body: Option<(&'static str, String)>,
-}
-
-impl FetchRequest {
-    /// Returns a `GET` request.
-    pub fn get(url: impl Into<String>) -> Self {
-        Self { method: Method::GET, url: url.into(), headers: Vec::new(), body: None }
-    }
-}
-
 /// HTTP client that sends each request once.
 pub trait Fetch: fmt::Debug + Send + Sync {
     /// Sends a request and returns the response.
-    fn send<'a>(&'a self, request: &'a FetchRequest) -> Call<'a>;
+    fn send<'a>(&'a self, request: &'a WebRequest) -> Call<'a>;
 }
 
 /// Downloads a file, or returns `None` if the server does not have it. Follows redirects and
 /// retries after temporary errors.
 pub async fn get(fetch: &dyn Fetch, url: &str) -> Result<Option<Vec<u8>>, FetchError> {
-    download(fetch, FetchRequest::get(url)).await
+    download(fetch, WebRequest::get(url)).await
 }
 
 /// Downloads a file like [`get`], with additional headers.
 pub async fn download(
     fetch: &dyn Fetch,
-    mut request: FetchRequest,
+    mut request: WebRequest,
 ) -> Result<Option<Vec<u8>>, FetchError> {
     let mut redirects = 0;
     loop {
@@ -184,16 +164,17 @@ pub(crate) mod mock {
     }
 
     /// Returns a request as tests write it: a plain URL, or `PUT http://a/ name: value`.
-    fn words(request: &FetchRequest) -> String {
+    fn words(request: &WebRequest) -> String {
         let method = Some(request.method.to_string()).filter(|method| method != "GET");
         let headers = request.headers.iter().map(|(name, value)| format!("{name}: {value}"));
         let url = request.url.clone();
-        let body = request.body.clone().map(|(_, body)| body);
+        let body =
+            request.body.as_ref().map(|(_, body)| String::from_utf8_lossy(body).into_owned());
         method.into_iter().chain([url]).chain(headers).chain(body).collect::<Vec<_>>().join(" ")
     }
 
     impl Fetch for MockFetch {
-        fn send<'a>(&'a self, request: &'a FetchRequest) -> Call<'a> {
+        fn send<'a>(&'a self, request: &'a WebRequest) -> Call<'a> {
             Box::pin(async move {
                 let url = &*request.url;
                 let words = words(request);

@@ -7,16 +7,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use http::Method;
+use http::{HeaderName, Method};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::{ReadError, local};
 use crate::cloudinit::Machine;
-use crate::cloudinit::fetch::{self, FetchRequest};
+use crate::cloudinit::fetch;
 use crate::cloudinit::users::program;
 use crate::wire::cloud_config::metadata::azure::{custom_data, ready_report};
 use base::durable_file::{Attributes, replace};
+use base::http::web::WebRequest;
 
 /// Service of the hypervisor that takes the report.
 pub(super) const WIRE_SERVER: &str = "http://168.63.129.16/";
@@ -93,19 +94,19 @@ impl ReadyReport {
             replace(path, data, Attributes::mode(0o600))?;
         }
         let url = |part: &str| format!("{}machine?comp={part}", self.wire_server);
-        let call = async |mut request: FetchRequest| {
-            request.headers.push(("x-ms-version", "2012-11-30".to_owned()));
-            request.headers.push(("x-ms-agent-name", "corebox".to_owned()));
+        let call = async |mut request: WebRequest| {
+            for (name, value) in [("x-ms-version", "2012-11-30"), ("x-ms-agent-name", "corebox")] {
+                request.headers.push((HeaderName::from_static(name), value.to_owned()));
+            }
             let url = request.url.clone();
             let answer = fetch::download(&*machine.fetch, request).await?;
             answer.ok_or(ReadError::Download(fetch::FetchError::Refused { url, status: 404 }))
         };
-        let goal = call(FetchRequest::get(url("goalstate"))).await?;
+        let goal = call(WebRequest::get(url("goalstate"))).await?;
         let body = ready_report(&goal)
             .map_err(|source| ReadError::Metadata { place: url("goalstate"), source })?;
-        let body = Some(("text/xml; charset=utf-8", body));
-        call(FetchRequest { method: Method::POST, body, ..FetchRequest::get(url("health")) })
-            .await?;
+        let body = Some(("text/xml; charset=utf-8", body.into()));
+        call(WebRequest { method: Method::POST, body, ..WebRequest::get(url("health")) }).await?;
         info!("reported to Azure that the machine is ready");
         Ok(())
     }

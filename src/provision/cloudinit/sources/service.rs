@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use http::Method;
+use http::{HeaderName, Method};
 use tokio::join;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -12,12 +12,13 @@ use tracing::{info, warn};
 use super::azure::{self, WIRE_SERVER};
 use super::{NetworkData, Probe, RawUserData, ReadError, SourceData, refused};
 use crate::cloudinit::Machine;
-use crate::cloudinit::fetch::{self, Fetch, FetchError, FetchRequest, redacted};
+use crate::cloudinit::fetch::{self, Fetch, FetchError, redacted};
 use crate::wire::cloud_config::content::decode;
 use crate::wire::cloud_config::metadata::{
     self, BadMetadata, Metadata, digitalocean, ec2, google, hetzner, keys, no_cloud, object, packet,
 };
 use base::exit::chain;
+use base::http::web::WebRequest;
 use base::yaml::scalar::as_bool;
 
 /// Timeout for one part of the metadata, with all retries.
@@ -103,7 +104,7 @@ struct Service {
     cloud: Cloud,
     /// URL with a slash at its end.
     address: String,
-    headers: Vec<(&'static str, String)>,
+    headers: Vec<(HeaderName, String)>,
 }
 
 /// Checks for the metadata service of a cloud.
@@ -113,8 +114,8 @@ pub(super) async fn probe<'a>(cloud: Cloud, address: &str, machine: &'a Machine)
     let mut service = Service { cloud, address, headers: Vec::new() };
     match cloud {
         Cloud::Ec2 => service.headers.extend(service.token(fetch).await),
-        Cloud::Google => service.headers.push(("metadata-flavor", "Google".to_owned())),
-        Cloud::Azure => service.headers.push(("metadata", "true".to_owned())),
+        Cloud::Google => service.headers.push(header("metadata-flavor", "Google")),
+        Cloud::Azure => service.headers.push(header("metadata", "true")),
         Cloud::DigitalOcean | Cloud::Packet | Cloud::OpenStack | Cloud::Hetzner => {}
     }
     match fetch::download(fetch, service.request(cloud.root())).await {
@@ -124,23 +125,27 @@ pub(super) async fn probe<'a>(cloud: Cloud, address: &str, machine: &'a Machine)
     }
 }
 
+fn header(name: &'static str, value: &str) -> (HeaderName, String) {
+    (HeaderName::from_static(name), value.to_owned())
+}
+
 impl Service {
-    fn request(&self, path: &str) -> FetchRequest {
+    fn request(&self, path: &str) -> WebRequest {
         let headers = self.headers.clone();
-        FetchRequest { headers, ..FetchRequest::get(format!("{}{path}", self.address)) }
+        WebRequest { headers, ..WebRequest::get(format!("{}{path}", self.address)) }
     }
 
     /// Requests an `IMDSv2` token. Compatible clouds may not have tokens.
-    async fn token(&self, fetch: &dyn Fetch) -> Option<(&'static str, String)> {
-        let request = FetchRequest {
+    async fn token(&self, fetch: &dyn Fetch) -> Option<(HeaderName, String)> {
+        let request = WebRequest {
             method: Method::PUT,
             url: format!("{}latest/api/token", self.address),
-            headers: vec![("x-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS.to_owned())],
+            headers: vec![header("x-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS)],
             body: None,
         };
         let reply = timeout(TOKEN_TIMEOUT, fetch.send(&request)).await.ok()?.ok()?;
         let token = String::from_utf8(reply.body).ok().filter(|_| reply.status == 200)?;
-        Some(("x-aws-ec2-metadata-token", token.trim().to_owned()))
+        Some(header("x-aws-ec2-metadata-token", token.trim()))
     }
 
     /// Returns a file, or an empty one if it does not exist.
