@@ -42,8 +42,6 @@ const MODE: u32 = 0o600;
 /// Shell script of the guard. It reverts only the try that started it.
 const GUARD: &str = "sleep \"$0\" && grep -qs \"$1\" \"$2\" && shift 2 && exec \"$@\"";
 
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-
 /// A try cannot begin or end.
 #[derive(Debug, thiserror::Error)]
 pub enum RollbackError {
@@ -170,7 +168,8 @@ impl<'a> Rollback<'a> {
         }
         undo.add_last(saved("/etc/hostname".into()));
         let id = self.machine.random.hex(8);
-        let saved = TryFile { format: FORMAT, id: id.clone(), boot: self.boot(), undo };
+        let boot = self.machine.host.boot_id();
+        let saved = TryFile { format: FORMAT, id: id.clone(), boot, undo };
         let json = serde_json::to_vec(&saved).map_err(|error| self.failed(error.into()))?;
         replace(&self.path(), &json, Attributes::mode(MODE))?;
         if let Err(error) = self.start_guard(&id, limit, program).await {
@@ -178,11 +177,6 @@ impl<'a> Rollback<'a> {
             return Err(error);
         }
         Ok(())
-    }
-
-    fn boot(&self) -> String {
-        let id = self.machine.host.read(Path::new(BOOT_ID)).unwrap_or_default();
-        String::from_utf8_lossy(&id).trim().to_owned()
     }
 
     async fn start_guard(
@@ -255,7 +249,8 @@ impl<'a> Rollback<'a> {
             let why = format!("it has format {}, and this version reads {FORMAT}", saved.format);
             return Err(self.failed(io::Error::other(why)));
         }
-        let undo = if saved.boot == self.boot() { saved.undo } else { saved.undo.after_restart() };
+        let boot = self.machine.host.boot_id();
+        let undo = if saved.boot == boot { saved.undo } else { saved.undo.after_restart() };
         let count = undo.execute(self.machine).await;
         if count > 0 {
             return Err(RollbackError::Left { count });

@@ -20,8 +20,5 @@ pub(super) fn text(uuid: Uuid) -> String {
 
 /// Returns a UUID of version 4 (RFC 9562).
 pub(super) fn random() -> Uuid {
-    let mut bytes: [u8; 16] = secret();
-    bytes[6] = bytes[6] & 0x0f | 0x40;
-    bytes[8] = bytes[8] & 0x3f | 0x80;
-    Uuid(bytes)
+    Uuid::of_random(secret())
 }
