@@ -163,8 +163,7 @@ async fn os_login_leaves_only_keys_that_are_installed() {
         };
         let mut lab = lab(&answers.map(named), &[]);
         lab.host.write("/etc/passwd", b"core:x:500:500::/home/core:/bin/sh\n");
-        fs::create_dir_all(lab.at("/home/core/.ssh")).unwrap();
-        fs::write(lab.at("/home/core/.ssh/authorized_keys"), installed).unwrap();
+        lab.put("/home/core/.ssh/authorized_keys", installed);
         assert_eq!(split(lab.run(service(Cloud::Google)).await.unwrap()), NOTHING);
         assert_eq!(keys(&lab), expected);
     }
@@ -303,8 +302,7 @@ async fn cloudsigma_sends_its_context_over_a_serial_port() {
         ("/sys/class/net/eth1/ifindex", "3\n"),
         ("/run/systemd/netif/leases/3", "# private\nADDRESS=10.0.0.5\nNETMASK=255.255.255.0\n"),
     ] {
-        fs::create_dir_all(lab.at(path).parent().unwrap()).unwrap();
-        fs::write(lab.at(path), text).unwrap();
+        lab.put(path, text);
     }
     let hypervisor = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&hypervisor).unwrap();

@@ -76,8 +76,7 @@ async fn preview_is_empty_after_a_run() {
 #[tokio::test(start_paused = true)]
 async fn preview_has_no_secrets() {
     let lab = Lab::new().with_programs();
-    fs::create_dir(lab.at("/etc")).unwrap();
-    fs::write(lab.at("/etc/was-hidden"), "hunter1").unwrap();
+    lab.put("/etc/was-hidden", "hunter1");
     fs::set_permissions(lab.at("/etc/was-hidden"), fs::Permissions::from_mode(0o640)).unwrap();
     let (planned, _) = plan(
         &lab,

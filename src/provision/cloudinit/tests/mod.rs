@@ -201,6 +201,13 @@ impl Lab {
         self.machine().root.at(path)
     }
 
+    /// Writes a file, and creates its directories.
+    pub(super) fn put(&self, path: &str, content: impl AsRef<[u8]>) {
+        let path = self.at(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, content).unwrap();
+    }
+
     pub(super) fn text(&self, path: &str) -> String {
         fs::read_to_string(self.at(path)).unwrap_or_else(|error| format!("{path}: {error}"))
     }
@@ -212,9 +219,9 @@ impl Lab {
     /// Returns the commands that were run, with their input.
     pub(super) fn ran(&self) -> Vec<String> {
         let shown = |program: &Program| {
-            let mut words = vec![program.path.display().to_string()];
-            words.extend(program.arguments.iter().map(|word| word.to_string_lossy().into_owned()));
-            format!("{} <{}>", words.join(" "), String::from_utf8_lossy(&program.input))
+            let mut command = vec![program.path.display().to_string()];
+            command.extend(words(program));
+            format!("{} <{}>", command.join(" "), String::from_utf8_lossy(&program.input))
         };
         self.host.ran().iter().map(shown).collect()
     }

@@ -41,8 +41,7 @@ fn lab(answers: &[(&str, &[MockResponse])]) -> Lab {
 
 fn put(lab: &Lab, files: &[(&str, &str)]) {
     for (path, text) in files {
-        fs::create_dir_all(lab.at(path).parent().unwrap()).unwrap();
-        fs::write(lab.at(path), text).unwrap();
+        lab.put(path, text);
     }
 }
 

@@ -23,8 +23,7 @@ fn poor() -> String {
 /// Returns a machine with a large config, on which `/etc/old` existed before.
 async fn provisioned() -> Lab {
     let mut lab = Lab::new().with_programs();
-    fs::create_dir(lab.at("/etc")).unwrap();
-    fs::write(lab.at("/etc/old"), "old").unwrap();
+    lab.put("/etc/old", "old");
     assert_eq!(lab.apply(rich().as_bytes()).await, NOTHING);
     lab
 }
@@ -145,8 +144,7 @@ async fn other_cni_removes_only_our_file_for_flannel() {
     earlier.apply(config("").as_bytes()).await;
     for (content, stays) in [(earlier.text(FILE), false), ("of an addon".to_owned(), true)] {
         let mut lab = Lab::new().with_programs();
-        fs::create_dir_all(lab.at(FILE).parent().unwrap()).unwrap();
-        fs::write(lab.at(FILE), content).unwrap();
+        lab.put(FILE, content);
         lab.apply(config("cni: other").as_bytes()).await;
         assert_eq!(lab.at(FILE).exists(), stays);
     }

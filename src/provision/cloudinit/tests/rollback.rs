@@ -39,8 +39,7 @@ fn before() -> String {
 /// Returns a provisioned machine with stopped and running units.
 async fn machine() -> Lab {
     let mut lab = Lab::new().with_programs().ships(&["a.service", "b.service", "c.service"]);
-    fs::create_dir(lab.at("/etc")).unwrap();
-    fs::write(lab.at("/etc/old"), "old").unwrap();
+    lab.put("/etc/old", "old");
     lab.apply(before().as_bytes()).await;
     for unit in ["b.service", "c.service"] {
         lab.systemd.set_state(&name(unit), "active", "running");
