@@ -174,16 +174,11 @@ fn route_entry(message: &RouteMessage) -> Option<Entry> {
     {
         return None;
     }
-    let ip = |address: &RouteAddress| match address {
-        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
-        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
-        _ => None,
-    };
     let (mut to, mut device, mut via) = (None, None, None);
     for attribute in &message.attributes {
         match attribute {
-            RouteAttribute::Destination(address) => to = ip(address),
-            RouteAttribute::Gateway(address) => via = ip(address),
+            RouteAttribute::Destination(address) => to = route_ip(address),
+            RouteAttribute::Gateway(address) => via = route_ip(address),
             RouteAttribute::Oif(index) => device = Some(*index),
             _ => {}
         }
@@ -191,6 +186,14 @@ fn route_entry(message: &RouteMessage) -> Option<Entry> {
     let to = IpNet::new(to?, header.destination_prefix_length).ok()?;
     let onlink = header.flags.contains(RouteFlags::Onlink);
     Some(Entry::Route { to, device: device?, via, onlink })
+}
+
+pub(super) fn route_ip(address: &RouteAddress) -> Option<IpAddr> {
+    match address {
+        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
+        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NetlinkPay
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::neighbour::NeighbourMessage;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::sys::AsyncSocket as _;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
@@ -294,17 +294,12 @@ fn change_of(message: NetlinkPayload<RouteNetlinkMessage>) -> Option<Change> {
 
 /// Returns the path in the answer to a question for a route.
 fn path_of(route: &RouteMessage) -> Option<Path> {
-    let ip = |address: &RouteAddress| match address {
-        RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
-        RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
-        _ => None,
-    };
     let (mut device, mut via, mut source) = (None, None, None);
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),
-            RouteAttribute::Gateway(address) => via = ip(address),
-            RouteAttribute::PrefSource(address) => source = ip(address),
+            RouteAttribute::Gateway(address) => via = messages::route_ip(address),
+            RouteAttribute::PrefSource(address) => source = messages::route_ip(address),
             _ => {}
         }
     }
