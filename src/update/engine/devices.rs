@@ -12,7 +12,7 @@ use base::env_file;
 use base::host::Host;
 
 /// Disks and their partitions.
-const BLOCK_DEVICES: &str = "/sys/block";
+pub(crate) const BLOCK_DEVICES: &str = "/sys/block";
 
 /// Name of the verified `/usr` in device mapper.
 const USR: &str = "usr";
@@ -36,10 +36,7 @@ pub enum NoSlots {
 /// Returns the devices of the slots.
 pub fn find(disk: &dyn Disk, host: &dyn Host) -> Result<SlotDevices, NoSlots> {
     let disks = disk.list(Path::new(BLOCK_DEVICES)).map_err(NoSlots::Read)?;
-    let text = |path: PathBuf| {
-        let bytes = host.read(&path).ok()?;
-        Some(String::from_utf8_lossy(&bytes).trim().to_owned())
-    };
+    let text = |path: PathBuf| attribute(host, &path);
     let usr = disks.iter().find(|device| text(device.join("dm/name")).as_deref() == Some(USR));
     let below = disk.list(&usr.ok_or(NoSlots::NoDisk)?.join("slaves")).map_err(NoSlots::Read)?;
     let partition = below.first().and_then(|path| path.file_name()).ok_or(NoSlots::NoDisk)?;
@@ -77,13 +74,19 @@ pub(crate) fn partitions(
     Ok(disk.list(folder)?.into_iter().filter_map(partition).collect())
 }
 
+/// Returns the text of a file in sysfs.
+pub(crate) fn attribute(host: &dyn Host, path: &Path) -> Option<String> {
+    let bytes = host.read(path).ok()?;
+    Some(String::from_utf8_lossy(&bytes).trim().to_owned())
+}
+
 /// Returns the device node of a directory in sysfs.
 fn node(device: &Path) -> Option<PathBuf> {
     Some(Path::new("/dev").join(device.file_name()?))
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::assert_matches;
 
     use super::*;
@@ -91,15 +94,18 @@ mod tests {
     use base::host::MemoryHost;
     use base::random::Random;
 
+    /// Writes a file below [`BLOCK_DEVICES`]. The disk lists it, and the host reads it.
+    pub(crate) fn put_attribute(disk: &dyn Disk, host: &MemoryHost, path: &str, text: &str) {
+        let path = Path::new(BLOCK_DEVICES).join(path);
+        disk.create_folder(path.parent().unwrap()).unwrap();
+        drop(disk.open(&path).unwrap());
+        host.write(path.to_str().unwrap(), text.as_bytes());
+    }
+
     #[test]
     fn copy_on_another_disk_is_ignored() {
         let (disk, host) = (MemoryDisk::new(Random::seeded(1), 0), MemoryHost::default());
-        let put = |path: &str, text: &str| {
-            let path = Path::new(BLOCK_DEVICES).join(path);
-            disk.create_folder(path.parent().unwrap()).unwrap();
-            drop(disk.open(&path).unwrap());
-            host.write(path.to_str().unwrap(), text.as_bytes());
-        };
+        let put = |path: &str, text: &str| put_attribute(&disk, &host, path, text);
         let labels = ["EFI-SYSTEM", "USR-A", "USR-A-VERITY", "USR-B", "USR-B-VERITY", "ROOT"];
         for name in ["vda", "vdb"] {
             put(&format!("{name}/queue/logical_block_size"), "512\n");

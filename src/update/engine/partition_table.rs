@@ -51,12 +51,8 @@ impl PartitionTable {
     /// Reads the first copy, or the backup if the first is damaged.
     pub fn read(disk: &dyn DiskFile, sector_bytes: u64) -> Result<Self, TableError> {
         let sectors = disk.len().map_err(TableError::Disk)? / sector_bytes;
-        let read = |from, length| {
-            let mut buffer = vec![0; length];
-            disk.read_at(from, &mut buffer).ok().map(|()| buffer)
-        };
         let (at, head, entries) =
-            gpt::read_copy(sector_bytes, sectors, read).ok_or(TableError::Damaged)?;
+            gpt::read_copy(sector_bytes, sectors, reader(disk)).ok_or(TableError::Damaged)?;
         let header = gpt::header(&head).ok_or(TableError::Damaged)?;
         let (first_is_damaged, last_sector) = (at != FIRST_HEADER, sectors - 1);
         Ok(Self { sector_bytes, head, entries, header, first_is_damaged, last_sector })
@@ -108,6 +104,14 @@ impl PartitionTable {
         let number = entries.position(|entry| entry_label(entry).as_deref() == Some(label));
         let number = number.ok_or_else(|| TableError::Missing(label.to_owned()))?;
         Ok(number * self.header.entry_bytes)
+    }
+}
+
+/// Returns the function through which [`gpt`] reads a disk.
+pub(crate) fn reader(disk: &dyn DiskFile) -> impl Fn(u64, usize) -> Option<Vec<u8>> {
+    move |at, length| {
+        let mut bytes = vec![0; length];
+        disk.read_at(at, &mut bytes).ok().map(|()| bytes)
     }
 }
 

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::engine::devices::partitions;
+use crate::engine::devices::{BLOCK_DEVICES, attribute, partitions};
+use crate::engine::partition_table::reader;
 use crate::installer::drivers::missing_for_disk;
 use base::disk::{Disk, DiskFile};
 use base::host::Host;
 use base::image::gpt;
 
-const BLOCK_DEVICES: &str = "/sys/block";
 /// Unit of sizes in sysfs and in the partition table of an image, in bytes.
 const SECTOR_BYTES: u64 = 512;
 /// Part at each end of a device that may have a signature. That of ZFS is the furthest from the end, with 768 KiB.
@@ -63,10 +63,7 @@ impl Target {
         let no_disk = || TargetError::NoDisk(device.to_owned());
         let name = device.file_name().filter(|_| device.starts_with("/dev")).ok_or_else(no_disk)?;
         let folder = Path::new(BLOCK_DEVICES).join(name);
-        let text = |path: PathBuf| {
-            let bytes = host.read(&path).ok()?;
-            Some(String::from_utf8_lossy(&bytes).trim().to_owned())
-        };
+        let text = |path: PathBuf| attribute(host, &path);
         let sectors: u64 =
             text(folder.join("size")).and_then(|size| size.parse().ok()).ok_or_else(no_disk)?;
         let sector_bytes =
@@ -160,11 +157,7 @@ impl Target {
 
 /// Returns the partitions in the GPT of a disk; none if it has no such table.
 pub fn partition_table(disk: &dyn DiskFile) -> Vec<gpt::Partition> {
-    let read = |at, length| {
-        let mut bytes = vec![0; length];
-        disk.read_at(at, &mut bytes).ok().map(|()| bytes)
-    };
-    let table = gpt::read_copy(SECTOR_BYTES, disk.len().unwrap_or(0) / SECTOR_BYTES, read);
+    let table = gpt::read_copy(SECTOR_BYTES, disk.len().unwrap_or(0) / SECTOR_BYTES, reader(disk));
     let all =
         table.and_then(|(_, sector, entries)| gpt::partitions(&gpt::header(&sector)?, &entries));
     all.unwrap_or_default()
@@ -173,6 +166,7 @@ pub fn partition_table(disk: &dyn DiskFile) -> Vec<gpt::Partition> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::devices::tests::put_attribute;
     use base::disk::MemoryDisk;
     use base::host::MemoryHost;
     use base::random::Random;
@@ -180,12 +174,7 @@ mod tests {
     #[test]
     fn used_disk_is_refused() {
         let (disk, host) = (MemoryDisk::new(Random::seeded(1), 0), MemoryHost::default());
-        let put = |path: &str, text: &str| {
-            let path = Path::new(BLOCK_DEVICES).join(path);
-            disk.create_folder(path.parent().unwrap()).unwrap();
-            drop(disk.open(&path).unwrap());
-            host.write(path.to_str().unwrap(), text.as_bytes());
-        };
+        let put = |path: &str, text: &str| put_attribute(&disk, &host, path, text);
         put("sdb/size", "2048\n");
         put("sdb/sdb1/partition", "1\n");
         put("sdb/sdb1/uevent", "PARTNAME=photos\n");

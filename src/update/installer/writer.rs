@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead as _, BufReader, Read};
 
+use crate::engine::partition_table::reader;
 use crate::engine::source::{Source, TransferError};
 use crate::wire::payload::key::{SIGNATURE_BYTES, TrustedKeys};
 use base::disk::DiskFile;
@@ -111,11 +112,7 @@ pub fn write(
 /// Gives a written disk and its EFI system partition random UUIDs. A boot tells disks apart by them.
 pub fn give_own_uuids(disk: &dyn DiskFile) -> io::Result<()> {
     let [guid, esp] = [(); 2].map(|()| Uuid::of_random(base::random::secret()));
-    let read = |at, length| {
-        let mut bytes = vec![0; length];
-        disk.read_at(at, &mut bytes).ok().map(|()| bytes)
-    };
-    for (at, bytes) in gpt::with_own_uuids(512, (guid, Some(esp)), read) {
+    for (at, bytes) in gpt::with_own_uuids(512, (guid, Some(esp)), reader(disk)) {
         disk.write_at(at, &bytes)?;
     }
     disk.sync()

@@ -12,6 +12,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 
 use super::*;
+use crate::engine::devices::tests::put_attribute;
 use crate::engine::install::tests::{keys, payload, systems};
 use crate::engine::slots::tests::{System, bless, boot, installed};
 use crate::wire::kernel_name::KernelName;
@@ -123,12 +124,7 @@ impl Machine {
         // The preferences are synced at each change.
         let folder = tempfile::tempdir_in("/dev/shm").unwrap();
         let machine = Self { disk, host, folder, server: Server::default(), now: 1000 };
-        let put = |path: &str, text: &str| {
-            let path = format!("/sys/block/{path}");
-            machine.disk.create_folder(path.rsplit_once('/').unwrap().0.as_ref()).unwrap();
-            drop(machine.disk.open(path.as_ref()).unwrap());
-            machine.host.write(&path, text.as_bytes());
-        };
+        let put = |path: &str, text: &str| put_attribute(&machine.disk, &machine.host, path, text);
         put("sda/queue/logical_block_size", "512");
         put("dm-0/dm/name", "usr");
         put("dm-0/slaves/sda2", "");
