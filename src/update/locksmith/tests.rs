@@ -83,6 +83,15 @@ impl Cluster {
         let mut coordinator = Coordinator::claim(&path, daemon.config.strategy).unwrap();
         daemon.run(&mut coordinator).await
     }
+
+    /// Runs a daemon until the steps are done. It must not end before them.
+    async fn during<T>(&self, daemon: Daemon, steps: impl Future<Output = T>) -> T {
+        tokio::select! {
+            biased;
+            ended = Box::pin(self.run(daemon)) => panic!("{ended:?}"),
+            result = steps => result,
+        }
+    }
 }
 
 fn machine(update: Option<&str>) -> MemoryMachine {
@@ -103,11 +112,8 @@ async fn machines_restart_one_after_the_other() {
         let (cluster, begun) = (cluster.clone(), begun.clone());
         tasks.spawn_short(async move {
             let here = machine(Some("2.0.0"));
-            tokio::select! {
-                biased;
-                _ = cluster.run(cluster.daemon(id, 1, "1.0.0", &here)) => unreachable!(),
-                _ = here.wait(|state| state.restarts == 1) => {}
-            }
+            let daemon = cluster.daemon(id, 1, "1.0.0", &here);
+            cluster.during(daemon, here.wait(|state| state.restarts == 1)).await;
             begun.send((id, cluster.holders().await)).await.unwrap();
             sleep(Duration::from_secs(40)).await;
             let here = MemoryMachine::default();
@@ -138,12 +144,8 @@ async fn machine_that_falls_back_stops_the_others() {
     let cluster = Cluster::new();
     cluster.lock().set_max(2).await.unwrap();
     let first = machine(Some("2.0.0"));
-    let run = cluster.run(cluster.daemon("a", 1, "1.0.0", &first));
-    tokio::select! {
-        biased;
-        _ = run => unreachable!(),
-        _ = first.wait(|state| state.restarts == 1) => {}
-    }
+    let daemon = cluster.daemon("a", 1, "1.0.0", &first);
+    cluster.during(daemon, first.wait(|state| state.restarts == 1)).await;
     let back = machine(None);
     back.change(|state| state.failure = "2.0.0: health check web failed".to_owned());
     let other = machine(Some("2.0.0"));
@@ -161,12 +163,8 @@ async fn machine_that_falls_back_stops_the_others() {
     assert_eq!(holder.problem, "is back with 1.0.0 instead of 2.0.0: health check web failed");
     // After a repair by hand the others go on.
     cluster.lock().unlock("a").await.unwrap();
-    let run = cluster.run(cluster.daemon("b", 1, "1.0.0", &other));
-    tokio::select! {
-        biased;
-        _ = run => unreachable!(),
-        _ = other.wait(|state| state.restarts == 1) => {}
-    }
+    let daemon = cluster.daemon("b", 1, "1.0.0", &other);
+    cluster.during(daemon, other.wait(|state| state.restarts == 1)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,11 +180,7 @@ async fn machine_keeps_the_lock_until_it_takes_pods() {
         sleep(Duration::from_mins(6)).await;
         assert_eq!(cluster.holders().await, [""; 0]);
     };
-    tokio::select! {
-        biased;
-        _ = cluster.run(cluster.daemon("a", 2, "1.0.0", &here)) => unreachable!(),
-        () = operator => {}
-    }
+    cluster.during(cluster.daemon("a", 2, "1.0.0", &here), operator).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,11 +210,7 @@ async fn restart_waits_for_everybody() {
         here.wait(|state| state.restarts == 1).await;
         cluster.time()
     };
-    let took = tokio::select! {
-        biased;
-        ended = cluster.run(daemon) => panic!("{ended:?}"),
-        took = steps => took,
-    };
+    let took = cluster.during(daemon, steps).await;
     assert!(took < Duration::from_secs(24_400), "{took:?}");
     assert_eq!(cluster.holders().await, ["a"]);
 }
@@ -237,11 +227,14 @@ async fn only_the_urgent_version_does_not_wait_for_the_window() {
         here.state().restarts
     };
 
-    let restarts = tokio::select! {
-        biased;
-        ended = cluster.run(daemon) => panic!("{ended:?}"),
-        restarts = async { [restarts_for("1.5.0", 999).await, restarts_for("2.0.0", 10).await, restarts_for("2.0.0", 999).await] } => restarts,
+    let steps = async {
+        [
+            restarts_for("1.5.0", 999).await,
+            restarts_for("2.0.0", 10).await,
+            restarts_for("2.0.0", 999).await,
+        ]
     };
+    let restarts = cluster.during(daemon, steps).await;
     assert_eq!(restarts, [0, 0, 1]);
 }
 
@@ -256,11 +249,7 @@ async fn cancelled_update_needs_no_restart() {
         cluster.lock().unlock("b").await.unwrap();
         sleep(LONG).await;
     };
-    tokio::select! {
-        biased;
-        ended = cluster.run(cluster.daemon("a", 1, "1.0.0", &here)) => panic!("{ended:?}"),
-        () = steps => {}
-    }
+    cluster.during(cluster.daemon("a", 1, "1.0.0", &here), steps).await;
     assert_eq!(here.state().restarts, 0);
     assert_eq!(cluster.holders().await, [""; 0]);
 }
@@ -276,11 +265,7 @@ async fn cancel_gives_a_taken_lock_back() {
         here.change(|state| state.update = None);
         sleep(LONG).await;
     };
-    tokio::select! {
-        biased;
-        ended = cluster.run(cluster.daemon("a", 1, "1.0.0", &here)) => panic!("{ended:?}"),
-        () = steps => {}
-    }
+    cluster.during(cluster.daemon("a", 1, "1.0.0", &here), steps).await;
     assert_eq!((here.state().restarts, cluster.holders().await), (0, Vec::new()));
 }
 
@@ -295,11 +280,7 @@ async fn machine_with_an_incomplete_boot_can_be_updated() {
         assert_eq!((here.state().restarts, cluster.holders().await), (0, vec!["a".to_owned()]));
         here.wait(|state| state.restarts == 1).await;
     };
-    tokio::select! {
-        biased;
-        ended = cluster.run(cluster.daemon("a", 1, "1.0.0", &here)) => panic!("{ended:?}"),
-        () = steps => {}
-    }
+    cluster.during(cluster.daemon("a", 1, "1.0.0", &here), steps).await;
     assert!(cluster.time() < Duration::from_mins(16), "{:?}", cluster.time());
 }
 
