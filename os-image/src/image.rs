@@ -133,10 +133,8 @@ pub enum BuildError {
          without `--locked`, or renew the lock with `cargo xtask lock`"
     )]
     NotLocked(usize),
-    /// The key for updates cannot be used.
     #[error("cannot use the key for updates")]
     UpdateKey(#[from] update_key::UpdateKeyError),
-    /// `/usr` cannot be assembled.
     #[error(transparent)]
     Usr(#[from] usr::UsrError),
     /// The placeholder for Docker cannot be created.
@@ -148,7 +146,6 @@ pub enum BuildError {
     /// The hash tree cannot be created.
     #[error(transparent)]
     Verity(#[from] verity::VerityError),
-    /// The initrd cannot be created.
     #[error(transparent)]
     Initrd(#[from] initrd::InitrdError),
     /// The kernel image cannot be created.
@@ -157,7 +154,6 @@ pub enum BuildError {
     /// The EFI system partition cannot be created.
     #[error(transparent)]
     Esp(#[from] esp::EspError),
-    /// GRUB cannot be installed.
     #[error(transparent)]
     Grub(#[from] grub::GrubError),
     /// The files for PXE and the ISO cannot be created.
@@ -169,7 +165,6 @@ pub enum BuildError {
     /// The packages do not contain exactly one kernel.
     #[error("the packages hold {0} kernels, not one")]
     Kernels(usize),
-    /// The manifest cannot be written.
     #[error("cannot write the manifest")]
     Manifest(#[source] serde_json::Error),
 }

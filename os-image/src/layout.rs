@@ -41,7 +41,6 @@ impl PlannedPartition {
 /// Partition with its position on the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
-    /// Label of the partition.
     pub label: String,
     /// Type of the partition.
     pub kind: Uuid,
@@ -118,7 +117,6 @@ impl Partition {
 }
 
 impl Layout {
-    /// Returns the partition with this label.
     pub fn partition(&self, label: &'static str) -> Result<&Partition, LayoutError> {
         self.partitions
             .iter()

@@ -34,7 +34,6 @@ pub enum LiveError {
     /// The disk cannot be compressed.
     #[error(transparent)]
     Filesystem(#[from] FilesystemError),
-    /// The initrd cannot be created.
     #[error(transparent)]
     Initrd(#[from] InitrdError),
 }

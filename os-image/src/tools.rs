@@ -49,7 +49,6 @@ pub enum ToolError {
     NotRoot,
     #[error("cannot start `{program}`")]
     Start { program: String, source: io::Error },
-    /// The program failed.
     #[error("`{program}` failed:\n{lines}")]
     Failed {
         program: String,

@@ -11,7 +11,6 @@ use crate::files::{self, FileError};
 /// Error for a key file.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateKeyError {
-    /// The file cannot be read.
     #[error(transparent)]
     Read(#[from] FileError),
     /// The file cannot be written.

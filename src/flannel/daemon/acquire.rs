@@ -33,7 +33,6 @@ pub struct Node<'a> {
 /// No subnet was assigned.
 #[derive(Debug, thiserror::Error)]
 pub enum AcquireError {
-    /// The registry cannot be used.
     #[error(transparent)]
     Registry(#[from] RegistryError),
     #[error("no subnet of {0} is free")]

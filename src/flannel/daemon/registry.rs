@@ -35,7 +35,6 @@ pub type Leases = BTreeMap<Subnets, Lease>;
 /// Failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] KeysFailure),
     /// There is no configuration yet.

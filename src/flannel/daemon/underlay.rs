@@ -45,7 +45,6 @@ pub enum UnderlayError {
     Unknown(String),
     #[error("there is no default route")]
     NoDefaultRoute,
-    /// The interface has no address of a family that the network has.
     #[error("interface `{name}` has no {family} address")]
     NoAddress {
         /// The interface.
@@ -100,7 +99,6 @@ pub async fn find(
 type Named = (u32, Vec<IpAddr>);
 
 impl Underlay {
-    /// Returns the addresses.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.v4.map(IpAddr::V4).into_iter().chain(self.v6.map(IpAddr::V6))
     }

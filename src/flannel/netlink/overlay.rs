@@ -36,7 +36,6 @@ pub struct Tunnel {
 /// Kind of a tunnel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TunnelKind {
-    /// VXLAN.
     Vxlan {
         /// Network identifier.
         vni: u32,

@@ -14,7 +14,6 @@ use crate::netlink::overlay::{Mac, Tunnel, TunnelKind, TunnelState};
 /// Difference between a device and its description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Difference {
-    /// None.
     None,
     /// The MTU, the hardware address or the state, which can be changed.
     Changeable,

@@ -64,12 +64,10 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Creates keys.
     pub fn generate() -> Result<Self, snow::Error> {
         builder()?.generate_keypair().map(Self)
     }
 
-    /// Returns the public key.
     pub fn public(&self) -> PublicKey {
         self.0.public.as_slice().try_into().unwrap_or_default()
     }

@@ -12,7 +12,6 @@ pub enum Form {
     Individual,
     /// One variable with all options.
     Combined,
-    /// Both.
     Both,
 }
 

@@ -65,7 +65,6 @@ pub struct Networks {
 /// Subnet that is kept for a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reservation {
-    /// The subnet.
     #[serde(rename = "Subnet")]
     pub subnet: Ipv4Net,
     /// Public address of the node.

@@ -65,7 +65,6 @@ pub enum RunError {
     /// User-data to validate cannot be read.
     #[error(transparent)]
     UserData(UserDataError),
-    /// Rollback cannot be prepared.
     #[error(transparent)]
     Try(#[from] RollbackError),
     #[error("an Ignition config cannot be taken back; `--plan` shows what it would do")]

@@ -41,7 +41,6 @@ const DOCKER_SOCKET: &str = "docker.socket";
 /// Reason why an extension is not merged.
 #[derive(Debug, thiserror::Error)]
 pub enum ExtensionError {
-    /// Its file is invalid.
     #[error(transparent)]
     Invalid(#[from] BadExtension),
     /// systemd prefers another image.

@@ -92,7 +92,6 @@ pub enum AttemptError {
     /// The engine cannot work on this machine.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The update cannot be installed.
     #[error(transparent)]
     Install(#[from] InstallError),
     /// A system extension of this machine has no new version.

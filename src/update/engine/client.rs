@@ -58,7 +58,6 @@ impl UpdateClient {
         self.call(MANAGER, "ResetStatus", &()).await
     }
 
-    /// Returns the status.
     pub async fn status(&self) -> Result<StatusRow, UpdateClientError> {
         self.call(MANAGER, "GetStatus", &()).await
     }

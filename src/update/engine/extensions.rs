@@ -40,15 +40,12 @@ pub enum ExtensionError {
         /// New version.
         version: String,
     },
-    /// The extension cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The extension cannot be read.
     #[error(transparent)]
     Transfer(#[from] TransferError),
     #[error("the extension `{0}` is not signed with a key that this machine trusts")]
     Signature(String),
-    /// The extension cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
 }

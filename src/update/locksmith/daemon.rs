@@ -47,7 +47,6 @@ pub struct Daemon {
 /// Failure that ends the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// The machine cannot be asked.
     #[error(transparent)]
     Machine(#[from] MachineError),
     /// logind has accepted the reboot, and nothing happens.

@@ -28,7 +28,6 @@ const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_mins(5);
 /// Failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] KeysFailure),
     /// The semaphore does not allow it.

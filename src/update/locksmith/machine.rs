@@ -76,7 +76,6 @@ pub enum MachineError {
     Update(#[from] UpdateClientError),
     #[error("cannot ask logind")]
     Login(#[source] zbus::Error),
-    /// systemd cannot be asked.
     #[error(transparent)]
     Systemd(#[from] SystemdError),
     /// A program asks for a later reboot.

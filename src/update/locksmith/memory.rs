@@ -40,12 +40,10 @@ pub struct MachineState {
 pub struct MemoryMachine(Arc<watch::Sender<MachineState>>);
 
 impl MemoryMachine {
-    /// Changes the state.
     pub fn change(&self, how: impl FnOnce(&mut MachineState)) {
         self.0.send_modify(how);
     }
 
-    /// Returns the state.
     pub fn state(&self) -> MachineState {
         self.0.borrow().clone()
     }

@@ -18,7 +18,6 @@ pub enum Turn {
 /// Failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum TurnError {
-    /// The lock in the store cannot be changed.
     #[error(transparent)]
     Store(#[from] LockError),
     /// The FleetLock server refuses.

@@ -50,7 +50,6 @@ pub enum Documents {
 /// Failed access.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
-    /// The store cannot be used.
     #[error(transparent)]
     Store(#[from] KeysFailure),
     #[error("cannot use the rules in `{}`", folder.display())]

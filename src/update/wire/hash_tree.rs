@@ -108,7 +108,6 @@ impl HashTree {
         &self.bytes
     }
 
-    /// Returns the root hash.
     pub fn root(&self) -> RootHash {
         RootHash(self.root)
     }
@@ -227,7 +226,6 @@ impl TreeBuilder {
         }
     }
 
-    /// Returns the tree.
     pub fn finish(self) -> HashTree {
         let levels = levels(self.data_blocks);
         let mut bytes = vec![0; levels.last().map_or(BLOCK, |last| last.end)];

@@ -76,7 +76,6 @@ impl Node {
         SubnetEnv::new(&self.network, &self.acquired.subnets, self.mtu, masquerades)
     }
 
-    /// Returns the backend.
     pub const fn backend(&self) -> &Backend {
         &self.network.backend
     }

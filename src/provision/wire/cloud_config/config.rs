@@ -156,7 +156,6 @@ pub struct User {
     pub name: String,
     /// Hash of the password.
     pub passwd: String,
-    /// ssh keys of the user.
     pub ssh_authorized_keys: Vec<String>,
     /// GitHub users whose keys are imported.
     pub github_users: Vec<String>,

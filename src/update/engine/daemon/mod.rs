@@ -135,7 +135,6 @@ pub enum EngineError {
     Cmdline(#[source] std::io::Error),
     #[error("cannot use `CERT_FILE` and `KEY_FILE` of update.conf")]
     Tls(#[source] std::io::Error),
-    /// The slots cannot be changed.
     #[error(transparent)]
     Slot(#[from] SlotError),
     /// The state cannot be written.

@@ -20,7 +20,6 @@ pub enum InstallError {
     /// The payload cannot be read.
     #[error(transparent)]
     Transfer(#[from] TransferError),
-    /// The slot cannot be used.
     #[error(transparent)]
     Slot(#[from] SlotError),
     /// A device returned an error.

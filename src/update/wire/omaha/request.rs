@@ -100,7 +100,6 @@ pub struct Event {
 /// Type of an event. [`EventType::from`] creates it from its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventType {
-    /// Unknown.
     Unknown,
     /// An app was downloaded.
     DownloadComplete,
@@ -123,7 +122,6 @@ pub enum EventType {
 pub enum EventResult {
     /// Failure.
     Error,
-    /// Success.
     Success,
     /// Success; the machine runs the new version after a reboot, or already does.
     SuccessReboot,

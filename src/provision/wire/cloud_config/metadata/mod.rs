@@ -43,7 +43,6 @@ pub struct Metadata {
 pub enum BadMetadata {
     #[error("the metadata is not the JSON that {cloud} writes")]
     Json { cloud: &'static str, source: serde_json::Error },
-    /// The metadata is not YAML.
     #[error(transparent)]
     Yaml(#[from] YamlError),
     #[error("the metadata is not the XML that {cloud} writes")]
