@@ -5,8 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::http::client::HttpClient;
 use base::random::Random;
+use rpc::keys_http::KeysClient;
 
+use crate::net::TurmoilNet;
 use crate::recorder::Recorder;
 
 /// Identity of a client, its random numbers, and the members that it can call.
@@ -26,6 +29,18 @@ impl ClientContext {
     /// Returns a random member.
     pub fn any_member(&self) -> u64 {
         self.random.between(1, self.urls.len() as u64)
+    }
+
+    /// Returns a v2 client of all members.
+    ///
+    /// # Panics
+    ///
+    /// If a member's URL is not valid.
+    #[must_use]
+    pub fn keys(&self, timeout: Duration) -> KeysClient {
+        let urls = self.urls.values();
+        let urls = urls.map(|url| url.parse().expect("the simulation makes valid URLs")).collect();
+        KeysClient::new(HttpClient::new(Arc::new(TurmoilNet)), urls).with_deadline(timeout)
     }
 
     /// Writes a line to the trace.

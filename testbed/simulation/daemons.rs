@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::host::MemoryHost;
-use base::http::client::HttpClient;
 use base::random::Random;
 use flannel::daemon::firewall::FirewallSettings;
 use flannel::daemon::underlay::Choice;
@@ -19,13 +18,10 @@ use flannel::udp::MemoryUdpTunnels;
 use flannel::wire::{Dialect, Subnets};
 use parking_lot::Mutex;
 use rpc::keys::{Keys as _, Write};
-use rpc::keys_http::KeysClient;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::ClientContext;
-use crate::locked;
-use crate::net::TurmoilNet;
 
 const PREFIX: &str = "/coreos.com/network";
 /// Network with 63 subnets.
@@ -81,10 +77,7 @@ impl Daemons {
     ///
     /// If a member's URL is not valid.
     pub async fn work(&self, client: ClientContext, is_first: bool) {
-        let urls = client.urls.values();
-        let urls = urls.map(|url| url.parse().expect("the simulation makes valid URLs")).collect();
-        let http = HttpClient::new(Arc::new(TurmoilNet));
-        let keys = Arc::new(KeysClient::new(http, urls).with_deadline(CALL_TIMEOUT));
+        let keys = Arc::new(client.keys(CALL_TIMEOUT));
         if is_first {
             while keys.put(&format!("{PREFIX}/config"), Write::set(CONFIG)).await.is_err() {
                 client.pause(10, 100).await;
@@ -95,7 +88,7 @@ impl Daemons {
         let eth0 = netlink.interfaces.add_physical("eth0");
         netlink.add_address(eth0, [192, 0, 2, u8::try_from(number).unwrap_or(u8::MAX)].into());
         netlink.interfaces.set_default_route(Some(eth0));
-        locked(&self.nodes).insert(number, netlink.clone());
+        self.nodes.lock().insert(number, netlink.clone());
         let config = Config {
             prefix: PREFIX.to_owned(),
             dialect: Dialect::V2,
@@ -129,7 +122,7 @@ impl Daemons {
     /// Notes the subnet of a daemon. Nobody else may have it as long as its lease cannot have ended.
     fn claim(&self, number: u64, subnets: Subnets) {
         let joined_ms = now_ms();
-        let mut claims = locked(&self.claims);
+        let mut claims = self.claims.lock();
         let holder = claims.iter().find(|(other, claim)| {
             **other != number
                 && claim.subnets == subnets
@@ -137,22 +130,22 @@ impl Daemons {
         });
         if let Some((other, _)) = holder {
             let text = format!("daemons {other} and {number} both have the subnet {subnets}");
-            locked(&self.violation).get_or_insert(text);
+            self.violation.lock().get_or_insert(text);
         }
         claims.insert(number, Claim { subnets, joined_ms });
     }
 
     /// Returns the first violation.
     pub fn violation(&self) -> Option<String> {
-        locked(&self.violation).clone()
+        self.violation.lock().clone()
     }
 
     /// Returns `true` if each daemon has a subnet, and routes to those of all others.
     pub fn are_connected(&self, count: usize) -> bool {
-        let claims = locked(&self.claims).clone();
+        let claims = self.claims.lock().clone();
         let all: std::collections::BTreeSet<_> =
             claims.values().filter_map(|claim| claim.subnets.v4).collect();
-        let nodes = locked(&self.nodes);
+        let nodes = self.nodes.lock();
         all.len() == count
             && claims.iter().all(|(number, claim)| {
                 let routes = futures_util::FutureExt::now_or_never(nodes[number].entries(None));

@@ -22,7 +22,6 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::locked;
 use crate::net::TurmoilNet;
 
 /// Time after which a silent machine counts as dead, in milliseconds.
@@ -102,8 +101,8 @@ impl Fleet {
             &context,
             &tasks,
         );
-        locked(&self.run_folders).insert(number, context.run_folder);
-        locked(&self.machines).insert(number, (systemd, daemon.api().clone(), context.directory));
+        self.run_folders.lock().insert(number, context.run_folder);
+        self.machines.lock().insert(number, (systemd, daemon.api().clone(), context.directory));
         let routes = Routes::default();
         let send = async |method: &str, path: &str, body: &Value| {
             loop {
@@ -129,12 +128,12 @@ impl Fleet {
         }
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let is_asked = locked(&self.machines).keys().next() == Some(&number)
+            let is_asked = self.machines.lock().keys().next() == Some(&number)
                 && daemon.api().view().health().borrow().live();
-            let request = locked(&self.requests).front().filter(|_| is_asked).cloned();
+            let request = self.requests.lock().front().filter(|_| is_asked).cloned();
             if let Some(request) = request {
                 send(request.0, request.1, &request.2).await?;
-                locked(&self.requests).retain(|other| *other != request);
+                self.requests.lock().retain(|other| *other != request);
             }
         }
     }
@@ -145,7 +144,7 @@ impl Fleet {
             "[X-Service]\nInstances={INSTANCES}\nPort=80\nHealthyAfter=1s\nHealthyWithin=3s\nHealthCheck=exec:{check}"
         );
         let options = UnitFile::parse(&text).unwrap_or_default().options().to_vec();
-        locked(&self.requests).push_back((
+        self.requests.lock().push_back((
             "PUT",
             "services/shop@.service",
             json!({"options": options, "hold": hold}),
@@ -154,7 +153,7 @@ impl Fleet {
 
     /// Asks to complete the deploy.
     pub fn promote(&self) {
-        locked(&self.requests).push_back(("POST", "services/shop", json!("promote")));
+        self.requests.lock().push_back(("POST", "services/shop", json!("promote")));
     }
 
     /// Asks to empty a machine, or to fill it again.
@@ -162,12 +161,13 @@ impl Fleet {
         let path = format!("/{machine}/metadata/{}", fleet_api::wire::registry::DRAIN);
         let changes =
             json!([{"op": if is_on { "add" } else { "remove" }, "path": path, "value": "sim"}]);
-        locked(&self.requests).push_back(("PATCH", "machines", changes));
+        self.requests.lock().push_back(("PATCH", "machines", changes));
     }
 
     /// Fails while a request has no answer.
     pub fn is_answered(&self) -> Result<(), String> {
-        locked(&self.requests)
+        self.requests
+            .lock()
             .front()
             .map_or(Ok(()), |request| Err(format!("no answer to {request:?}")))
     }
@@ -175,7 +175,7 @@ impl Fleet {
     /// Returns the files of the instances that run, and that their machine lists.
     pub fn serving(&self) -> Vec<String> {
         let (places, mut all) = (self.places(None), Vec::new());
-        for (number, (systemd, _, directory)) in locked(&self.machines).iter() {
+        for (number, (systemd, _, directory)) in self.machines.lock().iter() {
             directory.read(|lists| {
                 let own = lists
                     .values()
@@ -195,7 +195,7 @@ impl Fleet {
     pub fn has_settled_on(&self, check: &str) -> Result<(), String> {
         self.is_answered()?;
         let (serving, places) = (self.serving(), self.places(None));
-        let is_idle = locked(&self.machines).values().all(|(_, api, _)| {
+        let is_idle = self.machines.lock().values().all(|(_, api, _)| {
             let is_done = api.view().read(|it| {
                 it.services().all().any(|it| it.record.rollout.is_none())
                     && it.transits().is_empty()
@@ -226,12 +226,10 @@ impl Fleet {
             return;
         };
         for number in self.places(None).remove(FENCED.0).unwrap_or_default() {
-            let deadline = fence::deadline(&fence::deadline_file(
-                &locked(&self.run_folders)[&number],
-                FENCED.0,
-            ));
+            let deadline =
+                fence::deadline(&fence::deadline_file(&self.run_folders.lock()[&number], FENCED.0));
             if deadline.is_some_and(|deadline| now >= deadline + fence::KILL_DELAY) {
-                let systemd = &locked(&self.machines)[&number].0;
+                let systemd = &self.machines.lock()[&number].0;
                 systemd.set_state(&name, "failed", "failed");
                 systemd.set_state(&unit, "inactive", "dead");
             }
@@ -240,12 +238,13 @@ impl Fleet {
 
     /// Forgets a machine that has lost power.
     pub fn crashed(&self, number: u64) {
-        locked(&self.machines).remove(&number);
+        self.machines.lock().remove(&number);
     }
 
     /// Returns the machine with the engine's lease.
     pub fn leader(&self) -> Option<u64> {
-        locked(&self.machines)
+        self.machines
+            .lock()
             .values()
             .find_map(|(_, api, _)| api.view().read(|it| it.leader()?.machine_id.parse().ok()))
     }
@@ -253,7 +252,7 @@ impl Fleet {
     /// Returns all jobs so far of the machines that have power.
     pub fn jobs(&self) -> Vec<String> {
         let mut calls: Vec<_> =
-            locked(&self.machines).values().flat_map(|(systemd, _, _)| systemd.log()).collect();
+            self.machines.lock().values().flat_map(|(systemd, _, _)| systemd.log()).collect();
         calls.retain(|call| call.starts_with("start ") || call.starts_with("stop "));
         calls
     }
@@ -262,7 +261,7 @@ impl Fleet {
     pub fn places(&self, apart: Option<u64>) -> BTreeMap<String, Vec<u64>> {
         let mut places = BTreeMap::<_, Vec<_>>::new();
         for (number, (systemd, _, _)) in
-            locked(&self.machines).iter().filter(|(it, _)| Some(**it) != apart)
+            self.machines.lock().iter().filter(|(it, _)| Some(**it) != apart)
         {
             let units = systemd.list().now_or_never().and_then(Result::ok).unwrap_or_default();
             let units = units.into_iter().filter(|(unit, _)| !unit.starts_with(fence::PREFIX));
@@ -283,7 +282,7 @@ impl Fleet {
     /// Fails unless all units run as they should, and all machines know it. Ignores the machine `apart`.
     pub fn check_converged(&self, apart: Option<u64>) -> Result<(), String> {
         self.check_single(apart)?;
-        let (places, machines) = (self.places(apart), locked(&self.machines));
+        let (places, machines) = (self.places(apart), self.machines.lock());
         let machines: Vec<_> = machines.iter().filter(|(it, _)| Some(**it) != apart).collect();
         if places.len() < UNITS.len()
             || places[GLOBAL].len() < machines.len()

@@ -36,12 +36,6 @@ pub mod watcher;
 pub use run::{Outcome, Setup, run};
 
 use etcd::consensus::mistakes::{Mistake, Mistakes};
-use parking_lot::{Mutex, MutexGuard};
-
-/// Locks a value. A panic may have poisoned it, but then the run ends with that panic.
-fn locked<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock()
-}
 
 /// Plants the mistake with this name.
 ///

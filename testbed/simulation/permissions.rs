@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::context::ClientContext;
-use crate::locked;
 use crate::net::name;
 use crate::v3_client::stores;
 
@@ -120,10 +119,10 @@ impl Permissions {
         self.is_ready.store(true, Ordering::Relaxed);
         for is_allowed in [true, false].into_iter().cycle() {
             // The run may end during a change that has taken effect.
-            locked(&self.changes).push(Change { begin: now(), end: Duration::MAX, is_allowed });
+            self.changes.lock().push(Change { begin: now(), end: Duration::MAX, is_allowed });
             until_done(client, async |store| change(&store, is_allowed).await).await;
             client.note(format_args!("users may write: {is_allowed}"));
-            locked(&self.changes).last_mut().expect("it was just added").end = now();
+            self.changes.lock().last_mut().expect("it was just added").end = now();
             client.pause(100, 1_500).await;
         }
     }
@@ -157,13 +156,13 @@ impl Permissions {
             };
             let end = now();
             client.note(format_args!("done: {was_done}"));
-            locked(&self.calls).push(UserCall { begin, end, was_done });
+            self.calls.lock().push(UserCall { begin, end, was_done });
         }
     }
 
     /// Compares all calls with the changes. Returns the number of those that can be decided.
     pub fn check(&self) -> Result<Decided, String> {
-        let (changes, calls) = (locked(&self.changes), locked(&self.calls));
+        let (changes, calls) = (self.changes.lock(), self.calls.lock());
         let mut decided = Decided::default();
         for call in calls.iter() {
             let after = changes.iter().position(|change| change.begin > call.end);
@@ -244,10 +243,10 @@ mod tests {
         let permissions = Permissions::default();
         for (begin, is_allowed) in [(1, is_allowed), (7, !is_allowed)] {
             let change = Change { begin: at(begin), end: at(begin + 1), is_allowed };
-            locked(&permissions.changes).push(change);
+            permissions.changes.lock().push(change);
         }
         let [begin, end] = call.map(at);
-        locked(&permissions.calls).push(UserCall { begin, end, was_done });
+        permissions.calls.lock().push(UserCall { begin, end, was_done });
         permissions.check()
     }
 

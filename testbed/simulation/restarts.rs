@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use base::clock::{Timestamp, TokioClock};
 use base::host::MemoryHost;
-use base::http::client::HttpClient;
 use base::random::Random;
 use parking_lot::Mutex;
-use rpc::keys_http::KeysClient;
 use tokio_util::sync::CancellationToken;
 use update::locksmith::RebootLock;
 use update::locksmith::config::{Config, Strategy};
@@ -22,8 +20,6 @@ use update::locksmith::memory::MemoryMachine;
 use update::locksmith::turn::Turn;
 
 use crate::context::ClientContext;
-use crate::locked;
-use crate::net::TurmoilNet;
 
 /// Number of machines that may be away.
 const SLOTS: i64 = 2;
@@ -62,10 +58,7 @@ impl Restarts {
     ///
     /// If a member's URL is not valid.
     pub async fn work(&self, client: ClientContext, is_first: bool) {
-        let urls = client.urls.values();
-        let urls = urls.map(|url| url.parse().expect("the simulation makes valid URLs")).collect();
-        let http = HttpClient::new(Arc::new(TurmoilNet));
-        let keys = Arc::new(KeysClient::new(http, urls).with_deadline(CALL_TIMEOUT));
+        let keys = Arc::new(client.keys(CALL_TIMEOUT));
         let lock = || RebootLock::new(keys.clone(), "", Random::seeded(client.random.next_u64()));
         while is_first && lock().set_max(SLOTS).await.is_err() {
             client.pause(10, 100).await;
@@ -110,24 +103,24 @@ impl Restarts {
     }
 
     fn set(&self, number: u64, updates: Option<u32>) {
-        let mut machines = locked(&self.machines);
+        let mut machines = self.machines.lock();
         machines.insert(number, updates);
         let away: Vec<_> =
             machines.iter().filter(|(_, updates)| updates.is_none()).map(|(id, _)| id).collect();
         if away.len() > usize::try_from(SLOTS).unwrap_or(0) {
             let text = format!("the machines {away:?} restart together");
-            locked(&self.violation).get_or_insert(text);
+            self.violation.lock().get_or_insert(text);
         }
     }
 
     /// Returns the first violation.
     pub fn violation(&self) -> Option<String> {
-        locked(&self.violation).clone()
+        self.violation.lock().clone()
     }
 
     /// Returns `true` if all machines have all updates.
     pub fn are_complete(&self, count: usize) -> bool {
-        let machines = locked(&self.machines);
+        let machines = self.machines.lock();
         machines.len() == count && machines.values().all(|updates| *updates == Some(UPDATES))
     }
 }

@@ -12,6 +12,7 @@ use rpc::v3::{Client as Store, ClientError, Services, Settings};
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use rpc::wire::v3::etcdserverpb::request_op::Request;
+use testbed::etcd_v3::revision;
 use tonic::Code;
 
 use crate::context::ClientContext;
@@ -260,10 +261,6 @@ fn put(key: &[u8], value: &[u8]) -> pb::RequestOp {
     let (key, value) = (key.to_vec(), value.to_vec());
     let put = pb::PutRequest { key, value, ..pb::PutRequest::default() };
     pb::RequestOp { request: Some(Request::RequestPut(put)) }
-}
-
-fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
 }
 
 async fn send(store: &Store, request: &V3Request) -> Result<V3Response, ClientError> {

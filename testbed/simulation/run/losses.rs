@@ -16,7 +16,7 @@ use serde::Deserialize;
 
 use crate::net::TurmoilNet;
 use crate::recorder::Recorder;
-use crate::run::{CLIENT_PORT, PEER_PORT, Simulation, ip, locked};
+use crate::run::{CLIENT_PORT, PEER_PORT, Simulation, ip};
 
 /// Host number of the first operator. Each replacement has its own operator.
 pub(super) const OPERATORS: u64 = 30;
@@ -109,7 +109,7 @@ impl Simulation {
         let added = replacement.clone();
         self.sim.client(ip(OPERATORS + self.losses.replaced), async move {
             let new = operator.replace().await;
-            *locked(&added) = Some(new);
+            *added.lock() = Some(new);
             Ok(())
         });
         self.recovering = Some(RecoveringMember {
@@ -132,7 +132,7 @@ impl Simulation {
         let Some(recovering) = &mut self.recovering else { return };
         let number = recovering.member;
         if let Some(replacement) = &recovering.replacement {
-            let added = locked(replacement).take();
+            let added = replacement.lock().take();
             let Some((id, cluster)) = added else { return };
             recovering.replacement = None;
             let host = self.hosts.get_mut(&number).expect("a member");

@@ -45,7 +45,6 @@ use crate::fleet::Fleet;
 use crate::guarantees::{self, V3Response, WatchObservation};
 use crate::invariants::Invariants;
 use crate::linearizability::{V2Response, linearizable};
-use crate::locked;
 use crate::member_writer;
 use crate::net::{SimClock, TurmoilNet};
 use crate::permissions::{Decided, Permissions};
@@ -246,7 +245,7 @@ type Slot<T> = Arc<Mutex<Option<T>>>;
 
 impl Host {
     fn options(&self) -> MutexGuard<'_, Options> {
-        locked(&self.options)
+        self.options.lock()
     }
 
     fn election_ms(&self) -> u64 {
@@ -254,17 +253,17 @@ impl Host {
     }
 
     fn failed(&self) -> MutexGuard<'_, Option<String>> {
-        locked(&self.failed)
+        self.failed.lock()
     }
 
     fn member(&self) -> MutexGuard<'_, Option<Member>> {
-        locked(&self.member)
+        self.member.lock()
     }
 
     /// Returns `true` if the member leads, and has heard from a quorum lately.
     fn leads(&self) -> bool {
         // Outside of its runtime, the member would read the real clock.
-        let runtime = locked(&self.runtime);
+        let runtime = self.runtime.lock();
         let _inside = runtime.as_ref().map(tokio::runtime::Handle::enter);
         self.member()
             .as_ref()
@@ -330,11 +329,11 @@ async fn serve(
     stop: Arc<AtomicBool>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     match start(options, seams, &stop).await {
-        Ok(started) => *locked(&member) = Some(started),
+        Ok(started) => *member.lock() = Some(started),
         // The simulation decides if the failure is allowed.
         Err(error) => {
             let why = error.to_string();
-            *locked(&failed) = Some(why);
+            *failed.lock() = Some(why);
         }
     }
     std::future::pending().await
@@ -517,10 +516,10 @@ impl Simulation {
             let (next, current) = (options.clone(), runtime.clone());
             self.sim.host(ip(number), move || {
                 let (slot, why, stop) = (slot.clone(), why.clone(), stop.clone());
-                let options = locked(&next).clone();
+                let options = next.lock().clone();
                 let (seams, current) = (seams.clone(), current.clone());
                 async move {
-                    *locked(&current) = Some(tokio::runtime::Handle::current());
+                    *current.lock() = Some(tokio::runtime::Handle::current());
                     serve(options, seams, slot, why, stop).await
                 }
             });
@@ -552,7 +551,7 @@ impl Simulation {
             let (stop, error) = (self.stop.clone(), self.client_error.clone());
             self.sim.client(ip(number), async move {
                 if let Err(violation) = client.work(&stop).await {
-                    *locked(&error) = Some(violation);
+                    *error.lock() = Some(violation);
                 }
                 Ok(())
             });
@@ -775,7 +774,7 @@ impl Simulation {
         self.now_ms += self.tick_ms;
         self.steps += 1;
         self.recorder.inner().now_us = u128::from(self.now_ms) * 1000;
-        let violation = locked(&self.client_error).take();
+        let violation = self.client_error.lock().take();
         let violation = violation.or_else(|| self.daemons.violation());
         let violation = violation.or_else(|| self.restarts.violation());
         if let Some(violation) = violation {
