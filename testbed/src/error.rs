@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+pub use base::exit::chain;
+
 use crate::wait::TimedOut;
 
 /// Failed operation of the lab.
@@ -74,17 +76,4 @@ impl LabError {
         let path = path.to_owned();
         move |source| Self::File { operation, path, source }
     }
-}
-
-/// Joins an error and all its causes on one line.
-#[must_use]
-pub fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
 }

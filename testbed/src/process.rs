@@ -266,9 +266,7 @@ fn text(file: &mut File) -> String {
 
 /// Returns the end of an output, for an error.
 pub(crate) fn tail(output: &str) -> String {
-    let start = output.len().saturating_sub(OUTPUT_BYTES_MAX);
-    let start =
-        (start..=output.len()).find(|&at| output.is_char_boundary(at)).unwrap_or(output.len());
+    let start = output.ceil_char_boundary(output.len().saturating_sub(OUTPUT_BYTES_MAX));
     output[start..].trim().to_owned()
 }
 
