@@ -68,8 +68,7 @@ impl Client {
 
     /// Reads one key with a quorum. Returns an empty text if there is no such key.
     pub async fn get(&self, key: &str) -> Result<String, Status> {
-        let request = pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() };
-        let answer = self.kv.clone().range(request).await?.into_inner();
+        let answer = self.kv.clone().range(range(key)).await?.into_inner();
         let value = answer.kvs.into_iter().next().map_or_default(|kv| kv.value);
         Ok(String::from_utf8_lossy_owned(value))
     }
@@ -169,6 +168,12 @@ pub fn revision(header: Option<&pb::ResponseHeader>) -> i64 {
 #[must_use]
 pub fn put() -> pb::PutRequest {
     pb::PutRequest::default()
+}
+
+/// Range request for one key.
+#[must_use]
+pub fn range(key: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() }
 }
 
 /// End of the range of all keys that begin with `prefix`, which must not end with 0xff.

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use crate::etcd::ANSWER;
-use crate::etcd_v3::{Client, end_of, put, revision};
+use crate::etcd_v3::{Client, end_of, put, range, revision};
 use crate::http;
 use crate::trace::api_server::ApiServer;
 use crate::trace::checker::{AcknowledgedWrite, ReadContent, ReadResponse, ResourceId};
@@ -161,10 +161,6 @@ impl ApiServer {
         };
         self.call(RequestKind::Health, due, call).await;
     }
-}
-
-fn range(key: &str) -> pb::RangeRequest {
-    pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() }
 }
 
 /// Converts the response to a read of one key.

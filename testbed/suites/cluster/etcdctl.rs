@@ -8,7 +8,7 @@ use testbed::etcd::{ANSWER, Member, START};
 use testbed::process::{Lifetime, Program};
 use testbed::wait;
 
-fn etcdctl(members: &[&Member], words: &[&str]) -> Program {
+pub(super) fn etcdctl(members: &[&Member], words: &[&str]) -> Program {
     let endpoints: Vec<_> = members.iter().map(|member| member.client.to_string()).collect();
     Program::new(testbed::binary())
         .arg("etcdctl")
@@ -75,13 +75,7 @@ fn watch_continues_at_another_member() {
     let every: Vec<&Member> = members.iter().collect();
     let words = ["watch", "w/", "--prefix", "--rev", "1"];
     let _watching = etcdctl(&every, &words).start(Lifetime::Owned, &log).unwrap();
-    let printed = |expected: &str| {
-        wait::until("the watch to print", START, || {
-            let printed = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-            if printed == expected { Ok(()) } else { Err(printed) }
-        })
-        .unwrap();
-    };
+    let printed = |expected: &str| super::file_is("the watch to print", START, &log, expected);
     output_of(&every, &["put", "w/a", "1"]);
     printed("PUT\nw/a\n1\n");
     // The client asks the first endpoint first.
@@ -104,11 +98,7 @@ fn watch_continues_at_another_member() {
     let run_at_each = ["watch", "w/a", "--rev", "1", "--", "sh", "-c", "echo $ETCD_WATCH_KEY"];
     let log = test_env.dir.join("exec.log");
     let _running = etcdctl(&rest, &run_at_each).start(Lifetime::Owned, &log).unwrap();
-    wait::until("the program to be run", START, || {
-        let printed = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-        if printed == "PUT\nw/a\n1\n\"w/a\"\n" { Ok(()) } else { Err(printed) }
-    })
-    .unwrap();
+    super::file_is("the program to be run", START, &log, "PUT\nw/a\n1\n\"w/a\"\n");
     output_of(&rest, &["del", "w/a"]);
     printed("PUT\nw/a\n1\nPUT\nw/b\n2\nDELETE\nw/a\n\n");
 }

@@ -140,11 +140,7 @@ fn data_directory_selects_the_proxy_mode() {
     first.start_healthy().unwrap();
     let saved = first.data.join("proxy/cluster");
     let peers = format!("{{\"PeerURLs\":[\"http://{}\"]}}", member.peer);
-    wait::until("the peer URLs to be saved", START, || {
-        let text = std::fs::read_to_string(&saved).map_err(|error| error.to_string())?;
-        if text == peers { Ok(()) } else { Err(text) }
-    })
-    .unwrap();
+    super::file_is("the peer URLs to be saved", START, &saved, &peers);
     first.kill();
     // With its data it starts as a proxy, without any flag.
     let mut again = first.flag("proxy", "off").flag("initial-cluster", "");

@@ -6,12 +6,12 @@ use std::net::TcpStream;
 use rpc::wire::v3::etcdserverpb as pb;
 use rpc::wire::v3::etcdserverpb::request_op::Request;
 use testbed::etcd::ANSWER;
-use testbed::etcd_v3::{Client, put, run};
+use testbed::etcd_v3::{Client, put, range, run};
 use tonic::{Code, Status};
 
 const TXN_OPS_MAX: usize = 128;
 
-fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
+pub(super) fn refused<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
     let status = answer.expect_err("it was done");
     (status.code(), status.message().to_owned())
 }
@@ -26,10 +26,6 @@ fn op(request: Request) -> pb::RequestOp {
 
 fn put_op(key: &str) -> pb::RequestOp {
     op(Request::RequestPut(pb::PutRequest { key: key.into(), ..put() }))
-}
-
-fn range(key: &str) -> pb::RangeRequest {
-    pb::RangeRequest { key: key.into(), ..pb::RangeRequest::default() }
 }
 
 #[test]

@@ -5,8 +5,7 @@ use testbed::process::Program;
 use testbed::wait;
 
 fn etcdctl(member: &Member, words: &[&str]) -> String {
-    let program = Program::new(testbed::binary()).arg("etcdctl").env("ETCDCTL_API", "3");
-    program.env("ETCDCTL_ENDPOINTS", member.client.to_string()).args(words).run(START).unwrap()
+    super::etcdctl::etcdctl(&[member], words).run(START).unwrap()
 }
 
 /// Returns the hash of all keys with their history, all keys, and all leases.

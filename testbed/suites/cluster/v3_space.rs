@@ -8,18 +8,14 @@ use testbed::etcd_v3::{Client, end_of, put, run};
 use tonic::{Code, Status};
 
 use super::v3::{all, clients, id, until};
+use super::v3_refusals::refused;
 
 const NAMES: &[&str] = &["a", "b", "c"];
 const FULL: (Code, &str) = (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
 const QUOTA_BYTES: usize = 64 << 10;
 
-fn refusal<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
-    let status = answer.expect_err("it was done");
-    (status.code(), status.message().to_owned())
-}
-
 fn is_full<T: std::fmt::Debug>(answer: Result<T, Status>) {
-    let (code, text) = refusal(answer);
+    let (code, text) = refused(answer);
     assert_eq!((code, text.as_str()), FULL);
 }
 
@@ -197,8 +193,8 @@ fn corrupt_alarm_refuses_all_but_alarm_requests() {
         let corrupt = pb::AlarmType::Corrupt;
         assert_eq!(alarm(&client, AlarmAction::Activate, corrupt, own).await.len(), 1);
         let differ = (Code::DataLoss, "etcdserver: corrupt cluster".to_owned());
-        assert_eq!(refusal(client.put("k", "2").await), differ);
-        assert_eq!(refusal(client.get("k").await), differ);
+        assert_eq!(refused(client.put("k", "2").await), differ);
+        assert_eq!(refused(client.get("k").await), differ);
         assert_eq!(list(&client).await.len(), 1);
         let other = alarm(&client, AlarmAction::Get, pb::AlarmType::Nospace, 0).await;
         assert_eq!(other, [], "the request was for another kind");

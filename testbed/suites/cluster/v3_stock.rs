@@ -71,13 +71,7 @@ fn watch_prints_past_and_new_events() {
     let log = test_env.dir.join("watch.log");
     let words = ["watch", "w/", "--prefix", "--rev=1", "--prev-kv"];
     let _watching = etcdctl(&[&member], &words).start(Lifetime::Owned, &log).unwrap();
-    let printed = |expected: &str| {
-        wait::until("the watch to print", ANSWER, || {
-            let printed = std::fs::read_to_string(&log).map_err(|error| error.to_string())?;
-            if printed == expected { Ok(()) } else { Err(printed) }
-        })
-        .unwrap();
-    };
+    let printed = |expected: &str| super::file_is("the watch to print", ANSWER, &log, expected);
     printed("PUT\nw/a\n1\n");
     output_of(&member, &["put", "elsewhere", "1"]);
     output_of(&member, &["put", "w/a", "2"]);
