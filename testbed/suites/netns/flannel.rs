@@ -11,7 +11,6 @@ use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use base::env_file;
 use base::interfaces::Interfaces as _;
@@ -21,7 +20,8 @@ use testbed::net::{self, Net};
 use testbed::process::{Lifetime, Program, RunningProgram};
 use testbed::wait;
 
-const SOON: Duration = Duration::from_secs(20);
+use super::SOON;
+
 const CONFIG: &str = "/coreos.com/network/config";
 
 /// Two nodes with their daemons.

@@ -6,7 +6,6 @@
 
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::time::Duration;
 
 use base::net::TokioNet;
 use fleet::daemon::services::{forwarding, losses};
@@ -14,7 +13,7 @@ use testbed::lab::Lab;
 use testbed::net;
 use testbed::process::{Lifetime, Program};
 
-const SOON: Duration = Duration::from_secs(20);
+use super::SOON;
 
 const STEADY: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 42, 1, 2);

@@ -5,9 +5,8 @@ use testbed::net::Net;
 use testbed::progress::Steps;
 use testbed::{bucket, registry};
 
-use super::manual;
+use super::{MEMBERS, manual};
 
-const MEMBERS: [u8; 3] = [1, 2, 3];
 const WORKER: u8 = 4;
 /// The only member of the second cluster.
 const HEIR: u8 = 5;

@@ -1,11 +1,10 @@
 //! Backups that 0.3.0 has made, while the members update one after the other.
 
-use testbed::cluster::{Cluster, Kind};
+use testbed::hosting::Hosting;
 use testbed::machine::Machine as _;
 use testbed::net::Net;
 use testbed::nodes::Node;
-use testbed::operator::{Operator, with_agent};
-use testbed::process::Lifetime;
+use testbed::operator::with_agent;
 use testbed::progress::Steps;
 use testbed::{bucket, registry};
 
@@ -20,9 +19,7 @@ fn soak_backups_on_the_disk_of_00fe681e_work_through_the_update() {
     let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join("00fe681e");
     let (old, new) = (released.join("image"), testbed::vm::image_folder().unwrap());
     let earlier = format!("'{}/corebox'", released.display());
-    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
-    cluster.start_registry().unwrap();
-    let operator = Operator::of(&cluster).unwrap();
+    let Hosting { mut cluster, operator } = Hosting::empty().unwrap();
     let _server = bucket::start(&operator).unwrap();
     std::fs::write(operator.home.join("notes.yaml"), STACK).unwrap();
 

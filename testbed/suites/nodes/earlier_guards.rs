@@ -1,11 +1,10 @@
 //! A cluster of 0.3.0 that relies on its open defaults, through its update.
 
-use testbed::cluster::{Cluster, Kind};
+use testbed::hosting::Hosting;
 use testbed::machine::Machine as _;
 use testbed::net::Net;
 use testbed::nodes::Node;
-use testbed::operator::{Operator, with_agent};
-use testbed::process::Lifetime;
+use testbed::operator::with_agent;
 use testbed::progress::Steps;
 use testbed::registry;
 
@@ -29,9 +28,8 @@ fn soak_guards_stop_nothing_on_the_disk_of_00fe681e_until_the_next_deploy() {
     let steps = Steps::default();
     let released = testbed::from_xtask("COREBOX_RELEASED").unwrap().join("00fe681e");
     let earlier = format!("'{}/corebox'", released.display());
-    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
-    cluster.start_registry().unwrap();
-    let (operator, member) = (Operator::of(&cluster).unwrap(), Net::address(1));
+    let Hosting { mut cluster, operator } = Hosting::empty().unwrap();
+    let member = Net::address(1);
 
     let run = |script: &str| operator.run(&with_agent(&format!("exec 2>&1; {script}"))).unwrap();
     let until = |script: &str| operator.until(&with_agent(script), BOOT).unwrap();

@@ -8,7 +8,8 @@ use testbed::net::Net;
 use testbed::progress::{Steps, say};
 use testbed::{bucket, registry, wait};
 
-const MEMBERS: [u8; 3] = [1, 2, 3];
+use super::MEMBERS;
+
 const WORKER: u8 = 4;
 const LAPTOP: u8 = 5;
 /// The only member of a second cluster.

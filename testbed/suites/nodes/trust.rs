@@ -2,6 +2,7 @@
 
 use testbed::cluster::{Cluster, Kind};
 use testbed::error::chain;
+use testbed::hosting::Hosting;
 use testbed::net::Net;
 use testbed::nodes::Node;
 use testbed::operator::Operator;
@@ -40,9 +41,7 @@ pub(super) fn until(ssh: &Ssh, command: &str) -> String {
 #[test]
 fn one_command_gives_a_secured_cluster() {
     let steps = Steps::default();
-    let mut cluster = Cluster::empty(Kind::Containers, Lifetime::Owned).unwrap();
-    cluster.start_registry().unwrap();
-    let operator = Operator::of(&cluster).unwrap();
+    let Hosting { mut cluster, operator } = Hosting::empty().unwrap();
     steps.step("start-a-cluster.md: three members and a worker boot, and get a service", || {
         run_page(&operator, "start-a-cluster.md", ..1);
         cluster.credentials = Some(operator.credentials().unwrap());

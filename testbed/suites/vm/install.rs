@@ -1,7 +1,6 @@
 //! `corebox machine install` on emulated servers that run Debian, or a system in memory.
 
-use std::fs::{self, File};
-use std::path::PathBuf;
+use std::fs;
 use std::time::{Duration, Instant};
 
 use testbed::cluster::{Cluster, Kind};
@@ -13,6 +12,7 @@ use testbed::vm::stock::{self, Initrd, OLD_FILE};
 use testbed::vm::{Boot, Firmware, Spec, config_drive, update_key};
 use testbed::{hoster, inputs, wait};
 
+use super::ignition::empty_disk;
 use super::{BOOT, CHANGE, console_has, live, rolling, updates};
 
 /// Timeout for an installation.
@@ -107,13 +107,6 @@ impl Owner {
     fn is_untouched(&self) {
         self.on_old(&format!("grep precious {OLD_FILE} && test ! -e /var/lib/corebox-install"));
     }
-
-    /// Creates a blank disk, and returns its path.
-    fn blank(&self, name: &str, bytes: u64) -> PathBuf {
-        let path = self.cluster.lab().dir().join(name);
-        File::create(&path).unwrap().set_len(bytes).unwrap();
-        path
-    }
 }
 
 fn add_devices(spec: &mut Spec, line: &str) {
@@ -179,7 +172,7 @@ fn soak_install_takes_a_small_server_behind_bios_and_updates_it() {
 fn soak_install_takes_a_mirror_and_keeps_data_and_boot_order() {
     let (steps, mut owner) = (Steps::default(), Owner::at_a_hoster(2, Net::address(2)));
     let lab = owner.cluster.lab();
-    let data = owner.blank("data.raw", 64 << 20);
+    let data = empty_disk(&owner.cluster, "data.raw", 64 << 20);
     Program::line("mke2fs -q -t ext4 -L data").arg(&data).run(CHANGE).unwrap();
     let mut spec = Spec { boot: Boot::Variables, ..stock::spec(lab, 2, data).unwrap() };
     let halves = ["a", "b"].map(|half| (half, lab.dir().join(format!("{half}.raw"))));
@@ -265,8 +258,10 @@ fn soak_install_switches_from_dracut_on_a_mirror() {
 fn soak_install_without_a_network_returns_to_the_old_system() {
     let (steps, mut owner) = (Steps::default(), Owner::at_a_hoster(1, hoster::public(1)));
     let mut spec = stock::plain(owner.cluster.lab(), 1, "console=ttyS0").unwrap();
-    let drive =
-        format!("if=none,id=k,format=raw,file={}", owner.blank("4k.raw", 8 << 30).display());
+    let drive = format!(
+        "if=none,id=k,format=raw,file={}",
+        empty_disk(&owner.cluster, "4k.raw", 8 << 30).display()
+    );
     let sectors = "logical_block_size=4096,physical_block_size=4096";
     add_devices(&mut spec, &format!("-drive {drive} -device nvme,drive=k,serial=k,{sectors}"));
     steps.step("Debian boots", || owner.rent(spec));

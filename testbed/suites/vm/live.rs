@@ -1,6 +1,6 @@
 //! The system that runs from memory: over the network, and from the ISO.
 
-use std::fs::{self, File};
+use std::fs;
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -12,6 +12,7 @@ use testbed::process::{Lifetime, Program};
 use testbed::progress::{Steps, say};
 use testbed::vm::{Boot, Firmware, Spec, Vm, image_folder};
 
+use super::ignition::empty_disk;
 use super::updates::restart;
 use super::{BOOT, CHANGE, console_has, file_has, mock, ready};
 
@@ -52,8 +53,7 @@ fn with_key(cluster: &Cluster, config: &str) -> String {
 
 /// Returns a machine with a blank disk, and without a config drive.
 pub(super) fn blank(cluster: &Cluster, number: u8, firmware: Firmware) -> Spec {
-    let disk = cluster.lab().dir().join(format!("blank{number}.raw"));
-    File::create(&disk).unwrap().set_len(DISK_BYTES).unwrap();
+    let disk = empty_disk(cluster, &format!("blank{number}.raw"), DISK_BYTES);
     let spec =
         Spec { user_data: None, disk: Some(disk), boot: Boot::Network, ..Spec::new(number, "") };
     Spec { memory: 1536, processors: 2, firmware, ..spec }

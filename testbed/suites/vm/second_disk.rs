@@ -5,6 +5,7 @@ use testbed::process::Lifetime;
 use testbed::progress::Steps;
 use testbed::vm::{self, Spec, Vm};
 
+use super::ignition::empty_disk;
 use super::updates::{UPDATE, restart};
 use super::{BOOT, CHANGE};
 
@@ -18,8 +19,7 @@ const BUTANE: &str = "variant: flatcar\nversion: 1.1.0\nstorage: {files: [{path:
 fn soak_system_is_installed_on_a_second_disk() {
     let steps = Steps::default();
     let mut cluster = Cluster::empty(Kind::Vms, Lifetime::Owned).unwrap();
-    let disk = cluster.lab().dir().join("second.raw");
-    std::fs::File::create(&disk).unwrap().set_len(DISK_BYTES).unwrap();
+    let disk = empty_disk(&cluster, "second.raw", DISK_BYTES);
     let extra_disks = vec![vm::image().unwrap(), disk.clone()];
     let spec = Spec { processors: 2, extra_disks, ..Spec::new(1, "#cloud-config\n") };
     cluster.add_machine(Box::new(Vm::create(cluster.lab(), spec).unwrap())).unwrap();
