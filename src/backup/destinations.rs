@@ -21,7 +21,6 @@ pub(crate) type Call<'a, T> = BoxFuture<'a, Result<T>>;
 /// An error has the words of the disk or the bucket that has failed. Only a file that is absent, or whose bytes were
 /// read and are wrong, is [`Damaged`](crate::error::BackupError::Damaged).
 pub(crate) trait Destinations: fmt::Debug + Send + Sync {
-    /// Returns `true` if the cluster has a bucket.
     fn has_bucket(&self) -> bool;
 
     /// Asks a member what its disk, or the bucket, holds.

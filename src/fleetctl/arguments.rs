@@ -38,7 +38,6 @@ pub(crate) enum Replace {
     Allowed,
 }
 
-/// Options of a listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ListOptions {
     pub(crate) legend: Legend,

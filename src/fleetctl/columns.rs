@@ -10,7 +10,6 @@ use rpc::wire::machines::label;
 
 /// Text of an empty cell.
 const EMPTY_CELL: &str = "-";
-/// Digits of a short hash.
 const SHORT_HASH_DIGITS: usize = 7;
 
 /// Form of ids and hashes.
@@ -124,7 +123,6 @@ pub(crate) fn pick<T>(
     fields.split(',').map(find).collect()
 }
 
-/// Formats a listing.
 pub(crate) fn format_listing<T>(
     columns: &Columns<T>,
     rows: &[T],

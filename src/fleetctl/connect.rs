@@ -91,7 +91,6 @@ pub(crate) async fn route(
     Ok((HttpClient::new(net).with_login(login.as_ref()), ssh))
 }
 
-/// Returns the client of fleet.
 pub(crate) async fn client(
     settings: Settings,
     http: HttpClient,

@@ -92,7 +92,6 @@ impl Settings {
     }
 }
 
-/// Describes the flags.
 pub(crate) fn global_flags() -> Vec<Arg> {
     let visible = [
         ("endpoint", "URL", &*format!("Where fleet is [default: {ENDPOINT}]")),

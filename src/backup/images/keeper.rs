@@ -176,7 +176,6 @@ impl Keeper {
         Ok(Bytes::from_owner(Outgoing { packed, _turn: turn }).into_response())
     }
 
-    /// Returns the other members.
     async fn others(&self) -> Result<Vec<MemberClient>> {
         let trust = &self.store().trust;
         let own =

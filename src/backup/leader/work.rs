@@ -173,7 +173,6 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Returns the address of this member.
     pub(super) fn own_address(&self) -> Result<String> {
         let own =
             self.machines.lock().get(&self.leader.id).map(|machine| machine.primary_ip.clone());

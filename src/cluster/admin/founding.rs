@@ -271,7 +271,6 @@ impl Folder {
     }
 }
 
-/// Returns the token in a config.
 pub(crate) fn token_in(config: &str) -> Option<&str> {
     let mut words = config.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.');
     words.find(|word| word.parse::<Token>().is_ok())

@@ -45,7 +45,6 @@ use rpc::keys::{Keys as _, Write};
 use rpc::wire::report::{Observed, PROBLEMS_MAX, Report, UpdateOffer};
 use rpc::wire::trust::{REPORTS, Rotation};
 
-/// Agent of one machine.
 #[derive(Debug)]
 pub struct Agent {
     pub host: Arc<dyn Host>,

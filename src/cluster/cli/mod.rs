@@ -27,7 +27,6 @@ use rpc::wire::report::Observed;
 /// Function that keeps finding the problems of this machine. `corebox status` has it, which stands above this crate.
 pub type Watcher = fn(watch::Sender<Observed>) -> Pin<Box<dyn Future<Output = !>>>;
 
-/// Describes the commands.
 pub fn commands() -> [Command; 7] {
     [
         cluster::command(),

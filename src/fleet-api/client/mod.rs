@@ -40,7 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const ENCODED_CHARS: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'@').remove(b':');
 
-/// Failed call.
 #[derive(Debug, thiserror::Error)]
 pub enum FleetError {
     #[error("cannot reach fleet at {endpoint}")]
@@ -176,7 +175,6 @@ impl FleetClient {
         self.all::<UnitPage>("/units").await
     }
 
-    /// Returns the unit with this name.
     pub async fn unit(&self, name: &str) -> Result<Option<Unit>, FleetError> {
         self.one(&format!("/units/{}", encoded(name))).await
     }

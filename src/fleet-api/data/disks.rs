@@ -47,7 +47,6 @@ struct IndexEntry {
     mark: Option<(Mark, String)>,
 }
 
-/// The disks of this machine.
 #[derive(Debug, Clone)]
 pub struct LocalDisks {
     /// Docker's `daemon.json`.

@@ -93,12 +93,10 @@ pub struct UnitState {
 /// Parameter of `GET /machines` that asks for [`Machine::reports_data`].
 pub const REPORTS: &str = "reports";
 
-/// A machine of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a key of the format")]
 pub struct Machine {
-    /// Id of the machine.
     pub id: String,
     #[serde(rename = "primaryIP", skip_serializing_if = "String::is_empty")]
     pub primary_ip: String,
@@ -164,7 +162,6 @@ pub struct MachineConditions {
     pub conditions: Conditions,
 }
 
-/// A page of units.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UnitPage {
@@ -176,7 +173,6 @@ pub struct UnitPage {
     pub next_page_token: Option<String>,
 }
 
-/// A page of states.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatePage {
@@ -188,7 +184,6 @@ pub struct StatePage {
     pub next_page_token: Option<String>,
 }
 
-/// A page of machines.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MachinePage {
@@ -238,7 +233,6 @@ pub struct MachineVerdict {
     pub primary_ip: String,
     /// `true` if the unit can run there.
     pub ok: bool,
-    /// Reason for the result.
     pub reason: String,
     /// `true` if the unit asks for another machine by its id. Absent if it can run there, and from 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -347,7 +341,6 @@ pub struct PageToken {
     pub page: u16,
 }
 
-/// Error for an invalid page token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value for nextPageToken: `{0}`; take it from the page before")]
 pub struct BadToken(String);

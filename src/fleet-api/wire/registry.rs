@@ -61,7 +61,6 @@ pub enum JobState {
 }
 
 impl JobState {
-    /// Returns the name of the state.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Inactive => "inactive",
@@ -172,7 +171,6 @@ impl RegistryPaths {
         if self.prefix.is_empty() { "/" } else { &self.prefix }
     }
 
-    /// Returns the path of a key.
     pub fn path(&self, key: &Key) -> String {
         let prefix = &self.prefix;
         match key {

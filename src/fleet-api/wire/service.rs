@@ -21,7 +21,6 @@ use base::url::Url;
 use rpc::balancers::{Frontend, Https};
 use rpc::wire::firewall::Opening;
 
-/// Name of the section.
 pub const SECTION: &str = "X-Service";
 
 /// Most instances of one service.
@@ -547,7 +546,6 @@ fn scaled(text: &str, factor: u64) -> Option<u64> {
     Some(thousandths.checked_mul(factor)? / 1_000)
 }
 
-/// Returns the keys of the section.
 pub fn keys() -> impl Iterator<Item = &'static str> {
     KEYS.split(", ").flat_map(|part| part.split(" and "))
 }

@@ -234,7 +234,6 @@ impl fmt::Display for UnitHash {
     }
 }
 
-/// Error for a text that is not a unit hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a unit hash; it has 40 hexadecimal digits")]
 pub struct BadHash(String);

@@ -81,7 +81,6 @@ fn command() -> Command {
 /// Longest configuration file, in bytes. All settings together need a few hundred.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The daemon cannot start.
 #[derive(Debug, thiserror::Error)]
 enum StartError {
     #[error("cannot read `{}`", path.display())]

@@ -95,7 +95,6 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns an empty cluster.
     pub fn new(paths: RegistryPaths) -> Self {
         Self { paths, ..Self::default() }
     }
@@ -530,7 +529,6 @@ impl Cluster {
         &self.states
     }
 
-    /// Returns the state of a unit on a machine.
     pub fn state(&self, unit: &str, machine: &str) -> Option<&StateObject> {
         self.states.on(unit, machine).or_else(|| self.states.legacy(unit, machine))
     }
@@ -592,7 +590,6 @@ fn replace<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
 pub(crate) mod build {
     use super::*;
 
-    /// Adds a machine.
     pub(crate) fn machine(cluster: &mut Cluster, id: &str, metadata: &[(&str, &str)]) {
         let metadata = metadata.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         put(cluster, &Key::Room(id.into()), Some(r#"{"Memory":0,"MilliCPUs":0,"Stacks":true}"#));

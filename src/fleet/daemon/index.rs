@@ -7,7 +7,6 @@ use crate::daemon::job::{Job, Unit};
 use fleet_api::wire::UnitHash;
 use fleet_api::wire::registry::JobState;
 
-/// Units on one machine.
 #[derive(Debug, Clone, Default)]
 pub struct MachineUnits {
     /// Names of all.

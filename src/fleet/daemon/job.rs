@@ -41,7 +41,6 @@ impl Unit {
         Self { name, hash, essence, file, requirements, service, images }
     }
 
-    /// Returns an instance of this template.
     #[must_use]
     pub fn instance(&self, number: u32) -> Self {
         Self::with_hash(self.name.with_instance(number), self.file.clone(), self.hash)

@@ -43,7 +43,6 @@ impl Metrics {
         self.round_times.observe(took);
     }
 
-    /// Records a decision.
     pub fn decided(&self, decision: &Decision, is_written: bool) {
         let counters = if is_written { &self.tasks } else { &self.failed_tasks };
         let Decision::Unschedule { why, .. } = decision else { return counters[0].add(1) };

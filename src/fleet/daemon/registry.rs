@@ -28,7 +28,6 @@ use rpc::wire::trust::WORKER_VALUE_BYTES_MAX;
 /// Time after which a requested move is dropped. An engine of CoreOS never carries it out.
 const MOVE_TTL: Duration = Duration::from_hours(1);
 
-/// Result of a write.
 pub type WriteResult = Result<(), KeysFailure>;
 
 /// Client for fleet's registry in the store.
@@ -226,7 +225,6 @@ impl RegistryClient {
         Ok(leaves(&folder).into_iter().filter_map(feed).collect())
     }
 
-    /// Returns `true` if a machine has a feed.
     pub async fn has_feed(&self, machine: &str) -> Result<bool, KeysFailure> {
         match self.keys.get(&self.paths.feed(machine), Read::QUORUM).await {
             Err(failure) if failure.is(Code::KeyNotFound) => Ok(false),
@@ -380,7 +378,6 @@ impl RegistryClient {
         Ok(())
     }
 
-    /// Registers a machine.
     pub async fn register(
         &self,
         machine: &MachineObject,

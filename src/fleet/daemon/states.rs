@@ -5,7 +5,6 @@ use std::ops::Bound::{Included, Unbounded};
 
 use fleet_api::wire::registry::StateObject;
 
-/// States of one unit.
 #[derive(Debug, Clone, Default)]
 struct UnitStates {
     /// States sorted by the id of their machine. Only global units have several.
@@ -102,7 +101,6 @@ impl States {
         &self.by_machine
     }
 
-    /// Returns the number of states.
     pub fn count(&self) -> usize {
         self.by_machine.values().map(BTreeSet::len).sum()
     }

@@ -82,7 +82,6 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    /// Returns an empty view.
     pub fn new(paths: &RegistryPaths, agent_ttl: Duration) -> Arc<Self> {
         let now = Instant::now();
         let health = Health {
@@ -194,7 +193,6 @@ impl ClusterView {
         self.demand.subscribe().wait_for(|until| *until > Instant::now()).await.ok();
     }
 
-    /// Reads the cluster.
     pub fn read<T>(&self, look: impl FnOnce(&Cluster) -> T) -> T {
         look(&self.cluster.read())
     }

@@ -13,7 +13,6 @@ use fleet_api::client::{FleetError, StateFilter};
 use fleet_api::wire::JobState;
 use fleet_api::wire::api::{Placement, Unit, UnitState};
 
-/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before obstacles are printed. The engine usually needs less to start a unit.
 const OBSTACLES_DELAY: Duration = Duration::from_secs(2);
@@ -69,7 +68,6 @@ fn trouble(state: &UnitState) -> Option<String> {
     }
 }
 
-/// Returns `true` if a unit has reached the wanted state.
 pub(crate) fn reached(wanted: JobState, unit: &Unit, states: &[UnitState]) -> bool {
     if unit.current_state.unwrap_or_default() != wanted {
         return false;

@@ -28,7 +28,6 @@ const COPY_TIME: u64 = 1_234_567_891;
 /// Fills the directory `$1` from `$0`, if it is empty. Later the files are the container's, and no copy may touch them.
 const FILL: &str = r#"[ -n "$(ls -A "$1" 2> /dev/null)" ] || { rm -rf "$1.new" && mkdir -p "$1" && cp -a "$0" "$1.new" && mv -T "$1.new" "$1"; }"#;
 
-/// Purpose of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// The container reads it.

@@ -13,7 +13,6 @@ use base::yaml::scalar::{self, Scalar};
 /// Variable with the name of the stack.
 pub(super) const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
-/// Returns the directory of a file.
 pub(super) fn directory_of(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(directory, _)| directory)
 }

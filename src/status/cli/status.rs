@@ -23,7 +23,6 @@ use fleet::daemon::api::inventory::Inventory;
 use fleet_api::wire::backups::age;
 use update::cli::locksmith::ClusterAccess;
 
-/// Name of the command.
 pub(super) const NAME: &str = "status";
 
 /// Time between two screens of `--watch`.

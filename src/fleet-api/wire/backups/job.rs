@@ -114,7 +114,6 @@ impl Action {
     }
 }
 
-/// Phase of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum JobPhase {
@@ -144,7 +143,6 @@ pub struct Handover {
     pub is_complete: bool,
 }
 
-/// Result of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct JobResult {

@@ -95,7 +95,6 @@ pub fn judge(catalogs: &BTreeMap<String, Catalog>, facts: &Facts<'_>) -> Vec<Fin
     all
 }
 
-/// Judges one stack.
 pub fn judge_stack(stack: &str, catalog: &Catalog, facts: &Facts<'_>) -> Vec<Finding> {
     let mut judge = Judge { stack, catalog, facts, found: Vec::new() };
     judge.lost_data();

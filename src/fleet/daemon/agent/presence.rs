@@ -34,7 +34,6 @@ const ID_RETRY_MAX: Duration = Duration::from_mins(1);
 /// dashboard.
 pub const LARGE_USAGE_INTERVAL: Duration = Duration::from_mins(5);
 
-/// Registration failed.
 #[derive(Debug, thiserror::Error)]
 enum PresenceError {
     #[error(

@@ -27,7 +27,6 @@ use fleet_api::wire::stack::is_helper;
 use rpc::keys::KeysFailure;
 use rpc::wire::keys_v2::Code;
 
-/// Concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 8;
 /// Delay after an error.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -87,7 +86,6 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Returns the publisher of a machine.
     pub fn new(
         machine: &str,
         registry: RegistryClient,

@@ -20,12 +20,10 @@ impl UnitFolder {
         Self { path: path.to_owned() }
     }
 
-    /// Returns the path of a unit file.
     pub fn file(&self, unit: &UnitName) -> PathBuf {
         self.path.join(unit.as_str())
     }
 
-    /// Writes a unit file.
     pub fn write(&self, unit: &UnitName, file: &UnitFile) -> Result<(), WriteError> {
         durable_file::replace(
             &self.file(unit),

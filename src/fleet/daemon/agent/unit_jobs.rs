@@ -38,7 +38,6 @@ pub struct AgentContext {
     pub monitor: Arc<Monitor>,
 }
 
-/// Operation on a unit failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UnitError {
     #[error("cannot write the file of `{unit}`")]

@@ -56,7 +56,6 @@ pub struct ApiRequest {
     pub body: Vec<u8>,
 }
 
-/// Response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiResponse {
     /// HTTP status.

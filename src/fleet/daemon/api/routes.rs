@@ -19,7 +19,6 @@ use base::limits::REQUEST_BYTES_MAX;
 /// Value of the `Server` header.
 const SERVER: &str = "fleetd/1.0.0";
 
-/// Routes of the API.
 #[derive(Debug, Clone)]
 pub struct Routes(Router);
 

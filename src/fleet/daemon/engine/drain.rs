@@ -89,7 +89,6 @@ impl Drain {
         !self.moving.is_empty()
     }
 
-    /// Returns the next step.
     pub fn next(&mut self, cluster: &Cluster, now: Instant) -> Step {
         self.moving.retain(|unit, _| cluster.transits().contains_key(unit));
         self.sick.retain(|_, (next, _)| now < *next + SICK_DELAY_MAX);

@@ -75,7 +75,6 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Returns the engine of a machine.
     pub fn new(
         machine: &str,
         registry: RegistryClient,

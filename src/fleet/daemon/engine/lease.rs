@@ -21,7 +21,6 @@ pub fn whole_seconds(time: Duration) -> Duration {
     Duration::from_secs((time.as_secs() + up).max(1))
 }
 
-/// Lease in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredLease {
     pub lease: LeaseObject,

@@ -38,7 +38,6 @@ pub enum Order {
 }
 
 impl Order {
-    /// Writes the change.
     pub async fn write(&self, registry: &RegistryClient) -> WriteResult {
         match self {
             Self::Create(unit, machine) => {

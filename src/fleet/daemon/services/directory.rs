@@ -31,7 +31,6 @@ pub fn place(unit: &Unit, machine: &str) -> Place {
     (unit.name.prefix().to_lowercase(), instance.unwrap_or(machine).to_lowercase())
 }
 
-/// Returns the path of a key.
 pub fn path((service, instance): &Place) -> String {
     format!("{SERVICES}/{service}/{instance}")
 }

@@ -124,7 +124,6 @@ impl Tracker {
         }
     }
 
-    /// Returns the health.
     pub fn report(&self) -> &HealthReport {
         &self.report
     }

@@ -51,7 +51,6 @@ impl Rollouts {
         !self.progress.is_empty()
     }
 
-    /// Returns the next orders.
     pub fn next(&mut self, cluster: &Cluster, now: Instant) -> Vec<Order> {
         let known = std::mem::take(&mut self.progress);
         let mut orders = Vec::new();

@@ -49,7 +49,6 @@ impl fmt::Display for Server {
     }
 }
 
-/// Settings of a login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SshSettings {
     /// User on the server.

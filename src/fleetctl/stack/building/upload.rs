@@ -40,7 +40,6 @@ pub(super) enum UploadError {
     Refused(String),
 }
 
-/// Upload of one image.
 #[derive(Debug)]
 pub(super) struct Upload {
     http: HttpClient,
