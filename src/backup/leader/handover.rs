@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{BackupError, Result, refused};
 use crate::leader::work::{RETRY_DELAY, Work};
+use crate::order::Step;
 use crate::store::Store;
 use fleet_api::wire::backups::{Handover, JobPhase};
 use fleet_api::wire::data::overlaps;
@@ -90,6 +91,19 @@ pub(super) async fn commit(work: &Work<'_>, handover: &Handover) -> Result<()> {
         work.update(|job| job.phase = JobPhase::Committed(handover.clone())).await.map(drop)
     })
     .await
+}
+
+/// Returns the name of some data whose new copy a machine no longer has. A job may be as old as a restored store.
+pub(super) async fn lost_copy(
+    work: &Work<'_>,
+    machine: &str,
+    names: &BTreeSet<String>,
+) -> Result<Option<String>> {
+    let confirm = || async {
+        work.state().await?;
+        work.ask(machine, Step::Confirm(names.clone())).await
+    };
+    Ok(insist(work, confirm).await?.skipped.into_keys().next())
 }
 
 /// Makes the new copies the newest ones, and lets the units start on them.

@@ -222,15 +222,10 @@ async fn finish(work: &Work<'_>, handover: Handover) -> Result<()> {
 
 /// Continues a move that another member has committed.
 pub(super) async fn resume(work: &Work<'_>, handover: Handover) -> Result<()> {
-    // The job may be as old as a restored store.
-    if let Some(machine) = handover.homes.values().next().filter(|_| !handover.is_complete) {
-        let confirm = || async {
-            work.state().await?;
-            work.ask(machine, Step::Confirm(handover.copied.clone())).await
-        };
-        if !handover::insist(work, confirm).await?.skipped.is_empty() {
-            return refused("the new copy is gone; `corebox data list --all` shows the others");
-        }
+    if let Some(machine) = handover.homes.values().next().filter(|_| !handover.is_complete)
+        && handover::lost_copy(work, machine, &handover.copied).await?.is_some()
+    {
+        return refused("the new copy is gone; `corebox data list --all` shows the others");
     }
     finish(work, handover).await
 }

@@ -209,14 +209,9 @@ async fn stop(work: &Work<'_>, machine: &str, names: &Names) -> Result<()> {
 
 /// Continues a restore that another member has committed.
 pub(super) async fn resume(work: &Work<'_>, request: &Restore, handover: Handover) -> Result<()> {
-    // The job may be as old as a restored store.
     for (machine, names) in by_machine(&handover, &handover.copied) {
-        let gone = insist(work, || async {
-            work.state().await?;
-            work.ask(&machine, Step::Confirm(names.clone())).await
-        });
-        if let Some(name) = gone.await?.skipped.keys().next() {
-            return refused(format!("the new copy of `{}` is gone", sentence(name)));
+        if let Some(name) = handover::lost_copy(work, &machine, &names).await? {
+            return refused(format!("the new copy of `{}` is gone", sentence(&name)));
         }
     }
     let opened = insist(work, || reopen(work, request)).await?;
